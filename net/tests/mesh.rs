@@ -1,4 +1,4 @@
-//! What becomes of the clients of a published port when its node stops.
+//! What becomes of the clients of a published port when tasks come, and when its node stops.
 #![allow(clippy::unwrap_used)]
 
 mod support;
@@ -75,6 +75,7 @@ fn free_port() -> u16 {
 struct Node {
     proxy: Arc<Proxy>,
     at: SocketAddr,
+    route: Arc<Route>,
     runtime: tokio::runtime::Runtime,
 }
 
@@ -123,13 +124,14 @@ impl Node {
             networks: Vec::new(),
             others: Vec::new().into(),
         };
-        proxy.follow(&[RouteChange { before: None, after: Some(Arc::new(route)) }]);
+        let route = Arc::new(route);
+        proxy.follow(&[RouteChange { before: None, after: Some(Arc::clone(&route)) }]);
         drop(entered);
         let at = SocketAddr::from((Ipv4Addr::LOCALHOST, published));
         while TcpStream::connect(at).is_err() {
             thread::sleep(Duration::from_millis(5));
         }
-        Self { proxy, at, runtime }
+        Self { proxy, at, route, runtime }
     }
 
     fn connect(&self) -> TcpStream {
@@ -274,4 +276,29 @@ fn what_does_not_end_is_broken_off_in_time() {
     assert_eq!(broken.kind(), std::io::ErrorKind::ConnectionReset);
     let took = stop.join().unwrap();
     assert!(took >= MOST && took < MOST + Duration::from_secs(2), "{took:?}");
+}
+
+#[test]
+fn a_new_task_gets_its_share_of_kept_connections_and_each_answer_is_counted() {
+    let node = Node::start(task(Duration::ZERO));
+    let clients: Vec<_> = (0..8).map(|_| node.connect()).collect();
+    let round = || {
+        for client in &clients {
+            ask(client, KEPT);
+            assert!(is_answered(client));
+            thread::sleep(Duration::from_millis(150));
+        }
+        node.proxy.stats().ports.remove(0)
+    };
+    assert_eq!([round().moved, round().moved], [0, 0]);
+    let first = Backend::clone(node.route.backends.iter().next().unwrap());
+    let second = Backend { task: TaskId::from_u128(2), slot: Slot::Replica(2), ..first.clone() };
+    let route = Arc::new(Route { backends: vec![first, second].into(), ..Route::clone(&node.route) });
+    let _entered = node.runtime.enter();
+    node.proxy.follow(&[RouteChange { before: Some(Arc::clone(&node.route)), after: Some(route) }]);
+    round();
+    let port = round();
+    assert_eq!(port.moved, 4);
+    // An answer is counted after its client has it.
+    assert!((31..=32).contains(&port.answers), "{port:?}");
 }

@@ -16,7 +16,7 @@ struct Counters {
     sent: u64,
     answers: u64,
     answers_us: u64,
-    /// Estimated, of all requests.
+    /// Timed or not.
     answered: u64,
     errors: u64,
 }
@@ -56,13 +56,15 @@ impl Traffic {
 fn sample(before: &Counters, now: &Counters, elapsed: Duration) -> Sample {
     let rate = |before: u64, now: u64| now.saturating_sub(before) as f32 / elapsed.as_secs_f32().max(0.001);
     let answers = now.answers.saturating_sub(before.answers);
+    let answered = rate(before.answered, now.answered);
     let sample = Sample::default()
         .with(Figure::Connections, now.open as f32)
-        .with(Figure::ConnectionRate, rate(before.accepted, now.accepted))
+        // A kept connection brings many requests. One that is not followed, or not answered, counts as one.
+        .with(Figure::Requests, rate(before.accepted, now.accepted).max(answered))
         .with(Figure::Refused, rate(before.refused, now.refused))
         .with(Figure::Received, rate(before.received, now.received))
         .with(Figure::Sent, rate(before.sent, now.sent))
-        .with(Figure::Answers, rate(before.answered, now.answered))
+        .with(Figure::Answers, answered)
         .with(Figure::Errors, rate(before.errors, now.errors));
     if answers == 0 {
         return sample;
@@ -84,6 +86,14 @@ mod tests {
     }
 
     #[test]
+    fn requests_over_kept_connections_are_requests() {
+        let (mut traffic, ten) = (Traffic::default(), Duration::from_secs(10));
+        traffic.sample(&[port(3, 0, 0)], ten);
+        let told = traffic.sample(&[PortStats { answers: 500, ..port(3, 0, 0) }], ten);
+        assert_eq!(told[0].1.get(Figure::Requests), Some(50.0));
+    }
+
+    #[test]
     fn rates_are_those_since_the_sample_before() {
         let (mut traffic, ten) = (Traffic::default(), Duration::from_secs(10));
         assert_eq!(traffic.sample(&[port(100, 50, 1_000_000)], ten), []);
@@ -92,7 +102,7 @@ mod tests {
         let [(name, web)] = &traffic.sample(&ports, ten)[..] else { panic!("one service") };
         let get = |figure| web.get(figure);
         assert_eq!(
-            (name.as_str(), get(Figure::ConnectionRate), get(Figure::Connections)),
+            (name.as_str(), get(Figure::Requests), get(Figure::Connections)),
             ("web", Some(10.0), Some(6.0))
         );
         assert_eq!(get(Figure::Latency), Some(0.2));
@@ -103,7 +113,7 @@ mod tests {
         assert_eq!(traffic.sample(&[PortStats { service: "web".into(), ..PortStats::default() }], ten), []);
         let after_restart = traffic.sample(&[port(0, 0, 0)], ten);
         assert_eq!(
-            (after_restart[0].1.get(Figure::ConnectionRate), after_restart[0].1.get(Figure::Latency)),
+            (after_restart[0].1.get(Figure::Requests), after_restart[0].1.get(Figure::Latency)),
             (Some(0.0), None)
         );
     }

@@ -45,7 +45,7 @@ impl Summary {
             }
             // The mean of a rate is still right for sums. The highest latency would make a service with few users look slow all month.
             Figure::Cpu
-            | Figure::ConnectionRate
+            | Figure::Requests
             | Figure::Latency
             | Figure::Received
             | Figure::Sent

@@ -16,7 +16,7 @@ const COLUMNS: [(&str, &str); 12] = [
     ("memory", "MEMORY"),
     ("disk", "DISK"),
     ("connections", "OPEN"),
-    ("requests", "CONNECTIONS/S"),
+    ("requests", "REQUESTS/S"),
     ("latency", "FIRST BYTE"),
     ("answers", "ANSWERS/S"),
     ("errors", "ERRORS/S"),

@@ -178,6 +178,9 @@ async fn relay(
     let bytes = ByteCounts { there: &counters.bytes_in, back: &counters.bytes_out };
     let _open = Open::new(&counters);
     let watch = Watch::of(Arc::clone(&counters));
+    let is_relieved = |counted: &Counted| {
+        shared.table().at(bind_address).is_some_and(|port| counted.is_relieved(&port.route.backends))
+    };
     let mut is_new = true;
     loop {
         let has_tasks = shared.table().at(bind_address).is_some_and(|port| !port.route.backends.is_empty());
@@ -193,7 +196,17 @@ async fn relay(
             return reset(&stream);
         };
         counters.connect.record(began.elapsed());
-        match copy::client(&shared.unread, &mut stream, &mut upstream, &mut counted, &watch, bytes).await {
+        match copy::client(
+            &shared.unread,
+            &mut stream,
+            &mut upstream,
+            &mut counted,
+            &watch,
+            bytes,
+            is_relieved,
+        )
+        .await
+        {
             Ended::Done | Ended::Closed => return,
             Ended::Broken => return reset(&stream),
             Ended::Reusable => add(&counters.moved, 1),

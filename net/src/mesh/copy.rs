@@ -30,6 +30,8 @@ use crate::transport::{Rx, Tx};
 const BUFFER_BYTES: usize = 64 << 10;
 /// Once its node closes, a client that has not asked for anything yet has so long to do it.
 const FIRST_MAX: Duration = Duration::from_secs(1);
+/// A kept connection that is in use looks so often whether a new task should take it over.
+const REVIEW_EVERY: Duration = Duration::from_secs(1);
 /// Buffers that a thread keeps for the next connections.
 const SPARE_MAX: usize = 64;
 
@@ -124,7 +126,7 @@ pub(super) enum Ended {
     Done,
     /// One broke, or the task must stop: the client is broken off, too.
     Broken,
-    /// The task takes traffic no more, and nothing is under way: another may go on.
+    /// The task takes traffic no more or has too much of it, and nothing is under way: another may go on.
     Reusable,
     /// This node takes traffic no more, and nothing is under way.
     Closed,
@@ -141,11 +143,13 @@ struct Rest {
 }
 
 /// Follows the HTTP exchanges on a connection, which may go on with another task between two of them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Watch {
     followed: Mutex<Followed>,
     /// Notified when nothing is under way any more.
     idle: Notify,
+    /// The same, but once in [`REVIEW_EVERY`] at most.
+    review: Notify,
     /// Where the time to the first byte of an answer is counted.
     counters: Option<Arc<PortCounters>>,
 }
@@ -153,28 +157,28 @@ pub(super) struct Watch {
 #[derive(Debug, Default)]
 struct Followed {
     exchanges: Exchanges,
-    /// Requests so far.
+    /// Requests since the last review.
     asked: u32,
     /// Since when an answer is waited for of which nothing has come.
     asked_at: Option<Instant>,
-    /// For how many requests the one stands whose status is waited for.
-    counts_for: Option<u32>,
+    /// None until the first answer has ended.
+    reviewed_at: Option<Instant>,
 }
 
-/// Of the requests of one connection the first is timed, and one in so many after it: clocks and counters that all threads
-/// share would cost each of them.
+/// Of the requests of one connection the first is timed, and one in so many after it: a histogram that all threads share would
+/// cost each of them. The count begins anew with each review, so that a slow client has figures, too.
 const TIMED_EVERY: u32 = 16;
 
 impl Watch {
     /// Of a connection to a published port.
     pub(super) fn of(counters: Arc<PortCounters>) -> Self {
-        Self { followed: Mutex::default(), idle: Notify::new(), counters: Some(counters) }
+        Self { counters: Some(counters), ..Self::default() }
     }
 
     /// For a connection that is not followed.
     fn blind() -> Self {
         let followed = Followed { exchanges: Exchanges::opaque(), ..Followed::default() };
-        Self { followed: Mutex::new(followed), idle: Notify::new(), counters: None }
+        Self { followed: Mutex::new(followed), ..Self::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, Followed> {
@@ -187,8 +191,6 @@ impl Watch {
             let is_timed = followed.asked.is_multiple_of(TIMED_EVERY);
             followed.asked = followed.asked.wrapping_add(1);
             followed.asked_at = is_timed.then(Instant::now);
-            followed.counts_for = is_timed.then_some(if followed.asked == 1 { 1 } else { TIMED_EVERY });
-            followed.exchanges.take_status();
         }
         followed.exchanges.asked(bytes);
     }
@@ -228,18 +230,21 @@ impl Watch {
         {
             counters.first_byte.record(asked_at.elapsed());
         }
-        if let Some(stands_for) = followed.counts_for
-            && let Some(status) = followed.exchanges.take_status()
+        if let Some(status) = followed.exchanges.take_status()
             && let Some(counters) = &self.counters
         {
-            followed.counts_for = None;
-            add(&counters.answers, stands_for.into());
+            add(&counters.answers, 1);
             if status >= 500 {
-                add(&counters.errors, stands_for.into());
+                add(&counters.errors, 1);
             }
         }
         if followed.exchanges.is_idle() {
             self.idle.notify_one();
+            let now = Instant::now();
+            if !bytes.is_empty() && now - *followed.reviewed_at.get_or_insert(now) >= REVIEW_EVERY {
+                (followed.reviewed_at, followed.asked) = (Some(now), 0);
+                self.review.notify_one();
+            }
         }
     }
 }
@@ -341,13 +346,26 @@ async fn from_stream(
 }
 
 /// Returns when the connection has to leave its task: at once, or when nothing is under way.
-async fn leave(counted: &mut Counted, watch: &Watch, over: &AtomicBool) -> Ended {
+async fn leave(
+    counted: &mut Counted,
+    watch: &Watch,
+    over: &AtomicBool,
+    is_relieved: impl Fn(&Counted) -> bool,
+) -> Ended {
     let mut signal = counted.signal();
     // Until when a client may begin though the node closes.
     let mut first_by = None;
     loop {
         if signal == DrainSignal::Active {
-            signal = counted.next_signal().await;
+            tokio::select! {
+                biased;
+                next = counted.next_signal() => signal = next,
+                () = watch.review.notified() => {
+                    if !over.load(Ordering::Relaxed) && watch.rest(false).is_idle && is_relieved(counted) {
+                        return Ended::Reusable;
+                    }
+                }
+            }
             continue;
         }
         let rest = watch.rest(over.load(Ordering::Relaxed));
@@ -381,6 +399,7 @@ async fn until(time: Option<Instant>) {
 }
 
 /// Between a client and a task, until both have finished, one broke, the task must stop, or another may go on.
+/// `is_relieved` is asked now and then between two exchanges whether another should.
 pub(super) async fn client(
     unread: &Unread,
     socket: &mut TcpStream,
@@ -388,6 +407,7 @@ pub(super) async fn client(
     counted: &mut Counted,
     watch: &Watch,
     bytes: ByteCounts<'_>,
+    is_relieved: impl Fn(&Counted) -> bool,
 ) -> Ended {
     let (read, write) = socket.split();
     let over = AtomicBool::new(false);
@@ -413,7 +433,7 @@ pub(super) async fn client(
     let ended = tokio::select! {
         biased;
         result = both => if result.is_ok() { Ended::Done } else { Ended::Broken },
-        ended = leave(counted, watch, &over) => ended,
+        ended = leave(counted, watch, &over, is_relieved) => ended,
     };
     match (ended, upstream) {
         (Ended::Done, _) => {}

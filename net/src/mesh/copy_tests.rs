@@ -103,7 +103,8 @@ async fn with_sockets() -> (TcpStream, TcpStream, JoinHandle<Ended>) {
             (AtomicU64::default(), AtomicU64::default(), Watch::of(Arc::default()));
         let bytes = ByteCounts { there: &there, back: &back_bytes };
         let (unread, mut back) = (Unread::new(u64::MAX), Destination::Local(back));
-        let ended = super::client(&unread, &mut front, &mut back, &mut counted, &watch, bytes).await;
+        let ended =
+            super::client(&unread, &mut front, &mut back, &mut counted, &watch, bytes, |_| false).await;
         if ended == Ended::Broken {
             reset(&front);
         }
@@ -270,7 +271,7 @@ async fn a_client_that_broke_off_is_noticed_though_nobody_takes_what_it_sent() {
         let mut counted = Flows::default().enter(TaskId::from_u128(1)).unwrap();
         let mut task = Destination::Remote(Box::new(tx), Box::new(rx), Bytes::new());
         let bytes = ByteCounts { there: &bytes, back: &bytes };
-        super::client(&unread, &mut front, &mut task, &mut counted, &watch, bytes).await
+        super::client(&unread, &mut front, &mut task, &mut counted, &watch, bytes, |_| false).await
     });
     fill(&mut client).await;
     break_off(client);
@@ -292,10 +293,10 @@ async fn the_time_to_an_answers_first_byte_is_counted_once_for_some_of_the_excha
         watch.asked(rest);
         pass(1).await;
         watch.answered(ANSWER);
-        pass(100).await;
+        pass(10).await;
         // The rest of it is no other answer.
         watch.answered(b"cd");
-        pass(1_000).await;
+        pass(20).await;
     }
     let times = counters.first_byte.read();
     assert_eq!((times.count(), times.sum_us), (2, 6_000));
@@ -304,4 +305,12 @@ async fn the_time_to_an_answers_first_byte_is_counted_once_for_some_of_the_excha
     watch.asked(b"\x16\x03\x01 hello");
     watch.answered(b"hello");
     assert_eq!(counters.first_byte.read().count(), 2);
+    // A slow client is timed all along.
+    let watch = Watch::of(Arc::clone(&counters));
+    for _ in 0..5 {
+        watch.asked(ASK);
+        watch.answered(&[ANSWER, b"cd"].concat());
+        tokio::time::advance(REVIEW_EVERY).await;
+    }
+    assert_eq!(counters.first_byte.read().count(), 2 + 4);
 }

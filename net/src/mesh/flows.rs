@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_core::mesh::{Backends, Load, is_relieved_by};
 use shoal_core::model::{NodeId, TaskId};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -17,6 +18,8 @@ const FAILED_FOR: Duration = Duration::from_secs(2);
 const DRAINED_FOR: Duration = Duration::from_secs(600);
 /// A task that began to take traffic so lately may not listen yet.
 const YOUNG_FOR: Duration = Duration::from_secs(10);
+/// For so long kept connections of other tasks move to it: a program without a health check may take a while to listen.
+const NEW_FOR: Duration = Duration::from_secs(120);
 /// Tasks remembered at least before the old ones are looked through.
 const PRUNE_AT: usize = 1024;
 
@@ -84,6 +87,15 @@ struct FlowsState {
     closing: bool,
 }
 
+impl FlowsState {
+    fn load(&self, task: TaskId, node: NodeId) -> (u32, bool) {
+        let lately = |at: Option<Instant>| at.is_some_and(|at| at.elapsed() < FAILED_FOR);
+        let flow = self.tasks.get(&task);
+        let failed = lately(flow.and_then(|flow| flow.failed_at)) || lately(self.nodes.get(&node).copied());
+        (flow.map_or(0, |flow| *flow.open.borrow()), failed)
+    }
+}
+
 /// All of this node's connections, by task.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Flows(Arc<Mutex<FlowsState>>);
@@ -101,6 +113,18 @@ pub(super) struct Counted {
 }
 
 impl Counted {
+    /// Whether one of these backends is new, and should take this connection over.
+    pub(super) fn is_relieved(&self, backends: &Backends) -> bool {
+        let inner = self.flows.lock();
+        let open = inner.tasks.get(&self.task).map_or(0, |flow| *flow.open.borrow());
+        let is_new = |task| inner.young.get(task).is_some_and(|since| since.elapsed() < NEW_FOR);
+        let mut new = backends.iter().filter(|backend| is_new(&backend.task));
+        new.any(|backend| {
+            let (theirs, failed) = inner.load(backend.task, backend.node);
+            is_relieved_by(open, Load { open: theirs, failed, tried: false })
+        })
+    }
+
     pub(super) fn signal(&self) -> DrainSignal {
         *self.signal.borrow()
     }
@@ -175,7 +199,7 @@ impl Flows {
     /// Tell connections whose task takes traffic no more, and remember which tasks begin to.
     pub(super) fn follow(&self, changes: &BackendChanges) {
         let mut inner = self.lock();
-        inner.young.retain(|id, since| since.elapsed() < YOUNG_FOR && !changes.removed.contains(id));
+        inner.young.retain(|id, since| since.elapsed() < NEW_FOR && !changes.removed.contains(id));
         inner.young.extend(changes.added.iter().map(|id| (*id, Instant::now())));
         let draining = changes.removed.iter().map(|id| (id, DrainSignal::Draining));
         for (id, signal) in draining.chain(changes.added.iter().map(|id| (id, DrainSignal::Active))) {
@@ -187,11 +211,7 @@ impl Flows {
 
     /// Open connections of a task, and whether one to it or its node failed lately.
     pub(super) fn load(&self, task: TaskId, node: NodeId) -> (u32, bool) {
-        let inner = self.lock();
-        let lately = |at: Option<Instant>| at.is_some_and(|at| at.elapsed() < FAILED_FOR);
-        let flow = inner.tasks.get(&task);
-        let failed = lately(flow.and_then(|flow| flow.failed_at)) || lately(inner.nodes.get(&node).copied());
-        (flow.map_or(0, |flow| *flow.open.borrow()), failed)
+        self.lock().load(task, node)
     }
 
     /// Whether a task began to take traffic so lately that it may not listen yet.

@@ -87,7 +87,7 @@ pub struct PortStats {
     pub connect: Times,
     /// Time from the first byte of a request to the first of its answer, where HTTP/1 is followed.
     pub first_byte: Times,
-    /// Answers where HTTP/1 is followed, counted by samples: the first of each connection, and one of 16 after it.
+    /// Answers where HTTP/1 is followed.
     pub answers: u64,
     /// Of those, with a status from 500 on.
     pub errors: u64,

@@ -23,7 +23,7 @@ use crate::transport::fabric::Depth;
 use crate::workload::load::{self, Curve, Loads};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Connections a second that each task shall have.
+/// Requests a second that each task shall have.
 const EACH: f32 = 100.0;
 const REPLICAS: (u64, u64) = (2, 12);
 /// Once a service has found its number, a steady load changes it no more.

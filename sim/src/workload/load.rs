@@ -10,7 +10,7 @@ use shoal_actors::figures::GivenFigures;
 use shoal_core::figures::{Figure, NodeFigures, Sample, TELL_EVERY};
 use tokio::time::Instant;
 
-/// New connections a second, by the time since the beginning.
+/// Requests a second, by the time since the beginning.
 #[derive(Debug, Clone, Copy)]
 pub enum Curve {
     Steady(f32),
@@ -104,7 +104,7 @@ impl Loads {
             let hosts = clients.told.len() as f32;
             let sample = |load: f32| {
                 let load = load / hosts;
-                Sample::default().with(Figure::ConnectionRate, load).with(Figure::Connections, load / 10.0)
+                Sample::default().with(Figure::Requests, load).with(Figure::Connections, load / 10.0)
             };
             let time = clients.begun.elapsed();
             let traffic = clients.curves.iter().map(|(name, curve)| match clients.faults.get(&host) {

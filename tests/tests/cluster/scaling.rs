@@ -36,7 +36,7 @@ fn scale_by_load(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_answer(&cluster, 2, 1, 8080)?;
     wait::until("figures of an idle service", MEASURED_MAX, POLL, || {
         let history = cluster.shoal(1, &["history", "web"])?;
-        wait::seen(history.contains("CONNECTIONS/S"), || history)
+        wait::seen(history.contains("REQUESTS/S"), || history)
     })?;
     cluster.await_running("web", 1, &[], START_MAX)?;
     let asking = ask(&cluster, 2, &at(1, 8080), &["clients=4", "each"])?;

@@ -10,7 +10,7 @@ use crate::plan::{Action, Step};
 use crate::store::{Expect, ObjectId, State, Write};
 
 /// Figures that are known of a service as a whole: each of its tasks has an equal part.
-const SHARED: [Figure; 2] = [Figure::Connections, Figure::ConnectionRate];
+const SHARED: [Figure; 2] = [Figure::Connections, Figure::Requests];
 
 /// Remembers what services needed lately. It begins with a leader's term.
 #[derive(Debug, Default)]
@@ -258,7 +258,7 @@ mod tests {
                 let mut board = Board::default();
                 let tasks = self.state.tasks().map(|task| (task.id, Sample::default())).collect();
                 let traffic =
-                    Sample::default().with(Figure::ConnectionRate, clients).with(Figure::Connections, 1.0);
+                    Sample::default().with(Figure::Requests, clients).with(Figure::Connections, 1.0);
                 let figures =
                     NodeFigures { tasks, traffic: vec![("web".into(), traffic)], ..NodeFigures::default() };
                 assert!(board.take(NODE, figures, self.now));

@@ -40,13 +40,13 @@ impl LatencyMemory {
         now: Timestamp,
     ) -> Option<Recommendation> {
         let rates: Vec<f64> =
-            load.tasks.iter().filter_map(|task| task.value(Figure::ConnectionRate, now)).collect();
+            load.tasks.iter().filter_map(|task| task.value(Figure::Requests, now)).collect();
         let requests: f64 = rates.iter().sum();
         let (mut answers, mut waited) = (0.0, 0.0);
         for task in load.tasks {
             let Some(latency) = task.value(Figure::Latency, now) else { continue };
             // A task with a latency has answered once at least since the sample before.
-            let rate = task.value(Figure::ConnectionRate, now).unwrap_or_default().max(1.0 / PERIOD);
+            let rate = task.value(Figure::Requests, now).unwrap_or_default().max(1.0 / PERIOD);
             answers += rate;
             waited += rate * latency;
         }

@@ -101,7 +101,7 @@ impl ServiceLoad<'_> {
         // Connections that come and go between two samples are only seen in their rate.
         let is_silent = |figure: &Figure| self.tasks.iter().all(|task| task.value(*figure, now) == Some(0.0));
         let without_clients = is_published(&self.service.spec)
-            .then(|| [Figure::Connections, Figure::ConnectionRate].iter().all(is_silent));
+            .then(|| [Figure::Connections, Figure::Requests].iter().all(is_silent));
         let without_work = options.outside.as_ref().map(|_| self.outside() == Some(0.0));
         let mut known = without_clients.into_iter().chain(without_work).peekable();
         !self.waiting && !self.is_partial && known.peek().is_some() && known.all(|is_silent| is_silent)
@@ -118,7 +118,7 @@ impl ServiceLoad<'_> {
                 Some(target) if missing < self.tasks.len() => {
                     let low = values().sum::<f64>() / target;
                     let is_unsure =
-                        self.is_partial && matches!(figure, Figure::Connections | Figure::ConnectionRate);
+                        self.is_partial && matches!(figure, Figure::Connections | Figure::Requests);
                     let least = if is_unsure { self.tasks.len() as f64 } else { 0.0 };
                     measured.add(figure.name(), Need { low, high: (low + missing as f64).max(least) });
                 }

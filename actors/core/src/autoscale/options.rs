@@ -70,7 +70,7 @@ impl ScaleOptions {
                 "cpu" => drop(options.targets.insert(Figure::Cpu, share()?)),
                 "memory" => drop(options.targets.insert(Figure::Memory, share()?)),
                 "connections" => drop(options.targets.insert(Figure::Connections, number()?)),
-                "requests" => drop(options.targets.insert(Figure::ConnectionRate, number()?)),
+                "requests" => drop(options.targets.insert(Figure::Requests, number()?)),
                 "latency" => {
                     let latency =
                         read_latency(text).ok_or_else(|| wrong("a time up to an hour, such as 250ms,"))?;
@@ -131,7 +131,7 @@ impl ScaleOptions {
                         "it is a share of what a task reserves, and that is nothing: add --reserve-{name} or --limit-{name}"
                     )
                 }
-                Figure::Connections | Figure::ConnectionRate | Figure::Latency if !is_published => {
+                Figure::Connections | Figure::Requests | Figure::Latency if !is_published => {
                     "it is measured at published ports, and there are none: publish one in mode ingress"
                         .to_owned()
                 }

@@ -21,7 +21,7 @@ const VALUE_MAX: f32 = 1e18;
 /// What clients do at published ports, as sums.
 const TRAFFIC: [Figure; 7] = [
     Figure::Connections,
-    Figure::ConnectionRate,
+    Figure::Requests,
     Figure::Refused,
     Figure::Received,
     Figure::Sent,
@@ -67,7 +67,7 @@ impl Sums {
         }
         if let Some(latency) = sample.get(Figure::Latency) {
             // Who has many clients counts for more.
-            let weight = sample.get(Figure::ConnectionRate).unwrap_or_default().max(f32::EPSILON);
+            let weight = sample.get(Figure::Requests).unwrap_or_default().max(f32::EPSILON);
             self.answers = (self.answers.0 + weight, self.answers.1 + weight * latency);
         }
     }
@@ -258,7 +258,7 @@ mod tests {
     }
 
     fn figures(task: u128, cpu: f32, rate: f32, latency: f32) -> NodeFigures {
-        let traffic = Sample::default().with(Figure::ConnectionRate, rate).with(Figure::Latency, latency);
+        let traffic = Sample::default().with(Figure::Requests, rate).with(Figure::Latency, latency);
         NodeFigures {
             node: Sample::default(),
             tasks: vec![(TaskId::from_u128(task), Sample::default().with(Figure::Cpu, cpu))],
@@ -273,7 +273,7 @@ mod tests {
         assert!(board.take(node(1), figures(1, 0.5, 30.0, 0.1), now));
         assert!(board.take(node(2), figures(2, 1.0, 10.0, 0.5), now));
         let web = board.services(&state, now)[&WEB];
-        assert_eq!((web.get(Figure::Cpu), web.get(Figure::ConnectionRate)), (Some(1.5), Some(40.0)));
+        assert_eq!((web.get(Figure::Cpu), web.get(Figure::Requests)), (Some(1.5), Some(40.0)));
         assert!((web.get(Figure::Latency).unwrap() - 0.2).abs() < 1e-6, "{web:?}");
         assert_eq!((web.get(Figure::Memory), web.get(Figure::Restarts)), (None, Some(0.0)));
     }

@@ -27,8 +27,8 @@ pub enum Figure {
     Disk,
     /// Open connections of clients.
     Connections,
-    /// New connections a second.
-    ConnectionRate,
+    /// Requests a second where HTTP/1 is spoken, else new connections.
+    Requests,
     /// Seconds until the first byte of an answer, on average.
     Latency,
     /// Connections a second that no task took.
@@ -39,7 +39,7 @@ pub enum Figure {
     Sent,
     /// Tasks that ended by themselves since the sample before.
     Restarts,
-    /// Answers a second, where HTTP/1 is spoken: an estimate by samples.
+    /// Answers a second, where HTTP/1 is spoken.
     Answers,
     /// Of those, with a status from 500 on.
     Errors,
@@ -51,7 +51,7 @@ impl Figure {
         Self::Memory,
         Self::Disk,
         Self::Connections,
-        Self::ConnectionRate,
+        Self::Requests,
         Self::Latency,
         Self::Refused,
         Self::Received,
@@ -69,7 +69,7 @@ impl Figure {
             Self::Memory => "memory",
             Self::Disk => "disk",
             Self::Connections => "connections",
-            Self::ConnectionRate => "requests",
+            Self::Requests => "requests",
             Self::Latency => "latency",
             Self::Refused => "refused",
             Self::Received => "received",

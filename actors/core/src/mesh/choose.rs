@@ -31,3 +31,10 @@ pub fn choose(
     });
     rated.min_by_key(|(rate, _)| *rate).map(|(_, backend)| &**backend)
 }
+
+/// Whether a kept connection should leave a backend that has `open` of them, itself included, for another one. With a difference of one the two
+/// would only change places.
+#[must_use]
+pub fn is_relieved_by(open: u32, other: Load) -> bool {
+    !other.failed && open.saturating_sub(other.open) >= 2
+}

@@ -10,7 +10,7 @@ mod routes;
 mod tests;
 
 pub use backends::{Backend, BackendChange, Backends};
-pub use choose::{Load, choose};
+pub use choose::{Load, choose, is_relieved_by};
 pub use places::{PLACE_LABEL, at_host, may_meet, place, place_text, read_places};
 pub use route_changes::{RouteChange, RoutePatch, Routes};
 pub use route_table::{DirtyRoutes, RouteTable};

@@ -382,3 +382,10 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_kept_connection_moves_only_where_that_evens_backends_out() {
+    let with = |open| Load { open, ..Load::default() };
+    assert_eq!([0, 2, 3, 4, 9].map(|open| is_relieved_by(4, with(open))), [true, true, false, false, false]);
+    assert!(!is_relieved_by(4, Load { failed: true, ..with(0) }));
+}

@@ -28,7 +28,7 @@ const POINTS_MAX: u32 = 300;
 const SHOWN: [(Figure, &str); 11] = [
     (Figure::Cpu, "Processors"),
     (Figure::Memory, "Memory"),
-    (Figure::ConnectionRate, "Connections a second"),
+    (Figure::Requests, "Requests a second"),
     (Figure::Latency, "First byte"),
     (Figure::Answers, "Answers a second"),
     (Figure::Errors, "Errors a second"),

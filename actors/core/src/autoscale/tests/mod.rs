@@ -100,7 +100,7 @@ impl Simulated {
     /// A sample's time passes, in which the tasks share so many connections.
     fn pass(&mut self, connections: f64) -> Decision {
         let share = self.share(connections);
-        self.pass_with(Sample::default().with(Figure::Connections, share).with(Figure::ConnectionRate, share))
+        self.pass_with(Sample::default().with(Figure::Connections, share).with(Figure::Requests, share))
     }
 
     /// So many minutes pass with this load. The decisions that changed something are returned.

@@ -78,7 +78,7 @@ fn a_latency_leads_to_a_number_that_stays() {
                 let mut changes = Vec::new();
                 for sample in 0..20 * 240 {
                     let share = web.share(requests);
-                    let sampled = Sample::default().with(Figure::ConnectionRate, share);
+                    let sampled = Sample::default().with(Figure::Requests, share);
                     let decision = web.pass_with(sampled.with(Figure::Latency, latency(share)));
                     changes.extend(decision.replicas.map(|_| (sample / 240, decision.to_string())));
                 }
