@@ -10,15 +10,12 @@ use shoal_core::store::State;
 
 /// Within this a service turns from growing to shrinking, or back, once at most.
 const CALM: Duration = Duration::from_secs(600);
-/// That a load comes and goes as fast is only learnt when it does, and then remembered for so long.
-const LEARNT: Duration = Duration::from_secs(24 * 3_600);
 
 #[derive(Debug, Default)]
 struct Seen {
     newest: Timestamp,
     way: Option<Ordering>,
     turned_at: Option<Timestamp>,
-    swung_at: Option<Timestamp>,
     count: u64,
 }
 
@@ -47,10 +44,9 @@ impl Scaling {
             let way = status.to.cmp(&status.from);
             if seen.way.replace(way).is_some_and(|before| before != way) {
                 let turned_at = seen.turned_at.replace(status.at);
-                let swings = turned_at.is_some_and(|at| status.at.since(at) < CALM);
-                if swings && seen.swung_at.replace(status.at).is_some_and(|at| status.at.since(at) < LEARNT) {
+                if turned_at.is_some_and(|at| status.at.since(at) < CALM) {
                     let why = &status.why;
-                    found.push(format!("{name} swings: it turned twice within 10 min again, because {why}"));
+                    found.push(format!("{name} swings: it turned twice within 10 min, because {why}"));
                 }
             }
         }
@@ -101,6 +97,6 @@ mod tests {
         };
         let found = [(1, 2, 4), (2, 4, 5), (20, 5, 3), (29, 3, 4), (38, 4, 2), (60, 2, 1), (70, 1, 6)]
             .map(|(minute, from, to)| scale(minute, from, to));
-        assert_eq!(found, [0, 0, 0, 0, 1, 1, 1]);
+        assert_eq!(found, [0, 0, 0, 1, 1, 1, 1]);
     }
 }

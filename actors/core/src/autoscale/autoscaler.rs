@@ -42,6 +42,10 @@ pub enum Waking {
 }
 
 impl Autoscaler {
+    fn scaler(&mut self, state: &State, service: &Service) -> &mut Scaler {
+        self.scalers.entry(service.id).or_insert_with(|| begun(state, service))
+    }
+
     /// A client waits at a published port of a service, and no task takes it.
     pub fn wake(&mut self, state: &State, service: ServiceId, now: Timestamp) -> Waking {
         let Some(service) = state.service(service) else { return Waking::Refused };
@@ -49,7 +53,7 @@ impl Autoscaler {
             Ok(Some(options)) if options.min == 0 => options,
             _ => return Waking::Refused,
         };
-        let scaler = self.scalers.entry(service.id).or_default();
+        let scaler = self.scaler(state, service);
         if !matches!(service.spec.mode, ServiceMode::Replicated { replicas: 0 }) {
             scaler.awaited(now);
             return Waking::Held(options.hold);
@@ -85,9 +89,7 @@ impl Autoscaler {
             let outside = outside.get(&service.id).copied();
             let is_partial = measured.is_partial;
             let load = ServiceLoad { service, tasks: &tasks, outside, waiting: false, is_partial };
-            let scaler = self.scalers.entry(service.id);
-            let scaler = scaler.or_insert_with(|| Scaler::begun(changed_by_person(state, service)));
-            let decision = scaler.decide(&options, &load, now);
+            let decision = self.scaler(state, service).decide(&options, &load, now);
             actions.extend(scale(state, service, &decision, now));
         }
         actions
@@ -116,6 +118,11 @@ pub fn preview<'a>(
         (service, Scaler::default().decide(&options, &load, now))
     };
     scaled.map(decide).collect()
+}
+
+/// A scaler that knows no more than the state does.
+fn begun(state: &State, service: &Service) -> Scaler {
+    Scaler::begun(changed_by_person(state, service), state.scale(service.id).map(|newest| &**newest))
 }
 
 /// When a person last changed a service after its load had, for a leader that has not seen it. That it was created is no choice of a number.

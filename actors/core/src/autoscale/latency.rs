@@ -20,17 +20,23 @@ const GROWTH_MAX: f64 = 1.5;
 const LOW: f64 = 0.7;
 /// By fewer requests between two samples nothing grows: one slow answer at night is no load.
 const REQUESTS_MIN: f64 = 10.0;
-/// Of the requests that were too many.
+/// Of the requests that were too many; less of them if they were far too many.
 const SAFE: f64 = 0.8;
 
 /// What is remembered of a service's latency.
 #[derive(Debug, Clone, Default)]
 pub(super) struct LatencyMemory {
-    /// When the latency was last above its target, and how many requests a second each task had then.
-    too_many: Option<(Timestamp, f64)>,
+    /// When the latency was last above its target, and how many requests a second a task can have, to judge by what it had then.
+    safe: Option<(Timestamp, f64)>,
 }
 
 impl LatencyMemory {
+    /// How many tasks are known to be needed for so many requests a second.
+    pub(super) fn need(&self, requests: f64, now: Timestamp) -> f64 {
+        let safe = self.safe.filter(|(at, _)| at.waits(REMEMBERED, now).is_some());
+        safe.map_or(0.0, |(_, safe)| requests / safe)
+    }
+
     /// How many tasks a service with so many replicas, one at least, should have for this latency in seconds. None if it is not known.
     pub(super) fn recommend(
         &mut self,
@@ -56,14 +62,14 @@ impl LatencyMemory {
         }
         let ratio = if answers == 0.0 { 0.0 } else { waited / answers / target };
         let tasks = if ratio > 1.0 + TOLERANCE && !is_quiet {
-            self.too_many = Some((now, requests / rates.len() as f64));
+            let growth = ratio.min(GROWTH_MAX);
+            self.safe = Some((now, requests / rates.len() as f64 * SAFE.min(1.0 / growth)));
             let settled = load.tasks.iter().filter(|task| task.has_settled(now)).count() as f64;
-            tasks_for(settled * ratio.min(GROWTH_MAX)).max(replicas)
+            tasks_for(settled * growth).max(replicas)
         } else if ratio > LOW {
             replicas
         } else {
-            let too_many = self.too_many.filter(|(at, _)| at.waits(REMEMBERED, now).is_some());
-            let least = too_many.map_or(0, |(_, too_many)| tasks_for(requests / (too_many * SAFE)));
+            let least = tasks_for(self.need(requests, now));
             (replicas - (replicas / 10).max(1)).max(least).min(replicas)
         };
         Some(Recommendation { tasks, signal: Figure::Latency.name(), percent: percent(ratio) })

@@ -5,8 +5,9 @@
 //! - *Up*: by the average of 60 s, and not for less than 10 %. A newest sample that alone needs twice what is there decides at once. Replicas
 //!   double with each sample at most, or grow by 4.
 //! - *Down*: to the highest need of the last 5 min, once needs have been known for as long: a new leader watches first.
-//! - *Swings*: a service that has to grow again within 10 min after it began to shrink looks back 30 min from then on, for a day. A load that
-//!   comes and goes every 10 min would turn it twice each time otherwise.
+//! - *Swings*: replicas turn once in 10 min at most under a load that comes in waves. They do not shrink within 10 min after they turned to growing,
+//!   nor below what may be needed within 10 min after they turned to shrinking (`outlook.rs`). A leap cannot be foreseen, and gets its tasks: a
+//!   service that had to grow again so soon looks back 30 min from then on, for a day.
 //! - *Missing figures*: no load for growing, and a full one for shrinking. While a signal says nothing at all, nothing shrinks.
 //! - *Latency*: has rules of its own (`latency.rs`), as it is not proportional to load.
 //! - *Zero*: after 90 s without a client, where the minimum is 0, and up again as soon as one waits. Clients are those of published ports:
@@ -22,6 +23,7 @@ mod autoscaler;
 mod latency;
 mod load;
 mod options;
+mod outlook;
 mod reason;
 mod scaler;
 #[cfg(test)]

@@ -24,6 +24,10 @@ pub enum Reason {
     },
     /// What was needed within the last minutes could be needed again.
     HighestNeed { minutes: u64 },
+    /// The load has not come to rest, and may need as many again soon.
+    MayReturn,
+    /// It turned from shrinking to growing not long ago.
+    JustGrown,
     /// The load has not been known for long enough to shrink by it.
     Watching,
     /// The label allows no other number.
@@ -78,6 +82,8 @@ impl fmt::Display for Reason {
             }
             Self::Load { signal, percent } => write!(f, "{signal} is at {percent} % of its target"),
             Self::HighestNeed { minutes } => write!(f, "the most that the last {minutes} min needed"),
+            Self::MayReturn => f.write_str("its load may need as many again within 10 min"),
+            Self::JustGrown => f.write_str("it began to grow less than 10 min ago"),
             Self::Watching => f.write_str("its load is watched for 5 min before it shrinks"),
             Self::Limits { min, max } => write!(f, "shoal.scale allows {min} to {max}"),
             Self::ClientWaits => f.write_str("a client waits"),

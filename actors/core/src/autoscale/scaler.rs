@@ -7,12 +7,15 @@ use std::time::Duration;
 use super::latency::LatencyMemory;
 use super::load::{Need, ServiceLoad};
 use super::options::ScaleOptions;
+use super::outlook;
 use super::reason::{Decision, Reason};
 use crate::figures::{Figure, SAMPLE_EVERY, TELL_EVERY};
-use crate::model::{Service, ServiceMode, Timestamp};
+use crate::model::{ScaleStatus, Service, ServiceMode, Timestamp};
 
 /// Replicas stay if the need differs by no more; a little above a tenth, as figures are rounded.
 pub(super) const TOLERANCE: f64 = 0.1001;
+/// The same for growing soon after a turn to shrinking: noise is no reason to turn again.
+const TURN_TOLERANCE: f64 = 0.25;
 /// Over so long needs are averaged, and so long a burst lasts.
 const AVERAGED: Duration = Duration::from_secs(60);
 /// A newest sample that needs so many times what is there is a burst, which Knative calls panic.
@@ -21,8 +24,10 @@ const BURST: f64 = 2.0;
 const WINDOW: Duration = Duration::from_secs(300);
 /// The same while the load is known to swing.
 const LONG_WINDOW: Duration = Duration::from_secs(1800);
-/// A service that has to grow again so soon after its first step down flaps: its load swings.
-const FLAPPING: Duration = Duration::from_secs(600);
+/// Between two turns from growing to shrinking or back. A service that has to grow again sooner flaps.
+const CALM: Duration = Duration::from_secs(600);
+/// For so long after the first step down no more tasks shall be needed: longer, as means lag and noise hides where a load was lowest.
+const AHEAD: Duration = Duration::from_secs(720);
 /// How long it is remembered what went wrong, by too few tasks. Loads repeat daily.
 pub(super) const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
 /// A person's number stays for so long.
@@ -47,6 +52,21 @@ struct PastNeed {
     need: Need,
     /// How many tasks were recommended then, by all signals.
     tasks: u64,
+    /// The need by the mean of a minute: without rounding and tolerance it shows where the load goes.
+    level: f64,
+    /// A second, of all tasks.
+    requests: f64,
+}
+
+/// Which way replicas went last.
+#[derive(Debug, Clone, Copy, Default)]
+enum Course {
+    #[default]
+    Unchanged,
+    /// With the time of the turn, if they shrank before.
+    Growing(Option<Timestamp>),
+    /// With the time of the first step.
+    Shrinking(Timestamp),
 }
 
 /// What the leader remembers of one service's load, in some kilobytes. A new leader begins with an empty one.
@@ -56,9 +76,8 @@ pub struct Scaler {
     past: VecDeque<PastNeed>,
     /// When the newest sample alone last needed twice what was there, and the most tasks that a sample has needed since.
     burst: Option<(Timestamp, f64)>,
-    /// When it began to shrink, if it has not grown since.
-    shrinks_since: Option<Timestamp>,
-    /// When it last had to grow again soon after that.
+    course: Course,
+    /// When it last had to grow again soon after it began to shrink.
     flapped_at: Option<Timestamp>,
     latency: LatencyMemory,
     /// Since when nobody uses the service.
@@ -89,9 +108,14 @@ impl Scaler {
         Decision { from, replicas: (to != from).then_some(to), reason }
     }
 
-    /// Begin with a number that a person chose at this time, as far as that is written down.
-    pub(super) fn begun(person_at: Option<Timestamp>) -> Self {
-        Self { person_at, ..Self::default() }
+    /// Go on from what is written down: when a person chose the number, and the newest change by load, which may have been a turn.
+    pub(super) fn begun(person_at: Option<Timestamp>, newest: Option<&ScaleStatus>) -> Self {
+        let course = match newest {
+            None => Course::Unchanged,
+            Some(change) if change.to > change.from => Course::Growing(Some(change.at)),
+            Some(change) => Course::Shrinking(change.at),
+        };
+        Self { course, person_at, ..Self::default() }
     }
 
     /// A client waits for a task that is on its way.
@@ -184,14 +208,20 @@ impl Scaler {
         let has_failed = newest.has_failed || !is_latency_known;
         // What a silent signal needs is not known: it is taken to need what was needed before.
         let before = self.past.back().filter(|_| has_failed).map_or(0, |past| past.tasks);
-        self.past.push_back(PastNeed { at: now, need: newest.need, tasks: tasks.max(before) });
+        let level = self.average(newest.need, now).high;
+        let requests = load.tasks.iter().filter_map(|task| task.value(Figure::Requests, now)).sum();
+        self.past.push_back(PastNeed {
+            at: now,
+            need: newest.need,
+            tasks: tasks.max(before),
+            level,
+            requests,
+        });
         let because = Reason::Load { signal: highest.signal, percent: highest.percent };
         let needs_fewer = newest.need.low < replicas as f64 * (1.0 - TOLERANCE);
         match tasks.cmp(&replicas) {
             Ordering::Greater => {
-                if self.shrinks_since.take().is_some_and(|since| now.since(since) < FLAPPING) {
-                    self.flapped_at = Some(now);
-                }
+                self.grows(now);
                 (tasks.min(replicas + replicas.max(ADDED_MAX)), because)
             }
             Ordering::Equal if highest.tasks > tasks => {
@@ -213,18 +243,17 @@ impl Scaler {
         now: Timestamp,
     ) -> Recommendation {
         let there = replicas as f64;
-        let (fewer, more) = (there * (1.0 - TOLERANCE), there * (1.0 + TOLERANCE));
+        let above = if self.has_just_shrunk(now) { TURN_TOLERANCE } else { TOLERANCE };
+        let (fewer, more) = (there * (1.0 - TOLERANCE), there * (1.0 + above));
         // Tasks that were added for a burst say nothing for a while, so what it needed is remembered, unless it is over.
         let burst = self.burst.filter(|(at, _)| at.waits(AVERAGED, now).is_some() && newest.high >= fewer);
         let since = if newest.low >= there * BURST { Some(now) } else { burst.map(|(since, _)| since) };
         self.burst = since.map(|since| (since, burst.map_or(0.0, |(_, need)| need).max(newest.low)));
+        let average = self.average(newest, now);
         let (low, high) = match self.burst {
             Some((_, need)) => (need, need.max(there)),
-            None => {
-                let average = self.average(newest, now);
-                // Nothing grows by a load that has gone.
-                (average.low.min(newest.low), average.high)
-            }
+            // Nothing grows by a load that has gone.
+            None => (average.low.min(newest.low), average.high),
         };
         let need = if low > more {
             low
@@ -246,20 +275,50 @@ impl Scaler {
         Need { low: sum.low / count, high: sum.high / count }
     }
 
-    /// Down to what was needed within the last minutes, if that is known.
+    fn has_just_shrunk(&self, now: Timestamp) -> bool {
+        matches!(self.course, Course::Shrinking(since) if since.waits(CALM, now).is_some())
+    }
+
+    fn grows(&mut self, now: Timestamp) {
+        if self.has_just_shrunk(now) {
+            self.flapped_at = Some(now);
+        }
+        self.course = Course::Growing(match self.course {
+            Course::Unchanged => None,
+            Course::Growing(turned_at) => turned_at,
+            Course::Shrinking(_) => Some(now),
+        });
+    }
+
+    /// Down to what was needed within the last minutes, if that is known, and to no less than the next ones may need.
     fn shrink(&mut self, replicas: u64, now: Timestamp) -> (u64, Reason) {
         let swings = self.flapped_at.is_some_and(|at| at.waits(REMEMBERED, now).is_some());
         let window = if swings { LONG_WINDOW } else { WINDOW };
         let recent = self.past.iter().filter(|past| now.since(past.at) <= window);
         let highest = recent.map(|past| past.tasks).max().unwrap_or(replicas);
         let is_known = self.past.front().is_some_and(|oldest| now.since(oldest.at) >= WINDOW);
-        if highest < replicas && !is_known {
+        let needed = Reason::HighestNeed { minutes: window.as_secs() / 60 };
+        if highest >= replicas {
+            return (replicas, needed);
+        }
+        if !is_known {
             return (replicas, Reason::Watching);
         }
-        if highest < replicas {
-            self.shrinks_since.get_or_insert(now);
+        let since = match self.course {
+            Course::Growing(Some(at)) if at.waits(CALM, now).is_some() => {
+                return (replicas, Reason::JustGrown);
+            }
+            Course::Shrinking(since) => since,
+            Course::Growing(_) | Course::Unchanged => now,
+        };
+        let level = |past: &PastNeed| past.level.max(self.latency.need(past.requests, now));
+        let levels = self.past.iter().rev().map(|past| (now.since(past.at), level(past)));
+        let expected =
+            since.waits(AHEAD, now).map_or(0, |end| tasks_for(outlook::highest(levels, end.since(now))));
+        if expected < replicas {
+            self.course = Course::Shrinking(since);
         }
-        (highest.min(replicas), Reason::HighestNeed { minutes: window.as_secs() / 60 })
+        if expected > highest { (expected.min(replicas), Reason::MayReturn) } else { (highest, needed) }
     }
 
     #[cfg(test)]

@@ -39,7 +39,7 @@ fn each_decision_says_why() {
     web.pass(20.0);
     assert_eq!(web.minutes(2, 20.0), [""; 0]);
     assert_eq!(web.pass(20.0).to_string(), "stays at 12: the most that the last 5 min needed");
-    assert_eq!(web.minutes(4, 20.0).last().unwrap(), "5 -> 2: the most that the last 5 min needed");
+    assert_eq!(web.minutes(4, 20.0).last().unwrap(), "12 -> 2: the most that the last 5 min needed");
     assert_eq!(web.minutes(1, 9000.0).len(), 4);
     let last = web.minutes(2, 9000.0);
     assert_eq!(last.last().unwrap(), "96 -> 100: connections are at 938 % of their target");

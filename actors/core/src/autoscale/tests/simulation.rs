@@ -1,8 +1,11 @@
 //! Loads that change or stay for hours, and any figures at all.
 
 use proptest::prelude::*;
+use rand::{Rng as _, SeedableRng as _};
+use rand_chacha::ChaCha8Rng;
 
 use super::*;
+use crate::model::ScaleStatus;
 
 const BY_CONNECTIONS: [(&str, &str); 2] = [("shoal.scale", "1..200"), ("shoal.scale.connections", "10")];
 
@@ -33,11 +36,11 @@ fn a_peak_between_two_samples_is_no_reason_to_grow_on() {
     assert_eq!(web.minutes(4, 30.0), [""; 0]);
 }
 
-/// Seconds between each two decisions that turned round, within 12 hours.
-fn turns(web: &mut Simulated, load: impl Fn(f64) -> f64) -> Vec<u64> {
+/// Seconds between each two decisions that turned round, within 12 hours. `pass` is given the seconds so far.
+fn turns(mut pass: impl FnMut(f64) -> Decision) -> Vec<u64> {
     let (mut grew, mut turned, mut turns) = (None, None, Vec::new());
     for sample in 0..12 * 240u64 {
-        let decision = web.pass(load(sample as f64 * 15.0));
+        let decision = pass(sample as f64 * 15.0);
         let Some(replicas) = decision.replicas else { continue };
         let grows = replicas > decision.from;
         if grew.is_some_and(|grew| grew != grows) {
@@ -49,18 +52,71 @@ fn turns(web: &mut Simulated, load: impl Fn(f64) -> f64) -> Vec<u64> {
     turns
 }
 
+fn wave(seconds: f64, minutes: f64) -> f64 {
+    (seconds / (minutes * 60.0) * std::f64::consts::TAU).sin()
+}
+
+/// The period in minutes, the mean, and the part of that by which a load swings.
+fn waves() -> impl Iterator<Item = (f64, f64, f64)> {
+    let shapes = [(30.0, 0.8), (100.0, 0.2), (100.0, 0.5), (250.0, 0.8), (1000.0, 0.95)];
+    let periods = (2..=45).chain([60, 120, 240]).map(f64::from);
+    periods.flat_map(move |minutes| shapes.map(|(level, height)| (minutes, level, height)))
+}
+
 #[test]
 fn a_load_that_swings_turns_replicas_once_in_ten_minutes() {
-    for minutes in [2, 4, 5, 6, 7, 8, 10, 12, 15, 20, 25, 30, 32, 35, 37, 40, 45, 60, 120, 240] {
-        let wave = |seconds: f64| (seconds / (f64::from(minutes) * 60.0) * std::f64::consts::TAU).sin();
-        for (level, height) in [(30.0, 0.8), (100.0, 0.2), (100.0, 0.5), (250.0, 0.8), (1000.0, 0.95)] {
+    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    for (minutes, level, height) in waves() {
+        for noise in [0.0, 0.05] {
             let mut web = Simulated::new(3, &BY_CONNECTIONS);
-            let turns = turns(&mut web, |seconds| level * (1.0 + height * wave(seconds)));
-            // That a load swings is known once it has come back.
-            let hasty = turns.iter().filter(|seconds| **seconds < 600).count();
-            assert!(hasty <= 1, "{minutes} min, {level} ± {height}: {turns:?}");
+            let turns = turns(|seconds| {
+                let load = level * (1.0 + height * wave(seconds, minutes));
+                web.pass(load * (1.0 + rng.random_range(-noise..=noise)))
+            });
+            let name = format!("{minutes} min, {level} ± {height}, noise {noise}: {turns:?}");
+            assert!(turns.iter().all(|seconds| *seconds >= 600), "{name}");
+            assert!(minutes < 60.0 || turns.len() >= 4, "a slow wave is not followed: {name}");
         }
     }
+}
+
+#[test]
+fn a_latency_that_swings_turns_replicas_once_in_ten_minutes() {
+    for (minutes, level, height) in waves() {
+        let mut web = Simulated::new(1, &[("shoal.scale", "1..100"), ("shoal.scale.latency", "50ms")]);
+        let turns = turns(|seconds| {
+            let share = web.share(level * (1.0 + height * wave(seconds, minutes)));
+            web.pass_with(
+                Sample::default().with(Figure::Requests, share).with(Figure::Latency, latency(share)),
+            )
+        });
+        assert!(turns.iter().all(|seconds| *seconds >= 600), "{minutes} min, {level} ± {height}: {turns:?}");
+    }
+}
+
+#[test]
+fn a_noisy_load_that_has_fallen_lets_its_tasks_go() {
+    for seed in 0..50 {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let mut web = Simulated::new(40, &BY_CONNECTIONS);
+        web.minutes(30, 400.0);
+        for _ in 0..20 * 4 {
+            web.pass(rng.random_range(80.0..120.0));
+        }
+        assert!(web.replicas() <= 13, "seed {seed}: {}", web.replicas());
+    }
+}
+
+#[test]
+fn leaps_get_their_tasks_at_once_and_that_they_come_again_is_learnt() {
+    let mut web = Simulated::new(2, &BY_CONNECTIONS);
+    let turns = turns(|seconds| {
+        let is_high = seconds % 720.0 < 120.0;
+        let decision = web.pass(if is_high { 60.0 } else { 20.0 });
+        assert!(!is_high || web.replicas() == 6, "{decision}");
+        decision
+    });
+    assert_eq!(turns.len(), 1, "{turns:?}");
 }
 
 /// How long requests wait and are worked at, in seconds, at a task that has so many a second and could do a hundred.
@@ -138,6 +194,27 @@ proptest! {
             }
         }
         prop_assert!(web.scaler.remembered() <= 181);
+    }
+
+    #[test]
+    fn no_sine_turns_replicas_twice_in_ten_minutes_whoever_leads(
+        (minutes, phase) in (1.0f64..90.0, 0.0f64..5400.0),
+        (level, height) in (10.0f64..1000.0, 0.0f64..=1.0),
+        replicas in 1u64..200,
+        reign in 10u64..1000,
+    ) {
+        let (mut web, mut newest) = (Simulated::new(replicas, &BY_CONNECTIONS), None);
+        let turns = turns(|seconds| {
+            if (seconds as u64).is_multiple_of(reign * 15) {
+                web.scaler = Scaler::begun(None, newest.as_ref());
+            }
+            let decision = web.pass(level * (1.0 + height * wave(seconds + phase, minutes)));
+            if let Some(to) = decision.replicas {
+                newest = Some(ScaleStatus { at: web.now, from: decision.from, to, why: String::new() });
+            }
+            decision
+        });
+        prop_assert!(turns.iter().all(|seconds| *seconds >= 600), "{turns:?}");
     }
 
     #[test]
