@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{Fuse, FutureExt as _, join_all};
 use shoal_core::autoscale::{Autoscaler, Waking, urls};
 use shoal_core::figures::SAMPLE_EVERY;
 use shoal_core::model::{ServiceId, Timestamp};
@@ -32,20 +33,27 @@ pub type AskNumber = Arc<dyn Fn(String) -> BoxFuture<'static, Option<f64>> + Sen
 struct Outside {
     ask: AskNumber,
     asked: Timestamp,
+    /// Awaited beside the clients that wake services: an address that hangs holds up none of them.
+    answers: Fuse<BoxFuture<'static, BTreeMap<ServiceId, f64>>>,
     numbers: BTreeMap<ServiceId, f64>,
 }
 
 impl Outside {
-    async fn look(&mut self, state: &State, now: Timestamp) {
-        if now.since(self.asked) < SAMPLE_EVERY {
+    fn new(ask: AskNumber) -> Self {
+        Self { ask, asked: Timestamp(0), answers: Fuse::terminated(), numbers: BTreeMap::new() }
+    }
+
+    /// Begin to ask, if it is time.
+    fn look(&mut self, state: &State, now: Timestamp) {
+        if self.asked.waits(SAMPLE_EVERY, now).is_some() {
             return;
         }
         self.asked = now;
-        let answers = urls(state).map(|(service, url)| {
+        let answers = join_all(urls(state).map(|(service, url)| {
             let answer = tokio::time::timeout(ASK_MAX, (self.ask)(url));
             async move { Some((service, answer.await.ok().flatten()?)) }
-        });
-        self.numbers = futures_util::future::join_all(answers).await.into_iter().flatten().collect();
+        }));
+        self.answers = answers.map(|answers| answers.into_iter().flatten().collect()).boxed().fuse();
     }
 }
 
@@ -85,17 +93,22 @@ pub(crate) async fn run(
     mut waiting: mpsc::Receiver<Waiting>,
 ) {
     let (mut autoscaler, mut term) = (Autoscaler::default(), None);
-    let mut outside = Outside { ask, asked: Timestamp(0), numbers: BTreeMap::new() };
+    let mut outside = Outside::new(Arc::clone(&ask));
     let mut look_at = settled(&clock);
     loop {
         let client = tokio::select! {
+            biased;
+            numbers = &mut outside.answers => {
+                outside.numbers = numbers;
+                continue;
+            }
             () = tokio::time::sleep_until(look_at) => None,
             Some(client) = waiting.recv() => Some(client),
         };
         let leads = raft.leads();
         if leads != term {
             // What another leader saw is not known.
-            (autoscaler, term) = (Autoscaler::default(), leads);
+            (autoscaler, outside, term) = (Autoscaler::default(), Outside::new(Arc::clone(&ask)), leads);
         }
         if let Some(Waiting { service, answer }) = client {
             // Whose question is dropped asks again, the next leader.
@@ -117,7 +130,7 @@ pub(crate) async fn run(
         if term.is_none() {
             continue;
         }
-        outside.look(&raft.state(), clock()).await;
+        outside.look(&raft.state(), clock());
         for action in autoscaler.decide(&raft.state(), &figures.board(clock()), &outside.numbers, clock()) {
             act(&raft, term, &clock, action).await;
         }

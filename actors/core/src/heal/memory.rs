@@ -7,21 +7,53 @@ use rand::RngCore;
 
 use super::HealOptions;
 use crate::figures::{Board, Figure};
-use crate::model::{Author, Note, Rule, Service, ServiceId, Task, TaskId, TaskState, Timestamp};
+use crate::model::{Author, Change, Note, Rule, Service, ServiceId, Task, TaskId, TaskState, Timestamp};
 use crate::plan::{Action, Step};
 use crate::store::{Expect, NewTask, ObjectId, State, Write};
 use crate::trends::readable;
 
-/// A task is replaced once its memory has been as full for so long.
+/// A task is replaced once its memory has been as full for so long, or sooner if it would not last so long.
 const FULL_FOR: Duration = Duration::from_mins(5);
-/// Between two replacements of a service.
+/// What grows for less is no leak, but a peak.
+const GROWS_FOR: Duration = Duration::from_secs(10);
+/// Of its limit: a task that was found full leaks if it grows by so much.
+const GROWTH_MIN: f64 = 0.005;
+/// Between two replacements of a service, unless a task would die meanwhile.
 const REST: Duration = Duration::from_mins(5);
-/// A task that is full so soon after its start would be again: its limit is too low, and no successor helps.
+/// A successor that is full sooner after its start has hardly helped.
 const AGE_MIN: Duration = Duration::from_mins(30);
+/// Such young tasks are replaced until there were so many replacements since a person changed the service.
+const TRIES_MAX: usize = 3;
 
-/// Since when tasks are full.
+/// A task that is above its share of the limit.
+#[derive(Debug, Clone, Copy)]
+struct Full {
+    since: Timestamp,
+    /// Whether it was seen with less just before. If not, as by a new leader, it may always have been full.
+    had_room: bool,
+    /// Parts of its limit: then, and now.
+    first: f64,
+    used: f64,
+    /// When it last had more than ever before, and how much.
+    peak: (Timestamp, f64),
+}
+
+impl Full {
+    fn has_grown(&self) -> bool {
+        self.had_room || self.used - self.first >= GROWTH_MIN
+    }
+
+    /// Whether it still grows, so fast that it is about to be killed.
+    fn is_dying(&self, now: Timestamp) -> bool {
+        let grew_for = self.peak.0.since(self.since);
+        let grows = grew_for >= GROWS_FOR && now.since(self.peak.0) < GROWS_FOR;
+        grows && self.used + (self.used - self.first) * FULL_FOR.div_duration_f64(grew_for) > 1.0
+    }
+}
+
+/// Tasks that were measured last time, and how those are that are full.
 #[derive(Debug, Default)]
-pub(super) struct FullTasks(BTreeMap<TaskId, Timestamp>);
+pub(super) struct FullTasks(BTreeMap<TaskId, Option<Full>>);
 
 impl FullTasks {
     pub(super) fn decide(
@@ -40,51 +72,88 @@ impl FullTasks {
             self.0.clear();
             return Vec::new();
         }
-        let mut full = BTreeMap::new();
-        let mut oldest: BTreeMap<ServiceId, (Timestamp, &Task)> = BTreeMap::new();
+        let before = std::mem::take(&mut self.0);
+        let mut due: BTreeMap<ServiceId, Vec<(Full, &Task)>> = BTreeMap::new();
         for (task, _, sample) in board.tasks(state) {
             let Some((_, share)) = healed.get(&task.service_id) else { continue };
             let limit = task.spec.resources.limits.memory_bytes as f64;
-            let is_full = sample.get(Figure::Memory).is_some_and(|used| f64::from(used) >= limit * share);
-            if limit == 0.0 || !is_full || !task.runs_well() || state.successor(task.id).is_some() {
+            let Some(used) = sample.get(Figure::Memory).map(|bytes| f64::from(bytes) / limit) else {
+                continue;
+            };
+            if limit == 0.0 || !task.is_live() || !task.runs_well() {
                 continue;
             }
+            if used < *share {
+                self.0.insert(task.id, None);
+                continue;
+            }
+            let known = before.get(&task.id);
             // A clock that was set back begins anew.
-            let since = self.0.get(&task.id).copied().filter(|since| *since <= now).unwrap_or(now);
-            full.insert(task.id, since);
-            let first = oldest.entry(task.service_id).or_insert((since, task));
-            if since < first.0 {
-                *first = (since, task);
+            let full = match known.and_then(Option::as_ref).filter(|full| full.peak.0 <= now) {
+                Some(full) if used > full.peak.1 => Full { used, peak: (now, used), ..*full },
+                Some(full) => Full { used, ..*full },
+                None => Full {
+                    since: now,
+                    had_room: matches!(known, Some(None)),
+                    first: used,
+                    used,
+                    peak: (now, used),
+                },
+            };
+            self.0.insert(task.id, Some(full));
+            if full.is_dying(now) || full.has_grown() && now.since(full.since) >= FULL_FOR {
+                due.entry(task.service_id).or_default().push((full, task));
             }
         }
-        self.0 = full;
-        let due = oldest.into_values().filter(|(since, _)| now.since(*since) >= FULL_FOR);
-        due.filter_map(|(_, task)| replace(state, healed.get(&task.service_id)?.0, task, now, rng)).collect()
+        let fullest = |(id, mut tasks): (ServiceId, Vec<(Full, &Task)>)| {
+            let service =
+                healed.get(&id).map(|(service, _)| *service).filter(|one| is_settled(state, one))?;
+            tasks.sort_by(|a, b| b.0.used.total_cmp(&a.0.used));
+            tasks.iter().find_map(|(full, task)| replace(state, service, task, full, now, rng))
+        };
+        due.into_iter().filter_map(fullest).collect()
     }
+}
+
+/// Whether no update and no other replacement is under way.
+fn is_settled(state: &State, service: &Service) -> bool {
+    let mut live = state.tasks_of_service(service.id).filter(|task| task.is_live());
+    service.update.as_ref().is_none_or(|update| update.state.is_completed())
+        && live.all(|task| task.runs_well() && state.successor(task.id).is_none())
 }
 
 fn replace(
     state: &State,
     service: &Service,
     task: &Task,
+    full: &Full,
     now: Timestamp,
     rng: &mut dyn RngCore,
 ) -> Option<Action> {
     let object = ObjectId::Service(service.id);
-    let is_busy = service.update.as_ref().is_some_and(|update| !update.state.is_completed());
-    let of_rule = |author: &Author| *author == Author::Rule(Rule::Memory);
-    let newest = state.changes(object).iter().rev().find(|change| of_rule(&change.note.by));
-    let rests = newest.is_some_and(|change| change.at.waits(REST, now).is_some());
-    let live = || state.tasks_of_service(service.id).filter(|task| task.is_live());
-    let age = now.since(task.meta.created_at);
-    if is_busy || rests || age < AGE_MIN || !live().all(|task| task.runs_well()) {
+    let changes = || state.changes(object).iter().rev();
+    let is_own = |change: &&Change| change.note.by == Author::Rule(Rule::Memory);
+    let rest = if full.is_dying(now) { GROWS_FOR } else { REST };
+    if changes().find(is_own).is_some_and(|change| change.at.waits(rest, now).is_some()) {
         return None;
     }
-    let what = format!(
+    let age = full.since.since(task.meta.created_at);
+    let mut what = format!(
         "{} gets a successor: its memory is nearly full, {} after its start",
         task.slot_name(),
         readable::time(age)
     );
+    if age < AGE_MIN {
+        let unattended = changes().take_while(|change| !matches!(change.note.by, Author::Client { .. }));
+        let tries = unattended.filter(is_own).count();
+        // One that is full from its start and stays so does not leak: it needs as much.
+        if !full.is_dying(now) || tries >= TRIES_MAX {
+            return None;
+        }
+        if tries + 1 == TRIES_MAX {
+            what += ". That hardly helps, and is done no more until the service is changed: mend the leak, or raise the limit";
+        }
+    }
     let new = NewTask {
         id: TaskId::random(rng),
         service: service.id,

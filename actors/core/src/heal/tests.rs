@@ -127,8 +127,7 @@ impl Cluster {
 fn a_task_that_fills_its_memory_ends_once_its_successor_runs() {
     let mut cluster = Cluster::new(&[("shoal.heal.memory", "90%")]);
     let leaks = |task: TaskId| if task == TASK { 950.0 } else { 100.0 };
-    // It would be as full again at once.
-    assert_eq!(cluster.run(Duration::from_mins(20), 0.0, leaks), [] as [String; 0]);
+    assert_eq!(cluster.run(HOUR, 0.0, |_| 100.0), [] as [String; 0]);
     let told = cluster.run(HOUR, 0.0, leaks);
     assert_eq!(told.len(), 1, "{told:?}");
     assert!(told[0].starts_with("web.1 gets a successor: its memory is nearly full"), "{told:?}");
@@ -151,6 +150,50 @@ fn a_task_that_fills_its_memory_ends_once_its_successor_runs() {
     cluster.write(vec![Write::TaskStatus(successor, status(TaskState::Failed))]);
     assert_eq!(decide(&mut cluster), TaskState::Running);
     assert!(cluster.state.successor(TASK).is_none());
+}
+
+#[test]
+fn a_task_that_is_full_from_its_start_is_left_alone_however_old_it_gets() {
+    let mut cluster = Cluster::new(&[("shoal.heal.memory", "90%")]);
+    assert_eq!(cluster.run(HOUR * 3, 0.0, |_| 950.0), [] as [String; 0]);
+    cluster.healer = Healer::default();
+    assert_eq!(cluster.run(HOUR, 0.0, |_| 950.0), [] as [String; 0], "nor by the next leader");
+    assert_eq!(cluster.run(HOUR, 0.0, |_| 960.0).len(), 1, "it does grow");
+}
+
+#[test]
+fn a_fast_leak_is_replaced_before_it_dies_until_that_is_seen_not_to_help() {
+    let mut cluster = Cluster::new(&[("shoal.heal.memory", "80%")]);
+    // Full within 100 s.
+    let life = |cluster: &mut Cluster| {
+        let old = cluster.state.tasks().next().unwrap().id;
+        let mut steps = (0..LIMIT).step_by(30);
+        let told = steps.find_map(|used| cluster.run(Duration::from_secs(3), 0.0, |_| used as f32).pop())?;
+        let next = Task::clone(cluster.state.successor(old).unwrap());
+        let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
+        cluster.write(vec![Write::TaskRemove(old), Write::TaskRemove(next.id)]);
+        cluster.write(vec![Write::TaskCreate(Arc::new(Task { node_id: Some(NODE), status, ..next }))]);
+        Some(told.contains("done no more"))
+    };
+    assert_eq!([(); 5].map(|()| life(&mut cluster)), [Some(false), Some(false), Some(true), None, None]);
+    let by = crate::model::Author::Client { name: "eva".into(), node: "h1".into() };
+    cluster.write(vec![Write::Note(ObjectId::Service(WEB), Box::new(Note { by, what: "Limits".into() }))]);
+    assert_eq!(life(&mut cluster), Some(false));
+}
+
+#[test]
+fn a_bad_release_is_rolled_back_though_it_was_scaled_or_deployed_again() {
+    let labels = [("shoal.heal.errors", "2x")];
+    let mut cluster = Cluster::new(&labels);
+    cluster.release(&labels, "web:2");
+    cluster.release(&labels, "web:2");
+    let scaled =
+        |image, replicas| ServiceSpec { mode: ServiceMode::Replicated { replicas }, ..spec(&labels, image) };
+    cluster.write(vec![Write::ServiceSpec(WEB, scaled("web:2", 4))]);
+    assert_eq!(cluster.compare((1e5, 0.0), (1e5, 1e4)).len(), 1);
+    assert_eq!(cluster.state.service(WEB).unwrap().spec, scaled("web:1", 4));
+    cluster.write(vec![Write::ServiceSpec(WEB, scaled("web:1", 5)), Write::ServiceUpdate(WEB, None)]);
+    assert!(cluster.compare((1e5, 0.0), (1e5, 1e5)).is_empty(), "the bad release is no way back");
 }
 
 #[test]

@@ -109,6 +109,18 @@ pub struct Change {
     pub release: Option<u32>,
 }
 
+impl Change {
+    /// Changes of one kind push each other out of a log before they do others.
+    const fn kind(&self) -> usize {
+        match self.note.by {
+            _ if self.release.is_some() => 0,
+            Author::Client { .. } => 1,
+            Author::Rule(_) => 2,
+            Author::Cluster => 3,
+        }
+    }
+}
+
 /// What was done to one object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeLog {
@@ -129,7 +141,8 @@ impl ChangeLog {
         self.changes.drain(..self.changes.len().saturating_sub(most));
     }
 
-    /// Add a change, and forget the oldest beyond so many. One command begins one release at most.
+    /// Add a change, and beyond so many forget the oldest of the kind that has most: a service that is scaled all day keeps its releases, and
+    /// what people and rules did. One command begins one release at most.
     pub(crate) fn add(&mut self, at: Timestamp, version: u64, note: Note, begins_release: bool, most: usize) {
         let is_first = self.changes.last().is_none_or(|last| last.version != version);
         let release = (begins_release && is_first).then(|| {
@@ -137,13 +150,30 @@ impl ChangeLog {
             self.releases
         });
         self.changes.push(Change { at, version, note: note.cut(), release });
-        self.changes.drain(..self.changes.len().saturating_sub(most));
+        while self.changes.len() > most {
+            let mut counts = [0usize; 4];
+            self.changes.iter().for_each(|change| counts[change.kind()] += 1);
+            let largest = counts.into_iter().max().unwrap_or_default();
+            let oldest = self.changes.iter().position(|change| counts[change.kind()] == largest);
+            self.changes.remove(oldest.unwrap_or_default());
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_day_of_scaling_pushes_out_no_release_and_nothing_that_people_did() {
+        let mut log = ChangeLog::default();
+        let eva = Note { by: Author::Client { name: "eva".into(), node: "h1".into() }, what: String::new() };
+        for version in 1..=500 {
+            let note = if version <= 6 { eva.clone() } else { Note::of_cluster("Replicas") };
+            log.add(Timestamp(version), version, note, version <= 4, CHANGES_MAX);
+        }
+        assert!(log.changes.iter().map(|change| change.version).eq((1..=6).chain(487..=500)));
+    }
 
     #[test]
     fn releases_are_counted_though_old_ones_are_forgotten() {
@@ -154,7 +184,7 @@ mod tests {
             log.add(Timestamp(version), version, note(), true, 3);
         }
         let releases: Vec<_> = log.changes.iter().map(|change| (change.version, change.release)).collect();
-        assert_eq!((log.releases, &releases[..]), (5, &[(9, None), (10, None), (10, None)][..]));
+        assert_eq!((log.releases, &releases[..]), (5, &[(9, Some(5)), (10, None), (10, None)][..]));
         assert!(log.changes[0].note.what.len() <= NOTE_BYTES_MAX);
     }
 }

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::mesh::OptionsError;
-use crate::model::{NodeId, Service, Slot, Task, TaskState, Timestamp};
+use crate::model::{NodeId, Note, Service, Slot, Task, TaskState, Timestamp};
 use crate::scheduler::{NodeVerdict, Scheduler};
+use crate::store::{ObjectId, Write};
 
 use super::pass::ReconcilePass;
 use super::slot::SlotTasks;
@@ -69,7 +70,14 @@ pub(super) fn replicas(
     if !is_better_spread(pass, service, &live) {
         return replicas;
     }
-    pass.because(|| format!("{}: a task moves to where there are fewer", service.spec.name));
+    let what = "a task moves to where there are fewer";
+    pass.because(|| format!("{}: {what}", service.spec.name));
+    if pass.state.notes_changes() {
+        pass.on_specification(vec![Write::Note(
+            ObjectId::Service(service.id),
+            Box::new(Note::of_cluster(what)),
+        )]);
+    }
     pass.moved_at = Some(pass.now);
     replicas + 1
 }

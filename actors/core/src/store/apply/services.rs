@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use super::{ApplyError, Applying};
 use crate::autoscale::SCALE_LABEL;
-use crate::model::{Rollout, ScaleStatus, ScheduleStatus, Service, ServiceId, ServiceMode, ServiceSpec};
+use crate::model::{
+    Rollout, Rule, ScaleStatus, ScheduleStatus, Service, ServiceId, ServiceMode, ServiceSpec,
+};
 use crate::store::{EventKind, ObjectId};
 
 /// Where a rollback leads after the specification changed from `before` to `now` while two releases run: what changes beside the tasks is no
@@ -30,6 +32,15 @@ fn way_back(
 /// number. Of other services it takes a number back, as Docker's clients know it.
 fn scales_alone(before: &ServiceSpec, now: &ServiceSpec) -> bool {
     now.labels.contains_key(SCALE_LABEL) && ServiceSpec { mode: now.mode.clone(), ..before.clone() } == *now
+}
+
+/// Whether a change leaves the tasks of a service whose releases are judged by their errors: the release before stays the way back, unless
+/// it is one that was taken back.
+fn keeps_release(before: &ServiceSpec, former: Option<&ServiceSpec>, now: &Service) -> bool {
+    now.spec.labels.contains_key(Rule::Errors.label())
+        && before.task == now.spec.task
+        && former.is_some_and(|former| former.task != before.task)
+        && now.update.as_ref().is_none_or(|update| !update.state.is_rollback())
 }
 
 impl Applying<'_> {
@@ -81,7 +92,9 @@ impl Applying<'_> {
         object.networks = networks;
         let before = std::mem::replace(&mut object.spec, spec);
         let former = object.previous_spec.take();
-        object.previous_spec = if scales_alone(&before, &object.spec) {
+        let keeps_former =
+            scales_alone(&before, &object.spec) || keeps_release(&before, former.as_ref(), object);
+        object.previous_spec = if keeps_former {
             former.map(|former| ServiceSpec { mode: object.spec.mode.clone(), ..former })
         } else {
             way_back(self.state.rollouts.get(&id), former, before, &object.spec)
