@@ -25,6 +25,11 @@ pub trait EngineDoor: Send + Sync + 'static {
         image: &'a str,
     ) -> BoxFuture<'a, io::Result<Option<EngineConnection>>>;
 
+    /// Where the engine keeps containers and images; none if it has no folder of its own.
+    fn data_folder(&self) -> BoxFuture<'_, io::Result<Option<std::path::PathBuf>>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+
     /// Give this node's engine the images of an archive.
     fn load_images(&self, archive: EngineConnection) -> BoxFuture<'_, io::Result<()>>;
 }

@@ -45,8 +45,6 @@ const SYSTEMCTL_MAX: Duration = Duration::from_secs(1);
 
 /// The file of measured figures, in the data folder.
 const FIGURES: &str = "figures";
-/// Where Docker engines keep containers and images; where there is none, only the node's own disk counts.
-const ENGINE_DATA: &str = "/var/lib/docker";
 /// The folder of tasks without an engine, in the data folder.
 const PROCESSES: &str = "processes";
 /// The argument with which this program writes the output of tasks without an engine, into the folder that follows.
@@ -153,7 +151,7 @@ async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
         measures: Some(Measures {
             source: FigureSource::Host {
                 file: config.data_dir.join(FIGURES),
-                folders: vec![config.data_dir.clone(), ENGINE_DATA.into()],
+                folder: config.data_dir.clone(),
             },
             ask: crate::outside::ask(),
             tell: crate::outside::tell(),

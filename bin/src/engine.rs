@@ -67,6 +67,15 @@ impl EngineDoor for DockerDoor {
         })
     }
 
+    fn data_folder(&self) -> BoxFuture<'_, io::Result<Option<PathBuf>>> {
+        #[derive(serde::Deserialize)]
+        #[serde(rename_all = "PascalCase")]
+        struct Info {
+            docker_root_dir: PathBuf,
+        }
+        Box::pin(async { Ok(Some(get::<Info>(&self.0, "/info").await?.docker_root_dir)) })
+    }
+
     fn load_images(&self, archive: EngineConnection) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             let frames = futures_util::stream::try_unfold(archive, |mut archive| async move {
@@ -132,14 +141,8 @@ async fn read_log(
     head: &[u8],
     mut to: DuplexStream,
 ) -> io::Result<()> {
-    let inspected = async {
-        let path = format!("/containers/{}/json", request.container);
-        let connection = Box::new(UnixStream::connect(socket).await?);
-        let answer = ask(connection, Method::GET, &path, Full::new(Bytes::new())).await?;
-        let said = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-        let said = said.map_err(io::Error::other)?.to_bytes();
-        Ok::<Inspected, io::Error>(serde_json::from_slice(&said)?)
-    };
+    let path = format!("/containers/{}/json", request.container);
+    let inspected = get::<Inspected>(socket, &path);
     if let Some(files) = inspected.await.ok().and_then(|inspected| inspected.files()) {
         return log_file::answer(request, files, to).await;
     }
@@ -190,6 +193,14 @@ impl AsyncWrite for Connection {
             Way::Log(log) => Pin::new(log).poll_shutdown(cx),
         }
     }
+}
+
+/// What an engine answers as JSON.
+async fn get<T: serde::de::DeserializeOwned>(socket: &Path, path: &str) -> io::Result<T> {
+    let connection = Box::new(UnixStream::connect(socket).await?);
+    let answer = ask(connection, Method::GET, path, Full::new(Bytes::new())).await?;
+    let said = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
+    Ok(serde_json::from_slice(&said.map_err(io::Error::other)?.to_bytes())?)
 }
 
 /// Ask an engine over this connection.

@@ -24,6 +24,10 @@ impl DiskWatch {
         Self { folders, is_asking: Arc::default(), newest: Arc::default() }
     }
 
+    pub(super) fn add(&mut self, folder: PathBuf) {
+        self.folders.push(folder);
+    }
+
     /// The used part of the fullest disk, as it was told last. None if nothing was told lately.
     pub(super) fn look(&self) -> Option<f32> {
         if !self.is_asking.swap(true, Ordering::AcqRel) {

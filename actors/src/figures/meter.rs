@@ -2,15 +2,20 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use shoal_core::figures::{Figure, NodeFigures, TOLD_MAX};
+use shoal_core::figures::{Figure, NodeFigures, Sample, TOLD_MAX};
+use shoal_core::model::TaskId;
 
 use super::disk_watch::DiskWatch;
 use super::sampler::Sampler;
 use super::traffic::Traffic;
+use crate::engine::EngineDoor;
 use crate::mesh::Mesh;
 use crate::task_runner::RunningTask;
+
+/// For the engine to name its folder; else it is asked again with the next sample.
+const ENGINE_MAX: Duration = Duration::from_millis(500);
 
 /// Figures that somebody else makes, for the simulator.
 pub type GivenFigures = Arc<dyn Fn(&[RunningTask]) -> Option<NodeFigures> + Send + Sync>;
@@ -36,23 +41,36 @@ pub(crate) struct HostMeter {
     sampler: Option<Sampler>,
     traffic: Traffic,
     disks: DiskWatch,
+    /// Until it has named its folder.
+    engine: Option<Arc<dyn EngineDoor>>,
     mesh: Option<Arc<dyn Mesh>>,
     measured: Instant,
 }
 
 impl HostMeter {
-    /// The disks of these folders count.
-    pub(crate) fn new(folders: Vec<PathBuf>, mesh: Option<Arc<dyn Mesh>>) -> Self {
+    /// The disks of this folder and of the engine count.
+    pub(crate) fn new(
+        folder: PathBuf,
+        engine: Option<Arc<dyn EngineDoor>>,
+        mesh: Option<Arc<dyn Mesh>>,
+    ) -> Self {
         Self {
             sampler: Some(Sampler::new(Path::new("/"))),
             traffic: Traffic::default(),
-            disks: DiskWatch::new(folders),
+            disks: DiskWatch::new(vec![folder]),
+            engine,
             mesh,
             measured: Instant::now(),
         }
     }
 
     async fn measure(&mut self, running: &[RunningTask]) -> Option<NodeFigures> {
+        if let Some(engine) = self.engine.clone()
+            && let Ok(Ok(folder)) = tokio::time::timeout(ENGINE_MAX, engine.data_folder()).await
+        {
+            self.engine = None;
+            folder.into_iter().for_each(|folder| self.disks.add(folder));
+        }
         let elapsed = self.measured.elapsed();
         self.measured = Instant::now();
         let stats = self.mesh.as_ref().map(|mesh| mesh.stats()).unwrap_or_default();
@@ -66,7 +84,10 @@ impl HostMeter {
         };
         let (sampler, node, tasks) = tokio::task::spawn_blocking(measure).await.ok()?;
         self.sampler = Some(sampler);
-        let tasks = tasks.into_iter().take(TOLD_MAX).collect();
+        let served = self.traffic.of_tasks(&stats.tasks, elapsed);
+        let whole =
+            |(id, used): (TaskId, Sample)| (id, served.get(&id).map_or(used, |served| used.or(served)));
+        let tasks = tasks.into_iter().take(TOLD_MAX).map(whole).collect();
         let node = node.with(Figure::Disk, self.disks.look().unwrap_or(f32::NAN));
         Some(NodeFigures { node, tasks, traffic, trends: Vec::new() })
     }

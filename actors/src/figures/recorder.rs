@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::figures::{NodeFigures, SAMPLE_EVERY, Sample, Subject, TELL_EVERY};
+use shoal_core::figures::{Figure, NodeFigures, SAMPLE_EVERY, Sample, Subject, TELL_EVERY};
 use shoal_core::model::{NodeId, ServiceId, TaskId, Timestamp};
 use shoal_core::store::State;
 use shoal_core::trends::{Trend, TrendKind};
@@ -57,6 +57,7 @@ impl Recorder {
         let mut is_written = true;
         let (mut watch, mut trends, mut looked) = (TrendWatch::default(), Vec::new(), Timestamp(0));
         let mut told: BTreeMap<Subject, Vec<Sample>> = BTreeMap::new();
+        let mut failed = self.runner.stats().failed_total;
         loop {
             tokio::time::sleep(until_next((self.clock)())).await;
             let Ok(running) = self.runner.running().await else { return };
@@ -67,7 +68,7 @@ impl Recorder {
             let service = |(id, sample)| (Subject::Service(id), sample);
             let all =
                 self.services(&figures, now).into_iter().map(service).chain(figures.tasks.iter().map(task));
-            for (subject, sample) in all.chain([(Subject::Node(self.node), figures.node)]) {
+            for (subject, sample) in all.chain([(Subject::Node(self.node), figures.node_with_traffic())]) {
                 told.entry(subject).or_default().push(sample);
             }
             self.tell(&figures).await;
@@ -78,6 +79,9 @@ impl Recorder {
             if !is_kept(now) {
                 continue;
             }
+            let before = std::mem::replace(&mut failed, self.runner.stats().failed_total);
+            let restarts = Sample::default().with(Figure::Restarts, failed.saturating_sub(before) as f32);
+            told.entry(Subject::Node(self.node)).or_default().push(restarts);
             let written = self.keep(now, std::mem::take(&mut told)).await;
             if let Err(error) = &written
                 && is_written

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_core::figures::{Figure, Sample, TOLD_MAX};
+use shoal_core::model::TaskId;
 use shoal_net::mesh::PortStats;
 
-/// Counters of a service: they only grow, unless it is published anew.
+/// Counters of a service or task: they only grow, unless it is published anew.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Counters {
     open: u64,
@@ -21,28 +22,51 @@ struct Counters {
     errors: u64,
 }
 
+impl Counters {
+    fn add(&mut self, port: &PortStats) {
+        self.open += port.open;
+        self.accepted += port.accepted;
+        self.refused += port.refused;
+        self.received += port.bytes_in;
+        self.sent += port.bytes_out;
+        self.answers += port.first_byte.count();
+        self.answers_us += port.first_byte.sum_us;
+        self.answered += port.answers;
+        self.errors += port.errors;
+    }
+}
+
 /// Makes rates of counters.
 #[derive(Debug, Default)]
-pub(super) struct Traffic(BTreeMap<String, Counters>);
+pub(super) struct Traffic {
+    services: BTreeMap<String, Counters>,
+    tasks: BTreeMap<TaskId, Counters>,
+}
 
 impl Traffic {
+    /// What each task of this node served, `elapsed` after the call before.
+    pub(super) fn of_tasks(
+        &mut self,
+        tasks: &[(TaskId, PortStats)],
+        elapsed: Duration,
+    ) -> BTreeMap<TaskId, Sample> {
+        let before = std::mem::take(&mut self.tasks);
+        let rates = |(id, served): &(TaskId, PortStats)| {
+            let now = self.tasks.entry(*id).or_default();
+            now.add(served);
+            (*id, sample(&before.get(id).copied().unwrap_or_default(), now, elapsed))
+        };
+        tasks.iter().map(rates).collect()
+    }
+
     /// The figures of each service, `elapsed` after the call before. None for those that were not there then.
     pub(super) fn sample(&mut self, ports: &[PortStats], elapsed: Duration) -> Vec<(String, Sample)> {
         let mut now: BTreeMap<String, Counters> = BTreeMap::new();
         for port in ports {
-            let of = now.entry(port.service.clone()).or_default();
-            of.open += port.open;
-            of.accepted += port.accepted;
-            of.refused += port.refused;
-            of.received += port.bytes_in;
-            of.sent += port.bytes_out;
-            of.answers += port.first_byte.count();
-            of.answers_us += port.first_byte.sum_us;
-            of.answered += port.answers;
-            of.errors += port.errors;
+            now.entry(port.service.clone()).or_default().add(port);
         }
-        let before = std::mem::replace(&mut self.0, now);
-        let known = self.0.iter().filter_map(|(name, now)| Some((name, before.get(name)?, now)));
+        let before = std::mem::replace(&mut self.services, now);
+        let known = self.services.iter().filter_map(|(name, now)| Some((name, before.get(name)?, now)));
         // Of ports without clients there is nothing to tell.
         let is_used = |(_, before, now): &(&String, &Counters, &Counters)| now.open > 0 || **before != **now;
         known

@@ -40,16 +40,15 @@ impl Summary {
         match figure {
             Figure::Restarts => self.total(),
             // These have limits, or are a failure: who looks for last week's trouble wants to see how near it came, however short it was.
-            Figure::Memory | Figure::Disk | Figure::Connections | Figure::Refused | Figure::Errors => {
-                self.high
-            }
+            Figure::Memory | Figure::Disk | Figure::Connections | Figure::Refused => self.high,
             // The mean of a rate is still right for sums. The highest latency would make a service with few users look slow all month.
             Figure::Cpu
             | Figure::Requests
             | Figure::Latency
             | Figure::Received
             | Figure::Sent
-            | Figure::Answers => self.mean(),
+            | Figure::Answers
+            | Figure::Errors => self.mean(),
         }
     }
 

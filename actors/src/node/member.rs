@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use shoal_core::figures::{Plot, Point, Subject};
+use shoal_core::figures::{Plot, Point, Subject, fill_gaps};
 use shoal_core::model::{NodeDescription, NodeId, NodeTrust, Role, TaskId, TaskState};
 use shoal_core::node_lifecycle::Wanted;
 use shoal_core::planted::{Bug, is_planted};
@@ -43,6 +43,8 @@ const DESCRIBE_FIRST: Duration = Duration::from_secs(2);
 const RENEW_LOOK_EVERY: Duration = Duration::from_secs(30);
 const WRITE_RETRY_MIN: Duration = Duration::from_secs(1);
 const WRITE_RETRY_MAX: Duration = Duration::from_secs(30);
+/// For other managers to fill the gaps in a history: without them it is shown as it is.
+const GAPS_MAX: Duration = Duration::from_millis(300);
 /// For another node to read its history.
 const HISTORY_MAX: Duration = Duration::from_secs(3);
 /// For another node to open its engine.
@@ -250,9 +252,11 @@ impl Member {
         if let (Some(figures), Some(measures)) = (&member.figures, &inner.measures) {
             let manager = Arc::downgrade(&member);
             let meter = match &measures.source {
-                FigureSource::Host { folders, .. } => {
-                    Meter::Host(Box::new(HostMeter::new(folders.clone(), member.mesh.clone())))
-                }
+                FigureSource::Host { folder, .. } => Meter::Host(Box::new(HostMeter::new(
+                    folder.clone(),
+                    inner.engine.clone(),
+                    member.mesh.clone(),
+                ))),
                 FigureSource::Given(figures) => Meter::Given(Arc::clone(figures)),
             };
             let recorder = Recorder {
@@ -573,18 +577,38 @@ impl Member {
         let manager = self.manager().ok_or(ApiError::NotManager)?;
         let state = manager.raft.state();
         let holder = match plot.subject {
-            Subject::Service(_) => None,
+            Subject::Service(_) => return self.service_history(&state, plot).await,
             Subject::Node(node) => Some(node),
             Subject::Task(task) => state.task(task).and_then(|task| task.node_id),
         };
         let Some(node) = holder.filter(|node| *node != self.node_id()) else {
             return self.own_history(plot).await;
         };
+        self.history_of(node, plot, HISTORY_MAX).await
+    }
+
+    /// Each manager keeps that of services while it is one and runs: what this one has missed, others have.
+    async fn service_history(
+        &self,
+        state: &shoal_core::store::State,
+        plot: Plot,
+    ) -> Result<Vec<Point>, ApiError> {
+        let managers = state.nodes().filter(|node| node.manager.is_some() && node.id != self.node_id());
+        let there = managers.filter(|node| node.status.state == shoal_core::model::NodeState::Ready);
+        let asked: Vec<_> = there.map(|node| self.history_of(node.id, plot, GAPS_MAX)).collect();
+        let mut points = self.own_history(plot).await?;
+        for other in futures_util::future::join_all(asked).await.iter().flatten() {
+            fill_gaps(&mut points, other);
+        }
+        Ok(points)
+    }
+
+    async fn history_of(&self, node: NodeId, plot: Plot, within: Duration) -> Result<Vec<Point>, ApiError> {
         let away =
             |why: String| ApiError::NotReady(format!("the history is on a node that does not answer: {why}"));
         let addr = self.addresses.addr_of(node).ok_or_else(|| away("its address is not known".into()))?;
         let (peer, body) = (Peer { node_id: Some(node), addr }, codec::encode(&plot).map_err(internal)?);
-        let answer = self.node.0.endpoint.call(&peer, Kind::History, body, HISTORY_MAX).await;
+        let answer = self.node.0.endpoint.call(&peer, Kind::History, body, within).await;
         codec::decode(&answer.map_err(|error| away(error.to_string()))?)
             .map_err(|error| away(error.to_string()))
     }

@@ -137,8 +137,8 @@ pub enum FigureSource {
     Host {
         /// Where their history is kept.
         file: PathBuf,
-        /// Folders whose disks count.
-        folders: Vec<PathBuf>,
+        /// Its disk counts, and that of the engine.
+        folder: PathBuf,
     },
     /// Whoever makes them up; they have no history.
     Given(GivenFigures),

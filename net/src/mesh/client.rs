@@ -196,6 +196,10 @@ async fn relay(
             return reset(&stream);
         };
         counters.connect.record(began.elapsed());
+        // A task elsewhere is counted by its own node.
+        let task = matches!(upstream, Destination::Local(_)).then(|| shared.stats.task(counted.task()));
+        let _open = task.as_deref().map(Open::new);
+        watch.count_for(task.clone());
         match copy::client(
             &shared.unread,
             &mut stream,
@@ -405,6 +409,8 @@ pub(super) async fn connect_here<L: Local>(
         L::connect(shared, addr, route, request).await.map_err(|error| error.to_string())
     };
     let result = timeout(within, open).await.unwrap_or_else(|_| Err("it does not answer in time".into()));
+    let counters = shared.stats.task(request.task);
+    add(if result.is_ok() { &counters.accepted } else { &counters.refused }, 1);
     result.map_err(|why| {
         shared.doubt_address(request.task);
         Refused::Failed(why)

@@ -19,7 +19,7 @@ use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::client::{Destination, reset};
+use super::client::{Destination, Open, reset};
 use super::flows::{Counted, DrainSignal};
 use super::http::{Exchanges, Side};
 use super::splice;
@@ -163,6 +163,16 @@ struct Followed {
     asked_at: Option<Instant>,
     /// None until the first answer has ended.
     reviewed_at: Option<Instant>,
+    /// Of the task that has the connection, if that is one of this node.
+    task: Option<Arc<PortCounters>>,
+}
+
+impl Followed {
+    fn count(&self, from: Side, bytes: u64) {
+        if let Some(task) = &self.task {
+            add(if from == Side::Client { &task.bytes_in } else { &task.bytes_out }, bytes);
+        }
+    }
 }
 
 /// Of the requests of one connection the first is timed, and one in so many after it: a histogram that all threads share would
@@ -175,10 +185,9 @@ impl Watch {
         Self { counters: Some(counters), ..Self::default() }
     }
 
-    /// For a connection that is not followed.
-    fn blind() -> Self {
-        let followed = Followed { exchanges: Exchanges::opaque(), ..Followed::default() };
-        Self { followed: Mutex::new(followed), ..Self::default() }
+    /// What passes from now on is counted for this task, too.
+    pub(super) fn count_for(&self, task: Option<Arc<PortCounters>>) {
+        self.lock().task = task;
     }
 
     fn lock(&self) -> MutexGuard<'_, Followed> {
@@ -193,6 +202,7 @@ impl Watch {
             followed.asked_at = is_timed.then(Instant::now);
         }
         followed.exchanges.asked(bytes);
+        followed.count(Side::Client, bytes.len() as u64);
     }
 
     /// With `finished`, one side has shut down its sending.
@@ -217,25 +227,28 @@ impl Watch {
     }
 
     fn skipped(&self, side: Side, count: u64) {
-        self.lock().exchanges.skipped(side, count);
+        let mut followed = self.lock();
+        followed.exchanges.skipped(side, count);
+        followed.count(side, count);
     }
 
     fn answered(&self, bytes: &[u8]) {
         let mut followed = self.lock();
         followed.exchanges.answered(bytes);
+        followed.count(Side::Task, bytes.len() as u64);
+        let asked_at = followed.asked_at.take_if(|_| !bytes.is_empty());
         // Without HTTP it is not known which bytes are an answer.
-        if !bytes.is_empty()
-            && let Some(asked_at) = followed.asked_at.take()
-            && let Some(counters) = self.counters.as_ref().filter(|_| !followed.exchanges.is_opaque())
-        {
-            counters.first_byte.record(asked_at.elapsed());
-        }
-        if let Some(status) = followed.exchanges.take_status()
-            && let Some(counters) = &self.counters
-        {
-            add(&counters.answers, 1);
-            if status >= 500 {
-                add(&counters.errors, 1);
+        let took = asked_at.filter(|_| !followed.exchanges.is_opaque()).map(|at| at.elapsed());
+        let status = followed.exchanges.take_status();
+        for counters in self.counters.iter().chain(&followed.task) {
+            if let Some(took) = took {
+                counters.first_byte.record(took);
+            }
+            if let Some(status) = status {
+                add(&counters.answers, 1);
+                if status >= 500 {
+                    add(&counters.errors, 1);
+                }
             }
         }
         if followed.exchanges.is_idle() {
@@ -314,7 +327,10 @@ async fn to_stream(
     over: &AtomicBool,
 ) -> Result<(), ()> {
     while let Some((buffer, count)) = read(&mut from).await.map_err(|_| ())? {
-        watch.asked(&buffer.0[..count]);
+        match side {
+            Side::Client => watch.asked(&buffer.0[..count]),
+            Side::Task => watch.answered(&buffer.0[..count]),
+        }
         let bytes = Bytes::copy_from_slice(&buffer.0[..count]);
         drop(buffer);
         pass(&from, side, tx.write(bytes)).await?;
@@ -326,8 +342,8 @@ async fn to_stream(
 
 /// With `given_up`, which returns once the other node has given the connection up.
 async fn from_stream(
-    first: Bytes,
-    rx: &mut dyn Rx,
+    (first, rx): (Bytes, &mut dyn Rx),
+    side: Side,
     to: WriteHalf<'_>,
     (unread, mut given_up): (&Unread, BoxFuture<'static, ()>),
     watch: &Watch,
@@ -336,9 +352,14 @@ async fn from_stream(
 ) -> Result<(), ()> {
     let mut next = Some(first);
     while let Some(bytes) = next {
+        if side == Side::Client && !bytes.is_empty() {
+            watch.asked(&bytes);
+        }
         unread.write(to.as_ref(), &bytes, &mut given_up).await?;
         add(counter, bytes.len() as u64);
-        watch.answered(&bytes);
+        if side == Side::Task {
+            watch.answered(&bytes);
+        }
         next = rx.read().await.map_err(|_| ())?;
     }
     watch.finish(&to, over);
@@ -425,7 +446,15 @@ pub(super) async fn client(
                 let unread = (unread, Box::pin(std::future::pending()) as BoxFuture<'static, ()>);
                 tokio::try_join!(
                     to_stream(read, Side::Client, &mut **tx, watch, bytes.there, &over),
-                    from_stream(std::mem::take(first), &mut **rx, write, unread, watch, bytes.back, &over)
+                    from_stream(
+                        (std::mem::take(first), &mut **rx),
+                        Side::Task,
+                        write,
+                        unread,
+                        watch,
+                        bytes.back,
+                        &over
+                    )
                 )
             }
         }
@@ -453,15 +482,18 @@ pub(super) async fn far(
     mut rx: Box<dyn Rx>,
     first: Bytes,
     mut counted: Counted,
+    counters: Arc<PortCounters>,
 ) {
-    // The client's node follows the exchanges.
-    let (none, blind, over) = (AtomicU64::default(), Watch::blind(), AtomicBool::new(false));
+    // Here the exchanges are only counted: it is the client's node that moves a connection between two of them.
+    let (none, watch, over) = (AtomicU64::default(), Watch::default(), AtomicBool::new(false));
+    let _open = Open::new(&counters);
+    watch.count_for(Some(Arc::clone(&counters)));
     let (read, write) = task.split();
     let unread = (unread, tx.stopped());
     let both = async {
         tokio::try_join!(
-            to_stream(read, Side::Task, &mut *tx, &blind, &none, &over),
-            from_stream(first, &mut *rx, write, unread, &blind, &none, &over)
+            to_stream(read, Side::Task, &mut *tx, &watch, &none, &over),
+            from_stream((first, &mut *rx), Side::Client, write, unread, &watch, &none, &over)
         )
     };
     let ended = tokio::select! {

@@ -89,7 +89,7 @@ async fn with_stream_and(unread: Arc<Unread>) -> (TcpStream, Sends, Receives, Jo
     let ((to_task, rx), (tx, from_task)) = (stream(), stream());
     let counted = Flows::default().enter(TaskId::from_u128(1)).unwrap();
     let passes = tokio::spawn(async move {
-        far(&unread, near, Box::new(tx), Box::new(rx), Bytes::new(), counted).await;
+        far(&unread, near, Box::new(tx), Box::new(rx), Bytes::new(), counted, Arc::default()).await;
     });
     (task, to_task, from_task, passes)
 }
@@ -267,7 +267,7 @@ async fn a_client_that_broke_off_is_noticed_though_nobody_takes_what_it_sent() {
     let (mut client, mut front) = sockets().await;
     let ((tx, _to_task), (_from_task, rx)) = (stream(), stream());
     let passes = tokio::spawn(async move {
-        let (unread, watch, bytes) = (Unread::new(u64::MAX), Watch::blind(), AtomicU64::default());
+        let (unread, watch, bytes) = (Unread::new(u64::MAX), Watch::default(), AtomicU64::default());
         let mut counted = Flows::default().enter(TaskId::from_u128(1)).unwrap();
         let mut task = Destination::Remote(Box::new(tx), Box::new(rx), Bytes::new());
         let bytes = ByteCounts { there: &bytes, back: &bytes };

@@ -49,7 +49,10 @@ pub(super) async fn serve(
     let relay = async {
         match task {
             _ if sent.is_err() => {}
-            Task::Tcp(stream) => copy::far(&shared.unread, stream, tx, rx, first, counted).await,
+            Task::Tcp(stream) => {
+                let counters = shared.stats.task(counted.task());
+                copy::far(&shared.unread, stream, tx, rx, first, counted, counters).await;
+            }
             Task::Udp(upstream) => udp::far(&shared.unread, upstream, tx, rx, first, counted).await,
         }
     };

@@ -113,6 +113,10 @@ pub(super) struct Counted {
 }
 
 impl Counted {
+    pub(super) const fn task(&self) -> TaskId {
+        self.task
+    }
+
     /// Whether one of these backends is new, and should take this connection over.
     pub(super) fn is_relieved(&self, backends: &Backends) -> bool {
         let inner = self.flows.lock();

@@ -248,13 +248,8 @@ impl Exchanges {
         self.direction(side).skip(count);
     }
 
-    /// For a connection that is not parsed.
-    pub(super) fn opaque() -> Self {
-        Self { opaque: true, ..Self::default() }
-    }
-
     fn give_up(&mut self) {
-        *self = Self::opaque();
+        *self = Self { opaque: true, ..Self::default() };
     }
 
     fn try_asked(&mut self, mut bytes: &[u8]) -> Result<(), Opaque> {

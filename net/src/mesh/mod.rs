@@ -179,6 +179,7 @@ impl Proxy {
         *self.shared.table.write() = Arc::clone(&table);
         self.shared.changed.send_modify(|count| *count += 1);
         self.shared.sleepers.keep(|service| table.has(RouteOwner::Service(service)));
+        self.shared.stats.keep_tasks(|task| table.is_here(task));
         // After the table: a connection that leaves a task must not find it there again.
         self.shared.flows.follow(&changed);
         if changes.iter().all(listen::is_of_tasks) {

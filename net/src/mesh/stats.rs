@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use shoal_core::mesh::RouteOwner;
-use shoal_core::model::Protocol;
+use shoal_core::model::{Protocol, TaskId};
 
 pub(super) use crate::stats::add;
 
@@ -101,6 +101,8 @@ pub struct PortStats {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MeshStats {
     pub ports: Vec<PortStats>,
+    /// What tasks of this node served at all their published ports, whichever node the clients came to: only the counters are filled in.
+    pub tasks: Vec<(TaskId, PortStats)>,
     /// Connections that other nodes made to tasks here.
     pub served: u64,
     /// Of those, asked for what is not here or takes nothing new.
@@ -141,11 +143,22 @@ pub(super) struct Counters {
     pub(super) served_refused: AtomicU64,
     pub(super) cut: AtomicU64,
     ports: Mutex<BTreeMap<Port, Arc<PortCounters>>>,
+    tasks: Mutex<BTreeMap<TaskId, Arc<PortCounters>>>,
 }
 
 impl Counters {
     pub(super) fn port(&self, port: Port) -> Arc<PortCounters> {
         self.ports.lock().entry(port).or_default().clone()
+    }
+
+    /// Of a task of this node.
+    pub(super) fn task(&self, task: TaskId) -> Arc<PortCounters> {
+        self.tasks.lock().entry(task).or_default().clone()
+    }
+
+    /// Only these tasks take traffic still.
+    pub(super) fn keep_tasks(&self, is_kept: impl Fn(TaskId) -> bool) {
+        self.tasks.lock().retain(|task, _| is_kept(*task));
     }
 
     /// Only these ports are published still.
@@ -156,29 +169,29 @@ impl Counters {
 
     pub(super) fn read(&self, ports: Vec<(Port, PortStats)>) -> MeshStats {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let count = |(port, stats): (Port, PortStats)| {
-            let counted = self.port(port);
-            PortStats {
-                accepted: get(&counted.accepted),
-                open: get(&counted.open),
-                refused: get(&counted.refused),
-                retries: get(&counted.retries),
-                moved: get(&counted.moved),
-                dropped: get(&counted.dropped),
-                connect: counted.connect.read(),
-                first_byte: counted.first_byte.read(),
-                answers: get(&counted.answers),
-                errors: get(&counted.errors),
-                bytes_in: get(&counted.bytes_in),
-                bytes_out: get(&counted.bytes_out),
-                ..stats
-            }
+        let count = |counted: &PortCounters, stats: PortStats| PortStats {
+            accepted: get(&counted.accepted),
+            open: get(&counted.open),
+            refused: get(&counted.refused),
+            retries: get(&counted.retries),
+            moved: get(&counted.moved),
+            dropped: get(&counted.dropped),
+            connect: counted.connect.read(),
+            first_byte: counted.first_byte.read(),
+            answers: get(&counted.answers),
+            errors: get(&counted.errors),
+            bytes_in: get(&counted.bytes_in),
+            bytes_out: get(&counted.bytes_out),
+            ..stats
         };
+        let tasks =
+            self.tasks.lock().iter().map(|(id, task)| (*id, count(task, PortStats::default()))).collect();
         MeshStats {
+            tasks,
             kept: 0,
             unread: 0,
             evicted: 0,
-            ports: ports.into_iter().map(count).collect(),
+            ports: ports.into_iter().map(|(port, stats)| count(&self.port(port), stats)).collect(),
             served: get(&self.served),
             served_refused: get(&self.served_refused),
             cut: get(&self.cut),

@@ -129,6 +129,11 @@ impl Table {
         self.routes.contains_key(&owner)
     }
 
+    /// Whether it is a task of this node that takes traffic.
+    pub(super) fn is_here(&self, task: TaskId) -> bool {
+        self.here.contains_key(&task)
+    }
+
     pub(super) fn published(&self) -> impl Iterator<Item = (Protocol, u16, &Published)> {
         self.ports.iter().flat_map(|((protocol, number), all)| {
             all.iter().map(move |published| (*protocol, *number, published))

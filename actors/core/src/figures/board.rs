@@ -40,6 +40,17 @@ pub struct NodeFigures {
     pub trends: Vec<Trend>,
 }
 
+impl NodeFigures {
+    /// The node's own figures with what all clients did that came through it.
+    #[must_use]
+    pub fn node_with_traffic(&self) -> Sample {
+        let mut sums = Sums { sample: self.node, ..Sums::default() };
+        TRAFFIC.into_iter().for_each(|figure| sums.add(figure, Some(0.0)));
+        self.traffic.iter().for_each(|(_, sample)| sums.add_traffic(sample));
+        sums.sample()
+    }
+}
+
 /// The newest figures of each node.
 #[derive(Debug, Clone, Default)]
 pub struct Board {
@@ -124,11 +135,11 @@ fn is_sane(sample: &Sample) -> bool {
     sample.values().iter().all(|value| value.is_nan() || (0.0..VALUE_MAX).contains(value))
 }
 
-/// Whether a task ended by itself within the last step.
-fn has_ended_now(task: &Task, now: Timestamp) -> bool {
+/// Whether a task ended by itself within the last step. That a job is done is no restart.
+fn has_ended_now(task: &Task, is_job: bool, now: Timestamp) -> bool {
     let has_failed = matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
-    let has_ended =
-        has_failed || task.status.state == TaskState::Complete && task.desired > TaskState::Running;
+    let has_ended = has_failed
+        || !is_job && task.status.state == TaskState::Complete && task.desired > TaskState::Running;
     has_ended && now.since(task.meta.updated_at) < SAMPLE_EVERY
 }
 
@@ -210,8 +221,11 @@ impl Board {
                 let sum = sums.entry(service.id).or_default();
                 TRAFFIC.into_iter().for_each(|figure| sum.add(figure, Some(0.0)));
             }
-            let ended = state.tasks_of_service(service.id).filter(|task| has_ended_now(task, now)).count();
-            if ended > 0 || sums.contains_key(&service.id) {
+            let (tasks, is_job) = (|| state.tasks_of_service(service.id), service.spec.mode.is_job());
+            let ended = tasks().filter(|task| has_ended_now(task, is_job, now)).count();
+            // The pauses of a program that dies at once belong to how often it does.
+            let has_ended = || is_anybody_there && tasks().any(|task| task.status.state.is_terminal());
+            if ended > 0 || sums.contains_key(&service.id) || has_ended() {
                 sums.entry(service.id).or_default().add(Figure::Restarts, Some(ended as f32));
             }
         }
@@ -276,6 +290,18 @@ mod tests {
         assert_eq!((web.get(Figure::Cpu), web.get(Figure::Requests)), (Some(1.5), Some(40.0)));
         assert!((web.get(Figure::Latency).unwrap() - 0.2).abs() < 1e-6, "{web:?}");
         assert_eq!((web.get(Figure::Memory), web.get(Figure::Restarts)), (None, Some(0.0)));
+    }
+
+    #[test]
+    fn a_pause_between_restarts_is_measured_and_a_job_that_is_done_has_not_restarted() {
+        let (mut state, mut board, task) = (state(), Board::default(), TaskId::from_u128(1));
+        let done = TaskStatus { state: TaskState::Complete, ..TaskStatus::default() };
+        let writes = vec![Write::TaskStatus(task, done), Write::TaskDesired(task, TaskState::Shutdown)];
+        state.apply(2, 1, Command { writes, ..Command::default() }).unwrap();
+        board.take(node(1), NodeFigures::default(), Timestamp(0));
+        let restarts = |at| board.services(&state, Timestamp(at))[&WEB].get(Figure::Restarts);
+        assert_eq!([restarts(1_000), restarts(16_000)], [Some(1.0), Some(0.0)]);
+        assert!(!has_ended_now(state.task(task).unwrap(), true, Timestamp(1_000)));
     }
 
     #[test]

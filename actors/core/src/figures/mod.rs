@@ -110,6 +110,12 @@ impl Sample {
         self
     }
 
+    /// With the figures of another one where it has none.
+    #[must_use]
+    pub fn or(self, other: &Self) -> Self {
+        Self(Figure::ALL.map(|figure| self.get(figure).or_else(|| other.get(figure)).unwrap_or(f32::NAN)))
+    }
+
     /// The mean of several samples; of a figure that some lack, that of the others. Tasks that ended are counted over a whole step already.
     #[must_use]
     pub fn mean(samples: &[Self]) -> Self {
@@ -144,6 +150,16 @@ pub struct Point {
     pub low: f32,
     pub mean: f32,
     pub high: f32,
+}
+
+/// Fill the gaps of a curve with what another manager has of it. Both are in order. Points of another length are left out: they would overlap.
+pub fn fill_gaps(own: &mut Vec<Point>, other: &[Point]) {
+    let length = |points: &[Point]| points.windows(2).map(|pair| pair[1].at.since(pair[0].at)).min();
+    if length(own).zip(length(other)).is_none_or(|(own, other)| own == other) {
+        own.extend(other);
+        own.sort_by_key(|point| point.at);
+        own.dedup_by_key(|point| point.at);
+    }
 }
 
 /// What a plot shows.
