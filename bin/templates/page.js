@@ -175,16 +175,21 @@ $("open-shell")?.addEventListener("click", shell);
 
 const { live } = document.body.dataset;
 const say = (text) => ($("connection").textContent = text);
-let stream;
+let stream, again;
 
 function listen() {
+  clearTimeout(again);
   stream = new EventSource(live);
   stream.onopen = () => {
     say("");
     // After an interruption all that is there is told anew.
     $("log")?.replaceChildren();
   };
-  stream.onerror = () => say("Connection lost: what is shown may be old. Trying again.");
+  stream.onerror = () => {
+    say("Connection lost: what is shown may be old. Trying again.");
+    // A browser gives up for good after an error's status, which is what it gets while the node starts anew.
+    if (stream.readyState === EventSource.CLOSED) again = setTimeout(() => document.hidden || listen(), 2000);
+  };
   stream.addEventListener("patch", (event) => patch(JSON.parse(event.data)));
   stream.addEventListener("log", (event) => log(JSON.parse(event.data)));
   stream.addEventListener("gone", () => (stream.close(), say("This is no more: it was removed.")));

@@ -106,9 +106,11 @@ pub fn check_silence(labels: &BTreeMap<String, String>) -> Result<(), OptionsErr
     })
 }
 
-fn is_silenced(labels: &BTreeMap<String, String>, trend: &Trend) -> bool {
+/// Whether the labels of a service or node say that nobody wants to hear of this figure.
+#[must_use]
+pub fn is_silenced(labels: &BTreeMap<String, String>, figure: Figure) -> bool {
     let kinds = labels.get(SILENCE_LABEL).map(String::as_str).unwrap_or_default();
-    kinds.split(',').any(|kind| kind.trim() == trend.id.kind.figure().name())
+    kinds.split(',').any(|kind| kind.trim() == figure.name())
 }
 
 /// A trend by the name that the state has for its subject, if this node may speak of it and people want to hear.
@@ -128,7 +130,7 @@ fn named(state: &State, own: Option<NodeId>, node: NodeId, trend: &Trend) -> Opt
         }
         _ => return None,
     };
-    (!is_silenced(labels, trend)).then(|| Trend { name, ..trend.clone() })
+    (!is_silenced(labels, trend.id.kind.figure())).then(|| Trend { name, ..trend.clone() })
 }
 
 fn is_sane(sample: &Sample) -> bool {

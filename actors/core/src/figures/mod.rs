@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::{NodeId, ServiceId, TaskId, Timestamp};
 use crate::store::State;
 
-pub use board::{Board, NodeFigures, TOLD_MAX, check_silence};
+pub use board::{Board, NodeFigures, TOLD_MAX, check_silence, is_silenced};
 
 /// How often a node measures and tells managers: a burst of load has its tasks within seconds.
 pub const TELL_EVERY: Duration = Duration::from_secs(3);

@@ -11,6 +11,12 @@ const PAUSED_LABEL: &str = "shoal.paused";
 /// There is room again once so much of the disk more is free.
 const ROOM: f64 = 0.05;
 
+/// Whether it is this rule that keeps new tasks off a node.
+#[must_use]
+pub fn is_paused_for_disk(node: &Node) -> bool {
+    node.spec.availability == Availability::Pause && node.spec.labels.contains_key(PAUSED_LABEL)
+}
+
 pub(super) fn decide(state: &State, board: &Board) -> Vec<Action> {
     let judged = |node: &std::sync::Arc<Node>| {
         let was_paused = node.spec.labels.contains_key(PAUSED_LABEL);

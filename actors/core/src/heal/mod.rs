@@ -23,6 +23,7 @@ use crate::model::{ServiceId, Timestamp};
 use crate::plan::Action;
 use crate::store::State;
 
+pub use disk::is_paused_for_disk;
 pub use errors::{AnswerCounts, BEFORE, Comparison, watched};
 pub use options::{DISK_LABEL, HEAL_LABELS, HealOptions, disk_limit};
 

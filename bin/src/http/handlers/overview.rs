@@ -50,7 +50,7 @@ pub(in crate::http) fn show(context: &Context) -> Result<Answer, HttpError> {
 
 fn slots(state: &State) -> BTreeMap<Option<NodeId>, Slots<'_>> {
     let mut placed: BTreeMap<Option<NodeId>, Slots<'_>> = BTreeMap::new();
-    for task in state.tasks().filter(|task| is_present(task)) {
+    for task in state.tasks().filter(|task| is_present(state, task)) {
         let number = match task.slot {
             Slot::Replica(number) => number,
             Slot::Node(_) => 0,
@@ -66,7 +66,7 @@ fn slots(state: &State) -> BTreeMap<Option<NodeId>, Slots<'_>> {
 fn problem_json(problem: &Problem) -> Value {
     let (kind, name) = match &problem.about {
         About::Cluster => ("cluster", ""),
-        About::Node(name) => ("node", name.as_str()),
+        About::Node(name, _) => ("node", name.as_str()),
         About::Service(name) => ("service", name.as_str()),
     };
     json!({ "Severity": problem.severity.word(), "Kind": kind, "Name": name, "Text": problem.text })

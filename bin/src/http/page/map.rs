@@ -32,7 +32,7 @@ struct MapPage<'a> {
 pub(super) fn show(state: &State, leader: Option<NodeId>) -> Result<Page, HttpError> {
     let mut of_node: BTreeMap<Option<NodeId>, Vec<&Arc<Task>>> = BTreeMap::new();
     let mut newest: BTreeMap<(&str, Slot), &Arc<Task>> = BTreeMap::new();
-    for task in state.tasks().filter(|task| is_present(task)) {
+    for task in state.tasks().filter(|task| is_present(state, task)) {
         of_node.entry(task.node_id).or_default().push(task);
         let known = newest.entry((&task.service_name, task.slot)).or_insert(task);
         if (known.meta.created_at, known.id) < (task.meta.created_at, task.id) {
@@ -40,7 +40,8 @@ pub(super) fn show(state: &State, leader: Option<NodeId>) -> Result<Page, HttpEr
         }
     }
     let colours = colours(state);
-    let has_elements = state.tasks().len() <= SQUARES_MAX;
+    let present: usize = of_node.values().map(Vec::len).sum();
+    let has_elements = present <= SQUARES_MAX;
     let draw = |node: Option<(&Node, bool)>, mut tasks: Vec<&Arc<Task>>| {
         tasks.sort_by(|a, b| (&a.service_name, a.slot, a.id).cmp(&(&b.service_name, b.slot, b.id)));
         let is_newest =
@@ -61,7 +62,7 @@ pub(super) fn show(state: &State, leader: Option<NodeId>) -> Result<Page, HttpEr
         boxes.push(draw(Some((node, leader == Some(node.id))), tasks));
     }
     let boxes = List::new("boxes", boxes);
-    let body = render(&MapPage { has_names: state.tasks().len() <= NAMES_MAX, boxes: &boxes })?;
+    let body = render(&MapPage { has_names: present <= NAMES_MAX, boxes: &boxes })?;
     Ok(Page::new("Map", body, vec![boxes]))
 }
 
@@ -140,7 +141,7 @@ fn map_box(node: Option<(&Node, bool)>, tasks: Vec<Square>, has_elements: bool) 
     let view = MapBox {
         id: &id,
         name: &name,
-        link: node.map_or_else(|| "/ui/".to_owned(), |_| node_link(&name)),
+        link: node.map_or_else(|| "/ui/".to_owned(), |(node, _)| node_link(node.id)),
         word: node.map_or("", |(node, _)| node_word(node)),
         role: match node {
             Some((_, true)) => "leader",

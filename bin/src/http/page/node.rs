@@ -7,7 +7,6 @@ use shoal_core::store::{ObjectId, State};
 use super::super::context::Context;
 use super::super::error::HttpError;
 use super::super::handlers::nodes;
-use super::super::query::escape;
 use super::changes;
 use super::parts::List;
 use super::problems::node_name;
@@ -57,7 +56,7 @@ pub(super) fn show(context: &Context, state: &State, name: &str) -> Result<Page,
     let changes = changes::list(state, ObjectId::Node(node.id));
     let name = node_name(&node);
     let body = render(&NodePage {
-        plots: format!("/ui/plots?node={}", escape(&name)),
+        plots: format!("/ui/plots?node={}", node.id),
         name: &name,
         head: &head,
         tasks: &tasks,

@@ -25,7 +25,7 @@ const RANGES: [(&str, u64); 4] = [("Hour", 1), ("Day", 24), ("Week", 7 * 24), ("
 const HOUR_MS: u64 = 3_600_000;
 const POINTS_MAX: u32 = 300;
 /// What is shown, in this order, where there is any of it.
-const SHOWN: [(Figure, &str); 11] = [
+const SHOWN: [(Figure, &str); 12] = [
     (Figure::Cpu, "Processors"),
     (Figure::Memory, "Memory"),
     (Figure::Requests, "Requests a second"),
@@ -36,6 +36,7 @@ const SHOWN: [(Figure, &str); 11] = [
     (Figure::Refused, "Refused a second"),
     (Figure::Restarts, "Tasks that ended"),
     (Figure::Disk, "Disk"),
+    (Figure::Received, "Received a second"),
     (Figure::Sent, "Sent a second"),
 ];
 /// Of the picture, in its own units.
@@ -139,9 +140,8 @@ pub(super) async fn show(context: &Context, query: &Query) -> Result<String, Htt
     for (figure, name) in SHOWN {
         let points = context.api.history(plot(figure, from)).await?;
         // What never happened needs no picture.
-        let is_quiet =
-            matches!(figure, Figure::Refused | Figure::Restarts | Figure::Answers | Figure::Errors)
-                && points.iter().all(|point| point.high == 0.0);
+        let is_quiet = !matches!(figure, Figure::Cpu | Figure::Memory | Figure::Disk)
+            && points.iter().all(|point| point.high == 0.0);
         curves.extend(curve(figure, name, &points, &marks, to).filter(|_| !is_quiet));
     }
     render(&Plots { hours, curves, problem: String::new() })

@@ -1,6 +1,7 @@
 //! What is wrong in the cluster, worst first.
 
-use shoal_core::figures::{Board, Subject};
+use shoal_core::figures::{Board, Figure, Subject, is_silenced};
+use shoal_core::heal::is_paused_for_disk;
 use shoal_core::model::{Node, NodeId, NodeState, Role, Service, Task, TaskState};
 use shoal_core::store::State;
 
@@ -9,13 +10,16 @@ use super::super::handlers::services::status;
 /// Problems that are shown at most: who has more mends the first ones first.
 pub(in crate::http) const PROBLEMS_MAX: usize = 30;
 
+/// A disk that is so full is told of, whether it grows or not.
+const DISK_FULL: f32 = 0.95;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::http) enum Severity {
     /// Something does not run.
     Critical,
     /// It runs, and less will go wrong if somebody looks.
     Warning,
-    /// Somebody is waited for.
+    /// Somebody or something is waited for.
     Notice,
 }
 
@@ -33,7 +37,7 @@ impl Severity {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::http) enum About {
     Cluster,
-    Node(String),
+    Node(String, NodeId),
     Service(String),
 }
 
@@ -62,7 +66,9 @@ pub(in crate::http) fn problems(
     for node in state.nodes() {
         if let Some(text) = node_problem(state, node) {
             let severity = if node.role == Role::Manager { Severity::Critical } else { Severity::Warning };
-            tell(severity, About::Node(node_name(node)), node.id.to_string(), text);
+            tell(severity, About::Node(node_name(node), node.id), node.id.to_string(), text);
+        } else if let Some(text) = disk_problem(node, board) {
+            tell(Severity::Warning, About::Node(node_name(node), node.id), node.id.to_string(), text);
         }
     }
     for service in state.services() {
@@ -72,7 +78,9 @@ pub(in crate::http) fn problems(
     }
     for trend in board.trends(state, own) {
         let (subject, about) = match trend.id.subject {
-            Subject::Node(id) => (id.to_string(), state.node(id).map(|node| About::Node(node_name(node)))),
+            Subject::Node(id) => {
+                (id.to_string(), state.node(id).map(|node| About::Node(node_name(node), id)))
+            }
             Subject::Service(id) => {
                 let service = state.service(id);
                 (id.to_string(), service.map(|service| About::Service(service.spec.name.clone())))
@@ -117,6 +125,16 @@ fn node_problem(state: &State, node: &Node) -> Option<String> {
     }
 }
 
+fn disk_problem(node: &Node, board: &Board) -> Option<String> {
+    let used = board.node(node.id)?.get(Figure::Disk)?;
+    let percent = used * 100.0;
+    if is_paused_for_disk(node) {
+        return Some(format!("takes no new tasks: its disk is {percent:.0} % full"));
+    }
+    let is_told = used >= DISK_FULL && !is_silenced(&node.spec.labels, Figure::Disk);
+    is_told.then(|| format!("has a disk that is {percent:.0} % full"))
+}
+
 /// How many managers there are, and how many of them are there.
 fn managers(state: &State) -> (usize, usize) {
     let managers = || state.nodes().filter(|node| node.manager.is_some());
@@ -131,12 +149,6 @@ fn service_problem(state: &State, service: &Service) -> Option<(Severity, String
         if update.state.awaits_promotion() {
             return Some((Severity::Notice, update.to_string()));
         }
-        if update.state.is_under_way() {
-            return None;
-        }
-    }
-    if service.spec.is_scheduled() {
-        return None;
     }
     let status = status(state, service);
     let (running, desired) =
@@ -151,14 +163,21 @@ fn service_problem(state: &State, service: &Service) -> Option<(Severity, String
     if running + done >= desired {
         return None;
     }
-    let severity = if running == 0 { Severity::Critical } else { Severity::Warning };
+    // Tasks are missing in most updates, and an update that hangs must be seen all the same.
+    let is_updated = service.update.as_ref().is_some_and(|update| update.state.is_under_way());
+    let severity = match running {
+        0 => Severity::Critical,
+        _ if is_updated => Severity::Notice,
+        _ => Severity::Warning,
+    };
+    let during = if is_updated { " in its update" } else { "" };
     let waits = state.tasks_of_service(service.id).filter(|task| task.desired <= TaskState::Running);
     let reason = waits
         .filter(|task| task.status.state != TaskState::Running)
         .map(|task| why(task))
         .find(|why| !why.is_empty());
     let reason = reason.map(|why| format!(": {why}")).unwrap_or_default();
-    Some((severity, format!("{running} of {desired} tasks run{reason}")))
+    Some((severity, format!("{running} of {desired} tasks run{during}{reason}")))
 }
 
 fn has_failed(task: &Task) -> bool {

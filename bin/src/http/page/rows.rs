@@ -4,8 +4,8 @@ use askama::Template;
 use shoal_core::autoscale::ScaleOptions;
 use shoal_core::figures::{Board, Figure, Sample};
 use shoal_core::model::{
-    Availability, Node, NodeState, PortConfig, PortMode, Protocol, Role, Service, ServiceMode, Slot, Task,
-    TaskState,
+    Availability, Node, NodeId, NodeState, PortConfig, PortMode, Protocol, Role, Service, ServiceMode, Slot,
+    Task, TaskState,
 };
 use shoal_core::store::State;
 use shoal_core::trends::readable;
@@ -25,8 +25,9 @@ pub(super) fn service_link(name: &str) -> String {
     format!("/ui/services/{}", escape(name))
 }
 
-pub(super) fn node_link(name: &str) -> String {
-    format!("/ui/nodes/{}", escape(name))
+/// By its id: a host that has left and joined again is there twice by its name.
+pub(super) fn node_link(id: NodeId) -> String {
+    format!("/ui/nodes/{id}")
 }
 
 /// One word for people: `running`, `starting`, `waiting`, `failed`, `ended`; where it is stopped, `stopping`.
@@ -67,7 +68,7 @@ pub(super) fn problem(problem: &Problem) -> Part {
     let id = format!("x-{}", problem.key);
     let (link, name) = match &problem.about {
         About::Cluster => ("/ui/".to_owned(), "The cluster"),
-        About::Node(name) => (node_link(name), name.as_str()),
+        About::Node(name, id) => (node_link(*id), name.as_str()),
         About::Service(name) => (service_link(name), name.as_str()),
     };
     let item = ProblemItem { id: &id, problem, word: problem.severity.word(), link, name };
@@ -133,9 +134,15 @@ fn sleeps(service: &Service) -> Option<String> {
     is_asleep.then(|| "asleep: a client wakes it".to_owned())
 }
 
-/// Whether a task is of the present: what has ended is of the past, unless it shall run and cannot.
-pub(in crate::http) fn is_present(task: &Task) -> bool {
-    !task.status.state.is_terminal() || task.desired <= TaskState::Running
+/// Whether a task was given up with its node, which alone could tell that it has ended.
+fn is_lost(state: &State, task: &Task) -> bool {
+    let is_down = |id| state.node(id).is_none_or(|node| node.status.state == NodeState::Down);
+    task.desired > TaskState::Running && !task.status.state.is_terminal() && task.node_id.is_some_and(is_down)
+}
+
+/// Whether a task is of the present: what has ended or is lost is of the past, unless it shall run and cannot.
+pub(in crate::http) fn is_present(state: &State, task: &Task) -> bool {
+    !task.status.state.is_terminal() && !is_lost(state, task) || task.desired <= TaskState::Running
 }
 
 pub(super) fn service_row(state: &State, service: &Service, used: Option<&Sample>) -> Part {
@@ -258,7 +265,7 @@ pub(super) fn node_card(state: &State, node: &Node, is_leader: bool, board: &Boa
     let card = NodeCard {
         id: &id,
         name: &name,
-        link: node_link(&name),
+        link: node_link(node.id),
         word: node_word(node),
         role: role_word(node, is_leader),
         tasks: state.tasks_of_node(node.id).filter(|task| task.occupies_node()).count(),
@@ -278,8 +285,8 @@ struct TaskRow<'a> {
     image: String,
     since: String,
     why: &'a str,
-    /// Where it is shown with a shell, while it runs.
-    link: Option<String>,
+    /// Where it is shown with its curves and a shell, and what the link says.
+    link: Option<(String, &'static str)>,
 }
 
 /// `web.1`; of a global service its name alone, as its node stands beside it.
@@ -292,17 +299,20 @@ pub(super) fn slot_text(task: &Task) -> String {
 
 pub(super) fn task_row(state: &State, task: &Task) -> Part {
     let id = format!("t-{}", task.id);
-    let node = task.node_id.and_then(|node| state.node(node)).map(|node| node_name(node));
+    let node = task.node_id.and_then(|node| state.node(node));
+    let is_lost = is_lost(state, task);
+    let runs = task.status.state == TaskState::Running && !is_lost;
     let row = TaskRow {
         id: &id,
         slot: slot_text(task),
         service: service_link(&task.service_name),
-        word: word(task),
-        node: node.map(|name| (node_link(&name), name)),
+        word: if is_lost { "lost" } else { word(task) },
+        node: node.map(|node| (node_link(node.id), node_name(node))),
         image: image_name(&task.spec.container.image),
         since: clock::text(task.meta.updated_at),
         why: why(task),
-        link: (task.status.state == TaskState::Running).then(|| format!("/ui/tasks/{}", task.id)),
+        link: (task.status.state >= TaskState::Running)
+            .then(|| (format!("/ui/tasks/{}", task.id), if runs { "Shell" } else { "Past" })),
     };
     Part::new(id.clone(), &row)
 }

@@ -148,7 +148,7 @@ fn reasons(state: &State, service: &Service) -> Vec<Part> {
         let id = format!("r-{at}");
         let why: Vec<&str> = node.refusals.iter().map(|refusal| refusal.why.as_str()).collect();
         let item =
-            Reason { id: &id, name: &node.name, link: rows::node_link(&node.name), why: why.join("; ") };
+            Reason { id: &id, name: &node.name, link: rows::node_link(node.node), why: why.join("; ") };
         Part::new(id.clone(), &item)
     };
     nodes.enumerate().map(reason).collect()

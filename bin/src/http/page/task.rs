@@ -13,6 +13,7 @@ use super::view::{Page, render, tasks};
 #[template(path = "task.html")]
 struct TaskPage<'a> {
     name: &'a str,
+    runs: bool,
     /// Where a shell begins, and where the curves are.
     shell: String,
     plots: String,
@@ -29,6 +30,7 @@ pub(super) fn show(state: &State, id: &str) -> Result<Page, HttpError> {
     let name = rows::slot_text(&task);
     let body = render(&TaskPage {
         name: &name,
+        runs: !task.status.state.is_terminal(),
         shell: format!("/ui/shell?task={}", task.id),
         plots: format!("/ui/plots?task={}", task.id),
         tasks: &list,

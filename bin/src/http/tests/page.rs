@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use shoal_core::model::{
-    NodeId, NodeState, Role, ScaleStatus, Slot, Task, TaskId, TaskState, TaskStatus, Timestamp,
+    NodeId, NodeState, Role, ScaleStatus, Slot, Task, TaskId, TaskState, TaskStatus, Timestamp, UpdateState,
+    UpdateStatus,
 };
 use shoal_core::store::Write;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -258,4 +259,42 @@ async fn what_scales_by_its_load_says_when_and_why_and_wrong_labels_are_refused(
     );
     let page = text(&server.ask("GET", "/ui/services/web", "").await);
     assert!(page.contains("from 2 to 5 tasks: cpu is at 250 % of its target"), "{page}");
+}
+
+#[tokio::test]
+async fn a_host_that_joined_again_has_two_pages_and_what_was_lost_with_it_is_off_the_map() {
+    let (fake, lost) = (Fake::manager(), NodeId::from_u128(2));
+    fake.add_node(lost, "host1", Role::Worker, NodeState::Down);
+    let server = Server::start(&fake, None).await;
+    create(&server, "web", 0).await;
+    fake.forget_reconciling();
+    let web = Arc::clone(fake.now().service_named("web").unwrap());
+    let task = Task::new(TaskId::from_u128(7), web.id, "web", Slot::Replica(1), Arc::clone(&web.spec.task));
+    let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
+    let task = Task { node_id: Some(lost), status, desired: TaskState::Shutdown, ..task };
+    fake.apply(vec![Write::TaskCreate(Arc::new(task))]);
+    let map = text(&server.ask("GET", "/ui/map", "").await);
+    assert!(!map.contains("web.1"), "{map}");
+    let mut pages = Vec::new();
+    for link in map.split('"').filter(|part| part.starts_with("/ui/nodes/")) {
+        let page = server.ask("GET", link, "").await;
+        pages.push((page.status, text(&page).contains("<td>lost")));
+    }
+    pages.sort_unstable();
+    assert_eq!(pages, [(200, false), (200, true)]);
+}
+
+#[tokio::test]
+async fn an_update_in_which_nothing_runs_is_a_problem() {
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    create(&server, "web", 2).await;
+    let state = fake.now();
+    fake.forget_reconciling();
+    let failed = || TaskStatus { state: TaskState::Failed, ..TaskStatus::default() };
+    let update = UpdateStatus::new(UpdateState::Updating, Timestamp(0));
+    let update = Write::ServiceUpdate(state.service_named("web").unwrap().id, Some(update));
+    fake.apply(state.tasks().map(|task| Write::TaskStatus(task.id, failed())).chain([update]).collect());
+    let page = text(&server.ask("GET", "/ui/", "").await);
+    assert!(page.contains("0 of 2 tasks run in its update"), "{page}");
 }
