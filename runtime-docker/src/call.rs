@@ -30,14 +30,17 @@ const PASSING: [&str; 11] = [
     "daemon is not running",
 ];
 
-/// A call within its time.
-pub(crate) async fn within<T>(
+/// A call within its time. It is on the heap while it lasts: else whoever makes one now and then would keep its kilobytes in between.
+pub(crate) fn within<T>(
     time: Duration,
     call: impl Future<Output = Result<T, Error>>,
-) -> Result<T, Failure> {
-    match tokio::time::timeout(time, call).await {
-        Ok(result) => result.map_err(Failure::Engine),
-        Err(_) => Err(Failure::TimeOut(time)),
+) -> impl Future<Output = Result<T, Failure>> {
+    let call = Box::pin(call);
+    async move {
+        match tokio::time::timeout(time, call).await {
+            Ok(result) => result.map_err(Failure::Engine),
+            Err(_) => Err(Failure::TimeOut(time)),
+        }
     }
 }
 

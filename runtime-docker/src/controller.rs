@@ -6,14 +6,12 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bollard::errors::Error;
 use bollard::models::{ContainerCreateBody, ContainerCreateResponse, ContainerInspectResponse};
 use bollard::query_parameters::{
     CreateContainerOptionsBuilder, InspectContainerOptions, ListContainersOptionsBuilder,
-    RemoveContainerOptionsBuilder, StartContainerOptions, StopContainerOptionsBuilder, WaitContainerOptions,
+    RemoveContainerOptionsBuilder, StartContainerOptions, StopContainerOptionsBuilder,
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
-use futures_util::StreamExt;
 use shoal_core::model::{ContainerStatus, NetworkId, NodeDescription, NodeId, PortMode, Task, TaskId};
 use shoal_core::task::{
     BoxFuture, Controller, ControllerError, ExitStatus, ImageSource, LocalContainer, Progress, RunState,
@@ -26,9 +24,9 @@ use crate::files::Files;
 use crate::generic::Promised;
 use crate::networks;
 use crate::pull::{self, PullError};
-use crate::{config, describe, labels, state};
+use crate::{config, describe, labels, state, wait};
 
-/// The client's own time-out; each call is bounded by a shorter one of ours, but a wait may take for ever.
+/// The client's own time-out; each call is bounded by a shorter one of ours, but a stream may go on for ever.
 const CLIENT_TIME_MAX_S: u64 = 1 << 31;
 /// How long a stop may take beyond its grace.
 const STOP_TIME_EXTRA: Duration = Duration::from_secs(30);
@@ -367,15 +365,9 @@ impl DockerController {
         }
     }
 
-    /// The engine answers this call when the container stops; a broken answer is the engine's end, not the container's.
     async fn not_running(&self, task: TaskId, id: &str) -> Answer<()> {
-        let docker = self.docker()?;
-        let mut answer = std::pin::pin!(docker.wait_container(id, None::<WaitContainerOptions>));
-        match answer.next().await {
-            Some(Ok(_) | Err(Error::DockerContainerWaitError { .. })) => Ok(()),
-            Some(Err(error)) => self.forget_absent(task, Err(Failure::Engine(error).of_look(task))),
-            None => Err(ControllerError::Unavailable("the engine hung up".into())),
-        }
+        let ended = wait::not_running(&self.socket, id).await;
+        self.forget_absent(task, ended.map_err(|error| Failure::Engine(error).of_look(task)))
     }
 
     async fn unhealthy(&self, task: TaskId) -> Answer<ExitStatus> {

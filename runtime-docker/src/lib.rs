@@ -15,6 +15,7 @@ mod networks;
 mod pull;
 mod standalone;
 mod state;
+mod wait;
 
 pub use controller::DockerController;
 pub use standalone::{BRIDGE_LABEL, aliases, enter, enter_new, hostname, is_named, is_task, wanted};
