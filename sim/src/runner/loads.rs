@@ -1,4 +1,4 @@
-//! A cluster whose services are scaled by loads that rise and fall, while managers are lost and figures are missing or wrong.
+//! A cluster whose services are scaled by loads that rise and fall, and mended by rules, while managers are lost and figures are missing or wrong.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -9,11 +9,12 @@ use anyhow::Context as _;
 use rand::{Rng, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::NodeApi as _;
+use shoal_core::heal::DISK_LABEL;
 use shoal_core::model::{EndpointSpec, PortConfig, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec};
 use shoal_core::store::{Command, State, Write};
 use tokio::time::{Instant, sleep};
 
-use crate::checkers::Scaling;
+use crate::checkers::{Scaling, healing};
 use crate::faults::schedule::{Disaster, Fault};
 use crate::report::trace::Trace;
 use crate::runner::host::clock;
@@ -40,10 +41,16 @@ pub struct Figures {
 
 fn service(number: u128, name: &str) -> Service {
     let (min, max) = REPLICAS;
-    let labels = [("shoal.scale", format!("{min}..{max}")), ("shoal.scale.requests", EACH.to_string())];
+    let labels = [
+        ("shoal.scale", format!("{min}..{max}")),
+        ("shoal.scale.requests", EACH.to_string()),
+        ("shoal.heal.memory", "70%".into()),
+        ("shoal.rebalance", "on".into()),
+    ];
     let port = PortConfig { target_port: 80, ..PortConfig::default() };
     let mut task = TaskSpec::default();
     task.container.image = "image:1".into();
+    task.resources.limits.memory_bytes = 1 << 30;
     let spec = ServiceSpec {
         name: name.to_owned(),
         labels: labels.map(|(key, value)| (key.to_owned(), value)).into(),
@@ -63,6 +70,7 @@ fn curves(rng: &mut ChaCha8Rng, lasts: Duration) -> BTreeMap<String, Curve> {
         ("quiet", Curve::Steady(0.0)),
         ("steady", Curve::Steady(rng.random_range(0.0..1_500.0))),
         ("wave", Curve::Wave { mean, swing: mean * rng.random_range(0.3..0.9), period }),
+        ("ripple", Curve::Wave { mean, swing: mean * 0.7, period: period / 5 }),
         ("leap", Curve::Leap { before: rng.random_range(100.0..250.0), at: lasts / 2 }),
     ]
     .map(|(name, curve)| (name.to_owned(), curve))
@@ -91,9 +99,14 @@ pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Figures> {
     }
     world.form().await?;
     let node = world.hosts[0].node().context("h1 is not there")?.clone();
-    let names = ["quiet", "steady", "wave", "leap"];
+    let names = ["quiet", "steady", "wave", "leap", "ripple", load::LEAKS, load::FULL];
     let create = |(number, name): (u128, &str)| Write::ServiceCreate(Box::new(service(number, name)));
-    let writes = (1..).zip(names).map(create).collect();
+    let mut writes: Vec<_> = (1..).zip(names).map(create).collect();
+    for node in newest(&world.nodes).context("no manager is there")?.nodes() {
+        let mut spec = node.spec.clone();
+        spec.labels.insert(DISK_LABEL.into(), "60%".into());
+        writes.push(Write::NodeSpec(node.id, spec));
+    }
     node.propose(Command { at: clock()(), writes, ..Command::default() }).await?;
 
     let mut disasters = Vec::new();
@@ -107,7 +120,7 @@ pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Figures> {
     let looking = async {
         let (mut checker, mut found) = (Scaling::default(), Vec::new());
         let mut faulty_until: Option<(usize, Instant)> = None;
-        let mut settled = None;
+        let (mut settled, now) = (None, clock());
         loop {
             sleep(LOOK_EVERY).await;
             if let Some((host, until)) = faulty_until
@@ -124,6 +137,7 @@ pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Figures> {
             }
             let Some(state) = newest(&nodes) else { continue };
             found.extend(checker.look(&state));
+            found.extend(healing(&state, now(), loads.elapsed()));
             let calm = [1, 2].map(|number| checker.count(ServiceId::from_u128(number)));
             if calm[0] > 0 {
                 found.push("quiet is scaled, though nobody uses it".to_owned());
@@ -133,7 +147,8 @@ pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Figures> {
             }
             if !found.is_empty() || loads.elapsed() >= lasts {
                 broken.set(!found.is_empty());
-                let scalings = (1..=4).map(|number| checker.count(ServiceId::from_u128(number))).sum();
+                let scalings =
+                    (1..=names.len() as u128).map(|number| checker.count(ServiceId::from_u128(number))).sum();
                 return Figures { found, scalings };
             }
         }

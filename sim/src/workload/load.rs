@@ -7,8 +7,19 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_actors::figures::GivenFigures;
+use shoal_actors::task_runner::RunningTask;
 use shoal_core::figures::{Figure, NodeFigures, Sample, TELL_EVERY};
+use shoal_core::model::TaskId;
 use tokio::time::Instant;
+
+/// The service whose tasks fill their memory within [`LEAK_FILLS`].
+pub const LEAKS: &str = "leaks";
+/// The service whose tasks are nearly full from their start, and stay so.
+pub const FULL: &str = "full";
+pub const LEAK_FILLS: Duration = Duration::from_mins(45);
+/// The host whose disk fills within [`DISK_FILLS`], and is then emptied.
+pub const FILLING_HOST: usize = 5;
+pub const DISK_FILLS: Duration = Duration::from_mins(30);
 
 /// Requests a second, by the time since the beginning.
 #[derive(Debug, Clone, Copy)]
@@ -58,6 +69,20 @@ struct Clients {
     faults: BTreeMap<usize, Fault>,
     /// When each host last told its figures: clients come to those that are up.
     told: BTreeMap<usize, Instant>,
+    /// When each task was first measured.
+    born: BTreeMap<TaskId, Instant>,
+}
+
+impl Clients {
+    fn used(&mut self, task: &RunningTask) -> Sample {
+        let age = self.born.entry(task.id).or_insert_with(Instant::now).elapsed();
+        let part = match task.name.split('.').next() {
+            Some(LEAKS) => age.div_duration_f32(LEAK_FILLS),
+            Some(FULL) => 0.95,
+            _ => 0.3,
+        };
+        Sample::default().with(Figure::Memory, part * task.memory_max as f32)
+    }
 }
 
 /// The clients of a simulated cluster. A copy is the same clients.
@@ -68,7 +93,13 @@ impl Loads {
     #[must_use]
     pub fn new(curves: BTreeMap<String, Curve>, hosts: usize) -> Self {
         let (faults, told) = (BTreeMap::new(), (1..=hosts).map(|host| (host, Instant::now())).collect());
-        Self(Arc::new(Mutex::new(Clients { begun: Instant::now(), curves, faults, told })))
+        Self(Arc::new(Mutex::new(Clients {
+            begun: Instant::now(),
+            curves,
+            faults,
+            told,
+            born: BTreeMap::new(),
+        })))
     }
 
     /// How long they have come.
@@ -107,13 +138,16 @@ impl Loads {
                 Sample::default().with(Figure::Requests, load).with(Figure::Connections, load / 10.0)
             };
             let time = clients.begun.elapsed();
+            let tasks = running.iter().map(|task| (task.id, clients.used(task))).collect();
+            let disk = if host == FILLING_HOST { time.div_duration_f32(DISK_FILLS).fract() } else { 0.4 };
             let traffic = clients.curves.iter().map(|(name, curve)| match clients.faults.get(&host) {
                 Some(Fault::Absurd) => (name.clone(), sample(f32::MAX)),
                 _ => (name.clone(), sample(curve.at(time))),
             });
             (clients.faults.get(&host) != Some(&Fault::Silent)).then(|| NodeFigures {
                 traffic: traffic.collect(),
-                tasks: running.iter().map(|task| (task.id, Sample::default())).collect(),
+                tasks,
+                node: Sample::default().with(Figure::Disk, disk),
                 ..NodeFigures::default()
             })
         })
