@@ -10,6 +10,7 @@ pub mod bench;
 pub mod browser;
 pub mod clients;
 pub mod cluster;
+pub mod door;
 pub mod engine;
 pub mod http;
 pub mod lab;

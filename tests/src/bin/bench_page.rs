@@ -14,7 +14,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
 use shoal_tests::bench::{Row, Table, spread};
+use shoal_tests::browser::Browser;
 use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::door::Door;
 use shoal_tests::lab::Lab;
 use shoal_tests::{requirements, traffic, wait};
 
@@ -28,6 +30,8 @@ const POLL: Duration = Duration::from_secs(1);
 /// Pages that are open at once.
 const PAGES: usize = 5;
 const LOADS: usize = 30;
+/// Tasks on the map.
+const DRAWN: usize = 1_000;
 const CHANGES: usize = 20;
 /// How long processor time is counted.
 const WATCHED: Duration = Duration::from_secs(60);
@@ -69,12 +73,28 @@ fn open(cluster: &Cluster<'_>, of: &str) -> Result<mpsc::Receiver<(Instant, Stri
     Ok(messages)
 }
 
-/// Part of one processor that a node takes.
-fn processor(cluster: &Cluster<'_>, host: usize) -> Result<f64> {
-    let (before, begun) = (cluster.lab.host(host).node_processor_time()?, Instant::now());
-    thread::sleep(WATCHED);
-    let took = cluster.lab.host(host).node_processor_time()? - before;
-    Ok(took.as_secs_f64() / begun.elapsed().as_secs_f64())
+/// From a browser's request for the map until it has drawn all of it, with 1,000 tasks: those beyond the `running` ones wait for a node.
+fn drawn(cluster: &Cluster<'_>, running: usize) -> Result<Vec<Duration>> {
+    cluster.create(1, "many", DRAWN.saturating_sub(running), &["--constraint", "node.hostname==none"])?;
+    let (door, mut browser) = (Door::open(cluster, 1)?, Browser::start(cluster.lab.host(1).inside())?);
+    browser.size(1920, 1080)?;
+    browser.go(&door.link)?;
+    // A timer that a frame sets comes once that is painted.
+    let source = "addEventListener('DOMContentLoaded', () => requestAnimationFrame(() => setTimeout(() => \
+                  window.drawn = performance.now() - performance.getEntriesByType('navigation')[0].requestStart)))";
+    browser.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }))?;
+    let mut times = Vec::new();
+    for _ in 0..CHANGES {
+        thread::sleep(Duration::from_secs(1));
+        browser.go(&format!("http://{}/ui/map", door.address()))?;
+        let took = browser.see(
+            "all tasks",
+            &format!("document.querySelectorAll('#boxes .q').length >= {DRAWN} && window.drawn"),
+        )?;
+        times.push(Duration::from_secs_f64(took.as_f64().context("no time")? / 1e3));
+    }
+    cluster.docker(1, &["service", "rm", "many"])?;
+    Ok(times)
 }
 
 /// Ask from a host's network until this address answers; from `begun` on.
@@ -195,7 +215,7 @@ fn bench() -> Result<()> {
         thread::sleep(Duration::from_secs(1));
     }
     row("from a request to its change on an open page", "≤ 100 ms", spread(&changes), "up to 5 s (it polls)");
-    let busy = processor(&cluster, 1)?;
+    let busy = cluster.lab.host(1).node_processors(WATCHED)?;
     row(
         &format!("processor time of the node that shows {PAGES} open pages"),
         "",
@@ -206,14 +226,12 @@ fn bench() -> Result<()> {
     row("memory that the pages take", "≤ 5 MB", format!("{:.1} MB", grown as f64 / 1e6), "1.5 GB");
     drop(pages);
 
-    let tasks = api.get("/tasks")?;
-    let id = cluster.node(1, WORKER)?.id;
-    let here = tasks.as_array().into_iter().flatten().filter(|task| task["NodeID"] == id).count();
-    let idle = processor(&cluster, WORKER)?;
-    let of = format!("processor time of a worker with {here} idle tasks, measuring included");
-    row(&of, "", format!("{:.2} % of a core", idle * 100.0), "");
-    let memory = cluster.lab.host(WORKER).node_memory()?;
-    row("memory of that worker, with its history", "≤ 15 MB", format!("{:.1} MB", memory as f64 / 1e6), "");
+    row(
+        "map of 1,000 tasks, from the request until Chromium has drawn it",
+        "≤ 100 ms",
+        spread(&drawn(&cluster, services)?),
+        "",
+    );
     let (own, woken) = from_zero(&cluster)?;
     row("first answer of a service that slept", "≤ 0.5 s over its own start", spread(&woken), "");
     row("the same program, started by the engine alone", "", spread(&own), "");

@@ -165,6 +165,13 @@ impl Host {
         self.memory(&self.node_pid_file())
     }
 
+    /// Part of one processor that the node takes, watched for so long.
+    pub fn node_processors(&self, watched: Duration) -> Result<f64> {
+        let (before, begun) = (self.node_processor_time()?, Instant::now());
+        std::thread::sleep(watched);
+        Ok((self.node_processor_time()? - before).div_duration_f64(begun.elapsed()))
+    }
+
     /// Processor time that the node has taken since its start.
     pub fn node_processor_time(&self) -> Result<Duration> {
         let pid = std::fs::read_to_string(self.node_pid_file())?;

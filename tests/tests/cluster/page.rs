@@ -1,24 +1,23 @@
 //! The cluster's page, as people meet it: by its link, in a real browser.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::PathBuf;
-use std::process::{Child, ChildStdout, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use shoal_tests::browser::Browser;
 use shoal_tests::cluster::{Cluster, Peer};
-use shoal_tests::lab::{Lab, binary};
+use shoal_tests::door::Door;
+use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
-use shoal_tests::sh;
 
 use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("page_is_for_everybody", for_everybody),
     ours("page_follows_what_happens_and_does_what_its_forms_say", follows),
+    ours("page_outlives_its_node_and_each_button_works", buttons),
     ours("page_shows_a_shell_in_a_container_of_any_node", shell),
     ours("page_lets_in_who_has_the_link_alone", lets_in),
 ];
@@ -28,59 +27,6 @@ const HOSTILE: &str = "<img src=x onerror=alert(1)>\"'&";
 /// The hosts of the tasks that a page lists as running.
 const RUNNING: &str =
     "[...document.querySelectorAll('#tasks .running')].map((row) => row.cells[2].innerText)";
-
-/// `shoal ui` on a host. Dropped, it is gone.
-struct Door {
-    program: Child,
-    output: BufReader<ChildStdout>,
-    link: String,
-}
-
-impl Door {
-    fn open(cluster: &Cluster<'_>, host: usize) -> Result<Self> {
-        let mut command = sh::command(binary("shoal")?);
-        command.arg("--host").arg(format!("unix://{}", cluster.socket(host).display()));
-        command.args(["ui", "--no-open"]).stdin(Stdio::null()).stdout(Stdio::piped());
-        let inside = cluster.lab.host(host).inside();
-        let mut program = inside.in_network(|| command.spawn().context("starting shoal ui"))?;
-        let output = BufReader::new(program.stdout.take().context("no output")?);
-        let mut door = Self { program, output, link: String::new() };
-        door.output.read_line(&mut door.link)?;
-        door.link.truncate(door.link.trim_end().len());
-        ensure!(door.link.starts_with("http://127."), "no link, but {:?}", door.link);
-        Ok(door)
-    }
-
-    /// `127.X.Y.Z:PORT`
-    fn address(&self) -> &str {
-        self.link.split('/').nth(2).unwrap_or_default()
-    }
-
-    /// What host 1 is answered, whole. `headers` end with line breaks.
-    fn ask(&self, cluster: &Cluster<'_>, line: &str, headers: &str, form: &str) -> Result<String> {
-        let text = format!(
-            "{line} HTTP/1.1\r\n{headers}Connection: close\r\nContent-Type: application/x-www-form-urlencoded\r\n\
-             Content-Length: {}\r\n\r\n{form}",
-            form.len()
-        );
-        cluster.lab.host(1).inside().in_network(|| {
-            let mut stream = TcpStream::connect(self.address())?;
-            stream.set_read_timeout(Some(START_MAX))?;
-            stream.write_all(text.as_bytes())?;
-            let mut answer = Vec::new();
-            stream.read_to_end(&mut answer)?;
-            Ok(String::from_utf8_lossy(&answer).into_owned())
-        })
-    }
-}
-
-impl Drop for Door {
-    fn drop(&mut self) {
-        // Who has ended by himself cannot be killed, which is as well.
-        let _ = self.program.kill();
-        let _ = self.program.wait();
-    }
-}
 
 /// A service whose tasks write this into the log, and stay.
 fn create(cluster: &Cluster<'_>, name: &str, replicas: &str, says: &str, flags: &[&str]) -> Result<()> {
@@ -191,6 +137,47 @@ fn follows(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["service", "scale", "--detach", "web=7"])?;
     browser.see("a line of a task that is newer than the page", &format!("{names}.includes('web.7')"))?;
     Ok(())
+}
+
+fn buttons(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut browser = Browser::start(lab.host(1).inside())?;
+    let mut cluster = Cluster::form(lab, peer, 1, 0)?;
+    let flags =
+        ["--update-monitor", "1s", "--rollback-monitor", "1s", "--label", "com.docker.stack.namespace=shop"];
+    create(&cluster, "web", "1", "at work", &flags)?;
+    cluster.await_running("web", 1, &[], START_MAX)?;
+    let door = Door::open(&cluster, 1)?;
+    let says = |id: &str, text: &str| format!("document.getElementById('{id}').innerText.includes('{text}')");
+    browser.go(&door.link)?;
+    browser.follow("web")?;
+    browser.script("window.stays = true")?;
+    cluster.kill(1)?;
+    browser.see("that it is cut off", &says("connection", "Connection lost"))?;
+    // For the browser to try again, and be refused.
+    std::thread::sleep(Duration::from_secs(5));
+    cluster.restart(1)?;
+    cluster.await_ready(1, 1)?;
+    cluster.docker(1, &["service", "scale", "--detach", "web=2"])?;
+    browser.see("what came after", &format!("stays && {RUNNING}.length === 2"))?;
+
+    for (button, end) in [("Restart", "update completed"), ("Roll back", "rollback completed")] {
+        browser.follow(button)?;
+        browser.see(end, &says("head", end))?;
+    }
+    browser.follow("Past")?;
+    browser.see("a task that has ended", &says("tasks", "ended"))?;
+    browser.follow("h1")?;
+    for (button, word) in [("Take no new tasks", "paused"), ("Take tasks", "ready")] {
+        browser.follow(button)?;
+        browser.see(word, &says("head", word))?;
+    }
+    browser.follow("web.1")?;
+    browser.follow("shop")?;
+    browser.see("the stack", "document.querySelector('h1').innerText === 'Stack shop'")?;
+    browser.follow("web")?;
+    browser.click_on("Remove")?;
+    browser.follow("Remove web")?;
+    cluster.await_running("web", 0, &[], START_MAX).map(drop)
 }
 
 fn lets_in(lab: &mut Lab, peer: Peer) -> Result<()> {

@@ -16,6 +16,8 @@ use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("load_has_its_tasks_soon_and_a_person_counts_more", scale_by_load),
+    ours("four_times_the_load_over_kept_connections_is_shared_by_new_tasks", share_kept),
+    ours("a_task_that_leaks_is_replaced_before_it_dies", replace_leak),
     ours("the_first_client_wakes_a_service_that_sleeps", wake_from_zero),
     ours("a_release_with_many_more_errors_is_rolled_back", roll_back_errors),
     ours("a_node_with_a_full_disk_takes_no_tasks_until_there_is_room", spare_full_disk),
@@ -53,6 +55,70 @@ fn scale_by_load(lab: &mut Lab, peer: Peer) -> Result<()> {
     let figures = asking.end()?;
     ensure!(lost(&figures) == 0, "{figures}");
     Ok(())
+}
+
+/// The points of a figure, as a manager tells them.
+fn curve(cluster: &Cluster<'_>, at: usize, of: &str, figure: &str) -> Result<Vec<Value>> {
+    let known = cluster.api(at).get(&format!("/shoal/v1/history?{of}&points=1000"))?;
+    known["Figures"][figure].as_array().cloned().with_context(|| format!("no {figure} of {of}: {known}"))
+}
+
+/// Until the newest point of a figure is above zero.
+fn await_figure(cluster: &Cluster<'_>, of: &str, figure: &str) -> Result<()> {
+    wait::until(&format!("{figure} of {of}"), MEASURED_MAX, POLL, || {
+        let newest = curve(cluster, 1, of, figure)?.pop().unwrap_or_default();
+        wait::seen(newest["Mean"].as_f64() > Some(0.0), || newest.to_string())
+    })
+    .map(drop)
+}
+
+fn share_kept(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = Cluster::form(lab, peer, 1, 1)?;
+    let labels = ["--label", "shoal.scale=1..9", "--label", "shoal.scale.requests=42"];
+    create(&cluster, "web", 1, &[&["--publish", "8080:80"], &labels[..]].concat())?;
+    await_answer(&cluster, 2, 1, 8080)?;
+    // Ten requests a second each.
+    let clients = |count| ask(&cluster, 2, &at(1, 8080), &[count, "keep", "pause=100"]);
+    let few = clients("clients=4")?;
+    await_figure(&cluster, "node=h1", "requests")?;
+    cluster.await_running("web", 1, &[], START_MAX)?;
+    let (many, begun) = (clients("clients=12")?, Instant::now());
+    wait::until("connections that go to new tasks", START_MAX, POLL, || {
+        let web = port(&cluster, 1, "web")?;
+        wait::seen(web["MovedConnections"].as_u64() > Some(0), || web.to_string())
+    })?;
+    eprintln!("new tasks take traffic {:?} after four times the load began", begun.elapsed());
+    // If the first sample saw a part of the load only, the last task comes by the mean of a minute.
+    cluster.await_running("web", 4, &[], MEASURED_MAX * 3)?;
+    eprintln!("four tasks run after {:?}", begun.elapsed());
+    for slot in 1..=4 {
+        for figure in ["requests", "latency", "connections", "received", "sent"] {
+            await_figure(&cluster, &format!("task=web.{slot}"), figure)?;
+        }
+    }
+    for figures in [few.end()?, many.end()?] {
+        ensure!(lost(&figures) == 0, "{figures}");
+    }
+    Ok(())
+}
+
+fn replace_leak(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = Cluster::form(lab, peer, 1, 1)?;
+    let create = "service create --init --detach --no-resolve-image --name db --limit-memory 60m --label shoal.heal.memory=50% bb:1 sh -c";
+    // Half of its limit at once, and the rest within a minute.
+    let leaks =
+        "exec >/dev/shm/leak; head -c 28000000 /dev/zero; while sleep 1; do head -c 500000 /dev/zero; done";
+    cluster.docker(1, &create.split(' ').chain([leaks]).collect::<Vec<_>>())?;
+    wait::until("a task that was ended for its successor", MEASURED_MAX * 2, POLL, || {
+        let tasks = cluster.tasks(1, "db")?;
+        let mut states: Vec<_> = tasks.iter().filter_map(|task| task["Status"]["State"].as_str()).collect();
+        states.sort_unstable();
+        wait::seen(states == ["running", "shutdown"], || format!("{states:?}"))
+    })?;
+    ensure_contains(
+        &cluster.shoal(1, &["history", "db"])?,
+        "db.1 gets a successor: its memory is nearly full",
+    )
 }
 
 fn wake_from_zero(lab: &mut Lab, peer: Peer) -> Result<()> {
@@ -131,6 +197,7 @@ fn spare_full_disk(lab: &mut Lab, peer: Peer) -> Result<()> {
     };
     cluster.lab.host(2).inside().script(&format!("head -c 100M /dev/zero > {data}/filler || true"))?;
     is("pause")?;
+    ensure_contains(&cluster.shoal(1, &["top", "--once"])?, "takes no new tasks: its disk is")?;
     ensure_contains(&cluster.shoal(1, &["history", "--node", "h2"])?, "takes no new tasks: its disk is")?;
     cluster.lab.host(2).inside().script(&format!("rm {data}/filler"))?;
     is("active").map(drop)
@@ -164,6 +231,12 @@ fn remember(lab: &mut Lab, peer: Peer) -> Result<()> {
     wait::until("the past of the node that was lost", START_MAX, POLL, || {
         let known = oldest(&cluster, 3, &node)?;
         wait::seen(known == before.1, || format!("{known}, not {}", before.1))
+    })?;
+    // It was a worker then, and has nothing of its own of that time.
+    cluster.docker(3, &["node", "promote", "h4"])?;
+    wait::until("the service's past at a new manager", START_MAX, POLL, || {
+        let known = oldest(&cluster, 4, &service)?;
+        wait::seen(known == before.0, || format!("{known}, not {}", before.0))
     })
     .map(drop)
 }
