@@ -54,6 +54,8 @@ fn scale_by_load(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(running == 2, "a person's number does not stay: {running} tasks run");
     let figures = asking.end()?;
     ensure!(lost(&figures) == 0, "{figures}");
+    let beyond = cluster.try_shoal(1, &["service", "scale", "--detach", "web=9"])?;
+    ensure_contains(&beyond.stderr, "so there will be 5")?;
     Ok(())
 }
 
@@ -175,6 +177,10 @@ fn roll_back_errors(lab: &mut Lab, peer: Peer) -> Result<()> {
         wait::seen(state == "rollback_completed", || web["UpdateStatus"].to_string())
     })?;
     eprintln!("the release was taken back {:?} after it was asked for", begun.elapsed());
+    ensure_contains(
+        &cluster.api(1).get("/shoal/v1/overview")?["Problems"].to_string(),
+        "rollback completed",
+    )?;
     let history = history()?;
     ensure_contains(&history, "% of the answers were errors")?;
     ensure_contains(&history, "Shoal, by shoal.heal.errors")?;

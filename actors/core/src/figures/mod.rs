@@ -152,10 +152,15 @@ pub struct Point {
     pub high: f32,
 }
 
+/// How long the points of a curve are. None if there are too few to tell.
+#[must_use]
+pub fn step(points: &[Point]) -> Option<Duration> {
+    points.windows(2).map(|pair| pair[1].at.since(pair[0].at)).min()
+}
+
 /// Fill the gaps of a curve with what another manager has of it. Both are in order. Points of another length are left out: they would overlap.
 pub fn fill_gaps(own: &mut Vec<Point>, other: &[Point]) {
-    let length = |points: &[Point]| points.windows(2).map(|pair| pair[1].at.since(pair[0].at)).min();
-    if length(own).zip(length(other)).is_none_or(|(own, other)| own == other) {
+    if step(own).zip(step(other)).is_none_or(|(own, other)| own == other) {
         own.extend(other);
         own.sort_by_key(|point| point.at);
         own.dedup_by_key(|point| point.at);

@@ -55,7 +55,7 @@ pub enum PlanVerb {
     /// A change, or the loss, of nodes.
     #[command(subcommand)]
     Node(PlanNodeVerb),
-    /// Nothing: tells what the present load makes of services that are scaled by it.
+    /// Tell what the present load makes of services that are scaled by it.
     Load,
     /// Tell again what a plan that was kept would do.
     Show {

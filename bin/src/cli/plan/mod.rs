@@ -39,6 +39,7 @@ pub(super) async fn run(client: &Client, args: PlanArgs) -> Outcome {
 async fn tell(client: &Client, verb: PlanVerb, flags: &PlanFlags) -> Outcome<bool> {
     let planning = Arc::new(Planning::new(rand::random()));
     let (mut lost, mut plan) = (Vec::new(), None);
+    let is_of_load = matches!(verb, PlanVerb::Load);
     match verb {
         PlanVerb::Show { file } => plan = Some(read(&file)?),
         PlanVerb::Node(PlanNodeVerb::Lost(names)) => lost = names.nodes,
@@ -65,7 +66,7 @@ async fn tell(client: &Client, verb: PlanVerb, flags: &PlanFlags) -> Outcome<boo
         })?;
         say!("Kept: `shoal apply {}` does it, unless what it names has changed by then.", file.display());
     }
-    Ok(forecast["Changes"] == true)
+    Ok(forecast["Changes"] == true || is_of_load && render::is_scaled(forecast))
 }
 
 /// Have a command plan itself.

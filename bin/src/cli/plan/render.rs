@@ -50,7 +50,8 @@ impl Page {
 
 pub(super) fn render(forecast: &Value, all: bool, coloured: bool) -> String {
     if forecast["Changes"] != true {
-        return format!("Nothing would change.\n{}", loads(forecast));
+        let nothing = if is_scaled(forecast) { "" } else { "Nothing would change.\n" };
+        return format!("{nothing}{}", loads(forecast));
     }
     let mut page = Page { text: String::new(), coloured };
     let objects = forecast.get("Objects").map(items).unwrap_or_default();
@@ -68,6 +69,11 @@ pub(super) fn render(forecast: &Value, all: bool, coloured: bool) -> String {
     }
     let _ = write!(page.text, "\n{}\n{}", sum(forecast, objects.len()), loads(forecast));
     page.text
+}
+
+/// Whether the present load asks for another number of tasks of some service.
+pub(super) fn is_scaled(forecast: &Value) -> bool {
+    items(&forecast["Loads"]).iter().any(|load| load["To"].is_u64())
 }
 
 /// What the present load makes of services that are scaled by it.
@@ -250,6 +256,8 @@ Plan: 2 objects change; tasks: 1 replaced, 1 move, 1 wait; takes 10 s at least b
         let coloured = render(&forecast(&tasks), false, true);
         assert!(coloured.contains("\x1b[36m>\x1b[0m web.2"), "{coloured}");
         assert_eq!(render(&json!({"Changes": false}), false, false), "Nothing would change.\n");
+        let scaled = json!({"Changes": false, "Loads": [{"Service": "web", "Would": "3 -> 4", "To": 4}]});
+        assert_eq!(render(&scaled, false, false), "By its load web: 3 -> 4\n");
     }
 
     #[test]

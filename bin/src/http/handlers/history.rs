@@ -31,7 +31,14 @@ pub(in crate::http) fn subject(
     query: &Query,
 ) -> Result<(Subject, String), HttpError> {
     if let Some(name) = query.get("service") {
-        let service = services::resolve(state, name)?;
+        let service = services::resolve(state, name).map_err(|mut error| {
+            if tasks::resolve(state, name).is_ok() {
+                error.message += ": that is a task, ask with --task";
+            } else if nodes::resolve(context, state, name).is_ok() {
+                error.message += ": that is a node, ask with --node";
+            }
+            error
+        })?;
         return Ok((Subject::Service(service.id), service.spec.name.clone()));
     }
     if let Some(name) = query.get("node") {

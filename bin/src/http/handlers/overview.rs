@@ -13,7 +13,7 @@ use super::super::clock;
 use super::super::context::Context;
 use super::super::error::HttpError;
 use super::super::page::problems::{About, PROBLEMS_MAX, Problem, node_name, problems};
-use super::super::page::rows::{count, gauges, is_present, node_word, role_word, update_note, word};
+use super::super::page::rows::{count, gauges, is_present, node_word, note, role_word, word};
 
 /// Numbers of tasks, by their services and what they do: 20,000 tasks are asked for every second. The copy on a node of a global service has 0.
 type Slots<'a> = BTreeMap<&'a str, BTreeMap<&'static str, Vec<u64>>>;
@@ -93,6 +93,6 @@ fn service_json(state: &State, service: &Service, used: Option<&Sample>) -> Valu
         "IsShort": is_short,
         "Cpu": used(Figure::Cpu),
         "Memory": used(Figure::Memory),
-        "Note": update_note(service),
+        "Note": note(service),
     })
 }

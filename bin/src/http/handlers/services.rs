@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use hyper::{HeaderMap, StatusCode};
 use shoal_core::attach;
-use shoal_core::autoscale::SCALE_LABEL;
+use shoal_core::autoscale::{SCALE_LABEL, ScaleOptions};
 use shoal_core::model::{
     LABEL_PREFIX, RegistryAuth, RollbackCause, Secret, Service, ServiceId, ServiceMode, ServiceSpec, Task,
     TaskState, UpdateState, UpdateStatus,
@@ -245,6 +245,7 @@ pub(in crate::http) async fn update(
     }
     let mut expects = granted(&spec);
     expects.push(Expect::SpecVersion(ObjectId::Service(service.id), version));
+    let warnings = beyond_limits(&spec).map(|warning| vec![warning]);
     let mut writes = vec![Write::ServiceSpec(service.id, spec)];
     if rollback {
         // A rollback goes by the service's rollback settings, and is shown as one.
@@ -257,7 +258,17 @@ pub(in crate::http) async fn update(
         writes.push(Write::ServiceUpdate(service.id, None));
     }
     context.propose(expects, writes).await?;
-    Ok(body::json(StatusCode::OK, &ServiceUpdated { warnings: None }))
+    Ok(body::json(StatusCode::OK, &ServiceUpdated { warnings }))
+}
+
+/// What is said to somebody who asks for a number of tasks that the service's own label does not allow.
+fn beyond_limits(spec: &ServiceSpec) -> Option<String> {
+    let ScaleOptions { min, max, .. } = ScaleOptions::of_labels(&spec.labels).ok()??;
+    let replicas = spec.mode.slots().filter(|replicas| *replicas > 0 && !(min..=max).contains(replicas))?;
+    let kept = replicas.clamp(min, max);
+    Some(format!(
+        "{SCALE_LABEL} allows {min} to {max} tasks, so there will be {kept}: change the label for {replicas}"
+    ))
 }
 
 /// Whether a replicated service's number of tasks is said. Docker's clients send none for stack files without it.

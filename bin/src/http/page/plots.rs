@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use askama::Template;
-use shoal_core::figures::{Figure, Plot, Point};
+use shoal_core::figures::{Figure, Plot, Point, step};
 use shoal_core::model::Timestamp;
 use shoal_core::trends::readable;
 
@@ -68,7 +68,7 @@ struct Curve {
 
 /// Runs of points without a gap.
 fn runs(points: &[Point]) -> Vec<&[Point]> {
-    let step = points.windows(2).map(|pair| pair[1].at.since(pair[0].at)).min().unwrap_or_default();
+    let step = step(points).unwrap_or_default();
     points.chunk_by(|a, b| b.at.since(a.at) <= step * 2).collect()
 }
 
@@ -85,7 +85,10 @@ fn curve(
     let whole = now.since(first.at).max(Duration::from_secs(1)).as_secs_f64();
     let place = |at: Timestamp| at.since(first.at).as_secs_f64() / whole * WIDTH;
     let x = |point: &Point| place(point.at);
-    let y = |value: f32| HEIGHT - f64::from(value) / f64::from(high).max(f64::MIN_POSITIVE) * HEIGHT;
+    let top = if figure == Figure::Disk { high.max(1.0) } else { high };
+    // What is measured no more, as of a service that sleeps, has no present value.
+    let is_present = step(points).is_none_or(|step| now.since(last.at) <= step * 3);
+    let y = |value: f32| HEIGHT - f64::from(value) / f64::from(top).max(f64::MIN_POSITIVE) * HEIGHT;
     let text = |value: f32| measured::text(figure.name(), f64::from(value));
     let (mut line, mut band) = (String::new(), String::new());
     // Text takes what is written to it.
@@ -103,7 +106,7 @@ fn curve(
     }
     Some(Curve {
         name,
-        now: text(last.mean),
+        now: if is_present { text(last.mean) } else { "none".to_owned() },
         low: text(low),
         high: text(high),
         since: readable::time(now.since(first.at)),

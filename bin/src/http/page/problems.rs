@@ -2,7 +2,9 @@
 
 use shoal_core::figures::{Board, Figure, Subject, is_silenced};
 use shoal_core::heal::is_paused_for_disk;
-use shoal_core::model::{Node, NodeId, NodeState, Role, Service, Task, TaskState};
+use shoal_core::model::{
+    Node, NodeId, NodeState, Role, RollbackCause, Service, Task, TaskState, UpdateState,
+};
 use shoal_core::store::State;
 
 use super::super::handlers::services::status;
@@ -72,7 +74,7 @@ pub(in crate::http) fn problems(
         }
     }
     for service in state.services() {
-        if let Some((severity, text)) = service_problem(state, service) {
+        if let Some((severity, text)) = service_problem(state, service).or_else(|| taken_back(service)) {
             tell(severity, About::Service(service.spec.name.clone()), service.id.to_string(), text);
         }
     }
@@ -178,6 +180,13 @@ fn service_problem(state: &State, service: &Service) -> Option<(Severity, String
         .find(|why| !why.is_empty());
     let reason = reason.map(|why| format!(": {why}")).unwrap_or_default();
     Some((severity, format!("{running} of {desired} tasks run{during}{reason}")))
+}
+
+/// All runs, but not what was asked for: told until the next change.
+fn taken_back(service: &Service) -> Option<(Severity, String)> {
+    let update = service.update.as_ref()?;
+    matches!(update.state, UpdateState::RollbackCompleted(RollbackCause::Failure(_)))
+        .then(|| (Severity::Notice, update.to_string()))
 }
 
 fn has_failed(task: &Task) -> bool {

@@ -121,10 +121,10 @@ pub(super) fn ports_text(service: &Service) -> String {
     service.spec.endpoint.ports.iter().map(port).collect::<Vec<_>>().join(" ")
 }
 
-/// How far an update is that is not done with.
-pub(in crate::http) fn update_note(service: &Service) -> Option<String> {
+/// How far an update is that is not done with, or that the service sleeps.
+pub(in crate::http) fn note(service: &Service) -> Option<String> {
     let under_way = service.update.as_ref().filter(|update| !update.state.is_completed());
-    under_way.map(|update| update.state.to_string())
+    under_way.map(|update| update.state.to_string()).or_else(|| sleeps(service))
 }
 
 /// What is said of a service that sleeps until it is needed.
@@ -162,7 +162,7 @@ pub(super) fn service_row(state: &State, service: &Service, used: Option<&Sample
         image: image_name(&service.spec.task.container.image),
         ports: ports_text(service),
         is_short,
-        note: update_note(service).or_else(|| sleeps(service)).unwrap_or_default(),
+        note: note(service).unwrap_or_default(),
     };
     Part::new(id.clone(), &row)
 }

@@ -54,6 +54,10 @@ struct ServiceHead<'a> {
     done: usize,
     all: usize,
     before: Option<&'a str>,
+    /// Whether that is a release that was rolled back.
+    is_taken_back: bool,
+    /// The labels by which the cluster acts on it.
+    rules: Vec<(&'a String, &'a String)>,
 }
 
 #[derive(Template)]
@@ -114,6 +118,7 @@ fn service_head<'a>(state: &State, service: &'a Service) -> ServiceHead<'a> {
     let update = service.update.as_ref();
     ServiceHead {
         mode: match service.spec.mode {
+            ServiceMode::Replicated { replicas: 1 } => "1 replica".to_owned(),
             ServiceMode::Replicated { replicas } => format!("{replicas} replicas"),
             ServiceMode::Global => "one task on each node".to_owned(),
             ServiceMode::ReplicatedJob { completions, concurrent } => {
@@ -132,6 +137,14 @@ fn service_head<'a>(state: &State, service: &'a Service) -> ServiceHead<'a> {
         is_under_way: update.is_some_and(|update| update.state.is_under_way()),
         done: live().filter(is_done).count(),
         all: live().count(),
+        is_taken_back: update.is_some_and(|update| update.state.is_rollback()),
+        // Addresses may have a token in them.
+        rules: service
+            .spec
+            .labels
+            .iter()
+            .filter(|(label, text)| label.starts_with("shoal.") && !text.contains("://"))
+            .collect(),
         before: service.previous_spec.as_ref().map(|spec| spec.task.container.image.as_str()),
     }
 }

@@ -224,6 +224,8 @@ async fn what_was_measured_is_told_in_numbers_and_drawn() {
         let refused = server.ask("GET", &format!("/shoal/v1/history?{query}"), "").await;
         assert!(refused.status == 400 && refused.message().contains(expected), "{refused:?}");
     }
+    let mistaken = server.ask("GET", "/shoal/v1/history?service=host1", "").await;
+    assert!(mistaken.message().ends_with("ask with --node"), "{mistaken:?}");
     let curves = text(&server.ask("GET", "/ui/plots?service=web", "").await);
     assert!(curves.contains("aria-label=\"Processors: now 0.25, 0 to 2 in"), "{curves}");
     let overview = text(&server.ask("GET", "/ui/", "").await);
