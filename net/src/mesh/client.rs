@@ -340,7 +340,8 @@ pub(super) async fn find<L: Local>(
                 shared.flows.failed(backend.task);
                 if patience.held || shared.flows.is_young(backend.task) {
                     patience.young.push(backend.task);
-                } else {
+                } else if !shared.flows.is_new(backend.task) {
+                    // However many new tasks do not listen yet, the client gets to an old one that does.
                     tries += 1;
                 }
             }

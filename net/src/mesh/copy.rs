@@ -157,8 +157,6 @@ pub(super) struct Watch {
 #[derive(Debug, Default)]
 struct Followed {
     exchanges: Exchanges,
-    /// Requests since the last review.
-    asked: u32,
     /// Since when an answer is waited for of which nothing has come.
     asked_at: Option<Instant>,
     /// None until the first answer has ended.
@@ -174,10 +172,6 @@ impl Followed {
         }
     }
 }
-
-/// Of the requests of one connection the first is timed, and one in so many after it: a histogram that all threads share would
-/// cost each of them. The count begins anew with each review, so that a slow client has figures, too.
-const TIMED_EVERY: u32 = 16;
 
 impl Watch {
     /// Of a connection to a published port.
@@ -197,9 +191,7 @@ impl Watch {
     fn asked(&self, bytes: &[u8]) {
         let mut followed = self.lock();
         if followed.exchanges.is_idle() {
-            let is_timed = followed.asked.is_multiple_of(TIMED_EVERY);
-            followed.asked = followed.asked.wrapping_add(1);
-            followed.asked_at = is_timed.then(Instant::now);
+            followed.asked_at = Some(Instant::now());
         }
         followed.exchanges.asked(bytes);
         followed.count(Side::Client, bytes.len() as u64);
@@ -255,7 +247,7 @@ impl Watch {
             self.idle.notify_one();
             let now = Instant::now();
             if !bytes.is_empty() && now - *followed.reviewed_at.get_or_insert(now) >= REVIEW_EVERY {
-                (followed.reviewed_at, followed.asked) = (Some(now), 0);
+                followed.reviewed_at = Some(now);
                 self.review.notify_one();
             }
         }

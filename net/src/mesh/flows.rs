@@ -88,6 +88,10 @@ struct FlowsState {
 }
 
 impl FlowsState {
+    fn is_new(&self, task: TaskId) -> bool {
+        self.young.get(&task).is_some_and(|since| since.elapsed() < NEW_FOR)
+    }
+
     fn load(&self, task: TaskId, node: NodeId) -> (u32, bool) {
         let lately = |at: Option<Instant>| at.is_some_and(|at| at.elapsed() < FAILED_FOR);
         let flow = self.tasks.get(&task);
@@ -121,8 +125,7 @@ impl Counted {
     pub(super) fn is_relieved(&self, backends: &Backends) -> bool {
         let inner = self.flows.lock();
         let open = inner.tasks.get(&self.task).map_or(0, |flow| *flow.open.borrow());
-        let is_new = |task| inner.young.get(task).is_some_and(|since| since.elapsed() < NEW_FOR);
-        let mut new = backends.iter().filter(|backend| is_new(&backend.task));
+        let mut new = backends.iter().filter(|backend| inner.is_new(backend.task));
         new.any(|backend| {
             let (theirs, failed) = inner.load(backend.task, backend.node);
             is_relieved_by(open, Load { open: theirs, failed, tried: false })
@@ -221,6 +224,11 @@ impl Flows {
     /// Whether a task began to take traffic so lately that it may not listen yet.
     pub(super) fn is_young(&self, task: TaskId) -> bool {
         self.lock().young.get(&task).is_some_and(|since| since.elapsed() < YOUNG_FOR)
+    }
+
+    /// Whether kept connections of other tasks still move to it.
+    pub(super) fn is_new(&self, task: TaskId) -> bool {
+        self.lock().is_new(task)
     }
 
     /// A connection to a task could not be made.
