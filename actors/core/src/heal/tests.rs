@@ -187,6 +187,7 @@ fn a_bad_release_is_rolled_back_though_it_was_scaled_or_deployed_again() {
     let mut cluster = Cluster::new(&labels);
     cluster.release(&labels, "web:2");
     cluster.release(&labels, "web:2");
+    let labels = [labels[0], ("team", "later")];
     let scaled =
         |image, replicas| ServiceSpec { mode: ServiceMode::Replicated { replicas }, ..spec(&labels, image) };
     cluster.write(vec![Write::ServiceSpec(WEB, scaled("web:2", 4))]);

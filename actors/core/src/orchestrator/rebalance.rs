@@ -60,6 +60,8 @@ pub(super) fn replicas(
         return replicas + 1;
     }
     if live.len() as u64 != replicas || !live.iter().all(|task| task.runs_well()) {
+        // Neither a task that comes to run nor a node without any of them makes this look again.
+        pass.wake(pass.now.plus(REST));
         return replicas;
     }
     if let Some(end) = newest_change(pass, &live).waits(REST, pass.now) {

@@ -74,7 +74,7 @@ pub(in crate::http) fn problems(
         }
     }
     for service in state.services() {
-        if let Some((severity, text)) = service_problem(state, service).or_else(|| taken_back(service)) {
+        if let Some((severity, text)) = service_problem(state, service).or_else(|| not_as_asked(service)) {
             tell(severity, About::Service(service.spec.name.clone()), service.id.to_string(), text);
         }
     }
@@ -182,11 +182,12 @@ fn service_problem(state: &State, service: &Service) -> Option<(Severity, String
     Some((severity, format!("{running} of {desired} tasks run{during}{reason}")))
 }
 
-/// All runs, but not what was asked for: told until the next change.
-fn taken_back(service: &Service) -> Option<(Severity, String)> {
+/// All runs, but not what was asked for: an update finds no node, or was taken back.
+fn not_as_asked(service: &Service) -> Option<(Severity, String)> {
     let update = service.update.as_ref()?;
-    matches!(update.state, UpdateState::RollbackCompleted(RollbackCause::Failure(_)))
-        .then(|| (Severity::Notice, update.to_string()))
+    let hangs = update.state.is_under_way() && update.unplaced.is_some();
+    let is_taken_back = matches!(update.state, UpdateState::RollbackCompleted(RollbackCause::Failure(_)));
+    (hangs || is_taken_back).then(|| (Severity::Notice, update.to_string()))
 }
 
 fn has_failed(task: &Task) -> bool {

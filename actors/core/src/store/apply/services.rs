@@ -43,6 +43,21 @@ fn keeps_release(before: &ServiceSpec, former: Option<&ServiceSpec>, now: &Servi
         && now.update.as_ref().is_none_or(|update| !update.state.is_rollback())
 }
 
+/// A former release with what changed beside the tasks from `before` to `now`: that is no part of the release that a rollback takes back.
+fn with_changes(former: ServiceSpec, before: &ServiceSpec, now: &ServiceSpec) -> ServiceSpec {
+    fn newer<T: Clone + PartialEq>(former: T, before: &T, now: &T) -> T {
+        if before == now { former } else { now.clone() }
+    }
+    ServiceSpec {
+        mode: now.mode.clone(),
+        labels: newer(former.labels, &before.labels, &now.labels),
+        endpoint: newer(former.endpoint, &before.endpoint, &now.endpoint),
+        update: newer(former.update, &before.update, &now.update),
+        rollback: newer(former.rollback, &before.rollback, &now.rollback),
+        ..former
+    }
+}
+
 impl Applying<'_> {
     pub(super) fn service(&self, id: ServiceId) -> Result<Arc<Service>, ApplyError> {
         self.state.services.get(&id).cloned().ok_or(ApplyError::NotFound(ObjectId::Service(id)))
@@ -95,7 +110,7 @@ impl Applying<'_> {
         let keeps_former =
             scales_alone(&before, &object.spec) || keeps_release(&before, former.as_ref(), object);
         object.previous_spec = if keeps_former {
-            former.map(|former| ServiceSpec { mode: object.spec.mode.clone(), ..former })
+            former.map(|former| with_changes(former, &before, &object.spec))
         } else {
             way_back(self.state.rollouts.get(&id), former, before, &object.spec)
         };
