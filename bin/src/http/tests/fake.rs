@@ -373,7 +373,12 @@ impl NodeApi for Fake {
     async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {
         let is_known = matches!(plot.figure, Figure::Cpu | Figure::Memory);
         let points = [0.5, 1.0, 0.25].into_iter().zip(1u64..).filter(|_| is_known);
-        let point = |(mean, at)| Point { at: Timestamp(at * 60_000), low: 0.0, mean, high: mean * 2.0 };
+        let point = |(mean, at): (f32, u64)| Point {
+            at: Timestamp(plot.to.0.saturating_sub((4 - at) * 60_000)),
+            low: 0.0,
+            mean,
+            high: mean * 2.0,
+        };
         Ok(points.map(point).collect())
     }
 
