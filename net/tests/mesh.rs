@@ -5,6 +5,7 @@ mod support;
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::ops::Range;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -22,12 +23,16 @@ const ONCE: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
 const SLOW: Duration = Duration::from_millis(1_500);
 const MOST: Duration = Duration::from_secs(4);
 
-/// All tasks answer at this machine's own address.
+/// Tasks from this number on have an address at which nothing listens.
+const DEAF: u128 = 100;
+
+/// Other tasks answer at this machine's own address.
 struct Here;
 
 impl Addresses for Here {
-    fn of(&self, _: TaskId) -> BoxFuture<'_, Result<Vec<IpAddr>, String>> {
-        Box::pin(async { Ok(vec![Ipv4Addr::LOCALHOST.into()]) })
+    fn of(&self, task: TaskId) -> BoxFuture<'_, Result<Vec<IpAddr>, String>> {
+        let host = if task < TaskId::from_u128(DEAF) { 1 } else { 2 };
+        Box::pin(async move { Ok(vec![Ipv4Addr::new(127, 0, 0, host).into()]) })
     }
 }
 
@@ -138,6 +143,20 @@ impl Node {
         let stream = TcpStream::connect(self.at).unwrap();
         stream.set_read_timeout(Some(MOST * 3)).unwrap();
         stream
+    }
+
+    /// Tasks of these numbers come beside the first.
+    fn grow(&self, numbers: Range<u128>) {
+        let first = self.route.backends.iter().next().unwrap();
+        let backend = |number| Backend {
+            task: TaskId::from_u128(number),
+            slot: Slot::Replica(number as u64),
+            ..Backend::clone(first)
+        };
+        let backends: Vec<_> = [1].into_iter().chain(numbers).map(backend).collect();
+        let route = Arc::new(Route { backends: backends.into(), ..Route::clone(&self.route) });
+        let _entered = self.runtime.enter();
+        self.proxy.follow(&[RouteChange { before: Some(Arc::clone(&self.route)), after: Some(route) }]);
     }
 
     /// Begin the stop; tells how long it took.
@@ -291,14 +310,26 @@ fn a_new_task_gets_its_share_of_kept_connections_and_each_answer_is_counted() {
         node.proxy.stats().ports.remove(0)
     };
     assert_eq!([round().moved, round().moved], [0, 0]);
-    let first = Backend::clone(node.route.backends.iter().next().unwrap());
-    let second = Backend { task: TaskId::from_u128(2), slot: Slot::Replica(2), ..first.clone() };
-    let route = Arc::new(Route { backends: vec![first, second].into(), ..Route::clone(&node.route) });
-    let _entered = node.runtime.enter();
-    node.proxy.follow(&[RouteChange { before: Some(Arc::clone(&node.route)), after: Some(route) }]);
+    node.grow(2..3);
     round();
     let port = round();
     assert_eq!(port.moved, 4);
     // An answer is counted after its client has it.
     assert!((31..=32).contains(&port.answers), "{port:?}");
+}
+
+#[test]
+fn a_client_gets_to_an_old_task_past_many_new_ones_that_take_long_to_listen() {
+    let node = Node::start(task(Duration::ZERO));
+    // With this connection the old task is the last choice.
+    let kept = node.connect();
+    ask(&kept, KEPT);
+    assert!(is_answered(&kept));
+    node.grow(DEAF..DEAF + 15);
+    // Until they are not young any more, and not waited for.
+    thread::sleep(Duration::from_secs(10));
+    let client = node.connect();
+    ask(&client, ONCE);
+    assert!(is_answered(&client));
+    assert_eq!(node.proxy.stats().ports[0].retries, 15);
 }

@@ -228,24 +228,22 @@ impl Watch {
         let mut followed = self.lock();
         followed.exchanges.answered(bytes);
         followed.count(Side::Task, bytes.len() as u64);
-        let asked_at = followed.asked_at.take_if(|_| !bytes.is_empty());
         // Without HTTP it is not known which bytes are an answer.
-        let took = asked_at.filter(|_| !followed.exchanges.is_opaque()).map(|at| at.elapsed());
-        let status = followed.exchanges.take_status();
+        if followed.exchanges.is_opaque() {
+            return;
+        }
+        let now = Instant::now();
+        let asked_at = followed.asked_at.take_if(|_| !bytes.is_empty());
+        let answers = followed.exchanges.take_answers();
         for counters in self.counters.iter().chain(&followed.task) {
-            if let Some(took) = took {
-                counters.first_byte.record(took);
+            if let Some(asked_at) = asked_at {
+                counters.first_byte.record(now - asked_at);
             }
-            if let Some(status) = status {
-                add(&counters.answers, 1);
-                if status >= 500 {
-                    add(&counters.errors, 1);
-                }
-            }
+            add(&counters.answers, answers.all);
+            add(&counters.errors, answers.errors);
         }
         if followed.exchanges.is_idle() {
             self.idle.notify_one();
-            let now = Instant::now();
             if !bytes.is_empty() && now - *followed.reviewed_at.get_or_insert(now) >= REVIEW_EVERY {
                 followed.reviewed_at = Some(now);
                 self.review.notify_one();

@@ -81,6 +81,8 @@ struct FlowsState {
     nodes: BTreeMap<NodeId, Instant>,
     /// Tasks that began to take traffic lately, and when.
     young: BTreeMap<TaskId, Instant>,
+    /// When the last of them did.
+    newest: Option<Instant>,
     /// The old ones are looked through once there are so many tasks.
     prune_at: usize,
     /// This node takes no more traffic.
@@ -124,6 +126,10 @@ impl Counted {
     /// Whether one of these backends is new, and should take this connection over.
     pub(super) fn is_relieved(&self, backends: &Backends) -> bool {
         let inner = self.flows.lock();
+        // Each busy connection asks each second, and mostly no task is new.
+        if inner.newest.is_none_or(|since| since.elapsed() >= NEW_FOR) {
+            return false;
+        }
         let open = inner.tasks.get(&self.task).map_or(0, |flow| *flow.open.borrow());
         let mut new = backends.iter().filter(|backend| inner.is_new(backend.task));
         new.any(|backend| {
@@ -208,6 +214,7 @@ impl Flows {
         let mut inner = self.lock();
         inner.young.retain(|id, since| since.elapsed() < NEW_FOR && !changes.removed.contains(id));
         inner.young.extend(changes.added.iter().map(|id| (*id, Instant::now())));
+        inner.newest = inner.young.values().max().copied();
         let draining = changes.removed.iter().map(|id| (id, DrainSignal::Draining));
         for (id, signal) in draining.chain(changes.added.iter().map(|id| (id, DrainSignal::Active))) {
             if let Some(flow) = inner.tasks.get(id) {

@@ -186,14 +186,21 @@ pub(super) struct Exchanges {
     /// The client asked for something.
     begun: bool,
     opaque: bool,
-    /// Of the newest answer that was final.
-    status: Option<u16>,
+    counts: Answers,
+}
+
+/// Final answers whose heads have passed.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Answers {
+    pub(super) all: u64,
+    /// With a status from 500 on.
+    pub(super) errors: u64,
 }
 
 impl Exchanges {
-    /// The status of the newest answer since the last call, once its head is there.
-    pub(super) fn take_status(&mut self) -> Option<u16> {
-        self.status.take()
+    /// The answers since the last call.
+    pub(super) fn take_answers(&mut self) -> Answers {
+        std::mem::take(&mut self.counts)
     }
 
     /// Whether nothing is under way: no request without its whole answer, no byte of the next.
@@ -289,9 +296,8 @@ impl Exchanges {
             let (rest, head) = self.answers.head(bytes, response)?;
             bytes = rest;
             let Some((status, length, keeps)) = head else { continue };
-            if status >= 200 {
-                self.status = Some(status);
-            }
+            self.counts.all += u64::from(status >= 200);
+            self.counts.errors += u64::from(status >= 500);
             self.last |= !keeps && status >= 200;
             let switches = status == 101 || method == Method::Connect && (200..300).contains(&status);
             if switches {
@@ -531,5 +537,16 @@ mod tests {
             }
             prop_assert!(exchanges.requests.head.len() <= HEAD_BYTES_MAX + 1);
         }
+    }
+
+    #[test]
+    fn answers_that_come_in_one_piece_are_all_counted() {
+        let mut exchanges = Exchanges::default();
+        exchanges.asked(&b"GET / HTTP/1.1\r\n\r\n".repeat(3));
+        let answers =
+            [100, 200, 503, 404].map(|status| format!("HTTP/1.1 {status} X\r\nContent-Length: 0\r\n\r\n"));
+        exchanges.answered(answers.concat().as_bytes());
+        assert_eq!(exchanges.take_answers(), Answers { all: 3, errors: 1 });
+        assert_eq!(exchanges.take_answers(), Answers::default());
     }
 }
