@@ -75,3 +75,16 @@ fn a_move_that_fails_is_not_tried_again_at_once() {
     let moves = world.reasons.iter().filter(|reason| reason.contains("moves to where")).count();
     assert!(moves == 1 && world.live().len() == 6, "{moves} moves, {before} tasks before");
 }
+
+#[test]
+fn a_service_that_was_made_while_a_node_was_away_spreads_too() {
+    let mut world = World::new(3);
+    world.node_state(n(3), NodeState::Down);
+    world.replicated(6, spec("a"));
+    world.change(S, |spec| drop(spec.labels.insert("shoal.rebalance".into(), "on".into())));
+    world.act();
+    assert_eq!(spread(&world), [3, 3, 0]);
+    world.node_state(n(3), NodeState::Ready);
+    world.settle_within(Duration::from_secs(3600));
+    assert_eq!(spread(&world), [2, 2, 2]);
+}
