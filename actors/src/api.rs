@@ -1,5 +1,6 @@
 //! What the front doors may ask of a node. The HTTP API is written against this trait alone.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use async_trait::async_trait;
 use shoal_core::attach::AttachRequest;
 use shoal_core::figures::{Board, Plot, Point};
 use shoal_core::model::{
-    Attachment, Availability, ClusterId, ClusterSpec, NodeDescription, NodeId, UnlockKey,
+    Attachment, Availability, ClusterId, ClusterSpec, NodeDescription, NodeId, ServiceId, UnlockKey,
 };
 use shoal_core::store::{ApplyError, Command, Event, State};
 use shoal_net::mesh::MeshStats;
@@ -163,6 +164,8 @@ pub trait NodeApi: Send + Sync + 'static {
     fn mesh(&self) -> MeshStats;
     /// What all nodes measured last, as a manager knows it.
     fn figures(&self) -> Board;
+    /// What the addresses answer now by which services are scaled. Those without a number within 2 s are left out.
+    async fn outside_numbers(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64>;
     /// What was measured of a service, a node or a task, up to a month ago: from its node's disk, which may be another one's.
     async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError>;
     /// Managers that the leader (or this node) reached lately; for `node ls`.

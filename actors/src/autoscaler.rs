@@ -49,12 +49,20 @@ impl Outside {
             return;
         }
         self.asked = now;
-        let answers = join_all(urls(state).map(|(service, url)| {
-            let answer = tokio::time::timeout(ASK_MAX, (self.ask)(url));
-            async move { Some((service, answer.await.ok().flatten()?)) }
-        }));
-        self.answers = answers.map(|answers| answers.into_iter().flatten().collect()).boxed().fuse();
+        self.answers = numbers(&self.ask, urls(state)).fuse();
     }
+}
+
+/// Ask all of these addresses at once. Those that answer no number in time are left out.
+pub(crate) fn numbers(
+    ask: &AskNumber,
+    urls: impl Iterator<Item = (ServiceId, String)>,
+) -> BoxFuture<'static, BTreeMap<ServiceId, f64>> {
+    let answers = join_all(urls.map(|(service, url)| {
+        let answer = tokio::time::timeout(ASK_MAX, ask(url));
+        async move { Some((service, answer.await.ok().flatten()?)) }
+    }));
+    answers.map(|answers| answers.into_iter().flatten().collect()).boxed()
 }
 
 /// A client waits for the first task of this service.

@@ -89,6 +89,6 @@ impl HostMeter {
             |(id, used): (TaskId, Sample)| (id, served.get(&id).map_or(used, |served| used.or(served)));
         let tasks = tasks.into_iter().take(TOLD_MAX).map(whole).collect();
         let node = node.with(Figure::Disk, self.disks.look().unwrap_or(f32::NAN));
-        Some(NodeFigures { node, tasks, traffic, trends: Vec::new() })
+        Some(NodeFigures { node, tasks, traffic, ..NodeFigures::default() })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use shoal_core::figures::{Figure, NodeFigures, SAMPLE_EVERY, Sample, Subject, TELL_EVERY};
@@ -18,8 +19,9 @@ use crate::clock::Clock;
 use crate::peer_addresses::PeerAddresses;
 use crate::task_runner::{RunningTask, TaskRunnerHandle};
 
-/// Time for a manager to take this node's figures: the next ones make good for those that were lost.
-const TELL_MAX: Duration = Duration::from_secs(5);
+/// Time for a manager to take this node's figures: the next ones make good for those that were lost. It ends before they are due, or a lost
+/// manager would make every node skip each second measurement.
+const TELL_MAX: Duration = TELL_EVERY.saturating_sub(Duration::from_secs(1));
 
 /// How often the history is looked at for what people should know.
 const LOOK_EVERY: Duration = Duration::from_secs(300);
@@ -31,6 +33,8 @@ pub(crate) struct Recorder {
     pub(crate) name: String,
     pub(crate) runner: TaskRunnerHandle,
     pub(crate) meter: Meter,
+    /// Set while the container engine does not answer.
+    pub(crate) lacks_engine: Arc<AtomicBool>,
     pub(crate) endpoint: Endpoint,
     pub(crate) addresses: PeerAddresses,
     pub(crate) clock: Clock,
@@ -62,7 +66,8 @@ impl Recorder {
             tokio::time::sleep(until_next((self.clock)())).await;
             let Ok(running) = self.runner.running().await else { return };
             let Some(measured) = self.meter.measure(&running).await else { continue };
-            let figures = NodeFigures { trends: trends.clone(), ..measured };
+            let lacks_engine = self.lacks_engine.load(Ordering::Relaxed);
+            let figures = NodeFigures { trends: trends.clone(), lacks_engine, ..measured };
             let now = (self.clock)();
             let task = |(id, sample): &(TaskId, Sample)| (Subject::Task(*id), *sample);
             let service = |(id, sample)| (Subject::Service(id), sample);

@@ -3,6 +3,7 @@
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -249,6 +250,7 @@ impl Member {
             member.scope.spawn(Self::watch_attached(Arc::downgrade(&member), controller.clone()));
             member.scope.spawn(Self::keep_attached(Arc::downgrade(&member)));
         }
+        let lacks_engine = Arc::default();
         if let (Some(figures), Some(measures)) = (&member.figures, &inner.measures) {
             let manager = Arc::downgrade(&member);
             let meter = match &measures.source {
@@ -265,6 +267,7 @@ impl Member {
                 name: inner.hostname.clone(),
                 runner: member.runner.clone(),
                 meter,
+                lacks_engine: Arc::clone(&lacks_engine),
                 endpoint: inner.endpoint.clone(),
                 addresses: member.addresses.clone(),
                 clock: inner.clock.clone(),
@@ -272,7 +275,7 @@ impl Member {
             };
             member.scope.spawn(recorder.run());
         }
-        member.scope.spawn(keep_described(controller, base, labels, publish));
+        member.scope.spawn(keep_described(controller, base, labels, publish, lacks_engine));
         member.scope.spawn(Self::follow_updates(Arc::downgrade(&member), updates));
         member.scope.spawn(Self::keep_renewed(Arc::downgrade(&member), inner.clock.clone()));
         member.scope.spawn(Self::keep_written(Arc::downgrade(&member), Arc::clone(&member.unwritten)));
@@ -761,9 +764,11 @@ async fn keep_described(
     base: NodeDescription,
     labels: std::collections::BTreeMap<String, String>,
     publish: watch::Sender<NodeDescription>,
+    lacks_engine: Arc<AtomicBool>,
 ) {
     loop {
         let found = describe(controller.clone(), &base, &labels).await;
+        lacks_engine.store(found.is_none(), Ordering::Relaxed);
         let wait = if found.is_some() { DESCRIBE_EVERY } else { DESCRIBE_RETRY };
         if let Some(found) = found {
             publish.send_if_modified(|known| {

@@ -30,7 +30,7 @@ use shoal_core::attach::AttachRequest;
 use shoal_core::figures::{Board, Plot, Point};
 use shoal_core::model::{
     Attachment, Cluster, ClusterId, JoinTokens, ManagerStatus, Node as NodeObject, NodeId, NodeSpec,
-    NodeState, NodeStatus, Role, UnlockKey,
+    NodeState, NodeStatus, Role, ServiceId, UnlockKey,
 };
 use shoal_core::release::{FOUNDED_LABEL, Release};
 use shoal_core::store::{Command, Expect, ObjectId, State, Write};
@@ -777,6 +777,11 @@ impl NodeApi for Node {
     fn figures(&self) -> Board {
         let now = (self.0.clock)();
         self.member().and_then(|member| Some(member.figures.as_ref()?.board(now))).unwrap_or_default()
+    }
+
+    async fn outside_numbers(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64> {
+        let Some(measures) = &self.0.measures else { return BTreeMap::new() };
+        autoscaler::numbers(&measures.ask, urls.into_iter()).await
     }
 
     async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {

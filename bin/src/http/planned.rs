@@ -1,6 +1,7 @@
 //! A cluster in which changes are planned, not made. The API's own handlers read and write it, so that a planned request is checked, refused and
 //! carried out as a real one.
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use shoal_actors::engine::EngineConnection;
 use shoal_core::attach::AttachRequest;
 use shoal_core::figures::{Board, Plot, Point};
 use shoal_core::forecast::object_of;
-use shoal_core::model::{Attachment, NodeId, UnlockKey};
+use shoal_core::model::{Attachment, NodeId, ServiceId, UnlockKey};
 use shoal_core::store::{Command, ObjectId, State, Write};
 use shoal_net::mesh::MeshStats;
 
@@ -114,6 +115,10 @@ impl NodeApi for PlannedCluster {
 
     fn figures(&self) -> Board {
         self.real.figures()
+    }
+
+    async fn outside_numbers(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64> {
+        self.real.outside_numbers(urls).await
     }
 
     async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {

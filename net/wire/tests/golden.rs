@@ -414,6 +414,7 @@ fn figures() -> NodeFigures {
         tasks: vec![(TaskId::from_u128(7), sample)],
         traffic: vec![("web".into(), sample)],
         trends: vec![trend],
+        lacks_engine: true,
     }
 }
 

@@ -143,7 +143,11 @@ pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Figures> {
                 found.push("quiet is scaled, though nobody uses it".to_owned());
             }
             if loads.elapsed() > SETTLED && *settled.get_or_insert(calm[1]) != calm[1] {
-                found.push("steady is scaled, though its load does not change".to_owned());
+                let (load, scale) = (loads.now("steady"), state.scale(ServiceId::from_u128(2)));
+                found.push(format!(
+                    "steady is scaled after {:?}, though its load stays {load}: {scale:?}",
+                    loads.elapsed()
+                ));
             }
             if !found.is_empty() || loads.elapsed() >= lasts {
                 broken.set(!found.is_empty());

@@ -224,13 +224,24 @@ fn engine_killed(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(cluster.lab.host(4).has_node(), "no node on h4");
     let ping = cluster.api(4).call("GET", "/info", None);
     ensure!(ping.is_ok(), "the node without an engine does not answer: {ping:?}");
+    await_engine_told(&cluster, true)?;
     cluster.lab.start_engine(4)?;
+    await_engine_told(&cluster, false)?;
     cluster.await_ready(1, 5)?;
     cluster.await_running("web", 10, &[], START_MAX)?;
     cluster.create(1, "next", 2, &["--constraint", "node.hostname==h4"])?;
     cluster.await_running("next", 2, &[], START_MAX)?;
     println!("above the count at worst: {:?}", observer.finish(STOP_MAX)?);
     Ok(())
+}
+
+/// Wait until h4's engine is among what is wrong, or no longer.
+fn await_engine_told(cluster: &Cluster<'_>, is_told: bool) -> Result<()> {
+    let look = || {
+        let top = cluster.shoal(1, &["top", "--once"])?;
+        wait::seen(top.contains("h4 has a container engine") == is_told, || top)
+    };
+    wait::until("what is said of the engine", START_MAX, Duration::from_secs(1), look).map(drop)
 }
 
 /// Ids of all running containers of services, by host.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Decision, SCALE_LABEL, ScaleOptions, Scaler, ServiceLoad, TaskLoad};
 use crate::figures::{Board, Figure, Sample};
-use crate::model::{Author, Note, ScaleStatus, Service, ServiceId, ServiceMode, TaskId, Timestamp};
+use crate::model::{Note, ScaleStatus, Service, ServiceId, ServiceMode, TaskId, Timestamp};
 use crate::plan::{Action, Step};
 use crate::store::{Expect, ObjectId, State, Write};
 
@@ -43,7 +43,9 @@ pub enum Waking {
 
 impl Autoscaler {
     fn scaler(&mut self, state: &State, service: &Service) -> &mut Scaler {
-        self.scalers.entry(service.id).or_insert_with(|| begun(state, service))
+        self.scalers
+            .entry(service.id)
+            .or_insert_with(|| Scaler::begun(state.scale(service.id).map(|newest| &**newest)))
     }
 
     /// A client waits at a published port of a service, and no task takes it.
@@ -58,7 +60,14 @@ impl Autoscaler {
             scaler.awaited(now);
             return Waking::Held(options.hold);
         }
-        let load = ServiceLoad { service, tasks: &[], outside: None, waiting: true, is_partial: false };
+        let load = ServiceLoad {
+            service,
+            tasks: &[],
+            outside: None,
+            waiting: true,
+            is_partial: false,
+            scaled_by_hand: state.scaled_by_hand(service.id),
+        };
         let decision = scaler.decide(&options, &load, now);
         match scale(state, service, &decision, now) {
             Some(action) => Waking::Woken(options.hold, Box::new(action)),
@@ -86,9 +95,7 @@ impl Autoscaler {
         for service in state.services().filter(scaled) {
             let Ok(Some(options)) = ScaleOptions::of_labels(&service.spec.labels) else { continue };
             let tasks = measured.tasks(state, service);
-            let outside = outside.get(&service.id).copied();
-            let is_partial = measured.is_partial;
-            let load = ServiceLoad { service, tasks: &tasks, outside, waiting: false, is_partial };
+            let load = measured.load(state, service, &tasks, outside);
             let decision = self.scaler(state, service).decide(&options, &load, now);
             actions.extend(scale(state, service, &decision, now));
         }
@@ -101,6 +108,7 @@ impl Autoscaler {
 pub fn preview<'a>(
     state: &State,
     board: &Board,
+    outside: &BTreeMap<ServiceId, f64>,
     services: impl Iterator<Item = &'a Service>,
     now: Timestamp,
 ) -> Vec<(&'a Service, Decision)> {
@@ -113,24 +121,9 @@ pub fn preview<'a>(
     let measured = Measured::of(state, board, now);
     let decide = |(service, options): (&'a Service, ScaleOptions)| {
         let tasks = measured.tasks(state, service);
-        let is_partial = measured.is_partial;
-        let load = ServiceLoad { service, tasks: &tasks, outside: None, waiting: false, is_partial };
-        (service, Scaler::default().decide(&options, &load, now))
+        (service, Scaler::preview(&options, &measured.load(state, service, &tasks, outside), now))
     };
     scaled.map(decide).collect()
-}
-
-/// A scaler that knows no more than the state does.
-fn begun(state: &State, service: &Service) -> Scaler {
-    Scaler::begun(changed_by_person(state, service), state.scale(service.id).map(|newest| &**newest))
-}
-
-/// When a person last changed a service after its load had, for a leader that has not seen it. That it was created is no choice of a number.
-fn changed_by_person(state: &State, service: &Service) -> Option<Timestamp> {
-    let mut changes = state.changes(ObjectId::Service(service.id)).iter().rev();
-    let newest = changes.find(|change| matches!(change.note.by, Author::Client { .. }))?;
-    let is_later = state.scale(service.id).is_none_or(|scale| scale.at < newest.at);
-    (is_later && newest.at > service.meta.created_at).then_some(newest.at)
 }
 
 /// Where the numbers come from that services are scaled by and nobody here measures.
@@ -152,7 +145,24 @@ struct Measured {
 impl Measured {
     fn of(state: &State, board: &Board, now: Timestamp) -> Self {
         let own = board.tasks(state).map(|(task, at, sample)| (task.id, (at, *sample))).collect();
-        Self { own, whole: board.services(state, now), is_partial: !board.is_whole(state) }
+        Self { own, whole: board.services(state, now), is_partial: !board.is_whole(state, now) }
+    }
+
+    fn load<'a>(
+        &self,
+        state: &State,
+        service: &'a Service,
+        tasks: &'a [TaskLoad],
+        outside: &BTreeMap<ServiceId, f64>,
+    ) -> ServiceLoad<'a> {
+        ServiceLoad {
+            service,
+            tasks,
+            outside: outside.get(&service.id).copied(),
+            waiting: false,
+            is_partial: self.is_partial,
+            scaled_by_hand: state.scaled_by_hand(service.id),
+        }
     }
 
     /// The tasks that run and shall go on, with what each of them does.
@@ -183,7 +193,9 @@ mod tests {
 
     use super::*;
     use crate::figures::NodeFigures;
-    use crate::model::{Node, NodeId, ServiceMode, ServiceSpec, Slot, Task, TaskSpec, TaskState, TaskStatus};
+    use crate::model::{
+        Author, Node, NodeId, ServiceMode, ServiceSpec, Slot, Task, TaskSpec, TaskState, TaskStatus,
+    };
     use crate::store::Command;
 
     const WEB: ServiceId = ServiceId::from_u128(9);
@@ -228,6 +240,19 @@ mod tests {
         fn write(&mut self, writes: Vec<Write>) {
             let index = self.state.applied() + 1;
             self.state.apply(index, 1, Command { at: self.now, writes, ..Command::default() }).unwrap();
+        }
+
+        /// A person changes the service, a while later.
+        fn change(&mut self, change: impl FnOnce(&mut ServiceSpec)) {
+            let mut spec = self.state.service(WEB).unwrap().spec.clone();
+            change(&mut spec);
+            self.now = self.now.plus(STEP);
+            let note =
+                Note { by: Author::Client { name: "eva".into(), node: "h1".into() }, what: "changed".into() };
+            self.write(vec![
+                Write::ServiceSpec(WEB, spec),
+                Write::Note(ObjectId::Service(WEB), Box::new(note)),
+            ]);
         }
 
         fn replicas(&self) -> u64 {
@@ -304,9 +329,7 @@ mod tests {
         cluster.write(vec![Write::TaskRemove(TaskId::from_u128(1))]);
         assert_eq!(cluster.replicas(), 1, "one connection is open");
         // A person puts it to sleep.
-        let mut off = cluster.state.service(WEB).unwrap().spec.clone();
-        off.mode = ServiceMode::Replicated { replicas: 0 };
-        cluster.write(vec![Write::ServiceSpec(WEB, off)]);
+        cluster.change(|spec| spec.mode = ServiceMode::Replicated { replicas: 0 });
         assert!(matches!(wake(&mut cluster), Waking::Woken(..)));
     }
 
@@ -336,15 +359,7 @@ mod tests {
     #[test]
     fn the_next_leader_keeps_to_a_persons_number() {
         let mut cluster = Cluster::new(&[("shoal.scale", "2..10"), ("shoal.scale.requests", "100")], 2);
-        let mut chosen = cluster.state.service(WEB).unwrap().spec.clone();
-        chosen.mode = ServiceMode::Replicated { replicas: 3 };
-        cluster.now = cluster.now.plus(STEP);
-        let by = Author::Client { name: "eva".into(), node: "h1".into() };
-        let note = Note { by, what: "Replicas 2 -> 3".into() };
-        cluster.write(vec![
-            Write::ServiceSpec(WEB, chosen),
-            Write::Note(ObjectId::Service(WEB), Box::new(note)),
-        ]);
+        cluster.change(|spec| spec.mode = ServiceMode::Replicated { replicas: 3 });
         cluster.autoscaler = Autoscaler::default();
         cluster.serve(2000.0, 15);
         assert_eq!(cluster.replicas(), 3, "{:?}", cluster.told);
@@ -383,5 +398,30 @@ mod tests {
             (&previous.task, &previous.mode),
             (&former.task, &ServiceMode::Replicated { replicas: 8 })
         );
+    }
+
+    #[test]
+    fn who_switches_it_on_chooses_no_number() {
+        let mut cluster = Cluster::new(&[("shoal.scale.requests", "100")], 2);
+        cluster.change(|spec| drop(spec.labels.insert(SCALE_LABEL.into(), "2..10".into())));
+        cluster.serve(800.0, 2);
+        assert_eq!(cluster.replicas(), 8, "{:?}", cluster.told);
+    }
+
+    #[test]
+    fn a_preview_says_where_a_load_leads_and_knows_of_a_person() {
+        let labels = [("shoal.scale", "1..9"), ("shoal.scale.url", "http://q"), ("shoal.scale.value", "10")];
+        let mut cluster = Cluster::new(&labels, 4);
+        cluster.run_tasks();
+        let would = |cluster: &Cluster, value| {
+            let services = cluster.state.services().map(|service| &**service);
+            preview(&cluster.state, &Board::default(), &[(WEB, value)].into(), services, cluster.now)[0]
+                .1
+                .to_string()
+        };
+        assert_eq!(would(&cluster, 60.0), "4 -> 6: value is at 150 % of its target");
+        assert_eq!(would(&cluster, 15.0), "4 -> 2: once its load has been as low for some minutes");
+        cluster.change(|spec| spec.mode = ServiceMode::Replicated { replicas: 3 });
+        assert_eq!(would(&cluster, 60.0), "stays at 3: a person scaled it less than 5 min ago");
     }
 }

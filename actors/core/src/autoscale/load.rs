@@ -34,6 +34,8 @@ pub struct ServiceLoad<'a> {
     pub waiting: bool,
     /// Whether the clients of some node are not counted: there may be more, and are no fewer.
     pub is_partial: bool,
+    /// When a person last changed its replicas.
+    pub scaled_by_hand: Option<Timestamp>,
 }
 
 /// How many tasks a load needs. Between the two lies what tasks without figures might have to do.

@@ -30,6 +30,8 @@ pub enum Reason {
     JustGrown,
     /// The load has not been known for long enough to shrink by it.
     Watching,
+    /// In a preview: the present load needs fewer tasks.
+    IfItLasts,
     /// The label allows no other number.
     Limits { min: u64, max: u64 },
     /// A client waits at a port of a service without tasks.
@@ -85,6 +87,7 @@ impl fmt::Display for Reason {
             Self::MayReturn => f.write_str("its load may need as many again within 10 min"),
             Self::JustGrown => f.write_str("it began to grow less than 10 min ago"),
             Self::Watching => f.write_str("its load is watched for 5 min before it shrinks"),
+            Self::IfItLasts => f.write_str("once its load has been as low for some minutes"),
             Self::Limits { min, max } => write!(f, "shoal.scale allows {min} to {max}"),
             Self::ClientWaits => f.write_str("a client waits"),
             Self::WorkWaits => f.write_str("there is work for it"),

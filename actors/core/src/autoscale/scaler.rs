@@ -10,7 +10,7 @@ use super::options::ScaleOptions;
 use super::outlook;
 use super::reason::{Decision, Reason};
 use crate::figures::{Figure, SAMPLE_EVERY, TELL_EVERY};
-use crate::model::{ScaleStatus, Service, ServiceMode, Timestamp};
+use crate::model::{ScaleStatus, ServiceMode, Timestamp};
 
 /// Replicas stay if the need differs by no more; a little above a tenth, as figures are rounded.
 pub(super) const TOLERANCE: f64 = 0.1001;
@@ -82,10 +82,6 @@ pub struct Scaler {
     latency: LatencyMemory,
     /// Since when nobody uses the service.
     idle_since: Option<Timestamp>,
-    /// Version of the specification that was last seen, and the replicas that the next one should have.
-    decided: Option<(u64, u64)>,
-    /// When a person was last found to have scaled the service.
-    person_at: Option<Timestamp>,
     /// When a client was last known to wait for a task while none runs, or since when none runs.
     awaited_at: Option<Timestamp>,
 }
@@ -98,37 +94,35 @@ impl Scaler {
         let ServiceMode::Replicated { replicas: from } = load.service.spec.mode else {
             return Decision { from: 0, replicas: None, reason: Reason::Off { min: options.min } };
         };
-        self.notice_person(load.service, from, now);
         let (to, reason) = self.judge(options, load, from, now);
-        let version = load.service.meta.spec_version;
-        // What was decided before may still be on its way into the state.
-        if to != from || self.decided.is_none_or(|(decided_at, _)| decided_at != version) {
-            self.decided = Some((version, to));
-        }
         Decision { from, replicas: (to != from).then_some(to), reason }
     }
 
-    /// Go on from what is written down: when a person chose the number, and the newest change by load, which may have been a turn.
-    pub(super) fn begun(person_at: Option<Timestamp>, newest: Option<&ScaleStatus>) -> Self {
+    /// Where this load leads, for who has not watched it.
+    pub(super) fn preview(options: &ScaleOptions, load: &ServiceLoad<'_>, now: Timestamp) -> Decision {
+        let mut scaler = Self::default();
+        let decision = scaler.decide(options, load, now);
+        match (&decision.reason, scaler.past.back()) {
+            (Reason::Watching, Some(newest)) => {
+                Decision { replicas: Some(newest.tasks), reason: Reason::IfItLasts, ..decision }
+            }
+            _ => decision,
+        }
+    }
+
+    /// Go on from the newest change by load that is written down, which may have been a turn.
+    pub(super) fn begun(newest: Option<&ScaleStatus>) -> Self {
         let course = match newest {
             None => Course::Unchanged,
             Some(change) if change.to > change.from => Course::Growing(Some(change.at)),
             Some(change) => Course::Shrinking(change.at),
         };
-        Self { course, person_at, ..Self::default() }
+        Self { course, ..Self::default() }
     }
 
     /// A client waits for a task that is on its way.
     pub(super) fn awaited(&mut self, now: Timestamp) {
         self.awaited_at = Some(now);
-    }
-
-    /// A new version of the specification with another number than was decided is somebody else's.
-    fn notice_person(&mut self, service: &Service, replicas: u64, now: Timestamp) {
-        let by_person = |(version, decided)| version != service.meta.spec_version && decided != replicas;
-        if self.decided.is_some_and(by_person) {
-            self.person_at = Some(now);
-        }
     }
 
     /// The replicas that there should be, and why.
@@ -142,7 +136,7 @@ impl Scaler {
         let ScaleOptions { min, max, .. } = *options;
         // Who used the service while its figures were not looked at is not known.
         let idle_since = self.idle_since.take();
-        let is_chosen = self.person_at.is_some_and(|at| at.waits(PERSON, now).is_some());
+        let is_chosen = load.scaled_by_hand.is_some_and(|at| at.waits(PERSON, now).is_some());
         if replicas == 0 && min > 0 {
             return (0, Reason::Off { min });
         }
@@ -193,7 +187,8 @@ impl Scaler {
         now: Timestamp,
     ) -> (u64, Reason) {
         let newest = load.measure(options, now);
-        let by_load = newest.signal.map(|signal| self.recommend(signal, newest.need, replicas, now));
+        let average = self.average(newest.need, now);
+        let by_load = newest.signal.map(|signal| self.recommend(signal, newest.need, average, replicas, now));
         let target = options.targets.get(&Figure::Latency);
         let by_latency = target.map(|target| self.latency.recommend(*target, load, replicas, now));
         let is_latency_known = by_latency.is_none_or(|known| known.is_some());
@@ -208,13 +203,12 @@ impl Scaler {
         let has_failed = newest.has_failed || !is_latency_known;
         // What a silent signal needs is not known: it is taken to need what was needed before.
         let before = self.past.back().filter(|_| has_failed).map_or(0, |past| past.tasks);
-        let level = self.average(newest.need, now).high;
         let requests = load.tasks.iter().filter_map(|task| task.value(Figure::Requests, now)).sum();
         self.past.push_back(PastNeed {
             at: now,
             need: newest.need,
             tasks: tasks.max(before),
-            level,
+            level: average.high,
             requests,
         });
         let because = Reason::Load { signal: highest.signal, percent: highest.percent };
@@ -239,6 +233,7 @@ impl Scaler {
         &mut self,
         signal: &'static str,
         newest: Need,
+        average: Need,
         replicas: u64,
         now: Timestamp,
     ) -> Recommendation {
@@ -249,7 +244,6 @@ impl Scaler {
         let burst = self.burst.filter(|(at, _)| at.waits(AVERAGED, now).is_some() && newest.high >= fewer);
         let since = if newest.low >= there * BURST { Some(now) } else { burst.map(|(since, _)| since) };
         self.burst = since.map(|since| (since, burst.map_or(0.0, |(_, need)| need).max(newest.low)));
-        let average = self.average(newest, now);
         let (low, high) = match self.burst {
             Some((_, need)) => (need, need.max(there)),
             // Nothing grows by a load that has gone.

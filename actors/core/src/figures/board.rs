@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Figure, SAMPLE_EVERY, Sample, Subject};
+use super::{Figure, SAMPLE_EVERY, Sample, Subject, TELL_EVERY};
 use crate::mesh::OptionsError;
 use crate::model::{NodeId, NodeState, PortMode, ServiceId, Task, TaskId, TaskState, Timestamp};
 use crate::store::State;
@@ -15,6 +15,8 @@ use crate::trends::{Trend, TrendId, TrendKind};
 pub const TOLD_MAX: usize = 2_000;
 /// Who has said nothing for longer has no figures: a gap is no load.
 const KEPT: Duration = SAMPLE_EVERY.saturating_mul(3);
+/// Clients are counted for less long: those of a node that is lost come to others at once, and would be counted twice.
+const CLIENTS_KEPT: Duration = TELL_EVERY.saturating_add(Duration::from_secs(2));
 /// No figure is as large as this, whatever a node says.
 const VALUE_MAX: f32 = 1e18;
 
@@ -38,6 +40,8 @@ pub struct NodeFigures {
     pub traffic: Vec<(String, Sample)>,
     /// What its history says of itself and its tasks.
     pub trends: Vec<Trend>,
+    /// Whether its container engine did not answer when it was last asked.
+    pub lacks_engine: bool,
 }
 
 impl NodeFigures {
@@ -171,6 +175,12 @@ impl Board {
         self.nodes.get(&id).map(|(_, figures)| &figures.node)
     }
 
+    /// Whether a node says that its container engine does not answer.
+    #[must_use]
+    pub fn lacks_engine(&self, id: NodeId) -> bool {
+        self.nodes.get(&id).is_some_and(|(_, figures)| figures.lacks_engine)
+    }
+
     /// Figures of tasks, by what their own nodes say, with the time at which they came.
     pub fn tasks<'a>(&'a self, state: &'a State) -> impl Iterator<Item = (&'a Task, Timestamp, &'a Sample)> {
         self.nodes.iter().flat_map(move |(node, (at, figures))| {
@@ -194,9 +204,9 @@ impl Board {
 
     /// Whether every node that is there tells what it does. If not, there may be more clients than are counted.
     #[must_use]
-    pub fn is_whole(&self, state: &State) -> bool {
+    pub fn is_whole(&self, state: &State, now: Timestamp) -> bool {
         let mut there = state.nodes().filter(|node| node.status.state == NodeState::Ready);
-        there.all(|node| self.nodes.contains_key(&node.id))
+        there.all(|node| self.nodes.get(&node.id).is_some_and(|(at, _)| now.since(*at) < CLIENTS_KEPT))
     }
 
     /// What each service uses and does in all. Those of which nothing is known are left out.
@@ -208,9 +218,8 @@ impl Board {
             sum.add(Figure::Cpu, sample.get(Figure::Cpu));
             sum.add(Figure::Memory, sample.get(Figure::Memory));
         }
-        // The clients of a node that is lost come to others, and are counted there.
         let is_there = |id: &NodeId| state.node(*id).is_none_or(|node| node.status.state != NodeState::Down);
-        let there = self.nodes.iter().filter(|(id, _)| is_there(id));
+        let there = self.nodes.iter().filter(|(id, (at, _))| is_there(id) && now.since(*at) < CLIENTS_KEPT);
         for (name, sample) in there.flat_map(|(_, (_, figures))| &figures.traffic) {
             if let Some(service) = state.service_named(name) {
                 sums.entry(service.id).or_default().add_traffic(sample);
@@ -276,10 +285,9 @@ mod tests {
     fn figures(task: u128, cpu: f32, rate: f32, latency: f32) -> NodeFigures {
         let traffic = Sample::default().with(Figure::Requests, rate).with(Figure::Latency, latency);
         NodeFigures {
-            node: Sample::default(),
             tasks: vec![(TaskId::from_u128(task), Sample::default().with(Figure::Cpu, cpu))],
             traffic: vec![("web".into(), traffic), ("gone".into(), traffic)],
-            trends: Vec::new(),
+            ..NodeFigures::default()
         }
     }
 
@@ -365,5 +373,13 @@ mod tests {
         assert!(board.node(node(1)).is_some());
         board.forget(Timestamp(120_000));
         assert!(board.services(&state, Timestamp(120_000)).is_empty());
+    }
+
+    #[test]
+    fn clients_who_left_a_silent_node_are_not_counted_twice() {
+        let (state, mut board, now) = (state(), Board::default(), Timestamp(0).plus(TELL_EVERY * 2));
+        board.take(node(1), figures(1, 0.5, 20.0, 0.1), Timestamp(0));
+        board.take(node(2), figures(2, 1.0, 40.0, 0.1), now);
+        assert_eq!(board.services(&state, now)[&WEB].get(Figure::Requests), Some(40.0));
     }
 }

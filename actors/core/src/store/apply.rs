@@ -237,6 +237,7 @@ impl Applying<'_> {
                 self.state.release(virtuals_of(&service));
                 self.state.schedules.remove(&id);
                 self.state.scales.remove(&id);
+                self.state.scaled_by_hand.remove(&id);
                 self.bequeath(ObjectId::Service(id), &service.spec.name);
                 let of_service = |key: &&(ServiceId, Slot)| key.0 == id;
                 let gone: Vec<_> = self.state.preemptions.keys().filter(of_service).copied().collect();

@@ -106,6 +106,12 @@ impl State {
         self.scales.get(&id)
     }
 
+    /// When a person last changed the replicas of a service that is scaled by its load.
+    #[must_use]
+    pub fn scaled_by_hand(&self, id: ServiceId) -> Option<Timestamp> {
+        self.scaled_by_hand.get(&id).copied()
+    }
+
     /// Whether the task's slot was given the place of others, with the specification that the task has.
     #[must_use]
     pub fn preemption(&self, task: &Task) -> Option<&Preemption> {

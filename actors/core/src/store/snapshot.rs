@@ -123,6 +123,7 @@ pub enum Extra {
     Changes(ObjectId, Arc<ChangeLog>),
     /// A task, and the one that takes its place.
     Successor(TaskId, TaskId),
+    ScaledByHand(ServiceId, Timestamp),
 }
 
 impl State {
@@ -148,7 +149,8 @@ impl State {
         let exposed = self.root_key_exposed.map(Extra::RootKeyExposed);
         let root = rotation.chain(behind).chain(exposed);
         let scales = self.scales.iter().map(|(id, status)| Extra::Scale(*id, Arc::clone(status)));
-        let of_services = schedules.chain(preemptions).chain(rollouts).chain(scales);
+        let by_hand = self.scaled_by_hand.iter().map(|(id, at)| Extra::ScaledByHand(*id, *at));
+        let of_services = schedules.chain(preemptions).chain(rollouts).chain(scales).chain(by_hand);
         let successors = self.successors.iter().map(|(old, new)| Extra::Successor(*old, *new));
         let changes = self.changes.iter().map(|(object, log)| Extra::Changes(*object, Arc::clone(log)));
         contents.chain(of_services).chain(unlock_key).chain(root).chain(changes).chain(successors).collect()
@@ -172,6 +174,7 @@ impl State {
                 Extra::RootRotation(rotation) => self.root_rotation = Some(rotation),
                 Extra::NodeBehind(node, trust) => drop(self.nodes_behind.insert(node, trust)),
                 Extra::Scale(service, status) => drop(self.scales.insert(service, status)),
+                Extra::ScaledByHand(service, at) => drop(self.scaled_by_hand.insert(service, at)),
                 Extra::Changes(object, log) => drop(self.changes.insert(object, log)),
                 Extra::Successor(old, new) => drop(self.successors.insert(old, new)),
                 Extra::RootKeyExposed(at) => self.root_key_exposed = Some(at),

@@ -37,6 +37,8 @@ pub struct State {
     pub(super) schedules: OrdMap<ServiceId, Arc<ScheduleStatus>>,
     /// What services were scaled to by their load last.
     pub(super) scales: OrdMap<ServiceId, Arc<ScaleStatus>>,
+    /// When somebody else last changed the number of such a service.
+    pub(super) scaled_by_hand: OrdMap<ServiceId, Timestamp>,
     /// What was done to objects.
     pub(super) changes: OrdMap<ObjectId, Arc<ChangeLog>>,
     /// Tasks that were given a successor beside them.

@@ -10,7 +10,7 @@ use hyper::{Request, StatusCode};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
-use shoal_core::autoscale::{Decision, preview};
+use shoal_core::autoscale::{Decision, preview, urls};
 use shoal_core::forecast::{Forecast, forecast, loss_of, object_of};
 use shoal_core::model::{Service, Timestamp};
 use shoal_core::store::{ApplyError, Command, Expect, ObjectId, State, Write};
@@ -77,7 +77,7 @@ pub(in crate::http) async fn make(
         }
         let forecast = foretell(state, changes.writes.clone(), now, seed).await?;
         told["Forecast"] = forecast_json(state, &forecast);
-        told["Forecast"]["Loads"] = loads(context, &forecast, now).into();
+        told["Forecast"]["Loads"] = loads(context, &forecast, now).await.into();
         let kept = if lost.is_empty() {
             keep(context, state, &forecast, changes)
         } else {
@@ -117,13 +117,15 @@ async fn answer(planning: &Context, at: usize, call: PlannedCall) -> Result<Valu
 }
 
 /// What the present load makes of the services that change; of all if none does.
-fn loads(context: &Context, forecast: &Forecast, now: Timestamp) -> Vec<Value> {
+async fn loads(context: &Context, forecast: &Forecast, now: Timestamp) -> Vec<Value> {
     let board = context.api.figures();
     let changes = |id| forecast.is_empty() || forecast.objects.contains_key(&ObjectId::Service(id));
+    let asked = urls(&forecast.planned).filter(|(service, _)| changes(*service)).collect();
+    let outside = context.api.outside_numbers(asked).await;
     let services =
         forecast.planned.services().map(|service| &**service).filter(|service| changes(service.id));
     let would = |(service, decision): &(&Service, Decision)| json!({ "Service": service.spec.name, "Would": decision.to_string(), "To": decision.replicas });
-    preview(&forecast.planned, &board, services, now).iter().map(would).collect()
+    preview(&forecast.planned, &board, &outside, services, now).iter().map(would).collect()
 }
 
 async fn foretell(

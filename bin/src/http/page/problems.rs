@@ -69,6 +69,14 @@ pub(in crate::http) fn problems(
         if let Some(text) = node_problem(state, node) {
             let severity = if node.role == Role::Manager { Severity::Critical } else { Severity::Warning };
             tell(severity, About::Node(node_name(node), node.id), node.id.to_string(), text);
+        } else if board.lacks_engine(node.id) {
+            let text = "has a container engine that does not answer: no task starts there, and those shown may have ended";
+            tell(
+                Severity::Critical,
+                About::Node(node_name(node), node.id),
+                node.id.to_string(),
+                text.to_owned(),
+            );
         } else if let Some(text) = disk_problem(node, board) {
             tell(Severity::Warning, About::Node(node_name(node), node.id), node.id.to_string(), text);
         }

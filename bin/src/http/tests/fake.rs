@@ -13,7 +13,7 @@ use shoal_actors::api::{
 use shoal_actors::engine::EngineConnection;
 use shoal_core::attach::{self, AttachError, AttachRequest};
 use shoal_core::figures::{Board, Figure, NodeFigures, Plot, Point, Sample};
-use shoal_core::model::*;
+use shoal_core::model::{ServiceId, *};
 use shoal_core::root_rotation::next_step;
 use shoal_core::store::{Command, Event, State, Write};
 use shoal_net::ca::{CertificateAuthority, ROOT_LIFE};
@@ -368,6 +368,13 @@ impl NodeApi for Fake {
         let tasks = self.now().tasks().map(|task| (task.id, sample)).collect();
         board.take(OWN, NodeFigures { node: sample, tasks, ..NodeFigures::default() }, Timestamp(0));
         board
+    }
+
+    async fn outside_numbers(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64> {
+        // Each answers the end of its path.
+        urls.into_iter()
+            .filter_map(|(service, url)| Some((service, url.rsplit('/').next()?.parse().ok()?)))
+            .collect()
     }
 
     async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {

@@ -1,7 +1,9 @@
 //! What `shoal top` shows.
 
 use serde_json::json;
-use shoal_core::model::{NodeId, NodeState, Role, TaskState, TaskStatus};
+use shoal_core::model::{
+    NodeId, NodeState, Role, TaskState, TaskStatus, Timestamp, UpdateState, UpdateStatus,
+};
 use shoal_core::store::Write;
 
 use super::fake::Fake;
@@ -32,4 +34,23 @@ async fn an_overview_has_what_is_wrong_and_where_each_task_is() {
     assert_eq!(ready["Gauges"][2], json!({"Name": "disk", "Percent": 40}), "{found}");
     let web = &found["Services"][0];
     assert!(web["Name"] == "web" && web["IsShort"] == true && web["Memory"].is_number(), "{found}");
+}
+
+#[tokio::test]
+async fn an_update_that_finds_no_node_is_told_though_all_old_tasks_run() {
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    let spec = json!({ "Name": "web", "TaskTemplate": { "ContainerSpec": { "Image": "i" } } });
+    assert_eq!(server.ask("POST", "/services/create", &spec.to_string()).await.status, 201);
+    fake.forget_reconciling();
+    let web = fake.now().service_named("web").unwrap().id;
+    for unplaced in [None, Some("web.1".to_owned())] {
+        let update = UpdateStatus {
+            unplaced: unplaced.clone(),
+            ..UpdateStatus::new(UpdateState::Updating, Timestamp(1))
+        };
+        fake.apply(vec![Write::ServiceUpdate(web, Some(update))]);
+        let found = server.ask("GET", "/shoal/v1/overview", "").await.json();
+        assert_eq!(found["Problems"].to_string().contains("web.1"), unplaced.is_some(), "{found}");
+    }
 }

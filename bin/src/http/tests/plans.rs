@@ -182,3 +182,13 @@ async fn each_waiting_task_is_explained_with_every_node() {
     let fits = one["Nodes"].as_array().unwrap().iter().find(|node| node["Fits"] == true).unwrap();
     assert_eq!((&fits["Score"]["Rank"], &fits["Score"]["KeepsFailing"]), (&json!(1), &json!(false)));
 }
+
+#[tokio::test]
+async fn a_plan_asks_the_address_that_a_service_would_be_scaled_by() {
+    let (_fake, server) = two_nodes().await;
+    let mut worker = spec("worker", 0);
+    worker["Labels"] =
+        json!({"shoal.scale": "0..9", "shoal.scale.url": "http://queue/30", "shoal.scale.value": "10"});
+    let told = plan(&server, json!([create(worker)]), &json!({})).await.json();
+    assert_eq!(told["Forecast"]["Loads"][0]["Would"], "0 -> 3: there is work for it", "{told}");
+}

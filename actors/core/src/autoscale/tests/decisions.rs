@@ -93,6 +93,7 @@ fn old_figures_are_missing() {
         outside: None,
         waiting: false,
         is_partial: false,
+        scaled_by_hand: None,
     };
     let later = web.now.plus(Duration::from_secs(45));
     assert_eq!(web.scaler.decide(&web.options, &load, later).replicas, None);
@@ -144,32 +145,12 @@ fn a_number_that_a_person_chose_stays_for_a_while() {
     web.scale(8);
     assert_eq!(web.pass(30.0).to_string(), "stays at 8: a person scaled it less than 5 min ago");
     assert_eq!(web.minutes(4, 300.0), [""; 0]);
-    assert_eq!(web.minutes(1, 300.0).len(), 1);
+    assert_eq!([(); 3].map(|()| web.pass(300.0).replicas), [None, None, Some(16)]);
     // Even if it is the number that was there before the scaler's own, and no figures came between.
     let mut web = Simulated::new(3, &BY_CONNECTIONS);
     assert_eq!(web.pass(60.0).replicas, Some(6));
     web.scale(3);
     assert_eq!(web.minutes(4, 60.0), [""; 0]);
-}
-
-#[test]
-fn another_change_of_the_service_is_no_choice_of_replicas() {
-    let mut web = Simulated::new(3, &BY_CONNECTIONS);
-    web.pass(30.0);
-    web.scale(3);
-    assert_eq!(web.pass(60.0).replicas, Some(6));
-}
-
-#[test]
-fn a_decision_that_is_written_late_is_no_choice_of_a_person() {
-    let mut web = Simulated::new(3, &BY_CONNECTIONS);
-    assert_eq!(web.pass(60.0).replicas, Some(6));
-    // As if it had not been written yet.
-    web.scale(3);
-    web.service.meta.spec_version -= 2;
-    assert_eq!(web.decide(&[]).reason, Reason::NextFigures);
-    web.scale(6);
-    assert_eq!(web.pass(120.0).replicas, Some(12));
 }
 
 #[test]

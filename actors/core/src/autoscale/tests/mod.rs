@@ -38,6 +38,7 @@ struct Simulated {
     tasks: Vec<Timestamp>,
     outside: Option<f64>,
     waiting: bool,
+    scaled_by_hand: Option<Timestamp>,
 }
 
 impl Simulated {
@@ -54,6 +55,7 @@ impl Simulated {
             tasks: vec![now.minus(Duration::from_secs(600)); replicas as usize],
             outside: None,
             waiting: false,
+            scaled_by_hand: None,
         }
     }
 
@@ -61,10 +63,15 @@ impl Simulated {
         self.service.spec.mode.slots().unwrap()
     }
 
-    /// Another number is written, by whomever. New tasks run a second later.
+    /// A person chooses a number.
     fn scale(&mut self, replicas: u64) {
+        self.scaled_by_hand = Some(self.now);
+        self.resize(replicas);
+    }
+
+    /// New tasks run a second later.
+    fn resize(&mut self, replicas: u64) {
         self.service.spec.mode = ServiceMode::Replicated { replicas };
-        self.service.meta.spec_version += 1;
         self.tasks.resize(replicas as usize, self.now.plus(Duration::from_secs(1)));
     }
 
@@ -75,13 +82,19 @@ impl Simulated {
         let tasks: Vec<TaskLoad> =
             tasks.map(|(task, since)| TaskLoad { runs_since: *since, newest: newest(task) }).collect();
         let Self { service, outside, waiting, .. } = self;
-        let load =
-            ServiceLoad { service, tasks: &tasks, outside: *outside, waiting: *waiting, is_partial: false };
+        let load = ServiceLoad {
+            service,
+            tasks: &tasks,
+            outside: *outside,
+            waiting: *waiting,
+            is_partial: false,
+            scaled_by_hand: self.scaled_by_hand,
+        };
         let decision = self.scaler.decide(&self.options, &load, self.now);
         assert_eq!(decision.from, self.replicas());
         if let Some(replicas) = decision.replicas {
             assert_ne!(replicas, decision.from);
-            self.scale(replicas);
+            self.resize(replicas);
         }
         decision
     }

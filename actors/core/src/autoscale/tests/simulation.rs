@@ -206,7 +206,7 @@ proptest! {
         let (mut web, mut newest) = (Simulated::new(replicas, &BY_CONNECTIONS), None);
         let turns = turns(|seconds| {
             if (seconds as u64).is_multiple_of(reign * 15) {
-                web.scaler = Scaler::begun(None, newest.as_ref());
+                web.scaler = Scaler::begun(newest.as_ref());
             }
             let decision = web.pass(level * (1.0 + height * wave(seconds + phase, minutes)));
             if let Some(to) = decision.replicas {

@@ -106,6 +106,9 @@ impl Applying<'_> {
         }
         object.networks = networks;
         let before = std::mem::replace(&mut object.spec, spec);
+        if object.spec.labels.contains_key(SCALE_LABEL) && before.mode != object.spec.mode {
+            self.state.scaled_by_hand.insert(id, self.at);
+        }
         let former = object.previous_spec.take();
         let keeps_former =
             scales_alone(&before, &object.spec) || keeps_release(&before, former.as_ref(), object);
