@@ -1,11 +1,13 @@
 //! Writes into the cluster's own history what a request changed, and who asked for it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use nix::unistd::{Uid, User};
 use serde_json::Value;
 use shoal_core::model::{Author, Note, ServiceId, UpdateState};
 use shoal_core::store::{Command, EventKind, ObjectId, State, Write};
+use shoal_core::trends::readable;
 
 use super::convert::forecast::{differences, name_of, settings};
 
@@ -132,11 +134,23 @@ fn difference(found: &Value) -> String {
     let is_open = OPEN_FIELDS.iter().any(|open| {
         field.strip_suffix(open).is_some_and(|before| before.is_empty() || before.ends_with('.'))
     });
-    match (text("From"), text("To")) {
+    match (with_unit(name, text("From")), with_unit(name, text("To"))) {
         _ if !is_open || field.contains("Labels.") => format!("{name} changed"),
         (from, to) if from.is_empty() => format!("{name} {to}"),
         (from, to) if to.is_empty() => format!("{name} {from} -> none"),
         (from, to) => format!("{name} {from} -> {to}"),
+    }
+}
+
+/// The API's nanoseconds, bytes and billionths of a processor as people say them.
+fn with_unit(field: &str, value: String) -> String {
+    match (field, value.parse::<u64>()) {
+        ("Delay" | "Monitor" | "StopGracePeriod", Ok(nanos @ 1..)) => {
+            format!("{:?}", Duration::from_nanos(nanos))
+        }
+        ("MemoryBytes", Ok(bytes)) => readable::size(bytes as f64),
+        ("NanoCPUs", Ok(nanos)) => format!("{} CPUs", nanos as f64 / 1e9),
+        _ => value,
     }
 }
 
@@ -212,5 +226,12 @@ mod tests {
             (0, 3)
         );
         assert!(notes(&state, &[Write::ServiceRemove(WEB)], &Author::Cluster).is_empty(), "it is refused");
+    }
+
+    #[test]
+    fn times_and_sizes_have_their_units() {
+        let told = |field, from, to| difference(&serde_json::json!({"Field": field, "From": from, "To": to}));
+        assert_eq!(told("UpdateConfig.Monitor", "500000000", "5000000000"), "Monitor 500ms -> 5s");
+        assert_eq!(told("Limits.MemoryBytes", "", "67108864"), "MemoryBytes 64 MB");
     }
 }

@@ -28,6 +28,7 @@ struct NodePage<'a> {
 #[template(path = "node_head.html")]
 struct NodeHead<'a> {
     word: &'static str,
+    role: &'static str,
     /// What is wrong with it.
     why: &'a str,
     node: &'a Node,
@@ -46,6 +47,7 @@ pub(super) fn show(context: &Context, state: &State, name: &str) -> Result<Page,
     let head = NodeHead {
         word: rows::node_word(&node),
         why: if node.status.state == NodeState::Ready { "" } else { &node.status.message },
+        role: rows::role_word(&node, context.api.leader() == Some(node.id)),
         node: &node,
         engine: description.map_or("", |description| description.engine.version.as_str()),
         addr: description.map_or("", |description| description.addr.as_str()),
