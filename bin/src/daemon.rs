@@ -149,10 +149,8 @@ async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
         engine: Some(door(config)),
         api_socket: api_socket(config),
         measures: Some(Measures {
-            source: FigureSource::Host {
-                file: config.data_dir.join(FIGURES),
-                folder: config.data_dir.clone(),
-            },
+            file: config.data_dir.join(FIGURES),
+            source: FigureSource::Host { folder: config.data_dir.clone() },
             ask: crate::outside::ask(),
             tell: crate::outside::tell(),
         }),

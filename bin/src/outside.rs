@@ -11,7 +11,8 @@ use hyper::{Method, Request, Uri};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use shoal_actors::autoscaler::AskNumber;
-use shoal_actors::healer::{Message, Tell};
+use shoal_actors::healer::Tell;
+use shoal_core::heal::Message;
 use tokio::net::TcpStream;
 
 /// No number, and no answer of Prometheus with one, is longer.

@@ -33,22 +33,35 @@ const POINTS_MAX: usize = 1_000;
 pub struct Figures {
     /// None where none is kept.
     history: Option<Mutex<History>>,
+    /// Then no other thread is used: a seed would not repeat its run.
+    is_simulated: bool,
     /// What the nodes told last, at a manager.
     board: Mutex<Board>,
 }
 
 impl Figures {
-    pub(crate) fn open(file: &Path) -> io::Result<Arc<Self>> {
-        let history = Mutex::new(History::open(file, SERIES_MAX)?);
-        Ok(Arc::new(Self { history: Some(history), board: Mutex::default() }))
+    /// A node whose file cannot be opened measures all the same: scaling and the rule for full disks need that.
+    pub(crate) fn open(file: &Path, is_simulated: bool) -> Arc<Self> {
+        let history = History::open(file, SERIES_MAX).inspect_err(|error| {
+            tracing::warn!(%error, file = %file.display(), "no history is kept until the next start: it cannot be opened");
+        });
+        Arc::new(Self { history: history.ok().map(Mutex::new), is_simulated, board: Mutex::default() })
     }
 
-    pub(crate) fn without_history() -> Arc<Self> {
-        Arc::new(Self { history: None, board: Mutex::default() })
-    }
-
-    pub(crate) fn has_history(&self) -> bool {
-        self.history.is_some()
+    /// Use the file, which blocks. Where there is none the result is empty.
+    async fn with_history<T: Default + Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&mut History) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let this = Arc::clone(self);
+        let work = move || {
+            this.history.as_ref().map_or_else(|| Ok(T::default()), |history| work(&mut history.lock()))
+        };
+        if self.is_simulated {
+            work()
+        } else {
+            tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+        }
     }
 
     /// What the nodes told last, but for those that have fallen silent.
@@ -68,12 +81,10 @@ impl Figures {
 
     /// What was measured, as far as it is on this node's disk.
     pub(crate) async fn read(self: &Arc<Self>, plot: Plot) -> io::Result<Vec<Point>> {
-        let this = Arc::clone(self);
         let points_max = (plot.points_max as usize).min(POINTS_MAX);
-        let read = move || match &this.history {
-            Some(history) => history.lock().read(plot.subject, plot.figure, plot.from, plot.to, points_max),
-            None => Ok(Vec::new()),
-        };
-        tokio::task::spawn_blocking(read).await.map_err(io::Error::other)?
+        self.with_history(move |history| {
+            history.read(plot.subject, plot.figure, plot.from, plot.to, points_max)
+        })
+        .await
     }
 }

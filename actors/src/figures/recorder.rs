@@ -77,10 +77,6 @@ impl Recorder {
                 told.entry(subject).or_default().push(sample);
             }
             self.tell(&figures).await;
-            if !self.figures.has_history() {
-                told.clear();
-                continue;
-            }
             if !is_kept(now) {
                 continue;
             }
@@ -125,13 +121,11 @@ impl Recorder {
         all: Vec<Watched>,
         now: Timestamp,
     ) -> (TrendWatch, Vec<Trend>) {
-        let figures = Arc::clone(&self.figures);
-        let look = move || {
-            let history = figures.history.as_ref();
-            let trends = history.map(|history| watch.look(&history.lock(), &all, now)).unwrap_or_default();
-            (watch, trends)
-        };
-        tokio::task::spawn_blocking(look).await.unwrap_or_default()
+        let looked = self.figures.with_history(move |history| {
+            let trends = watch.look(history, &all, now);
+            Ok((watch, trends))
+        });
+        looked.await.unwrap_or_default()
     }
 
     /// What services use, as all nodes told: known to managers alone.
@@ -146,12 +140,7 @@ impl Recorder {
     async fn keep(&self, now: Timestamp, told: BTreeMap<Subject, Vec<Sample>>) -> std::io::Result<()> {
         let samples: Vec<_> =
             told.into_iter().map(|(subject, samples)| (subject, Sample::mean(&samples))).collect();
-        let figures = Arc::clone(&self.figures);
-        let write = move || match &figures.history {
-            Some(history) => history.lock().write(now, &samples).map(|_| ()),
-            None => Ok(()),
-        };
-        tokio::task::spawn_blocking(write).await.map_err(std::io::Error::other)?
+        self.figures.with_history(move |history| history.write(now, &samples).map(drop)).await
     }
 
     /// Tell all other managers: each of them knows what every node does.

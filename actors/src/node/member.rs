@@ -233,7 +233,7 @@ impl Member {
             runner,
             mesh,
             attached: Attached::new(controller.clone()),
-            figures: inner.measures.as_ref().and_then(open_figures),
+            figures: inner.measures.as_ref().map(open_figures),
             controller: controller.clone(),
             agent,
             description,
@@ -254,7 +254,7 @@ impl Member {
         if let (Some(figures), Some(measures)) = (&member.figures, &inner.measures) {
             let manager = Arc::downgrade(&member);
             let meter = match &measures.source {
-                FigureSource::Host { folder, .. } => Meter::Host(Box::new(HostMeter::new(
+                FigureSource::Host { folder } => Meter::Host(Box::new(HostMeter::new(
                     folder.clone(),
                     inner.engine.clone(),
                     member.mesh.clone(),
@@ -716,16 +716,8 @@ impl Member {
     }
 }
 
-/// The history of figures; without one nothing else is wrong.
-fn open_figures(measures: &Measures) -> Option<Arc<Figures>> {
-    let FigureSource::Host { file, .. } = &measures.source else { return Some(Figures::without_history()) };
-    let opened = Figures::open(file);
-    let file = file.display();
-    opened
-        .inspect_err(
-            |error| tracing::warn!(%error, %file, "nothing is measured: the history cannot be opened"),
-        )
-        .ok()
+fn open_figures(measures: &Measures) -> Arc<Figures> {
+    Figures::open(&measures.file, matches!(measures.source, FigureSource::Given(_)))
 }
 
 /// Wait until a runner's tasks, which were asked to stop, are gone; a minute at most.

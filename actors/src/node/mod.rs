@@ -124,6 +124,8 @@ pub struct NodeConfig {
 #[derive(Clone)]
 pub struct Measures {
     pub source: FigureSource,
+    /// Where their history is kept.
+    pub file: PathBuf,
     /// For numbers that are not measured here.
     pub ask: AskNumber,
     /// For what services are to tell others.
@@ -135,12 +137,10 @@ pub struct Measures {
 pub enum FigureSource {
     /// The host.
     Host {
-        /// Where their history is kept.
-        file: PathBuf,
         /// Its disk counts, and that of the engine.
         folder: PathBuf,
     },
-    /// Whoever makes them up; they have no history.
+    /// The simulator.
     Given(GivenFigures),
 }
 
@@ -508,7 +508,7 @@ impl Node {
                 disk.remove(&name).await?;
             }
         }
-        if let Some(Measures { source: FigureSource::Host { file, .. }, .. }) = &self.0.measures
+        if let Some(Measures { file, .. }) = &self.0.measures
             && let Err(error) = std::fs::remove_file(file)
             && error.kind() != std::io::ErrorKind::NotFound
         {

@@ -2,10 +2,17 @@
 
 use std::time::Duration;
 
+use shoal_core::heal::Message;
 use shoal_core::model::{Author, Change, Timestamp};
 use shoal_core::store::{ObjectId, State};
 
-use crate::workload::load::{DISK_FILLS, FILLING_HOST, LEAK_FILLS, LEAKS};
+use crate::workload::load::{
+    DISK_FILLS, FILLING_HOST, FULL, LEAK_FILLS, LEAKS, NEW_IMAGE, QUEUE, QUEUE_TURN, REFUSES, RELEASE_AT,
+    SAME, WORSE, has_work,
+};
+
+/// For anything to be done, though figures are missing for minutes and leaders are lost.
+const DUE: Duration = Duration::from_mins(15);
 
 /// What is wrong with a state, `elapsed` after the workload began.
 #[must_use]
@@ -16,8 +23,16 @@ pub fn healing(state: &State, now: Timestamp, elapsed: Duration) -> Vec<String> 
     for service in state.services() {
         let name = &service.spec.name;
         let live = || state.tasks_of_service(service.id).filter(|task| task.is_live());
-        if name != LEAKS && actions(ObjectId::Service(service.id)) > 0 {
+        if name != LEAKS && actions(ObjectId::Service(service.id)) > usize::from(name == WORSE) {
             found.push(format!("{name} is mended, though nothing is wrong with it"));
+        }
+        let image = &service.spec.task.container.image;
+        if elapsed > RELEASE_AT + DUE && (image == NEW_IMAGE) != (name == SAME) {
+            found.push(format!("{name} is left with {image}"));
+        }
+        let is_due = elapsed.as_secs() % QUEUE_TURN.as_secs() > DUE.as_secs();
+        if name == QUEUE && is_due && has_work(elapsed) != live().next().is_some() {
+            found.push(format!("{name} has {} tasks after {elapsed:?}", live().count()));
         }
         if name == LEAKS && live().any(|task| now.since(task.meta.created_at) > LEAK_FILLS) {
             found.push(format!("a task of {name} has reached its limit"));
@@ -35,6 +50,18 @@ pub fn healing(state: &State, now: Timestamp, elapsed: Duration) -> Vec<String> 
         if !expected.contains(&count) {
             found.push(format!("{} was paused or resumed {count} times, not {expected:?}", node.hostname()));
         }
+    }
+    found
+}
+
+/// What is wrong with all that addresses were told. Nothing is done to the service that refuses clients: its trend is all there is to tell.
+#[must_use]
+pub fn calls(calls: &[Message], elapsed: Duration) -> Vec<String> {
+    let needless = calls.iter().filter(|call| [FULL, SAME].contains(&call.service.as_str()));
+    let mut found: Vec<_> =
+        needless.map(|call| format!("{} is called needlessly: {}", call.service, call.text)).collect();
+    if elapsed > DUE * 2 && !calls.iter().any(|call| call.service == REFUSES) {
+        found.push(format!("nobody is told of {REFUSES}"));
     }
     found
 }

@@ -24,7 +24,7 @@ pub use bounded::Bounded;
 pub use deaths::Deaths;
 pub use engines::Engines;
 pub use healed::healed;
-pub use healing::healing;
+pub use healing::{calls, healing};
 pub use leaders::Leaders;
 pub use logs::Logs;
 pub use scaling::Scaling;

@@ -8,8 +8,7 @@ use std::time::Duration;
 use anyhow::{anyhow, ensure};
 use shoal_actors::api::{ApiError, LocalState, NodeApi as _};
 use shoal_actors::clock::Clock;
-use shoal_actors::figures::GivenFigures;
-use shoal_actors::node::{FigureSource, Measures, Node, NodeConfig, Storage};
+use shoal_actors::node::{Measures, Node, NodeConfig, Storage};
 use shoal_actors::task_runner::Limits;
 use shoal_core::model::Timestamp;
 use shoal_core::task::Controller;
@@ -71,7 +70,7 @@ pub struct Host {
     /// The node's records of its tasks.
     pub records: Records,
     /// What the node measures. None if it measures nothing.
-    pub figures: Option<GivenFigures>,
+    pub measures: Option<Measures>,
     fabric: Fabric,
     trace: Trace,
     seed: u64,
@@ -172,7 +171,7 @@ impl Host {
             clock,
             files: SimDisk::instant(),
             records,
-            figures: None,
+            measures: None,
             fabric,
             trace,
             seed,
@@ -245,11 +244,7 @@ impl Host {
             mesh: Some(self.mesh.factory()),
             engine: None,
             api_socket: None,
-            measures: self.figures.clone().map(|figures| Measures {
-                source: FigureSource::Given(figures),
-                ask: Arc::new(|_| Box::pin(std::future::ready(None))),
-                tell: Arc::new(|_| Box::pin(std::future::ready(Ok(())))),
-            }),
+            measures: self.measures.clone(),
             time_scale: self.fabric.time_scale(),
         };
         let (reply, started) = tokio::sync::oneshot::channel();

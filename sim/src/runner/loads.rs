@@ -10,11 +10,13 @@ use rand::{Rng, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::NodeApi as _;
 use shoal_core::heal::DISK_LABEL;
-use shoal_core::model::{EndpointSpec, PortConfig, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec};
-use shoal_core::store::{Command, State, Write};
+use shoal_core::model::{
+    Author, EndpointSpec, Note, PortConfig, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec,
+};
+use shoal_core::store::{Command, Expect, ObjectId, State, Write};
 use tokio::time::{Instant, sleep};
 
-use crate::checkers::{Scaling, healing};
+use crate::checkers::{Scaling, calls, healing};
 use crate::faults::schedule::{Disaster, Fault};
 use crate::report::trace::Trace;
 use crate::runner::host::clock;
@@ -40,20 +42,28 @@ pub struct Figures {
 }
 
 fn service(number: u128, name: &str) -> Service {
-    let (min, max) = REPLICAS;
-    let labels = [
+    let (min, max) = if name == load::QUEUE { (0, REPLICAS.1) } else { REPLICAS };
+    let mut labels = vec![
         ("shoal.scale", format!("{min}..{max}")),
         ("shoal.scale.requests", EACH.to_string()),
         ("shoal.heal.memory", "70%".into()),
-        ("shoal.rebalance", "on".into()),
+        (
+            "shoal.rebalance",
+            if [load::FULL, load::SAME, load::REFUSES].contains(&name) { "off" } else { "on" }.into(),
+        ),
+        ("shoal.heal.errors", "2x".into()),
+        ("shoal.heal.call", "http://pager/".into()),
     ];
+    if name == load::QUEUE {
+        labels.extend([("shoal.scale.url", "http://queue/".into()), ("shoal.scale.value", EACH.to_string())]);
+    }
     let port = PortConfig { target_port: 80, ..PortConfig::default() };
     let mut task = TaskSpec::default();
     task.container.image = "image:1".into();
     task.resources.limits.memory_bytes = 1 << 30;
     let spec = ServiceSpec {
         name: name.to_owned(),
-        labels: labels.map(|(key, value)| (key.to_owned(), value)).into(),
+        labels: labels.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
         mode: ServiceMode::Replicated { replicas: min },
         task: Arc::new(task),
         update: None,
@@ -68,6 +78,9 @@ fn curves(rng: &mut ChaCha8Rng, lasts: Duration) -> BTreeMap<String, Curve> {
     let period = Duration::from_secs(rng.random_range(1_200..7_200));
     [
         ("quiet", Curve::Steady(0.0)),
+        (load::WORSE, Curve::Steady(EACH)),
+        (load::SAME, Curve::Steady(EACH)),
+        (load::REFUSES, Curve::Steady(EACH)),
         ("steady", Curve::Steady(rng.random_range(0.0..1_500.0))),
         ("wave", Curve::Wave { mean, swing: mean * rng.random_range(0.3..0.9), period }),
         ("ripple", Curve::Wave { mean, swing: mean * 0.7, period: period / 5 }),
@@ -83,6 +96,26 @@ fn newest(nodes: &Nodes) -> Option<State> {
     states.max_by_key(State::applied)
 }
 
+/// Give two services their new image, unless they got it. It fails while there is no leader, and is then to be tried again.
+async fn release(nodes: &Nodes, state: &State) {
+    let mut command = Command { at: clock()(), ..Command::default() };
+    let services = [load::WORSE, load::SAME].into_iter().filter_map(|name| state.service_named(name));
+    for service in services.filter(|service| service.previous_spec.is_none()) {
+        let (object, mut spec) = (ObjectId::Service(service.id), service.spec.clone());
+        Arc::make_mut(&mut spec.task).container.image = load::NEW_IMAGE.into();
+        let note = Note {
+            by: Author::Client { name: "eva".into(), node: "h1".into() },
+            what: load::NEW_IMAGE.into(),
+        };
+        command.expects.push(Expect::SpecVersion(object, service.meta.spec_version));
+        command.writes.extend([Write::ServiceSpec(service.id, spec), Write::Note(object, Box::new(note))]);
+    }
+    let manager = nodes.borrow().values().find(|node| node.raft().is_some()).cloned();
+    if let Some(manager) = manager.filter(|_| !command.writes.is_empty()) {
+        let _ = manager.propose(command).await;
+    }
+}
+
 /// Live through so much virtual time.
 ///
 /// # Errors
@@ -94,12 +127,25 @@ pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Figures> {
         Options { hosts: 5, managers: 3, cert_life: lasts * 4 + Duration::from_secs(86_400), ..calm };
     let mut world = World::new(options, Trace::new(false));
     let loads = Loads::new(curves(&mut rng, lasts), 5);
+    let histories = tempfile::tempdir()?;
     for host in &mut world.hosts {
-        host.figures = Some(loads.figures(host.number));
+        host.measures = Some(loads.measures(host.number, histories.path()));
     }
     world.form().await?;
     let node = world.hosts[0].node().context("h1 is not there")?.clone();
-    let names = ["quiet", "steady", "wave", "leap", "ripple", load::LEAKS, load::FULL];
+    let names = [
+        "quiet",
+        "steady",
+        "wave",
+        "leap",
+        "ripple",
+        load::LEAKS,
+        load::FULL,
+        load::WORSE,
+        load::SAME,
+        load::REFUSES,
+        load::QUEUE,
+    ];
     let create = |(number, name): (u128, &str)| Write::ServiceCreate(Box::new(service(number, name)));
     let mut writes: Vec<_> = (1..).zip(names).map(create).collect();
     for node in newest(&world.nodes).context("no manager is there")?.nodes() {
@@ -136,6 +182,10 @@ pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Figures> {
                 faulty_until = Some((host, Instant::now() + Duration::from_secs(rng.random_range(10..300))));
             }
             let Some(state) = newest(&nodes) else { continue };
+            loads.follow(&state);
+            if loads.elapsed() >= load::RELEASE_AT {
+                release(&nodes, &state).await;
+            }
             found.extend(checker.look(&state));
             found.extend(healing(&state, now(), loads.elapsed()));
             let calm = [1, 2].map(|number| checker.count(ServiceId::from_u128(number)));
@@ -172,6 +222,7 @@ pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Figures> {
         sleep(Duration::from_secs(120)).await;
         figures.found.extend(newest(&world.nodes).as_ref().and_then(want));
     }
+    figures.found.extend(calls(&loads.calls(), loads.elapsed()));
     world.end().await?;
     Ok(figures)
 }

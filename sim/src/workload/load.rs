@@ -2,14 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::f32::consts::TAU;
+use std::future::ready;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_actors::figures::GivenFigures;
+use shoal_actors::node::{FigureSource, Measures};
 use shoal_actors::task_runner::RunningTask;
 use shoal_core::figures::{Figure, NodeFigures, Sample, TELL_EVERY};
+use shoal_core::heal::Message;
 use shoal_core::model::TaskId;
+use shoal_core::store::State;
 use tokio::time::Instant;
 
 /// The service whose tasks fill their memory within [`LEAK_FILLS`].
@@ -17,6 +22,16 @@ pub const LEAKS: &str = "leaks";
 /// The service whose tasks are nearly full from their start, and stay so.
 pub const FULL: &str = "full";
 pub const LEAK_FILLS: Duration = Duration::from_mins(45);
+/// Services that get [`NEW_IMAGE`] at [`RELEASE_AT`]: one fails more often with it, the other as often as before.
+pub const WORSE: &str = "worse";
+pub const SAME: &str = "same";
+pub const NEW_IMAGE: &str = "image:2";
+pub const RELEASE_AT: Duration = Duration::from_mins(10);
+/// The service that refuses some clients all the time.
+pub const REFUSES: &str = "refuses";
+/// The service that is scaled by the length of a queue, which has work and none by turns of [`QUEUE_TURN`].
+pub const QUEUE: &str = "queue";
+pub const QUEUE_TURN: Duration = Duration::from_mins(20);
 /// The host whose disk fills within [`DISK_FILLS`], and is then emptied.
 pub const FILLING_HOST: usize = 5;
 pub const DISK_FILLS: Duration = Duration::from_mins(30);
@@ -52,6 +67,12 @@ impl Curve {
     }
 }
 
+/// Whether the queue has work, so long after the beginning.
+#[must_use]
+pub const fn has_work(time: Duration) -> bool {
+    (time.as_secs() / QUEUE_TURN.as_secs()).is_multiple_of(2)
+}
+
 /// What is wrong with a node's figures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
@@ -71,6 +92,10 @@ struct Clients {
     told: BTreeMap<usize, Instant>,
     /// When each task was first measured.
     born: BTreeMap<TaskId, Instant>,
+    /// Whether a task of [`WORSE`] runs its new image.
+    is_worse: bool,
+    /// What the addresses of services were told.
+    calls: Vec<Message>,
 }
 
 impl Clients {
@@ -99,6 +124,8 @@ impl Loads {
             faults,
             told,
             born: BTreeMap::new(),
+            is_worse: false,
+            calls: Vec::new(),
         })))
     }
 
@@ -123,9 +150,36 @@ impl Loads {
         }
     }
 
-    /// What a host measures.
+    /// They are served by the tasks of this state from now on.
+    pub fn follow(&self, state: &State) {
+        let mut tasks = state.tasks().filter(|task| &*task.service_name == WORSE && task.runs_well());
+        self.0.lock().is_worse = tasks.any(|task| task.spec.container.image == NEW_IMAGE);
+    }
+
+    /// What the addresses of services were told so far.
     #[must_use]
-    pub fn figures(&self, host: usize) -> GivenFigures {
+    pub fn calls(&self) -> Vec<Message> {
+        self.0.lock().calls.clone()
+    }
+
+    /// What a host measures, asks and tells. It keeps its history in this folder.
+    #[must_use]
+    pub fn measures(&self, host: usize, folder: &Path) -> Measures {
+        let (asked, told) = (self.clone(), self.clone());
+        Measures {
+            source: FigureSource::Given(self.figures(host)),
+            file: folder.join(format!("h{host}")),
+            ask: Arc::new(move |_| {
+                Box::pin(ready(Some(if has_work(asked.elapsed()) { 300.0 } else { 0.0 })))
+            }),
+            tell: Arc::new(move |message| {
+                told.0.lock().calls.push(message);
+                Box::pin(ready(Ok(())))
+            }),
+        }
+    }
+
+    fn figures(&self, host: usize) -> GivenFigures {
         let clients = Arc::clone(&self.0);
         Arc::new(move |running| {
             let mut clients = clients.lock();
@@ -133,16 +187,22 @@ impl Loads {
             clients.told.insert(host, now);
             clients.told.retain(|_, told| now.duration_since(*told) < TELL_EVERY * 2);
             let hosts = clients.told.len() as f32;
-            let sample = |load: f32| {
+            let is_worse = clients.is_worse;
+            let sample = |name: &str, load: f32| {
                 let load = load / hosts;
-                Sample::default().with(Figure::Requests, load).with(Figure::Connections, load / 10.0)
+                Sample::default()
+                    .with(Figure::Requests, load)
+                    .with(Figure::Connections, load / 10.0)
+                    .with(Figure::Answers, load)
+                    .with(Figure::Errors, load * if name == WORSE && is_worse { 0.2 } else { 0.03 })
+                    .with(Figure::Refused, if name == REFUSES { load } else { 0.0 })
             };
             let time = clients.begun.elapsed();
             let tasks = running.iter().map(|task| (task.id, clients.used(task))).collect();
             let disk = if host == FILLING_HOST { time.div_duration_f32(DISK_FILLS).fract() } else { 0.4 };
             let traffic = clients.curves.iter().map(|(name, curve)| match clients.faults.get(&host) {
-                Some(Fault::Absurd) => (name.clone(), sample(f32::MAX)),
-                _ => (name.clone(), sample(curve.at(time))),
+                Some(Fault::Absurd) => (name.clone(), sample(name, f32::MAX)),
+                _ => (name.clone(), sample(name, curve.at(time))),
             });
             (clients.faults.get(&host) != Some(&Fault::Silent)).then(|| NodeFigures {
                 traffic: traffic.collect(),

@@ -7,6 +7,7 @@
 //! Each action is written down with its reason, has a rest after it, and is not repeated where it did not help. Nothing is done on figures that
 //! are missing, nor against an update or a person.
 
+mod call;
 mod disk;
 mod errors;
 mod memory;
@@ -23,6 +24,7 @@ use crate::model::{ServiceId, Timestamp};
 use crate::plan::Action;
 use crate::store::State;
 
+pub use call::{Message, News};
 pub use disk::is_paused_for_disk;
 pub use errors::{AnswerCounts, BEFORE, Comparison, watched};
 pub use options::{DISK_LABEL, HEAL_LABELS, HealOptions, disk_limit};
