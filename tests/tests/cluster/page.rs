@@ -88,6 +88,10 @@ fn follows(lab: &mut Lab, peer: Peer) -> Result<()> {
     browser.fill("Image", "bb:2")?;
     browser.follow("Update")?;
     browser.follow("Map")?;
+    browser.see(
+        "both releases",
+        "document.querySelector('#boxes .old') && document.querySelector('#boxes .running:not(.old)')",
+    )?;
     browser.see("tasks that change", "document.querySelector('#boxes .starting, #boxes .stopping')")?;
     browser.go(&format!("http://{}/ui/services/web", door.address()))?;
     browser.script(stays)?;

@@ -46,8 +46,9 @@ pub(super) fn show(state: &State, leader: Option<NodeId>) -> Result<Page, HttpEr
         tasks.sort_by(|a, b| (&a.service_name, a.slot, a.id).cmp(&(&b.service_name, b.slot, b.id)));
         let is_newest =
             |task: &Task| newest.get(&(&*task.service_name, task.slot)).is_some_and(|new| new.id == task.id);
-        let drawn =
-            |task: &Arc<Task>| Square::new(task, is_newest(task), colours.get(&*task.service_name).copied());
+        let drawn = |task: &Arc<Task>| {
+            Square::new(state, task, is_newest(task), colours.get(&*task.service_name).copied())
+        };
         let tasks: Vec<Square> = tasks.into_iter().map(drawn).collect();
         map_box(node, tasks, has_elements)
     };
@@ -70,6 +71,8 @@ pub(super) fn show(state: &State, leader: Option<NodeId>) -> Result<Page, HttpEr
 struct Square {
     id: String,
     word: &'static str,
+    /// Whether its service has a newer release.
+    is_old: bool,
     colour: u64,
     slot: String,
     link: String,
@@ -95,10 +98,11 @@ fn colours(state: &State) -> BTreeMap<&str, u64> {
 
 impl Square {
     /// `is_newest` says that it is the newest of its slot: it takes the slot's name, so that it is seen to move there.
-    fn new(task: &Task, is_newest: bool, colour: Option<u64>) -> Self {
+    fn new(state: &State, task: &Task, is_newest: bool, colour: Option<u64>) -> Self {
         Self {
             id: if is_newest { format!("q-{}", task.slot_name()) } else { format!("q-{}", task.id) },
             word: word(task),
+            is_old: state.service(task.service_id).is_some_and(|service| service.spec.task != task.spec),
             // Of services that are gone the last tasks are still to end.
             colour: colour.unwrap_or_default(),
             slot: slot_text(task),

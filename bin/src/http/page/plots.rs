@@ -77,13 +77,13 @@ fn curve(
     name: &'static str,
     points: &[Point],
     marks: &[(Timestamp, String)],
-    now: Timestamp,
+    (from, now): (Timestamp, Timestamp),
 ) -> Option<Curve> {
-    let (first, last) = (points.first()?, points.last()?);
+    let last = points.last()?;
     let low = points.iter().map(|point| point.low).fold(f32::INFINITY, f32::min);
     let high = points.iter().map(|point| point.high).fold(0.0, f32::max);
-    let whole = now.since(first.at).max(Duration::from_secs(1)).as_secs_f64();
-    let place = |at: Timestamp| at.since(first.at).as_secs_f64() / whole * WIDTH;
+    let whole = now.since(from).max(Duration::from_secs(1)).as_secs_f64();
+    let place = |at: Timestamp| at.since(from).as_secs_f64() / whole * WIDTH;
     let x = |point: &Point| place(point.at);
     let top = if figure == Figure::Disk { high.max(1.0) } else { high };
     // What is measured no more, as of a service that sleeps, has no present value.
@@ -109,12 +109,12 @@ fn curve(
         now: if is_present { text(last.mean) } else { "none".to_owned() },
         low: text(low),
         high: text(high),
-        since: readable::time(now.since(first.at)),
+        since: readable::time(now.since(from)),
         line,
         band,
         marks: marks
             .iter()
-            .filter(|(at, _)| *at >= first.at)
+            .filter(|(at, _)| *at >= from)
             .map(|(at, text)| (format!("{:.1}", place(*at)), text.clone()))
             .collect(),
     })
@@ -139,14 +139,20 @@ pub(super) async fn show(context: &Context, query: &Query) -> Result<String, Htt
     };
     let from = known.first().map_or(from, |first| from.max(first.at));
     let marks = changes::marks(&state, history::object(&state, subject), from);
-    let mut curves = Vec::new();
+    let mut shown = Vec::new();
     for (figure, name) in SHOWN {
         let points = context.api.history(plot(figure, from)).await?;
         // What never happened needs no picture.
         let is_quiet = !matches!(figure, Figure::Cpu | Figure::Memory | Figure::Disk)
             && points.iter().all(|point| point.high == 0.0);
-        curves.extend(curve(figure, name, &points, &marks, to).filter(|_| !is_quiet));
+        shown.extend((!is_quiet).then_some((figure, name, points)));
     }
+    // All begin at one time, so that what stands above each other happened together.
+    let from = shown.iter().filter_map(|(_, _, points)| Some(points.first()?.at)).min().unwrap_or(from);
+    let curves = shown
+        .iter()
+        .filter_map(|(figure, name, points)| curve(*figure, name, points, &marks, (from, to)))
+        .collect();
     render(&Plots { hours, curves, problem: String::new() })
 }
 
@@ -166,7 +172,7 @@ mod tests {
             "Processors",
             &points,
             &[(Timestamp(165_000), "release 2".into())],
-            Timestamp(330_000),
+            (Timestamp(0), Timestamp(330_000)),
         )
         .unwrap();
         assert_eq!(curve.marks, [("300.0".to_owned(), "release 2".to_owned())]);
@@ -177,8 +183,13 @@ mod tests {
 
     #[test]
     fn nothing_and_absurd_values_are_drawn_all_the_same() {
-        assert!(curve(Figure::Cpu, "", &[], &[], Timestamp(0)).is_none());
+        assert!(curve(Figure::Cpu, "", &[], &[], (Timestamp(0), Timestamp(0))).is_none());
         let points = [point(5, 0.0), point(3, f32::MAX)];
-        assert!(!curve(Figure::Memory, "", &points, &[], Timestamp(0)).unwrap().line.contains("NaN"));
+        assert!(
+            !curve(Figure::Memory, "", &points, &[], (Timestamp(0), Timestamp(0)))
+                .unwrap()
+                .line
+                .contains("NaN")
+        );
     }
 }

@@ -188,9 +188,9 @@ pub(super) fn bytes_text(bytes: u64) -> String {
     readable::size(bytes as f64)
 }
 
-/// `0.5 cpu, 120 MB`
+/// `0.50 cpu, 120 MB`
 fn load_text(used: &Sample) -> String {
-    let cpu = used.get(Figure::Cpu).map(|cpu| format!("{cpu:.1} cpu"));
+    let cpu = used.get(Figure::Cpu).map(|cpu| format!("{cpu:.2} cpu"));
     let memory = used.get(Figure::Memory).map(|bytes| readable::size(f64::from(bytes)));
     cpu.into_iter().chain(memory).collect::<Vec<_>>().join(", ")
 }
@@ -204,9 +204,10 @@ fn processors(nanos: u64) -> String {
     }
 }
 
-/// What is used of a node, or where that is not known, what its tasks have reserved.
+/// What is used of a node, or where that is not known, what its tasks have reserved. Nothing of one that is down.
 pub(in crate::http) fn gauges(state: &State, node: &Node, board: &Board) -> Vec<Gauge> {
-    let Some(has) = node.description.as_ref().map(|description| &description.resources) else {
+    let known = node.description.as_ref().filter(|_| node.status.state != NodeState::Down);
+    let Some(has) = known.map(|description| &description.resources) else {
         return Vec::new();
     };
     if let Some(used) = board.node(node.id) {
@@ -268,7 +269,10 @@ pub(super) fn node_card(state: &State, node: &Node, is_leader: bool, board: &Boa
         link: node_link(node.id),
         word: node_word(node),
         role: role_word(node, is_leader),
-        tasks: state.tasks_of_node(node.id).filter(|task| task.occupies_node()).count(),
+        tasks: state
+            .tasks_of_node(node.id)
+            .filter(|task| task.occupies_node() && !is_lost(state, task))
+            .count(),
         gauges: gauges(state, node, board),
     };
     Part::new(id.clone(), &card)

@@ -229,7 +229,7 @@ async fn what_was_measured_is_told_in_numbers_and_drawn() {
     let curves = text(&server.ask("GET", "/ui/plots?service=web", "").await);
     assert!(curves.contains("aria-label=\"Processors: now 0.25, 0 to 2 in"), "{curves}");
     let overview = text(&server.ask("GET", "/ui/", "").await);
-    assert!(overview.contains("1.0 cpu, 1.9 GB") && overview.contains("40 %"), "{overview}");
+    assert!(overview.contains("1.00 cpu, 1.9 GB") && overview.contains("40 %"), "{overview}");
 }
 
 #[tokio::test]
@@ -277,6 +277,8 @@ async fn a_host_that_joined_again_has_two_pages_and_what_was_lost_with_it_is_off
     fake.apply(vec![Write::TaskCreate(Arc::new(task))]);
     let map = text(&server.ask("GET", "/ui/map", "").await);
     assert!(!map.contains("web.1"), "{map}");
+    let overview = text(&server.ask("GET", "/ui/", "").await);
+    assert!(overview.contains("down worker, 0 tasks</p></li>"), "{overview}");
     let mut pages = Vec::new();
     for link in map.split('"').filter(|part| part.starts_with("/ui/nodes/")) {
         let page = server.ask("GET", link, "").await;
