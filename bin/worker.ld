@@ -5,6 +5,29 @@ SECTIONS {
 *crt*.o(.text .text.*)
 *libcompiler_builtins-*(.text .text.*)
 *(
+.text.*11parking_lot*_slow*
+.text.*16parking_lot_core*
+.text.*_contended*
+.text.*9TcpStream8writable*
+.text.*14driftsort_main*
+.text.*6trends*
+.text.*11trend_watch*
+.text.*12keep_trimmed*
+.text.*6Member4save*
+.text.*6Member16repeat_if_failed*
+.text.*11ManagerAddr*
+.text.*13hickory_proto*6domain*
+.text.*9has_ended*
+.text.*4time*8Duration*3fmt*
+.text.*4core3fmtRe*
+.text.*16is_complete_fast*
+.text.*10congestion5cubic*
+.text.*3Hub4push*
+.text.*14reserve_rehash*10SocketAddr*
+.text.*23finalize_branch_builder*
+.text.*13BranchBuilder*
+.text.*7pending*7Pending*
+.text.*13drop_in_place*6Option*10RaftHandleEE*
 .text.*10AsyncTimer*
 .text.*10AtomicBool*
 .text.*10BinEncoder*
@@ -60,6 +83,7 @@ SECTIONS {
 .text.*10NodeConfig*
 .text.*10OidDecoder*
 .text.*10OwnedTasks*
+.text.*10PageNumber*3cmp*
 .text.*10PayloadU16*
 .text.*10PinnedRoot*
 .text.*10PortConfig*4push*
@@ -283,7 +307,6 @@ SECTIONS {
 .text.*11collections*3ids*10TaskStatus*15bulk_steal_left*
 .text.*11collections*3ids*10TaskStatus*16bulk_steal_right*
 .text.*11collections*3ids*10TaskStatus*25merge_tracking_child_edge*
-.text.*11collections*4core*6insert*
 .text.*11collections*6string*3get*
 .text.*11collections*7Failure*
 .text.*11collections*9drop_slow*
@@ -297,7 +320,7 @@ SECTIONS {
 .text.*11encoded_len*
 .text.*11extend_with*
 .text.*11finish_grow*
-.text.*11fork_finish*
+.text.*11fmt_decimal*
 .text.*11framed_impl*
 .text.*11from_bounds*
 .text.*11from_stream*
@@ -312,7 +335,6 @@ SECTIONS {
 .text.*11insert_tail*8chitchat*
 .text.*11into_string*
 .text.*11join_handle*
-.text.*11keeps_alive*
 .text.*11linked_list*
 .text.*11lock_bucket*
 .text.*11make_folder*
@@ -337,7 +359,6 @@ SECTIONS {
 .text.*11quinn_proto*4grow*
 .text.*11quinn_proto*4take*
 .text.*11quinn_proto*6to_vec*
-.text.*11quinn_proto*8Endpoint*
 .text.*11read_crypto*
 .text.*11read_direct*
 .text.*11read_number*
@@ -452,11 +473,9 @@ SECTIONS {
 .text.*12downcast_raw*
 .text.*12drain_direct*
 .text.*12drop_handler*
-.text.*12file_backend*5close*
 .text.*12forget_files*
 .text.*12format_inner*
 .text.*12free_buckets*
-.text.*12generate_cid*
 .text.*12generate_for*
 .text.*12handle_event*
 .text.*12has_next_key*
@@ -494,11 +513,12 @@ SECTIONS {
 .text.*12shared_clone*
 .text.*12shoal_actors*4node*4Node*4raft*
 .text.*12shoal_actors*4node*4Node*7manager*
-.text.*12shoal_actors*4node*5state*
+.text.*12shoal_actors*6cgroup*
 .text.*12shoal_actors*7process*
 .text.*12shoal_actors*8describe*
 .text.*12should_split*
 .text.*12slice_insert*10btree_base*
+.text.*12slice_insert*10serde_json*
 .text.*12slice_insert*12shoal_actors*
 .text.*12slice_insert*6parser*
 .text.*12slice_insert*8chitchat*
@@ -539,7 +559,6 @@ SECTIONS {
 .text.*13ExtensionType*5codec*
 .text.*13ExtensionType*7convert*
 .text.*13FrameReceiver*
-.text.*13GenericOrdMap*5table*
 .text.*13GenericOrdSet*3net*
 .text.*13HandshakeType*
 .text.*13IncomingToken*
@@ -584,11 +603,9 @@ SECTIONS {
 .text.*13drop_in_place*10ChitchatId*
 .text.*13drop_in_place*10SigningKey*
 .text.*13drop_in_place*10accept_all*
-.text.*13drop_in_place*10attachment*
 .text.*13drop_in_place*10serde_json*
 .text.*13drop_in_place*10shoal_core*4Task*
 .text.*13drop_in_place*10tree_store*
-.text.*13drop_in_place*11ClusterInfo*
 .text.*13drop_in_place*11NetworkInfo*
 .text.*13drop_in_place*11TaskNetwork*
 .text.*13drop_in_place*11collections*5tokio*
@@ -597,7 +614,6 @@ SECTIONS {
 .text.*13drop_in_place*11quinn_proto*5State*
 .text.*13drop_in_place*11quinn_proto*5frame*
 .text.*13drop_in_place*11socket_addr*
-.text.*13drop_in_place*12clap_builder*6parser*
 .text.*13drop_in_place*12tracing_core*
 .text.*13drop_in_place*13ContainerSpec*
 .text.*13drop_in_place*13SnapshotStore*
@@ -611,20 +627,16 @@ SECTIONS {
 .text.*13drop_in_place*17transparent_proxy*
 .text.*13drop_in_place*24ClientSessionMemoryCache*
 .text.*13drop_in_place*24ServerSessionMemoryCache*
-.text.*13drop_in_place*3Row*
 .text.*13drop_in_place*3any*
 .text.*13drop_in_place*3map*6String*
 .text.*13drop_in_place*3tcp*
-.text.*13drop_in_place*3vec*6String*
-.text.*13drop_in_place*3vec*7builder*
 .text.*13drop_in_place*4Core*
-.text.*13drop_in_place*4Span*
 .text.*13drop_in_place*4redb*8Database*
 .text.*13drop_in_place*4sync*6Member*
-.text.*13drop_in_place*5Mount*
 .text.*13drop_in_place*5Route*
 .text.*13drop_in_place*5Value*
 .text.*13drop_in_place*5actor*
+.text.*13drop_in_place*5alloc*7Command*
 .text.*13drop_in_place*5enter*
 .text.*13drop_in_place*5infos*
 .text.*13drop_in_place*5mutex*
@@ -632,12 +644,11 @@ SECTIONS {
 .text.*13drop_in_place*5shoal*7context*
 .text.*13drop_in_place*5table*
 .text.*13drop_in_place*5tokio*3net*3udp*
-.text.*13drop_in_place*5tokio*4mpsc*5bytes*
 .text.*13drop_in_place*5tokio*7Context*
 .text.*13drop_in_place*6Closed*
 .text.*13drop_in_place*6Config*
 .text.*13drop_in_place*6Option*3Arc*
-.text.*13drop_in_place*6Option*3vec*
+.text.*13drop_in_place*6Option*3Vec*
 .text.*13drop_in_place*6Option*6Sender*
 .text.*13drop_in_place*6images*
 .text.*13drop_in_place*6option*3uri*
@@ -645,9 +656,9 @@ SECTIONS {
 .text.*13drop_in_place*6option*5bytes*
 .text.*13drop_in_place*6rustls*5Error*
 .text.*13drop_in_place*6server*5serve*
-.text.*13drop_in_place*6trends*
 .text.*13drop_in_place*6unspec*
 .text.*13drop_in_place*6webpki*
+.text.*13drop_in_place*7TrendId*
 .text.*13drop_in_place*7asn1_rs*
 .text.*13drop_in_place*7bollard*
 .text.*13drop_in_place*7journal*
@@ -658,6 +669,7 @@ SECTIONS {
 .text.*13drop_in_place*8refusals*
 .text.*13drop_in_place*9NodeState*
 .text.*13drop_in_place*9NodeTrust*
+.text.*13drop_in_place*9StaleNode*
 .text.*13drop_in_place*9shoal_net*6listen*15serve_datagrams*
 .text.*13emit_fake_ccs*
 .text.*13encode_bounds*
@@ -673,7 +685,6 @@ SECTIONS {
 .text.*13hickory_proto*6Record*
 .text.*13inc_heartbeat*
 .text.*13infer_type_id*
-.text.*13initial_close*
 .text.*13insert_helper*
 .text.*13into_response*
 .text.*13is_end_stream*
@@ -682,9 +693,9 @@ SECTIONS {
 .text.*13list_labelled*
 .text.*13maybe_changed*
 .text.*13maybe_unshift*
+.text.*13move_to_slice*
 .text.*13move_to_slice*12shoal_actors*
-.text.*13move_to_slice*3map*
-.text.*13move_to_slice*7set_val*
+.text.*13move_to_slice*3vec*
 .text.*13mutate_helper*
 .text.*13neighbourhood*
 .text.*13notify_locked*
@@ -907,11 +918,9 @@ SECTIONS {
 .text.*15self_node_state*
 .text.*15serialize_entry*6string*
 .text.*15server_verifier*
-.text.*15set_credentials*
 .text.*15set_peer_params*
 .text.*15set_permissions*
 .text.*15splice_open_run*
-.text.*15stateless_reset*
 .text.*15to_single_child*
 .text.*15to_string_lossy*
 .text.*15try_flatten_one*
@@ -992,7 +1001,6 @@ SECTIONS {
 .text.*16plan_leaf_delete*
 .text.*16push_with_handle*
 .text.*16registration_set*
-.text.*16rustls_pki_types*8validate*
 .text.*16serialize_struct*
 .text.*16set_current_info*
 .text.*16split_last_chunk*
@@ -1022,18 +1030,15 @@ SECTIONS {
 .text.*17ReplicationHandle*
 .text.*17ServerCertDetails*
 .text.*17ServerNamePayload*
-.text.*17SharedPointerKind*5btree*4Leaf*4core*
-.text.*17SharedPointerKind*8BTreeSet*
+.text.*17SharedPointerKind*4Leaf*3net*
 .text.*17StringValueParser*
 .text.*17TransactionHeader*
-.text.*17UnboundedReceiver*8chitchat*
 .text.*17active_cursor_mut*
 .text.*17and_then_or_clear*6copied*
 .text.*17and_then_or_clear*9NetworkId*
 .text.*17and_then_or_clear*9ServiceId*
 .text.*17as_current_thread*
 .text.*17borrow_and_update*
-.text.*17clean_up_incoming*
 .text.*17create_to_the_end*
 .text.*17decode_error_kind*
 .text.*17derive_traffic_iv*
@@ -1059,7 +1064,6 @@ SECTIONS {
 .text.*17register_callsite*
 .text.*17remember_managers*
 .text.*17scan_boundary_key*
-.text.*17set_server_config*
 .text.*17shallow_clone_vec*
 .text.*17spawn_local_inner*
 .text.*17stream_recv_freed*
@@ -1071,7 +1075,6 @@ SECTIONS {
 .text.*18ClientCertVerifier*
 .text.*18ClientHelloDetails*
 .text.*18ClientHelloPayload*
-.text.*18EndpointIpamConfig*
 .text.*18MountVolumeOptions*
 .text.*18ResolvesClientCert*
 .text.*18TransactionTracker*
@@ -1163,7 +1166,6 @@ SECTIONS {
 .text.*20on_register_dispatch*
 .text.*20promotable_even_drop*
 .text.*20read_direct_into_arc*
-.text.*20send_new_identifiers*
 .text.*20shoal_runtime_docker*4stop*
 .text.*20shoal_runtime_docker*4wait*
 .text.*20shoal_runtime_docker*5Known*
@@ -1261,7 +1263,6 @@ SECTIONS {
 .text.*24expect_tag_and_get_value*
 .text.*24finalize_dirty_checksums*
 .text.*24flush_table_root_updates*
-.text.*24new_with_abstract_socket*
 .text.*24parse_extension_sequence*
 .text.*24parse_query_and_fragment*
 .text.*24process_decrypted_packet*
@@ -1355,6 +1356,7 @@ SECTIONS {
 .text.*3Uri*
 .text.*3Url*
 .text.*3Vec*4util*
+.text.*3Vec*6IpAddr*
 .text.*3Vec*6string*5clone*
 .text.*3Vec*6trends*
 .text.*3Way*
@@ -1381,6 +1383,7 @@ SECTIONS {
 .text.*3ids*8ToString*
 .text.*3map*11task_runner*
 .text.*3map*3hub*
+.text.*3map*3net*6insert*
 .text.*3map*5entry*10serde_json*
 .text.*3map*7Reverse*7set_val*
 .text.*3map*7reserve*
@@ -1407,13 +1410,16 @@ SECTIONS {
 .text.*3ptr*10PortConfig*
 .text.*3ptr*10TaskRunner*
 .text.*3ptr*10TaskStatus*
+.text.*3ptr*10attachment*
 .text.*3ptr*10congestion*
 .text.*3ptr*10styled_str*
+.text.*3ptr*11ClusterInfo*
 .text.*3ptr*11DecodeError*
 .text.*3ptr*11ManagerAddr*
 .text.*3ptr*11quinn_proto*18token_memory_cache*
 .text.*3ptr*11server_name*
 .text.*3ptr*12FirewallInfo*
+.text.*3ptr*12clap_builder*6parser*
 .text.*3ptr*12common_state*
 .text.*3ptr*12devlink_port*
 .text.*3ptr*13NetworkStatus*
@@ -1425,8 +1431,9 @@ SECTIONS {
 .text.*3ptr*16ContainerSummary*
 .text.*3ptr*16PeerIncompatible*
 .text.*3ptr*17MountTmpfsOptions*
-.text.*3ptr*19serde_path_to_error*
+.text.*3ptr*3Row*
 .text.*3ptr*3Vec*6Option*
+.text.*3ptr*3Vec*6String*
 .text.*3ptr*3arg*
 .text.*3ptr*3ext*
 .text.*3ptr*3mem*
@@ -1434,6 +1441,7 @@ SECTIONS {
 .text.*3ptr*4Ipam*
 .text.*3ptr*4Kind*
 .text.*3ptr*4Part*
+.text.*3ptr*4Span*
 .text.*3ptr*4Sync*
 .text.*3ptr*4file*
 .text.*3ptr*4join*
@@ -1442,14 +1450,17 @@ SECTIONS {
 .text.*3ptr*4quic*
 .text.*3ptr*4real*
 .text.*3ptr*4stop*
+.text.*3ptr*5Chain*
 .text.*3ptr*5Inner*
 .text.*3ptr*5Local*
+.text.*3ptr*5Mount*
 .text.*3ptr*5array*
 .text.*3ptr*5hyper*
 .text.*3ptr*5hyper*4body*
 .text.*3ptr*5hyper*5bytes*
 .text.*3ptr*5hyper*5proto*
 .text.*3ptr*5tls13*
+.text.*3ptr*5tokio*4mpsc*5bytes*
 .text.*3ptr*5watch*
 .text.*3ptr*6Output*
 .text.*3ptr*6Shared*
@@ -1464,6 +1475,7 @@ SECTIONS {
 .text.*3ptr*6option*6Handle*
 .text.*3ptr*6option*6String*
 .text.*3ptr*6os_str*
+.text.*3ptr*6trends*
 .text.*3ptr*7Failure*
 .text.*3ptr*7NriInfo*
 .text.*3ptr*7Storage*
@@ -1471,7 +1483,6 @@ SECTIONS {
 .text.*3ptr*7targets*
 .text.*3ptr*8ApiError*
 .text.*3ptr*8Chitchat*
-.text.*3ptr*8Endpoint*
 .text.*3ptr*8Metadata*
 .text.*3ptr*8VecDeque*
 .text.*3ptr*8VecDeque*5bytes*
@@ -1479,7 +1490,6 @@ SECTIONS {
 .text.*3ptr*9HttpError*
 .text.*3ptr*9JoinError*
 .text.*3ptr*9PortStats*
-.text.*3ptr*9into_iter*
 .text.*3ptr*9resources*
 .text.*3raw*10AcceptLoop*14current_thread*
 .text.*3rrb*3new*
@@ -1508,8 +1518,6 @@ SECTIONS {
 .text.*3vec*3pop*
 .text.*3vec*4Leaf*4Edge*
 .text.*3vec*5Index*
-.text.*3vec*5drain*
-.text.*3vec*6IpAddr*5clone*
 .text.*3vec*6borrow*4Drop*
 .text.*3vec*6string*4Drop*
 .text.*3vec*6string*4plan*4fold*
@@ -1525,7 +1533,6 @@ SECTIONS {
 .text.*4Conn*5alloc*
 .text.*4Core*5actor*
 .text.*4Done*
-.text.*4Drop*8chitchat*
 .text.*4Exec*
 .text.*4File*4open*
 .text.*4File*5Write*
@@ -1539,7 +1546,7 @@ SECTIONS {
 .text.*4Iter*11HeaderValue*
 .text.*4Iter*4redb*
 .text.*4Iter*6sample*
-.text.*4Iter*7overlay*
+.text.*4Iter*8Duration*
 .text.*4Iter*8attached*
 .text.*4KEYS*
 .text.*4Leaf*12AttachmentId*4sync*
@@ -1576,6 +1583,7 @@ SECTIONS {
 .text.*4alpn*
 .text.*4args*
 .text.*4base*14CertificateDer*
+.text.*4base*3ops*
 .text.*4base*5clone*
 .text.*4bind*
 .text.*4body*3map*
@@ -1597,11 +1605,12 @@ SECTIONS {
 .text.*4core*4Keys*4fold*
 .text.*4core*4Mesh*
 .text.*4core*4mpsc*8Receiver*5bytes*
+.text.*4core*5Track*
 .text.*4core*5split*
 .text.*4core*6Option*6string*5clone*
 .text.*4core*6Option*6string*6cloned*
 .text.*4core*6option*12MountOptions*
-.text.*4core*6stable*5model*6TaskId*10PartialOrd*
+.text.*4core*6stable*6TaskId*10PartialOrd*
 .text.*4core*6tunnel*
 .text.*4core*7DnValue*
 .text.*4core*7arbiter*
@@ -1615,10 +1624,9 @@ SECTIONS {
 .text.*4dtoa*
 .text.*4edns*
 .text.*4file*3run*5write*
-.text.*4file*4read*
 .text.*4fips*
-.text.*4fork*
 .text.*4fuse*
+.text.*4heal*4Drop*
 .text.*4hmac*3new*
 .text.*4hmac*4sign*
 .text.*4host*3fmt*
@@ -1637,7 +1645,7 @@ SECTIONS {
 .text.*4mesh*12peek_initial*
 .text.*4mesh*3can*
 .text.*4mesh*4stop*
-.text.*4mesh*5close*
+.text.*4mesh*5Route*6insert*
 .text.*4mesh*5reset*
 .text.*4mesh*6stream*
 .text.*4mesh*9Listening*3map*
@@ -1645,7 +1653,9 @@ SECTIONS {
 .text.*4mpmc*7context*
 .text.*4mpmc*8Receiver*
 .text.*4mpsc*6Output*
+.text.*4mpsc*8chitchat*
 .text.*4node*13StringVisitor*
+.text.*4node*3api*5state*
 .text.*4node*3ask*
 .text.*4node*4join*
 .text.*4node*4main*
@@ -1674,11 +1684,10 @@ SECTIONS {
 .text.*4redb*4Drop*
 .text.*4redb*4Leaf*10insert_fit*
 .text.*4redb*5Index*
-.text.*4redb*5close*
 .text.*4redb*7compare*
 .text.*4redb*7set_val*3map*
 .text.*4redb*8IndexMut*
-.text.*4redb*9PartialEq*
+.text.*4redb*9RangeFrom*
 .text.*4redb*9panicking*
 .text.*4rngs*
 .text.*4runs*
@@ -1689,6 +1698,7 @@ SECTIONS {
 .text.*4sync*5futex*4read*
 .text.*4sync*7channel*
 .text.*4sync*7get_mut*
+.text.*4sync*7set_val*
 .text.*4sync*8ToString*
 .text.*4sync*9PartialEq*
 .text.*4task*10dying_next*
@@ -1713,6 +1723,7 @@ SECTIONS {
 .text.*5Block*
 .text.*5Bound*3cmp*
 .text.*5Bound*5alloc*
+.text.*5Bound*6insert*
 .text.*5Bound*6random*
 .text.*5Btree*3get*
 .text.*5Btree*3new*
@@ -1737,6 +1748,7 @@ SECTIONS {
 .text.*5IpNet*3new*
 .text.*5IpNet*3ser*
 .text.*5IpNet*9PartialEq*
+.text.*5Known*3get*
 .text.*5Mount*4push*
 .text.*5Mount*5Clone*
 .text.*5Mount*9SliceRead*
@@ -1749,7 +1761,6 @@ SECTIONS {
 .text.*5Proxy*
 .text.*5Query*5parse*
 .text.*5Route*5clone*
-.text.*5Route*6insert*
 .text.*5Route*9drop_slow*
 .text.*5Rules*
 .text.*5Saved*
@@ -1785,7 +1796,6 @@ SECTIONS {
 .text.*5alloc*4Iter*10shoal_core*6string*4next*
 .text.*5alloc*4Iter*9NetworkId*4mesh*4core*8iterator*4next*
 .text.*5alloc*4Read*
-.text.*5alloc*4sync*7set_val*
 .text.*5alloc*5Bound*
 .text.*5alloc*5FnMut*
 .text.*5alloc*5Owner*
@@ -1801,7 +1811,6 @@ SECTIONS {
 .text.*5array*8IndexMut*
 .text.*5begin*
 .text.*5board*4Drop*
-.text.*5boxed*8LeafNode*
 .text.*5build*
 .text.*5bytes*10find_block*
 .text.*5bytes*3new*
@@ -1814,8 +1823,10 @@ SECTIONS {
 .text.*5clear*
 .text.*5clone*11NetworkInfo*
 .text.*5clone*8chitchat*
+.text.*5close*
 .text.*5defer*
 .text.*5delta*
+.text.*5drain*5Range*
 .text.*5drift*6sample*
 .text.*5drive*
 .text.*5empty*
@@ -1840,7 +1851,6 @@ SECTIONS {
 .text.*5hyper*4Time*
 .text.*5hyper*4full*5boxed*
 .text.*5hyper*5bytes*8Dispatch*
-.text.*5hyper*5close*
 .text.*5hyper*6extend*
 .text.*5hyper*7Builder*
 .text.*5impls*3ids*3enc*
@@ -1867,6 +1877,7 @@ SECTIONS {
 .text.*5model*7set_val*4push*
 .text.*5model*9visit_u64*
 .text.*5mutex*16choose_parent_kv*
+.text.*5nodes*3net*8iterator*
 .text.*5ok_or*
 .text.*5pages*
 .text.*5paths*
@@ -1877,7 +1888,6 @@ SECTIONS {
 .text.*5proxy*7connect*
 .text.*5proxy*7forward*
 .text.*5proxy*9drop_slow*
-.text.*5query*5state*5scale*
 .text.*5quinn*4wake*
 .text.*5quinn*8Incoming*
 .text.*5rcgen*10SigningKey*
@@ -1949,7 +1959,6 @@ SECTIONS {
 .text.*6Inputs*
 .text.*6IpAddr*3fmt*
 .text.*6IpAddr*3str*
-.text.*6IpAddr*4push*
 .text.*6Kernel*
 .text.*6Letter*
 .text.*6Making*
@@ -2026,10 +2035,7 @@ SECTIONS {
 .text.*6client*5relay*
 .text.*6closes*
 .text.*6coding*
-.text.*6config*3vec*6TaskId*
-.text.*6config*3vec*6string*
 .text.*6consts*
-.text.*6copied*9into_iter*
 .text.*6crypto*4hash*
 .text.*6daemon*3run*
 .text.*6daemon*5enter*
@@ -2093,8 +2099,6 @@ SECTIONS {
 .text.*6routes*4Drop*
 .text.*6routes*9remove_kv*
 .text.*6rustls*4quic*
-.text.*6rustls*6Output*
-.text.*6rustls*6finish*
 .text.*6scheme*5clone*
 .text.*6search*11task_runner*
 .text.*6search*3ids*7set_val*14LeafOrInternal*
@@ -2150,6 +2154,7 @@ SECTIONS {
 .text.*7HashMap*3vec*
 .text.*7HashMap*4iter*
 .text.*7HashMap*5clone*
+.text.*7HashSet*6insert*
 .text.*7HdrName*
 .text.*7History*
 .text.*7Inbound*
@@ -2207,7 +2212,9 @@ SECTIONS {
 .text.*7bincode*17NetworkAttachment*
 .text.*7bincode*18deserialize_option*
 .text.*7bincode*18deserialize_string*
-.text.*7bincode*3vec*3Vec*6IpAddr*
+.text.*7bincode*3Vec*3net*6IpAddr*
+.text.*7bincode*3Vec*6TaskId*
+.text.*7bincode*3Vec*6string*
 .text.*7bincode*4Slot*
 .text.*7bincode*4core*12AttachmentId*
 .text.*7bincode*4core*5alloc*4task*
@@ -2262,7 +2269,6 @@ SECTIONS {
 .text.*7netlink*
 .text.*7network*14SlicePartialEq*
 .text.*7network*4push*
-.text.*7new_cid*
 .text.*7node_id*
 .text.*7on_sent*
 .text.*7oneshot*3vec*
@@ -2283,7 +2289,6 @@ SECTIONS {
 .text.*7reserve*
 .text.*7respond*
 .text.*7runtime*17transparent_proxy*
-.text.*7sampler*6cgroup*
 .text.*7send_to*
 .text.*7service*4Drop*
 .text.*7set_len*
@@ -2316,7 +2321,6 @@ SECTIONS {
 .text.*8BTreeMap*9rtnetlink*
 .text.*8BTreeSet*6NodeId*6insert*
 .text.*8BTreeSet*6TaskId*
-.text.*8BTreeSet*7get_mut*
 .text.*8Backends*
 .text.*8BridgeId*
 .text.*8BtreeMut*
@@ -2331,12 +2335,13 @@ SECTIONS {
 .text.*8DebugSet*
 .text.*8DirEntry*
 .text.*8Duration*3new*
+.text.*8Duration*5Debug*
 .text.*8Duration*7bincode*
-.text.*8Endpoint*4call*
-.text.*8Endpoint*4open*
+.text.*8Endpoint*
 .text.*8EntryRef*
 .text.*8Envelope*5bytes*
 .text.*8FileDisk*4open*
+.text.*8FileDisk*4read*
 .text.*8FileDisk*7replace*
 .text.*8FromNode*
 .text.*8Incoming*9http_body*
@@ -2347,6 +2352,7 @@ SECTIONS {
 .text.*8IntoIter*6string*4Drop*
 .text.*8Ipv4Addr*
 .text.*8KeyUsage*
+.text.*8LeafNode*
 .text.*8LocalSet*
 .text.*8Managers*
 .text.*8NonEmpty*
@@ -2410,7 +2416,6 @@ SECTIONS {
 .text.*8chitchat*16push_with_handle*
 .text.*8chitchat*3Ord*
 .text.*8chitchat*3get*
-.text.*8chitchat*3pop*
 .text.*8chitchat*4Drop*
 .text.*8chitchat*4Edge*
 .text.*8chitchat*5FnMut*
@@ -2430,7 +2435,6 @@ SECTIONS {
 .text.*8emit_u16*
 .text.*8encoding*
 .text.*8endpoint*10connection*
-.text.*8endpoint*8Endpoint*8open_raw*
 .text.*8endpoint*8exchange*
 .text.*8endpoint*9drop_slow*
 .text.*8fill_okm*
@@ -2457,7 +2461,7 @@ SECTIONS {
 .text.*8look_for*
 .text.*8managers*
 .text.*8max_size*
-.text.*8navigate*3Mut*
+.text.*8navigate*
 .text.*8networks*7connect*
 .text.*8new_leaf*
 .text.*8on_layer*
@@ -2492,12 +2496,12 @@ SECTIONS {
 .text.*8to_digit*
 .text.*8to_value*
 .text.*8truncate*
-.text.*8try_call*
 .text.*8try_lock*
 .text.*8try_sign*
 .text.*8try_wait*
 .text.*8unassign*
 .text.*8unescape*
+.text.*8validate*
 .text.*8variable*
 .text.*8versions*
 .text.*8wake_all*
@@ -2542,10 +2546,11 @@ SECTIONS {
 .text.*9NameTable*5apply*
 .text.*9NameTable*9drop_slow*
 .text.*9NetworkId*14LeafOrInternal*
-.text.*9NetworkId*16from_sorted_iter*
 .text.*9NetworkId*4Edge*
 .text.*9NetworkId*4From*
+.text.*9NetworkId*7get_mut*
 .text.*9NetworkId*7set_val*6insert*
+.text.*9NetworkId*9into_iter*
 .text.*9NodeParts*
 .text.*9OpenPorts*
 .text.*9PacketKey*
@@ -2563,7 +2568,6 @@ SECTIONS {
 .text.*9Situation*
 .text.*9SliceRead*15deserialize_any*
 .text.*9SliceRead*15deserialize_seq*
-.text.*9Staleness*
 .text.*9StderrRaw*
 .text.*9SwarmInfo*
 .text.*9TaskState*10serde_core*
@@ -2601,6 +2605,7 @@ SECTIONS {
 .text.*9from_elem*
 .text.*9from_utf8*
 .text.*9get_table*
+.text.*9has_ended*
 .text.*9hashbrown*10page_store*
 .text.*9hashbrown*16EndpointSettings*
 .text.*9hashbrown*3vec*6string*
@@ -2618,7 +2623,6 @@ SECTIONS {
 .text.*9into_iter*9size_hint*
 .text.*9is_closed*
 .text.*9is_escape*
-.text.*9join_call*
 .text.*9join_here*
 .text.*9lifecycle*
 .text.*9long_help*
@@ -2864,7 +2868,8 @@ SECTIONS {
 .text.*_RNvMs0_NtNtCs*10shoal_core3dns5tableNtB*9NameTable6owners*
 .text.*_RNvMs0_NtNtCs*5shoal4http7journalNtB*7Journal6attach*
 .text.*_RNvMs10_NtNtNtCs*5alloc11collections5btree4nodeINtB*16BalancingContextNtNtB*6string6StringB*E15bulk_steal_leftCs*20shoal_runtime_docker*
-.text.*_RNvMs1_NtCs*9shoal_net8endpointNtB*8Endpoint10set_banned*
+.text.*_RNvMs10_NtNtNtCs*5alloc11collections5btree4nodeINtB*16BalancingContextyNtNtNtCs*10shoal_core5model3ids6TaskIdE15bulk_steal_leftCs*12shoal_actors*
+.text.*_RNvMs10_NtNtNtCs*5alloc11collections5btree4nodeINtB*16BalancingContextyNtNtNtCs*10shoal_core5model3ids6TaskIdE16bulk_steal_rightCs*12shoal_actors*
 .text.*_RNvMs1_NtNtCs*10shoal_core3dns6answerNtNtB*5table9NameTable4find*
 .text.*_RNvMs1_NtNtCs*10shoal_core3dns6answerNtNtB*5table9NameTable6answer*
 .text.*_RNvMs1_NtNtCs*10shoal_core3dns6answerNtNtB*5table9NameTable7find_in*
@@ -2931,6 +2936,7 @@ SECTIONS {
 .text.*_RNvXs1g_NtCs*4core3fmtRShNtB*5Debug3fmtCs*20netlink_packet_route*
 .text.*_RNvXs1g_NtCs*4core3fmtRhNtB*5Debug3fmtCs*14rustc_demangle*
 .text.*_RNvXs1i_NtCs*4core3fmtRReNtB*7Display3fmtCs*10shoal_core*
+.text.*_RNvXs1i_NtCs*4core3fmtReNtB*7Display3fmtB*
 .text.*_RNvXs1i_NtCs*4core3fmtReNtB*7Display3fmtCs*11quinn_proto*
 .text.*_RNvXs1i_NtCs*4core3fmtReNtB*7Display3fmtCs*14rustc_demangle*
 .text.*_RNvXs1i_NtCs*4core3fmtReNtB*7Display3fmtCs*9jiff_core*
@@ -3013,6 +3019,7 @@ SECTIONS {
 .text.FSE_writeNCount*
 .text.FSE_writeNCount_generic*
 .text.HIST_countFast_wksp*
+.text.HIST_count_parallel_wksp*
 .text.HIST_count_simple*
 .text.HIST_count_wksp*
 .text.HUF_DecompressFastArgs_init*

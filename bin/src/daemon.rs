@@ -83,8 +83,10 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
     ));
     let metrics = start_metrics(&config, &node, &front, stopped.clone()).await?;
     let entering = actix_rt::spawn(enter(node.clone(), config.clone()));
+    let trimming = front.runtime().spawn(crate::heap::keep_trimmed(node.clone()));
     let code = wait(&node, &mut signals).await;
     entering.abort();
+    trimming.abort();
     let stopping = async {
         // The API first: nothing is promised that would not be done.
         let _ = stop.send(true);

@@ -6,6 +6,7 @@ pub mod daemon;
 pub mod demo;
 mod engine;
 mod frames;
+mod heap;
 pub mod http;
 mod likeness;
 pub mod logs;
