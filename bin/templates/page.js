@@ -179,6 +179,7 @@ let stream, again;
 
 function listen() {
   clearTimeout(again);
+  stream?.close();
   stream = new EventSource(live);
   stream.onopen = () => {
     say("");
@@ -197,7 +198,8 @@ function listen() {
 
 // Browsers open six connections to a place, over all tabs: those that nobody looks at leave them to the others.
 if (live) {
-  if (!document.hidden) listen();
+  // The first picture goes first.
+  if (!document.hidden) requestAnimationFrame(() => setTimeout(() => document.hidden || listen()));
   document.addEventListener("visibilitychange", () => {
     if (document.hidden) stream?.close();
     else listen();

@@ -61,6 +61,8 @@ pub(super) async fn run(client: &Client, args: &UiArgs) -> Outcome {
             tokio::time::sleep(ACCEPT_BACKOFF).await;
             continue;
         };
+        // A change is a small message, and must not wait for the browser to acknowledge the one before.
+        let _ = stream.set_nodelay(true);
         let door = Arc::clone(&door);
         tokio::spawn(async move {
             let service = service_fn(|request| {

@@ -85,8 +85,10 @@ fn drawn(cluster: &Cluster<'_>, running: usize) -> Result<Vec<Duration>> {
     browser.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }))?;
     let mut times = Vec::new();
     for _ in 0..CHANGES {
+        browser.script("window.drawn = 0")?;
+        browser.call("Page.navigate", json!({ "url": format!("http://{}/ui/map", door.address()) }))?;
+        // Whoever asks a page while it loads makes it lay itself out again and again.
         thread::sleep(Duration::from_secs(1));
-        browser.go(&format!("http://{}/ui/map", door.address()))?;
         let took = browser.see(
             "all tasks",
             &format!("document.querySelectorAll('#boxes .q').length >= {DRAWN} && window.drawn"),

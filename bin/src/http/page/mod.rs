@@ -21,7 +21,8 @@ mod task;
 mod terminal;
 mod view;
 
-use std::sync::Arc;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::sync::{Arc, LazyLock};
 
 use askama::Template;
 use hyper::body::Incoming;
@@ -48,6 +49,13 @@ const FILES: [(&str, &str, &str); 3] = [
     ("page.js", "text/javascript; charset=utf-8", include_str!("../../../templates/page.js")),
     ("icon.svg", "image/svg+xml", include_str!("../../../templates/icon.svg")),
 ];
+
+/// The query of their addresses. It changes with them, so a browser may keep them, and draws a page without asking for more.
+fn files_version() -> &'static str {
+    static VERSION: LazyLock<String> =
+        LazyLock::new(|| format!("{:x}", BuildHasherDefault::<DefaultHasher>::new().hash_one(FILES)));
+    &VERSION
+}
 
 #[derive(Template)]
 #[template(path = "layout.html")]
@@ -92,7 +100,13 @@ fn look(context: &Arc<Context>, request: &Request<Incoming>, segments: &[&str]) 
     if let [name] = segments
         && let Some((_, kind, text)) = FILES.iter().find(|(file, ..)| file == name)
     {
-        return Ok(secured(StatusCode::OK, kind, (*text).to_owned()));
+        let mut answer = secured(StatusCode::OK, kind, (*text).to_owned());
+        if request.uri().query() == Some(files_version()) {
+            answer
+                .headers_mut()
+                .insert(CACHE_CONTROL, HeaderValue::from_static("private, max-age=86400, immutable"));
+        }
+        return Ok(answer);
     }
     let query = Query::parse(request.uri().query())?;
     if segments == ["live"] {

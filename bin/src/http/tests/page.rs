@@ -302,3 +302,14 @@ async fn an_update_in_which_nothing_runs_is_a_problem() {
     let page = text(&server.ask("GET", "/ui/", "").await);
     assert!(page.contains("0 of 2 tasks run in its update"), "{page}");
 }
+
+#[tokio::test]
+async fn browsers_keep_the_script_that_a_page_names_and_none_of_another_release() {
+    let server = Server::start(&Fake::manager(), None).await;
+    let page = text(&server.ask("GET", "/ui/", "").await);
+    let named = page.split('"').find(|part| part.starts_with("/ui/page.js")).unwrap();
+    for (address, is_kept) in [(named, true), ("/ui/page.js?0", false), ("/ui/", false)] {
+        let reply = server.ask("GET", address, "").await;
+        assert_eq!(reply.head.contains("immutable"), is_kept, "{address}");
+    }
+}
