@@ -136,20 +136,19 @@ impl Feature {
         }
     }
 
-    /// What the labels of a service ask for.
+    /// The newest of what the labels of a service ask for.
     #[must_use]
     pub fn of_labels(labels: &BTreeMap<String, String>) -> Option<Self> {
+        let has_any = |prefix| labels.keys().any(|label| label.starts_with(prefix));
         let asked = [
-            (SCHEDULE_LABEL, Self::Schedules),
-            (PRIORITY_LABEL, Self::Priorities),
-            (SCALE_LABEL, Self::Autoscaling),
+            (has_any(RELEASE_LABELS), Self::Canaries),
+            (labels.contains_key(PRIORITY_LABEL), Self::Priorities),
+            (labels.contains_key(SCHEDULE_LABEL), Self::Schedules),
+            (has_any(HEAL_LABELS), Self::Healing),
+            (labels.contains_key(SCALE_LABEL), Self::Autoscaling),
         ];
-        let known =
-            asked.into_iter().find_map(|(label, feature)| labels.contains_key(label).then_some(feature));
-        let known = known
-            .or_else(|| labels.keys().any(|label| label.starts_with(HEAL_LABELS)).then_some(Self::Healing));
-        let has_strategy = || labels.keys().any(|label| label.starts_with(RELEASE_LABELS));
-        known.or_else(|| has_strategy().then_some(Self::Canaries))
+        let asked = asked.into_iter().filter_map(|(is_asked, feature)| is_asked.then_some(feature));
+        asked.max_by_key(|feature| feature.since())
     }
 
     /// The release that it came with.
@@ -329,5 +328,11 @@ mod tests {
             refused.starts_with("this cluster needs its nodes to run release 0.1 or a later one: node h2")
         );
         assert_eq!(check(&state, &promotion(&state), |_| Some(Release::new(0, 1))), Ok(()));
+    }
+
+    #[test]
+    fn an_old_label_hides_no_new_one() {
+        let labels = [PRIORITY_LABEL, SCALE_LABEL].map(|label| (label.to_owned(), String::new()));
+        assert_eq!(Feature::of_labels(&labels.into()), Some(Feature::Autoscaling));
     }
 }
