@@ -195,7 +195,9 @@ impl Bridges {
             There::Is(name) => return Ok(name),
             There::CanBe(name) => name,
         };
-        let create = || within(CHANGE_TIME_MAX, docker.create_network(request(network, &name)));
+        let engine = within(LOOK_TIME_MAX, docker.info()).await.map_err(Failure::unavailable)?;
+        let request = request(network, &name, &engine)?;
+        let create = || within(CHANGE_TIME_MAX, docker.create_network(request.clone()));
         let mut made = create().await;
         for pause in OVERLAP_PAUSES {
             if !made.as_ref().is_err_and(|failure| failure.message().contains(OVERLAPS)) {

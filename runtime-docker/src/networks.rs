@@ -9,9 +9,9 @@ use std::net::IpAddr;
 use bollard::Docker;
 use bollard::models::{
     ContainerCreateBody, ContainerInspectResponse, EndpointIpamConfig, EndpointSettings, Ipam, IpamConfig,
-    NetworkConnectRequest, NetworkCreateRequest, NetworkingConfig,
+    NetworkConnectRequest, NetworkCreateRequest, NetworkingConfig, SystemInfo,
 };
-use shoal_core::model::{NetworkId, NetworkInfo, Pool, Task, TaskNetwork};
+use shoal_core::model::{NetworkId, NetworkInfo, Pool, TUNNEL_DEVICE, Task, TaskNetwork};
 use shoal_core::task::ControllerError;
 
 use crate::call::{CHANGE_TIME_MAX, within};
@@ -37,19 +37,39 @@ pub(crate) fn rename(body: &mut ContainerCreateBody, task: &Task, names: &Names)
 }
 
 /// The bridge's settings for the engine.
-pub(crate) fn request(network: &NetworkInfo, name: &str) -> NetworkCreateRequest {
+pub(crate) fn request(
+    network: &NetworkInfo,
+    name: &str,
+    engine: &SystemInfo,
+) -> Result<NetworkCreateRequest, ControllerError> {
     let pool = |pool: &Pool| IpamConfig {
         subnet: Some(pool.subnet.to_string()),
         gateway: Some(pool.gateway.to_string()),
         ..IpamConfig::default()
     };
-    let options = [
+    let mut options = vec![
         ("com.docker.network.bridge.name", network.bridge()),
         // Between nodes addresses stay as they are; towards the outside the node's own rules hide them.
         ("com.docker.network.bridge.enable_ip_masquerade", "false".to_owned()),
         ("com.docker.network.bridge.enable_icc", "true".to_owned()),
+        // Engine 28 drops packets routed to a container from any other interface. Engines before
+        // 28.2 ignore this option.
+        ("com.docker.network.bridge.trusted_host_interfaces", TUNNEL_DEVICE.to_owned()),
     ];
-    NetworkCreateRequest {
+    let firewall = engine.firewall_backend.as_ref().and_then(|backend| backend.driver.as_deref());
+    if firewall.is_some_and(|driver| driver.starts_with("nftables")) {
+        if network.internal {
+            return Err(ControllerError::Task(format!(
+                "failed to create internal network {name:?}: the engine's nftables backend blocks its \
+                 traffic between hosts; set \"firewall-backend\" to \"iptables\" in daemon.json"
+            )));
+        }
+        // This backend has no DOCKER-USER chain in which to allow unpublished ports. Shoal's own
+        // table still drops connections from outside the network.
+        options.push(("com.docker.network.bridge.gateway_mode_ipv4", "nat-unprotected".to_owned()));
+        options.push(("com.docker.network.bridge.gateway_mode_ipv6", "nat-unprotected".to_owned()));
+    }
+    Ok(NetworkCreateRequest {
         name: name.to_owned(),
         driver: Some("bridge".to_owned()),
         internal: Some(network.internal),
@@ -60,10 +80,10 @@ pub(crate) fn request(network: &NetworkInfo, name: &str) -> NetworkCreateRequest
             config: Some(network.pools.iter().map(pool).collect()),
             options: None,
         }),
-        options: Some(options.map(|(name, value)| (name.to_owned(), value)).into()),
+        options: Some(options.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()),
         labels: Some(HashMap::from([(labels::NETWORK_ID.to_owned(), network.id.to_string())])),
         ..NetworkCreateRequest::default()
-    }
+    })
 }
 
 /// The addresses that a container has in a network.
@@ -130,4 +150,25 @@ pub(crate) fn of_container(container: &ContainerInspectResponse) -> BTreeSet<Str
     let settings = container.network_settings.as_ref();
     let networks = settings.and_then(|settings| settings.networks.as_ref());
     networks.into_iter().flatten().map(|(name, _)| name.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn port_protection_is_relaxed_only_for_the_nftables_backend() {
+        let mode = |driver: Option<&str>, internal| {
+            let engine = serde_json::from_value(serde_json::json!({"FirewallBackend": {"Driver": driver}}));
+            let id = NetworkId::from_u128(1);
+            let network =
+                NetworkInfo { id, name: "back".into(), internal, attachable: false, pools: Vec::new() };
+            let request = request(&network, "back", &engine.unwrap());
+            request.map(|request| request.options?.remove("com.docker.network.bridge.gateway_mode_ipv4"))
+        };
+        assert_eq!(mode(None, true).unwrap(), None);
+        assert_eq!(mode(Some("iptables+firewalld"), false).unwrap(), None);
+        assert_eq!(mode(Some("nftables+firewalld"), false).unwrap().unwrap(), "nat-unprotected");
+        assert!(mode(Some("nftables"), true).unwrap_err().to_string().contains("firewall-backend"));
+    }
 }

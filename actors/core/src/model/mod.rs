@@ -36,7 +36,8 @@ pub use ids::{
     AttachmentId, ClusterId, ContentId, ID_LEN, NetworkId, NodeId, ParseIdError, ServiceId, TaskId,
 };
 pub use network::{
-    BRIDGE_PREFIX, Network, NetworkAttachment, NetworkInfo, NetworkSpec, Pool, ServiceNetwork, TaskNetwork,
+    BRIDGE_PREFIX, Network, NetworkAttachment, NetworkInfo, NetworkSpec, Pool, ServiceNetwork, TUNNEL_DEVICE,
+    TaskNetwork,
 };
 pub use node::{
     Availability, EngineInfo, ManagerStatus, Node, NodeDescription, NodeSpec, NodeState, NodeStatus,

@@ -11,6 +11,8 @@ use super::{Meta, NetworkId};
 
 /// How the names of networks' bridges begin; an interface's name has 15 characters at most.
 pub const BRIDGE_PREFIX: &str = "shl-";
+/// The TUN device that carries overlay traffic to and from other nodes.
+pub const TUNNEL_DEVICE: &str = "shoal0";
 
 /// A range of addresses of a network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -124,7 +124,9 @@ pub(in crate::http) async fn version(context: &Context, path: &str) -> Answer {
     }
     let advertised = api_version(object.get("ApiVersion").and_then(Value::as_str));
     object.insert("ApiVersion".into(), advertised.to_string().into());
-    object.insert("MinAPIVersion".into(), API_MIN.to_string().into());
+    // Proxied requests must satisfy the engine's minimum too, which is 1.44 in Engine 29.0.
+    let minimum = object.get("MinAPIVersion").and_then(Value::as_str).and_then(ApiVersion::parse);
+    object.insert("MinAPIVersion".into(), minimum.unwrap_or(API_MIN).max(API_MIN).to_string().into());
     body::json(StatusCode::OK, &object)
 }
 

@@ -247,6 +247,18 @@ async fn ping_version_and_info_carry_the_engines_words_and_our_swarm() {
 }
 
 #[tokio::test]
+async fn version_reports_the_higher_minimum_api_version() {
+    let mut engine = CannedEngine::start();
+    let server = Server::start(&Fake::manager(), Some(&engine.socket())).await;
+    for (minimum, expected) in [("1.12", "1.24"), ("1.44", "1.44")] {
+        let body = json!({"ApiVersion": "1.52", "MinAPIVersion": minimum}).to_string();
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let (version, _) = tokio::join!(server.ask("GET", "/version", ""), engine.answer(&response));
+        assert_eq!(version.json()["MinAPIVersion"], expected);
+    }
+}
+
+#[tokio::test]
 async fn local_networks_are_the_engines() {
     let mut engine = CannedEngine::start();
     let server = Server::start(&Fake::manager(), Some(&engine.socket())).await;
