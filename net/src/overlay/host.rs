@@ -9,7 +9,7 @@ use std::sync::Arc;
 use shoal_core::model::BRIDGE_PREFIX;
 
 use super::generation;
-use super::nft_rules::{DEVICE, RULES, Rules, TABLE};
+use super::nft_rules::{RULES, Rules, TABLE};
 use super::refused_packet_counts::Refused;
 use crate::rtnetlink::{FAMILIES, Route, Rtnetlink};
 use crate::tools::run;
@@ -143,13 +143,10 @@ impl Kernel {
         *self = Self { is_clean: true, ..Self::new(Arc::clone(&self.refused)) };
     }
 
-    /// The same, and what the engine's rules were told.
+    /// Like [`Self::clear`], but does not assume that an earlier call left the kernel clean.
     pub(super) fn remove_all(&mut self) {
         self.is_clean = false;
         self.clear();
-        for (tool, rule) in admitted() {
-            let _ = run(tool, &["-w", "5", "-D"].into_iter().chain(words(&rule)).collect::<Vec<_>>(), "");
-        }
     }
 }
 
@@ -173,33 +170,6 @@ fn generation() -> Option<u32> {
     let told = generation::of_rules();
     told.inspect_err(|error| tracing::debug!(%error, "the kernel does not tell how often its rules changed"))
         .ok()
-}
-
-/// Rules for the place that the engine leaves to others, with the tool that takes each.
-fn admitted() -> Vec<(&'static str, [String; 7])> {
-    let bridges = format!("{BRIDGE_PREFIX}+");
-    let ways = [(bridges.as_str(), DEVICE), (DEVICE, bridges.as_str())];
-    let rule = |(from, to)| ["DOCKER-USER", "-i", from, "-o", to, "-j", "ACCEPT"].map(ToOwned::to_owned);
-    let tools = ["iptables", "ip6tables"].into_iter();
-    tools.flat_map(|tool| ways.map(|way| (tool, rule(way)))).collect()
-}
-
-fn words(rule: &[String]) -> impl Iterator<Item = &str> {
-    rule.iter().map(String::as_str)
-}
-
-/// Let the engine's rules pass what goes between bridges and the tunnel, whatever its policy is.
-pub(super) fn admit() {
-    for (tool, rule) in admitted() {
-        let with = |what| ["-w", "5", what].into_iter().chain(words(&rule)).collect::<Vec<_>>();
-        if run(tool, &with("-C"), "").is_ok() {
-            continue;
-        }
-        if let Err(why) = run(tool, &with("-I"), "") {
-            // An engine without that place has no rules of the family either.
-            tracing::debug!(tool, why, "nothing was let pass");
-        }
-    }
 }
 
 /// How a bridge has to be: it answers for addresses that are elsewhere, at once, and sends nobody another way.

@@ -6,6 +6,7 @@
 //! their own, are changed in one step, and are put back if somebody removes them. They stay while this program restarts.
 
 mod conntrack;
+mod firewall;
 mod generation;
 mod host;
 mod netlink;
@@ -32,6 +33,7 @@ use tun_rs::DeviceBuilder;
 use crate::task_scope::Scope;
 use crate::threads::Threads;
 use crate::{Endpoint, FrameReceiver, FrameSender};
+use firewall::Firewall;
 use host::Kernel;
 use nft_rules::{DEVICE, Here};
 use refused_packet_counts::Refused;
@@ -123,6 +125,8 @@ struct Done {
     error: String,
     /// Networks that could not be made ready, and why. The others do not wait for them.
     unready: BTreeMap<NetworkId, String>,
+    /// Reported, but does not prevent tasks from starting.
+    firewall_error: Option<String>,
 }
 
 impl Done {
@@ -309,7 +313,10 @@ impl Overlay {
             malformed: read(&counters.malformed),
             error: {
                 let done = self.0.done.borrow();
-                done.error_of(done.unready.keys()).cloned().unwrap_or_default()
+                done.error_of(done.unready.keys())
+                    .or(done.firewall_error.as_ref())
+                    .cloned()
+                    .unwrap_or_default()
             },
         }
     }
@@ -351,11 +358,18 @@ fn keep(inner: &Arc<OverlayState>) {
     let mut flows = Flows::default();
     // Rules of an earlier run may have been changed since.
     let mut look = true;
+    let mut last_look = Instant::now();
+    let mut firewall = Firewall::default();
     loop {
         let mut desired = inner.desired();
         if desired.number == followed && !desired.stop {
-            let pause = if failed { RETRY_AFTER } else { LOOK_EVERY };
+            let pause = if failed { RETRY_AFTER } else { LOOK_EVERY.saturating_sub(last_look.elapsed()) };
             look |= inner.kick.wait_for(&mut desired, pause).timed_out();
+        }
+        // A steady stream of changes must not postpone the periodic check.
+        look |= last_look.elapsed() >= LOOK_EVERY;
+        if look {
+            last_look = Instant::now();
         }
         if desired.stop {
             return;
@@ -365,6 +379,7 @@ fn keep(inner: &Arc<OverlayState>) {
             drop(desired);
             if !host::has_bridges() {
                 kernel.remove_all();
+                firewall.remove();
                 inner.shared.device.write().take();
             }
             followed = number;
@@ -378,6 +393,12 @@ fn keep(inner: &Arc<OverlayState>) {
         drop(desired);
         // What changes elsewhere leaves bridges as they are.
         let is_ready = !look && containers == prepared && known == here.networks;
+        // Before the first task starts: a dropped packet may be retransmitted only much later.
+        if here.networks.is_empty() {
+            firewall.error = None;
+        } else if look || known.is_empty() {
+            firewall.sync();
+        }
         if known != here.networks {
             known.clone_from(&here.networks);
             (inner.networks_here)(&known);
@@ -385,7 +406,7 @@ fn keep(inner: &Arc<OverlayState>) {
         if number > 0 && !is_ready {
             unready.clear();
         }
-        let result = if number == 0 || is_ready { Ok(()) } else { ready(inner, &here, look, &mut unready) };
+        let result = if number == 0 || is_ready { Ok(()) } else { ready(inner, &here, &mut unready) };
         let begun = Instant::now();
         // The kernel takes rules and routes whole or not at all: leave out networks without a bridge.
         here.leave_out(&unready);
@@ -401,7 +422,12 @@ fn keep(inner: &Arc<OverlayState>) {
             }
             result => result,
         };
-        let done = Done { number, error: result.err().unwrap_or_default(), unready: unready.clone() };
+        let done = Done {
+            number,
+            error: result.err().unwrap_or_default(),
+            unready: unready.clone(),
+            firewall_error: firewall.error.clone(),
+        };
         failed = done.error_of(done.unready.keys()).is_some();
         look = failed;
         if let Some(why) = done.error_of(done.unready.keys())
@@ -484,7 +510,6 @@ fn here(inner: &OverlayState, desired: &DesiredState) -> Here {
 fn ready(
     inner: &Arc<OverlayState>,
     here: &Here,
-    look: bool,
     unready: &mut BTreeMap<NetworkId, String>,
 ) -> Result<(), String> {
     for network in here.networks.values() {
@@ -499,10 +524,7 @@ fn ready(
         }
     }
     if !inner.one_host && !here.networks.is_empty() {
-        // Before the first packet comes: one that the engine's rules drop meanwhile may be tried again only much later.
-        if device(inner)? || look {
-            host::admit();
-        }
+        device(inner)?;
     }
     Ok(())
 }
@@ -525,11 +547,11 @@ fn put(
     kernel.put_neighbours(&nft_rules::neighbours(&here, table), look)
 }
 
-/// Open the device that leads to other hosts, if it is not yet. Returns whether it is new.
-fn device(inner: &Arc<OverlayState>) -> Result<bool, String> {
+/// Open the device that leads to other hosts, if it is not yet.
+fn device(inner: &Arc<OverlayState>) -> Result<(), String> {
     let is_open = || inner.shared.device.read().is_some();
     if is_open() && host::exists(DEVICE) {
-        return Ok(false);
+        return Ok(());
     }
     // Must be made within the runtime that reads its packets.
     let _inside = inner.thread.enter();
@@ -545,7 +567,7 @@ fn device(inner: &Arc<OverlayState>) -> Result<bool, String> {
         tracing::warn!(%error, "the device for packets between hosts is gone");
         shared.device.write().take();
     });
-    Ok(true)
+    Ok(())
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use crate::dns::GATEWAY_PORT;
 use crate::rtnetlink::{Route, Target};
 
 /// The device that leads to other nodes.
-pub(super) const DEVICE: &str = "shoal0";
+pub(super) const DEVICE: &str = shoal_core::model::TUNNEL_DEVICE;
 /// Our routing table and the priority of the rule that leads to it: after the host's own addresses, before its routes.
 pub(super) const TABLE: u32 = 5300;
 /// Our table of rules.

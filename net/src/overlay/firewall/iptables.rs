@@ -1,0 +1,134 @@
+//! Exceptions in the iptables chains that ufw and the engine use.
+
+use std::collections::BTreeSet;
+
+use shoal_core::model::{BRIDGE_PREFIX, TUNNEL_DEVICE};
+
+use crate::dns::GATEWAY_PORT;
+use crate::tools::run;
+
+const TOOLS: [&str; 2] = ["iptables", "ip6tables"];
+
+/// Every filter rule that Shoal may add, as `iptables -S` prints it, and whether it is needed.
+fn filter_rules(listing: &str) -> Vec<(String, bool)> {
+    let bridges = format!("{BRIDGE_PREFIX}+");
+    // Missing after a flush, and when the engine does not use iptables for this address family.
+    let has_engine_rules = listing.lines().any(|line| line == "-A FORWARD -j DOCKER-USER");
+    let mut rules = Vec::new();
+    for protocol in ["udp", "tcp"] {
+        // Only queries to the container's own gateway are redirected to this port.
+        let dns = format!("-p {protocol} -m {protocol} --dport {GATEWAY_PORT} -m conntrack --ctstate DNAT");
+        rules.push((format!("INPUT -i {bridges} {dns} -j ACCEPT"), true));
+    }
+    for (chain, needed) in [("DOCKER-USER", has_engine_rules), ("FORWARD", !has_engine_rules)] {
+        rules.push((format!("{chain} -i {bridges} -o {TUNNEL_DEVICE} -j ACCEPT"), needed));
+        rules.push((format!("{chain} -i {TUNNEL_DEVICE} -o {bridges} -j ACCEPT"), needed));
+    }
+    // For traffic within a bridge. Shoal's own table drops traffic between different bridges.
+    rules.push((format!("FORWARD -i {bridges} -o {bridges} -j ACCEPT"), !has_engine_rules));
+    rules
+}
+
+/// The equivalent of the engine's `trusted_host_interfaces` option, for bridges that lack it.
+/// Options cannot be changed, and recreating a bridge would disconnect its containers.
+fn raw_rule() -> String {
+    format!("PREROUTING -i {TUNNEL_DEVICE} -j ACCEPT")
+}
+
+/// Whether the engine's raw rules drop tunnel packets for a container on one of Shoal's bridges.
+fn drops_tunnel_packets(listing: &str) -> bool {
+    let (trust, protect) = (format!("-i {TUNNEL_DEVICE} -j ACCEPT"), format!("! -i {BRIDGE_PREFIX}"));
+    let mut trusted = BTreeSet::new();
+    let rules = listing.lines().filter_map(|line| line.strip_prefix("-A PREROUTING -d ")?.split_once(' '));
+    for (address, rule) in rules {
+        if rule == trust {
+            trusted.insert(address);
+        } else if rule.starts_with(&protect) && rule.ends_with("-j DROP") && !trusted.contains(address) {
+            return true;
+        }
+    }
+    false
+}
+
+struct Table {
+    tool: &'static str,
+    name: &'static str,
+    listing: String,
+}
+
+impl Table {
+    /// Returns `None` if the host lacks the tool, the table or the address family.
+    fn read(tool: &'static str, name: &'static str) -> Option<Self> {
+        let listing = run(tool, &["-w", "5", "-t", name, "-S"], "");
+        let listing = listing.inspect_err(|error| tracing::debug!(error, "failed to list firewall rules"));
+        Some(Self { tool, name, listing: listing.ok()? })
+    }
+
+    fn run(&self, action: &str, rule: &str) -> Result<(), String> {
+        let args: Vec<_> = ["-w", "5", "-t", self.name, action].into_iter().chain(rule.split(' ')).collect();
+        run(self.tool, &args, "").map(drop)
+    }
+
+    fn set(&self, rule: &str, needed: bool) -> Result<(), String> {
+        let copies = self.listing.lines().filter(|line| line.strip_prefix("-A ") == Some(rule)).count();
+        match (needed, copies) {
+            // The check prevents duplicates if this iptables version prints the rule differently.
+            (true, 0) => self.run("-C", rule).or_else(|_| self.run("-I", rule)),
+            (true, _) => Ok(()),
+            (false, _) => (0..copies).try_for_each(|_| self.run("-D", rule)),
+        }
+    }
+}
+
+/// Attempts every change and returns the first error.
+pub(super) fn sync() -> Result<(), String> {
+    let mut results = Vec::new();
+    for tool in TOOLS {
+        if let Some(filter) = Table::read(tool, "filter") {
+            results
+                .extend(filter_rules(&filter.listing).iter().map(|(rule, needed)| filter.set(rule, *needed)));
+        }
+        // Once added, the rule stays: the bridge's next container needs it too.
+        if let Some(raw) = Table::read(tool, "raw").filter(|raw| drops_tunnel_packets(&raw.listing)) {
+            results.push(raw.set(&raw_rule(), true));
+        }
+    }
+    results.into_iter().collect()
+}
+
+pub(super) fn remove() {
+    let filter = filter_rules("").into_iter().map(|(rule, _)| rule).collect();
+    for (name, rules) in [("filter", filter), ("raw", vec![raw_rule()])] {
+        for table in TOOLS.into_iter().filter_map(|tool| Table::read(tool, name)) {
+            for error in rules.iter().filter_map(|rule| table.set(rule, false).err()) {
+                tracing::warn!(error, "failed to remove a firewall rule");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forward_chain_is_used_only_without_engine_rules() {
+        let uses =
+            |listing, chain| filter_rules(listing).iter().any(|(rule, on)| *on && rule.starts_with(chain));
+        let (intact, flushed) = ("-N DOCKER-USER\n-A FORWARD -j DOCKER-USER\n", "-N DOCKER-USER\n");
+        assert!(uses(intact, "DOCKER-USER") && !uses(intact, "FORWARD"));
+        assert!(uses(flushed, "FORWARD") && !uses(flushed, "DOCKER-USER"));
+    }
+
+    #[test]
+    fn raw_exception_is_needed_only_for_untrusted_overlay_bridges() {
+        let accept = "-A PREROUTING -d 10.128.0.3/32 -i shoal0 -j ACCEPT\n";
+        let drop = "-A PREROUTING -d 10.128.0.3/32 ! -i shl-a -j DROP\n";
+        let port = "-A PREROUTING -d 10.128.0.4/32 ! -i shl-b -p tcp -m tcp --dport 80 -j DROP\n";
+        assert!(drops_tunnel_packets(drop));
+        assert!(drops_tunnel_packets(&[drop, accept].concat()));
+        assert!(drops_tunnel_packets(&[accept, drop, port].concat()));
+        assert!(!drops_tunnel_packets(&[accept, drop].concat()));
+        assert!(!drops_tunnel_packets("-A PREROUTING -d 172.17.0.2/32 ! -i docker0 -j DROP\n"));
+    }
+}
