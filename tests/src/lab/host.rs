@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 
 use super::namespace::Namespace;
-use super::network;
+use super::{Engine, container_processes, network};
 use crate::http::Api;
 use crate::{sh, wait};
 
@@ -23,6 +23,7 @@ pub struct Host {
     address: String,
     inside: Namespace,
     engine: Option<Child>,
+    pub(super) engine_setup: Engine,
     pub(super) node: Option<Child>,
     /// Another program than the present build's.
     pub(super) node_program: Option<PathBuf>,
@@ -30,12 +31,13 @@ pub struct Host {
 
 impl Host {
     /// A host without a network cable and without an engine yet.
-    pub(super) fn start(lab: &Path, group: &str, number: usize) -> Result<Self> {
+    pub(super) fn start(lab: &Path, group: &str, number: usize, engine_setup: Engine) -> Result<Self> {
         let dir = lab.join(format!("h{number}"));
         std::fs::create_dir_all(&dir)?;
         // /run/docker is private, lest the engines meet there; DNS fails at once rather than after a time-out.
         let script = format!(
-            "mkdir -p /run/docker; mount -t tmpfs none /run/docker; mount --bind {} /etc/resolv.conf",
+            "for dir in /run/docker /run/containerd; do mkdir -p $dir; mount -t tmpfs none $dir; done
+             mount --bind {} /etc/resolv.conf",
             lab.join("resolv.conf").display()
         );
         let inside = Namespace::start(&format!("h{number}"), &script, &dir.join("host.log"))?;
@@ -46,6 +48,7 @@ impl Host {
             address: network::address(number),
             inside,
             engine: None,
+            engine_setup,
             node: None,
             node_program: None,
         })
@@ -111,12 +114,13 @@ impl Host {
         let at = |name: &str| self.dir.join(name).display().to_string();
         // A killed engine leaves its pid file, and would refuse to start beside it.
         std::fs::remove_file(self.dir.join("docker.pid")).ok();
+        std::fs::write(at("daemon.json"), self.engine_setup.config().to_string())?;
         let program = [
+            "env",
+            &format!("PATH={}", self.engine_setup.path()?),
             "dockerd",
             "--config-file",
-            &self.dir.with_file_name("daemon.json").display().to_string(),
-            "--storage-driver",
-            "overlay2",
+            &at("daemon.json"),
             "--data-root",
             &at("engine"),
             "--exec-root",
@@ -172,6 +176,51 @@ impl Host {
     /// Stop its engine in its tracks (it hangs, its sockets stay open), or let it go on.
     pub fn hang_engine(&self, hang: bool) -> Result<()> {
         self.inside.signal(if hang { "STOP" } else { "CONT" }, &self.dir.join("engine.pid"))
+    }
+
+    /// Stops the engine cleanly and starts another version on the same data.
+    pub fn upgrade_engine(&mut self, engine: Engine) -> Result<()> {
+        self.inside.signal("TERM", &self.dir.join("engine.pid"))?;
+        let mut child = self.engine.take().context("the engine is not running")?;
+        sh::wait(&mut child, ENGINE_START_MAX).context("the engine did not stop")?;
+        self.engine_setup = engine;
+        self.start_engine()
+    }
+
+    /// Suspends the node, the engine and all containers, like a paused virtual machine.
+    pub fn pause(&self, duration: Duration) -> Result<()> {
+        // SAFETY: kill has no memory safety requirements.
+        let signal = |pid, signal| unsafe { libc::kill(pid, signal) };
+        self.freeze_node(true)?;
+        self.hang_engine(true)?;
+        let processes = container_processes(&self.group).into_iter();
+        let mut pids: Vec<_> = processes.filter(|it| it.host == self.number).map(|it| it.pid).collect();
+        for &pid in &pids {
+            signal(pid, libc::SIGSTOP);
+        }
+        std::thread::sleep(duration);
+        // nsenter stops together with its child, and cannot reap it until it is resumed.
+        pids.extend(self.node.iter().chain(&self.engine).map(|child| child.id().cast_signed()));
+        for pid in pids {
+            signal(pid, libc::SIGCONT);
+        }
+        self.hang_engine(false)?;
+        self.freeze_node(false)
+    }
+
+    pub(super) fn power_off(&mut self) {
+        self.inside.kill();
+    }
+
+    /// Replaces a powered-off host's namespaces and runtime state. Its data directories remain.
+    pub(super) fn boot(&mut self, lab: &Path) -> Result<()> {
+        self.inside.await_exit()?;
+        for child in self.node.iter_mut().chain(&mut self.engine) {
+            sh::wait(child, CALL_MAX);
+        }
+        std::fs::remove_dir_all(self.dir.join("exec"))?;
+        *self = Self::start(lab, &self.group, self.number, self.engine_setup.clone())?;
+        Ok(())
     }
 
     /// Whether its engine runs, as far as the lab started and killed it.

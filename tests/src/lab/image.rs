@@ -1,7 +1,7 @@
 //! The image of every test, made of the machine's own busybox: no registry is asked for anything.
 
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -13,9 +13,11 @@ use crate::sh;
 /// Names under which each engine has it.
 pub const NAMES: [&str; 3] = ["busybox:latest", "bb:1", "bb:2"];
 
-/// Write the tar that `docker import` takes; where it is.
-pub(super) fn write(dir: &Path) -> Result<PathBuf> {
-    let (tar, root) = (dir.join("busybox.tar"), dir.join("image"));
+pub(super) const ARCHIVE: &str = "busybox.tar";
+
+/// Writes the archive for `docker import` into `dir`.
+pub(super) fn write(dir: &Path) -> Result<()> {
+    let (tar, root) = (dir.join(ARCHIVE), dir.join("image"));
     for folder in ["bin", "www", "tmp", "etc"] {
         std::fs::create_dir_all(root.join(folder))?;
     }
@@ -29,5 +31,5 @@ pub(super) fn write(dir: &Path) -> Result<PathBuf> {
         Command::new("tar").arg("-C").arg(&root).arg("-cf").arg(&tar).arg("."),
         Duration::from_secs(30),
     )?;
-    Ok(tar)
+    Ok(())
 }

@@ -4,6 +4,7 @@
 //! keeper process; when the keeper ends, so does everything on that host. Nothing of a lab is visible in the machine's own
 //! network, nor in another lab's. One process at a time has labs on a machine.
 
+mod engine;
 mod host;
 mod image;
 mod leftovers;
@@ -11,6 +12,7 @@ mod lock;
 mod namespace;
 mod network;
 mod node;
+mod processes;
 mod reset;
 mod systemd;
 
@@ -24,11 +26,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 
+pub use self::engine::{Engine, ImageStore};
 pub use self::host::Host;
 pub use self::image::NAMES as IMAGES;
 pub use self::namespace::Namespace;
 pub use self::network::{address, address_v6};
 pub use self::node::{NODE_PORT, binary};
+pub use self::processes::{ContainerProcess, container_processes};
 pub use self::systemd::Systemd;
 use crate::{requirements, sh};
 
@@ -63,11 +67,11 @@ impl Machine {
         let dir = self.base.join(&group);
         std::fs::create_dir_all(&dir).with_context(|| format!("making {}", dir.display()))?;
         std::fs::write(dir.join("resolv.conf"), "nameserver 127.0.0.1\noptions timeout:1 attempts:1\n")?;
-        std::fs::write(dir.join("daemon.json"), "{}\n")?;
         let switch = network::Switch::start(&dir)?;
-        let mut lab = Lab { dir, group, hosts: Vec::new(), switch, _lock: Arc::clone(&self.lock) };
+        let mut lab =
+            Lab { dir, group, hosts: Vec::new(), switch, reusable: true, _lock: Arc::clone(&self.lock) };
         for number in 1..=hosts {
-            let host = Host::start(&lab.dir, &lab.group, number)?;
+            let host = Host::start(&lab.dir, &lab.group, number, Engine::from_env()?)?;
             lab.switch.connect(number, host.inside())?;
             lab.hosts.push(host);
         }
@@ -84,6 +88,7 @@ pub struct Lab {
     // Before the switch: dropped in this order.
     hosts: Vec<Host>,
     switch: network::Switch,
+    reusable: bool,
     _lock: Arc<lock::Lock>,
 }
 
@@ -100,19 +105,64 @@ impl Lab {
         for host in &mut self.hosts {
             host.spawn_engine()?;
         }
-        let tar = image::write(&self.dir)?;
+        image::write(&self.dir)?;
         for host in &mut self.hosts {
             host.await_engine()?;
         }
-        for host in &self.hosts {
-            let engine = host.engine_socket();
-            let docker = |args: &[&str]| sh::must(docker(&engine).args(args), DOCKER_MAX);
-            docker(&["import", &tar.display().to_string(), image::NAMES[0]])?;
-            for name in &image::NAMES[1..] {
-                docker(&["tag", image::NAMES[0], name])?;
-            }
+        self.hosts.iter().try_for_each(|host| self.import_images(host))
+    }
+
+    fn import_images(&self, host: &Host) -> Result<()> {
+        host.engine_setup.verify(&host.engine().get("/info")?)?;
+        let docker = |args: &[&str]| sh::must(docker(&host.engine_socket()).args(args), DOCKER_MAX);
+        docker(&["import", &self.dir.join(image::ARCHIVE).display().to_string(), image::NAMES[0]])?;
+        image::NAMES[1..].iter().try_for_each(|name| docker(&["tag", image::NAMES[0], name]).map(drop))
+    }
+
+    /// Reboots a host with a fresh installation of another engine.
+    pub fn reinstall_engine(&mut self, number: usize, engine: Engine) -> Result<()> {
+        self.discard_after_use();
+        self.power_off(&[number]);
+        self.boot(number)?;
+        let host = self.host_mut(number);
+        std::fs::remove_dir_all(host.dir().join("engine"))?;
+        host.engine_setup = engine;
+        host.start_engine()?;
+        self.import_images(self.host(number))
+    }
+
+    /// Kills all processes of these hosts at once and discards their mounts and network state.
+    /// Unlike in a real power loss, writes that were not synced survive.
+    pub fn power_off(&mut self, numbers: &[usize]) {
+        numbers.iter().for_each(|&number| self.host_mut(number).power_off());
+    }
+
+    /// Boots powered-off hosts and waits for their engines. Does not start their nodes.
+    pub fn power_on(&mut self, numbers: &[usize]) -> Result<()> {
+        for &number in numbers {
+            self.boot(number)?;
+            self.host_mut(number).spawn_engine()?;
         }
-        Ok(())
+        numbers.iter().try_for_each(|&number| self.host_mut(number).await_engine())
+    }
+
+    fn boot(&mut self, number: usize) -> Result<()> {
+        self.hosts[number - 1].boot(&self.dir)?;
+        self.switch.connect(number, self.host(number).inside())
+    }
+
+    /// Gives the next scenario a new lab, after changes that [`Self::reset`] does not undo.
+    pub fn discard_after_use(&mut self) {
+        self.reusable = false;
+    }
+
+    pub(crate) fn is_reusable(&self) -> bool {
+        self.reusable
+    }
+
+    /// The cgroup that contains all of the lab's containers.
+    pub fn cgroup(&self) -> &str {
+        &self.group
     }
 
     /// Folder of the lab: `h1`, `h2` … with the logs inside.

@@ -136,11 +136,21 @@ impl Namespace {
             std::fs::read_to_string(pid_file).with_context(|| format!("reading {}", pid_file.display()))?;
         self.run(&["bash", "-c", &format!("kill -{signal} {}", pid.trim())]).map(drop)
     }
+
+    /// Kills every process inside, without waiting.
+    pub(super) fn kill(&mut self) {
+        drop(self.input.take());
+    }
+
+    /// Waits until every process inside has exited.
+    pub(super) fn await_exit(&mut self) -> Result<()> {
+        sh::wait(&mut self.keeper, COMMAND_MAX).map(drop).context("the host's processes are still running")
+    }
 }
 
 impl Drop for Namespace {
     fn drop(&mut self) {
-        drop(self.input.take());
+        self.kill();
         if sh::wait(&mut self.keeper, Duration::from_secs(2)).is_none() {
             // With --kill-child the death of unshare is the death of all inside.
             self.keeper.kill().ok();

@@ -39,7 +39,11 @@ impl Switch {
         let (switch, there) = (self.inside.pid().to_string(), host.pid().to_string());
         let port = format!("vh{number}");
         // Made inside the switch, so that the machine's own network never sees an end of it.
-        self.inside.run(&["ip", "link", "add", &port, "type", "veth", "peer", "name", "eth0"])?;
+        // After a reboot the old link may still exist, and peers have cached the MAC address.
+        self.inside.script(&format!(
+            "ip link del {port} 2>/dev/null || true
+             ip link add {port} type veth peer name eth0 address 02:77:00:00:00:{number:02x}"
+        ))?;
         let moved = crate::sh::must(
             std::process::Command::new("nsenter")
                 .args(["--target", &switch, "--net", "--", "ip", "link", "set", "eth0", "netns", &there]),

@@ -212,7 +212,9 @@ impl Bench<'_> {
 
     fn attempt(&mut self, scenario: &Scenario) -> Result<()> {
         if self.lab.is_none() {
-            self.lab = Some(self.machine.lab(self.number, self.hosts)?);
+            let lab = self.lab.insert(self.machine.lab(self.number, self.hosts)?);
+            let info = lab.host(1).engine().get("/info")?;
+            println!("lab {}: engine {}, storage {}", self.number, info["ServerVersion"], info["Driver"]);
         }
         let lab = self.lab.as_mut().ok_or_else(|| anyhow!("no lab"))?;
         catch_unwind(AssertUnwindSafe(|| (scenario.run)(lab, self.peer))).unwrap_or_else(|panic| {
@@ -226,6 +228,7 @@ impl Bench<'_> {
 
     /// Make the lab as new for the next one; take it down if that fails.
     fn clear(&mut self) {
+        self.lab.take_if(|lab| !lab.is_reusable());
         if let Some(lab) = &mut self.lab
             && let Err(error) = lab.reset()
         {

@@ -8,6 +8,7 @@ mod away;
 mod clients;
 mod disks;
 mod drain;
+mod engines;
 mod faults;
 mod form;
 mod health;
@@ -71,6 +72,7 @@ fn main() -> ExitCode {
         leaders::SCENARIOS,
         loss::SCENARIOS,
         networks::SCENARIOS,
+        engines::SCENARIOS,
         mesh::SCENARIOS,
         faults::SCENARIOS,
         drain::SCENARIOS,

@@ -1,0 +1,66 @@
+//! Selects the Docker Engine that a host runs.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::{Value, json};
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ImageStore {
+    #[default]
+    Classic,
+    Containerd,
+}
+
+/// The default is the installed engine with the classic image store.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Engine {
+    /// A directory with `dockerd` and its helper programs, searched before `PATH`.
+    pub bin_dir: Option<PathBuf>,
+    pub image_store: ImageStore,
+}
+
+impl Engine {
+    /// Reads `SHOAL_LAB_ENGINE` and `SHOAL_LAB_IMAGE_STORE`.
+    pub fn from_env() -> Result<Self> {
+        let bin_dir = std::env::var_os("SHOAL_LAB_ENGINE").map(PathBuf::from);
+        if let Some(dir) = &bin_dir {
+            ensure!(
+                dir.is_absolute() && dir.join("dockerd").is_file(),
+                "invalid SHOAL_LAB_ENGINE {dir:?}: expected the absolute path of a directory with dockerd"
+            );
+        }
+        let image_store = match std::env::var("SHOAL_LAB_IMAGE_STORE").as_deref() {
+            Err(_) | Ok("classic") => ImageStore::Classic,
+            Ok("containerd") => ImageStore::Containerd,
+            Ok(other) => bail!("invalid SHOAL_LAB_IMAGE_STORE {other:?}: expected classic or containerd"),
+        };
+        Ok(Self { bin_dir, image_store })
+    }
+
+    /// The engine's `PATH`.
+    pub(super) fn path(&self) -> Result<String> {
+        let path = std::env::var("PATH").context("failed to read PATH")?;
+        Ok(self.bin_dir.iter().fold(path, |path, dir| format!("{}:{path}", dir.display())))
+    }
+
+    /// The content of `daemon.json`.
+    pub(super) fn config(&self) -> Value {
+        match self.image_store {
+            ImageStore::Classic => json!({"storage-driver": "overlay2"}),
+            ImageStore::Containerd => json!({"features": {"containerd-snapshotter": true}}),
+        }
+    }
+
+    /// Checks the engine's `/info`, because old engines silently ignore the image store setting.
+    pub(super) fn verify(&self, info: &Value) -> Result<()> {
+        let uses_containerd = info["DriverStatus"].to_string().contains("io.containerd.snapshotter");
+        ensure!(
+            uses_containerd == (self.image_store == ImageStore::Containerd),
+            "engine {} does not use the {:?} image store",
+            info["ServerVersion"],
+            self.image_store
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,37 @@
+//! Finds container processes through their cgroups, without involving an engine.
+
+use std::fs;
+use std::path::Path;
+
+#[derive(Debug, Clone)]
+pub struct ContainerProcess {
+    pub host: usize,
+    pub container: String,
+    /// In the machine's PID namespace.
+    pub pid: i32,
+}
+
+impl ContainerProcess {
+    /// Whether the process is alive and runs this program.
+    pub fn is_running(&self, program: &str) -> bool {
+        fs::read_link(format!("/proc/{}/exe", self.pid)).is_ok_and(|path| path.ends_with(program))
+    }
+}
+
+/// Lists the processes of all containers in a lab's cgroup.
+pub fn container_processes(cgroup: &str) -> Vec<ContainerProcess> {
+    let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
+    // cgroup v1 and v2.
+    let roots = ["/sys/fs/cgroup/pids", "/sys/fs/cgroup"].map(|root| Path::new(root).join(cgroup));
+    let mut processes = Vec::new();
+    for dir in roots.iter().flat_map(|root| entries(root)) {
+        let Ok(host) = dir.file_name().to_string_lossy().trim_start_matches('h').parse() else { continue };
+        for entry in entries(&dir.path()) {
+            let container = entry.file_name().to_string_lossy().into_owned();
+            let pids = fs::read_to_string(entry.path().join("cgroup.procs")).unwrap_or_default();
+            let pids = pids.lines().filter_map(|pid| pid.parse().ok()).filter(|pid| *pid > 0);
+            processes.extend(pids.map(|pid| ContainerProcess { host, container: container.clone(), pid }));
+        }
+    }
+    processes
+}
