@@ -146,6 +146,8 @@ pub trait NodeApi: Send + Sync + 'static {
     async fn leave(&self, force: bool) -> Result<(), ApiError>;
     /// Let a manager that was started locked go on.
     async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError>;
+    /// Gives this node new manager addresses. Returns the manager that was found at each.
+    async fn set_managers(&self, remotes: Vec<String>) -> Result<Vec<(NodeId, SocketAddr)>, ApiError>;
     /// The state as known here, at once.
     fn state(&self) -> Result<State, ApiError>;
     /// The state, no older than this call, unless that cannot be had soon.

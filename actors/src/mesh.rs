@@ -14,8 +14,8 @@ use shoal_core::model::{
     ContainerStatus, NetworkId, NodeDescription, NodeId, ServiceId, Task, TaskId, TaskNetwork,
 };
 use shoal_core::task::{
-    BoxFuture, Controller, ControllerError, ExitStatus, ImageSource, LocalContainer, Progress, RunState,
-    StandaloneContainers, TaskFile,
+    BoxFuture, Controller, ControllerError, EngineProbe, ExitStatus, ImageSource, LocalContainer, Progress,
+    RunState, StandaloneContainers, TaskFile,
 };
 use shoal_net::dns::{self, NameServer, NameStats};
 use shoal_net::mesh::{Addresses, Leader, MeshStats, Proxy};
@@ -341,6 +341,14 @@ impl Controller for ClusterController {
 
     fn wait(&self, task: TaskId) -> Answer<'_, ExitStatus> {
         self.runtime.wait(task)
+    }
+
+    fn probe(&self) -> BoxFuture<'_, EngineProbe> {
+        self.runtime.probe()
+    }
+
+    fn without_process(&self, containers: BTreeSet<String>) -> BoxFuture<'_, BTreeSet<String>> {
+        self.runtime.without_process(containers)
     }
 
     fn drains(&self) -> bool {

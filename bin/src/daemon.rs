@@ -47,6 +47,8 @@ const SYSTEMCTL_MAX: Duration = Duration::from_secs(1);
 const FIGURES: &str = "figures";
 /// The folder of tasks without an engine, in the data folder.
 const PROCESSES: &str = "processes";
+/// Marker file in the data directory: container processes are visible to the daemon.
+const PROCESS_MARKER: &str = "containers-visible";
 /// The argument with which this program writes the output of tasks without an engine, into the folder that follows.
 pub const WRITE_LOGS: &str = "write-logs";
 
@@ -195,8 +197,9 @@ async fn controller(config: &NodeConfig, hostname: &str) -> anyhow::Result<Contr
     match &config.engine {
         Engine::Docker(path) => {
             let path = path.to_str().context("--engine: the path is not UTF-8")?.to_owned();
+            let marker = config.data_dir.join(PROCESS_MARKER);
             Ok(Arc::new(move |node| -> Arc<dyn Controller> {
-                let runtime = DockerController::connect(&path, node);
+                let runtime = DockerController::connect(&path, node).with_process_marker(marker.clone());
                 Arc::new(runtime.with_addresses(shoal_net::own_addresses))
             }))
         }

@@ -36,6 +36,7 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::Wake
         | Kind::Gossip
         | Kind::Probe
+        | Kind::Instance
         | Kind::Connect
         | Kind::Packets => role.is_some(),
         Kind::RaftAppend

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -171,6 +172,7 @@ pub(crate) struct EndpointState {
     pub(crate) unfinished: Arc<Limit<NodeId>>,
     /// Calls of members, of the kinds that are counted.
     calls: Mutex<BTreeMap<Kind, Rate<NodeId>>>,
+    pub(crate) gossip_muted: AtomicBool,
     pool: Pool,
     /// Notified when the certificate was replaced: connections under the old one are to be closed.
     renewed: Notify,
@@ -283,6 +285,9 @@ impl EndpointState {
                 Ok(connection)
             }
             Err(error) => {
+                if let Some(node) = peer.node_id {
+                    self.proven.remove(node, peer.addr);
+                }
                 slot.failed(error.to_string());
                 Err(error)
             }
@@ -428,6 +433,7 @@ impl Endpoint {
             inbox: Mutex::default(),
             unfinished: Arc::new(Limit::new(access::UNFINISHED_MAX)),
             calls: Mutex::default(),
+            gossip_muted: AtomicBool::new(false),
             pool: Pool::default(),
             renewed: Notify::new(),
             credentials: RwLock::default(),
@@ -464,6 +470,26 @@ impl Endpoint {
             self.set_banned(BTreeSet::new());
             self.set_managers(BTreeSet::new());
         }
+    }
+
+    /// Sets the certificate for outgoing connections, without accepting incoming ones.
+    pub fn set_client_credentials(&self, credentials: Arc<Credentials>) {
+        *self.0.credentials.write() = Some(credentials);
+    }
+
+    /// Suppresses outgoing gossip, so that other nodes do not learn this node's address.
+    pub fn set_gossip_muted(&self, muted: bool) {
+        self.0.gossip_muted.store(muted, Ordering::Relaxed);
+    }
+
+    /// Returns the ID of the manager at `addr`, as proven by its certificate.
+    ///
+    /// # Errors
+    /// If no manager of this cluster responds there.
+    pub async fn identify_manager(&self, addr: SocketAddr) -> Result<NodeId, CallError> {
+        let connection = self.0.connection(&Peer { node_id: None, addr }, Protocol::Join).await?;
+        let identity = server::identity_of(&*connection).map(|identity| identity.node_id);
+        identity.ok_or_else(|| CallError::NotAllowed("the certificate has no node ID".into()))
     }
 
     /// From its certificate; none without one.

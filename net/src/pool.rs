@@ -110,6 +110,14 @@ impl Proven {
         proven.entry(node).or_default().push(Arc::downgrade(connection));
     }
 
+    /// Forgets an address at which the node no longer responds. Idle connections to it may stay
+    /// open for many seconds, and would hide the node's new address.
+    pub(crate) fn remove(&self, node: NodeId, addr: SocketAddr) {
+        if let Some(connections) = self.0.lock().get_mut(&node) {
+            connections.retain(|connection| connection.upgrade().is_some_and(|it| it.remote() != addr));
+        }
+    }
+
     pub(crate) fn addr_of(&self, node: NodeId) -> Option<SocketAddr> {
         let proven = self.0.lock();
         let mut open = proven.get(&node)?.iter().rev().filter_map(Weak::upgrade);

@@ -3,6 +3,7 @@
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -14,8 +15,8 @@ use bollard::query_parameters::{
 use bollard::{API_DEFAULT_VERSION, Docker};
 use shoal_core::model::{ContainerStatus, NetworkId, NodeDescription, NodeId, PortMode, Task, TaskId};
 use shoal_core::task::{
-    BoxFuture, Controller, ControllerError, ExitStatus, ImageSource, LocalContainer, Progress, RunState,
-    StandaloneContainers, TaskFile,
+    BoxFuture, Controller, ControllerError, EngineProbe, ExitStatus, ImageSource, LocalContainer, Progress,
+    RunState, StandaloneContainers, TaskFile,
 };
 
 use crate::bridges::Bridges;
@@ -23,6 +24,8 @@ use crate::call::{CHANGE_TIME_MAX, Failure, LOOK_TIME_MAX, within};
 use crate::files::Files;
 use crate::generic::Promised;
 use crate::networks;
+use crate::probe::Prober;
+use crate::processes::Processes;
 use crate::pull::{self, PullError};
 use crate::{config, describe, labels, state, wait};
 
@@ -38,6 +41,8 @@ const MEMORY_NEWS: Duration = Duration::from_millis(250);
 const HEALTH_POLL: Duration = Duration::from_millis(250);
 /// Between two looks at the health of a container that runs.
 const UNHEALTHY_POLL: Duration = Duration::from_secs(1);
+/// Time to wait for the engine before the cached addresses of a container are used.
+const ADDRESSES_TIMEOUT: Duration = Duration::from_millis(100);
 
 type Answer<T> = Result<T, ControllerError>;
 
@@ -47,6 +52,8 @@ struct Known {
     id: String,
     /// Whether its health is checked, once that was seen.
     checked: Option<bool>,
+    /// From the last inspection. Lets traffic reach the container during an engine outage.
+    addresses: Vec<IpAddr>,
 }
 
 /// Containers of one node on a Docker engine.
@@ -65,6 +72,8 @@ pub struct DockerController {
     /// Tasks that were given files in this life of the program, and have not ended.
     given: Mutex<BTreeSet<TaskId>>,
     own: Box<config::OwnAddresses>,
+    prober: Prober,
+    processes: Processes,
 }
 
 impl DockerController {
@@ -84,7 +93,16 @@ impl DockerController {
             files: Files::new(node),
             given: Mutex::default(),
             own: Box::new(|| Ok(Vec::new())),
+            prober: Prober::default(),
+            processes: Processes::default(),
         }
+    }
+
+    /// Records in this file that container processes are visible to the daemon. Exited containers
+    /// are then detected even if the engine is already down when the daemon starts.
+    #[must_use]
+    pub fn with_process_marker(self, path: PathBuf) -> Self {
+        Self { processes: Processes::with_marker(path, &self.socket), ..self }
     }
 
     /// With what tells the addresses of this host: ports that name some are bound at those. Without it a host has its loopback alone.
@@ -110,8 +128,10 @@ impl DockerController {
     }
 
     fn remember(&self, task: TaskId, id: &str) {
-        self.known().entry(task).or_insert_with(|| Known { id: id.to_string(), checked: None }).id =
-            id.to_string();
+        self.known()
+            .entry(task)
+            .or_insert_with(|| Known { id: id.to_string(), checked: None, addresses: Vec::new() })
+            .id = id.to_string();
     }
 
     /// A container that is not there is not remembered either.
@@ -149,7 +169,13 @@ impl DockerController {
         let call = self.docker()?.inspect_container(&id, None::<InspectContainerOptions>);
         let result = within(LOOK_TIME_MAX, call).await.map_err(|failure| failure.of_look(task));
         let container = self.forget_absent(task, result)?;
-        let (run, _) = state::of_inspect(&container);
+        let (run, status) = state::of_inspect(&container);
+        if let Some(pid) = status.pid {
+            self.processes.observe(&id, pid);
+        }
+        if let Some(known) = self.known().get_mut(&task) {
+            known.addresses = state::addresses(&container);
+        }
         if let (RunState::Running { healthy }, Some(known)) = (run, self.known().get_mut(&task)) {
             known.checked = Some(healthy.is_some());
         }
@@ -457,7 +483,24 @@ impl Controller for DockerController {
     }
 
     fn addresses(&self, task: TaskId) -> BoxFuture<'_, Answer<Vec<IpAddr>>> {
-        Box::pin(async move { Ok(state::addresses(&self.look(task).await?)) })
+        Box::pin(async move {
+            let cached = self.known().get(&task).map(|known| known.addresses.clone()).unwrap_or_default();
+            if cached.is_empty() {
+                return Ok(state::addresses(&self.look(task).await?));
+            }
+            match tokio::time::timeout(ADDRESSES_TIMEOUT, self.look(task)).await {
+                Err(_) | Ok(Err(ControllerError::Unavailable(_))) => Ok(cached),
+                Ok(container) => Ok(state::addresses(&container?)),
+            }
+        })
+    }
+
+    fn probe(&self) -> BoxFuture<'_, EngineProbe> {
+        Box::pin(self.prober.probe(&self.socket))
+    }
+
+    fn without_process(&self, containers: BTreeSet<String>) -> BoxFuture<'_, BTreeSet<String>> {
+        Box::pin(self.processes.without_process(containers))
     }
 
     fn wait(&self, task: TaskId) -> BoxFuture<'_, Answer<ExitStatus>> {

@@ -12,6 +12,8 @@ mod files;
 mod generic;
 mod labels;
 mod networks;
+mod probe;
+mod processes;
 mod pull;
 mod standalone;
 mod state;

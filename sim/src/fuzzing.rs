@@ -17,7 +17,7 @@ use crate::faults::any_message;
 use crate::report::trace::Trace;
 use crate::runner::hooks;
 use crate::runner::host::{Host, address, clock};
-use crate::runner::stub_nodes::{RefuseAll, endpoint};
+use crate::runner::stub_nodes::{ProbeResponder, endpoint};
 use crate::transport::fabric::{Depth, Fabric};
 
 /// A manager that leads a cluster of one answers within this time.
@@ -61,7 +61,8 @@ async fn live(data: Vec<u8>) -> anyhow::Result<()> {
     let cluster = before.cluster().context("no cluster")?;
     let authority = CertificateAuthority::load(&cluster.root_ca)?;
     let (scope, wire) = (Scope::new(), fabric.bind(address(2), clock(), [0; 32]));
-    let from = endpoint(wire, (cluster.id, &authority, role), id, &scope, Arc::new(RefuseAll))?;
+    let from =
+        endpoint(wire, (cluster.id, &authority, role), id, &scope, Arc::new(ProbeResponder::default()))?;
     let to = Peer { node_id: manager.local().node_id, addr: address(1) };
 
     while let Some(([kind, frames], rest)) = messages.split_first_chunk() {

@@ -14,6 +14,7 @@ pub mod heal;
 pub mod liveness;
 pub mod mesh;
 pub mod model;
+pub mod node_address;
 pub mod node_lifecycle;
 pub mod orchestrator;
 pub mod overlay;

@@ -165,6 +165,10 @@ bugs! {
     HealthIgnored = "health-ignored",
     /// A stop that failed counts as done.
     FailedStopCountsAsDone = "failed-stop-counts-as-done",
+    /// Tasks are reported as ended during an engine outage although their containers still run.
+    OutageEndsRunningTasks = "outage-ends-running-tasks",
+    /// A node stays ready while its engine is unavailable.
+    EngineHealthIgnored = "engine-health-ignored",
     /// A task that is not assigned any more is forgotten while its container runs.
     UnassignedNotStopped = "unassigned-not-stopped",
     // The mesh.

@@ -109,6 +109,7 @@ pub enum Feature {
     Canaries,
     Autolock,
     CaRotation,
+    NodeConditions,
     Autoscaling,
     Changes,
     Healing,
@@ -132,6 +133,7 @@ impl Feature {
             Self::Autoscaling => ("scaling by load", Release::new(0, 2), Readers::Managers),
             Self::Changes => ("histories of changes", Release::new(0, 2), Readers::Managers),
             Self::Healing => ("rules that mend services", Release::new(0, 2), Readers::Managers),
+            Self::NodeConditions => ("node conditions", Release::new(0, 2), Readers::Nodes),
             Self::CaRotation => ("rotations of the authority", Release::new(0, 1), Readers::Nodes),
         }
     }

@@ -10,7 +10,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use shoal_core::mesh::Routes;
 use shoal_core::model::{NodeDescription, NodeId, NodeTrust, Role, Task};
-use shoal_core::task::Controller;
+use shoal_core::task::{Controller, EngineHealth};
 use shoal_core::time_scale::TimeScale;
 use shoal_net::{CallError, Endpoint, FrameReceiver, FrameSender, PacketWatch, Peer, timer_slots};
 use shoal_wire::v1::{
@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use super::clearing::Clearing;
 use super::probe::{self, Asked};
 use super::search::Search;
+use super::server::supports_conditions;
 use crate::mesh::Mesh;
 use crate::peer_addresses::PeerAddresses;
 use crate::task_runner::TaskRunnerHandle;
@@ -54,6 +55,8 @@ pub enum ClusterUpdate {
     },
     /// This node is to renew its certificate now.
     Renew,
+    /// Another host with the same node ID is running at this address.
+    Duplicate(SocketAddr),
     Removed,
 }
 
@@ -68,6 +71,7 @@ pub struct Agent {
     pub trust: watch::Receiver<Option<NodeTrust>>,
     /// Whether a leader ever asked for a renewal: it wants to know of the outcome, and so does the next one.
     pub tells_trust: bool,
+    pub engine: watch::Receiver<Option<EngineHealth>>,
     /// Grows with each start.
     pub incarnation: u64,
     pub updates: mpsc::Sender<ClusterUpdate>,
@@ -100,6 +104,7 @@ enum Ended {
     /// Ask this manager next.
     Elsewhere(Option<(NodeId, SocketAddr)>),
     Removed,
+    Duplicate(SocketAddr),
     Failed(String),
     Stop,
 }
@@ -132,6 +137,10 @@ impl Agent {
                 Ended::Stop => return,
                 Ended::Removed => {
                     let _ = self.updates.send(ClusterUpdate::Removed).await;
+                    return;
+                }
+                Ended::Duplicate(original) => {
+                    let _ = self.updates.send(ClusterUpdate::Duplicate(original)).await;
                     return;
                 }
                 Ended::Elsewhere(Some(target)) => {
@@ -198,6 +207,7 @@ impl Agent {
             }
             SessionReply::Elsewhere(hint) => Ended::Elsewhere(self.follow(hint)),
             SessionReply::Removed => Ended::Removed,
+            SessionReply::Duplicate(original) => Ended::Duplicate(original),
         }
     }
 
@@ -242,6 +252,8 @@ impl Agent {
         if self.tells_trust {
             self.trust.mark_changed();
         }
+        let reports_engine = supports_conditions(&self.endpoint, manager);
+        self.engine.mark_changed();
         // Other nodes that the leader does not hear, being asked.
         let mut probes = FuturesUnordered::new();
         loop {
@@ -295,6 +307,14 @@ impl Agent {
                     // To managers that were asked for the leader.
                     self.endpoint.close_unused_for_sessions();
                     send(&mut tx, &FromNode::Beat(beats)).await
+                }
+                // Sent before task reports, so that replacements are not scheduled here.
+                Ok(()) = self.engine.changed(), if reports_engine => {
+                    let health = *self.engine.borrow_and_update();
+                    match health {
+                        Some(health) => send(&mut tx, &FromNode::Engine(health)).await,
+                        None => Ok(()),
+                    }
                 }
                 batch = reports.next(REPORTS_MAX) => {
                     let statuses = batch.reports.into_iter();

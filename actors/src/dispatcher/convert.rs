@@ -75,6 +75,7 @@ pub(super) fn incoming(
             Incoming::Reports { number, reports }
         }
         FromNode::Described(description) => Incoming::Described(description),
+        FromNode::Engine(health) => Incoming::Engine(health),
         FromNode::Leaving => Incoming::Leaving,
         FromNode::Trust(trust) => Incoming::Trust(trust),
         FromNode::NetworksCleared(networks) => Incoming::NetworksCleared(networks),

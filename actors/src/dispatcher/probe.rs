@@ -42,7 +42,7 @@ pub(super) async fn ask(endpoint: Endpoint, asked: Asked) -> FromNode {
     let Asked { number, node, addr, question, within } = asked;
     let proof = match addr.parse::<SocketAddr>() {
         Ok(addr) => {
-            let peer = Peer { node_id: Some(node), addr: endpoint.proven_addr(node).unwrap_or(addr) };
+            let peer = Peer { node_id: Some(node), addr };
             let answer = endpoint.call(&peer, Kind::Probe, question.to_vec(), within).await;
             answer.ok().and_then(|body| codec::decode::<NodeSignature>(&body).ok())
         }

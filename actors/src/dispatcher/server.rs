@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use actix::prelude::*;
 use shoal_core::dispatcher::{
-    Change, Dispatcher, Hello, Message as ToSend, Output, ReportsOverflow, SessionId,
+    Change, Dispatcher, Hello, Message as ToSend, Output, ReportsOverflow, SessionError, SessionId,
 };
 use shoal_core::liveness::RESTART_MAX;
 use shoal_core::mesh::Routes;
@@ -124,7 +124,8 @@ impl DispatcherActor {
     }
 
     fn open(&mut self, request: OpenSession, ctx: &mut Context<Self>) -> SessionReply {
-        let OpenSession { node, request: SessionRequest { description, incarnation }, outbox } = request;
+        let OpenSession { node, source, request: SessionRequest { description, incarnation }, outbox } =
+            request;
         let (state, now, hint) = (self.parts.raft.state(), self.now(), self.hint());
         if state.is_removed(node) {
             return SessionReply::Removed;
@@ -138,9 +139,17 @@ impl DispatcherActor {
         let Some(leading) = &mut self.leading else { return SessionReply::Elsewhere(hint) };
         self.counter += 1;
         let session = SessionId(self.counter);
-        if let Err(error) =
-            leading.dispatcher.open(&state, node, session, Hello { incarnation, description }, now)
-        {
+        let is_current = supports_conditions(&self.parts.endpoint, node);
+        let hello = Hello { incarnation, description, source: Some(source), reports_engine: is_current };
+        if let Err(error) = leading.dispatcher.open(&state, node, session, hello, now) {
+            if let SessionError::Duplicate { original, .. } = error {
+                if let Some(times) = self.refused.happened() {
+                    tracing::warn!(%error, %source, times, "rejected a cloned node");
+                }
+                if is_current {
+                    return SessionReply::Duplicate(original);
+                }
+            }
             tracing::debug!(%error, "no session");
             return SessionReply::Elsewhere(None);
         }
@@ -288,6 +297,11 @@ impl DispatcherActor {
     }
 }
 
+/// Whether a node's version supports engine health reports and duplicate detection.
+pub(super) fn supports_conditions(endpoint: &Endpoint, node: NodeId) -> bool {
+    endpoint.release_of(node).is_some_and(|runs| runs >= Feature::NodeConditions.since())
+}
+
 /// Whether a node's program knows of rotations of the root.
 fn can_rotate(endpoint: &Endpoint, node: NodeId) -> bool {
     endpoint.release_of(node).is_none_or(|runs| runs >= Feature::CaRotation.since())
@@ -382,6 +396,7 @@ impl Handler<NodeStops> for DispatcherActor {
 #[rtype(result = "SessionReply")]
 pub(super) struct OpenSession {
     pub(super) node: NodeId,
+    pub(super) source: SocketAddr,
     pub(super) request: SessionRequest,
     pub(super) outbox: mpsc::Sender<Outgoing>,
 }

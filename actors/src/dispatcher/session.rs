@@ -1,5 +1,7 @@
 //! The leader's end of one session: moves frames between the stream and the dispatcher's mailbox.
 
+use std::net::SocketAddr;
+
 use actix::Addr;
 use shoal_core::dispatcher::SessionId;
 use shoal_core::model::NodeId;
@@ -20,6 +22,7 @@ const OUTBOX_MESSAGES_MAX: usize = 1024;
 pub async fn serve_session(
     dispatcher: Option<Addr<DispatcherActor>>,
     node: NodeId,
+    source: SocketAddr,
     body: Vec<u8>,
     mut tx: FrameSender,
     mut rx: FrameReceiver,
@@ -35,7 +38,7 @@ pub async fn serve_session(
     };
     let (outbox, mut queue) = mpsc::channel(OUTBOX_MESSAGES_MAX);
     let reply = match &dispatcher {
-        Some(dispatcher) => dispatcher.send(OpenSession { node, request, outbox }).await.ok(),
+        Some(dispatcher) => dispatcher.send(OpenSession { node, source, request, outbox }).await.ok(),
         None => None,
     };
     let reply = reply.unwrap_or(SessionReply::Elsewhere(None));

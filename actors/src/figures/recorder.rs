@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use shoal_core::figures::{Figure, NodeFigures, SAMPLE_EVERY, Sample, Subject, TELL_EVERY};
@@ -33,8 +32,6 @@ pub(crate) struct Recorder {
     pub(crate) name: String,
     pub(crate) runner: TaskRunnerHandle,
     pub(crate) meter: Meter,
-    /// Set while the container engine does not answer.
-    pub(crate) lacks_engine: Arc<AtomicBool>,
     pub(crate) endpoint: Endpoint,
     pub(crate) addresses: PeerAddresses,
     pub(crate) clock: Clock,
@@ -66,8 +63,7 @@ impl Recorder {
             tokio::time::sleep(until_next((self.clock)())).await;
             let Ok(running) = self.runner.running().await else { return };
             let Some(measured) = self.meter.measure(&running).await else { continue };
-            let lacks_engine = self.lacks_engine.load(Ordering::Relaxed);
-            let figures = NodeFigures { trends: trends.clone(), lacks_engine, ..measured };
+            let figures = NodeFigures { trends: trends.clone(), ..measured };
             let now = (self.clock)();
             let task = |(id, sample): &(TaskId, Sample)| (Subject::Task(*id), *sample);
             let service = |(id, sample)| (Subject::Service(id), sample);

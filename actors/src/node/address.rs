@@ -64,16 +64,29 @@ pub fn choose(
         return Ok(listen);
     }
     let towards = towards.unwrap_or_else(|| SocketAddr::from((Ipv4Addr::new(192, 0, 2, 1), 9)));
-    let any: IpAddr =
-        if towards.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    // Connecting a UDP socket sends nothing: it asks the kernel for the route's source address.
-    let found = UdpSocket::bind((any, 0)).and_then(|s| s.connect(towards).and_then(|()| s.local_addr()));
-    match found {
-        Ok(addr) if !addr.ip().is_unspecified() => Ok(SocketAddr::new(addr.ip(), listen.port())),
+    match route_source(towards) {
+        Some(ip) => Ok(SocketAddr::new(ip, listen.port())),
         _ => Err(ApiError::Invalid(
             "could not choose an IP address to advertise: say one with --advertise ADDR[:PORT] (or --advertise-addr)".into(),
         )),
     }
+}
+
+/// The source address of the route to `towards`.
+pub(super) fn route_source(towards: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr =
+        if towards.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    // Connecting a UDP socket sends nothing: it asks the kernel for the route's source address.
+    let found = UdpSocket::bind((any, 0)).and_then(|s| s.connect(towards).and_then(|()| s.local_addr()));
+    found.ok().map(|addr| addr.ip()).filter(|ip| !ip.is_unspecified())
+}
+
+/// Whether this host has the address. Returns true if that cannot be determined.
+pub(super) fn is_local(ip: IpAddr) -> bool {
+    // The route lookup is much cheaper than listing interfaces, but misses secondary addresses.
+    ip.is_loopback()
+        || route_source(SocketAddr::new(ip, PORT_DEFAULT)) == Some(ip)
+        || shoal_net::own_addresses().map_or(true, |own| own.contains(&ip))
 }
 
 #[cfg(test)]

@@ -7,8 +7,9 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _, MetricEn
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
-use shoal_core::model::{NodeState, TaskState};
+use shoal_core::model::{NodeCondition, NodeState, TaskState};
 use shoal_core::store::State;
+use shoal_core::task::EngineHealth;
 use shoal_net::mesh::{PortStats, TIMES_US, Times};
 use shoal_net::overlay::PeerStats;
 
@@ -73,6 +74,7 @@ impl Collector for NodeCollector {
         overlay(&mut page, &node)?;
         names(&mut page, &node)?;
         tasks(&mut page, &node)?;
+        engine(&mut page, &node)?;
         gossip(&mut page, &node)?;
         raft(&mut page, &node)?;
         process(&mut page)
@@ -409,11 +411,28 @@ fn raft(page: &mut Page<'_>, node: &Node) -> fmt::Result {
     store(page, &raft.state())
 }
 
+fn engine(page: &mut Page<'_>, node: &Node) -> fmt::Result {
+    let Some(member) = node.member() else { return Ok(()) };
+    let is_up = *member.engine.borrow() == Some(EngineHealth::Healthy);
+    page.gauge("shoal_node_engine_up", "Whether this node's container engine is available", is_up.into())
+}
+
+fn conditions(page: &mut Page<'_>, state: &State) -> fmt::Result {
+    let (name, help) = ("shoal_store_node_conditions", "Nodes that have a condition");
+    let mut encoder = page.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    for condition in NodeCondition::ALL {
+        let nodes = state.nodes().filter(|node| node.status.conditions().contains(&condition)).count();
+        ConstGauge::new(nodes as i64).encode(encoder.encode_family(&[("condition", condition.name())])?)?;
+    }
+    Ok(())
+}
+
 fn store(page: &mut Page<'_>, state: &State) -> fmt::Result {
     let nodes = |wanted| state.nodes().filter(|n| n.status.state == wanted).count() as u64;
     page.gauge("shoal_store_nodes", "Nodes in the cluster's state", state.nodes().len() as u64)?;
     page.gauge("shoal_store_nodes_ready", "Nodes that are ready", nodes(NodeState::Ready))?;
     page.gauge("shoal_store_nodes_down", "Nodes that are down", nodes(NodeState::Down))?;
+    conditions(page, state)?;
     page.gauge("shoal_store_services", "Services", state.services().len() as u64)?;
     page.gauge("shoal_store_tasks", "Tasks, ended ones in the history too", state.tasks().len() as u64)?;
     let of = |wanted: TaskState| state.tasks().filter(|t| t.status.state == wanted).count() as u64;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Deserialize, Serialize};
+use shoal_core::node_address::NodeAddress;
 use shoal_net::RESET_KEY_BYTES;
 use shoal_net::identity::{CA_FILE, CERT_FILE, Credentials, KEY_FILE};
 use shoal_wire::codec;
@@ -21,6 +22,7 @@ use crate::raft::{KeyId, KeyRing, sealed_under};
 const IDENTITY: &str = "identity";
 const NODE: &str = "node.bin";
 const RESET_KEY: &str = "reset.key";
+const ADDRESS: &str = "address.bin";
 const LISTEN: &str = "listen.bin";
 
 /// Files of a data folder. What is written comes to the disk in the order in which it was asked for, and no actor waits in a
@@ -150,6 +152,15 @@ impl Files {
         self.write(LISTEN, codec::encode(&(at_start, moved)).map_err(io::Error::other)?).await
     }
 
+    /// The node's last confirmed address. A missing or damaged file is rewritten after the start.
+    pub(super) async fn address(&self) -> Option<NodeAddress> {
+        codec::decode(&self.read(ADDRESS).await.ok()??).ok()
+    }
+
+    pub(super) async fn save_address(&self, address: &NodeAddress) -> io::Result<()> {
+        self.write(ADDRESS, codec::encode(address).map_err(io::Error::other)?).await
+    }
+
     /// The node's certificate and key, if it has them.
     pub(super) async fn identity(&self) -> io::Result<Option<StoredIdentity>> {
         let name = in_identity(KEY_FILE);
@@ -192,6 +203,7 @@ impl Files {
         for name in [KEY_FILE, CERT_FILE, CA_FILE] {
             self.disk.remove(&in_identity(name)).await?;
         }
+        self.disk.remove(ADDRESS).await?;
         self.disk.remove(LISTEN).await?;
         self.disk.remove(NODE).await
     }

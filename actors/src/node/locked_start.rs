@@ -13,7 +13,7 @@ use super::member::tasks_gone;
 use super::{Node, internal};
 use crate::api::{ApiError, LocalState};
 use crate::raft::{KeyError, KeyId, KeyRing};
-use crate::task_runner::TaskRunnerHandle;
+use crate::task_runner::{TaskRunnerHandle, TaskStore};
 
 /// Unlock keys that are tried within a time. Nobody guesses 256 bits, but each look costs something.
 pub(super) const TRIES: (Duration, usize) = (Duration::from_secs(10), 10);
@@ -108,10 +108,9 @@ impl Node {
         resumed
     }
 
-    /// A locked node leaves: end its tasks, as nobody would do that later.
-    pub(super) async fn end_tasks(&self, node: NodeId) -> Result<(), ApiError> {
+    /// Removes the tasks of a node that will not resume: a clone, or a locked node that leaves.
+    pub(super) async fn end_tasks(&self, node: NodeId, store: Arc<dyn TaskStore>) {
         let controller = (self.0.controller)(node);
-        let store = self.open_tasks().map_err(internal)?;
         let clock = self.0.clock.clone();
         let runner = TaskRunnerHandle::start(controller.clone(), store, clock, self.0.limits);
         let _ = runner.leave().await;
@@ -124,7 +123,6 @@ impl Node {
             tracing::warn!(%error, "networks may be left on this host's engine");
         }
         runner.shutdown().await;
-        Ok(())
     }
 
     /// The id in this node's certificate, which is in the clear while its key is not.

@@ -132,8 +132,15 @@ impl Manager {
         self.scope.spawn(task);
     }
 
-    pub(super) async fn serve(&self, node: NodeId, body: Vec<u8>, tx: FrameSender, rx: FrameReceiver) {
-        serve_session(Some(self.dispatcher.clone()), node, body, tx, rx).await;
+    pub(super) async fn serve(
+        &self,
+        node: NodeId,
+        source: SocketAddr,
+        body: Vec<u8>,
+        tx: FrameSender,
+        rx: FrameReceiver,
+    ) {
+        serve_session(Some(self.dispatcher.clone()), node, source, body, tx, rx).await;
     }
 
     pub(super) fn now(&self) -> Timestamp {
@@ -253,6 +260,11 @@ async fn keep_voters(raft: RaftHandle, clock: Clock, addresses: PeerAddresses, t
         for (id, addr) in &mut voters {
             if let Some(newer) = addresses.proven_addr(*id) {
                 *addr = newer.to_string();
+            } else if let Some(description) =
+                raft.state().node(*id).and_then(|node| node.description.as_ref())
+            {
+                // Raft only knows the address at which the manager joined.
+                addr.clone_from(&description.addr);
             }
         }
         let now = clock();

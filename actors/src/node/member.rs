@@ -3,7 +3,6 @@
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -11,7 +10,7 @@ use shoal_core::figures::{Plot, Point, Subject, fill_gaps};
 use shoal_core::model::{NodeDescription, NodeId, NodeTrust, Role, TaskId, TaskState};
 use shoal_core::node_lifecycle::Wanted;
 use shoal_core::planted::{Bug, is_planted};
-use shoal_core::task::{Controller, image_holders};
+use shoal_core::task::{Controller, EngineHealth, image_holders};
 use shoal_net::gossip::{GossipConfig, Membership};
 use shoal_net::identity::Credentials;
 use shoal_net::relay::relay;
@@ -23,6 +22,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::attached::Attached;
+use super::engine_watch::{describe, keep_described, watch_health};
 use super::folder_lock::FolderLock;
 use super::lifecycle_loop::Orders;
 use super::manager::Manager;
@@ -38,8 +38,6 @@ use crate::mesh::{ClusterController, Mesh, MeshParts};
 use crate::peer_addresses::PeerAddresses;
 use crate::task_runner::{TaskRunnerHandle, TaskStore};
 
-const DESCRIBE_EVERY: Duration = Duration::from_secs(30);
-const DESCRIBE_RETRY: Duration = Duration::from_secs(1);
 const DESCRIBE_FIRST: Duration = Duration::from_secs(2);
 const RENEW_LOOK_EVERY: Duration = Duration::from_secs(30);
 const WRITE_RETRY_MIN: Duration = Duration::from_secs(1);
@@ -76,7 +74,9 @@ pub(super) struct Member {
     installed: Mutex<Installed>,
     /// What the leader is told of this node's certificate.
     trust: watch::Sender<Option<NodeTrust>>,
-    saved: Mutex<Saved>,
+    pub(super) saved: Mutex<Saved>,
+    /// See [`shoal_wire::v1::Instance`].
+    pub(super) instance: u64,
     addr: SocketAddr,
     pub(super) addresses: PeerAddresses,
     pub(super) membership: Arc<dyn Membership>,
@@ -86,7 +86,9 @@ pub(super) struct Member {
     /// None where nothing is measured.
     pub(super) figures: Option<Arc<Figures>>,
     controller: Arc<dyn Controller>,
-    agent: AgentHandle,
+    pub(super) agent: AgentHandle,
+    pub(super) engine: watch::Receiver<Option<EngineHealth>>,
+    pub(super) store: Arc<dyn TaskStore>,
     description: watch::Receiver<NodeDescription>,
     manager: Mutex<Option<Arc<Manager>>>,
     /// What the cluster wants of this node.
@@ -97,20 +99,19 @@ pub(super) struct Member {
     /// Notified when something could not be written to the disk.
     unwritten: Arc<Notify>,
     stop: watch::Sender<bool>,
-    scope: Scope,
+    pub(super) scope: Scope,
 }
 
 impl Member {
     pub(super) async fn start(
         node: &Node,
-        credentials: Credentials,
+        credentials: Arc<Credentials>,
         saved: Saved,
         addr: SocketAddr,
         store: Arc<dyn TaskStore>,
     ) -> Result<Arc<Self>, ApiError> {
         let inner = &node.0;
         let scope = inner.scope.child();
-        let credentials = Arc::new(credentials);
         let identity = *credentials.identity();
         let incarnation = saved.incarnation;
         inner.endpoint.set_credentials(Some(credentials.clone()));
@@ -195,7 +196,10 @@ impl Member {
             }),
             None => controller,
         };
-        let runner = TaskRunnerHandle::start(controller.clone(), store, inner.clock.clone(), inner.limits);
+        let runner =
+            TaskRunnerHandle::start(controller.clone(), store.clone(), inner.clock.clone(), inner.limits);
+        let (publish_health, engine) = watch::channel(None);
+        scope.spawn(watch_health(controller.clone(), runner.clone(), publish_health, inner.time_scale));
         let labels = inner.labels.clone();
         let described = describe(controller.clone(), &base, &labels);
         if let Ok(Some(first)) = tokio::time::timeout(DESCRIBE_FIRST, described).await {
@@ -212,6 +216,7 @@ impl Member {
             description: description.clone(),
             trust: trust_told,
             tells_trust: false,
+            engine: engine.clone(),
             incarnation,
             updates: updates_tx,
             mesh: mesh.clone(),
@@ -236,6 +241,9 @@ impl Member {
             figures: inner.measures.as_ref().map(open_figures),
             controller: controller.clone(),
             agent,
+            engine,
+            store,
+            instance: node.random(|rng| rng.next_u64()),
             description,
             manager: Mutex::default(),
             orders: Arc::default(),
@@ -250,7 +258,6 @@ impl Member {
             member.scope.spawn(Self::watch_attached(Arc::downgrade(&member), controller.clone()));
             member.scope.spawn(Self::keep_attached(Arc::downgrade(&member)));
         }
-        let lacks_engine = Arc::default();
         if let (Some(figures), Some(measures)) = (&member.figures, &inner.measures) {
             let manager = Arc::downgrade(&member);
             let meter = match &measures.source {
@@ -267,7 +274,6 @@ impl Member {
                 name: inner.hostname.clone(),
                 runner: member.runner.clone(),
                 meter,
-                lacks_engine: Arc::clone(&lacks_engine),
                 endpoint: inner.endpoint.clone(),
                 addresses: member.addresses.clone(),
                 clock: inner.clock.clone(),
@@ -275,7 +281,7 @@ impl Member {
             };
             member.scope.spawn(recorder.run());
         }
-        member.scope.spawn(keep_described(controller, base, labels, publish, lacks_engine));
+        member.scope.spawn(keep_described(controller, base, labels, publish));
         member.scope.spawn(Self::follow_updates(Arc::downgrade(&member), updates));
         member.scope.spawn(Self::keep_renewed(Arc::downgrade(&member), inner.clock.clone()));
         member.scope.spawn(Self::keep_written(Arc::downgrade(&member), Arc::clone(&member.unwritten)));
@@ -330,7 +336,7 @@ impl Member {
         }
     }
 
-    async fn save(&self) -> std::io::Result<()> {
+    pub(super) async fn save(&self) -> std::io::Result<()> {
         let saved = self.saved.lock().clone();
         self.node.0.data.save(&saved).await
     }
@@ -435,6 +441,7 @@ impl Member {
                     member.orders.set(Wanted::Nothing);
                     return;
                 }
+                ClusterUpdate::Duplicate(original) => return member.reject_as_duplicate(original),
                 ClusterUpdate::Renew => member.renewal_wanted.notify_one(),
                 ClusterUpdate::Member { role, removed } => {
                     member.node.0.endpoint.set_banned(removed.into_iter().collect());
@@ -597,7 +604,7 @@ impl Member {
         plot: Plot,
     ) -> Result<Vec<Point>, ApiError> {
         let managers = state.nodes().filter(|node| node.manager.is_some() && node.id != self.node_id());
-        let there = managers.filter(|node| node.status.state == shoal_core::model::NodeState::Ready);
+        let there = managers.filter(|node| node.status.is_connected());
         let asked: Vec<_> = there.map(|node| self.history_of(node.id, plot, GAPS_MAX)).collect();
         let mut points = self.own_history(plot).await?;
         for other in futures_util::future::join_all(asked).await.iter().flatten() {
@@ -729,46 +736,5 @@ pub(super) async fn tasks_gone(runner: &TaskRunnerHandle) {
     };
     if tokio::time::timeout(TASKS_STOP_MAX, idle).await.is_err() {
         tracing::warn!("some tasks did not stop in time");
-    }
-}
-
-async fn describe(
-    controller: Arc<dyn Controller>,
-    base: &NodeDescription,
-    labels: &std::collections::BTreeMap<String, String>,
-) -> Option<NodeDescription> {
-    match controller.describe().await {
-        Ok(mut found) => {
-            found.hostname.clone_from(&base.hostname);
-            found.addr.clone_from(&base.addr);
-            found.engine.labels.extend(labels.clone());
-            Some(found)
-        }
-        Err(error) => {
-            tracing::debug!(%error, "the container runtime does not describe itself");
-            None
-        }
-    }
-}
-
-async fn keep_described(
-    controller: Arc<dyn Controller>,
-    base: NodeDescription,
-    labels: std::collections::BTreeMap<String, String>,
-    publish: watch::Sender<NodeDescription>,
-    lacks_engine: Arc<AtomicBool>,
-) {
-    loop {
-        let found = describe(controller.clone(), &base, &labels).await;
-        lacks_engine.store(found.is_none(), Ordering::Relaxed);
-        let wait = if found.is_some() { DESCRIBE_EVERY } else { DESCRIBE_RETRY };
-        if let Some(found) = found {
-            publish.send_if_modified(|known| {
-                let changed = *known != found;
-                *known = found;
-                changed
-            });
-        }
-        tokio::time::sleep(wait).await;
     }
 }

@@ -4,12 +4,15 @@ mod actor_thread;
 mod address;
 mod attached;
 mod collect;
+mod duplicate;
+mod engine_watch;
 mod files;
 mod folder_lock;
 mod lifecycle_loop;
 mod locked_start;
 mod manager;
 mod member;
+mod relocation;
 mod resume;
 mod router;
 
@@ -66,6 +69,7 @@ use lifecycle_loop::SETTLE;
 use locked_start::{Found, LockedStart};
 use manager::{Manager, ManagerParts};
 use member::Member;
+use relocation::Location;
 use resume::Resumption;
 use router::Router;
 
@@ -407,17 +411,25 @@ impl Node {
         }
     }
 
-    async fn start_member(
+    async fn start_new_member(
         &self,
         credentials: Credentials,
         saved: Saved,
+    ) -> Result<Arc<Member>, ApiError> {
+        let location = self.locate(&saved, None)?;
+        self.start_member(location, Arc::new(credentials), saved, self.open_tasks().map_err(internal)?).await
+    }
+
+    async fn start_member(
+        &self,
+        location: Location,
+        credentials: Arc<Credentials>,
+        saved: Saved,
         tasks: Arc<dyn TaskStore>,
     ) -> Result<Arc<Member>, ApiError> {
-        let towards = saved.managers.iter().find_map(|m| m.addr.parse().ok());
-        // A flag of this start wins over the address given at init or join, which may have changed.
-        let advertise = self.0.advertise.clone().or_else(|| saved.advertise.clone());
-        let addr = choose_address(advertise.as_deref(), *self.0.listen.lock(), towards)?;
-        let member = Member::start(self, credentials, saved, addr, tasks).await?;
+        self.0.endpoint.set_gossip_muted(location.moved_from().is_some());
+        let member = Member::start(self, credentials, saved, location.current.advertised, tasks).await?;
+        self.track_address(&member, location);
         *self.0.member.lock() = Some(member.clone());
         self.0.router.set(Some(&member));
         self.set_status(LocalState::Active, "");
@@ -587,7 +599,7 @@ impl Node {
         let managers = vec![shoal_wire::v1::ManagerAddr { node_id, addr: addr.to_string() }];
         let saved = Saved { incarnation: 1, managers, advertise: options.advertise, error: None };
         self.0.data.enter(&saved, &credentials).await.map_err(internal)?;
-        let member = self.start_member(credentials, saved, self.open_tasks().map_err(internal)?).await?;
+        let member = self.start_new_member(credentials, saved).await?;
         let raft = self.open_raft(&member, false).await.map_err(internal)?;
         raft.bootstrap().await.map_err(internal)?;
         let manager = self.start_manager(&member, raft);
@@ -632,7 +644,7 @@ impl Node {
         managers.sort();
         let saved = Saved { incarnation: 1, managers, advertise: options.advertise, error: None };
         self.0.data.enter(&saved, &credentials).await.map_err(internal)?;
-        let member = self.start_member(credentials, saved, self.open_tasks().map_err(internal)?).await?;
+        let member = self.start_new_member(credentials, saved).await?;
         if joined.role != Role::Manager {
             return Ok((member, None));
         }
@@ -728,6 +740,16 @@ impl NodeApi for Node {
         self.on_actor_thread(async move { node.unlock_here(key).await }).await
     }
 
+    async fn set_managers(&self, remotes: Vec<String>) -> Result<Vec<(NodeId, SocketAddr)>, ApiError> {
+        let (node, addrs) = (self.clone(), relocation::resolve_all(remotes).await?);
+        self.0.resumption.has_room()?;
+        self.on_actor_thread(async move {
+            let _guard = node.0.lifecycle.lock().await;
+            node.need_member()?.set_manager_addresses(&addrs).await
+        })
+        .await
+    }
+
     fn state(&self) -> Result<State, ApiError> {
         Ok(self.need_manager()?.raft.state())
     }
@@ -799,8 +821,7 @@ impl NodeApi for Node {
         // The leader has found out who is up. Without one, gossip is the best that there is.
         if manager.raft.leadership().borrow().leader.is_some() {
             let state = manager.raft.state();
-            let is_up =
-                |id: &NodeId| state.node(*id).is_some_and(|node| node.status.state == NodeState::Ready);
+            let is_up = |id: &NodeId| state.node(*id).is_some_and(|node| node.status.is_connected());
             return voters.into_keys().filter(is_up).collect();
         }
         let view = member.membership.view();
@@ -877,7 +898,7 @@ impl Node {
         if self.0.locked_start.lock().is_some()
             && let Some(id) = self.certified_id().await
         {
-            self.end_tasks(id).await?;
+            self.end_tasks(id, self.open_tasks().map_err(internal)?).await;
         }
         self.0.endpoint.set_credentials(None);
         self.wipe().await.map_err(internal)?;

@@ -2,6 +2,7 @@
 
 use parking_lot::Mutex;
 use std::error::Error;
+use std::sync::Arc;
 
 use shoal_core::model::Role;
 use tokio::sync::{Notify, OwnedMutexGuard};
@@ -9,9 +10,11 @@ use tokio::sync::{Notify, OwnedMutexGuard};
 use super::files::Saved;
 use super::lifecycle_loop::SETTLE;
 use super::locked_start::Opened;
+use super::relocation::Location;
 use super::{Node, internal};
 use crate::api::ApiError;
 use crate::disk::{is_full, with_room};
+use crate::task_runner::TaskStore;
 
 /// How far a resumption is that has to wait.
 #[derive(Debug, Default)]
@@ -85,14 +88,36 @@ impl Node {
     async fn resume(
         self,
         _guard: OwnedMutexGuard<()>,
-        Opened { credentials, keys, own_key }: Opened,
-        mut saved: Saved,
+        opened: Opened,
+        saved: Saved,
         force_new_cluster: bool,
     ) -> Result<(), ApiError> {
+        let tasks = self.with_room(|| std::future::ready(self.open_tasks())).await?;
+        let location = self.locate(&saved, self.0.data.address().await)?;
+        self.resume_at(location, opened, saved, tasks, force_new_cluster).await
+    }
+
+    /// The caller holds the lifecycle lock.
+    pub(super) async fn resume_at(
+        &self,
+        location: Location,
+        Opened { credentials, keys, own_key }: Opened,
+        mut saved: Saved,
+        tasks: Arc<dyn TaskStore>,
+        force_new_cluster: bool,
+    ) -> Result<(), ApiError> {
+        let (id, credentials) = (credentials.identity().node_id, Arc::new(credentials));
+        if let Some(old) = location.moved_from()
+            && self.is_running_at(&credentials, old).await
+        {
+            return self.disable_duplicate(id, old, saved, tasks).await;
+        }
+        if let Some(own) = saved.managers.iter_mut().find(|manager| manager.node_id == id) {
+            own.addr = location.current.advertised.to_string();
+        }
         saved.incarnation += 1;
         self.with_room(|| self.0.data.save(&saved)).await?;
-        let tasks = self.with_room(|| std::future::ready(self.open_tasks())).await?;
-        let member = self.start_member(credentials, saved, tasks).await?;
+        let member = self.start_member(location, credentials, saved, tasks).await?;
         member.lock.found(keys, own_key);
         if member.identity().role == Role::Manager {
             let raft = self.with_room(|| self.open_raft(&member, force_new_cluster)).await?;

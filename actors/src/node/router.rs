@@ -90,6 +90,10 @@ impl Handler for Router {
                     let proof = proof.ok_or_else(|| refuse("this node is no member"))?;
                     codec::encode(&proof).map_err(|error| refuse(error.to_string()))
                 }
+                (Kind::Instance, _) => {
+                    let member = member.ok_or_else(|| refuse("this node is not part of a cluster"))?;
+                    codec::encode(&member.instance()).map_err(|error| refuse(error.to_string()))
+                }
                 (Kind::Stopping, _) => {
                     let (manager, identity) = asked(manager, &from)?;
                     manager.stops(identity.node_id);
@@ -186,8 +190,8 @@ impl Handler for Router {
                 return;
             }
             match member.and_then(|m| m.manager()) {
-                Some(manager) => manager.serve(identity.node_id, body, tx, rx).await,
-                None => serve_session(None, identity.node_id, body, tx, rx).await,
+                Some(manager) => manager.serve(identity.node_id, from.addr, body, tx, rx).await,
+                None => serve_session(None, identity.node_id, from.addr, body, tx, rx).await,
             }
         })
     }

@@ -26,7 +26,7 @@ use super::{Clock, Limits, StoredTask, TaskStore};
 pub(super) struct Entry {
     pub(super) task: Arc<Task>,
     pub(super) local: Local,
-    step: Option<Step>,
+    pub(super) step: Option<Step>,
     timer: Option<SpawnHandle>,
     /// From the records, and not looked at since.
     restored: bool,
@@ -74,7 +74,7 @@ impl TaskRunner {
         }
     }
 
-    fn now(&self) -> Timestamp {
+    pub(super) fn now(&self) -> Timestamp {
         (self.clock)()
     }
 
@@ -185,7 +185,7 @@ impl TaskRunner {
             Some(Step::begin((action, drain_max), self.steps, task, controller, &self.gates, ctx.address()));
     }
 
-    fn observe(&mut self, id: TaskId, status: TaskStatus, ctx: &mut Context<Self>) {
+    pub(super) fn observe(&mut self, id: TaskId, status: TaskStatus, ctx: &mut Context<Self>) {
         let Some(entry) = self.tasks.get_mut(&id) else { return };
         let (before, after) = (entry.local.status.state, status.state);
         assert!(after >= before, "task {id} moved back from {before:?} to {after:?}");

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use actix::{Actor, Addr};
 use shoal_core::model::{Task, TaskId};
-use shoal_core::task::Controller;
+use shoal_core::task::{Controller, Outage};
 
 use super::actor::TaskRunner;
 use super::messages::{ChangeAssignments, Leave, Running, RunningTask, SetComplete, Shutdown};
+use super::outage::EngineUnavailable;
 use super::outbox::Outbox;
 use super::{Clock, Limits, Reports, Stats, TaskStore};
 
@@ -82,6 +83,14 @@ impl TaskRunnerHandle {
     /// If the runner has stopped.
     pub async fn running(&self) -> Result<Vec<RunningTask>, RunnerStopped> {
         self.addr.send(Running).await.map_err(|_| RunnerStopped)
+    }
+
+    /// Ends the tasks that have exited or cannot start during an engine outage.
+    ///
+    /// # Errors
+    /// If the runner has stopped.
+    pub async fn engine_unavailable(&self, outage: Outage) -> Result<(), RunnerStopped> {
+        self.addr.send(EngineUnavailable(outage)).await.map_err(|_| RunnerStopped)
     }
 
     /// Statuses for a new session: begins with all that were never acknowledged.

@@ -8,6 +8,7 @@ mod actor;
 mod handle;
 mod limits;
 mod messages;
+mod outage;
 mod outbox;
 mod records;
 mod redb_store;

@@ -56,7 +56,7 @@ pub(crate) fn table(nodes: &[Value], own: &str) -> String {
         vec![
             format!("{}{}", id.chars().take(12).collect::<String>(), if id == own { " *" } else { "" }),
             text(node, "/Description/Hostname").to_owned(),
-            text(node, "/Status/State").to_owned(),
+            status(node),
             text(node, "/Spec/Availability").to_owned(),
             manager.to_owned(),
             text(node, "/Status/Addr").to_owned(),
@@ -65,6 +65,14 @@ pub(crate) fn table(nodes: &[Value], own: &str) -> String {
     };
     let rows: Vec<_> = nodes.iter().map(row).collect();
     output::table(&["ID", "HOSTNAME", "STATUS", "AVAILABILITY", "MANAGER", "ADDRESS", "ENGINE"], &rows)
+}
+
+/// The state, followed by the conditions if there are any.
+fn status(node: &Value) -> String {
+    let conditions = node.pointer("/Status/Conditions").map(items).unwrap_or_default();
+    let names: Vec<_> = conditions.iter().map(|condition| text(condition, "/Type")).collect();
+    let state = text(node, "/Status/State");
+    if names.is_empty() { state.to_owned() } else { format!("{state} ({})", names.join(", ")) }
 }
 
 /// A node by id, name, or `self`, which the API knows only as the id that it tells.

@@ -18,6 +18,17 @@ pub(crate) async fn run(client: &Client, verb: SwarmVerb) -> Outcome {
         SwarmVerb::JoinToken { role, rotate, quiet, format } => {
             join_token(client, role, rotate, quiet, format).await
         }
+        SwarmVerb::SetManagers { remotes } => {
+            let found = client.post("/shoal/v1/managers", &json!({ "RemoteAddrs": remotes })).await?;
+            for manager in output::items(&found) {
+                output::print(&format!(
+                    "Manager {} is at {}.",
+                    text(manager, "/NodeID"),
+                    text(manager, "/Addr")
+                ));
+            }
+            Ok(())
+        }
         SwarmVerb::Leave { force } => {
             client.post(&format!("/swarm/leave?force={force}"), &Value::Null).await?;
             output::print("This node has left the cluster.");

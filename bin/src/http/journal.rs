@@ -262,6 +262,12 @@ fn node_attributes(old: Option<&Node>, new: Option<&Node>) -> Attributes {
     let state = |node: &Node| docker_names::node_state(node.status.state).to_owned();
     let availability = |node: &Node| docker_names::availability(node.spec.availability);
     differ(&mut attributes, "state", old.map(state), state(new));
+    let conditions =
+        |node: &Node| node.status.conditions().iter().map(|it| it.name()).collect::<Vec<_>>().join(",");
+    differ(&mut attributes, "conditions", old.map(conditions), conditions(new));
+    if attributes.contains_key("conditions.new") && new.status.is_degraded() {
+        attributes.insert("message".to_owned(), new.status.message.clone());
+    }
     differ(&mut attributes, "availability", old.map(availability), availability(new));
     differ(&mut attributes, "role", old.map(|n| n.role.to_string()), new.role.to_string());
     differ(&mut attributes, "desired-role", old.map(|n| n.spec.role.to_string()), new.spec.role.to_string());

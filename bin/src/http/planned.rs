@@ -77,6 +77,10 @@ impl NodeApi for PlannedCluster {
         not_planned()
     }
 
+    async fn set_managers(&self, _: Vec<String>) -> Result<Vec<(NodeId, std::net::SocketAddr)>, ApiError> {
+        not_planned()
+    }
+
     async fn unlock(&self, _: UnlockKey) -> Result<(), ApiError> {
         not_planned()
     }

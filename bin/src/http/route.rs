@@ -194,6 +194,7 @@ async fn call(
         (&Method::POST, ["swarm", "update"]) => swarm::update(context, &query, &bytes).await,
         (&Method::GET, ["swarm", "unlockkey"]) => swarm::unlock_key(context).await,
         (&Method::POST, ["swarm", "unlock"]) => swarm::unlock(context, &bytes).await,
+        (&Method::POST, ["shoal", "v1", "managers"]) => swarm::set_managers(context, &bytes).await,
 
         (&Method::GET, ["nodes"]) => nodes::list(context, &query).await,
         (&Method::GET, ["nodes", id]) => nodes::inspect(context, id).await,

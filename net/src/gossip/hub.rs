@@ -176,6 +176,9 @@ impl Hub {
     }
 
     pub(super) fn send(self: &Arc<Self>, to: SocketAddr, message: Bytes) {
+        if self.inner.gossip_muted.load(Ordering::Relaxed) {
+            return;
+        }
         let to = canonical(to);
         let mut links = self.links();
         let link = links.entry(to).or_default();

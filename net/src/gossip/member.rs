@@ -247,6 +247,11 @@ impl Membership for Gossip {
         self.view.lock().clone()
     }
 
+    fn contact(&self, addr: SocketAddr) {
+        // Fails only once gossip has stopped.
+        let _ = self.handle.gossip(addr);
+    }
+
     fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move { self.handle.abort() })
     }

@@ -65,5 +65,7 @@ pub trait Membership: Send + Sync + 'static {
     /// All known nodes by id, this one too, and dead ones for a day unless they are removed from the cluster. The same slice as
     /// long as nothing changes.
     fn view(&self) -> View;
+    /// Starts a gossip exchange with an address that may not be in the view.
+    fn contact(&self, _addr: SocketAddr) {}
     fn shutdown(&self) -> BoxFuture<'_, ()>;
 }

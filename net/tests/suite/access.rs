@@ -51,6 +51,7 @@ fn may(role: Role, kind: Kind) -> bool {
         | Kind::Figures
         | Kind::Wake
         | Kind::Probe
+        | Kind::Instance
         | Kind::Gossip
         | Kind::Connect
         | Kind::Packets => true,
@@ -151,7 +152,13 @@ pub async fn only_managers_answer_what_managers_are_asked(ground: Arc<dyn Ground
                 let result = send(&caller, &to, *kind).await;
                 let between_nodes = matches!(
                     kind,
-                    Kind::Gossip | Kind::Probe | Kind::Connect | Kind::Packets | Kind::Engine | Kind::History
+                    Kind::Gossip
+                        | Kind::Probe
+                        | Kind::Instance
+                        | Kind::Connect
+                        | Kind::Packets
+                        | Kind::Engine
+                        | Kind::History
                 );
                 let is_fine = between_nodes && (to.node_id.is_some() || kind.protocol() == Protocol::Gossip);
                 assert_eq!(result.is_ok(), is_fine, "{role} asks a worker {kind:?}: {result:?}");

@@ -121,6 +121,8 @@ kinds! {
     Gossip = 64 in Gossip,
     /// v1::LifeQuestion → v1::NodeSignature.
     Probe = 65 in Gossip,
+    /// () → v1::Instance. Detects cloned nodes.
+    Instance = 70 in Gossip,
     /// A stream: v1::ConnectRequest, answered by one of v1::connect_answer, then the connection's own bytes both ways.
     Connect = 80 in Mesh,
     /// A stream that managers alone open: HTTP to the callee's container engine, and back.

@@ -414,7 +414,6 @@ fn figures() -> NodeFigures {
         tasks: vec![(TaskId::from_u128(7), sample)],
         traffic: vec![("web".into(), sample)],
         trends: vec![trend],
-        lacks_engine: true,
     }
 }
 
@@ -566,6 +565,9 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("beat", bytes(&FromNode::Beat(8))),
         ("reports", bytes(&reports)),
         ("described", bytes(&FromNode::Described(description()))),
+        ("engine health", bytes(&FromNode::Engine(shoal_core::task::EngineHealth::Hung))),
+        ("duplicate", bytes(&SessionReply::Duplicate(([10, 0, 0, 2], 2377).into()))),
+        ("instance", bytes(&Instance { id: 7, has_session: true })),
         ("leaving", bytes(&FromNode::Leaving)),
         ("state 2", bytes(&state())),
         ("routes complete", bytes(&Routes::Complete(vec![Arc::new(route())]))),

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -17,7 +17,7 @@ use shoal_net::identity::{Credentials, NodeKey};
 use shoal_net::task_scope::Scope;
 use shoal_net::{
     Caller, Endpoint, EndpointConfig, FrameReceiver, FrameSender, Handler, Identity, Kind, Peer, Refusal,
-    Wire,
+    Wire, life_proof,
 };
 use shoal_wire::codec;
 use shoal_wire::v1::{Extent, FromNode, SessionReply, SessionRequest, TaskReport, TaskUpdate, ToNode};
@@ -32,12 +32,14 @@ const RETRY: Duration = Duration::from_millis(200);
 const START: Duration = Duration::from_millis(300);
 const REPORTS_MAX: usize = 1_000;
 
-/// Refuses every request: nobody calls a worker.
-pub(crate) struct RefuseAll;
+/// Responds to reachability probes, without which a node is not ready.
+#[derive(Default)]
+pub(crate) struct ProbeResponder(OnceLock<Arc<Credentials>>);
 
-impl Handler for RefuseAll {
-    fn call(&self, _: Caller, _: Kind, _: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Refusal>> {
-        Box::pin(std::future::ready(Err(Refusal::new("a light node answers nothing"))))
+impl Handler for ProbeResponder {
+    fn call(&self, _: Caller, _: Kind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Refusal>> {
+        let respond = || codec::encode(&life_proof::sign(self.0.get()?, body.first_chunk()?)?).ok();
+        Box::pin(std::future::ready(respond().ok_or_else(|| Refusal::new("expected a probe"))))
     }
 
     fn stream(
@@ -104,7 +106,9 @@ impl StubNode {
         let scope = Scope::new();
         let wire = Wire::Other(config.links.bind(address(number), clock()));
         let signed = (config.cluster, config.authority, Role::Worker);
-        let endpoint = endpoint(wire, signed, id, &scope, Arc::new(RefuseAll))?;
+        let responder = Arc::new(ProbeResponder::default());
+        let endpoint = endpoint(wire, signed, id, &scope, responder.clone())?;
+        let _ = responder.0.set(endpoint.credentials().context("missing certificate")?);
         scope.spawn(live(endpoint, number, config.managers.to_vec()));
         Ok(Self { number, id, scope })
     }

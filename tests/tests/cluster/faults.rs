@@ -219,7 +219,7 @@ fn engine_killed(lab: &mut Lab, peer: Peer) -> Result<()> {
     let observer = Observer::start(cluster.lab);
     observer.expect("web", 10);
     cluster.lab.kill_engine(4)?;
-    thread::sleep(Duration::from_secs(5));
+    cluster.await_state(1, 4, "disconnected", START_MAX)?;
     // The node rides it out: it answers, and says what it cannot do.
     ensure!(cluster.lab.host(4).has_node(), "no node on h4");
     let ping = cluster.api(4).call("GET", "/info", None);
@@ -239,7 +239,7 @@ fn engine_killed(lab: &mut Lab, peer: Peer) -> Result<()> {
 fn await_engine_told(cluster: &Cluster<'_>, is_told: bool) -> Result<()> {
     let look = || {
         let top = cluster.shoal(1, &["top", "--once"])?;
-        wait::seen(top.contains("h4 has a container engine") == is_told, || top)
+        wait::seen(top.contains("h4 is not ready") == is_told, || top)
     };
     wait::until("what is said of the engine", START_MAX, Duration::from_secs(1), look).map(drop)
 }

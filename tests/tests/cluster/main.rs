@@ -6,6 +6,7 @@
 mod authority;
 mod away;
 mod clients;
+mod conditions;
 mod disks;
 mod drain;
 mod engines;
@@ -82,6 +83,7 @@ fn main() -> ExitCode {
         restarts::SCENARIOS,
         authority::SCENARIOS,
         members::SCENARIOS,
+        conditions::SCENARIOS,
         health::SCENARIOS,
         ports::SCENARIOS,
         package::SCENARIOS,

@@ -91,7 +91,8 @@ impl Leader {
     /// Open a session with this description, in place of the one before.
     pub fn open(&mut self, description: NodeDescription) {
         self.sessions += 1;
-        let (session, hello) = (SessionId(self.sessions), Hello { incarnation: self.sessions, description });
+        let (session, hello) =
+            (SessionId(self.sessions), Hello { incarnation: self.sessions, description, ..Hello::default() });
         self.dispatcher
             .open(&self.state, BROKEN_IN, session, hello, self.now)
             .expect("members may always open a session");

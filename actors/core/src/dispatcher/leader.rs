@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::conditions::recorded_health;
 use super::descriptions::Descriptions;
 use super::pending::{Acknowledgement, Pending};
+use super::reachability::Reachability;
 use super::renewals::Renewals;
 use super::session::Session;
 use super::{
@@ -14,9 +16,10 @@ use super::{
 use crate::dirty_set::DirtySet;
 use crate::liveness::{Detector, DetectorConfig, Probes};
 use crate::mesh::RouteTable;
-use crate::model::{NetworkId, Node, NodeId, NodeState, TaskId, Timestamp};
+use crate::model::{NetworkId, Node, NodeCondition, NodeId, NodeState, NodeStatus, TaskId, Timestamp};
 use crate::planted::{Bug, is_planted};
 use crate::store::{Command, State};
+use crate::task::EngineHealth;
 use crate::time_scale::TimeScale;
 
 /// How often [`Dispatcher::tick`] is to be called.
@@ -60,7 +63,7 @@ pub struct Dispatcher {
     /// Whether a batch is on its way: the next one gathers meanwhile.
     pub(super) committing: bool,
     /// States of nodes that are on their way, so that they are not proposed twice.
-    pub(super) pending_states: BTreeMap<NodeId, NodeState>,
+    pub(super) pending_states: BTreeMap<NodeId, NodeStatus>,
     pub(super) outputs: Vec<Output>,
 }
 
@@ -138,7 +141,7 @@ impl Dispatcher {
     /// connection was lost. Once the node has its answer, [`Dispatcher::begin`] follows.
     ///
     /// # Errors
-    /// The node is not a member, or a later start of it has a session.
+    /// The node is not a member, or another host or a later start of the node has a session.
     pub fn open(
         &mut self,
         state: &State,
@@ -151,16 +154,41 @@ impl Dispatcher {
             return Err(SessionError::Removed(node));
         }
         let member = state.node(node).ok_or(SessionError::Unknown(node))?;
-        let Hello { incarnation, description } = hello;
+        self.check_duplicate(node, &hello, now)?;
+        let Hello { incarnation, description, source, reports_engine } = hello;
         let newer = self.sessions.get(&node).filter(|open| open.incarnation > incarnation);
         if let Some(newer) = newer.filter(|_| !is_planted(Bug::OldLifeWins)) {
             return Err(SessionError::Stale { node, known: newer.incarnation, offered: incarnation });
         }
         self.detector.opened(node, now);
+        // Conditions outlive sessions and leaders: only a new result clears them.
+        let known = self.status(state, node).unwrap_or(&member.status);
+        let conditions = known.conditions();
+        let has_responded = !description.engine.version.is_empty();
+        let engine = if reports_engine {
+            recorded_health(&conditions).or_else(|| has_responded.then_some(EngineHealth::Healthy))
+        } else {
+            Some(EngineHealth::Healthy)
+        };
+        let is_reachable =
+            (known.state != NodeState::Unknown).then(|| !conditions.contains(&NodeCondition::Unreachable));
+        let opened = Session {
+            id: session,
+            incarnation,
+            sent: AssignmentSet::new(node),
+            spoke_at: now,
+            addr: description.addr.clone(),
+            source,
+            contenders: BTreeMap::new(),
+            engine,
+            reachability: Reachability::new(is_reachable, now),
+        };
+        self.sessions.insert(node, opened);
         self.descriptions.add(node, description);
-        self.set_state(node, member.status.state, NodeState::Ready, "session open", now);
-        let sent = AssignmentSet::new(node);
-        self.sessions.insert(node, Session { id: session, incarnation, sent, spoke_at: now });
+        self.update_status(state, node, now);
+        if is_reachable.is_none() {
+            self.check_reachability(state, now);
+        }
         Ok(())
     }
 
@@ -201,10 +229,17 @@ impl Dispatcher {
         self.detector.heard(node, now);
         match incoming {
             Incoming::Heartbeat(number) => {
-                self.is_ready(state, node, now);
+                self.update_status(state, node, now);
                 self.send(node, Message::Heartbeat(number));
             }
-            Incoming::Described(description) => self.descriptions.add(node, description),
+            Incoming::Described(description) => {
+                open.addr.clone_from(&description.addr);
+                self.descriptions.add(node, description);
+            }
+            Incoming::Engine(health) => {
+                open.engine = Some(health);
+                self.update_status(state, node, now);
+            }
             Incoming::Reports { number, reports } => {
                 if self.pending.reports.len() + reports.len() > REPORTS_WAITING_MAX {
                     return Err(ReportsOverflow);
@@ -228,6 +263,12 @@ impl Dispatcher {
             }
             Incoming::Probed { number, node: about, answers } => {
                 self.probes.answered(node, number, about, answers);
+                if let Some(probed) = self.sessions.get_mut(&about) {
+                    probed.reachability.record(node, number, answers);
+                }
+                if self.detector.hears(about, now) {
+                    self.update_status(state, about, now);
+                }
             }
             Incoming::Trust(trust) => self.renewals.take(node, trust),
             Incoming::Leaving => self.end(node),
@@ -241,14 +282,7 @@ impl Dispatcher {
         let speaks = |session: &Session| now.since(session.spoke_at) < self.time_scale.of(SPEAKS_WITHIN);
         if self.sessions.get(&node).is_some_and(speaks) {
             self.detector.heard(node, last);
-            self.is_ready(state, node, now);
-        }
-    }
-
-    /// A node that was taken for unreachable is there again.
-    fn is_ready(&mut self, state: &State, node: NodeId, now: Timestamp) {
-        if let Some(known) = state.node(node) {
-            self.set_state(node, known.status.state, NodeState::Ready, "", now);
+            self.update_status(state, node, now);
         }
     }
 
@@ -277,7 +311,7 @@ impl Dispatcher {
     /// new sessions.
     pub fn committed(&mut self, state: &State, batch: &Batch, is_committed: bool) {
         self.committing = false;
-        self.pending_states.clear();
+        self.pending_states.retain(|node, _| self.pending.states.contains_key(node));
         for Acknowledgement { node, session, number } in &batch.acknowledgements {
             if !self.is_open(*node, *session) {
                 continue;

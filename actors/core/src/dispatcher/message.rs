@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::Assignments;
 use crate::mesh::Routes;
 use crate::model::{NetworkId, NodeDescription, NodeId, NodeTrust, Role, TaskId, TaskStatus};
+use crate::task::EngineHealth;
 
 /// Who manages the cluster, and who is a member no longer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -80,6 +81,8 @@ pub enum Incoming {
         node: NodeId,
         answers: bool,
     },
+    /// The health of its container engine.
+    Engine(EngineHealth),
     /// It stops. Its tasks stay.
     Leaving,
     /// Its host has nothing of these removed networks.

@@ -6,15 +6,20 @@ mod assignments;
 #[cfg(any(test, fuzzing))]
 pub mod broken_in;
 mod changes;
+mod conditions;
 mod descriptions;
+mod duplicates;
 mod leader;
 mod message;
 mod node_status;
 mod pending;
+mod reachability;
 mod renewals;
 mod reports;
 mod session;
 
+#[cfg(test)]
+mod condition_tests;
 #[cfg(test)]
 mod tests;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{Dispatcher, Message};
 use crate::liveness::{DetectorConfig, Probe, Verdict, VerdictReason};
 use crate::model::{NodeId, NodeState, NodeStatus, Timestamp};
-use crate::store::{State, Write};
+use crate::store::State;
 
 /// A node that was found down or disconnected.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,6 +34,7 @@ impl Dispatcher {
     ) -> Vec<Declared> {
         self.detector.on_tick(now, late);
         self.probe(state, now);
+        self.check_reachability(state, now);
         for node in self.renewals.due(state, |node| self.sessions.contains_key(&node), now) {
             self.send(node, Message::Renew);
         }
@@ -50,30 +51,14 @@ impl Dispatcher {
             if wanted == NodeState::Down {
                 self.end(node);
             }
-            let is_new = self.set_state(node, known.status.state, wanted, &reason.to_string(), now);
+            let conditions = self.status(state, node).map(NodeStatus::conditions).unwrap_or_default();
+            let status = NodeStatus::with_conditions(wanted, &reason.to_string(), &conditions, now);
+            let is_new = self.set_status(state, node, status);
             if is_new && known.status.state != wanted {
                 declared.push(Declared { node, state: wanted, reason });
             }
         }
         declared
-    }
-
-    /// Write down what a node is, unless that is on its way already. Returns whether it is new.
-    pub(super) fn set_state(
-        &mut self,
-        node: NodeId,
-        known: NodeState,
-        wanted: NodeState,
-        message: &str,
-        at: Timestamp,
-    ) -> bool {
-        if self.pending_states.get(&node).copied().unwrap_or(known) == wanted {
-            return false;
-        }
-        self.pending_states.insert(node, wanted);
-        let status = NodeStatus { state: wanted, message: message.to_owned(), since: at };
-        self.pending.states.entry(node).or_default().push(Write::NodeStatus(node, status));
-        true
     }
 
     /// Have others look for the nodes that this leader does not hear, and give the detector what they found.

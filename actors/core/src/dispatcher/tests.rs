@@ -217,7 +217,7 @@ mod sessions {
     const SECOND: SessionId = SessionId(2);
 
     fn hello(incarnation: u64) -> Hello {
-        Hello { incarnation, description: NodeDescription::default() }
+        Hello { incarnation, description: NodeDescription::default(), ..Hello::default() }
     }
 
     fn dispatcher(state: &State) -> Dispatcher {

@@ -40,8 +40,6 @@ pub struct NodeFigures {
     pub traffic: Vec<(String, Sample)>,
     /// What its history says of itself and its tasks.
     pub trends: Vec<Trend>,
-    /// Whether its container engine did not answer when it was last asked.
-    pub lacks_engine: bool,
 }
 
 impl NodeFigures {
@@ -175,12 +173,6 @@ impl Board {
         self.nodes.get(&id).map(|(_, figures)| &figures.node)
     }
 
-    /// Whether a node says that its container engine does not answer.
-    #[must_use]
-    pub fn lacks_engine(&self, id: NodeId) -> bool {
-        self.nodes.get(&id).is_some_and(|(_, figures)| figures.lacks_engine)
-    }
-
     /// Figures of tasks, by what their own nodes say, with the time at which they came.
     pub fn tasks<'a>(&'a self, state: &'a State) -> impl Iterator<Item = (&'a Task, Timestamp, &'a Sample)> {
         self.nodes.iter().flat_map(move |(node, (at, figures))| {
@@ -205,7 +197,7 @@ impl Board {
     /// Whether every node that is there tells what it does. If not, there may be more clients than are counted.
     #[must_use]
     pub fn is_whole(&self, state: &State, now: Timestamp) -> bool {
-        let mut there = state.nodes().filter(|node| node.status.state == NodeState::Ready);
+        let mut there = state.nodes().filter(|node| node.status.is_connected());
         there.all(|node| self.nodes.get(&node.id).is_some_and(|(at, _)| now.since(*at) < CLIENTS_KEPT))
     }
 

@@ -52,6 +52,12 @@ pub struct Probes {
 }
 
 impl Probes {
+    /// Reserves a probe number for use outside the failure detector.
+    pub const fn next_number(&mut self) -> u64 {
+        self.last += 1;
+        self.last
+    }
+
     /// The next question about a node, if it is time for one. Each asks other nodes, so that one that cannot answer matters once.
     pub fn ask(
         &mut self,

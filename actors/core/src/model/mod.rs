@@ -23,6 +23,7 @@ mod time;
 mod unlock_key;
 mod update;
 
+mod condition;
 pub mod constraint;
 pub mod limits;
 
@@ -30,6 +31,7 @@ pub use attachment::Attachment;
 pub use bundle::{BundleError, Bundling, TaskBundle};
 pub use change::{Author, CHANGES_MAX, CLUSTER_CHANGES_MAX, Change, ChangeLog, NOTE_BYTES_MAX, Note, Rule};
 pub use cluster::{CaSpec, Cluster, ClusterSpec, DispatcherSpec, JoinTokens, RaftSpec, RootCa, Secret};
+pub use condition::NodeCondition;
 pub use content::{Content, ContentKind, ContentSpec};
 pub use host_access::{ALLOW_LABEL, Device, Gpus, HostAccess, HostAccessError, LABEL_PREFIX};
 pub use ids::{

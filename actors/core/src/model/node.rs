@@ -44,9 +44,9 @@ pub enum NodeState {
     Unknown,
     /// Nobody hears it.
     Down,
-    /// Its session is alive.
+    /// Its session is alive, and it can run tasks and receive traffic.
     Ready,
-    /// The leader does not hear it, others do: its tasks stay.
+    /// It is cut off from the leader, or has a [condition](super::NodeCondition). Its tasks stay.
     Disconnected,
 }
 

@@ -132,6 +132,9 @@ impl NodeTable {
 }
 
 fn not_ready(node: &Node) -> Option<String> {
+    if node.status.is_degraded() {
+        return Some(format!("is not ready: {}", node.status.message));
+    }
     let state = match node.status.state {
         NodeState::Unknown => Some("has not been heard of yet"),
         NodeState::Down => Some("is down"),

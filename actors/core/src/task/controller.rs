@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use super::TaskFile;
 use super::standalone::StandaloneContainers;
+use super::{EngineProbe, TaskFile};
 use crate::model::{ContainerFault, ContainerStatus, NetworkId, NodeDescription, Task, TaskId};
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -110,6 +110,16 @@ pub trait Controller: Send + Sync + 'static {
     /// Wait until the container ends. With a health check it also returns, as a failed exit, once unhealthy:
     /// then with an error text, and the container may still run.
     fn wait(&self, task: TaskId) -> BoxFuture<'_, Result<ExitStatus, ControllerError>>;
+
+    /// Checks whether the engine responds. Does not return while the engine hangs.
+    fn probe(&self) -> BoxFuture<'_, EngineProbe> {
+        Box::pin(std::future::ready(EngineProbe::Responded))
+    }
+
+    /// Returns those of the container IDs that certainly have no process, without using the engine.
+    fn without_process(&self, _containers: BTreeSet<String>) -> BoxFuture<'_, BTreeSet<String>> {
+        Box::pin(std::future::ready(BTreeSet::new()))
+    }
 
     /// Whether tasks have traffic that must end before they are stopped.
     fn drains(&self) -> bool {

@@ -207,13 +207,13 @@ pub fn reworded(local: &Local, now: Timestamp) -> Option<TaskStatus> {
 /// Why an unhealthy task is stopped, and has failed, where its health check said nothing.
 const UNHEALTHY: &str = "unhealthy container";
 
-fn moved(local: &Local, now: Timestamp, state: TaskState) -> TaskStatus {
+pub(super) fn moved(local: &Local, now: Timestamp, state: TaskState) -> TaskStatus {
     debug_assert!(state > local.status.state, "{state:?} after {:?}", local.status.state);
     let message = message(state).to_string();
     TaskStatus { state, at: now, message, error: String::new(), container: local.status.container.clone() }
 }
 
-fn failed(local: &Local, now: Timestamp, error: &str) -> TaskStatus {
+pub(super) fn failed(local: &Local, now: Timestamp, error: &str) -> TaskStatus {
     let early = local.status.state < TaskState::Starting;
     let state = if early { TaskState::Rejected } else { TaskState::Failed };
     TaskStatus { error: clip(error), ..moved(local, now, state) }

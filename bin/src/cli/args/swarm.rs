@@ -28,6 +28,12 @@ pub enum SwarmVerb {
         #[arg(long, value_enum, default_value_t)]
         format: Format,
     },
+    /// Give this node the new addresses of managers that have moved.
+    SetManagers {
+        /// Manager addresses.
+        #[arg(required = true, value_name = "HOST[:PORT]")]
+        remotes: Vec<String>,
+    },
     /// Leave the cluster.
     Leave {
         /// Leave though the cluster may lose its quorum or its last manager by it.

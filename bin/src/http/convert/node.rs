@@ -3,7 +3,7 @@ use std::net::SocketAddr;
 use shoal_core::figures::check_silence;
 use shoal_core::heal::disk_limit;
 use shoal_core::model::limits::LABELS_BYTES_MAX;
-use shoal_core::model::{Node, NodeDescription, NodeSpec, NodeState, Role};
+use shoal_core::model::{Node, NodeCondition, NodeDescription, NodeSpec, NodeState, Role};
 
 use super::super::clock;
 use super::super::error::HttpError;
@@ -86,12 +86,21 @@ pub(in crate::http) fn node_json(node: &Node, view: &NodeView) -> types::Node {
             state: Some(state_name(node.status.state).to_owned()),
             message: filled(&message.collect::<Vec<_>>().join("; ")),
             addr: Some(addr),
+            conditions: filled(&node.status.conditions().into_iter().map(condition_json).collect()),
         }),
         manager_status: node.manager.as_ref().map(|manager| ManagerStatus {
             leader: filled(&view.is_leader),
             reachability: Some(if view.is_reachable { "reachable" } else { "unreachable" }.to_owned()),
             addr: Some(manager.addr.clone()),
         }),
+    }
+}
+
+fn condition_json(condition: NodeCondition) -> types::NodeCondition {
+    types::NodeCondition {
+        kind: Some(condition.name().to_owned()),
+        message: Some(condition.problem().to_owned()),
+        remedy: Some(condition.remedy().to_owned()),
     }
 }
 

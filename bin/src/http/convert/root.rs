@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use shoal_core::model::{
-    Cluster, Node, NodeId, NodeState, NodeTrust, RootDigest, RootRotation, RotationStage, Timestamp,
+    Cluster, Node, NodeId, NodeTrust, RootDigest, RootRotation, RotationStage, Timestamp,
 };
 use shoal_core::root_rotation::{ROTATE_LABEL, ROTATES, awaited};
 use shoal_core::store::{RootChange, State};
@@ -62,7 +62,7 @@ impl RootView {
 
     /// Whether the rotation waits for a node that cannot be asked.
     pub(in crate::http) fn waits_for(&self, node: &Node) -> bool {
-        node.status.state != NodeState::Ready && awaited(&self.state).any(|awaited| awaited.id == node.id)
+        !node.status.is_connected() && awaited(&self.state).any(|awaited| awaited.id == node.id)
     }
 }
 
@@ -158,7 +158,7 @@ pub(in crate::http) fn root_change(
 pub(in crate::http) fn root_warnings(state: &State) -> Vec<String> {
     let mut warnings = Vec::new();
     let away: Vec<&str> =
-        awaited(state).filter(|node| node.status.state != NodeState::Ready).map(|node| node.name()).collect();
+        awaited(state).filter(|node| !node.status.is_connected()).map(|node| node.name()).collect();
     if !away.is_empty() {
         let more = if away.len() > NAMED_MAX { " and others" } else { "" };
         let names = away[..away.len().min(NAMED_MAX)].join(", ");

@@ -85,6 +85,21 @@ pub(in crate::http) async fn join(context: &Context, bytes: &[u8]) -> Result<Ans
     Ok(body::empty(StatusCode::OK))
 }
 
+/// `POST /shoal/v1/managers`
+pub(in crate::http) async fn set_managers(context: &Context, bytes: &[u8]) -> Result<Answer, HttpError> {
+    let remotes = decode::<types::ManagersRequest>(bytes, "")?.remote_addrs.unwrap_or_default();
+    if remotes.is_empty() || remotes.len() > REMOTES_MAX {
+        return Err(HttpError::field(
+            "RemoteAddrs",
+            format!("expected 1 to {REMOTES_MAX} manager addresses"),
+        ));
+    }
+    let found = context.api.set_managers(remotes).await?.into_iter();
+    let peers =
+        found.map(|(id, addr)| types::Peer { node_id: Some(id.to_string()), addr: Some(addr.to_string()) });
+    Ok(body::json(StatusCode::OK, &peers.collect::<Vec<_>>()))
+}
+
 /// Whether settings turn autolock on or off; none if they do not say.
 fn autolock(spec: &SwarmSpec) -> Option<bool> {
     spec.encryption_config.as_ref()?.auto_lock_managers

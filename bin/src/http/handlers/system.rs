@@ -201,7 +201,12 @@ fn swarm_info(context: &Context, local: &Local) -> SwarmInfo {
         info.managers = Some(managers as u64);
         let (root, autolock) = (RootView::of(&state), state.unlock_key().is_some());
         info.cluster = state.cluster().map(|cluster| cluster_info(cluster, &root, autolock));
-        info.warnings = Some(root_warnings(&state)).filter(|warnings| !warnings.is_empty());
+        let degraded = state.nodes().filter(|node| node.status.is_degraded());
+        let mut warnings = root_warnings(&state);
+        warnings.extend(
+            degraded.map(|node| format!("node {} is not ready: {}", node.name(), node.status.message)),
+        );
+        info.warnings = Some(warnings).filter(|warnings| !warnings.is_empty());
     }
     info
 }

@@ -67,16 +67,9 @@ pub(in crate::http) fn problems(
     }
     for node in state.nodes() {
         if let Some(text) = node_problem(state, node) {
-            let severity = if node.role == Role::Manager { Severity::Critical } else { Severity::Warning };
+            let is_critical = node.role == Role::Manager || node.status.is_degraded();
+            let severity = if is_critical { Severity::Critical } else { Severity::Warning };
             tell(severity, About::Node(node_name(node), node.id), node.id.to_string(), text);
-        } else if board.lacks_engine(node.id) {
-            let text = "has a container engine that does not answer: no task starts there, and those shown may have ended";
-            tell(
-                Severity::Critical,
-                About::Node(node_name(node), node.id),
-                node.id.to_string(),
-                text.to_owned(),
-            );
         } else if let Some(text) = disk_problem(node, board) {
             tell(Severity::Warning, About::Node(node_name(node), node.id), node.id.to_string(), text);
         }
@@ -117,6 +110,7 @@ pub(in crate::http) fn node_name(node: &Node) -> String {
 fn node_problem(state: &State, node: &Node) -> Option<String> {
     match node.status.state {
         NodeState::Ready => None,
+        _ if node.status.is_degraded() => Some(format!("is not ready: {}", node.status.message)),
         NodeState::Unknown => Some("was not heard of yet".to_owned()),
         NodeState::Disconnected => {
             Some("is not heard by the leader, and by others it is: its tasks stay".to_owned())

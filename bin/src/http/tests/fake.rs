@@ -289,6 +289,10 @@ impl NodeApi for Fake {
         Ok(())
     }
 
+    async fn set_managers(&self, _: Vec<String>) -> Result<Vec<(NodeId, SocketAddr)>, ApiError> {
+        Err(ApiError::NotInCluster)
+    }
+
     async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError> {
         let mut inner = self.inner.lock();
         let (right, before) = inner.locked.clone().ok_or(ApiError::NotLocked)?;

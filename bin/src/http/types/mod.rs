@@ -28,7 +28,8 @@ pub use network::{
     SwarmNetworkSpec, VirtualIp,
 };
 pub use node::{
-    EngineDescription, ManagerStatus, Node, NodeDescription, NodeSpec, NodeStatus, Platform, Plugin, TlsInfo,
+    EngineDescription, ManagerStatus, Node, NodeCondition, NodeDescription, NodeSpec, NodeStatus, Platform,
+    Plugin, TlsInfo,
 };
 pub use plan::{Plan, PlanRequest, PlannedCall};
 pub use service::{
@@ -39,7 +40,8 @@ pub use service::{
 };
 pub use swarm::{
     CaConfig, ClusterInfo, DispatcherConfig, EncryptionConfig, InitRequest, JoinRequest, JoinTokens,
-    Orchestration, Peer, RaftConfig, SigningKey, Swarm, SwarmInfo, SwarmSpec, TaskDefaults, UnlockKey,
+    ManagersRequest, Orchestration, Peer, RaftConfig, SigningKey, Swarm, SwarmInfo, SwarmSpec, TaskDefaults,
+    UnlockKey,
 };
 pub use task::{ContainerStatus, PortStatus, Task, TaskStatus};
 

@@ -77,6 +77,17 @@ object! {
         state: String,
         message: String,
         addr: String,
+        conditions: Vec<NodeCondition>,
+    }
+}
+
+object! {
+    /// A reason why a node is not ready. A Shoal extension.
+    NodeCondition {
+        #[serde(rename = "Type")]
+        kind: String,
+        message: String,
+        remedy: String,
     }
 }
 

@@ -5,6 +5,13 @@ use serde_json::Value;
 use super::{Driver, Map, TlsInfo, Version, object};
 
 object! {
+    /// New manager addresses for one node. A Shoal extension.
+    ManagersRequest {
+        remote_addrs: Vec<String>,
+    }
+}
+
+object! {
     /// The cluster's settings.
     SwarmSpec {
         name: String,

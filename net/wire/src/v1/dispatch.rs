@@ -1,11 +1,13 @@
 //! Sessions between every node and the leader.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use shoal_core::model::{
     NetworkId, NodeDescription, NodeId, NodeTrust, Role, Task, TaskBundle, TaskId, TaskStatus,
 };
+use shoal_core::task::EngineHealth;
 
 /// A manager and where it is.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -36,6 +38,17 @@ pub enum SessionReply {
     Elsewhere(Option<ManagerAddr>),
     /// The node was removed from the cluster.
     Removed,
+    /// Another host with the same node ID is running at this address. Since version 0.2.
+    Duplicate(SocketAddr),
+}
+
+/// Identifies a running daemon, as opposed to the node identity in its data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Instance {
+    /// Random, and never stored.
+    pub id: u64,
+    /// Whether the daemon has a session with a leader.
+    pub has_session: bool,
 }
 
 /// Tasks of a node.
@@ -165,4 +178,6 @@ pub enum FromNode {
     /// By what the node proves itself and verifies others. Sent when the leader has said `Renew` in this session, and after each change: earlier
     /// releases do not know it.
     Trust(NodeTrust),
+    /// Sent when the session opens and after each change. Since version 0.2.
+    Engine(EngineHealth),
 }

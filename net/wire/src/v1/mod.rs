@@ -13,8 +13,8 @@ pub use control::{
     MembershipRequest, MembershipResponse, Outcome, ProposeRequest, ProposeResponse, ReadIndexResponse,
 };
 pub use dispatch::{
-    Assignments, Extent, FromNode, LifeQuestion, ManagerAddr, NodeSignature, SessionReply, SessionRequest,
-    TaskReport, TaskUpdate, ToNode,
+    Assignments, Extent, FromNode, Instance, LifeQuestion, ManagerAddr, NodeSignature, SessionReply,
+    SessionRequest, TaskReport, TaskUpdate, ToNode,
 };
 pub use figures::{NodeFigures, Plot};
 pub use input::{InputRequest, InputResponse};

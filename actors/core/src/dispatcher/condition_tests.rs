@@ -1,0 +1,169 @@
+//! Tests of node conditions and duplicate detection.
+
+use std::time::Duration;
+
+use super::*;
+use crate::model::NodeState::{Disconnected, Ready};
+use crate::model::{ManagerStatus, Node, NodeCondition, NodeId, NodeState, NodeStatus, Timestamp};
+use crate::store::{Command, State, Write};
+use crate::task::EngineHealth;
+use crate::time_scale::TimeScale;
+
+const WORKER: u8 = 4;
+const OTHER_WORKER: u8 = 5;
+
+fn id(host: u8) -> NodeId {
+    NodeId::from_u128(host.into())
+}
+
+/// Managers 1 to 3 and two workers.
+struct Cluster {
+    state: State,
+    dispatcher: Dispatcher,
+    now: Timestamp,
+    /// Managers that cannot connect to `WORKER`.
+    blocked: Vec<NodeId>,
+    /// Whether `WORKER` sends packets but no session messages.
+    is_silent: bool,
+    /// Every state written for `WORKER`.
+    history: Vec<NodeState>,
+}
+
+impl Cluster {
+    fn new(blocked: &[u8]) -> Self {
+        let node = |host| Node {
+            id: id(host),
+            manager: (host < WORKER).then(ManagerStatus::default),
+            ..Node::default()
+        };
+        let writes = (1..=5).map(|host| Write::NodeCreate(Box::new(node(host)))).collect();
+        let (mut state, now) = (State::default(), Timestamp(1_000));
+        state.apply(1, 1, Command { writes, ..Command::default() }).unwrap();
+        let dispatcher = Dispatcher::new(&state, 1, now, TimeScale::USUAL);
+        let blocked = blocked.iter().copied().map(id).collect();
+        let mut cluster = Self { state, dispatcher, now, blocked, is_silent: false, history: Vec::new() };
+        cluster.change_leader();
+        cluster
+    }
+
+    fn change_leader(&mut self) {
+        self.dispatcher = Dispatcher::new(&self.state, 1, self.now, TimeScale::USUAL);
+        (1..=5).for_each(|host| self.open(host, host, 1).unwrap());
+        self.run(5);
+    }
+
+    fn open(&mut self, host: u8, source: u8, incarnation: u64) -> Result<(), SessionError> {
+        let source = Some(([10, 0, 0, source], 2377).into());
+        let mut hello = Hello { incarnation, source, reports_engine: true, ..Hello::default() };
+        hello.description.engine.version = "1".into();
+        self.dispatcher.open(&self.state, id(host), SessionId(incarnation), hello, self.now)
+    }
+
+    fn receive(&mut self, from: NodeId, incoming: Incoming) {
+        self.dispatcher.receive(&self.state, from, incoming, self.now).unwrap();
+    }
+
+    fn run(&mut self, seconds: u32) {
+        for _ in 0..seconds * 10 {
+            self.now = self.now.plus(Duration::from_millis(100));
+            for host in 1..=5 {
+                self.dispatcher.hears_packets(&self.state, id(host), self.now, self.now);
+                if host != WORKER || !self.is_silent {
+                    self.receive(id(host), Incoming::Heartbeat(1));
+                }
+            }
+            self.dispatcher.tick(&self.state, self.now, Duration::ZERO, |_| true);
+            for output in self.dispatcher.outputs() {
+                let Output::Send(prober, Message::Probe { number, node, .. }) = output else { continue };
+                let answers = node != id(WORKER) || !self.blocked.contains(&prober);
+                // A compromised worker claims that every probe fails.
+                self.receive(id(OTHER_WORKER), Incoming::Probed { number, node, answers: false });
+                self.receive(prober, Incoming::Probed { number, node, answers });
+            }
+            self.commit();
+        }
+    }
+
+    fn commit(&mut self) {
+        let Some(batch) = self.dispatcher.next_batch(&self.state, self.now) else { return };
+        for command in &batch.commands {
+            self.history.extend(command.writes.iter().filter_map(|write| match write {
+                Write::NodeStatus(node, status) if *node == id(WORKER) => Some(status.state),
+                _ => None,
+            }));
+            self.state.apply(self.state.applied() + 1, 1, command.clone()).unwrap();
+        }
+        self.dispatcher.committed(&self.state, &batch, true);
+    }
+
+    fn status(&self) -> &NodeStatus {
+        &self.state.node(id(WORKER)).unwrap().status
+    }
+}
+
+#[test]
+fn engine_condition_survives_a_leader_change() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.receive(id(WORKER), Incoming::Engine(EngineHealth::Hung));
+    cluster.run(1);
+    cluster.change_leader();
+    assert_eq!(cluster.status().conditions(), [NodeCondition::EngineHung].into());
+    cluster.receive(id(WORKER), Incoming::Engine(EngineHealth::Healthy));
+    cluster.run(1);
+    assert_eq!(cluster.history, [Ready, Disconnected, Ready]);
+}
+
+#[test]
+fn flapping_engine_reports_are_rate_limited() {
+    let mut cluster = Cluster::new(&[]);
+    for health in [EngineHealth::Down, EngineHealth::Healthy].repeat(100) {
+        cluster.receive(id(WORKER), Incoming::Engine(health));
+        cluster.commit();
+    }
+    cluster.run(2);
+    assert_eq!(cluster.history, [Ready, Disconnected, Ready]);
+}
+
+#[test]
+fn node_behind_nat_is_not_ready_until_it_is_reachable() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    cluster.change_leader();
+    assert_eq!(cluster.status().conditions(), [NodeCondition::Unreachable].into());
+    cluster.blocked.clear();
+    cluster.run(11);
+    assert_eq!(cluster.history, [Disconnected, Ready]);
+}
+
+#[test]
+fn only_a_majority_of_managers_makes_a_node_unreachable() {
+    let mut cluster = Cluster::new(&[1]);
+    cluster.run(60);
+    assert_eq!(cluster.history, [Ready]);
+    cluster.blocked.push(id(2));
+    cluster.run(15);
+    assert_eq!(cluster.history, [Ready, Disconnected]);
+}
+
+#[test]
+fn clone_is_rejected_and_the_original_keeps_its_session() {
+    let mut cluster = Cluster::new(&[]);
+    for _ in 0..3 {
+        assert_eq!(cluster.open(WORKER, 9, 2), Err(SessionError::Contested(id(WORKER))));
+        cluster.run(2);
+    }
+    assert!(matches!(cluster.open(WORKER, 9, 2), Err(SessionError::Duplicate { .. })));
+    assert!(cluster.dispatcher.is_open(id(WORKER), SessionId(1)));
+}
+
+#[test]
+fn restarted_node_is_not_a_duplicate() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.open(WORKER, WORKER, 2).unwrap();
+    cluster.is_silent = true;
+    for _ in 0..6 {
+        assert_eq!(cluster.open(WORKER, 9, 3), Err(SessionError::Contested(id(WORKER))));
+        cluster.run(1);
+    }
+    cluster.open(WORKER, 9, 3).unwrap();
+    assert_eq!(cluster.history, [Ready]);
+}

@@ -1,0 +1,65 @@
+//! Derives the status of a connected node from its engine health and its reachability.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::Dispatcher;
+use crate::model::{NodeCondition, NodeId, NodeState, NodeStatus, Timestamp};
+use crate::planted::{Bug, is_planted};
+use crate::store::{State, Write};
+use crate::task::EngineHealth;
+
+/// Minimum time before a condition is changed again. Limits the writes that a worker can cause.
+const HOLD: Duration = Duration::from_secs(1);
+const AWAITING_ENGINE: &str = "waiting for the container engine";
+
+/// The engine health that an earlier session has recorded.
+pub(super) fn recorded_health(conditions: &BTreeSet<NodeCondition>) -> Option<EngineHealth> {
+    let is_recorded = |health: &EngineHealth| health.condition().is_some_and(|it| conditions.contains(&it));
+    [EngineHealth::Down, EngineHealth::Hung].into_iter().find(is_recorded)
+}
+
+impl Dispatcher {
+    /// The status of a node, including writes that are not committed yet.
+    pub(super) fn status<'a>(&'a self, state: &'a State, node: NodeId) -> Option<&'a NodeStatus> {
+        self.pending_states.get(&node).or_else(|| Some(&state.node(node)?.status))
+    }
+
+    /// Updates the status of a node that is known to be alive.
+    pub(super) fn update_status(&mut self, state: &State, node: NodeId, now: Timestamp) {
+        let (Some(session), Some(known)) = (self.sessions.get(&node), self.status(state, node)) else {
+            return;
+        };
+        if known.is_degraded() && known.since <= now && now.since(known.since) < HOLD {
+            return;
+        }
+        let is_reachable = session.reachability.is_reachable;
+        let engine = session
+            .engine
+            .and_then(EngineHealth::condition)
+            .filter(|_| !is_planted(Bug::EngineHealthIgnored));
+        let network = (is_reachable == Some(false)).then_some(NodeCondition::Unreachable);
+        let conditions: BTreeSet<_> = engine.into_iter().chain(network).collect();
+        let (wanted, reason) = if !conditions.is_empty() {
+            (NodeState::Disconnected, "")
+        } else if is_reachable.is_none() {
+            (NodeState::Unknown, "")
+        } else if session.engine.is_none() && known.state != NodeState::Ready {
+            (NodeState::Disconnected, AWAITING_ENGINE)
+        } else {
+            (NodeState::Ready, "session open")
+        };
+        self.set_status(state, node, NodeStatus::with_conditions(wanted, reason, &conditions, now));
+    }
+
+    /// Queues a status write unless nothing relevant has changed. Returns whether it was queued.
+    pub(super) fn set_status(&mut self, state: &State, node: NodeId, status: NodeStatus) -> bool {
+        let key = |status: &NodeStatus| (status.state, status.is_degraded(), status.conditions());
+        if self.status(state, node).is_none_or(|known| key(known) == key(&status)) {
+            return false;
+        }
+        self.pending_states.insert(node, status.clone());
+        self.pending.states.entry(node).or_default().push(Write::NodeStatus(node, status));
+        true
+    }
+}

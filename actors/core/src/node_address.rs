@@ -1,0 +1,102 @@
+//! Selects the address that a node advertises, and decides when a new one may be published.
+
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+/// Stored in the data directory. If it differs at the next start, the node has moved or was cloned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeAddress {
+    pub advertised: SocketAddr,
+    /// The host's own address. Differs from the advertised one behind NAT.
+    pub local: Option<IpAddr>,
+    /// The configured address, if it used to belong to this host and no longer does.
+    pub lost: Option<IpAddr>,
+}
+
+impl NodeAddress {
+    /// Selects the address. `wanted` is the configured or detected address, `is_local` whether the
+    /// host has it, and `routed` the source address of the route to the managers.
+    ///
+    /// A configured address that never belonged to the host is a NAT address, and is kept.
+    #[must_use]
+    pub fn select(
+        wanted: SocketAddr,
+        is_local: bool,
+        routed: Option<IpAddr>,
+        previous: Option<Self>,
+    ) -> Self {
+        let ip = Some(wanted.ip());
+        if is_local {
+            return Self { advertised: wanted, local: ip, lost: None };
+        }
+        let lost =
+            ip.filter(|_| previous.is_some_and(|previous| previous.local == ip || previous.lost == ip));
+        let advertised = lost.and(routed).map_or(wanted, |routed| SocketAddr::new(routed, wanted.port()));
+        Self { advertised, local: routed, lost }
+    }
+}
+
+/// What a node has learned from the cluster since its address changed.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct MoveEvidence {
+    /// Another node leads, and has granted this node a session.
+    pub is_accepted: bool,
+    /// This node is the leader. A clone of the only manager leads too.
+    pub is_leader: bool,
+    pub peers: usize,
+    pub responses: usize,
+    pub responses_with_session: usize,
+}
+
+impl MoveEvidence {
+    /// Whether the new address may be published, provided that the old one does not respond.
+    ///
+    /// An isolated node cannot rule out that it is a clone. If there is a leader, it decides. If
+    /// there is none, the new address may be needed to elect one.
+    #[must_use]
+    pub const fn confirms_move(self) -> bool {
+        let is_isolated = self.peers > 0 && self.responses == 0;
+        self.is_accepted
+            || !is_isolated && (self.is_leader || self.responses > 0 && self.responses_with_session == 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn addr(host: u8) -> SocketAddr {
+        ([10, 0, 0, host], 2377).into()
+    }
+
+    #[test]
+    fn lost_configured_address_is_replaced_until_it_returns() {
+        let home = NodeAddress::select(addr(1), true, None, None);
+        let mut current = home;
+        for host in [2, 2, 3] {
+            current = NodeAddress::select(addr(1), false, Some(addr(host).ip()), Some(current));
+            assert_eq!(current.advertised, addr(host));
+        }
+        assert_eq!(NodeAddress::select(addr(1), true, Some(addr(3).ip()), Some(current)), home);
+    }
+
+    #[test]
+    fn nat_address_is_kept_but_the_move_is_detected() {
+        let before = NodeAddress::select(addr(99), false, Some(addr(1).ip()), None);
+        let after = NodeAddress::select(addr(99), false, Some(addr(2).ip()), Some(before));
+        assert_eq!(after.advertised, addr(99));
+        assert_ne!(after, before);
+    }
+
+    #[test]
+    fn move_is_confirmed_by_the_leader_or_by_peers_without_one() {
+        let isolated = MoveEvidence { peers: 2, ..MoveEvidence::default() };
+        assert!(!isolated.confirms_move());
+        assert!(!MoveEvidence { is_leader: true, ..isolated }.confirms_move());
+        assert!(!MoveEvidence { responses: 2, responses_with_session: 1, ..isolated }.confirms_move());
+        assert!(MoveEvidence { responses: 1, ..isolated }.confirms_move());
+        assert!(MoveEvidence { is_accepted: true, ..isolated }.confirms_move());
+        assert!(MoveEvidence { is_leader: true, peers: 0, ..isolated }.confirms_move());
+    }
+}

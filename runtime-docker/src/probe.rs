@@ -1,0 +1,47 @@
+//! Engine health probe. Uses a bare socket to tell a refused connection from other errors.
+
+use std::io::{self, ErrorKind};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use shoal_core::task::EngineProbe;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+
+/// One in this many probes requests `/version`. Unlike `/_ping` it involves containerd, but it also
+/// makes the engine start processes.
+const VERSION_EVERY: u32 = 7;
+const RESPONSE_BYTES_MAX: u64 = 16 << 10;
+
+#[derive(Default)]
+pub(crate) struct Prober {
+    /// Counts successes only, so a failed request is repeated.
+    successes: AtomicU32,
+}
+
+impl Prober {
+    pub(crate) async fn probe(&self, socket: &str) -> EngineProbe {
+        let is_full = self.successes.load(Ordering::Relaxed).is_multiple_of(VERSION_EVERY);
+        match get(socket, if is_full { "/version" } else { "/_ping" }).await {
+            // A 4xx status may come from an authorization plugin of a working engine.
+            Ok(Some(200..500)) => {
+                self.successes.fetch_add(1, Ordering::Relaxed);
+                EngineProbe::Responded
+            }
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
+                EngineProbe::Refused
+            }
+            _ => EngineProbe::Pending,
+        }
+    }
+}
+
+/// Returns the response status.
+async fn get(socket: &str, path: &str) -> io::Result<Option<u16>> {
+    let mut engine = UnixStream::connect(socket).await?;
+    engine.write_all(format!("GET {path} HTTP/1.0\r\nHost: docker\r\n\r\n").as_bytes()).await?;
+    let mut bytes = Vec::new();
+    engine.take(RESPONSE_BYTES_MAX).read_to_end(&mut bytes).await?;
+    let mut headers = [httparse::EMPTY_HEADER; 64];
+    let mut response = httparse::Response::new(&mut headers);
+    Ok(response.parse(&bytes).ok().and(response.code))
+}

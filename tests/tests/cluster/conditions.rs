@@ -1,0 +1,144 @@
+//! Node conditions, address changes and cloned nodes.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+use shoal_tests::cluster::{Cluster, Peer, Role};
+use shoal_tests::lab::Lab;
+use shoal_tests::runner::Scenario;
+use shoal_tests::wait;
+
+use super::faults::containers;
+use super::{START_MAX, ensure_contains, ours};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    ours("dead_engine_ends_only_exited_tasks", dead_engine),
+    ours("unreachable_node_is_not_ready", unreachable),
+    ours("cluster_recovers_after_all_managers_move", managers_move),
+    ours("cloned_manager_is_rejected", cloned_manager),
+];
+
+fn eventually(what: &str, check: impl FnMut() -> Result<()>) -> Result<()> {
+    wait::until(what, START_MAX, Duration::from_millis(200), check).map(drop)
+}
+
+fn dead_engine(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = Cluster::form(lab, peer, 1, 1)?;
+    cluster.create(1, "web", 4, &["--restart-delay", "0s"])?;
+    eventually("four running tasks", || ensure_contains(&cluster.docker(1, &["service", "ls"])?, "4/4"))?;
+    let node = cluster.node(1, 2)?.id;
+    let mut tasks = cluster.tasks(1, "web")?.into_iter().filter(|task| task["NodeID"] == node);
+    let (victim, survivor) = tasks.next().zip(tasks.next()).context("expected two tasks on h2")?;
+
+    cluster.lab.kill_engine(2)?;
+    cluster.await_state(1, 2, "disconnected", START_MAX)?;
+    let list = cluster.shoal(1, &["node", "ls"])?;
+    ensure_contains(&list, "disconnected (EngineDown)")?;
+    ensure_contains(&list, "systemctl start docker")?;
+    ensure_contains(&cluster.docker(1, &["node", "inspect", "--pretty", "h2"])?, "systemctl start docker")?;
+    eventually("the event", || {
+        ensure_contains(
+            &cluster.docker(1, &["events", "--since", "5m", "--until", "0s"])?,
+            "conditions.new=EngineDown",
+        )
+    })?;
+
+    // The node must also find exited containers if it starts without an engine.
+    cluster.lab.host_mut(2).stop_node()?;
+    cluster
+        .lab
+        .host(2)
+        .inside()
+        .script(&format!("kill -9 {}", victim["Status"]["ContainerStatus"]["PID"]))?;
+    cluster.lab.host_mut(2).start_node(&[])?;
+    cluster.await_running("web", 3, &[2], START_MAX)?;
+    let tasks = cluster.tasks(1, "web")?;
+    let is = |task: &Value, state: &str| {
+        tasks.iter().any(|it| it["ID"] == task["ID"] && it["Status"]["State"] == state)
+    };
+    ensure!(is(&victim, "failed") && is(&survivor, "running"), "unexpected task states: {tasks:?}");
+
+    cluster.lab.start_engine(2)?;
+    cluster.await_ready(1, 2).map(drop)
+}
+
+fn unreachable(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut cluster = Cluster::form(lab, peer, 1, 0)?;
+    let closed_port = cluster.lab.host(2).address_with(9);
+    cluster.lab.host_mut(2).start_node(&["--advertise", &closed_port])?;
+    cluster.join(2, Role::Worker, 1)?;
+    cluster.create(1, "web", 2, &[])?;
+    cluster.await_running("web", 2, &[2], START_MAX)?;
+    eventually("the condition", || ensure_contains(&cluster.shoal(1, &["node", "ls"])?, "(Unreachable)"))?;
+    cluster.lab.host_mut(2).stop_node()?;
+    cluster.restart(2)?;
+    cluster.await_ready(1, 2).map(drop)
+}
+
+fn managers_move(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = Cluster::form(lab, peer, 2, 1)?;
+    let moves = [(1, "10.77.0.101"), (2, "10.77.0.102"), (3, "10.77.0.103")];
+    // Disconnect first, so that no node learns a new address by itself.
+    for (host, _) in moves {
+        cluster.lab.host(host).inside().script("ip -4 addr flush dev eth0")?;
+    }
+    for (host, to) in moves {
+        cluster.lab.host_mut(host).readdress(to)?;
+    }
+    for (host, to) in moves {
+        eventually("the new local address", || {
+            ensure_contains(&cluster.api(host).get("/info")?["Swarm"]["NodeAddr"].to_string(), to)
+        })?;
+    }
+    ensure!(
+        !cluster.try_shoal(1, &["swarm", "set-managers", moves[2].1])?.ok(),
+        "a worker was accepted as a manager"
+    );
+    for (host, _) in moves {
+        cluster.shoal(host, &["swarm", "set-managers", moves[0].1, moves[1].1])?;
+    }
+    for (host, to) in moves {
+        eventually("the new address in the cluster state", || {
+            let node = cluster.api(1).get(&format!("/nodes/h{host}"))?;
+            wait::seen(node["Status"]["Addr"] == to && node["Status"]["State"] == "ready", || {
+                node.to_string()
+            })
+        })?;
+    }
+    cluster.create(1, "web", 1, &["--constraint", "node.hostname==h3"])?;
+    cluster.await_running("web", 1, &[], START_MAX).map(drop)
+}
+
+fn cloned_manager(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut cluster = Cluster::form(lab, peer, 2, 0)?;
+    cluster.create(1, "web", 2, &[])?;
+    cluster.await_running("web", 2, &[], START_MAX)?;
+    let before = containers(&cluster)?;
+    let (from, to) = (cluster.lab.host(2).node_data(), cluster.lab.host(3).node_data());
+    for reaches_original in [true, false] {
+        if !reaches_original {
+            cluster.lab.block(2, 3)?;
+        }
+        cluster.lab.host(3).inside().script(&format!(
+            "rm -rf {1}; cp -a {0} {1}",
+            from.display(),
+            to.display()
+        ))?;
+        cluster.start(3)?;
+        eventually("the rejection", || {
+            ensure_contains(&cluster.api(3).get("/info")?["Swarm"].to_string(), "duplicate node ID")
+        })?;
+        cluster.docker(3, &["swarm", "leave", "--force"])?;
+        cluster.lab.host_mut(3).stop_node()?;
+        // With two managers, a write needs the original's acknowledgement.
+        cluster.docker(1, &["node", "update", "--label-add", &format!("direct={reaches_original}"), "h2"])?;
+        let node = cluster.api(1).get("/nodes/h2")?;
+        ensure!(
+            node["ManagerStatus"]["Addr"] == cluster.lab.host(2).address_with(2377),
+            "address changed: {node}"
+        );
+        ensure!(containers(&cluster)? == before, "the clone changed the running tasks");
+    }
+    Ok(())
+}
