@@ -3,6 +3,7 @@
 mod bounded;
 mod deaths;
 mod duties;
+mod engine_outages;
 mod engines;
 mod healed;
 mod healing;

@@ -7,6 +7,7 @@ use shoal_core::model::TaskId;
 use shoal_core::time_scale::TimeScale;
 
 use super::duties::Duties;
+use super::engine_outages::EngineOutages;
 use super::leader_terms::{ANSWERED, CUT_OFF, Cut, DONE, LeaderTerms, is_cut_off, lost_quorum};
 use super::policies::Policies;
 use super::slots::Slots;
@@ -23,6 +24,7 @@ pub struct Watch {
     terms: LeaderTerms,
     verdicts: Verdicts,
     duties: Duties,
+    engine_outages: EngineOutages,
     waiting: Waiting,
     slots: Slots,
     policies: Policies,
@@ -98,6 +100,8 @@ impl Watch {
                 self.verdicts.nobody_leads();
             }
         }
+        let state = leaders.last().map(|(_, _, state, _)| *state);
+        found.extend(self.engine_outages.look(snapshot, &self.history, state, running));
         found.extend(self.slots.look(running));
         found
     }

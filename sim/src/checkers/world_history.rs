@@ -66,6 +66,8 @@ fn affects(fault: &Fault, host: usize) -> bool {
         | Fault::Sever(..)
         | Fault::Reseated(_)
         | Fault::ClockJump(..)
+        | Fault::EngineCrash(_)
+        | Fault::EngineHung(_)
         | Fault::EngineAway(_) => false,
     }
 }
@@ -112,7 +114,7 @@ fn is_network_fault(fault: &Fault) -> bool {
 }
 
 /// Remember since when a condition holds; forget it once it does not.
-fn track<K: Ord>(since: &mut BTreeMap<K, Instant>, key: K, holds: bool) {
+pub(super) fn track<K: Ord>(since: &mut BTreeMap<K, Instant>, key: K, holds: bool) {
     if holds {
         since.entry(key).or_insert_with(Instant::now);
     } else {
@@ -125,7 +127,7 @@ impl WorldHistory {
         Self { time_scale, ..Self::default() }
     }
 
-    fn long<K: Ord>(&self, since: &BTreeMap<K, Instant>, key: &K, time: Duration) -> bool {
+    pub(super) fn long<K: Ord>(&self, since: &BTreeMap<K, Instant>, key: &K, time: Duration) -> bool {
         since.get(key).is_some_and(|at| at.elapsed() >= self.time_scale.of(time))
     }
 

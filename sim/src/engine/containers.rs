@@ -14,12 +14,13 @@ use shoal_core::model::{
     TaskId, TaskNetwork,
 };
 use shoal_core::task::{
-    BoxFuture, Controller, ControllerError, ExitStatus, LocalContainer, Progress, RunState,
+    BoxFuture, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
     StandaloneContainers, TaskFile,
 };
 use tokio::sync::{oneshot, watch};
 
 use crate::engine::bridges::Bridges;
+use crate::engine::daemon::Daemon;
 use crate::engine::standalone::StandaloneEngine;
 use crate::report::event::EventKind;
 use crate::report::trace::Trace;
@@ -88,7 +89,6 @@ struct EngineState {
     rng: ChaCha8Rng,
     mishaps: Mishaps,
     numbers: u64,
-    away: bool,
     /// How often the machine was wiped.
     wipes: u64,
     /// Tasks whose containers could serve once: they were started, and healthy where that is checked.
@@ -106,6 +106,7 @@ pub struct Engine {
     mesh: Slot,
     pub standalone: StandaloneEngine,
     trace: Trace,
+    pub(super) daemon: watch::Sender<Daemon>,
 }
 
 impl Engine {
@@ -117,7 +118,6 @@ impl Engine {
             rng: ChaCha8Rng::seed_from_u64(seed),
             mishaps: Mishaps::default(),
             numbers: 0,
-            away: false,
             wipes: 0,
             ready: BTreeSet::new(),
             files: BTreeMap::new(),
@@ -128,6 +128,7 @@ impl Engine {
             mesh,
             standalone: StandaloneEngine::default(),
             trace,
+            daemon: watch::Sender::default(),
         }
     }
 
@@ -137,16 +138,6 @@ impl Engine {
 
     pub fn set_mishaps(&self, mishaps: Mishaps) {
         self.lock().mishaps = mishaps;
-    }
-
-    /// The engine stops answering, or answers again. Its containers run on.
-    pub fn set_away(&self, away: bool) {
-        self.lock().away = away;
-    }
-
-    #[must_use]
-    pub fn is_away(&self) -> bool {
-        self.lock().away
     }
 
     /// The tasks whose containers run now.
@@ -210,14 +201,6 @@ impl Engine {
     fn step(&self, task: TaskId, step: &str) {
         let event = EventKind::Task { host: self.host, task: task.to_string(), step: step.to_owned() };
         self.trace.event(event);
-    }
-
-    pub(crate) fn answer(&self) -> Result<(), ControllerError> {
-        if self.lock().away {
-            Err(ControllerError::Unavailable("simulated engine is away".into()))
-        } else {
-            Ok(())
-        }
     }
 
     /// Make what a container needs to be in these networks.
@@ -405,7 +388,7 @@ impl Controller for Engine {
 
     fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ControllerError>> {
         Box::pin(async move {
-            self.answer()?;
+            self.respond().await?;
             Ok(NodeDescription {
                 platform: Platform { os: "linux".into(), architecture: "x86_64".into() },
                 resources: Resources {
@@ -417,6 +400,17 @@ impl Controller for Engine {
                 ..NodeDescription::default()
             })
         })
+    }
+
+    fn probe(&self) -> BoxFuture<'_, EngineProbe> {
+        Box::pin(async { self.respond().await.map_or(EngineProbe::Refused, |()| EngineProbe::Responded) })
+    }
+
+    fn without_process(&self, mut containers: BTreeSet<String>) -> BoxFuture<'_, BTreeSet<String>> {
+        for status in self.running().into_iter().filter_map(|task| self.status(task).ok()) {
+            containers.remove(&status.container_id);
+        }
+        Box::pin(std::future::ready(containers))
     }
 
     fn give_files(&self, task: TaskId, files: Vec<TaskFile>) -> BoxFuture<'_, Result<(), ControllerError>> {
@@ -434,7 +428,7 @@ impl Controller for Engine {
         _: Progress,
     ) -> BoxFuture<'a, Result<ContainerStatus, ControllerError>> {
         Box::pin(async move {
-            self.answer()?;
+            self.respond().await?;
             // An engine completes a request although its caller is gone.
             let (reply, created) = oneshot::channel();
             let (engine, task, wipes) = (self.clone(), task.clone(), self.lock().wipes);
@@ -453,11 +447,12 @@ impl Controller for Engine {
 
     fn start<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ContainerStatus, ControllerError>> {
         Box::pin(async move {
-            self.answer()?;
+            self.respond().await?;
             self.pause(50, 400).await;
             if self.happens(|mishaps| mishaps.slow_starts) {
                 self.pause(1_000, 10_000).await;
             }
+            self.respond().await?;
             let container = &task.spec.container;
             let ends = ends_with(&container.image);
             let crashes = self.happens(|mishaps| mishaps.crashes);
@@ -496,15 +491,15 @@ impl Controller for Engine {
 
     fn wait_healthy(&self, task: TaskId) -> BoxFuture<'_, Result<RunState, ControllerError>> {
         Box::pin(async move {
-            self.answer()?;
-            self.until_verdict(task, true).await
+            self.respond().await?;
+            self.long_poll(self.until_verdict(task, true)).await
         })
     }
 
     fn wait(&self, task: TaskId) -> BoxFuture<'_, Result<ExitStatus, ControllerError>> {
         Box::pin(async move {
-            self.answer()?;
-            match self.until_verdict(task, false).await? {
+            self.respond().await?;
+            match self.long_poll(self.until_verdict(task, false)).await? {
                 RunState::Exited(exit) => Ok(exit),
                 state => Err(ControllerError::Unavailable(format!("{state:?} is no end"))),
             }
@@ -513,7 +508,7 @@ impl Controller for Engine {
 
     fn stop<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>> {
         Box::pin(async move {
-            self.answer()?;
+            self.respond().await?;
             if let Some(mesh) = self.mesh.get().filter(|_| self.serves(task.id)) {
                 mesh.stops(task.id);
             }
@@ -531,7 +526,7 @@ impl Controller for Engine {
 
     fn remove(&self, task: TaskId) -> BoxFuture<'_, Result<(), ControllerError>> {
         Box::pin(async move {
-            self.answer()?;
+            self.respond().await?;
             self.pause(1, 10).await;
             self.exit(task, 137);
             self.lock().containers.remove(&task);
@@ -542,7 +537,7 @@ impl Controller for Engine {
 
     fn inspect(&self, task: TaskId) -> BoxFuture<'_, Result<LocalContainer, ControllerError>> {
         Box::pin(async move {
-            self.answer()?;
+            self.respond().await?;
             let state = self.watch(task)?.borrow().clone();
             Ok(LocalContainer { task_id: task, state, status: self.status(task)? })
         })
@@ -550,7 +545,7 @@ impl Controller for Engine {
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<LocalContainer>, ControllerError>> {
         Box::pin(async move {
-            self.answer()?;
+            self.respond().await?;
             let ids: Vec<_> = self.lock().containers.keys().copied().collect();
             let mut found = Vec::with_capacity(ids.len());
             for id in ids {
@@ -565,7 +560,7 @@ impl Controller for Engine {
         _removed: &'a BTreeSet<NetworkId>,
     ) -> BoxFuture<'a, Result<BTreeSet<NetworkId>, ControllerError>> {
         Box::pin(async move {
-            self.answer()?;
+            self.respond().await?;
             let EngineState { containers, bridges, .. } = &mut *self.lock();
             let is_needed = |id| self.standalone.is_held(id) || containers.values().any(|it| it.needs(id));
             Ok(bridges.tidy(is_needed))
@@ -574,7 +569,7 @@ impl Controller for Engine {
 
     fn leave_networks(&self) -> BoxFuture<'_, Result<(), ControllerError>> {
         Box::pin(async move {
-            self.answer()?;
+            self.respond().await?;
             self.standalone.begin();
             let EngineState { containers, bridges, .. } = &mut *self.lock();
             bridges.tidy(|id| containers.values().any(|it| it.needs(id)));

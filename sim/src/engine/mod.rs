@@ -2,4 +2,5 @@
 
 pub mod bridges;
 pub mod containers;
+mod daemon;
 pub mod standalone;

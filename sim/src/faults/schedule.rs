@@ -38,8 +38,12 @@ pub enum Fault {
     Clog(BTreeSet<usize>, Duration),
     /// Some messages from these hosts to the others take up to so much longer, and are overtaken; none is lost.
     Shuffle(BTreeSet<usize>, Duration),
-    /// The host's engine does not answer.
+    /// The host's engine is dead, but its containers keep running.
     EngineAway(usize),
+    /// The host's engine is dead, and so are its containers.
+    EngineCrash(usize),
+    /// The host's engine accepts requests but does not respond.
+    EngineHung(usize),
     /// The host's disk is full.
     DiskFull(usize),
     /// Each durable write on the host takes so much longer.
@@ -94,6 +98,8 @@ impl Fault {
             | Self::Unplug(host)
             | Self::Flap(host)
             | Self::EngineAway(host)
+            | Self::EngineCrash(host)
+            | Self::EngineHung(host)
             | Self::DiskFull(host)
             | Self::DiskSlow(host, _)
             | Self::Rot(host, _)
@@ -259,7 +265,13 @@ impl Faults {
             here
         });
         let (_, make) = drawn?;
-        let fault = make(self, host);
+        // Engine faults share one weight. The delay is random, so it can select the kind.
+        let (fault, lasts) = match (make(self, host), after.as_micros() % 3) {
+            (Fault::EngineAway(host), 1) => (Fault::EngineCrash(host), lasts),
+            // A hang takes longer to detect.
+            (Fault::EngineAway(host), 2) => (Fault::EngineHung(host), (lasts * 3).min(LASTS_MAX)),
+            (fault, _) => (fault, lasts),
+        };
         let least = if matches!(fault, Fault::Shorthanded(..)) {
             self.options.time_scale.of(SHORTHANDED_MIN)
         } else {

@@ -250,7 +250,8 @@ impl World {
             Fault::Storm(storm) => self.fabric.set_conditions(storm.clone()),
             Fault::Clog(side, by) => self.clog(side, *by),
             Fault::Shuffle(side, by) => self.shuffle(side, *by),
-            Fault::EngineAway(host) => self.hosts[host - 1].engine.set_away(true),
+            Fault::EngineHung(host) => self.hosts[host - 1].engine.set_hung(true),
+            Fault::EngineCrash(host) | Fault::EngineAway(host) => self.hosts[host - 1].engine.set_away(true),
             Fault::DiskFull(host) => self.hosts[host - 1].disk.set_full(true),
             Fault::DiskSlow(host, stall) => self.hosts[host - 1].disk.set_stall(*stall),
             Fault::Brownout(host, most) => self.hosts[host - 1].disk.set_uneven(*most),
@@ -286,6 +287,10 @@ impl World {
                     self.hosts[host - 1].wipe();
                 }
             }
+            Fault::EngineCrash(host) => {
+                self.impose(fault);
+                self.hosts[host - 1].engine.reboot();
+            }
             Fault::Leave(host) => self.leave(*host, *lasts),
             Fault::Forget(host) => {
                 self.kill(*host).await;
@@ -314,6 +319,7 @@ impl World {
             | Fault::Clog(..)
             | Fault::Shuffle(..)
             | Fault::EngineAway(_)
+            | Fault::EngineHung(_)
             | Fault::DiskFull(_)
             | Fault::DiskSlow(..)
             | Fault::Brownout(..)
@@ -397,7 +403,8 @@ impl World {
                 self.fabric.network_faults(|network_faults| network_faults.split(&Default::default()))
             }
             Fault::Storm(_) => self.fabric.set_conditions(conditions(&self.options)),
-            Fault::EngineAway(host) => self.hosts[host - 1].engine.set_away(false),
+            Fault::EngineHung(host) => self.hosts[host - 1].engine.set_hung(false),
+            Fault::EngineCrash(host) | Fault::EngineAway(host) => self.hosts[host - 1].engine.set_away(false),
             Fault::DiskFull(host) => self.restart_stopped(*host).await?,
             // A node that left joins again through `Workload::rejoin_newcomers`.
             Fault::Leave(_) | Fault::Rolling => {}
