@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::node_impact::{NodeImpact, node_impact};
-use super::outdated::is_other_release;
+use super::outdated::{has_newest_spec, is_other_release, outdated};
 use super::pass::{NewTasks, ReconcilePass};
 use super::reason::StopReason;
 use super::reconcile::{DesiredSlot, settle, stays};
@@ -196,7 +196,9 @@ fn is_whole(
 /// Stop the tasks of a release that another one has followed before it was promoted. Returns whether there were any.
 fn stop_abandoned(pass: &mut ReconcilePass<'_>, service: &Service, sides: &[Sides<'_>]) -> bool {
     let holders = sides.iter().flat_map(|sides| sides.new.holders());
-    let abandoned: Vec<_> = holders.filter(|task| is_other_release(service, task)).collect();
+    // This includes tasks that violate a changed placement, which no rolling update replaces here.
+    let is_stale = |task: &Task| !has_newest_spec(service, task) && outdated(pass.state, service, task);
+    let abandoned: Vec<_> = holders.filter(|task| is_stale(task)).collect();
     abandoned.iter().for_each(|task| pass.shut_down(task, &StopReason::ServiceUpdated));
     !abandoned.is_empty()
 }

@@ -270,3 +270,17 @@ fn a_global_service_has_canaries_on_some_of_its_nodes() {
     assert_eq!(world.images(), count(&[("b", 4)]));
     world.assert_converged();
 }
+
+#[test]
+fn canary_is_replaced_when_a_new_constraint_excludes_its_node() {
+    let labels = [("shoal.update.canary", "1"), ("shoal.update.promotion", "manual")];
+    let mut world = running(3, &labels, UpdateConfig::default());
+    world.release("b");
+    world.settle();
+    let canary = world.live().into_iter().find(|task| task.spec.container.image == "b").unwrap();
+    let constraint = format!("node.id!={}", canary.node_id.unwrap());
+    world.change_task(S, |task| task.placement.constraints.push(constraint.parse().unwrap()));
+    world.settle();
+    assert!(world.live().iter().all(|task| task.id != canary.id));
+    assert!(world.update_state().unwrap().awaits_promotion());
+}
