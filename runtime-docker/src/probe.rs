@@ -1,4 +1,4 @@
-//! Engine health probe. Uses a bare socket to tell a refused connection from other errors.
+//! Engine health probe. Uses a bare socket to distinguish a refused connection from other errors.
 
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicU32, Ordering};

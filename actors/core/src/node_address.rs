@@ -37,7 +37,7 @@ impl NodeAddress {
     }
 }
 
-/// What a node has learned from the cluster since its address changed.
+/// Responses from the cluster to a node whose address has changed.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MoveEvidence {
     /// Another node leads, and has granted this node a session.

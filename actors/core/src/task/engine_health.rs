@@ -41,7 +41,7 @@ pub enum EngineProbe {
     Pending,
 }
 
-/// What is known about an ongoing engine outage.
+/// An ongoing engine outage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Outage {
     /// The outage has lasted longer than an ordinary engine restart.
