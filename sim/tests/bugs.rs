@@ -57,3 +57,15 @@ fn a_failing_run_is_reduced_to_a_file_that_fails_alike() {
     assert_eq!(sim(&["replay", file, "--bug", "lost-update"]).status.code(), Some(3));
     assert_eq!(sim(&["replay", file]).status.code(), Some(0), "it fails without the bug");
 }
+
+#[test]
+fn engine_outage_checker_detects_planted_bugs() {
+    let plan = concat!(env!("CARGO_MANIFEST_DIR"), "/replays/engine-outages.json");
+    for (bug, violation) in [
+        ("outage-ends-running-tasks", "an engine outage ended it"),
+        ("engine-health-ignored", "with engine failure Hung"),
+    ] {
+        let output = text(&sim(&["replay", plan, "--bug", bug]));
+        assert!(output.contains(violation), "{bug}: {output}");
+    }
+}
