@@ -71,7 +71,7 @@ pub async fn every_role_can_send_what_the_table_says_and_nothing_else(ground: Ar
             if result.is_ok() { allowed += 1 } else { denied += 1 }
         }
     }
-    assert_eq!((allowed, denied), (13 + 22, 2 * Kind::ALL.len() - 35));
+    assert_eq!((allowed, denied), (14 + 23, 2 * Kind::ALL.len() - 37));
 }
 
 pub async fn a_member_that_asks_too_often_is_refused_and_others_are_not(ground: Arc<dyn Ground>) {
