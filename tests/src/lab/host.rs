@@ -175,7 +175,7 @@ impl Host {
 
     /// Stop its engine in its tracks (it hangs, its sockets stay open), or let it go on.
     pub fn hang_engine(&self, hang: bool) -> Result<()> {
-        self.inside.signal(if hang { "STOP" } else { "CONT" }, &self.dir.join("engine.pid"))
+        self.inside.suspend(hang, &self.dir.join("engine.pid"), self.engine.as_ref())
     }
 
     /// Stops the engine cleanly and starts another version on the same data.
@@ -194,13 +194,11 @@ impl Host {
         self.freeze_node(true)?;
         self.hang_engine(true)?;
         let processes = container_processes(&self.group).into_iter();
-        let mut pids: Vec<_> = processes.filter(|it| it.host == self.number).map(|it| it.pid).collect();
+        let pids: Vec<_> = processes.filter(|it| it.host == self.number).map(|it| it.pid).collect();
         for &pid in &pids {
             signal(pid, libc::SIGSTOP);
         }
         std::thread::sleep(duration);
-        // nsenter stops together with its child, and cannot reap it until it is resumed.
-        pids.extend(self.node.iter().chain(&self.engine).map(|child| child.id().cast_signed()));
         for pid in pids {
             signal(pid, libc::SIGCONT);
         }

@@ -137,6 +137,17 @@ impl Namespace {
         self.run(&["bash", "-c", &format!("kill -{signal} {}", pid.trim())]).map(drop)
     }
 
+    /// Suspends or resumes a program started by [`Self::spawn`].
+    pub(super) fn suspend(&self, suspend: bool, pid_file: &Path, child: Option<&Child>) -> Result<()> {
+        self.signal(if suspend { "STOP" } else { "CONT" }, pid_file)?;
+        // nsenter stops together with the program, and cannot reap it until it is resumed too.
+        if let Some(child) = child.filter(|_| !suspend) {
+            // SAFETY: kill has no memory safety requirements.
+            unsafe { libc::kill(child.id().cast_signed(), libc::SIGCONT) };
+        }
+        Ok(())
+    }
+
     /// Kills every process inside, without waiting.
     pub(super) fn kill(&mut self) {
         drop(self.input.take());

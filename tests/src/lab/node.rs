@@ -136,7 +136,7 @@ impl Host {
 
     /// Stop the node in its tracks, as a starved machine does, or let it go on.
     pub fn freeze_node(&self, freeze: bool) -> Result<()> {
-        self.inside().signal(if freeze { "STOP" } else { "CONT" }, &self.node_pid_file())
+        self.inside().suspend(freeze, &self.node_pid_file(), self.node.as_ref())
     }
 
     /// Stop the node cleanly; how long it took.
