@@ -120,12 +120,12 @@ fn in_the_way(lab: &mut Lab, peer: Peer) -> Result<()> {
 }
 
 /// Networks of the engine, and what the kernel has of rules, routes, addresses and interfaces. The engine's own bridge gets its
-/// addresses with its first container.
+/// addresses with its first container, and Engine 28 leaves an empty raw table.
 pub(crate) fn traces(host: &Host) -> Result<String> {
     let engine = host.engine_socket().display().to_string();
     let script = format!(
         "docker -H unix://{engine} network ls --format '{{{{.Name}}}}' | sort; docker -H unix://{engine} ps -aq;
-         nft list tables; iptables-save | grep -v '^[#:]' | sort; ip6tables-save | grep -v '^[#:]' | sort;
+         nft list tables | grep -v ' raw$'; iptables-save | grep '^-' | sort; ip6tables-save | grep '^-' | sort;
          ip rule; ip -6 rule; ip -brief link | cut -d@ -f1 | cut -d' ' -f1 | sort; ip route show table all | grep -v docker0 | sort"
     );
     host.inside().script(&script)
