@@ -116,6 +116,7 @@ async fn start(config: &NodeConfig) -> anyhow::Result<(DataDir, Node, Vec<ApiLis
     let open = || std::future::ready(DataDir::open(&config.data_dir));
     let folder = with_room(&config.data_dir, |_| {}, open).await?;
     check_release(&config.data_dir.join("raft"))?;
+    crate::task_cache::set_aside_if_corrupt(&config.data_dir).await?;
     let node = start_node(config).await?;
     Ok((folder, node, listeners(config).await?))
 }

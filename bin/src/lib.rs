@@ -14,3 +14,4 @@ mod measured;
 mod outside;
 pub mod priority;
 mod process_door;
+pub mod task_cache;

@@ -33,6 +33,9 @@ pub enum IdentityError {
     /// The key cannot be made or read.
     #[error("the node's key: {0}")]
     Key(String),
+    /// The stored root certificates cannot be parsed.
+    #[error("invalid root certificate: expected X.509 in DER format")]
+    Root,
 }
 
 /// The name of a role in certificates.
@@ -269,6 +272,12 @@ impl Credentials {
         Some(NodeTrust { issuer, roots: self.roots.iter().map(|root| ca_digest(root)).collect() })
     }
 
+    /// Whether one of the roots signed the certificate, directly or by cross-signing. Ignores expiry.
+    #[must_use]
+    pub fn is_signed_by_root(&self) -> bool {
+        self.trust().is_some() || tls::is_trusted(self, &self.certs, self.not_after)
+    }
+
     /// Whether these credentials may take the place of the earlier ones: of the same cluster and node, with a certificate that others
     /// believe who trust the same roots, and without a root that none of those has certified.
     #[must_use]
@@ -316,6 +325,9 @@ impl Credentials {
     /// # Errors
     /// If they are malformed.
     pub fn from_files(both: &[u8], ca_der: Vec<u8>) -> Result<Self, IdentityError> {
+        if !split(&ca_der).is_ok_and(|roots| !roots.is_empty()) {
+            return Err(IdentityError::Root);
+        }
         let cut = || IdentityError::Key("node.key is cut short".into());
         let (len, rest) = both.split_first_chunk::<4>().ok_or_else(cut)?;
         let (key, cert) = rest.split_at_checked(u32::from_be_bytes(*len) as usize).ok_or_else(cut)?;

@@ -1,5 +1,6 @@
 //! The disk as the log and a node's own files see it: a few operations on files of one folder, each durable when it is done.
 
+pub mod corrupt;
 mod file;
 mod room;
 

@@ -49,7 +49,8 @@ impl History {
         file.read_exact_at(&mut head, 0)?;
         let series = layout::decode_head(&head, layout::series_count(len).min(series_max));
         if series.is_none() && len > 0 {
-            tracing::warn!(file = %path.display(), "this file is no history of figures that this release can read: a new one takes its place");
+            crate::disk::corrupt::set_aside(path, "invalid metrics history header")?;
+            return Self::open(path, series_max);
         }
         let series = series.unwrap_or_default();
         file.set_len(layout::file_bytes(series.len()))?;

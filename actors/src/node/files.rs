@@ -11,12 +11,14 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Deserialize, Serialize};
 use shoal_core::node_address::NodeAddress;
 use shoal_net::RESET_KEY_BYTES;
-use shoal_net::identity::{CA_FILE, CERT_FILE, Credentials, KEY_FILE};
+use shoal_net::identity::{CA_FILE, CERT_FILE, Credentials, IdentityError, KEY_FILE};
 use shoal_wire::codec;
 use shoal_wire::v1::ManagerAddr;
 
+use crate::disk::corrupt::{self, IDENTITY_REMEDY};
 use crate::disk::{Disk, FileDisk};
 use crate::raft::{KeyId, KeyRing, sealed_under};
+use crate::task_runner::RedbTaskStore;
 
 /// The folder of the certificate.
 const IDENTITY: &str = "identity";
@@ -24,6 +26,8 @@ const NODE: &str = "node.bin";
 const RESET_KEY: &str = "reset.key";
 const ADDRESS: &str = "address.bin";
 const LISTEN: &str = "listen.bin";
+const LISTEN_REMEDY: &str = "to recover, delete the file and set the address with --listen";
+const CA_REMEDY: &str = "to recover, copy identity/ca.crt from another node of the cluster";
 
 /// Files of a data folder. What is written comes to the disk in the order in which it was asked for, and no actor waits in a
 /// system call for it.
@@ -61,12 +65,25 @@ impl StoredIdentity {
 
     /// Read it; `keys`: what it is under.
     pub(super) fn open(&self, keys: Option<&KeyRing>) -> Result<Credentials, String> {
-        let named = |error: &dyn std::fmt::Display| format!("{}: {error}", self.path.display());
+        let named = |error: &dyn std::fmt::Display| corrupt_file(&self.path, error, IDENTITY_REMEDY);
         let unsealed =
             keys.filter(|_| self.under().is_some()).map(|keys| keys.unseal(KEY_FILE, &self.key_and_cert));
         let unsealed = unsealed.transpose().map_err(|error| named(&error))?;
         let both = unsealed.as_ref().unwrap_or(&self.key_and_cert);
-        Credentials::from_files(both, self.root.clone()).map_err(|error| named(&error))
+        let ca_path = self.path.with_file_name(CA_FILE);
+        let credentials = Credentials::from_files(both, self.root.clone()).map_err(|error| match error {
+            IdentityError::Root => corrupt_file(&ca_path, &error, CA_REMEDY),
+            error => named(&error),
+        })?;
+        if !credentials.is_signed_by_root() {
+            return Err(format!(
+                "failed to verify the certificate in {} against {}: one of the files is corrupt; \
+                 first copy identity/ca.crt from another node; otherwise, {IDENTITY_REMEDY}",
+                self.path.display(),
+                ca_path.display()
+            ));
+        }
+        Ok(credentials)
     }
 }
 
@@ -93,7 +110,7 @@ impl Files {
     }
 
     pub(super) fn tasks(&self) -> PathBuf {
-        self.root.join("tasks.redb")
+        self.root.join(RedbTaskStore::FILE)
     }
 
     /// The secret behind QUIC's stateless resets; made at the first start, and kept beyond any membership.
@@ -128,9 +145,13 @@ impl Files {
         io::Error::new(error.kind(), format!("{}: {error}", self.root.join(name).display()))
     }
 
+    fn corrupt(&self, name: &str, cause: &dyn std::fmt::Display, remedy: &str) -> io::Error {
+        io::Error::new(io::ErrorKind::InvalidData, corrupt_file(&self.root.join(name), cause, remedy))
+    }
+
     pub(super) async fn load(&self) -> io::Result<Saved> {
         let Some(bytes) = self.read(NODE).await? else { return Ok(Saved::default()) };
-        let malformed = |error| self.named(NODE, &io::Error::new(io::ErrorKind::InvalidData, error));
+        let malformed = |error| self.corrupt(NODE, &error, IDENTITY_REMEDY);
         codec::decode(&bytes).map_err(malformed)
     }
 
@@ -142,7 +163,7 @@ impl Files {
     /// before means that one.
     pub(super) async fn listen(&self, at_start: SocketAddr) -> io::Result<SocketAddr> {
         let Some(bytes) = self.read(LISTEN).await? else { return Ok(at_start) };
-        let malformed = |error| self.named(LISTEN, &io::Error::new(io::ErrorKind::InvalidData, error));
+        let malformed = |error| self.corrupt(LISTEN, &error, LISTEN_REMEDY);
         let (before, moved): (SocketAddr, SocketAddr) = codec::decode(&bytes).map_err(malformed)?;
         Ok(if before == at_start { moved } else { at_start })
     }
@@ -200,6 +221,7 @@ impl Files {
     pub(super) async fn wipe(&self) -> io::Result<()> {
         unless_gone(std::fs::remove_dir_all(self.raft()))?;
         unless_gone(std::fs::remove_file(self.tasks()))?;
+        corrupt::list(&self.root).try_for_each(|path| unless_gone(std::fs::remove_file(path)))?;
         for name in [KEY_FILE, CERT_FILE, CA_FILE] {
             self.disk.remove(&in_identity(name)).await?;
         }
@@ -207,6 +229,10 @@ impl Files {
         self.disk.remove(LISTEN).await?;
         self.disk.remove(NODE).await
     }
+}
+
+fn corrupt_file(path: &Path, cause: &dyn std::fmt::Display, remedy: &str) -> String {
+    format!("corrupt file {}: {cause}; {remedy}", path.display())
 }
 
 fn in_identity(name: &str) -> String {
@@ -292,6 +318,18 @@ mod tests {
         let files = stored.files();
         let secret = &files[2].1[4..52];
         assert!(!std::fs::read(&identity.path).unwrap().windows(48).any(|window| window == secret));
+    }
+
+    #[test]
+    fn every_flipped_byte_of_the_node_key_gives_a_remedy() {
+        let [(_, root), _, (_, intact)] = credentials().files();
+        for offset in 0..intact.len() {
+            let mut key_and_cert = intact.clone();
+            key_and_cert[offset] ^= 0x55;
+            let stored = StoredIdentity { path: KEY_FILE.into(), key_and_cert, root: root.clone() };
+            let error = stored.open(None).unwrap_err();
+            assert!(error.contains(KEY_FILE) && error.contains(IDENTITY_REMEDY), "{offset}: {error}");
+        }
     }
 
     #[tokio::test]

@@ -12,7 +12,7 @@ use super::files::Saved;
 use super::member::tasks_gone;
 use super::{Node, internal};
 use crate::api::{ApiError, LocalState};
-use crate::raft::{KeyError, KeyId, KeyRing};
+use crate::raft::{KeyError, KeyId, KeyRing, OpenError};
 use crate::task_runner::{TaskRunnerHandle, TaskStore};
 
 /// Unlock keys that are tried within a time. Nobody guesses 256 bits, but each look costs something.
@@ -63,7 +63,7 @@ impl Node {
             // What else is wrong with the keys, consensus says.
             Some(credentials) => (credentials, keys.ok()),
             None => {
-                let keys = keys.map_err(internal)?;
+                let keys = keys.map_err(|error| internal(OpenError::from(error).with_remedy()))?;
                 (stored.open(Some(&keys)).map_err(internal)?, Some(keys))
             }
         };

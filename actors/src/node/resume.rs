@@ -115,7 +115,7 @@ impl Node {
         if let Some(own) = saved.managers.iter_mut().find(|manager| manager.node_id == id) {
             own.addr = location.current.advertised.to_string();
         }
-        saved.incarnation += 1;
+        saved.incarnation = saved.incarnation.saturating_add(1);
         self.with_room(|| self.0.data.save(&saved)).await?;
         let member = self.start_member(location, credentials, saved, tasks).await?;
         member.lock.found(keys, own_key);

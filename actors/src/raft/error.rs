@@ -6,6 +6,8 @@ use shoal_core::model::NodeId;
 use shoal_core::release::Release;
 use shoal_core::store::ApplyError;
 
+use crate::disk::corrupt::RAFT_REMEDY;
+
 /// The data key cannot be had.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
@@ -54,6 +56,20 @@ pub enum OpenError {
 }
 
 impl OpenError {
+    /// The message, followed by the remedy if a file is corrupt.
+    pub(crate) fn with_remedy(&self) -> String {
+        match self {
+            Self::Key(KeyError::Malformed(_) | KeyError::Damaged | KeyError::Missing)
+            | Self::WrongKey { .. }
+            | Self::Corrupt { .. }
+            | Self::OtherNode { .. } => format!("{self}; {RAFT_REMEDY}"),
+            Self::Version { .. } => {
+                format!("{self}; if no newer version wrote it, it is corrupt; {RAFT_REMEDY}")
+            }
+            Self::Io { .. } | Self::Key(_) | Self::TooOld { .. } => self.to_string(),
+        }
+    }
+
     pub(super) fn io(file: &str, source: io::Error) -> Self {
         Self::Io { file: file.to_owned(), source }
     }
@@ -63,7 +79,7 @@ impl OpenError {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// What is on the disk cannot be used.
-    #[error(transparent)]
+    #[error("{}", .0.with_remedy())]
     Open(#[from] OpenError),
     /// The settings contradict each other.
     #[error("raft's settings: {0}")]

@@ -7,8 +7,8 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::sync::Arc;
 
-use redb::backends::FileBackend;
-use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::backends::{FileBackend, InMemoryBackend};
+use redb::{Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
 use shoal_core::task::BoxFuture;
 
 use super::{Change, StoreError, StoredTask, TaskStore};
@@ -28,6 +28,28 @@ pub struct RedbTaskStore {
 }
 
 impl RedbTaskStore {
+    /// Name of the file in the data directory.
+    pub const FILE: &str = "tasks.redb";
+
+    /// Checks that a copy of the file passes redb's checksums and can be read and written.
+    ///
+    /// # Errors
+    /// If the content is corrupt.
+    ///
+    /// # Panics
+    /// On some corrupt content, inside redb. Call this in a separate process.
+    pub fn verify(content: &[u8]) -> Result<(), redb::Error> {
+        let copy = InMemoryBackend::new();
+        copy.set_len(content.len() as u64)?;
+        StorageBackend::write(&copy, 0, content)?;
+        let mut database = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(copy)?;
+        if !database.check_integrity()? {
+            return Err(redb::Error::Corrupted("integrity check failed".into()));
+        }
+        read_all(&database)?;
+        write_all(&database, &[(0, Some(Vec::new()))])
+    }
+
     /// Open the file, or make it.
     ///
     /// # Errors
@@ -159,7 +181,6 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-    use redb::StorageBackend;
     use shoal_core::model::{TaskId, TaskState, TaskStatus};
 
     use super::super::tests::task;
@@ -183,6 +204,50 @@ mod tests {
         let store = RedbTaskStore::open(&path).unwrap();
         assert_eq!(store.load().await.unwrap(), [stored(1, TaskState::Failed)]);
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    #[tokio::test]
+    async fn intact_file_passes_verification_after_crash_or_clean_stop() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("tasks");
+        let verify = || RedbTaskStore::verify(&std::fs::read(&path).unwrap()).unwrap();
+        for writes in 0..6 {
+            let store = RedbTaskStore::open(&path).unwrap();
+            verify();
+            for number in 0..writes {
+                let put =
+                    (0..40).map(|task| Change::Put(Box::new(stored(number * 40 + task, TaskState::Running))));
+                store.save(put.chain([Change::Remove(TaskId::from_u128(number))]).collect()).await.unwrap();
+                verify();
+            }
+            drop(store);
+            verify();
+        }
+    }
+
+    #[tokio::test]
+    async fn damage_that_passes_verification_is_harmless() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("tasks");
+        let records: Vec<_> = (1..20).map(|number| stored(number, TaskState::Running)).collect();
+        let changes: Vec<_> = records.iter().map(|record| Change::Put(Box::new(record.clone()))).collect();
+        RedbTaskStore::open(&path).unwrap().save(changes.clone()).await.unwrap();
+        let intact = std::fs::read(&path).unwrap();
+        let used: Vec<_> = (0..intact.len()).filter(|offset| intact[*offset] != 0).collect();
+        let mut rejected = 0;
+        for offset in used.iter().step_by(used.len() / 60) {
+            let mut damaged = intact.clone();
+            damaged[*offset] ^= 0x55;
+            if !matches!(std::panic::catch_unwind(|| RedbTaskStore::verify(&damaged)), Ok(Ok(()))) {
+                rejected += 1;
+                continue;
+            }
+            std::fs::write(&path, damaged).unwrap();
+            let store = RedbTaskStore::open(&path).unwrap();
+            assert_eq!(store.load().await.unwrap(), records, "byte {offset}");
+            store.save(changes.clone()).await.unwrap();
+        }
+        assert!(rejected > 0);
     }
 
     /// A file on a disk that becomes full.

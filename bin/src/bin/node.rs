@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use shoal::config::{ConfigError, NodeConfig};
 use shoal::daemon::{WRITE_LOGS, write_logs};
+use shoal::task_cache;
 
 /// Exit code for a configuration that is refused: with it the systemd unit does not start the node again.
 const USAGE: u8 = 2;
@@ -15,6 +16,11 @@ fn main() -> ExitCode {
         && verb == WRITE_LOGS
     {
         return write_logs(folder.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
+    if let [_, subcommand, path] = &args[..]
+        && subcommand == task_cache::VERIFY
+    {
+        return task_cache::verify(path.as_ref());
     }
     shoal::http::inherit();
     let environment = std::env::vars_os()

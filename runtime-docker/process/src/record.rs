@@ -45,8 +45,16 @@ impl Folder {
 
     /// Its record; none if the task is not known here.
     pub(crate) fn read(&self) -> io::Result<Option<Record>> {
-        match fs::read(self.path.join("record.json")) {
-            Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
+        let path = self.path.join("record.json");
+        let corrupt = |error| {
+            let remedy = "to recover, stop the task's process and delete the file's directory";
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("corrupt file {}: {error}; {remedy}", path.display()),
+            )
+        };
+        match fs::read(&path) {
+            Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(corrupt),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }

@@ -1,0 +1,37 @@
+//! Corrupt files in the data directory: caches are set aside, and other files need an operator.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// Appended to the name of a corrupt cache. Only the latest copy of each cache is kept.
+const EXTENSION: &str = "corrupt";
+
+/// Remedy for a corrupt file that holds the node's identity or membership.
+pub(crate) const IDENTITY_REMEDY: &str = "to recover, restore the file from a backup of this node, or move \
+    the data directory aside and join the cluster again (see corrupt-files.md)";
+
+/// Remedy for a corrupt Raft file. Restoring a single file would undo votes and acknowledgements.
+pub(crate) const RAFT_REMEDY: &str = "to recover, move the data directory aside and join the cluster again; \
+    if no other manager is left, restore the data directory from a backup and start with \
+    --force-new-cluster (see corrupt-files.md)";
+
+/// Renames a corrupt cache so that a new one can be created.
+///
+/// # Errors
+/// If the file can be neither renamed nor removed.
+pub fn set_aside(path: &Path, cause: &str) -> io::Result<()> {
+    log(path, cause);
+    // A full disk may have no space for the new name.
+    fs::rename(path, path.with_added_extension(EXTENSION)).or_else(|_| fs::remove_file(path))
+}
+
+fn log(path: &Path, cause: &str) {
+    tracing::warn!(file = %path.display(), cause, "cache is corrupt; renaming it to *.{EXTENSION} and rebuilding it");
+}
+
+/// The caches in `dir` that were set aside.
+pub(crate) fn list(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION))
+}
