@@ -20,4 +20,5 @@ pub mod node;
 pub mod peer_addresses;
 pub mod raft;
 pub mod reconcilers;
+pub mod routing;
 pub mod task_runner;

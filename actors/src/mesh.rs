@@ -39,7 +39,7 @@ const WAKE_MAX: Duration = Duration::from_millis(500);
 
 /// A node's part of the mesh and of the networks that span nodes.
 pub trait Mesh: Send + Sync + 'static {
-    /// Take the leader's routes: all of them, or what changed since.
+    /// Applies a route update from [`Routing`](crate::routing::Routing).
     fn set_routes(&self, routes: Routes);
     /// Make this host ready for a container, a task's or another, that is in these networks and about to start.
     fn attach<'a>(&'a self, _task: TaskId, _places: &'a [TaskNetwork]) -> BoxFuture<'a, Result<(), String>> {

@@ -41,6 +41,8 @@ const DIALS_MAX: usize = 3;
 /// A connection under a replaced certificate is closed if it has no stream at two checks this far apart: its last bytes
 /// have arrived by then, or it is dead. Longer than a dial that began before the renewal.
 const RETIRE_EVERY: Duration = Duration::from_secs(5);
+/// Maximum number of nodes remembered for [`Endpoint::take_failed_data_dials`].
+const FAILED_DATA_DIALS_MAX: usize = 1_024;
 /// Length of the secret behind QUIC's stateless resets.
 pub const RESET_KEY_BYTES: usize = 64;
 
@@ -174,6 +176,7 @@ pub(crate) struct EndpointState {
     calls: Mutex<BTreeMap<Kind, Rate<NodeId>>>,
     pub(crate) gossip_muted: AtomicBool,
     pool: Pool,
+    failed_data_dials: Mutex<BTreeSet<NodeId>>,
     /// Notified when the certificate was replaced: connections under the old one are to be closed.
     renewed: Notify,
     credentials: RwLock<Option<Arc<Credentials>>>,
@@ -289,6 +292,12 @@ impl EndpointState {
                     self.proven.remove(node, peer.addr);
                 }
                 slot.failed(error.to_string());
+                let mut failed = self.failed_data_dials.lock();
+                if matches!(protocol, Protocol::Mesh | Protocol::Overlay)
+                    && failed.len() < FAILED_DATA_DIALS_MAX
+                {
+                    failed.extend(peer.node_id);
+                }
                 Err(error)
             }
         }
@@ -435,6 +444,7 @@ impl Endpoint {
             calls: Mutex::default(),
             gossip_muted: AtomicBool::new(false),
             pool: Pool::default(),
+            failed_data_dials: Mutex::default(),
             renewed: Notify::new(),
             credentials: RwLock::default(),
             banned: RwLock::default(),
@@ -569,6 +579,12 @@ impl Endpoint {
     #[must_use]
     pub fn proven_addr(&self, node: NodeId) -> Option<SocketAddr> {
         self.0.proven.addr_of(node)
+    }
+
+    /// The nodes that the data plane failed to connect to since the last call.
+    #[must_use]
+    pub fn take_failed_data_dials(&self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut self.0.failed_data_dials.lock())
     }
 
     /// Close all connections with a node; it may come again.

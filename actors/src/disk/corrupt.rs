@@ -4,6 +4,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::Disk;
+
 /// Appended to the name of a corrupt cache. Only the latest copy of each cache is kept.
 const EXTENSION: &str = "corrupt";
 
@@ -24,6 +26,18 @@ pub fn set_aside(path: &Path, cause: &str) -> io::Result<()> {
     log(path, cause);
     // A full disk may have no space for the new name.
     fs::rename(path, path.with_added_extension(EXTENSION)).or_else(|_| fs::remove_file(path))
+}
+
+/// Like [`set_aside`], for a file on a [`Disk`].
+pub(crate) async fn set_aside_on(
+    disk: &dyn Disk,
+    name: &str,
+    content: Vec<u8>,
+    cause: &str,
+) -> io::Result<()> {
+    log(Path::new(name), cause);
+    disk.replace(&format!("{name}.{EXTENSION}"), content).await?;
+    disk.remove(name).await
 }
 
 fn log(path: &Path, cause: &str) {

@@ -24,8 +24,8 @@ use super::clearing::Clearing;
 use super::probe::{self, Asked};
 use super::search::Search;
 use super::server::supports_conditions;
-use crate::mesh::Mesh;
 use crate::peer_addresses::PeerAddresses;
+use crate::routing::Routing;
 use crate::task_runner::TaskRunnerHandle;
 
 const OPEN_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -75,7 +75,7 @@ pub struct Agent {
     /// Grows with each start.
     pub incarnation: u64,
     pub updates: mpsc::Sender<ClusterUpdate>,
-    pub mesh: Option<Arc<dyn Mesh>>,
+    pub routing: Option<Arc<Routing>>,
     /// Scales the time after which a silent session is given up.
     pub time_scale: TimeScale,
     /// Removes what nobody needs of networks on this host, and finds what is left.
@@ -269,8 +269,8 @@ impl Agent {
                     deadline = answered + silence;
                     match message {
                         Some(Incoming::Routes(routes)) => {
-                            if let Some(mesh) = &self.mesh {
-                                mesh.set_routes(routes);
+                            if let Some(routing) = &self.routing {
+                                routing.update(routes);
                             }
                             Ok(())
                         }
@@ -384,6 +384,9 @@ impl Agent {
                     }
                     Extent::LastPart => {
                         incomplete.extend(tasks);
+                        if let Some(routing) = &self.routing {
+                            routing.adopt(incomplete);
+                        }
                         self.runner.set_complete(std::mem::take(incomplete)).await
                     }
                 }

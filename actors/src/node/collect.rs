@@ -77,6 +77,8 @@ impl Collector for NodeCollector {
         engine(&mut page, &node)?;
         gossip(&mut page, &node)?;
         raft(&mut page, &node)?;
+        let corrupt = crate::disk::corrupt::list(node.0.data.root()).count();
+        page.gauge("shoal_node_corrupt_files", "Corrupt caches that were set aside", corrupt as u64)?;
         process(&mut page)
     }
 }
@@ -358,6 +360,9 @@ fn tasks(page: &mut Page<'_>, node: &Node) -> fmt::Result {
 fn gossip(page: &mut Page<'_>, node: &Node) -> fmt::Result {
     let view = node.gossip();
     let alive = view.iter().filter(|m| m.alive).count();
+    let unreachable = node.member().and_then(|member| Some(member.routing.as_ref()?.unreachable_peers()));
+    let help = "Nodes with backends that do not respond to this node's probes";
+    page.gauge("shoal_gossip_unreachable_peers", help, unreachable.unwrap_or(0) as u64)?;
     page.gauge("shoal_gossip_members", "Nodes that gossip knows", view.len() as u64)?;
     page.gauge("shoal_gossip_members_alive", "Nodes that gossip hears", alive as u64)
 }

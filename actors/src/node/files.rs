@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Deserialize, Serialize};
+use shoal_core::model::NodeId;
 use shoal_core::node_address::NodeAddress;
 use shoal_net::RESET_KEY_BYTES;
 use shoal_net::identity::{CA_FILE, CERT_FILE, Credentials, IdentityError, KEY_FILE};
@@ -18,6 +19,7 @@ use shoal_wire::v1::ManagerAddr;
 use crate::disk::corrupt::{self, IDENTITY_REMEDY};
 use crate::disk::{Disk, FileDisk};
 use crate::raft::{KeyId, KeyRing, sealed_under};
+use crate::routing::{ROUTES_FILE, RouteCache};
 use crate::task_runner::RedbTaskStore;
 
 /// The folder of the certificate.
@@ -111,6 +113,10 @@ impl Files {
 
     pub(super) fn tasks(&self) -> PathBuf {
         self.root.join(RedbTaskStore::FILE)
+    }
+
+    pub(super) fn route_cache(&self, node: NodeId) -> RouteCache {
+        RouteCache { disk: Arc::clone(&self.disk), node }
     }
 
     /// The secret behind QUIC's stateless resets; made at the first start, and kept beyond any membership.
@@ -222,6 +228,7 @@ impl Files {
         unless_gone(std::fs::remove_dir_all(self.raft()))?;
         unless_gone(std::fs::remove_file(self.tasks()))?;
         corrupt::list(&self.root).try_for_each(|path| unless_gone(std::fs::remove_file(path)))?;
+        self.disk.remove(ROUTES_FILE).await?;
         for name in [KEY_FILE, CERT_FILE, CA_FILE] {
             self.disk.remove(&in_identity(name)).await?;
         }

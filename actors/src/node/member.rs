@@ -36,6 +36,7 @@ use crate::images::{ClusterImages, found};
 use crate::inputs::Inputs;
 use crate::mesh::{ClusterController, Mesh, MeshParts};
 use crate::peer_addresses::PeerAddresses;
+use crate::routing::{Prober, Routing};
 use crate::task_runner::{TaskRunnerHandle, TaskStore};
 
 const DESCRIBE_FIRST: Duration = Duration::from_secs(2);
@@ -82,6 +83,7 @@ pub(super) struct Member {
     pub(super) membership: Arc<dyn Membership>,
     pub(super) runner: TaskRunnerHandle,
     pub(super) mesh: Option<Arc<dyn Mesh>>,
+    pub(super) routing: Option<Arc<Routing>>,
     pub(super) attached: Attached,
     /// None where nothing is measured.
     pub(super) figures: Option<Arc<Figures>>,
@@ -157,6 +159,10 @@ impl Member {
             }
             None => None,
         };
+        let routing = match &mesh {
+            Some(mesh) => Some(Routing::start(mesh.clone(), inner.data.route_cache(identity.node_id)).await),
+            None => None,
+        };
         // Containers run on while a node restarts: their networks have to be served again before any manager answers.
         if let Some(mesh) = &mesh {
             for stored in store.load().await.map_err(internal)? {
@@ -219,7 +225,7 @@ impl Member {
             engine: engine.clone(),
             incarnation,
             updates: updates_tx,
-            mesh: mesh.clone(),
+            routing: routing.clone(),
             time_scale: inner.time_scale,
             controller: controller.clone(),
         }
@@ -237,6 +243,7 @@ impl Member {
             membership,
             runner,
             mesh,
+            routing,
             attached: Attached::new(controller.clone()),
             figures: inner.measures.as_ref().map(open_figures),
             controller: controller.clone(),
@@ -254,6 +261,19 @@ impl Member {
             scope,
         });
         member.scope.spawn(run);
+        if let Some(routing) = &member.routing {
+            let prober = Prober {
+                node: identity.node_id,
+                routing: routing.clone(),
+                endpoint: inner.endpoint.clone(),
+                membership: member.membership.clone(),
+                runner: member.runner.clone(),
+                session: member.agent.status.clone(),
+                time_scale: inner.time_scale,
+            };
+            member.scope.spawn(prober.run());
+            member.scope.spawn(routing.clone().keep_cached(inner.time_scale));
+        }
         if controller.standalone().is_some() {
             member.scope.spawn(Self::watch_attached(Arc::downgrade(&member), controller.clone()));
             member.scope.spawn(Self::keep_attached(Arc::downgrade(&member)));
@@ -702,6 +722,9 @@ impl Member {
             mesh.stop();
         }
         self.runner.shutdown().await;
+        if let Some(routing) = &self.routing {
+            routing.flush().await;
+        }
         if !is_planted(Bug::TasksLeftAtStop) {
             self.scope.abort();
         }

@@ -23,6 +23,7 @@ use super::member::Member;
 use crate::dispatcher::serve_session;
 use crate::peer_addresses::PeerAddresses;
 use crate::raft::{RaftTransport, TransportError};
+use crate::routing::peer_status;
 
 /// The node's end of all calls.
 pub(super) struct Router {
@@ -81,6 +82,13 @@ impl Handler for Router {
                         },
                     };
                     codec::encode(&response).map_err(|error| refuse(error.to_string()))
+                }
+                (Kind::Probe, _) if body.is_empty() => {
+                    let member = member.ok_or_else(|| refuse("this node is not in a cluster"))?;
+                    let routing =
+                        member.routing.as_ref().ok_or_else(|| refuse("this node has no data plane"))?;
+                    let status = peer_status(routing, &member.runner).await;
+                    codec::encode(&status).map_err(|error| refuse(error.to_string()))
                 }
                 (Kind::Probe, _) => {
                     let question =

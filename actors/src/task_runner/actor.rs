@@ -16,7 +16,8 @@ use shoal_core::task::{
 
 use super::handle::Shared;
 use super::messages::{
-    ChangeAssignments, Leave, Running, RunningTask, SetComplete, Shutdown, StepDone, StepProgress, Wake,
+    ChangeAssignments, Leave, Running, RunningTask, SetComplete, Shutdown, StepDone, StepProgress,
+    StoppedTasks, Wake,
 };
 use super::records::Records;
 use super::steps::{Gates, Step, UNHEALTHY_DRAIN_MAX};
@@ -392,6 +393,18 @@ impl Handler<Running> for TaskRunner {
             })
         };
         MessageResult(self.tasks.values().filter_map(running).collect())
+    }
+}
+
+impl Handler<StoppedTasks> for TaskRunner {
+    type Result = MessageResult<StoppedTasks>;
+
+    fn handle(&mut self, _: StoppedTasks, _: &mut Self::Context) -> Self::Result {
+        let statuses = self.tasks.iter().map(|(id, entry)| (*id, &entry.local.status));
+        let mut stopped: Vec<_> =
+            statuses.filter(|(_, status)| status.state.is_terminal() || status.is_unhealthy()).collect();
+        stopped.sort_by_key(|(_, status)| std::cmp::Reverse(status.at));
+        MessageResult(stopped.into_iter().map(|(id, _)| id).collect())
     }
 }
 

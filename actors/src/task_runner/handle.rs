@@ -8,7 +8,7 @@ use shoal_core::model::{Task, TaskId};
 use shoal_core::task::{Controller, Outage};
 
 use super::actor::TaskRunner;
-use super::messages::{ChangeAssignments, Leave, Running, RunningTask, SetComplete, Shutdown};
+use super::messages::{ChangeAssignments, Leave, Running, RunningTask, SetComplete, Shutdown, StoppedTasks};
 use super::outage::EngineUnavailable;
 use super::outbox::Outbox;
 use super::{Clock, Limits, Reports, Stats, TaskStore};
@@ -91,6 +91,11 @@ impl TaskRunnerHandle {
     /// If the runner has stopped.
     pub async fn engine_unavailable(&self, outage: Outage) -> Result<(), RunnerStopped> {
         self.addr.send(EngineUnavailable(outage)).await.map_err(|_| RunnerStopped)
+    }
+
+    /// The tasks that have stopped or are unhealthy, most recent first.
+    pub(crate) async fn stopped(&self) -> Result<Vec<TaskId>, RunnerStopped> {
+        self.addr.send(StoppedTasks).await.map_err(|_| RunnerStopped)
     }
 
     /// Statuses for a new session: begins with all that were never acknowledged.

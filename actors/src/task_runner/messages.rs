@@ -31,6 +31,11 @@ pub(super) struct ChangeAssignments {
 #[rtype(result = "Vec<RunningTask>")]
 pub(super) struct Running;
 
+/// The tasks that have stopped or are unhealthy, most recent first.
+#[derive(Message)]
+#[rtype(result = "Vec<TaskId>")]
+pub(super) struct StoppedTasks;
+
 /// A task whose container runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunningTask {

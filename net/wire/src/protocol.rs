@@ -119,7 +119,7 @@ kinds! {
     Wake = 57 in Dispatch,
     /// A stream or datagram with chitchat's own bytes.
     Gossip = 64 in Gossip,
-    /// v1::LifeQuestion → v1::NodeSignature.
+    /// v1::LifeQuestion → v1::NodeSignature. Since 0.2 also () → v1::PeerStatus.
     Probe = 65 in Gossip,
     /// () → v1::Instance. Detects cloned nodes.
     Instance = 70 in Gossip,

@@ -635,6 +635,10 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("propose a scale", bytes(&ProposeRequest { id: 17, command: scale() })),
         ("propose notes and a successor", bytes(&ProposeRequest { id: 17, command: noted() })),
         ("notes in a snapshot", bytes(&changed().extras())),
+        (
+            "peer status",
+            bytes(&PeerStatus { unreachable: vec![node(2)], stopped: vec![TaskId::from_u128(7)] }),
+        ),
         ("wake", bytes(&WakeRequest { service: ServiceId::from_u128(6) })),
         ("woken", bytes(&WakeResponse { hold_ms: 30_000 })),
     ]

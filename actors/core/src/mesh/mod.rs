@@ -2,6 +2,8 @@
 
 mod backends;
 mod choose;
+mod local_routes;
+mod peer_monitor;
 mod places;
 mod route_changes;
 mod route_table;
@@ -11,6 +13,8 @@ mod tests;
 
 pub use backends::{Backend, BackendChange, Backends};
 pub use choose::{Load, choose, is_relieved_by};
+pub use local_routes::{Exclusions, LocalRoutes};
+pub use peer_monitor::{PROBE_ROUND, PeerMonitor};
 pub use places::{PLACE_LABEL, at_host, may_meet, place, place_text, read_places};
 pub use route_changes::{RouteChange, RoutePatch, Routes};
 pub use route_table::{DirtyRoutes, RouteTable};

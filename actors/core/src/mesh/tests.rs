@@ -149,6 +149,21 @@ fn a_lost_nodes_tasks_take_no_traffic_and_a_service_that_goes_takes_its_route_al
 }
 
 #[test]
+fn running_task_leaves_routes_while_its_node_is_down() {
+    let mut followed = Followed::new();
+    followed.write(vec![
+        Write::ServiceCreate(Box::new(service(1, 80))),
+        Write::TaskCreate(task(7, 1, 1, TaskState::Running).into()),
+    ]);
+    for (state, expected) in [(NodeState::Down, ids(&[])), (NodeState::Ready, ids(&[7]))] {
+        let status = NodeStatus { state, ..NodeStatus::default() };
+        assert_eq!(followed.write(vec![Write::NodeStatus(NodeId::from_u128(1), status)]).len(), 1);
+        assert_eq!(followed.backends(), expected);
+        assert_eq!(followed.table.complete(), RouteTable::new(&followed.state).complete());
+    }
+}
+
+#[test]
 fn services_without_a_port_on_the_mesh_cost_nothing() {
     let mut followed = Followed::new();
     let mut hosts = service(1, 80);
@@ -300,6 +315,12 @@ fn a_host_name_leads_to_its_task_while_that_takes_traffic() {
     followed.write(vec![status(TaskState::Running)]);
     let address = followed.state.task(id).unwrap().networks[0].addresses[0];
     assert_eq!(answer(&followed), Answer::Addresses(vec![address]));
+    for (state, expected) in
+        [(NodeState::Down, Answer::Empty), (NodeState::Ready, Answer::Addresses(vec![address]))]
+    {
+        followed.write(vec![Write::NodeStatus(node, NodeStatus { state, ..NodeStatus::default() })]);
+        assert_eq!(answer(&followed), expected);
+    }
     let renamed = NodeDescription { hostname: "h2".into(), ..NodeDescription::default() };
     followed.write(vec![Write::NodeDescription(node, renamed)]);
     assert_eq!(answer(&followed), Answer::NotOurs);

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
-use shoal_core::model::{Protocol, ServiceId, TaskId};
+use shoal_core::model::{NodeId, Protocol, ServiceId, TaskId};
 
 /// Asks a node to connect to one of its tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +28,22 @@ pub struct WakeRequest {
 pub struct WakeResponse {
     /// So long the client may wait, in milliseconds; 0 if no task will come.
     pub hold_ms: u32,
+}
+
+/// The response to a probe with an empty body.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerStatus {
+    /// Nodes that the sender cannot reach. The receiver confirms this with its own probes.
+    pub unreachable: Vec<NodeId>,
+    /// The sender's tasks that have stopped or are unhealthy.
+    pub stopped: Vec<TaskId>,
+}
+
+impl PeerStatus {
+    /// Maximum length of each list.
+    pub const ENTRIES_MAX: usize = 1_024;
+    /// Maximum encoded size.
+    pub const BYTES_MAX: usize = 40 << 10;
 }
 
 /// The first byte of the answer.

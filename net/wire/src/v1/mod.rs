@@ -19,4 +19,4 @@ pub use dispatch::{
 pub use figures::{NodeFigures, Plot};
 pub use input::{InputRequest, InputResponse};
 pub use join::{Hello, JoinRefusal, JoinRequest, JoinResponse, Joined, RenewRequest};
-pub use mesh::{ConnectRequest, WakeRequest, WakeResponse, connect_answer};
+pub use mesh::{ConnectRequest, PeerStatus, WakeRequest, WakeResponse, connect_answer};

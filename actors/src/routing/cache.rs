@@ -1,0 +1,118 @@
+//! The last known routes on disk: a SHA-256 checksum followed by the encoded routes.
+
+use std::io;
+use std::sync::Arc;
+
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+use serde::{Deserialize, Serialize};
+use shoal_core::mesh::Route;
+use shoal_core::model::NodeId;
+use shoal_wire::codec;
+
+use crate::disk::Disk;
+use crate::disk::corrupt::set_aside_on;
+
+pub(crate) const ROUTES_FILE: &str = "routes.bin";
+
+#[derive(Serialize, Deserialize)]
+enum Stored {
+    V1 { node: NodeId, routes: Vec<Arc<Route>> },
+}
+
+pub(crate) struct RouteCache {
+    pub(crate) disk: Arc<dyn Disk>,
+    /// A cache written under another node ID may belong to another cluster and is ignored.
+    pub(crate) node: NodeId,
+}
+
+impl RouteCache {
+    /// Returns `None` if there is no usable cache. A corrupt one is set aside.
+    pub(super) async fn load(&self) -> Option<Vec<Arc<Route>>> {
+        let bytes = match self.disk.read(ROUTES_FILE).await {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+            Err(error) => {
+                tracing::warn!(%error, file = ROUTES_FILE, "failed to read the route cache");
+                return None;
+            }
+        };
+        match decode(&bytes) {
+            Ok(Stored::V1 { node, routes }) => (node == self.node).then_some(routes),
+            Err(cause) => {
+                if let Err(error) = set_aside_on(&*self.disk, ROUTES_FILE, bytes, &cause).await {
+                    tracing::warn!(%error, file = ROUTES_FILE, "failed to set the route cache aside");
+                }
+                None
+            }
+        }
+    }
+
+    /// Returns the size of the encoded routes.
+    pub(super) async fn save(&self, routes: Vec<Arc<Route>>) -> io::Result<usize> {
+        let content = codec::encode(&Stored::V1 { node: self.node, routes }).map_err(io::Error::other)?;
+        self.disk.replace(ROUTES_FILE, [digest(&SHA256, &content).as_ref(), &content].concat()).await?;
+        Ok(content.len())
+    }
+}
+
+fn decode(bytes: &[u8]) -> Result<Stored, String> {
+    let (checksum, content) = bytes.split_at_checked(SHA256_OUTPUT_LEN).ok_or("file is truncated")?;
+    if digest(&SHA256, content).as_ref() != checksum {
+        return Err("checksum mismatch".into());
+    }
+    codec::decode_record(content).map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_core::mesh::{Backends, Options, RouteOwner};
+    use shoal_core::model::ServiceId;
+
+    use super::*;
+    use crate::disk::FileDisk;
+
+    fn routes() -> Vec<Arc<Route>> {
+        vec![Arc::new(Route {
+            owner: RouteOwner::Service(ServiceId::from_u128(6)),
+            name: "web".into(),
+            ports: Vec::new(),
+            options: Options::default(),
+            backends: Backends::default(),
+            networks: Vec::new(),
+            others: Backends::default(),
+        })]
+    }
+
+    fn cache(dir: &tempfile::TempDir, node: u128) -> RouteCache {
+        RouteCache { disk: Arc::new(FileDisk::open(dir.path()).unwrap()), node: NodeId::from_u128(node) }
+    }
+
+    #[tokio::test]
+    async fn routes_are_loaded_only_by_the_node_that_saved_them() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(cache(&dir, 1).load().await, None);
+        cache(&dir, 1).save(routes()).await.unwrap();
+        assert_eq!(cache(&dir, 1).load().await, Some(routes()));
+        assert_eq!(cache(&dir, 2).load().await, None);
+        let golden = b"\x00\x01\x01\x00\x06\x03web\x00\x3c\x00\x00\x00\x00\x00";
+        assert_eq!(&std::fs::read(dir.path().join(ROUTES_FILE)).unwrap()[SHA256_OUTPUT_LEN..], golden);
+    }
+
+    #[tokio::test]
+    async fn corrupt_route_cache_is_set_aside() {
+        let dir = tempfile::tempdir().unwrap();
+        let (cache, path) = (cache(&dir, 1), dir.path().join(ROUTES_FILE));
+        cache.save(routes()).await.unwrap();
+        let intact = std::fs::read(&path).unwrap();
+        for offset in 0..intact.len() {
+            let mut flipped = intact.clone();
+            flipped[offset] ^= 1;
+            for damaged in [&flipped, &intact[..offset]] {
+                std::fs::write(&path, damaged).unwrap();
+                assert_eq!(cache.load().await, None);
+                assert!(!path.exists());
+                assert_eq!(std::fs::read(dir.path().join("routes.bin.corrupt")).unwrap(), damaged);
+            }
+        }
+    }
+}

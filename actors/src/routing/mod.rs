@@ -1,0 +1,130 @@
+//! Supplies the data plane with routes, with or without a leader: caches the leader's routes on
+//! disk and removes the backends that this node cannot reach.
+
+mod cache;
+mod prober;
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use shoal_core::mesh::{Exclusions, LocalRoutes, Routes};
+use shoal_core::model::{Task, TaskState};
+use shoal_core::time_scale::TimeScale;
+use tokio::sync::Notify;
+
+use crate::mesh::Mesh;
+
+pub(crate) use cache::{ROUTES_FILE, RouteCache};
+pub(crate) use prober::{Prober, peer_status};
+
+/// Changes within this time are written together.
+const SAVE_DELAY: Duration = Duration::from_millis(250);
+/// Limits the average write rate, because each write replaces the whole cache.
+const SAVE_BYTES_PER_SECOND: f64 = 512.0 * 1024.0;
+const SAVE_RETRY_MAX: Duration = Duration::from_secs(30);
+/// Time for the last write when the node stops.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The only source of routes for a node's [`Mesh`].
+pub struct Routing {
+    mesh: Arc<dyn Mesh>,
+    /// Locked while the mesh is updated, which keeps the updates in order.
+    routes: Mutex<LocalRoutes>,
+    cache: RouteCache,
+    /// Number of updates from leaders.
+    version: AtomicU64,
+    saved_version: AtomicU64,
+    updated: Notify,
+}
+
+impl Routing {
+    /// Starts serving the cached routes, if there are any.
+    pub(crate) async fn start(mesh: Arc<dyn Mesh>, cache: RouteCache) -> Arc<Self> {
+        let mut routes = LocalRoutes::default();
+        if let Some(cached) = cache.load().await {
+            tracing::info!(routes = cached.len(), "serving cached routes");
+            mesh.set_routes(routes.update(Routes::Complete(cached)));
+        }
+        Arc::new(Self {
+            mesh,
+            routes: Mutex::new(routes),
+            cache,
+            version: AtomicU64::new(0),
+            saved_version: AtomicU64::new(0),
+            updated: Notify::new(),
+        })
+    }
+
+    /// Applies an update from the leader.
+    pub(crate) fn update(&self, update: Routes) {
+        let mut routes = self.routes.lock();
+        self.mesh.set_routes(routes.update(update));
+        self.version.fetch_add(1, Relaxed);
+        self.updated.notify_one();
+    }
+
+    /// Restores the DNS servers of running tasks, which are unknown if the task cache was lost.
+    pub(crate) fn adopt(&self, tasks: &[Arc<Task>]) {
+        for task in tasks.iter().filter(|task| task.status.state == TaskState::Running) {
+            self.mesh.resolve(task);
+        }
+    }
+
+    fn exclude(&self, exclusions: Exclusions) {
+        let mut routes = self.routes.lock();
+        let before = &routes.exclusions().nodes;
+        for node in exclusions.nodes.difference(before) {
+            tracing::warn!(%node, "peer does not respond to probes; avoiding its backends");
+        }
+        for node in before.difference(&exclusions.nodes) {
+            tracing::info!(%node, "peer is no longer excluded from the leader's routes");
+        }
+        if let Some(update) = routes.exclude(exclusions) {
+            self.mesh.set_routes(update);
+        }
+    }
+
+    pub(crate) fn unreachable_peers(&self) -> usize {
+        self.routes.lock().exclusions().nodes.len()
+    }
+
+    /// Writes the cache after each update. Runs until it is cancelled.
+    pub(crate) async fn keep_cached(self: Arc<Self>, time_scale: TimeScale) {
+        loop {
+            self.updated.notified().await;
+            let mut delay = time_scale.of(SAVE_DELAY);
+            let bytes = loop {
+                tokio::time::sleep(delay).await;
+                match self.save().await {
+                    Ok(bytes) => break bytes,
+                    Err(error) => tracing::warn!(%error, "failed to write the route cache; retrying"),
+                }
+                delay = (delay * 4).min(SAVE_RETRY_MAX);
+            };
+            tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / SAVE_BYTES_PER_SECOND)).await;
+        }
+    }
+
+    /// Writes pending updates before the node stops.
+    pub(crate) async fn flush(&self) {
+        let saved = tokio::time::timeout(FLUSH_TIMEOUT, self.save()).await;
+        if let Err(error) = saved.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            tracing::warn!(%error, "failed to write the route cache");
+        }
+    }
+
+    /// Returns the number of bytes written.
+    async fn save(&self) -> io::Result<usize> {
+        let version = self.version.load(Relaxed);
+        if version == self.saved_version.load(Relaxed) {
+            return Ok(0);
+        }
+        let routes = self.routes.lock().routes().cloned().collect();
+        let bytes = self.cache.save(routes).await?;
+        self.saved_version.fetch_max(version, Relaxed);
+        Ok(bytes)
+    }
+}

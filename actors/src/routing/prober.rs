@@ -1,0 +1,132 @@
+//! Sends the probes that [`PeerMonitor`] schedules and applies its exclusions.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use shoal_core::mesh::{PROBE_ROUND, PeerMonitor};
+use shoal_core::model::NodeId;
+use shoal_core::release::Release;
+use shoal_core::time_scale::TimeScale;
+use shoal_net::gossip::Membership;
+use shoal_net::{CallError, Endpoint, Peer, timer_slots};
+use shoal_wire::v1::PeerStatus;
+use shoal_wire::{Kind, codec};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::Routing;
+use crate::dispatcher::AgentStatus;
+use crate::task_runner::TaskRunnerHandle;
+
+/// Long enough for a handshake on a slow link. Excluding a peer does not wait for it.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Time between two rounds while nothing needs probing.
+const IDLE_ROUND: Duration = Duration::from_secs(1);
+/// Older versions reject the request for a [`PeerStatus`], which also proves that they are alive.
+const STATUS_SINCE: Release = Release::new(0, 2);
+
+pub(crate) struct Prober {
+    pub(crate) node: NodeId,
+    pub(crate) routing: Arc<Routing>,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) membership: Arc<dyn Membership>,
+    pub(crate) runner: TaskRunnerHandle,
+    pub(crate) session: watch::Receiver<AgentStatus>,
+    pub(crate) time_scale: TimeScale,
+}
+
+impl Prober {
+    /// Runs until it is cancelled.
+    pub(crate) async fn run(mut self) {
+        let mut monitor = PeerMonitor::new(self.node);
+        let mut probes = FuturesUnordered::new();
+        let mut known_version = None;
+        loop {
+            let version = self.routing.version.load(Relaxed);
+            if known_version.replace(version) != Some(version) {
+                monitor.set_peers(&self.routing.routes.lock().nodes());
+            }
+            monitor
+                .suspect(self.membership.view().iter().filter(|peer| !peer.alive).map(|peer| peer.node_id));
+            monitor.suspect(self.endpoint.take_failed_data_dials());
+            let has_leader = self.session.borrow_and_update().leader.is_some();
+            let stopped =
+                if has_leader { Vec::new() } else { self.runner.stopped().await.unwrap_or_default() };
+            for (node, addr) in monitor.round(has_leader) {
+                let (endpoint, timeout) = (self.endpoint.clone(), self.time_scale.of(PROBE_TIMEOUT));
+                probes.push(async move { (node, probe(&endpoint, node, &addr, timeout).await) });
+            }
+            self.routing.exclude(monitor.exclusions(&stopped));
+
+            let is_idle = monitor.is_idle();
+            let next_round = if is_idle {
+                timer_slots::end_of(self.time_scale.of(IDLE_ROUND))
+            } else {
+                Instant::now() + self.time_scale.of(PROBE_ROUND)
+            };
+            loop {
+                tokio::select! {
+                    biased;
+                    Some((node, status)) = probes.next() => match status {
+                        Some(PeerStatus { unreachable, stopped }) => {
+                            monitor.responded(node, stopped);
+                            monitor.suspect(unreachable);
+                        }
+                        None => monitor.failed(node),
+                    },
+                    Ok(()) = self.session.changed(), if is_idle => break,
+                    () = tokio::time::sleep_until(next_round) => break,
+                }
+            }
+        }
+    }
+}
+
+async fn probe(endpoint: &Endpoint, node: NodeId, addr: &str, timeout: Duration) -> Option<PeerStatus> {
+    let peer = Peer { node_id: Some(node), addr: addr.parse().ok()? };
+    match endpoint.call(&peer, Kind::Probe, Vec::new(), timeout).await {
+        Ok(body) => decode(&body),
+        Err(CallError::Refused(_)) if endpoint.release_of(node)? < STATUS_SINCE => {
+            Some(PeerStatus::default())
+        }
+        Err(_) => None,
+    }
+}
+
+fn decode(body: &[u8]) -> Option<PeerStatus> {
+    if body.len() > PeerStatus::BYTES_MAX {
+        return None;
+    }
+    let status: PeerStatus = codec::decode(body).ok()?;
+    (status.unreachable.len().max(status.stopped.len()) <= PeerStatus::ENTRIES_MAX).then_some(status)
+}
+
+/// This node's response to a probe.
+pub(crate) async fn peer_status(routing: &Routing, runner: &TaskRunnerHandle) -> PeerStatus {
+    let mut stopped = runner.stopped().await.unwrap_or_default();
+    stopped.truncate(PeerStatus::ENTRIES_MAX);
+    let routes = routing.routes.lock();
+    let unreachable = routes.exclusions().nodes.iter().copied().take(PeerStatus::ENTRIES_MAX).collect();
+    PeerStatus { unreachable, stopped }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_core::model::TaskId;
+
+    use super::*;
+
+    #[test]
+    fn oversized_peer_status_is_rejected() {
+        let is_accepted = |id, count| {
+            let (unreachable, stopped) =
+                (vec![NodeId::from_u128(id); count], vec![TaskId::from_u128(id); count]);
+            decode(&codec::encode(&PeerStatus { unreachable, stopped }).unwrap()).is_some()
+        };
+        assert!(is_accepted(u128::MAX, PeerStatus::ENTRIES_MAX));
+        assert!(!is_accepted(1, PeerStatus::ENTRIES_MAX + 1));
+    }
+}
