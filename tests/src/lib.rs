@@ -19,6 +19,7 @@ pub mod observer;
 pub mod pattern;
 pub mod prometheus;
 pub mod requirements;
+pub mod routing;
 pub mod runner;
 pub mod sh;
 pub mod starts;

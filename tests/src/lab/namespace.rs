@@ -92,7 +92,16 @@ impl Namespace {
     /// # Errors
     /// The network cannot be entered, or what is done fails.
     pub fn in_network<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        let net = std::fs::File::open(format!("/proc/{}/ns/net", self.pid))?;
+        Self::enter_network(&format!("/proc/{}/ns/net", self.pid), work)
+    }
+
+    /// Like [`Self::in_network`], in the network of one of its processes, such as a container.
+    pub fn in_network_of<T: Send>(&self, pid: u64, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        Self::enter_network(&format!("/proc/{}/root/proc/{pid}/ns/net", self.pid), work)
+    }
+
+    fn enter_network<T: Send>(path: &str, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        let net = std::fs::File::open(path)?;
         thread::scope(|scope| {
             // A thread of its own: its way back would be another thing that can fail.
             let done = scope.spawn(|| {

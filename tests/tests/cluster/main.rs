@@ -7,6 +7,7 @@ mod authority;
 mod away;
 mod clients;
 mod conditions;
+mod corruption;
 mod disks;
 mod drain;
 mod engines;
@@ -16,6 +17,7 @@ mod health;
 mod hoarders;
 mod intruders;
 mod jobs;
+mod leaderless;
 mod leaders;
 mod locks;
 mod loss;
@@ -78,6 +80,8 @@ fn main() -> ExitCode {
         faults::SCENARIOS,
         drain::SCENARIOS,
         away::SCENARIOS,
+        leaderless::SCENARIOS,
+        corruption::SCENARIOS,
         quorum::SCENARIOS,
         disks::SCENARIOS,
         restarts::SCENARIOS,
