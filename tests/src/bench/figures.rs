@@ -7,7 +7,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::{Value, json};
 
 use super::table::{Row, ratio, spread};
-use super::tools;
+use super::{failures, tools};
 use crate::cluster::{Cluster, POLL, Peer, Role};
 use crate::lab::{Lab, binary};
 use crate::measure::{self, Failover};
@@ -17,7 +17,7 @@ use crate::wait;
 /// Longer than the peer needs for anything here.
 pub(super) const PATIENCE: Duration = Duration::from_secs(120);
 /// Enough to see that a cluster is quiet again between two runs.
-const SETTLE: Duration = Duration::from_secs(2);
+pub(super) const SETTLE: Duration = Duration::from_secs(2);
 pub(super) const SERVICE: &str = "bench";
 /// The bare engines are measured anew after so many failovers: the machine may be slower by then.
 const CUTS_BETWEEN_BARE: usize = 5;
@@ -49,10 +49,16 @@ pub struct Figure {
     pub take: fn(&mut Lab, Settings) -> Result<Vec<Row>>,
 }
 
-pub const FIGURES: [Figure; 10] = [
+/// The measurements that `--only failures` selects.
+pub const FAILURES: [&str; 5] = ["reroute", "worker-cut", "leader-cut", "engine", "engine-busy"];
+
+pub const FIGURES: [Figure; 13] = [
     Figure { name: "create", take: create },
+    Figure { name: "reroute", take: failures::reroute },
     Figure { name: "worker-cut", take: worker_cut },
     Figure { name: "leader-cut", take: leader_cut },
+    Figure { name: "engine", take: failures::engine },
+    Figure { name: "engine-busy", take: failures::engine_busy },
     Figure { name: "join", take: join },
     Figure { name: "memory", take: memory },
     Figure { name: "stack", take: tools::stack },
@@ -178,7 +184,8 @@ fn worker_cut(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
     const TASKS: usize = 20;
     let figure = "worker's cable pulled → its 20 tasks running elsewhere";
     let mut made = Row::new("of that: noticed, decided, and all 20 containers made elsewhere", "–");
-    let mut running = Row::new(figure, "p99 ≤ 3 s");
+    let mut running = Row::new(figure, "≤ 0.3 × Swarm");
+    let mut by_peer: Vec<Vec<Duration>> = Vec::new();
     let mut bare = Vec::new();
     for peer in settings.peers() {
         let mut taken = Vec::new();
@@ -194,6 +201,12 @@ fn worker_cut(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
         let times = |of: fn(&Failover) -> Duration| spread(&taken.iter().map(of).collect::<Vec<_>>());
         *made.of(peer) = Some(times(|cut| cut.made));
         *running.of(peer) = Some(times(|cut| cut.running));
+        by_peer.push(taken.iter().map(|cut| cut.running).collect());
+    }
+    if let ([shoal, swarm], Some(text)) = (&by_peer[..], &mut running.shoal)
+        && let Some(ratio) = ratio(shoal, swarm)
+    {
+        *text += &format!(", {ratio:.2} × Swarm");
     }
     eprintln!("{figure}, bare engines: {bare:?}");
     running.bare = Some(format!("{} (starts alone)", spread(&bare)));
@@ -204,7 +217,12 @@ fn cut_often(lab: &mut Lab, peer: Peer, tasks: usize, runs: usize) -> Result<Vec
     const VICTIM: usize = 4;
     let mut taken = Vec::new();
     let cluster = Cluster::form(lab, peer, 3, 2)?;
-    for _ in 0..runs {
+    for run in 0..runs {
+        if run > 0 {
+            cluster.lab.heal(VICTIM)?;
+            cluster.await_state(1, VICTIM, "ready", PATIENCE)?;
+            gone(&cluster)?;
+        }
         home(&cluster, VICTIM, true)?;
         (1..=5).filter(|&host| host != VICTIM).try_for_each(|host| home(&cluster, host, false))?;
         cluster.api(1).post("/services/create", &spec(tasks, Some("node.labels.home==yes")))?;
@@ -212,9 +230,6 @@ fn cut_often(lab: &mut Lab, peer: Peer, tasks: usize, runs: usize) -> Result<Vec
         (1..=5).try_for_each(|host| home(&cluster, host, true))?;
         thread::sleep(SETTLE);
         taken.push(measure::worker_cut(&cluster, VICTIM, SERVICE, tasks, PATIENCE)?);
-        cluster.lab.heal(VICTIM)?;
-        cluster.await_state(1, VICTIM, "ready", PATIENCE)?;
-        gone(&cluster)?;
     }
     Ok(taken)
 }
@@ -230,7 +245,7 @@ fn home(cluster: &Cluster<'_>, host: usize, yes: bool) -> Result<()> {
 
 fn leader_cut(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
     let figure = "leader's cable pulled → next write accepted";
-    let row = times(lab, settings, figure, "p99 ≤ 1 s", |lab, peer| {
+    let row = times(lab, settings, figure, "≤ 0.5 s", |lab, peer| {
         let mut taken = Vec::new();
         let cluster = Cluster::form(lab, peer, 3, 0)?;
         for run in 0..settings.runs {

@@ -6,12 +6,12 @@
 use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
-use shoal_tests::bench::{FIGURES, Settings, Table};
+use shoal_tests::bench::{FAILURES, FIGURES, Settings, Table};
 use shoal_tests::lab::Lab;
 use shoal_tests::requirements;
 
 const HOSTS: usize = 5;
-const USAGE: &str = "bench_cluster [--runs N] [--only create|worker-cut|leader-cut|join|memory|stack|lists|exec|logs|events]... [--peer shoal|swarm]";
+const USAGE: &str = "bench_cluster [--runs N] [--only failures|create|reroute|worker-cut|leader-cut|engine|engine-busy|join|memory|stack|lists|exec|logs|events]... [--peer shoal|swarm]";
 
 fn main() -> ExitCode {
     match bench() {
@@ -60,6 +60,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Option<(Settings, Vec
         match (arg.as_str(), args.next()) {
             ("--help" | "-h", _) => return Ok(None),
             ("--runs", Some(runs)) => settings.runs = runs.parse()?,
+            ("--only", Some(name)) if name == "failures" => only.extend(FAILURES.map(str::to_owned)),
             ("--only", Some(name)) => {
                 ensure!(FIGURES.iter().any(|figure| figure.name == name), "no figure {name}: {USAGE}");
                 only.push(name);
