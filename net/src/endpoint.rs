@@ -41,7 +41,7 @@ const DIALS_MAX: usize = 3;
 /// A connection under a replaced certificate is closed if it has no stream at two checks this far apart: its last bytes
 /// have arrived by then, or it is dead. Longer than a dial that began before the renewal.
 const RETIRE_EVERY: Duration = Duration::from_secs(5);
-/// Maximum number of nodes remembered for [`Endpoint::take_failed_data_dials`].
+/// Maximum number of nodes remembered for [`Endpoint::take_failing_data_peers`].
 const FAILED_DATA_DIALS_MAX: usize = 1_024;
 /// Length of the secret behind QUIC's stateless resets.
 pub const RESET_KEY_BYTES: usize = 64;
@@ -581,10 +581,13 @@ impl Endpoint {
         self.0.proven.addr_of(node)
     }
 
-    /// The nodes that the data plane failed to connect to since the last call.
+    /// The nodes that the data plane failed to connect to since the last call, and those whose data
+    /// connections have missed two keep-alives.
     #[must_use]
-    pub fn take_failed_data_dials(&self) -> BTreeSet<NodeId> {
-        std::mem::take(&mut self.0.failed_data_dials.lock())
+    pub fn take_failing_data_peers(&self) -> BTreeSet<NodeId> {
+        let mut nodes = std::mem::take(&mut *self.0.failed_data_dials.lock());
+        nodes.extend(self.0.tracked.silent_data_peers(KEEP_ALIVE * 2));
+        nodes
     }
 
     /// Close all connections with a node; it may come again.

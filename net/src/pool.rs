@@ -233,6 +233,20 @@ impl Tracked {
         heard
     }
 
+    /// Nodes with an open data plane connection that have sent no packet for longer than `limit`.
+    pub(crate) fn silent_data_peers(&self, limit: Duration) -> Vec<NodeId> {
+        let is_silent = |connection: &TrackedConnection| {
+            connection.last_packet().is_some_and(|at| at.elapsed() > limit)
+                && connection.closed().is_none()
+                && matches!(connection.protocol(), Some(Protocol::Mesh | Protocol::Overlay))
+        };
+        self.lock()
+            .iter()
+            .filter(|(_, list)| list.iter().any(is_silent))
+            .filter_map(|(node, _)| *node)
+            .collect()
+    }
+
     /// How long a packet takes to each node and back, by the fastest of its connections.
     pub(crate) fn round_trips(&self) -> Vec<(NodeId, Duration)> {
         let fastest = |list: &Vec<TrackedConnection>| {

@@ -76,7 +76,7 @@ impl WebClient {
     /// Waits until DNS lists exactly `count` tasks and a series of requests succeeds.
     pub fn await_backends(&self, lab: &Lab, count: usize) -> Result<()> {
         wait::until(&format!("{count} working backends"), START_MAX, SAMPLE_EVERY * 4, || {
-            // DNS comes last, because traffic is what reveals a partial partition.
+            // DNS comes last, because only traffic reveals a partial partition.
             (0..20).try_for_each(|_| {
                 self.accesses.iter().rev().try_for_each(|access| self.check(lab, *access, count))
             })

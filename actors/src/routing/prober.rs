@@ -51,7 +51,9 @@ impl Prober {
             }
             monitor
                 .suspect(self.membership.view().iter().filter(|peer| !peer.alive).map(|peer| peer.node_id));
-            monitor.suspect(self.endpoint.take_failed_data_dials());
+            for node in self.endpoint.take_failing_data_peers() {
+                monitor.connection_failed(node);
+            }
             let has_leader = self.session.borrow_and_update().leader.is_some();
             let stopped =
                 if has_leader { Vec::new() } else { self.runner.stopped().await.unwrap_or_default() };

@@ -78,12 +78,19 @@ impl PeerMonitor {
         }
     }
 
-    /// Schedules probes of nodes that may be unreachable.
+    /// Schedules probes of nodes that gossip reports as dead, unless that was recently refuted.
     pub fn suspect(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
         for node in nodes {
             if let Some(peer) = self.peers.get_mut(&node) {
                 peer.suspected |= self.round >= peer.refuted_until;
             }
+        }
+    }
+
+    /// Schedules a probe after one of this node's own connections has failed or stalled.
+    pub fn connection_failed(&mut self, node: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.suspected = true;
         }
     }
 

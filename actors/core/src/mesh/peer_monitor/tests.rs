@@ -70,6 +70,16 @@ fn false_gossip_excludes_no_peer() {
 }
 
 #[test]
+fn refuted_gossip_does_not_hide_connection_failure() {
+    let mut monitor = monitor(0, 2);
+    monitor.suspect([node(1)]);
+    run(&mut monitor, PROBE_EVERY, true, &[]);
+    monitor.connection_failed(node(1));
+    run(&mut monitor, UNREACHABLE_AFTER + 1, true, &[1]);
+    assert_eq!(unreachable(&monitor), [1]);
+}
+
+#[test]
 fn new_address_clears_exclusion() {
     let mut monitor = monitor(0, 3);
     run(&mut monitor, 10, false, &[1, 2]);
