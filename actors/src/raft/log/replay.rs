@@ -156,7 +156,7 @@ impl Replayed {
         self.needs = self.needs.max(scan.needs);
         let oldest = self.index.segments.is_empty();
         self.index.segments.insert(number, Segment { key: scan.key(), under: scan.under, entries: false });
-        self.newest = number;
+        let previous = std::mem::replace(&mut self.newest, number);
         let Some(head) = scan.next_frame()? else {
             // A segment appears as a whole with its head, so this is no torn tail.
             return Err(corrupt(64, "the segment's first record is damaged".into()));
@@ -173,7 +173,15 @@ impl Replayed {
         if oldest {
             self.floor = after(last);
         }
-        self.head(purged, last).map_err(|reason| corrupt(head.offset, reason))?;
+        self.head(purged, last).map_err(|mut reason| {
+            if !oldest {
+                reason += &format!(
+                    " (raft/{} is truncated, or a later segment is missing)",
+                    segment_name(previous)
+                );
+            }
+            corrupt(head.offset, reason)
+        })?;
         while let Some(frame) = scan.next_frame()? {
             let offset = frame.offset;
             self.frame(number, frame).map_err(|reason| corrupt(offset, reason))?;
