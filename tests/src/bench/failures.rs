@@ -51,7 +51,8 @@ fn sample_rerouting(lab: &mut Lab, peer: Peer, runs: usize) -> Result<[Vec<Vec<D
         thread::sleep(SETTLE);
         let victims = victims(cluster.leader(1)?);
         let survivors: Vec<_> = (1..=HOSTS).filter(|host| !victims.contains(host)).collect();
-        cluster.lab.split(&[&victims, &survivors])?;
+        // Isolates each victim: two managers together would still have a quorum.
+        cluster.lab.split(&victims.chunks(1).chain([&survivors[..]]).collect::<Vec<_>>())?;
         client.reroute_times(cluster.lab, survivors.len() - 1, TIMEOUT)
     };
     let (mut with_leader, mut without_leader) = (Vec::new(), Vec::new());
