@@ -92,7 +92,14 @@ bugs! {
     PlacementNotChecked = "placement-not-checked",
     /// What was refused at its commit counts as placed for ever.
     RefusalForgotten = "refusal-forgotten",
+    /// Tasks are placed and replaced without regard to the location of their volumes (Swarm).
+    VolumeLocationIgnored = "volume-location-ignored",
+
     // The orchestrator.
+    /// A task is replaced as soon as its node is down.
+    FailureDelayIgnored = "failure-delay-ignored",
+    /// An at-most-one task is replaced before its lease has expired.
+    LeaseNotAwaited = "lease-not-awaited",
     /// A plan is made while the plan before is still on its way: tasks are made twice (Swarm, Kubernetes' ReplicaSets).
     DecidesWhileProposing = "decides-while-proposing",
     /// A node that others still hear counts as lost: its tasks are replaced beside it.

@@ -8,10 +8,12 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::autoscale::SCALE_LABEL;
+use crate::failure_policy::{AT_MOST_ONE_LABEL, DELAY_LABEL};
 use crate::heal::HEAL_LABELS;
 use crate::model::{Node, NodeId, Role, SCHEDULE_LABEL};
 use crate::orchestrator::RELEASE_LABELS;
 use crate::scheduler::PRIORITY_LABEL;
+use crate::storage::DISPOSABLE_LABEL;
 use crate::store::{Command, State, Write};
 
 /// A release, as far as others must know it. The third number of a version changes nothing that is stored or sent.
@@ -113,6 +115,9 @@ pub enum Feature {
     Autoscaling,
     Changes,
     Healing,
+    Volumes,
+    FailurePolicy,
+    Leases,
 }
 
 /// Who must be able to read it before it is written.
@@ -133,6 +138,9 @@ impl Feature {
             Self::Autoscaling => ("scaling by load", Release::new(0, 2), Readers::Managers),
             Self::Changes => ("histories of changes", Release::new(0, 2), Readers::Managers),
             Self::Healing => ("rules that mend services", Release::new(0, 2), Readers::Managers),
+            Self::Volumes => ("volume locations", Release::new(0, 2), Readers::Managers),
+            Self::FailurePolicy => ("failure policies", Release::new(0, 2), Readers::Managers),
+            Self::Leases => ("at-most-one services", Release::new(0, 2), Readers::Nodes),
             Self::NodeConditions => ("node conditions", Release::new(0, 2), Readers::Nodes),
             Self::CaRotation => ("rotations of the authority", Release::new(0, 1), Readers::Nodes),
         }
@@ -148,6 +156,10 @@ impl Feature {
             (labels.contains_key(SCHEDULE_LABEL), Self::Schedules),
             (has_any(HEAL_LABELS), Self::Healing),
             (labels.contains_key(SCALE_LABEL), Self::Autoscaling),
+            (labels.contains_key(DISPOSABLE_LABEL), Self::Volumes),
+            (labels.contains_key(DELAY_LABEL), Self::FailurePolicy),
+            // Last, so that it wins among features of one version: workers must support it too.
+            (labels.contains_key(AT_MOST_ONE_LABEL), Self::Leases),
         ];
         let asked = asked.into_iter().filter_map(|(is_asked, feature)| is_asked.then_some(feature));
         asked.max_by_key(|feature| feature.since())

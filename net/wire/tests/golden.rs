@@ -703,6 +703,7 @@ fn options() -> ContainerOptions {
     let selinux =
         SeLinux { disable: true, user: "u".into(), role: "r".into(), kind: "t".into(), level: "l".into() };
     ContainerOptions {
+        lease: None,
         registry_auth: Some(RegistryAuth(Secret(vec![1, 2, 3]))),
         grants: vec![grant],
         oom_score_adj: -5,

@@ -8,6 +8,7 @@ use crate::model::{
     Availability, NodeState, RestartCondition, ScheduledRun, Service, ServiceId, ServiceMode, Slot, Task,
     TaskState, UpdateState,
 };
+use crate::storage::pinned_volumes;
 use crate::store::State;
 
 /// Something that is not yet as it shall be.
@@ -164,9 +165,14 @@ fn is_good(
         return may_end;
     }
     let node = task.node_id.and_then(|id| state.node(id));
+    // Nobody can move a task away from its volume, or resume one that waits for its node.
+    let is_pinned = !pinned_volumes(state, service, task).is_empty();
+    if node.is_some_and(|node| node.status.state == NodeState::Down) && service.spec.mode.is_global() {
+        return true;
+    }
     let stays = node.is_some_and(|node| {
         node.status.state != NodeState::Down
-            && node.spec.availability != Availability::Drain
+            && (node.spec.availability != Availability::Drain || is_pinned)
             && (placement::unfit(node, task).is_none()
                 || placement::unfit_for(node, &service.spec.task.placement).is_none())
     });

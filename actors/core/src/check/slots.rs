@@ -58,7 +58,12 @@ pub(super) fn no_slot_runs_twice(state: &State, found: &mut Vec<Violation>) {
         slots.entry((task.service_id, task.slot, run)).or_default().push(task);
     }
     for ((service, slot, _), tasks) in slots {
-        let takes_over = tasks.len() == 2 && tasks[0].spec_version != tasks[1].spec_version;
+        // A running task may get a replacement next to it, unless it must never overlap with one.
+        let is_movable = |task: &&Task| {
+            task.status.state == TaskState::Running && task.spec.container.options.lease.is_none()
+        };
+        let takes_over = tasks.len() == 2
+            && (tasks[0].spec_version != tasks[1].spec_version || tasks.iter().any(is_movable));
         if tasks.len() > 1 && !takes_over {
             let tasks = tasks.iter().map(|task| task.id).collect();
             found.push(Violation::SlotTwice { service, slot, tasks });

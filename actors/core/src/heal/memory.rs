@@ -6,8 +6,10 @@ use std::time::Duration;
 use rand::RngCore;
 
 use super::HealOptions;
+use crate::failure_policy::overlap_conflict;
 use crate::figures::{Board, Figure};
 use crate::model::{Author, Change, Note, Rule, Service, ServiceId, Task, TaskId, TaskState, Timestamp};
+use crate::orchestrator::reason::StopReason;
 use crate::plan::{Action, Step};
 use crate::store::{Expect, NewTask, ObjectId, State, Write};
 use crate::trends::readable;
@@ -154,11 +156,16 @@ fn replace(
             what += ". That hardly helps, and is done no more until the service is changed: mend the leak, or raise the limit";
         }
     }
+    let stops_first = overlap_conflict(&service.spec).is_some();
+    if stops_first && !task.node_id.and_then(|id| state.node(id)).is_some_and(|node| node.is_schedulable()) {
+        // The successor may be unable to start anywhere else.
+        return None;
+    }
     let new = NewTask {
         id: TaskId::random(rng),
         service: service.id,
         slot: task.slot,
-        desired: TaskState::Running,
+        desired: if stops_first { TaskState::Ready } else { TaskState::Running },
         start_after: None,
         restarts: 0,
         attempts: 0,
@@ -169,6 +176,9 @@ fn replace(
         Expect::SpecVersion(object, service.meta.spec_version),
         Expect::Revision(ObjectId::Task(task.id), task.meta.revision),
     ];
-    let writes = vec![Write::Succeed(task.id, new), Write::Note(object, Box::new(note))];
+    let mut writes = vec![Write::Succeed(task.id, new), Write::Note(object, Box::new(note))];
+    if stops_first {
+        writes.extend(StopReason::MemoryFull.stop(state, task.id, now));
+    }
     Some(Action { step: Step { expects, writes }, told: what })
 }

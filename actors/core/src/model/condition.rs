@@ -9,6 +9,8 @@ use std::fmt;
 use super::{NodeState, NodeStatus, Timestamp};
 
 const SEPARATOR: &str = "; ";
+/// The message of a node that has not returned since a cold start. It must never change.
+const COLD_START: &str = "not connected since the cluster restarted";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeCondition {
@@ -84,6 +86,18 @@ impl NodeStatus {
     #[must_use]
     pub fn conditions(&self) -> BTreeSet<NodeCondition> {
         self.message.split(SEPARATOR).filter_map(NodeCondition::parse).collect()
+    }
+
+    /// The status of a node that has not connected to the first leader after a cold start.
+    #[must_use]
+    pub fn missing_after_cold_start(conditions: &BTreeSet<NodeCondition>, since: Timestamp) -> Self {
+        Self::with_conditions(NodeState::Down, COLD_START, conditions, since)
+    }
+
+    /// Whether the node's tasks get the grace period of a cold start.
+    #[must_use]
+    pub fn is_missing_after_cold_start(&self) -> bool {
+        self.state == NodeState::Down && self.message.starts_with(COLD_START)
     }
 
     /// Whether the node sends heartbeats, and only its conditions keep it from being ready.

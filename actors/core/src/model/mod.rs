@@ -18,10 +18,12 @@ mod root_rotation;
 mod scale;
 mod schedule;
 mod service;
+mod stop_record;
 mod task;
 mod time;
 mod unlock_key;
 mod update;
+mod volume;
 
 mod condition;
 pub mod constraint;
@@ -58,10 +60,12 @@ pub use service::{
     MountKind, Placement, PortConfig, PortMode, Preference, Protocol, RegistryAuth, RestartCondition,
     RestartPolicy, Service, ServiceMode, ServiceSpec, TaskSpec, Ulimit, UpdateConfig, UpdateOrder,
 };
+pub use stop_record::StopRecord;
 pub use task::{ChosenPort, ContainerFault, ContainerStatus, Slot, Task, TaskState, TaskStatus};
 pub use time::Timestamp;
 pub use unlock_key::UnlockKey;
 pub use update::{Promotion, RollbackCause, UpdateFailure, UpdateState, UpdateStatus};
+pub use volume::{PinChange, Volume, VolumeCopy, VolumePin, VolumeScope};
 
 use serde::{Deserialize, Serialize};
 

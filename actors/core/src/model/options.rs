@@ -131,6 +131,9 @@ pub struct ContainerOptions {
     pub mounts: BTreeMap<String, MountOptions>,
     /// Whether the client named the window of the restart policy: some compare what they sent with what they get.
     pub names_restart_window: bool,
+    /// At-most-one execution: the node stops the task this long after its last lease renewal. Set by
+    /// `apply` from the service's labels.
+    pub lease: Option<Duration>,
 }
 
 impl ContainerOptions {
@@ -153,6 +156,7 @@ enum Setting {
     NoNewPrivileges,
     Mount(String, MountOptions),
     NamesRestartWindow,
+    Lease(Duration),
 }
 
 /// The first two are what an `Option` of credentials was written as.
@@ -177,6 +181,7 @@ impl From<ContainerOptions> for Stored {
             no_new_privileges,
             mounts,
             names_restart_window,
+            lease,
         } = options;
         let mut settings: Vec<Setting> = grants.into_iter().map(Setting::Grant).collect();
         settings.extend((oom_score_adj != 0).then_some(Setting::OomScoreAdj(oom_score_adj)));
@@ -188,6 +193,7 @@ impl From<ContainerOptions> for Stored {
         settings.extend(no_new_privileges.then_some(Setting::NoNewPrivileges));
         settings.extend(mounts.into_iter().map(|(target, options)| Setting::Mount(target, options)));
         settings.extend(names_restart_window.then_some(Setting::NamesRestartWindow));
+        settings.extend(lease.map(Setting::Lease));
         match auth {
             auth if !settings.is_empty() => Self::More { auth, settings },
             Some(auth) => Self::Auth(auth),
@@ -216,6 +222,7 @@ impl From<Stored> for ContainerOptions {
                 Setting::NoNewPrivileges => options.no_new_privileges = true,
                 Setting::Mount(target, mount) => drop(options.mounts.insert(target, mount)),
                 Setting::NamesRestartWindow => options.names_restart_window = true,
+                Setting::Lease(lease) => options.lease = Some(lease),
             }
         }
         options

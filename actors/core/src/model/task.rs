@@ -324,6 +324,12 @@ impl Task {
         self.status.state == TaskState::Running && !self.is_unhealthy()
     }
 
+    /// Whether it was assigned to a node that did not reject it, so its container may have started.
+    #[must_use]
+    pub fn may_have_run(&self) -> bool {
+        self.status.state >= TaskState::Assigned && self.status.state != TaskState::Rejected
+    }
+
     /// Whether it holds (or may hold) resources on its node: placed and not known to have ended.
     #[must_use]
     pub fn occupies_node(&self) -> bool {

@@ -24,7 +24,11 @@ pub(super) fn divide(
             Slot::Replica(_) => DesiredSlot::Remove,
             Slot::Node(id) => match state.node(*id) {
                 None => DesiredSlot::Remove,
-                Some(node) => unwanted(service, node).map_or(DesiredSlot::Keep, DesiredSlot::Stop),
+                Some(node) => match unwanted(service, node) {
+                    Some(why) => DesiredSlot::Stop(why),
+                    None if node.status.state == NodeState::Down => DesiredSlot::Suspend,
+                    None => DesiredSlot::Keep,
+                },
             },
         };
         desired.insert(*slot, slot_state);
@@ -38,12 +42,9 @@ pub(super) fn divide(
     (desired, fill)
 }
 
-/// Why the node shall not have a task of the service, if so. A paused or silent node keeps the one it has.
+/// Why the node shall not have a task of the service, if so. A paused or unreachable node keeps the one it has.
 pub(super) fn unwanted(service: &Service, node: &Node) -> Option<StopReason> {
     let because = |reason| StopReason::Node(node.name().to_owned(), reason);
-    if node.status.state == NodeState::Down {
-        return Some(because(NodeReason::Down));
-    }
     if node.spec.availability == Availability::Drain {
         return Some(because(NodeReason::Drained));
     }

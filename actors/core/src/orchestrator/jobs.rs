@@ -194,10 +194,10 @@ fn progress<'a>(
             }
         };
     }
-    match node_impact(pass.state, service, task, pass.evicted) {
-        NodeImpact::Keep => Progress::Active(task),
-        NodeImpact::Lost(why) => Progress::Again(task, Successor::default(), why),
-        NodeImpact::Evict(why) => {
+    match node_impact(pass, service, task) {
+        NodeImpact::Keep | NodeImpact::Wait(_) => Progress::Active(task),
+        NodeImpact::Lost(why) | NodeImpact::Overdue(why) => Progress::Again(task, Successor::default(), why),
+        NodeImpact::Evict(why) | NodeImpact::Drain(why) => {
             Progress::Again(task, Successor { contended: true, ..Successor::default() }, why)
         }
     }

@@ -5,10 +5,12 @@
 //! keeps. The [`Orchestrator`] only remembers which services have to be looked at, and when, so that a new
 //! leader begins with `new(&state)` and decides as the old one would have.
 
+mod drain;
 mod global;
 mod job_options;
 mod jobs;
 mod node_impact;
+mod node_loss;
 mod outdated;
 mod pass;
 mod promotion;
@@ -26,6 +28,7 @@ mod task_reaper;
 
 #[cfg(test)]
 mod tests;
+mod volume_pins;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,6 +43,7 @@ use crate::store::{Event, EventKind, ObjectId, State};
 
 pub(crate) use job_options::COUNTED_MAX;
 pub use job_options::{JobOptions, Overlap, Schedule};
+pub use node_loss::hold_reason;
 pub use outdated::{has_newest_spec, outdated};
 pub use pass::STOP_LIMIT;
 use pass::{ReconcilePass, Times};
@@ -72,6 +76,7 @@ pub struct Orchestrator {
     /// Services whose tasks' progress has to be looked at also outside of updates.
     watched: BTreeSet<ServiceId>,
     history_limit: u64,
+    records_volumes: bool,
     /// When a task last moved to where there are fewer.
     moves: BTreeMap<ServiceId, Timestamp>,
     wake_of: BTreeMap<ServiceId, Timestamp>,
@@ -95,12 +100,17 @@ impl Orchestrator {
             nodes: state.nodes().map(|node| node.id).collect(),
             known: state.nodes().map(|node| (node.id, Arc::clone(node))).collect(),
             history_limit: history_limit(state),
+            records_volumes: state.records_volumes(),
             ..Self::default()
         }
     }
 
     /// Record which services and nodes a change may concern. `state` is the state after it.
     pub fn observe(&mut self, state: &State, event: &Event) {
+        if !self.records_volumes && state.records_volumes() {
+            self.records_volumes = true;
+            self.services.extend(state.services_with_tasks());
+        }
         match event.object {
             ObjectId::Cluster => {
                 if self.history_limit != history_limit(state) {

@@ -2,12 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use super::node_loss::is_unreachable;
+use super::pass::ReconcilePass;
 use super::reason::{NodeReason, StopReason, Unmet};
+use crate::failure_policy::drain_deadline;
 use crate::model::constraint::normal_arch;
 use crate::model::{
     Availability, Node, NodeId, NodeState, Placement, Platform, Resources, Service, Task, TaskId,
 };
 use crate::planted::{Bug, is_planted};
+use crate::storage::pinned_volumes;
 use crate::store::State;
 
 /// What becomes of a task on its node.
@@ -15,29 +19,63 @@ use crate::store::State;
 pub(super) enum NodeImpact {
     /// It stays (or is not placed yet).
     Keep,
-    /// Its node is down or gone.
+    /// Its node is unreachable, but the task is kept for now.
+    Wait(StopReason),
+    /// Its node has been down for too long. The task is kept until its replacement runs, in case
+    /// the node returns first.
+    Overdue(StopReason),
+    /// Its node is unreachable or gone, and the task is given up.
     Lost(StopReason),
-    /// It must leave a node that lives.
+    /// It runs on a drained node, and moves when its turn comes.
+    Drain(StopReason),
+    /// It must leave a node that lives, now.
     Evict(StopReason),
 }
 
-/// What the state of its node means for a task that shall run.
-pub(super) fn node_impact(
-    state: &State,
-    service: &Service,
-    task: &Task,
-    evicted: &BTreeMap<TaskId, StopReason>,
-) -> NodeImpact {
+impl NodeImpact {
+    /// The reason that is recorded if the task is stopped.
+    pub(super) fn reason(&self) -> StopReason {
+        match self {
+            Self::Keep => StopReason::SlotTaken,
+            Self::Wait(why) | Self::Overdue(why) | Self::Lost(why) | Self::Drain(why) | Self::Evict(why) => {
+                why.clone()
+            }
+        }
+    }
+}
+
+/// What the state of its node means for a task that shall run. Schedules a pass for the time at
+/// which that changes.
+pub(super) fn node_impact(pass: &mut ReconcilePass<'_>, service: &Service, task: &Task) -> NodeImpact {
     let Some(id) = task.node_id else { return NodeImpact::Keep };
-    let Some(node) = state.node(id) else { return NodeImpact::Lost(StopReason::NodeRemoved) };
+    let Some(node) = pass.state.node(id) else { return NodeImpact::Lost(StopReason::NodeRemoved) };
     let because = |reason| StopReason::Node(node.name().to_owned(), reason);
-    if is_lost(node) && !is_planted(Bug::LostNeverReplaced) {
-        return NodeImpact::Lost(because(NodeReason::Down));
+    let is_serving = task.runs_well() && !service.spec.mode.is_job();
+    if is_unreachable(node, task) && !is_planted(Bug::LostNeverReplaced) {
+        let why = because(if is_lost(node) { NodeReason::Down } else { NodeReason::Disconnected });
+        return match pass.replacement_time(service, task, node) {
+            None => NodeImpact::Wait(why),
+            Some(at) if at > pass.now => {
+                pass.wake(at);
+                NodeImpact::Wait(why)
+            }
+            Some(_) if is_serving && task.spec.container.options.lease.is_none() => NodeImpact::Overdue(why),
+            Some(_) => NodeImpact::Lost(why),
+        };
     }
-    if node.spec.availability == Availability::Drain && !is_planted(Bug::DrainIgnored) {
-        return NodeImpact::Evict(because(NodeReason::Drained));
+    if node.spec.availability == Availability::Drain
+        && !is_planted(Bug::DrainIgnored)
+        && pinned_volumes(pass.state, service, task).is_empty()
+    {
+        let deadline = drain_deadline(node).map(|time| pass.state.drain_began(node).waits(time, pass.now));
+        deadline.flatten().into_iter().for_each(|at| pass.wake(at));
+        return match deadline {
+            _ if !is_serving => NodeImpact::Evict(because(NodeReason::Drained)),
+            Some(None) => NodeImpact::Evict(because(NodeReason::DrainDeadline)),
+            _ => NodeImpact::Drain(because(NodeReason::Drained)),
+        };
     }
-    if let Some(why) = evicted.get(&task.id) {
+    if let Some(why) = pass.evicted.get(&task.id) {
         return NodeImpact::Evict(why.clone());
     }
     // A service whose new constraints the node does not meet is updated in its own time; only a node that
@@ -46,6 +84,16 @@ pub(super) fn node_impact(
         (Some(_), Some(unmet)) => NodeImpact::Evict(because(NodeReason::NoLongerMet(unmet))),
         _ => NodeImpact::Keep,
     }
+}
+
+/// Whether an update has to leave the task alone for now: its node cannot stop it, or cannot take
+/// the successor that must run there.
+pub(super) fn blocks_update(state: &State, service: &Service, task: &Task) -> bool {
+    let node = task.node_id.and_then(|id| state.node(id)).filter(|node| !node.is_schedulable());
+    node.is_some_and(|node| {
+        task.occupies_node()
+            && (is_unreachable(node, task) || !pinned_volumes(state, service, task).is_empty())
+    })
 }
 
 /// Why a node does not meet a placement's constraints or platforms, if it does not.
@@ -71,7 +119,7 @@ fn same_platform(wanted: &Platform, actual: &Platform) -> bool {
 /// Whether a change of a node can affect its tasks.
 pub(super) fn differs(before: &Node, now: &Node) -> bool {
     before.status.state != now.status.state
-        || (now.status.state == NodeState::Down && before.status.since != now.status.since)
+        || (now.status.state != NodeState::Ready && before.status != now.status)
         || before.spec != now.spec
         || before.role != now.role
         || before.description != now.description
@@ -106,12 +154,7 @@ fn take(left: &mut Resources, wanted: &Resources) {
 }
 
 /// Whether nobody hears the node any more.
-fn is_lost(node: &Node) -> bool {
+pub(super) fn is_lost(node: &Node) -> bool {
     let unreachable = node.status.state == NodeState::Disconnected;
     node.status.state == NodeState::Down || unreachable && is_planted(Bug::UnreachableCountsAsLost)
-}
-
-/// Whether a task's container may still be running where somebody can stop it.
-pub(super) fn may_run(state: &State, task: &Task) -> bool {
-    task.occupies_node() && task.node_id.and_then(|id| state.node(id)).is_some_and(|node| !is_lost(node))
 }

@@ -14,7 +14,7 @@ use crate::plan::Plan;
 use crate::planted::{Bug, is_planted};
 use crate::store::{Expect, NewTask, ObjectId, State, Write};
 
-use super::node_impact::may_run;
+use super::node_loss::StopWait;
 use super::outdated::has_newest_spec;
 use super::restart::{Attempt, end_of};
 use super::slot::SlotTasks;
@@ -86,6 +86,8 @@ pub(super) struct ReconcilePass<'a> {
     pub(super) awaits_running: bool,
     /// When this leader last began to move a task of the service to another node.
     pub(super) moved_at: Option<Timestamp>,
+    /// How many more tasks may leave drained nodes in this pass. Computed on first use.
+    pub(super) drain_budget: Option<u64>,
 }
 
 impl<'a> ReconcilePass<'a> {
@@ -118,6 +120,7 @@ impl<'a> ReconcilePass<'a> {
             run: None,
             awaits_running: false,
             moved_at: None,
+            drain_budget: None,
         }
     }
 
@@ -190,7 +193,18 @@ impl<'a> ReconcilePass<'a> {
 
     pub(super) fn shut_down(&mut self, task: &Task, why: &StopReason) {
         self.because(|| format!("{}: task {} shuts down: {why}", task.slot_name(), task.id));
-        self.stop(task.id, TaskState::Shutdown);
+        self.stops.add(None, why.stop(self.state, task.id, self.now));
+    }
+
+    /// Writes that hold only while the task keeps its node and its desired state.
+    pub(super) fn on_task(&mut self, task: &Task, writes: Vec<Write>) {
+        self.moves.add(Some(Expect::SpecVersion(ObjectId::Task(task.id), task.meta.spec_version)), writes);
+    }
+
+    /// The start of a wait that began at `at`. Times by another leader's clock cannot be compared, and
+    /// nodes need time to find a new leader, so the wait begins with this term at the earliest.
+    pub(super) fn in_term(&self, at: Timestamp) -> Timestamp {
+        if (self.since..=self.now).contains(&at) { at } else { self.since }
     }
 
     /// The task had its time: its slot is given up. One that has no node yet ends here.
@@ -223,7 +237,7 @@ impl<'a> ReconcilePass<'a> {
 
     /// A task for a slot that nothing holds. It waits for those in the slot that still stop.
     pub(super) fn fill(&mut self, service: &Service, slot: Slot, tasks: &[&Arc<Task>]) {
-        let held_back = tasks.iter().any(|task| may_run(self.state, task));
+        let held_back = tasks.iter().any(|task| self.may_run(task));
         let task = self.make(service, slot, held_back);
         self.because(|| format!("{}: a task is missing, {} is made", slot.of(&service.spec.name), task.id));
         let creation = vec![self.creation(task)];
@@ -242,8 +256,7 @@ impl<'a> ReconcilePass<'a> {
         how: Successor,
         why: &StopReason,
     ) {
-        let stopping =
-            |task: &&Arc<Task>| may_run(self.state, task) && !is_planted(Bug::SuccessorNotHeldBack);
+        let stopping = |task: &&Arc<Task>| self.may_run(task) && !is_planted(Bug::SuccessorNotHeldBack);
         let held_back = slot.tasks.iter().any(stopping);
         let mut new = self.make(service, old.slot, held_back);
         if let Some(Attempt { delay, restarts, attempts }) = how.restart {
@@ -258,19 +271,18 @@ impl<'a> ReconcilePass<'a> {
             (new.restarts, new.attempts) = (old.restarts, old.attempts);
         }
         self.because(|| format!("{}: task {} replaces {}: {why}", old.slot_name(), new.id, old.id));
-        let mut writes = vec![Write::TaskDesired(old.id, TaskState::Shutdown)];
-        if let Some(node) = old.node_id
-            && old.occupies_node()
-        {
-            if self.state.node(node).is_none() {
-                writes.push(orphaned(old, self.now, why));
-            } else if how.contended {
-                writes.push(explained(old, why));
-            }
+        let mut writes = why.stop(self.state, old.id, self.now);
+        let node = old.node_id.and_then(|id| self.state.node(id));
+        if node.is_none() && old.occupies_node() && !self.may_run(old) {
+            writes.push(orphaned(old, self.now, why));
         }
         self.handled.insert(old.id);
         writes.push(self.creation(new));
         let mut expects = undecided(service, &slot.tasks);
+        if let Some(node) = node.filter(|_| old.spec.container.options.lease.is_some()) {
+            // A node that reconnects first gets a new lease.
+            expects.push(Expect::Revision(ObjectId::Node(node.id), node.meta.revision));
+        }
         expects.push(Expect::Revision(ObjectId::Task(old.id), old.meta.revision));
         let batch = if how.contended { &mut self.moves } else { &mut self.lost };
         batch.add(expects, writes);
@@ -290,7 +302,7 @@ impl<'a> ReconcilePass<'a> {
         let expect = Expect::Revision(ObjectId::Task(old.id), old.meta.revision);
         let others = slot.holders().filter(|other| other.id != old.id);
         let mut writes: Vec<Write> =
-            others.map(|other| Write::TaskDesired(other.id, TaskState::Shutdown)).collect();
+            others.flat_map(|other| why.stop(self.state, other.id, self.now)).collect();
         writes.push(self.creation(new));
         self.moves.add(Some(expect), writes);
     }
@@ -303,17 +315,20 @@ impl<'a> ReconcilePass<'a> {
         }
         let began = task.meta.created_at;
         let delayed_to = task.start_after.and_then(|at| began.waits(at.since(began), self.now));
-        // Times by another leader's clock cannot be compared: then the wait begins with this term.
-        let held_since = if (self.since..=self.now).contains(&began) { began } else { self.since };
         let drain = self.state.service(task.service_id).map_or(Duration::ZERO, |service| drain_of(service));
-        let blocked_to = slot
-            .tasks
-            .iter()
-            .filter(|other| other.desired > TaskState::Running && may_run(self.state, other))
-            // One that waits too long does no harm, and two that run do.
-            .map(|other| held_since.plus(STOP_LIMIT).plus(drain).plus(other.spec.container.stop_grace()))
-            .filter(|at| *at > self.now)
-            .max();
+        let mut blocked_to = None;
+        for other in slot.tasks.iter().filter(|other| other.desired > TaskState::Running) {
+            let at = match self.stop_wait(other) {
+                StopWait::None => continue,
+                StopWait::Unlimited => return,
+                StopWait::Until(at) => at,
+                // One that waits too long does no harm, and two that run do.
+                StopWait::Limited => {
+                    self.in_term(began).plus(STOP_LIMIT).plus(drain).plus(other.spec.container.stop_grace())
+                }
+            };
+            blocked_to = blocked_to.max(Some(at).filter(|at| *at > self.now));
+        }
         match delayed_to.max(blocked_to) {
             Some(at) => self.wake(at),
             None => {
@@ -370,9 +385,4 @@ fn orphaned(task: &Task, now: Timestamp, why: &StopReason) -> Write {
         task.id,
         TaskStatus { state: TaskState::Orphaned, at: now, message, ..TaskStatus::default() },
     )
-}
-
-/// The task's own state, with the reason why it has to go.
-fn explained(task: &Task, why: &StopReason) -> Write {
-    Write::TaskStatus(task.id, TaskStatus { message: format!("shuts down: {why}"), ..task.status.clone() })
 }

@@ -3,16 +3,19 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::model::TaskState;
 use crate::model::constraint::Constraint;
+use crate::model::{StopRecord, TaskId, TaskState, Timestamp};
+use crate::store::{State, Write};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum StopReason {
+pub(crate) enum StopReason {
     ServiceRemoved,
     ServiceUpdated,
     SlotUnwanted,
     SlotTaken,
-    SuccessorRuns,
+    /// The task that it was going to replace can stay after all.
+    OriginalKept,
+    MemoryFull,
     Ended(TaskState),
     NodeRemoved,
     NodeLost,
@@ -26,9 +29,11 @@ pub(super) enum StopReason {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum NodeReason {
+pub(crate) enum NodeReason {
     Down,
+    Disconnected,
     Drained,
+    DrainDeadline,
     /// It has less than its tasks reserve.
     LacksResources,
     /// It never met what the service asks of a node.
@@ -39,10 +44,23 @@ pub(super) enum NodeReason {
 
 /// What of a placement a node does not meet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Unmet {
+pub(crate) enum Unmet {
     Constraint(Constraint),
     UnknownPlatform,
     Platform { os: String, architecture: String },
+}
+
+impl StopReason {
+    /// The writes that stop a task and, if all managers support it, record this reason.
+    pub(crate) fn stop(&self, state: &State, task: TaskId, now: Timestamp) -> Vec<Write> {
+        let is_routine = matches!(
+            self,
+            Self::ServiceUpdated | Self::SlotUnwanted | Self::SlotTaken | Self::Ended(_) | Self::RunReplaced
+        );
+        let record = || Box::new(StopRecord { at: now, reason: self.to_string(), is_routine });
+        let record = state.notes_changes().then(|| Write::TaskStopped(task, record()));
+        [Write::TaskDesired(task, TaskState::Shutdown)].into_iter().chain(record).collect()
+    }
 }
 
 impl fmt::Display for StopReason {
@@ -52,7 +70,8 @@ impl fmt::Display for StopReason {
             Self::ServiceUpdated => f.write_str("its service was updated"),
             Self::SlotUnwanted => f.write_str("its slot is not wanted any more"),
             Self::SlotTaken => f.write_str("its slot has another task"),
-            Self::SuccessorRuns => f.write_str("its successor runs"),
+            Self::OriginalKept => f.write_str("the task that it was going to replace is available again"),
+            Self::MemoryFull => f.write_str("its memory is nearly full"),
             Self::Ended(state) => write!(f, "it is {}", state.as_str()),
             Self::NodeRemoved => f.write_str("its node was removed"),
             Self::NodeLost => f.write_str("its node is lost"),
@@ -70,7 +89,9 @@ impl fmt::Display for NodeReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Down => f.write_str("is down"),
+            Self::Disconnected => f.write_str("is disconnected, and its lease has expired"),
             Self::Drained => f.write_str("is drained"),
+            Self::DrainDeadline => f.write_str("is drained, and the drain deadline has passed"),
             Self::LacksResources => f.write_str("has no longer the resources that it reserves"),
             Self::Unmet(unmet) => write!(f, "does not meet its placement: {unmet}"),
             Self::NoLongerMet(unmet) => write!(f, "no longer meets its placement: {unmet}"),
@@ -99,7 +120,8 @@ pub(crate) fn examples() -> Vec<String> {
         StopReason::ServiceUpdated,
         StopReason::SlotUnwanted,
         StopReason::SlotTaken,
-        StopReason::SuccessorRuns,
+        StopReason::OriginalKept,
+        StopReason::MemoryFull,
         StopReason::Ended(TaskState::Failed),
         StopReason::NodeRemoved,
         StopReason::NodeLost,
@@ -107,7 +129,9 @@ pub(crate) fn examples() -> Vec<String> {
         StopReason::RunReplaced,
         StopReason::DeadlinePassed(Duration::from_secs(90)),
         node(NodeReason::Down),
+        node(NodeReason::Disconnected),
         node(NodeReason::Drained),
+        node(NodeReason::DrainDeadline),
         node(NodeReason::LacksResources),
         node(NodeReason::Unmet(constraint())),
         node(NodeReason::NoLongerMet(Unmet::UnknownPlatform)),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::mesh::OptionsError;
 use crate::model::{NodeId, Note, Service, Slot, Task, TaskState, Timestamp};
 use crate::scheduler::{NodeVerdict, Scheduler};
+use crate::storage::Storage;
 use crate::store::{ObjectId, Write};
 
 use super::pass::ReconcilePass;
@@ -44,7 +45,7 @@ pub(super) fn replicas(
     // By a preference other numbers count than those of nodes.
     let is_wanted =
         rebalances(&service.spec.labels) == Ok(true) && service.spec.task.placement.preferences.is_empty();
-    if !is_wanted || !is_settled {
+    if !is_wanted || !is_settled || !is_movable(service) {
         pass.moved_at = None;
         return replicas;
     }
@@ -82,6 +83,12 @@ pub(super) fn replicas(
     }
     pass.moved_at = Some(pass.now);
     replicas + 1
+}
+
+/// A move adds a slot and removes another, which would separate tasks from their data.
+fn is_movable(service: &Service) -> bool {
+    Storage::of_slot(service.id, &service.spec, Slot::Replica(1)) == Storage::default()
+        && service.spec.task.container.options.lease.is_none()
 }
 
 /// When the newest task was made, a task began to move, or the newest node came.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::failure_policy::overlap_conflict;
 use crate::mesh::{OptionsError, seconds};
 use crate::model::limits::DURATION_MAX;
 use crate::model::{PortMode, ServiceMode, ServiceSpec};
@@ -140,6 +141,9 @@ impl ReleaseSettings {
                 label,
                 "a changed job runs anew, and has no old tasks that others come beside",
             ));
+        }
+        if let Some(problem) = overlap_conflict(spec) {
+            return Err(OptionsError::new(label, problem));
         }
         let mut host_ports = spec.endpoint.ports_in(PortMode::Host);
         if self.strategy == Strategy::BlueGreen && host_ports.next().is_some() {

@@ -1,16 +1,21 @@
 //! Which slots a replicated service has: the lowest free numbers when it grows; when it shrinks those go
 //! first that do not run, then those on the nodes with the most copies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::{NodeId, Slot};
+use crate::model::{NodeId, Service, Slot};
+use crate::storage::Storage;
+use crate::store::State;
 
+use super::node_impact::is_lost;
 use super::pass::CREATED_PER_PASS;
 use super::reconcile::DesiredSlot;
 use super::slot::SlotTasks;
 
 /// What shall become of the slots, and those to be filled anew.
 pub(super) fn divide(
+    state: &State,
+    service: &Service,
     replicas: u64,
     slots: &BTreeMap<Slot, SlotTasks<'_>>,
 ) -> (BTreeMap<Slot, DesiredSlot>, Vec<Slot>) {
@@ -20,13 +25,18 @@ pub(super) fn divide(
         slots.keys().map(|slot| (*slot, DesiredSlot::Remove)).collect();
     let mut fill = Vec::new();
     if held.len() >= replicas {
-        for slot in longest_kept(&held).into_iter().take(replicas) {
+        for slot in longest_kept(state, service, &held).into_iter().take(replicas) {
             desired.insert(slot, DesiredSlot::Keep);
         }
     } else {
         desired.extend(held.iter().map(|slot| (slot.slot, DesiredSlot::Keep)));
-        let free = (1..)
-            .map(Slot::Replica)
+        // A successor waits only for tasks of its own slot, so slots with a lease are reused first.
+        let is_leased = |slot: &&SlotTasks<'_>| {
+            slot.tasks.iter().any(|task| task.occupies_node() && task.spec.container.options.lease.is_some())
+        };
+        let leased: BTreeSet<Slot> = slots.values().filter(is_leased).map(|slot| slot.slot).collect();
+        let others = (1..).map(Slot::Replica).filter(|slot| !leased.contains(slot));
+        let free = (leased.iter().copied().chain(others))
             .filter(|slot| desired.get(slot) != Some(&DesiredSlot::Keep))
             // What is asked for may be any number; more than this is not created in one pass.
             .take((replicas - held.len()).min(CREATED_PER_PASS));
@@ -41,21 +51,32 @@ pub(super) fn divide(
 }
 
 /// The slots, those first that are the last to go.
-fn longest_kept(held: &[&SlotTasks<'_>]) -> Vec<Slot> {
+fn longest_kept(state: &State, service: &Service, held: &[&SlotTasks<'_>]) -> Vec<Slot> {
+    let volumes = Storage::of_slot(service.id, &service.spec, Slot::Replica(1)).volumes;
+    if volumes.iter().any(|volume| volume.is_per_slot) {
+        // Applications expect the volumes of the lowest slots to remain in use.
+        return held.iter().map(|slot| slot.slot).collect();
+    }
+    let home = volumes.iter().find_map(|volume| state.volume_pin(&volume.name, &service.spec.name));
+    let is_down = |id: NodeId| state.node(id).is_none_or(|node| is_lost(node));
     let mut slots: Vec<(bool, Slot, Option<NodeId>)> = held
         .iter()
-        .map(|slot| (!slot.is_running(), slot.slot, slot.holders().find_map(|task| task.node_id)))
+        .map(|slot| {
+            let node = slot.holders().find_map(|task| task.node_id);
+            (!slot.is_running() || node.is_some_and(is_down), slot.slot, node)
+        })
         .collect();
     slots.sort();
     let mut copies: BTreeMap<Option<NodeId>, u64> = BTreeMap::new();
-    let mut ranked: Vec<(bool, u64, Slot)> = slots
+    let mut ranked: Vec<(bool, bool, u64, Slot)> = slots
         .into_iter()
         .map(|(waits, slot, node)| {
             let copy = copies.entry(node).or_default();
             *copy += 1;
-            (waits, *copy, slot)
+            let has_original_data = *copy == 1 && home.is_some_and(|pin| Some(pin.node) == node);
+            (!has_original_data, waits, *copy, slot)
         })
         .collect();
     ranked.sort();
-    ranked.into_iter().map(|(_, _, slot)| slot).collect()
+    ranked.into_iter().map(|(.., slot)| slot).collect()
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::reason::StopReason;
+use crate::failure_policy::overlap_conflict;
 use crate::mesh::{OptionsError, seconds};
 use crate::model::limits::DURATION_MAX;
 use crate::model::{
@@ -32,11 +33,13 @@ pub(super) struct Progress<'a> {
     pub(super) outdated: Option<&'a Arc<Task>>,
     /// Whether this pass replaces the slot's task for another reason than the update.
     pub(super) replaced: bool,
+    /// Whether the update has to leave the outdated task alone for now.
+    pub(super) is_blocked: bool,
 }
 
 impl<'a> Progress<'a> {
     pub(super) fn new(slot: &'a SlotTasks<'a>, current: Option<&'a Arc<Task>>) -> Self {
-        Self { slot, current, outdated: None, replaced: false }
+        Self { slot, current, outdated: None, replaced: false, is_blocked: false }
     }
 
     /// Whether the slot had a task before the change, and has found a node. One that never did holds up nothing: its task is
@@ -93,7 +96,7 @@ impl Run {
 /// Begin, continue, pause, roll back or complete the service's update.
 pub(super) fn advance(pass: &mut ReconcilePass<'_>, service: &Service, progress: &[Progress<'_>]) {
     let Some(mut run) = run(pass, service, progress) else { return };
-    if pass.state.rollout(service.id).is_some() {
+    if pass.state.rollout(service.id).is_some() && overlap_conflict(&service.spec).is_none() {
         // What follows its canaries comes beside the old tasks, as they did: there are never fewer than before.
         run.config.order = UpdateOrder::StartFirst;
     }
@@ -287,6 +290,7 @@ fn replace_next(
         some => usize::try_from(some).unwrap_or(usize::MAX),
     };
     let mut free = parallelism.saturating_sub(busy);
+    waiting.retain(|slot| !slot.is_blocked);
     if waiting.iter().any(|slot| !slot.is_unplaced()) {
         waiting.retain(|slot| !slot.is_unplaced());
         waiting.sort_by_key(|slot| {

@@ -180,13 +180,13 @@ fn follow_release(
 
 /// Whether an old task runs well wherever a new one is.
 fn is_whole(
-    pass: &ReconcilePass<'_>,
+    pass: &mut ReconcilePass<'_>,
     service: &Service,
     slots: &BTreeMap<Slot, SlotTasks<'_>>,
     rollout: &Rollout,
 ) -> bool {
-    let serves = |task: &&Arc<Task>| {
-        let stays = node_impact(pass.state, service, task, pass.evicted) == NodeImpact::Keep;
+    let mut serves = |task: &&Arc<Task>| {
+        let stays = node_impact(pass, service, task) == NodeImpact::Keep;
         task.is_live() && rollout.is_old(task) && task.runs_well() && stays
     };
     let mut held = slots.values().filter(|slot| slot.tasks.iter().any(|task| task.is_live()));
@@ -306,8 +306,7 @@ fn retire(
     let kept_to = since.waits(keep, pass.now);
     let mut is_any_left = false;
     for task in sides.iter().flat_map(|sides| sides.old.holders()) {
-        let is_gone = task.status.state.is_terminal()
-            || node_impact(pass.state, service, task, pass.evicted) != NodeImpact::Keep;
+        let is_gone = task.status.state.is_terminal() || node_impact(pass, service, task) != NodeImpact::Keep;
         if kept_to.is_none() || is_gone {
             pass.shut_down(task, &StopReason::ServiceUpdated);
         }

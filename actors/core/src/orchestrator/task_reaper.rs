@@ -10,6 +10,7 @@ use crate::model::{NodeState, Service, Slot, Task, TaskState};
 use crate::planted::{Bug, is_planted};
 use crate::store::Write;
 
+use super::node_loss::StopWait;
 use super::pass::ReconcilePass;
 use super::restart::is_attempt;
 use super::slot::SlotTasks;
@@ -64,11 +65,17 @@ fn is_over(pass: &mut ReconcilePass<'_>, task: &Task) -> bool {
     }
     let Some(id) = task.node_id else { return true };
     let Some(node) = pass.state.node(id) else {
-        pass.orphan(task, &StopReason::NodeRemoved);
+        match pass.stop_wait(task) {
+            StopWait::Until(at) => pass.wake(at),
+            _ => pass.orphan(task, &StopReason::NodeRemoved),
+        }
         return false;
     };
     if node.status.state == NodeState::Down {
-        let limit = node.status.since.plus(DOWN_LIMIT);
+        let mut limit = node.status.since.plus(DOWN_LIMIT);
+        if let StopWait::Until(at) = pass.stop_wait(task) {
+            limit = limit.max(at);
+        }
         if limit <= pass.now {
             pass.orphan(task, &StopReason::NodeDownForADay);
         } else {
@@ -95,6 +102,10 @@ fn trim(
         .rev()
         .find(|task| updating && task.spec_version < service.task_spec_version)
         .map(|task| task.id);
+    // The scheduler prefers the node of the slot's previous task.
+    let has_mounts = !service.spec.task.container.mounts.is_empty();
+    let is_unplaced = has_mounts && !slot.holders().any(|task| task.may_have_run());
+    let previous = ended.iter().rfind(|task| is_unplaced && task.may_have_run()).map(|task| task.id);
     let newest = slot.tasks.last();
     let policy = &service.spec.task.restart;
     // Without a window each task knows how many there were before it.
@@ -109,7 +120,7 @@ fn trim(
         let ran = task.status.state >= TaskState::Assigned;
         if ran && kept < keep {
             kept += 1;
-        } else if !counts && predecessor != Some(task.id) {
+        } else if !counts && predecessor != Some(task.id) && previous != Some(task.id) {
             forget(pass, task);
         }
     }

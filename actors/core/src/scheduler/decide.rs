@@ -12,7 +12,8 @@ use super::priority::priority_of;
 use super::queue::{Group, GroupKey, Waiting};
 use super::wait_reason::WaitReason;
 use crate::batch::{BYTES_PER_STEP, Batch, WRITES_PER_STEP};
-use crate::model::{NetworkId, PortConfig, TaskId, TaskSpec, TaskState, TaskStatus, Timestamp};
+use crate::failure_policy::starts_first;
+use crate::model::{NetworkId, PortConfig, Service, TaskId, TaskSpec, TaskState, TaskStatus, Timestamp};
 use crate::plan::{Plan, Step};
 use crate::planted::{Bug, is_planted};
 use crate::store::{Expect, NoAddress, State, Write};
@@ -37,6 +38,16 @@ pub(super) struct Outcome {
     wake_at: Option<Timestamp>,
     /// Addresses that were counted on, by network.
     addresses: BTreeMap<NetworkId, usize>,
+    /// The pins that are committed with each assignment.
+    pub(super) pins: BTreeMap<TaskId, Vec<Write>>,
+    /// The state with the pins of this plan, once it has any.
+    pub(super) with_pins: Option<State>,
+}
+
+impl Outcome {
+    pub(super) fn wake(&mut self, at: Timestamp) {
+        self.wake_at = Some(self.wake_at.map_or(at, |known| known.min(at)));
+    }
 }
 
 /// A group of tasks that is being placed.
@@ -44,7 +55,9 @@ pub(super) struct PlacementPass<'a> {
     pub(super) demand: Demand,
     pub(super) group: &'a mut Group,
     ports: Vec<PortConfig>,
-    now: Timestamp,
+    pub(super) now: Timestamp,
+    /// The volumes that the next assignment pins, and whether each of them is new.
+    pub(super) pins: Vec<(String, bool)>,
     /// Its service's.
     pub(super) priority: i32,
     /// How many of its tasks get addresses, and why the others wait.
@@ -90,12 +103,23 @@ impl Scheduler {
         let demand = Demand::new(key.0, key.1, &group.spec, &ports);
         let first = outcome.assigned.len();
         let free_addresses = free_addresses(state, &group.spec, &outcome.addresses);
-        let mut pass = PlacementPass { demand, group: &mut group, ports, now, priority, free_addresses };
+        let mut pass = PlacementPass {
+            demand,
+            group: &mut group,
+            ports,
+            now,
+            pins: Vec::new(),
+            priority,
+            free_addresses,
+        };
         let lapsed = self.claim(state, &mut pass, outcome);
         if given {
             self.confirm(state, &mut pass, outcome);
         } else {
+            pass.demand.replaced = self.being_replaced(state, service);
+            self.table.discount(service.id, &pass.demand.replaced);
             self.spread(state, &mut pass, outcome);
+            self.table.count_again(service.id, &pass.demand.replaced);
         }
         for (id, held) in lapsed {
             if pass.group.tasks.contains_key(&id) && !self.held.contains_key(&id) {
@@ -109,6 +133,27 @@ impl Scheduler {
         }
         let placed = outcome.assigned[first..].iter().map(|(id, _, _)| *id);
         self.queue.put_back(key.clone(), group, placed);
+    }
+
+    /// Counts, by node slot, the tasks that stop once a newer task of their slot runs. If they
+    /// counted for the spread, each replacement would avoid the node that is about to become free.
+    fn being_replaced(&self, state: &State, service: &Service) -> BTreeMap<u32, u32> {
+        let mut counts = BTreeMap::new();
+        let spec = &service.spec;
+        if !starts_first(spec)
+            && state.rollout(service.id).is_none()
+            && spec.task.placement.preferences.is_empty()
+        {
+            return counts;
+        }
+        let mut live: Vec<_> = state.tasks_of_service(service.id).filter(|task| task.is_live()).collect();
+        live.sort_by_key(|task| (task.slot, task.spec_version, task.meta.created_at, task.node_id.is_none()));
+        for pair in live.windows(2).filter(|pair| pair[0].slot == pair[1].slot && pair[0].occupies_node()) {
+            if let Some(held) = self.held.get(&pair[0].id).filter(|held| held.live) {
+                *counts.entry(held.slot).or_default() += 1;
+            }
+        }
+        counts
     }
 
     /// Tasks whose node was chosen by their orchestrator: only check it.
@@ -138,7 +183,7 @@ impl Scheduler {
             } else {
                 pass.free_addresses.0 -= 1;
                 self.table.place_on(&pass.demand, slot);
-                self.assign(pass, id, slot, CONFIRMED, outcome);
+                self.assign(state, pass, id, slot, CONFIRMED, outcome);
             }
         }
     }
@@ -155,12 +200,13 @@ impl Scheduler {
         if let Some(why) = pass.free_addresses.1.as_ref().filter(|_| !unplaceable.is_empty()).cloned() {
             pass.wait(unplaceable, &WaitReason::NoAddress(why), outcome);
         }
+        let free = self.place_with_storage(state, pass, free.to_vec(), outcome);
         if free.is_empty() {
             return;
         }
         let placed = self.table.place(&pass.demand, free.len(), pass.now);
         for (id, slot) in free.iter().zip(&placed.slots) {
-            self.assign(pass, *id, *slot, ASSIGNED, outcome);
+            self.assign(state, pass, *id, *slot, ASSIGNED, outcome);
         }
         let (done, all) = (placed.slots.len(), free.len());
         let name = &pass.group.service_name;
@@ -179,6 +225,7 @@ impl Scheduler {
     /// Record a placement that the table counts already.
     pub(super) fn assign(
         &mut self,
+        state: &State,
         pass: &mut PlacementPass<'_>,
         id: TaskId,
         slot: u32,
@@ -192,22 +239,27 @@ impl Scheduler {
         self.held.insert(id, pass.held(slot, true));
         let (ports, at) = (pass.ports.clone(), pass.now);
         let write = Write::TaskAssign { id, node, ports, message: message.to_owned(), at };
+        if !pass.pins.is_empty() {
+            outcome.pin(state, pass, node, &write);
+        }
         outcome.assigned.push((id, slot, write));
     }
 
-    fn plan(&self, outcome: Outcome) -> Plan {
+    fn plan(&self, mut outcome: Outcome) -> Plan {
         let mut plan = Plan { reasons: outcome.reasons, wake_at: outcome.wake_at, ..Plan::default() };
         let mut assigned = outcome.assigned.into_iter().peekable();
         while assigned.peek().is_some() {
             let mut step = Step::default();
             let mut slots = Vec::with_capacity(WRITES_PER_STEP);
             let mut bytes = 0;
-            while let Some((_, slot, write)) =
+            while let Some((id, slot, write)) =
                 assigned.next_if(|_| slots.len() < WRITES_PER_STEP && bytes < BYTES_PER_STEP)
             {
-                bytes += write.bytes_max().unwrap_or_default();
                 slots.push(slot);
-                step.writes.push(write);
+                for write in outcome.pins.remove(&id).into_iter().flatten().chain([write]) {
+                    bytes += write.bytes_max().unwrap_or_default();
+                    step.writes.push(write);
+                }
             }
             // By id, so that plans are alike however the table came about.
             slots.sort_unstable_by_key(|slot| self.table.node(*slot).map(|node| node.id));
@@ -271,7 +323,7 @@ impl PlacementPass<'_> {
                 let due = at.plus(REASON_INTERVAL);
                 // A time that lies ahead is by another leader's clock.
                 if !reason.is_empty() && *at <= self.now && self.now < due {
-                    outcome.wake_at = Some(outcome.wake_at.map_or(due, |known| known.min(due)));
+                    outcome.wake(due);
                     continue;
                 }
             }

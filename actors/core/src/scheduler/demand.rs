@@ -1,12 +1,14 @@
 //! What the tasks of one group ask of a node, taken out of their specification once.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 use ipnet::IpNet;
 
 use crate::mesh::may_meet;
 use crate::model::constraint::{Attribute, Constraint};
-use crate::model::{Platform, PortConfig, PortMode, Protocol, ServiceId, TaskSpec};
+use crate::model::{NodeId, Platform, PortConfig, PortMode, Protocol, ServiceId, TaskSpec};
+use crate::storage::{Requirement, VolumeConflict};
 
 /// A port of a node's own addresses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,6 +31,31 @@ impl HostPort {
     }
 }
 
+/// The nodes to which a volume restricts a task.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct VolumeNodes {
+    pub(super) nodes: BTreeSet<NodeId>,
+    pub(super) name: String,
+    /// Why the other nodes are rejected.
+    pub(super) refusal: String,
+}
+
+impl VolumeNodes {
+    pub(super) fn of(found: &Result<Requirement, VolumeConflict>) -> Option<Self> {
+        Some(match found {
+            Err(conflict) => Self { refusal: conflict.to_string(), ..Self::default() },
+            Ok(found) => {
+                let (nodes, name) = found.nodes.clone().zip(found.cause.clone())?;
+                Self { nodes, refusal: format!("does not have the data of volume {name}"), name }
+            }
+        })
+    }
+
+    pub(super) fn only_node(&self) -> Option<NodeId> {
+        self.nodes.first().copied().filter(|_| self.nodes.len() == 1)
+    }
+}
+
 /// What each task of a group (same service, same version) asks of its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Demand {
@@ -42,6 +69,10 @@ pub struct Demand {
     pub(super) ports: Vec<HostPort>,
     pub(super) max_replicas: u64,
     pub(super) spread: Vec<Attribute>,
+    /// Set for one task at a time, because volumes differ between slots.
+    pub(super) volume: Option<VolumeNodes>,
+    /// Tasks that are being replaced, by node slot. They count for the maximum per node only.
+    pub(super) replaced: BTreeMap<u32, u32>,
 }
 
 impl Demand {
@@ -71,7 +102,16 @@ impl Demand {
                 .iter()
                 .filter_map(|p| Attribute::from_str(&p.spread).ok())
                 .collect(),
+            volume: None,
+            replaced: BTreeMap::new(),
         }
+    }
+
+    /// Whether a node with so many other tasks of the service has reached the maximum.
+    pub(super) fn is_at_max_replicas(&self, slot: u32, tasks: u32) -> bool {
+        self.max_replicas > 0
+            && u64::from(tasks) + u64::from(self.replaced.get(&slot).copied().unwrap_or(0))
+                >= self.max_replicas
     }
 }
 

@@ -96,9 +96,14 @@ impl NodeTable {
                     }),
                 Filter::MaxReplicas => {
                     let (tasks, most) = (self.tasks_of(demand.service, slot), demand.max_replicas);
-                    if most > 0 && u64::from(tasks) >= most {
+                    if demand.is_at_max_replicas(slot, tasks) {
+                        let tasks = tasks + demand.replaced.get(&slot).copied().unwrap_or(0);
                         refuse(format!("runs {tasks} of at most {most} tasks of this service"));
                     }
+                }
+                Filter::Volume => {
+                    let elsewhere = demand.volume.iter().filter(|volume| !volume.nodes.contains(&node.id));
+                    elsewhere.for_each(|volume| refuse(volume.refusal.clone()));
                 }
                 Filter::TaskLimit => {
                     let tasks = self.tasks_on(slot);

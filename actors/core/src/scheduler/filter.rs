@@ -27,11 +27,13 @@ pub enum Filter {
     MaxReplicas,
     /// It has fewer tasks in all than a node takes.
     TaskLimit,
+    /// It has the task's volumes.
+    Volume,
 }
 
 impl Filter {
     /// Every filter, in order.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Ready,
         Self::Resources,
         Self::Constraints,
@@ -39,6 +41,7 @@ impl Filter {
         Self::HostPort,
         Self::MaxReplicas,
         Self::TaskLimit,
+        Self::Volume,
     ];
 
     /// Whether it asks for what tasks of lower priority can give back.
@@ -57,6 +60,7 @@ impl Filter {
             Self::Platform => format!("unsupported platform on {nodes} node{plural}"),
             Self::HostPort => format!("host-mode port already in use on {nodes} node{plural}"),
             Self::MaxReplicas => format!("max replicas per node limit exceeded on {nodes} node{plural}"),
+            Self::Volume => format!("volume not available on {nodes} node{plural}"),
             Self::TaskLimit => format!("{TASKS_PER_NODE_MAX} tasks already on {nodes} node{plural}"),
         }
     }
@@ -158,13 +162,18 @@ impl NodeTable {
             }
             Filter::MaxReplicas => {
                 let nodes = self.services.get(&demand.service);
-                for (slot, count) in nodes.into_iter().flatten() {
-                    if u64::from(*count) >= demand.max_replicas {
+                let replaced = demand.replaced.keys().map(|slot| (slot, &0));
+                for (slot, count) in nodes.into_iter().flatten().chain(replaced) {
+                    if demand.is_at_max_replicas(*slot, *count) {
                         left.set(*slot, false);
                     }
                 }
             }
             Filter::TaskLimit => left.intersect(&self.below_task_limit),
+            Filter::Volume => {
+                let Some(volume) = &demand.volume else { return false };
+                left.retain(|at| self.nodes[at].as_ref().is_some_and(|node| volume.nodes.contains(&node.id)));
+            }
         }
         true
     }
@@ -178,7 +187,7 @@ mod tests {
     fn the_message_names_the_filters_and_the_number_of_nodes() {
         let mut refusals = Refusals::default();
         assert_eq!(refusals.to_string(), "no suitable node");
-        refusals.counts = [0, 2, 3, 0, 1, 0, 0];
+        refusals.counts = [0, 2, 3, 0, 1, 0, 0, 0];
         assert_eq!(
             refusals.to_string(),
             "no suitable node (scheduling constraints not satisfied on 3 nodes; \

@@ -25,6 +25,7 @@ mod spread;
 mod strategy;
 #[cfg(test)]
 mod tests;
+mod volumes;
 pub(crate) mod wait_reason;
 
 use std::collections::BTreeMap;
@@ -38,12 +39,13 @@ pub use priority::{PRIORITY_LABEL, priority};
 pub use score::{BranchTasks, Score};
 pub use strategy::Placed;
 
-use self::demand::taken_ports;
+use self::demand::{VolumeNodes, taken_ports};
 use self::node_info::Held;
 use self::priority::priority_of;
 use self::queue::{Group, GroupKey, Queue, waits};
-use crate::model::{NodeId, Service, Task, TaskId, Timestamp};
+use crate::model::{NodeId, Service, Slot, Task, TaskId, Timestamp};
 use crate::plan::Step;
+use crate::storage::requirement;
 use crate::store::{Event, ObjectId, State, Write};
 
 /// Places tasks. Built from a state, then kept up to date by [`Scheduler::observe`].
@@ -105,7 +107,11 @@ impl Scheduler {
     #[must_use]
     pub fn explain(&mut self, state: &State, service: &Service, now: Timestamp) -> Vec<NodeVerdict> {
         let ports = service.spec.endpoint.host_ports();
-        let demand = Demand::new(service.id, service.meta.spec_version, &service.spec.task, &ports);
+        let mut demand = Demand::new(service.id, service.meta.spec_version, &service.spec.task, &ports);
+        let spec = Arc::clone(&service.spec.task);
+        let slot = Slot::Replica(service.spec.mode.slots().unwrap_or_default().saturating_add(1));
+        let task = Task::new(TaskId::default(), service.id, &service.spec.name, slot, spec);
+        demand.volume = VolumeNodes::of(&requirement(state, service, &task));
         self.verdicts(state, &demand, now)
     }
 
@@ -114,18 +120,24 @@ impl Scheduler {
     pub fn explain_waiting(&mut self, state: &State, service: &Service, now: Timestamp) -> Vec<Explanation> {
         let of_service = |(key, group): (&GroupKey, &Group)| {
             let demand = Demand::new(key.0, key.1, &group.spec, &group.ports_of(service));
-            let mut alike: BTreeMap<Option<NodeId>, Vec<TaskId>> = BTreeMap::new();
+            let mut alike: BTreeMap<(Option<VolumeNodes>, Option<NodeId>), Vec<TaskId>> = BTreeMap::new();
             for (id, waiting) in &group.tasks {
-                alike.entry(waiting.node).or_default().push(*id);
+                let volume =
+                    state.task(*id).and_then(|task| VolumeNodes::of(&requirement(state, service, task)));
+                alike.entry((volume, waiting.node)).or_default().push(*id);
             }
             (demand, alike)
         };
         let groups = self.queue.groups.iter().filter(|(key, _)| key.0 == service.id);
         let groups: Vec<_> = groups.map(of_service).collect();
         let mut explained = Vec::new();
-        for (demand, alike) in groups {
-            let nodes = self.verdicts(state, &demand, now);
-            for (given, tasks) in alike {
+        for (mut demand, alike) in groups {
+            let mut nodes = self.verdicts(state, &demand, now);
+            for ((volume, given), tasks) in alike {
+                if demand.volume != volume {
+                    demand.volume = volume;
+                    nodes = self.verdicts(state, &demand, now);
+                }
                 let is_meant = |verdict: &&NodeVerdict| given.is_none_or(|node| node == verdict.node);
                 explained
                     .push(Explanation { tasks, nodes: nodes.iter().filter(is_meant).cloned().collect() });

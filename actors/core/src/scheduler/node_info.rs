@@ -194,6 +194,19 @@ impl NodeTable {
         }
     }
 
+    /// Leaves tasks of a service out of its spread until [`Self::count_again`].
+    pub(super) fn discount(&mut self, service: ServiceId, tasks: &BTreeMap<u32, u32>) {
+        for (slot, count) in tasks {
+            (0..*count).for_each(|_| decrease(&mut self.services, &service, *slot));
+        }
+    }
+
+    pub(super) fn count_again(&mut self, service: ServiceId, tasks: &BTreeMap<u32, u32>) {
+        for (slot, count) in tasks {
+            *self.services.entry(service).or_default().entry(*slot).or_default() += count;
+        }
+    }
+
     /// One more live task on a node.
     pub(super) fn count_task(&mut self, slot: u32) {
         self.order[slot as usize] += ONE_TASK;

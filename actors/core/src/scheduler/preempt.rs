@@ -7,7 +7,7 @@ use super::decide::{ASSIGNED, Outcome, PlacementPass};
 use super::node_info::Held;
 use super::priority::{Room, priority_of};
 use super::wait_reason::WaitReason;
-use crate::model::{TaskId, TaskState, TaskStatus};
+use crate::model::{StopRecord, TaskId, TaskState, TaskStatus};
 use crate::plan::Step;
 use crate::store::{Expect, State, Write};
 
@@ -31,11 +31,15 @@ impl Scheduler {
             let Some(held) = self.held.remove(&id) else { continue };
             self.table.release(&held);
             let Some(node) = self.table.node(slot).cloned() else { continue };
+            if Self::require_volumes(state, pass, id, outcome).is_err() {
+                lapsed.push((id, held));
+                continue;
+            }
             let refusals = self.table.refusals(slot, &node, &pass.demand);
             if refusals.is_empty() && pass.free_addresses.0 > 0 {
                 pass.free_addresses.0 -= 1;
                 self.table.place_on(&pass.demand, slot);
-                self.assign(pass, id, slot, ASSIGNED, outcome);
+                self.assign(state, pass, id, slot, ASSIGNED, outcome);
             } else if refusals.iter().all(|refusal| refusal.filter.asks_for_room())
                 && self.will_have_room(state, pass, id, slot)
             {
@@ -46,6 +50,7 @@ impl Scheduler {
                 lapsed.push((id, held));
             }
         }
+        (pass.demand.volume, pass.pins) = (None, Vec::new());
         lapsed
     }
 
@@ -120,6 +125,11 @@ impl Scheduler {
             expects: vec![Expect::Placeable(node.id, node.meta.spec_version)],
             writes: told.collect(),
         };
+        if state.notes_changes() {
+            let record =
+                Box::new(StopRecord { at: pass.now, reason: format!("it {why}"), is_routine: false });
+            step.writes.extend(victims.iter().map(|victim| Write::TaskStopped(*victim, record.clone())));
+        }
         step.writes.push(Write::Preempt { task: id, node: node.id, victims });
         outcome.preempting.push(step);
         let held = pass.held(slot, false);

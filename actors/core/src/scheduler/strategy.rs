@@ -192,7 +192,7 @@ impl NodeTable {
         *of_service += 1;
         let mut fits = self.tasks_on(slot) < TASKS_PER_NODE_MAX
             && demand.ports.is_empty()
-            && (demand.max_replicas == 0 || u64::from(*of_service & !FAILING) < demand.max_replicas);
+            && !demand.is_at_max_replicas(slot, *of_service & !FAILING);
         if demand.nano_cpus > 0 {
             self.cpus.reserve(slot, demand.nano_cpus);
             fits &= self.cpus.free(at) >= demand.nano_cpus;

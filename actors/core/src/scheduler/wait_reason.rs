@@ -19,6 +19,8 @@ pub(super) enum WaitReason {
         refusals: Vec<Refusal>,
     },
     NoAddress(NoAddress),
+    /// The problem with the task's volume, and its remedy.
+    Volume(String),
     /// Tasks of lower priority make room for it.
     Room {
         node: String,
@@ -42,6 +44,7 @@ impl fmt::Display for WaitReason {
                 Ok(())
             }
             Self::NoAddress(reason) => reason.fmt(f),
+            Self::Volume(problem) => write!(f, "no suitable node: {problem}"),
             Self::Room { node } => {
                 write!(f, "waits until tasks on {node} have stopped that make room for it")
             }

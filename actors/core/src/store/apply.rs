@@ -3,6 +3,7 @@
 mod networks;
 mod services;
 mod tasks;
+mod volumes;
 
 use std::sync::Arc;
 
@@ -11,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::addresses::virtuals_of;
 use super::{Command, Event, EventKind, Expect, ObjectId, State, Write};
 use crate::model::{
-    CHANGES_MAX, CLUSTER_CHANGES_MAX, Content, ContentId, ContentKind, ContentSpec, Meta, NetworkId, Node,
-    NodeId, NodeState, NodeStatus, Note, Protocol, Service, ServiceId, Slot, Timestamp,
+    Availability, CHANGES_MAX, CLUSTER_CHANGES_MAX, Content, ContentId, ContentKind, ContentSpec, Meta,
+    NetworkId, Node, NodeId, NodeState, NodeStatus, Note, Protocol, Service, ServiceId, Slot, Timestamp,
 };
 use crate::planted::{Bug, is_planted};
 use crate::release::TooOld;
@@ -120,6 +121,13 @@ impl State {
         Ok(Applied { events })
     }
 
+    /// The state after these writes, or the same state if they are rejected. For planning ahead.
+    pub(crate) fn assuming(&self, writes: Vec<Write>, at: Timestamp) -> Self {
+        let mut state = self.clone();
+        let _ = state.apply(self.applied, 0, Command { at, writes, ..Command::default() });
+        state
+    }
+
     /// An entry that carries no command (membership, blank) was committed.
     pub fn skip(&mut self, index: u64) {
         self.applied = index;
@@ -194,6 +202,11 @@ impl Applying<'_> {
             }
             Write::NodeCreate(node) => self.node_create(*node),
             Write::NodeSpec(id, spec) => {
+                if spec.availability != Availability::Drain {
+                    self.state.drains.remove(&id);
+                } else if self.state.notes_changes() {
+                    self.state.drains.entry(id).or_insert(self.at);
+                }
                 self.node_change(id, EventKind::SpecChanged, |node| node.spec = spec)
             }
             Write::NodeDescription(id, description) => {
@@ -217,6 +230,8 @@ impl Applying<'_> {
                     self.state.attachments_of_node(id).map(|attachment| attachment.id).collect();
                 left.into_iter().for_each(|attachment| self.detach(attachment, None));
                 self.state.forget_bridges_of(id);
+                self.state.drains.remove(&id);
+                self.forget_volumes_of(id);
                 Ok(())
             }
             Write::ServiceCreate(service) => self.service_create(*service),
@@ -245,6 +260,7 @@ impl Applying<'_> {
                     self.state.preemptions.remove(&key);
                 }
                 self.state.rollouts.remove(&id);
+                self.prune_pins_of(&service.spec.name);
                 self.event(ObjectId::Service(id), EventKind::Removed);
                 Ok(())
             }
@@ -259,6 +275,14 @@ impl Applying<'_> {
             Write::Scale(id, status) => self.scale(id, status),
             Write::Note(object, note) => {
                 self.note(object, *note);
+                Ok(())
+            }
+            Write::NodeVolumes { node, added, removed } => self.node_volumes(node, added, &removed),
+            Write::VolumePin(change) => self.volume_pin(*change),
+            Write::TaskStopped(id, record) => {
+                if self.state.tasks.contains_key(&id) && !self.state.stop_records.contains_key(&id) {
+                    self.state.stop_records.insert(id, Arc::from(record));
+                }
                 Ok(())
             }
             Write::TaskLike(id, task) => self.task_like(id, task),
@@ -284,6 +308,7 @@ impl Applying<'_> {
             }
             Write::TaskRemove(id) => {
                 self.state.successors.remove(&id);
+                self.state.stop_records.remove(&id);
                 if let Some(task) = self.state.tasks.remove(&id) {
                     self.state.unindex_task(&task);
                     self.event(ObjectId::Task(id), EventKind::Removed);

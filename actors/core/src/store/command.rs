@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{
     AttachmentId, Cluster, Content, ContentId, ManagerStatus, Network, NetworkAttachment, NetworkId,
-    NextRoot, Node, NodeDescription, NodeId, NodeSpec, NodeStatus, NodeTrust, Note, PortConfig, Role,
-    Rollout, RootDigest, ScaleStatus, ScheduleStatus, Service, ServiceId, ServiceSpec, Slot, Task, TaskId,
-    TaskState, TaskStatus, Timestamp, UnlockKey, UpdateFailure, UpdateStatus,
+    NextRoot, Node, NodeDescription, NodeId, NodeSpec, NodeStatus, NodeTrust, Note, PinChange, PortConfig,
+    Role, Rollout, RootDigest, ScaleStatus, ScheduleStatus, Service, ServiceId, ServiceSpec, Slot,
+    StopRecord, Task, TaskId, TaskState, TaskStatus, Timestamp, UnlockKey, UpdateFailure, UpdateStatus,
+    VolumeCopy,
 };
 use crate::release::{self, Feature, Release};
 
@@ -160,6 +161,16 @@ pub enum Write {
     Note(ObjectId, Box<Note>),
     /// Create a task from the specification that its service has now, beside one that ends once the new one runs.
     Succeed(TaskId, NewTask),
+    /// Changes to the named volumes of a node. An empty change records that the node has none.
+    NodeVolumes {
+        node: NodeId,
+        added: Vec<(String, VolumeCopy)>,
+        removed: Vec<String>,
+    },
+    /// Sets or removes the node on which a service uses a volume.
+    VolumePin(Box<PinChange>),
+    /// Records why a task is stopped. The first reason is kept.
+    TaskStopped(TaskId, Box<StopRecord>),
 }
 
 /// Another root for the cluster.
@@ -208,7 +219,8 @@ impl Write {
             }
             Self::Scale(..) => Some(Feature::Autoscaling),
             Self::Succeed(..) => Some(Feature::Healing),
-            Self::Note(..) => Some(Feature::Changes),
+            Self::Note(..) | Self::TaskStopped(..) => Some(Feature::Changes),
+            Self::NodeVolumes { .. } | Self::VolumePin(_) => Some(Feature::Volumes),
             Self::Rollout(..) | Self::TaskLike(..) | Self::TaskOfFormer(_) => Some(Feature::Canaries),
             Self::Cluster(_)
             | Self::NodeCreate(_)
@@ -287,6 +299,8 @@ impl Write {
             | Self::TaskOfFormer(task) => FIXED + task.message.len(),
             Self::Scale(_, status) => FIXED + status.why.len(),
             Self::Note(_, note) => FIXED + note.bytes(),
+            Self::TaskStopped(_, record) => FIXED + record.reason.len(),
+            Self::VolumePin(change) => FIXED + change.volume.len() + change.service.len(),
             Self::Preempt { victims, .. } => FIXED + victims.len() * 20,
             Self::Schedule { status, .. } => FIXED + status.as_ref().map_or(0, |status| status.bytes_max()),
             Self::TaskAssign { ports, message, .. } => {
@@ -313,6 +327,7 @@ impl Write {
             | Self::Attach { .. }
             | Self::ContentCreate(_)
             | Self::ContentLabels(..)
+            | Self::NodeVolumes { .. }
             | Self::RootRotate(_) => return None,
         })
     }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::{ObjectId, State};
 use crate::model::{
     Attachment, AttachmentId, Change, Cluster, Content, ContentId, ContentKind, Meta, Network, NetworkId,
-    Node, NodeId, Preemption, Rollout, ScaleStatus, ScheduleStatus, Service, ServiceId, ServiceSpec, Task,
-    TaskId, Timestamp, UnlockKey,
+    Node, NodeId, Preemption, Rollout, ScaleStatus, ScheduleStatus, Service, ServiceId, ServiceSpec,
+    StopRecord, Task, TaskId, Timestamp, UnlockKey, Volume, VolumePin,
 };
 use crate::release::Feature;
 
@@ -66,6 +66,56 @@ impl State {
     #[must_use]
     pub fn successor(&self, task: TaskId) -> Option<&Arc<Task>> {
         self.successors.get(&task).and_then(|next| self.tasks.get(next)).filter(|next| next.is_live())
+    }
+
+    #[must_use]
+    pub fn volume(&self, name: &str) -> Option<&Volume> {
+        self.volumes.get(name).map(Arc::as_ref)
+    }
+
+    /// All named volumes, by name.
+    pub fn volumes(&self) -> impl ExactSizeIterator<Item = (&str, &Volume)> {
+        self.volumes.iter().map(|(name, volume)| (name.as_str(), volume.as_ref()))
+    }
+
+    /// The pin of a service, given by name, on a volume.
+    #[must_use]
+    pub fn volume_pin(&self, volume: &str, service: &str) -> Option<&VolumePin> {
+        self.volume(volume)?.pins.get(service)
+    }
+
+    /// The names of the volumes that a node has reported.
+    pub fn volumes_of_node(&self, node: NodeId) -> impl Iterator<Item = &str> {
+        self.node_volumes.get(&node).into_iter().flatten().map(String::as_str)
+    }
+
+    #[must_use]
+    pub fn has_reported_volumes(&self, node: NodeId) -> bool {
+        self.node_volumes.contains_key(&node)
+    }
+
+    /// Whether volume locations are recorded. This begins together with the change history; see
+    /// [`Self::notes_changes`].
+    #[must_use]
+    pub fn records_volumes(&self) -> bool {
+        self.needs >= Feature::Volumes.since()
+    }
+
+    /// Whether a task of the service with this name may have run on the node.
+    pub(super) fn has_tasks_on(&self, service: &str, node: NodeId) -> bool {
+        self.tasks_of_node(node).any(|task| *task.service_name == *service && task.may_have_run())
+    }
+
+    /// Why the cluster stopped or replaced a task.
+    #[must_use]
+    pub fn stop_record(&self, task: TaskId) -> Option<&StopRecord> {
+        self.stop_records.get(&task).map(Arc::as_ref)
+    }
+
+    /// When the drain of a node began. Approximate for a drain that began before an upgrade.
+    #[must_use]
+    pub fn drain_began(&self, node: &Node) -> Timestamp {
+        self.drains.get(&node.id).copied().unwrap_or(node.meta.updated_at)
     }
 
     /// The newest changes of all objects.

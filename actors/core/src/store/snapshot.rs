@@ -12,7 +12,7 @@ use super::{ObjectId, State};
 use crate::model::{
     Attachment, BundleError, ChangeLog, Cluster, Content, Network, NetworkId, NetworkInfo, Node, NodeId,
     NodeTrust, Preemption, Rollout, RootRotation, ScaleStatus, ScheduleStatus, Service, ServiceId, Slot,
-    Task, TaskBundle, TaskId, TaskSpec, Timestamp, UnlockKey,
+    StopRecord, Task, TaskBundle, TaskId, TaskSpec, Timestamp, UnlockKey, Volume,
 };
 use crate::planted::{Bug, is_planted};
 
@@ -124,6 +124,11 @@ pub enum Extra {
     /// A task, and the one that takes its place.
     Successor(TaskId, TaskId),
     ScaledByHand(ServiceId, Timestamp),
+    Volume(String, Arc<Volume>),
+    /// A node that has reported its volumes.
+    VolumesReported(NodeId),
+    StopRecord(TaskId, Arc<StopRecord>),
+    Drain(NodeId, Timestamp),
 }
 
 impl State {
@@ -153,7 +158,12 @@ impl State {
         let of_services = schedules.chain(preemptions).chain(rollouts).chain(scales).chain(by_hand);
         let successors = self.successors.iter().map(|(old, new)| Extra::Successor(*old, *new));
         let changes = self.changes.iter().map(|(object, log)| Extra::Changes(*object, Arc::clone(log)));
-        contents.chain(of_services).chain(unlock_key).chain(root).chain(changes).chain(successors).collect()
+        let volumes = self.volumes.iter().map(|(name, it)| Extra::Volume(name.clone(), Arc::clone(it)));
+        let reported = self.node_volumes.keys().copied().map(Extra::VolumesReported);
+        let stops = self.stop_records.iter().map(|(id, record)| Extra::StopRecord(*id, Arc::clone(record)));
+        let drains = self.drains.iter().map(|(node, at)| Extra::Drain(*node, *at));
+        let of_tasks = successors.chain(volumes).chain(reported).chain(stops).chain(drains);
+        contents.chain(of_services).chain(unlock_key).chain(root).chain(changes).chain(of_tasks).collect()
     }
 
     /// The state with what its own image lacked.
@@ -177,6 +187,17 @@ impl State {
                 Extra::ScaledByHand(service, at) => drop(self.scaled_by_hand.insert(service, at)),
                 Extra::Changes(object, log) => drop(self.changes.insert(object, log)),
                 Extra::Successor(old, new) => drop(self.successors.insert(old, new)),
+                Extra::Volume(name, volume) => {
+                    for node in volume.copies.keys() {
+                        self.node_volumes.entry(*node).or_default().insert(name.clone());
+                    }
+                    self.volumes.insert(name, volume);
+                }
+                Extra::VolumesReported(node) => {
+                    self.node_volumes.entry(node).or_default();
+                }
+                Extra::StopRecord(task, record) => drop(self.stop_records.insert(task, record)),
+                Extra::Drain(node, at) => drop(self.drains.insert(node, at)),
                 Extra::RootKeyExposed(at) => self.root_key_exposed = Some(at),
             }
         }

@@ -11,7 +11,7 @@ use super::addresses::{addresses_of, holds};
 use crate::model::{
     Attachment, AttachmentId, ChangeLog, Cluster, Content, ContentId, ContentKind, Network, NetworkId,
     NetworkInfo, Node, NodeId, NodeTrust, Preemption, Rollout, RootRotation, ScaleStatus, ScheduleStatus,
-    Service, ServiceId, Slot, Task, TaskId, Timestamp, UnlockKey,
+    Service, ServiceId, Slot, StopRecord, Task, TaskId, Timestamp, UnlockKey, Volume,
 };
 use crate::release::Release;
 
@@ -54,6 +54,13 @@ pub struct State {
     pub(super) nodes_behind: OrdMap<NodeId, NodeTrust>,
     /// When the first node left the managers that knows the key of the newest root.
     pub(super) root_key_exposed: Option<Timestamp>,
+    /// Named volumes, by name.
+    pub(super) volumes: OrdMap<String, Arc<Volume>>,
+    /// The volume names of each node that has reported them.
+    pub(super) node_volumes: OrdMap<NodeId, OrdSet<String>>,
+    pub(super) stop_records: OrdMap<TaskId, Arc<StopRecord>>,
+    /// When the drain of each drained node began.
+    pub(super) drains: OrdMap<NodeId, Timestamp>,
     // Indexes: derived, rebuilt on load.
     pub(super) contents_by_name: OrdMap<(ContentKind, String), ContentId>,
     pub(super) services_by_name: OrdMap<String, ServiceId>,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{ApplyError, Applying};
 use crate::autoscale::SCALE_LABEL;
+use crate::failure_policy;
 use crate::model::{
     Rollout, Rule, ScaleStatus, ScheduleStatus, Service, ServiceId, ServiceMode, ServiceSpec,
 };
@@ -58,6 +59,14 @@ fn with_changes(former: ServiceSpec, before: &ServiceSpec, now: &ServiceSpec) ->
     }
 }
 
+/// Copies the lease from the labels into the task specification, which is all that nodes receive.
+fn set_lease(spec: &mut ServiceSpec) {
+    let lease = failure_policy::lease(&spec.labels);
+    if spec.task.container.options.lease != lease {
+        Arc::make_mut(&mut spec.task).container.options.lease = lease;
+    }
+}
+
 impl Applying<'_> {
     pub(super) fn service(&self, id: ServiceId) -> Result<Arc<Service>, ApplyError> {
         self.state.services.get(&id).cloned().ok_or(ApplyError::NotFound(ObjectId::Service(id)))
@@ -71,6 +80,7 @@ impl Applying<'_> {
         if self.state.services_by_name.contains_key(&name) {
             return Err(ApplyError::NameTaken(name));
         }
+        set_lease(&mut service.spec);
         self.state.allocate_ports(id, &mut service.spec)?;
         service.networks = self.state.allocate_virtual(&[], &service.spec)?;
         service.meta = self.fresh();
@@ -88,6 +98,7 @@ impl Applying<'_> {
         if let Some(gone) = grants.find(|grant| !self.state.contents.contains_key(&grant.content)) {
             return Err(ApplyError::NotFound(ObjectId::Content(gone.content)));
         }
+        set_lease(&mut spec);
         self.state.allocate_ports(id, &mut spec)?;
         let networks = self.state.allocate_virtual(&service.networks, &spec)?;
         if service.spec.name != spec.name {

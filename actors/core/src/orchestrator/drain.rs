@@ -1,0 +1,50 @@
+//! Moves the replicas of a service off drained nodes, a few at a time.
+
+use std::sync::Arc;
+
+use super::pass::{ReconcilePass, Successor};
+use super::reason::StopReason;
+use super::restart::{Restart, restart};
+use super::slot::{SlotTasks, slots_of};
+use crate::model::{Service, Task, TaskState, UpdateOrder};
+use crate::store::State;
+
+/// Begins to move a running task, unless too many replicas of its service are unavailable already.
+/// Returns whether it did.
+pub(super) fn try_move(
+    pass: &mut ReconcilePass<'_>,
+    service: &Service,
+    slot: &SlotTasks<'_>,
+    task: &Arc<Task>,
+    why: &StopReason,
+) -> bool {
+    let state = pass.state;
+    let budget = pass.drain_budget.get_or_insert_with(|| budget(state, service));
+    let Some(left) = budget.checked_sub(1) else { return false };
+    *budget = left;
+    if service.spec.update.as_ref().is_some_and(|config| config.order == UpdateOrder::StartFirst) {
+        pass.precede(service, slot, task, why);
+    } else {
+        pass.replace(service, slot, task, Successor { contended: true, ..Successor::default() }, why);
+    }
+    true
+}
+
+/// The update parallelism, less the slots that are starting a task for any reason.
+fn budget(state: &State, service: &Service) -> u64 {
+    let parallelism = service.spec.update.as_ref().map_or(1, |config| config.parallelism);
+    if parallelism == 0 {
+        return u64::MAX;
+    }
+    let starting = slots_of(state, service.id).into_values().filter(|slot| is_starting(service, slot));
+    parallelism.saturating_sub(starting.count() as u64)
+}
+
+/// A task that no node can take does not count. As in Swarm, a drain ends even without capacity.
+fn is_starting(service: &Service, slot: &SlotTasks<'_>) -> bool {
+    slot.holders().any(|task| match task.status.state {
+        TaskState::Pending if task.desired == TaskState::Running => task.status.error.is_empty(),
+        state if state.is_terminal() => restart(service, &slot.tasks, task) != Restart::Never,
+        _ => !task.runs_well(),
+    })
+}

@@ -1,0 +1,95 @@
+//! Applies the failure policy: when a task on an unreachable node counts as lost.
+
+use std::time::Duration;
+
+use super::node_impact::is_lost;
+use super::pass::ReconcilePass;
+use crate::failure_policy::{COLD_START_GRACE, FailurePolicy, fence_time};
+use crate::model::{Availability, Node, NodeState, Service, Task, Timestamp};
+use crate::storage::{Storage, pinned_volumes, unavailable_message};
+use crate::store::State;
+
+/// How long a successor waits for a task that may still run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StopWait {
+    None,
+    Until(Timestamp),
+    /// Until its node reports that it has stopped, but only for a limited time.
+    Limited,
+    /// Until its node reports that it has stopped.
+    Unlimited,
+}
+
+/// Whether the failure policy applies to a task on this node. An at-most-one task loses its lease
+/// even if only the leader cannot reach the node.
+pub(super) fn is_unreachable(node: &Node, task: &Task) -> bool {
+    is_lost(node) || task.spec.container.options.lease.is_some() && !node.status.is_connected()
+}
+
+/// The total time for which a node must be unreachable, given the delay of the task's policy.
+fn total_delay(node: &Node, task: &Task, delay: Duration) -> Duration {
+    let grace = node.status.is_missing_after_cold_start().then_some(COLD_START_GRACE);
+    grace.into_iter().chain(fence_time(task)).fold(delay, Duration::max)
+}
+
+impl ReconcilePass<'_> {
+    /// When a task on an unreachable node is replaced. `None` means never.
+    pub(super) fn replacement_time(&self, service: &Service, task: &Task, node: &Node) -> Option<Timestamp> {
+        let FailurePolicy::ReplaceAfter(delay) = FailurePolicy::of(self.state, service, task, node) else {
+            return None;
+        };
+        Some(self.in_term(node.status.since).plus(total_delay(node, task, delay)))
+    }
+
+    pub(super) fn stop_wait(&self, task: &Task) -> StopWait {
+        let Some(id) = task.node_id.filter(|_| task.occupies_node()) else { return StopWait::None };
+        let until = |at| if at > self.now { StopWait::Until(at) } else { StopWait::None };
+        match (self.state.node(id), fence_time(task)) {
+            (None, None) => StopWait::None,
+            (None, Some(fence)) => {
+                until(self.in_term(self.state.removed_at(id).unwrap_or_default()).plus(fence))
+            }
+            (Some(node), Some(_)) if node.status.is_connected() => StopWait::Unlimited,
+            (Some(node), Some(fence)) => until(self.in_term(node.status.since).plus(fence)),
+            (Some(node), None) if !is_lost(node) => StopWait::Limited,
+            // An update that coincides with a node failure must not shorten a writer's delay.
+            (Some(node), None) => {
+                let service = self.state.service(task.service_id);
+                let writer = service.filter(|service| Storage::of(task, &service.spec.labels).is_writable);
+                let at = writer.and_then(|service| self.replacement_time(service, task, node));
+                at.map_or(StopWait::None, until)
+            }
+        }
+    }
+
+    /// Whether a successor has to wait for the task.
+    pub(super) fn may_run(&self, task: &Task) -> bool {
+        self.stop_wait(task) != StopWait::None
+    }
+}
+
+/// Explains why a task is still assigned to a node that is down or drained.
+#[must_use]
+pub fn hold_reason(state: &State, task: &Task) -> Option<String> {
+    let node = state.node(task.node_id.filter(|_| task.is_live() && task.occupies_node())?)?;
+    let service = state.service(task.service_id)?;
+    let name = node.name();
+    if is_unreachable(node, task) {
+        let problem = if node.status.state == NodeState::Down { "is down" } else { "is disconnected" };
+        return Some(match FailurePolicy::of(state, service, task, node) {
+            FailurePolicy::Pinned(volume) => unavailable_message(state, &volume, node.id, problem),
+            FailurePolicy::Keep => format!("node {name} {problem}: the task is kept until it returns"),
+            FailurePolicy::ReplaceAfter(delay) => {
+                let seconds = total_delay(node, task, delay).as_secs();
+                format!("node {name} {problem}: the task is replaced unless it returns within {seconds}s")
+            }
+        });
+    }
+    if node.spec.availability != Availability::Drain {
+        return None;
+    }
+    Some(match pinned_volumes(state, service, task).first() {
+        Some(volume) => unavailable_message(state, volume, node.id, "is drained, so the task stays there"),
+        None => format!("node {name} is draining: the task waits for a replacement to become healthy"),
+    })
+}

@@ -1,0 +1,36 @@
+//! Records the volumes of tasks that were placed without a pin: before an upgrade, or while their
+//! service had several replicas.
+
+use std::collections::BTreeMap;
+
+use super::pass::ReconcilePass;
+use super::slot::SlotTasks;
+use crate::model::{MountKind, Service, Slot, Task};
+use crate::storage::{has_one_writer, pin_change, pinned_volumes};
+use crate::store::Write;
+
+/// Pins each volume to the node on which the service uses it, if there is exactly one.
+pub(super) fn adopt(pass: &mut ReconcilePass<'_>, service: &Service, slots: &BTreeMap<Slot, SlotTasks<'_>>) {
+    let state = pass.state;
+    let mut volumes = service.spec.task.container.mounts.iter().filter(|it| it.kind == MountKind::Volume);
+    let may_own = volumes.any(|mount| has_one_writer(&service.spec.mode) || mount.source.contains("{{"));
+    if !may_own || !state.records_volumes() {
+        return;
+    }
+    let mut users: BTreeMap<String, Vec<&Task>> = BTreeMap::new();
+    for task in slots.values().flat_map(SlotTasks::holders).filter(|task| task.may_have_run()) {
+        for volume in pinned_volumes(state, service, task) {
+            users.entry(volume).or_default().push(task);
+        }
+    }
+    for (volume, tasks) in users {
+        // An ended task is not stopped when a user moves the pin, so it must not move the pin back.
+        let is_pinned = state.volume_pin(&volume, &service.spec.name).is_some();
+        let Some(task) = tasks.iter().find(|task| task.is_live() || !is_pinned) else { continue };
+        let Some(node) = task.node_id.filter(|node| state.node(*node).is_some()) else { continue };
+        let change = pin_change(state, &service.spec.name, &volume, node);
+        if change.from != change.to && tasks.iter().all(|other| other.node_id == task.node_id) {
+            pass.on_task(task, vec![Write::VolumePin(Box::new(change))]);
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! Decides on which nodes a task finds its volumes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::mounts::{Storage, VolumeMount, has_one_writer};
+use crate::model::{Node, NodeId, PinChange, Service, Slot, Task, TaskState, Volume, VolumePin, VolumeScope};
+use crate::planted::{Bug, is_planted};
+use crate::store::State;
+
+type Nodes = BTreeSet<NodeId>;
+
+/// Maximum number of node names in a message.
+const NAMES_MAX: usize = 5;
+
+/// What the volumes of a task require of its node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Requirement {
+    /// The nodes on which the task may start. `None` allows every node.
+    pub nodes: Option<Nodes>,
+    /// The volume that restricts `nodes`.
+    pub cause: Option<String>,
+    /// The volumes that must be pinned to the chosen node, and whether each of them is new.
+    pub pins: Vec<(String, bool)>,
+}
+
+/// The reason why a user has to choose the node of a task.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum VolumeConflict {
+    #[error(
+        "volume {volume} exists on several nodes ({nodes}): choose the one with the data by running \
+         `shoal volume pin {volume} NODE`"
+    )]
+    Ambiguous { volume: String, nodes: String },
+    #[error(
+        "volumes {first} and {second} are on different nodes: copy one of them, then run \
+         `shoal volume pin VOLUME NODE`"
+    )]
+    Split { first: String, second: String },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Location {
+    /// No node has data. The volume may be created on these nodes, or on any.
+    New(Option<Nodes>),
+    Node(NodeId),
+    /// The volume is backed by shared storage, and is defined on these nodes.
+    Shared(Nodes),
+    Ambiguous(Nodes),
+}
+
+/// Finds the nodes on which `task` may start.
+///
+/// # Errors
+/// No node is known to have all of the task's data.
+pub fn requirement(state: &State, service: &Service, task: &Task) -> Result<Requirement, VolumeConflict> {
+    let mut requirement = Requirement::default();
+    for mount in pinning_mounts(state, service, task) {
+        let volume = mount.name.clone();
+        let nodes = match locate(state, service, task, &mount) {
+            Location::Ambiguous(nodes) => {
+                return Err(VolumeConflict::Ambiguous { volume, nodes: node_names(state, &nodes) });
+            }
+            Location::Shared(nodes) => Some(nodes),
+            Location::Node(node) => {
+                requirement.pins.push((mount.name, false));
+                Some(Nodes::from([node]))
+            }
+            Location::New(nodes) => {
+                requirement.pins.push((mount.name, true));
+                nodes
+            }
+        };
+        let Some(mut nodes) = nodes else { continue };
+        if let (Some(known), Some(first)) = (&requirement.nodes, &requirement.cause) {
+            nodes.retain(|node| known.contains(node));
+            if nodes.is_empty() {
+                return Err(VolumeConflict::Split { first: first.clone(), second: volume });
+            }
+        }
+        if requirement.nodes.as_ref() != Some(&nodes) {
+            (requirement.nodes, requirement.cause) = (Some(nodes), Some(volume));
+        }
+    }
+    Ok(requirement)
+}
+
+/// The volumes that keep a placed task on its node.
+#[must_use]
+pub fn pinned_volumes(state: &State, service: &Service, task: &Task) -> Vec<String> {
+    let is_shared = |name: &String| {
+        let copy = task.node_id.and_then(|node| state.volume(name)?.copies.get(&node));
+        copy.is_some_and(|copy| copy.scope == VolumeScope::Shared)
+    };
+    let names = pinning_mounts(state, service, task).into_iter().map(|mount| mount.name);
+    names.filter(|name| !is_shared(name)).collect()
+}
+
+/// Pins a volume of a service to a node, provided that its current pin does not change meanwhile.
+pub(crate) fn pin_change(state: &State, service: &str, volume: &str, node: NodeId) -> PinChange {
+    PinChange {
+        volume: volume.to_owned(),
+        service: service.to_owned(),
+        from: state.volume_pin(volume, service).map(|pin| pin.node),
+        to: Some(node),
+        is_new_volume: false,
+    }
+}
+
+/// Explains that a task waits for the node of its volume. `problem` continues "the node ...".
+pub(crate) fn unavailable_message(state: &State, volume: &str, node: NodeId, problem: &str) -> String {
+    let mut pins = state.volume(volume).into_iter().flat_map(|volume| volume.pins.values());
+    let name = match state.node(node) {
+        Some(node) => node.name().to_owned(),
+        None => {
+            pins.find(|pin| pin.node == node).map_or_else(|| node.to_string(), |pin| pin.hostname.clone())
+        }
+    };
+    format!(
+        "volume {volume} is on node {name}, which {problem}. To use another node, run \
+         `shoal volume pin {volume} NODE`"
+    )
+}
+
+pub(super) fn node_names(state: &State, nodes: &Nodes) -> String {
+    let name = |id: &NodeId| state.node(*id).map_or_else(|| id.to_string(), |node| node.name().to_owned());
+    let mut names: Vec<String> = nodes.iter().map(name).collect();
+    names.sort();
+    if names.len() > NAMES_MAX {
+        names.truncate(NAMES_MAX);
+        names.push(format!("and {} more", nodes.len() - NAMES_MAX));
+    }
+    names.join(", ")
+}
+
+pub(super) fn pinning_mounts(state: &State, service: &Service, task: &Task) -> Vec<VolumeMount> {
+    if service.spec.mode.is_global() || is_planted(Bug::VolumeLocationIgnored) {
+        return Vec::new();
+    }
+    let mut mounts = Storage::of(task, &service.spec.labels).volumes;
+    let has_one_writer = has_one_writer(&service.spec.mode);
+    mounts.retain(|mount| has_one_writer || mount.is_per_slot || follows_owner(state, service, mount));
+    mounts
+}
+
+/// Whether all replicas run next to a single-replica service with which they share the volume.
+/// Replicas that already have their own copies on several nodes keep them.
+fn follows_owner(state: &State, service: &Service, mount: &VolumeMount) -> bool {
+    let is_owner = |other: &&Service| has_one_writer(&other.spec.mode);
+    let Some(owner) = sharers(state, service, mount).find(is_owner) else { return false };
+    let home = state.volume_pin(&mount.name, &owner.spec.name).map(|pin| pin.node);
+    let copies = state.volume(&mount.name).into_iter().flat_map(|volume| &volume.copies);
+    let created = copies.filter(|(_, copy)| copy.created_by.as_ref() == Some(&service.spec.name));
+    let running =
+        state.tasks_of_service(service.id).filter(|task| task.is_live()).filter_map(|it| it.node_id);
+    let mut nodes = created.map(|(node, _)| *node).chain(running).peekable();
+    let Some(home) = home.or_else(|| nodes.peek().copied()) else { return true };
+    nodes.all(|node| node == home)
+}
+
+/// The other replicated services that use the same data as `service`.
+fn sharers<'a>(
+    state: &'a State,
+    service: &'a Service,
+    mount: &'a VolumeMount,
+) -> impl Iterator<Item = &'a Service> {
+    let others = state.services().map(Arc::as_ref);
+    others
+        .filter(move |other| other.id != service.id && !other.spec.mode.is_global())
+        .filter(move |other| mount_of(other, &mount.name).is_some())
+        .filter(move |other| !is_separate(state, service, mount, other))
+}
+
+fn mount_of(service: &Service, name: &str) -> Option<VolumeMount> {
+    let mounts = &service.spec.task.container.mounts;
+    if !mounts.iter().any(|mount| mount.source == name || mount.source.contains("{{")) {
+        return None;
+    }
+    let storage = Storage::of_slot(service.id, &service.spec, Slot::Replica(1));
+    storage.volumes.into_iter().find(|mount| mount.name == name)
+}
+
+/// Stack files often give one volume name to writers that are constrained to different nodes, such
+/// as the members of a database cluster. Each of them has its own data.
+fn is_separate(state: &State, service: &Service, mount: &VolumeMount, other: &Service) -> bool {
+    let is_constrained = |service: &Service| !service.spec.task.placement.constraints.is_empty();
+    is_constrained(service)
+        && is_constrained(other)
+        && mount.is_writable
+        && mount_of(other, &mount.name).is_some_and(|theirs| theirs.is_writable)
+        && !state.nodes().any(|node| satisfies(node, service) && satisfies(node, other))
+}
+
+fn satisfies(node: &Node, service: &Service) -> bool {
+    service.spec.task.placement.constraints.iter().all(|constraint| constraint.matches(node))
+}
+
+/// The first source of evidence decides: the service's pin, its earlier tasks, the pins of other
+/// services, and finally the reports of the nodes.
+fn locate(state: &State, service: &Service, task: &Task, mount: &VolumeMount) -> Location {
+    let unknown = Volume::default();
+    let volume = state.volume(&mount.name).unwrap_or(&unknown);
+    let is_valid = |pin: &VolumePin| {
+        let has_become_shared =
+            volume.copies.get(&pin.node).is_some_and(|it| it.scope == VolumeScope::Shared);
+        !has_become_shared && !is_abandoned(state, &mount.name, pin)
+    };
+    if let Some(pin) = volume.pins.get(&service.spec.name).filter(|pin| is_valid(pin)) {
+        return Location::Node(current_node(state, volume, pin));
+    }
+    let copies = |scope| -> Nodes {
+        volume.copies.iter().filter(|(_, copy)| copy.scope == scope).map(|(node, _)| *node).collect()
+    };
+    let (mut local, shared) = (copies(VolumeScope::Local), copies(VolumeScope::Shared));
+    match previous_node(state, service, task, mount) {
+        Some(node) if shared.contains(&node) => return Location::Shared(shared),
+        Some(node) => return Location::Node(node),
+        None => {}
+    }
+    let mut pinned = Nodes::new();
+    for (name, pin) in volume.pins.iter().filter(|(_, pin)| is_valid(pin)) {
+        if state.service_named(name).is_some_and(|other| is_separate(state, service, mount, other)) {
+            local.remove(&pin.node);
+        } else {
+            pinned.insert(current_node(state, volume, pin));
+        }
+    }
+    if !pinned.is_empty() {
+        return choose(state, service, pinned);
+    }
+    let is_foreign = |node: &NodeId| {
+        let creator = volume.copies.get(node).and_then(|copy| copy.created_by.as_ref());
+        creator.is_some_and(|creator| *creator != service.spec.name)
+    };
+    let (foreign, candidates): (Nodes, Nodes) = local.into_iter().partition(is_foreign);
+    match (candidates.is_empty(), shared.is_empty()) {
+        (false, _) => choose(state, service, &candidates | &shared),
+        (true, false) => Location::Shared(shared),
+        (true, true) if !foreign.is_empty() => Location::New(Some(foreign)),
+        (true, true) => Location::New(common_nodes(state, service, mount)),
+    }
+}
+
+/// Constraints that leave one of several candidates count as the user's choice.
+fn choose(state: &State, service: &Service, candidates: Nodes) -> Location {
+    let is_allowed =
+        |id: &NodeId| candidates.len() == 1 || state.node(*id).is_none_or(|node| satisfies(node, service));
+    let allowed: Vec<NodeId> = candidates.iter().copied().filter(is_allowed).collect();
+    match allowed[..] {
+        [node] => Location::Node(node),
+        _ => Location::Ambiguous(candidates),
+    }
+}
+
+/// The nodes that also suit the services that will have to follow this one.
+fn common_nodes(state: &State, service: &Service, mount: &VolumeMount) -> Option<Nodes> {
+    let others: Vec<&Service> = sharers(state, service, mount).collect();
+    if others.iter().all(|other| other.spec.task.placement.constraints.is_empty()) {
+        return None;
+    }
+    let suits = |node: &&Arc<Node>| satisfies(node, service) && others.iter().all(|it| satisfies(node, it));
+    Some(state.nodes().filter(suits).map(|node| node.id).collect()).filter(|nodes: &Nodes| !nodes.is_empty())
+}
+
+/// The node of a pin. A host that was removed and has joined again has a new node ID.
+fn current_node(state: &State, volume: &Volume, pin: &VolumePin) -> NodeId {
+    let is_same_host = |id: &NodeId| state.node(*id).is_some_and(|node| node.hostname() == pin.hostname);
+    match volume.copies.keys().collect::<Vec<_>>()[..] {
+        [only] if state.node(pin.node).is_none() && is_same_host(only) => *only,
+        _ => pin.node,
+    }
+}
+
+/// Whether the node chosen for a new volume has rejected every task, so it cannot have any data.
+fn is_abandoned(state: &State, name: &str, pin: &VolumePin) -> bool {
+    if !pin.is_provisional || !state.has_reported_volumes(pin.node) {
+        return false;
+    }
+    let mut users = state.tasks_of_node(pin.node).filter(|task| mounts(state, task, name)).peekable();
+    users.peek().is_some() && users.all(|task| task.status.state == TaskState::Rejected)
+}
+
+/// The node of the newest task that may have used the volume. Covers tasks that predate their pin.
+fn previous_node(state: &State, service: &Service, task: &Task, mount: &VolumeMount) -> Option<NodeId> {
+    if !mount.is_per_slot && !has_one_writer(&service.spec.mode) {
+        return None;
+    }
+    state
+        .tasks_of_service(service.id)
+        .filter(|other| other.slot == task.slot || !mount.is_per_slot)
+        .filter(|other| other.desired < TaskState::Remove && other.may_have_run())
+        .filter(|other| mounts(state, other, &mount.name))
+        .max_by_key(|other| (other.is_live(), other.meta.created_at, other.id))?
+        .node_id
+}
+
+/// Whether a task mounts the volume with this name.
+pub(super) fn mounts(state: &State, task: &Task, name: &str) -> bool {
+    let no_labels = Default::default();
+    let labels = state.service(task.service_id).map_or(&no_labels, |service| &service.spec.labels);
+    Storage::of(task, labels).volumes.iter().any(|mount| mount.name == name)
+}

@@ -1,0 +1,17 @@
+//! Keeps tasks with their volumes.
+//!
+//! [`Storage`] classifies the mounts of a task. A local named volume *pins* a task if it belongs to
+//! one slot, or if it is shared with a service for which that is true. [`requirement`] finds the
+//! nodes on which such a task may start, and [`pin`] lets a user override the result.
+
+mod location;
+mod mounts;
+mod pin;
+#[cfg(test)]
+mod tests;
+
+pub use location::{Requirement, VolumeConflict, pinned_volumes, requirement};
+pub(crate) use location::{pin_change, unavailable_message};
+pub use mounts::{DISPOSABLE_LABEL, Storage, VolumeMount, validate, written_volumes};
+pub(crate) use mounts::{has_one_writer, written_local_volume};
+pub use pin::{PinError, PinRequest, creator, pin, unpin, users};

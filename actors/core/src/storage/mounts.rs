@@ -1,0 +1,168 @@
+//! Classifies the mounts of a task.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::mesh::OptionsError;
+use crate::model::{
+    Mount, MountKind, NodeId, ServiceId, ServiceMode, ServiceSpec, Slot, Task, TaskId, VolumeScope,
+};
+use crate::task::{Expansion, NodeFacts};
+
+/// Service label: comma-separated volumes whose data may be lost, or `*` for all of them. A volume
+/// is identified by its name, its name in the stack file, or its mount path.
+pub const DISPOSABLE_LABEL: &str = "shoal.volume.disposable";
+
+const LABEL_PREFIX: &str = "shoal.volume.";
+const STACK_LABEL: &str = "com.docker.stack.namespace";
+
+type Labels = BTreeMap<String, String>;
+
+/// A mounted named volume that may be local.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VolumeMount {
+    /// The name with its templates expanded.
+    pub name: String,
+    pub is_writable: bool,
+    /// The name is templated by slot.
+    pub is_per_slot: bool,
+}
+
+/// The mounts of a task that outlive it. Excludes tmpfs, anonymous and disposable volumes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Storage {
+    pub volumes: Vec<VolumeMount>,
+    /// Whether any such mount is writable, including bind mounts and shared volumes.
+    pub is_writable: bool,
+}
+
+impl Storage {
+    /// Classifies the mounts of `task`, given the labels of its service.
+    #[must_use]
+    pub fn of(task: &Task, labels: &Labels) -> Self {
+        let mut storage = Self::default();
+        for mount in &task.spec.container.mounts {
+            if mount.kind == MountKind::Bind {
+                storage.is_writable |= !mount.read_only;
+            }
+            let Some(scope) = scope(mount) else { continue };
+            if disposable(labels).any(|item| item == "*" || identifies(item, mount, labels)) {
+                continue;
+            }
+            let name = VolumeName::of(mount, task, labels);
+            if name.is_per_task {
+                continue;
+            }
+            storage.is_writable |= !mount.read_only;
+            if scope == VolumeScope::Local && !name.is_per_node {
+                let VolumeName { text: name, is_per_slot, .. } = name;
+                storage.volumes.push(VolumeMount { name, is_writable: !mount.read_only, is_per_slot });
+            }
+        }
+        storage
+    }
+
+    /// The storage of one slot of a service, which need not have a task.
+    #[must_use]
+    pub fn of_slot(id: ServiceId, spec: &ServiceSpec, slot: Slot) -> Self {
+        let task = Task::new(TaskId::default(), id, &spec.name, slot, Arc::clone(&spec.task));
+        Self::of(&task, &spec.labels)
+    }
+}
+
+/// Identifies the named volumes that a task writes to, for comparison with other tasks on its node.
+#[must_use]
+pub fn written_volumes(task: &Task) -> BTreeSet<String> {
+    let mounts = task.spec.container.mounts.iter();
+    let written = mounts.filter(|mount| !mount.read_only && scope(mount).is_some());
+    written.map(|mount| VolumeName::of(mount, task, &Labels::new()).text).collect()
+}
+
+/// Whether the service runs one task at a time, apart from updates.
+pub(crate) const fn has_one_writer(mode: &ServiceMode) -> bool {
+    match *mode {
+        ServiceMode::Replicated { replicas } => replicas <= 1,
+        ServiceMode::ReplicatedJob { completions, concurrent } => completions <= 1 || concurrent <= 1,
+        ServiceMode::Global | ServiceMode::GlobalJob => false,
+    }
+}
+
+/// A local volume that the tasks of a service write to, if there is one.
+pub(crate) fn written_local_volume(spec: &ServiceSpec) -> Option<String> {
+    let volumes = Storage::of_slot(ServiceId::default(), spec, Slot::Replica(1)).volumes;
+    volumes.into_iter().find(|volume| volume.is_writable).map(|volume| volume.name)
+}
+
+/// Validates the `shoal.volume.*` labels of a service.
+///
+/// # Errors
+/// A label is unknown, or names a volume that the service does not mount.
+pub fn validate(spec: &ServiceSpec) -> Result<(), OptionsError> {
+    let labels = &spec.labels;
+    if let Some(key) = labels.keys().find(|key| key.starts_with(LABEL_PREFIX) && *key != DISPOSABLE_LABEL) {
+        return Err(OptionsError::new(key, format!("unknown label: expected {DISPOSABLE_LABEL}")));
+    }
+    let volumes = || spec.task.container.mounts.iter().filter(|mount| mount.kind == MountKind::Volume);
+    let is_known = |item: &str| item == "*" || volumes().any(|mount| identifies(item, mount, labels));
+    match disposable(labels).find(|item| item.is_empty() || !is_known(item)) {
+        None => Ok(()),
+        Some(item) => Err(OptionsError::new(
+            DISPOSABLE_LABEL,
+            format!("invalid volume {item:?}: expected the name or path of a mounted volume, or \"*\""),
+        )),
+    }
+}
+
+fn disposable(labels: &Labels) -> impl Iterator<Item = &str> {
+    labels.get(DISPOSABLE_LABEL).into_iter().flat_map(|list| list.split(',')).map(str::trim)
+}
+
+fn identifies(item: &str, mount: &Mount, labels: &Labels) -> bool {
+    let in_stack = |stack: &String| mount.source.strip_prefix(stack.as_str())?.strip_prefix('_');
+    item == mount.source || item == mount.target || labels.get(STACK_LABEL).and_then(in_stack) == Some(item)
+}
+
+/// The scope of a named volume according to its mount. `None` for every other mount.
+fn scope(mount: &Mount) -> Option<VolumeScope> {
+    if mount.kind != MountKind::Volume || mount.source.is_empty() {
+        return None;
+    }
+    match &mount.volume_driver {
+        Some((driver, options)) => VolumeScope::of(driver, |key| options.get(key).map(String::as_str)),
+        None => Some(VolumeScope::Local),
+    }
+}
+
+/// A volume name, and what its template depends on.
+#[derive(Default)]
+struct VolumeName {
+    /// Expanded with placeholder values for the node.
+    text: String,
+    is_per_task: bool,
+    is_per_node: bool,
+    is_per_slot: bool,
+}
+
+impl VolumeName {
+    /// Finds the dependencies by expanding the template with one input changed at a time.
+    fn of(mount: &Mount, task: &Task, labels: &Labels) -> Self {
+        if !mount.source.contains("{{") {
+            return Self { text: mount.source.clone(), ..Self::default() };
+        }
+        let expand = |task: &Task, node: u128, text: &str| {
+            let node =
+                NodeFacts { id: NodeId::from_u128(node), hostname: text, os: text, architecture: text };
+            // The node rejects a task whose template fails, so any name will do.
+            Expansion::new(task, &node, labels).expand(&mount.source).unwrap_or_else(|_| mount.source.clone())
+        };
+        let text = expand(task, 0, "a");
+        let other_task = Task { id: TaskId::from_u128(task.id.as_u128() ^ 1), ..task.clone() };
+        let other_slot = Task { slot: Slot::Replica(0), ..task.clone() };
+        Self {
+            is_per_task: expand(&other_task, 0, "a") != text,
+            is_per_node: expand(task, 1, "b") != text,
+            is_per_slot: expand(&other_slot, 0, "a") != text,
+            text,
+        }
+    }
+}

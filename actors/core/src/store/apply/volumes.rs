@@ -1,0 +1,98 @@
+//! Applies volume reports and pin changes.
+
+use std::sync::Arc;
+
+use super::{ApplyError, Applying};
+use crate::model::{NodeId, PinChange, Volume, VolumeCopy, VolumePin};
+use crate::store::{EventKind, ObjectId};
+
+impl Applying<'_> {
+    fn change_volume(&mut self, name: &str, change: impl FnOnce(&mut Volume)) {
+        let mut volume = self.state.volumes.remove(name).unwrap_or_default();
+        change(Arc::make_mut(&mut volume));
+        if !volume.copies.is_empty() || !volume.pins.is_empty() {
+            self.state.volumes.insert(name.to_owned(), volume);
+        }
+    }
+
+    pub(super) fn node_volumes(
+        &mut self,
+        node: NodeId,
+        added: Vec<(String, VolumeCopy)>,
+        removed: &[String],
+    ) -> Result<(), ApplyError> {
+        if !self.state.nodes.contains_key(&node) {
+            return Err(ApplyError::NotFound(ObjectId::Node(node)));
+        }
+        let services = self.state.services_by_name.clone();
+        let mut names = self.state.node_volumes.get(&node).cloned().unwrap_or_default();
+        for name in removed {
+            names.remove(name);
+            self.change_volume(name, |volume| {
+                volume.copies.remove(&node);
+                // An existing service keeps its pin: the engine's disk may only be unmounted.
+                volume.pins.retain(|service, pin| pin.node != node || services.contains_key(service));
+            });
+        }
+        for (name, copy) in added {
+            self.change_volume(&name, |volume| {
+                volume.copies.insert(node, copy);
+                let pins = volume.pins.values_mut().filter(|pin| pin.node == node);
+                pins.for_each(|pin| pin.is_provisional = false);
+            });
+            names.insert(name);
+        }
+        self.state.node_volumes.insert(node, names);
+        self.event(ObjectId::Node(node), EventKind::StatusChanged);
+        Ok(())
+    }
+
+    pub(super) fn volume_pin(&mut self, change: PinChange) -> Result<(), ApplyError> {
+        let PinChange { volume: name, service, from, to, is_new_volume } = change;
+        let current = self.state.volume(&name).and_then(|volume| volume.pins.get(&service));
+        let current = current.map(|pin| pin.node);
+        if current == to {
+            return Ok(());
+        }
+        if current != from {
+            return Err(ApplyError::OutOfSequence(ObjectId::Cluster));
+        }
+        let target =
+            to.map(|id| self.state.node(id).cloned().ok_or(ApplyError::NotFound(ObjectId::Node(id))));
+        let target = target.transpose()?;
+        self.change_volume(&name, |volume| match target {
+            Some(node) => {
+                let is_provisional = is_new_volume && !volume.copies.contains_key(&node.id);
+                let pin = VolumePin { node: node.id, hostname: node.hostname().to_owned(), is_provisional };
+                volume.pins.insert(service, pin);
+            }
+            None => drop(volume.pins.remove(&service)),
+        });
+        // Wakes the scheduler.
+        self.event(ObjectId::Cluster, EventKind::StatusChanged);
+        Ok(())
+    }
+
+    /// Forgets the copies on a removed node. Its pins stay, so tasks do not start without the data.
+    pub(super) fn forget_volumes_of(&mut self, node: NodeId) {
+        for name in self.state.node_volumes.remove(&node).unwrap_or_default() {
+            self.change_volume(&name, |volume| drop(volume.copies.remove(&node)));
+        }
+    }
+
+    /// Drops the pins of a removed service that no longer record the location of any data.
+    pub(super) fn prune_pins_of(&mut self, service: &str) {
+        let volumes = self.state.volumes.clone();
+        for (name, volume) in &volumes {
+            let Some(pin) = volume.pins.get(service) else { continue };
+            let is_redundant = volume.pins.iter().any(|(other, it)| other != service && it.node == pin.node);
+            let is_deleted = !pin.is_provisional
+                && self.state.has_reported_volumes(pin.node)
+                && !volume.copies.contains_key(&pin.node);
+            let is_unused = pin.is_provisional && !self.state.has_tasks_on(service, pin.node);
+            if is_redundant || is_deleted || is_unused {
+                self.change_volume(name, |volume| drop(volume.pins.remove(service)));
+            }
+        }
+    }
+}
