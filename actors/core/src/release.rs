@@ -8,7 +8,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::autoscale::SCALE_LABEL;
-use crate::failure_policy::{AT_MOST_ONE_LABEL, DELAY_LABEL};
+use crate::failure_policy::{AT_MOST_ONE_LABEL, DELAY_LABEL, DRAIN_DEADLINE_LABEL};
 use crate::heal::HEAL_LABELS;
 use crate::model::{Node, NodeId, Role, SCHEDULE_LABEL};
 use crate::orchestrator::RELEASE_LABELS;
@@ -165,6 +165,13 @@ impl Feature {
         asked.max_by_key(|feature| feature.since())
     }
 
+    /// The feature that the labels of a node or the cluster use. An older leader would ignore them.
+    #[must_use]
+    pub fn of_node_or_cluster_labels(labels: &BTreeMap<String, String>) -> Option<Self> {
+        let is_used = labels.contains_key(DELAY_LABEL) || labels.contains_key(DRAIN_DEADLINE_LABEL);
+        is_used.then_some(Self::FailurePolicy)
+    }
+
     /// The release that it came with.
     #[must_use]
     pub const fn since(self) -> Release {
@@ -199,9 +206,12 @@ pub fn check(
             let (name, needs, readers) = feature.row();
             is_run_by_all(state, &format!("{name} need"), needs, readers, &release_of)?;
         }
-        if matches!(write, Write::Cluster(_)) && write.needs() > state.needs() {
+        if let Write::Cluster(cluster) = write
+            && let Ok(needs) = of_labels(&cluster.spec.labels)
+            && needs > state.needs()
+        {
             let what = format!("the label {RELEASE_LABEL} needs");
-            is_run_by_all(state, &what, write.needs(), Readers::Nodes, &release_of)?;
+            is_run_by_all(state, &what, needs, Readers::Nodes, &release_of)?;
         }
         if let Write::NodeSpec(id, spec) = write
             && spec.role == Role::Manager

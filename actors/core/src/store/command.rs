@@ -222,9 +222,9 @@ impl Write {
             Self::Note(..) | Self::TaskStopped(..) => Some(Feature::Changes),
             Self::NodeVolumes { .. } | Self::VolumePin(_) => Some(Feature::Volumes),
             Self::Rollout(..) | Self::TaskLike(..) | Self::TaskOfFormer(_) => Some(Feature::Canaries),
-            Self::Cluster(_)
-            | Self::NodeCreate(_)
-            | Self::NodeSpec(..)
+            Self::Cluster(cluster) => Feature::of_node_or_cluster_labels(&cluster.spec.labels),
+            Self::NodeSpec(_, spec) => Feature::of_node_or_cluster_labels(&spec.labels),
+            Self::NodeCreate(_)
             | Self::NodeDescription(..)
             | Self::NodeStatus(..)
             | Self::NodeRole(..)
@@ -264,9 +264,10 @@ impl Write {
     /// The oldest release that can read it, or that the cluster shall have by it.
     #[must_use]
     pub fn needs(&self) -> Release {
+        let needs = self.feature().map_or(Release::EARLIEST, Feature::since);
         match self {
-            Self::Cluster(cluster) => release::of_labels(&cluster.spec.labels).unwrap_or_default(),
-            _ => self.feature().map_or(Release::EARLIEST, Feature::since),
+            Self::Cluster(cluster) => release::of_labels(&cluster.spec.labels).unwrap_or_default().max(needs),
+            _ => needs,
         }
     }
 
