@@ -8,6 +8,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use shoal_core::model::{NodeCondition, NodeState, TaskState};
+use shoal_core::storage;
 use shoal_core::store::State;
 use shoal_core::task::EngineHealth;
 use shoal_net::mesh::{PortStats, TIMES_US, Times};
@@ -446,7 +447,17 @@ fn store(page: &mut Page<'_>, state: &State) -> fmt::Result {
         "Tasks that wait for a node",
         of(TaskState::New) + of(TaskState::Pending),
     )?;
-    page.gauge("shoal_store_tasks_running", "Tasks that run", of(TaskState::Running))
+    let running = state.tasks().filter(|task| state.is_running(task)).count();
+    page.gauge("shoal_store_tasks_running", "Running tasks on nodes that are not down", running as u64)?;
+    let waiting = state.tasks().filter(|task| storage::waits_for_volume(state, task)).count();
+    page.gauge(
+        "shoal_store_tasks_waiting_for_volume",
+        "Tasks that cannot run because their volume's node is unavailable or unknown",
+        waiting as u64,
+    )?;
+    let pinned = state.volumes().filter(|(_, volume)| !volume.pins.is_empty()).count();
+    page.gauge("shoal_store_volumes", "Volume names in the cluster", state.volumes().len() as u64)?;
+    page.gauge("shoal_store_volumes_pinned", "Volumes that are pinned to a node", pinned as u64)
 }
 
 /// From `/proc`; nothing where there is none.

@@ -168,8 +168,8 @@ impl Measured {
     /// The tasks that run and shall go on, with what each of them does.
     fn tasks(&self, state: &State, service: &Service) -> Vec<TaskLoad> {
         let whole = self.whole.get(&service.id);
-        let running: Vec<_> =
-            state.tasks_of_service(service.id).filter(|task| task.is_live() && task.runs_well()).collect();
+        let live = state.tasks_of_service(service.id).filter(|task| task.is_live());
+        let running: Vec<_> = live.filter(|task| task.runs_well() && state.is_running(task)).collect();
         let count = running.len() as f32;
         let load = |task: &&std::sync::Arc<crate::model::Task>| {
             let newest = self.own.get(&task.id).map(|(at, sample)| {

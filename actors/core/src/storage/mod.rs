@@ -7,6 +7,7 @@
 mod location;
 mod mounts;
 mod pin;
+mod summary;
 #[cfg(test)]
 mod tests;
 
@@ -15,3 +16,4 @@ pub(crate) use location::{pin_change, unavailable_message};
 pub use mounts::{DISPOSABLE_LABEL, Storage, VolumeMount, validate, written_volumes};
 pub(crate) use mounts::{has_one_writer, written_local_volume};
 pub use pin::{PinError, PinRequest, creator, pin, unpin, users};
+pub use summary::{VolumeStatus, VolumeSummary, summaries, waits_for_volume};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::{ObjectId, State};
 use crate::model::{
     Attachment, AttachmentId, Change, Cluster, Content, ContentId, ContentKind, Meta, Network, NetworkId,
-    Node, NodeId, Preemption, Rollout, ScaleStatus, ScheduleStatus, Service, ServiceId, ServiceSpec,
-    StopRecord, Task, TaskId, Timestamp, UnlockKey, Volume, VolumePin,
+    Node, NodeId, NodeState, Preemption, Rollout, ScaleStatus, ScheduleStatus, Service, ServiceId,
+    ServiceSpec, StopRecord, Task, TaskId, TaskState, Timestamp, UnlockKey, Volume, VolumePin,
 };
 use crate::release::Feature;
 
@@ -104,6 +104,18 @@ impl State {
     /// Whether a task of the service with this name may have run on the node.
     pub(super) fn has_tasks_on(&self, service: &str, node: NodeId) -> bool {
         self.tasks_of_node(node).any(|task| *task.service_name == *service && task.may_have_run())
+    }
+
+    /// Whether the task's node is down or removed, so that its last status may be outdated.
+    #[must_use]
+    pub fn is_on_down_node(&self, task: &Task) -> bool {
+        task.node_id.is_some_and(|id| self.node(id).is_none_or(|node| node.status.state == NodeState::Down))
+    }
+
+    /// Whether the task counts as running: it last reported that, and its node is not down.
+    #[must_use]
+    pub fn is_running(&self, task: &Task) -> bool {
+        task.status.state == TaskState::Running && !self.is_on_down_node(task)
     }
 
     /// Why the cluster stopped or replaced a task.
