@@ -7,9 +7,11 @@ use super::client::Client;
 use super::error::{CliError, Outcome};
 use super::output::{self, Format, number, text};
 use super::root;
-use super::spec::json::put_some;
+use super::spec::json::{object, put_some};
 use super::unlock;
 use crate::cli::args::{RotateCa, TokenRole};
+
+const FAILURE_DELAY_LABEL: &str = "shoal.failure.delay";
 
 pub(crate) async fn run(client: &Client, verb: SwarmVerb) -> Outcome {
     match verb {
@@ -88,6 +90,11 @@ pub(crate) fn settings(spec: &mut Value, flags: &SwarmUpdate) {
             RotateCa::Manual => "manual",
         };
         set_label(spec, "shoal.rotate-ca", value);
+    }
+    match flags.failure_delay.as_deref() {
+        Some("default") => drop(object(spec, "Labels").remove(FAILURE_DELAY_LABEL)),
+        Some(delay) => set_label(spec, FAILURE_DELAY_LABEL, delay),
+        None => {}
     }
     if let Some(release) = &flags.release {
         set_label(spec, "shoal.release", release);

@@ -116,6 +116,9 @@ pub struct SwarmUpdate {
     /// Time between two heartbeats of a node.
     #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     pub dispatcher_heartbeat: Option<i64>,
+    /// How long a node must be down before its tasks are replaced: a duration, never, or default.
+    #[arg(long, value_name = "DURATION")]
+    pub failure_delay: Option<String>,
     /// Ended tasks kept for each slot.
     #[arg(long, value_name = "N")]
     pub task_history_limit: Option<i64>,

@@ -79,12 +79,17 @@ impl Board {
         rows.draw();
     }
 
-    fn above(&self, line: &str) {
+    /// Prints a line to stderr, above the progress if that is on a terminal.
+    pub(crate) fn above(&self, line: &str) {
         let mut rows = self.0.borrow_mut();
-        redraw(rows.drawn, &[]);
+        if rows.drawn > 0 {
+            redraw(rows.drawn, &[]);
+            rows.drawn = 0;
+        }
         say!("{line}");
-        rows.drawn = 0;
-        rows.draw();
+        if !rows.lines.is_empty() {
+            rows.draw();
+        }
     }
 }
 

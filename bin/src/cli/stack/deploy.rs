@@ -246,6 +246,10 @@ impl Run<'_> {
             let created = self.client.post_with("/services/create", &headers, &spec).await;
             let created = created.map_err(|error| CliError::Failed(format!("{name}: {error}")))?;
             self.board.print(&format!("created service {name}"));
+            // The warning about a schedule applies to Docker's client only.
+            if !is_scheduled(&spec) {
+                self.warn(&created);
+            }
             return Ok((text(&created, "/ID").to_owned(), true));
         };
         // What was asked for by hand stays, as long as the file says nothing of it.
@@ -261,10 +265,16 @@ impl Run<'_> {
         let (id, version) = (text(before, "/ID"), number(before, "/Version/Index").unwrap_or_default());
         let path = format!("/services/{}/update?version={version}", encode(id));
         let updated = self.client.post_with(&path, &headers, &spec).await;
-        updated.map_err(|error| CliError::Failed(format!("{name}: {error}")))?;
+        self.warn(&updated.map_err(|error| CliError::Failed(format!("{name}: {error}")))?);
         let after = self.client.get(&format!("/services/{}", encode(id))).await?;
         let is_changed = after.get("Spec") != before.get("Spec");
         self.board.print(&format!("{} service {name}", if is_changed { "changed" } else { "unchanged" }));
         Ok((id.to_owned(), is_changed))
+    }
+
+    fn warn(&self, response: &Value) {
+        for warning in output::items(&response["Warnings"]).iter().filter_map(Value::as_str) {
+            self.board.above(&format!("warning: {warning}"));
+        }
     }
 }

@@ -1,5 +1,6 @@
 use std::net::SocketAddr;
 
+use shoal_core::failure_policy::{self, DELAY_LABEL, DRAIN_DEADLINE_LABEL};
 use shoal_core::figures::check_silence;
 use shoal_core::heal::disk_limit;
 use shoal_core::model::limits::LABELS_BYTES_MAX;
@@ -9,7 +10,7 @@ use super::super::clock;
 use super::super::error::HttpError;
 use super::super::types::{self, EngineDescription, Limits, ManagerStatus, Plugin, TlsInfo, version};
 use super::resources::generic_json;
-use super::validate::{availability, availability_name};
+use super::validate::{availability, availability_name, ineffective_labels};
 use super::{filled, name_of, parse_name, signed, small};
 
 const ROLES: [(&str, Role); 2] = [("worker", Role::Worker), ("manager", Role::Manager)];
@@ -46,6 +47,8 @@ pub(in crate::http) fn node_spec(json: types::NodeSpec) -> Result<NodeSpec, Http
     };
     disk_limit(&spec.labels)
         .and_then(|_| check_silence(&spec.labels))
+        .and_then(|()| failure_policy::validate_node(&spec.labels))
+        .and_then(|()| ineffective_labels(&spec.labels, &[DELAY_LABEL, DRAIN_DEADLINE_LABEL]))
         .map_err(|error| HttpError::field(&format!("Spec.Labels.{}", error.label), error.problem))?;
     small("Spec", &spec, LABELS_BYTES_MAX)?;
     Ok(spec)

@@ -3,6 +3,7 @@ use std::sync::Arc;
 
 use hyper::Uri;
 use shoal_core::autoscale::{SCALE_LABEL, ScaleOptions};
+use shoal_core::failure_policy::{self, AT_MOST_ONE_LABEL, DELAY_LABEL};
 use shoal_core::figures::check_silence;
 use shoal_core::heal::{HEAL_LABELS, HealOptions};
 use shoal_core::mesh;
@@ -19,6 +20,7 @@ use shoal_core::orchestrator::{
     JobOptions, RELEASE_LABELS, ReleaseSettings, has_newest_spec, progress_deadline, rebalances,
 };
 use shoal_core::scheduler::priority;
+use shoal_core::storage::DISPOSABLE_LABEL;
 use shoal_core::store::State;
 
 use super::super::clock;
@@ -84,6 +86,8 @@ pub(in crate::http) fn service_spec(
     }
     let mut endpoint = endpoint("Spec.EndpointSpec", json.endpoint_spec.unwrap_or_default())?;
     mesh::read_places(&labels, &mut endpoint.ports).map_err(wrong)?;
+    // The store derives this too. Without it, an unchanged service would compare as changed.
+    task.container.options.lease = failure_policy::lease(&labels);
     let spec = ServiceSpec {
         name,
         labels,
@@ -94,6 +98,7 @@ pub(in crate::http) fn service_spec(
         endpoint,
     };
     ReleaseSettings::of(&spec).map_err(wrong)?;
+    failure_policy::validate_service(&spec).map_err(wrong)?;
     scaled(&spec).map_err(wrong)?;
     let healing = HealOptions::of(&spec).map_err(wrong)?;
     check_silence(&spec.labels).map_err(wrong)?;
@@ -135,7 +140,10 @@ fn host_access(spec: &ServiceSpec, state: &State) -> Result<(), HttpError> {
 }
 
 /// What a service can say beyond Docker's fields. Whoever mistypes one learns it, and not that a job ran at once.
-const SETTINGS: [&str; 16] = [
+const SETTINGS: [&str; 19] = [
+    AT_MOST_ONE_LABEL,
+    DELAY_LABEL,
+    DISPOSABLE_LABEL,
     "shoal.drain",
     "shoal.job.deadline",
     "shoal.priority",

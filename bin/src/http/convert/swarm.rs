@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use shoal_core::failure_policy::{self, DELAY_LABEL};
 use shoal_core::model::limits::{LABELS_BYTES_MAX, TASK_HISTORY_MAX};
 use shoal_core::model::{AddressPools, Cluster, ClusterSpec, PoolsError};
 use shoal_core::release::{self, RELEASE_LABEL};
@@ -13,6 +14,7 @@ use super::super::types::{
     SwarmSpec, TaskDefaults, Version, version,
 };
 use super::root::RootView;
+use super::validate::ineffective_labels;
 use super::{count, duration, filled, nanos, signed, small};
 
 /// Ticks of raft as Docker shows them; ours is not tuned through them.
@@ -51,6 +53,9 @@ pub(in crate::http) fn swarm_spec(json: SwarmSpec, base: &ClusterSpec) -> Result
     if spec.labels.get(ROTATE_LABEL).is_some_and(|value| !is_rotate_value(value)) {
         return Err(HttpError::field(&format!("Spec.Labels.{ROTATE_LABEL}"), "auto or manual is wanted"));
     }
+    failure_policy::validate_cluster(&spec.labels)
+        .and_then(|()| ineffective_labels(&spec.labels, &[DELAY_LABEL]))
+        .map_err(|error| HttpError::field(&format!("Spec.Labels.{}", error.label), error.problem))?;
     if let Some(limit) = json.orchestration.and_then(|o| o.task_history_retention_limit) {
         spec.task_history_limit =
             count("Spec.Orchestration.TaskHistoryRetentionLimit", Some(limit), TASK_HISTORY_MAX)?;

@@ -1,9 +1,13 @@
 //! Checks of names and the like.
 
+use shoal_core::mesh::OptionsError;
 use shoal_core::model::Availability;
+use shoal_core::storage::DISPOSABLE_LABEL;
 
 use super::super::error::HttpError;
+use super::super::types::Map;
 use super::{name_of, parse_name};
+use crate::likeness::nearest;
 
 /// Characters that a service's name may have: it becomes a host name.
 const NAME_LEN_MAX: usize = 63;
@@ -17,6 +21,9 @@ const CONTENT_NAME_LEN_MAX: usize = 64;
 const NETWORK_NAMES_OF_ENGINES: [&str; 5] = ["bridge", "host", "none", "ingress", "docker_gwbridge"];
 /// Characters that an image reference may have.
 const IMAGE_LEN_MAX: usize = 4096;
+/// Similarity, out of 1000, above which a label counts as a misspelling. All `shoal.` labels are
+/// fairly similar because of their prefix.
+const TYPO_SIMILARITY: u32 = 930;
 
 const AVAILABILITIES: [(&str, Availability); 3] =
     [("active", Availability::Active), ("pause", Availability::Pause), ("drain", Availability::Drain)];
@@ -28,6 +35,20 @@ pub(in crate::http) fn availability(path: &str, value: Option<&str>) -> Result<A
 
 pub(super) fn availability_name(value: Availability) -> Option<String> {
     name_of(value, &AVAILABILITIES)
+}
+
+/// Rejects labels of a node or the cluster that look like a setting but would have no effect. Other
+/// unknown labels are accepted, because nodes may already have them.
+pub(super) fn ineffective_labels(labels: &Map, known: &[&str]) -> Result<(), OptionsError> {
+    if labels.contains_key(DISPOSABLE_LABEL) {
+        return Err(OptionsError::new(DISPOSABLE_LABEL, "only supported on services"));
+    }
+    for label in labels.keys().filter(|it| it.starts_with("shoal.") && !known.contains(&it.as_str())) {
+        if let Some((meant, TYPO_SIMILARITY..)) = nearest(known.iter().copied(), label) {
+            return Err(OptionsError::new(label, format!("unknown label: did you mean {meant}?")));
+        }
+    }
+    Ok(())
 }
 
 /// Whether these are letters and digits, with - _ . only between them.

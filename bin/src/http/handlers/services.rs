@@ -5,6 +5,7 @@ use std::sync::Arc;
 use hyper::{HeaderMap, StatusCode};
 use shoal_core::attach;
 use shoal_core::autoscale::{SCALE_LABEL, ScaleOptions};
+use shoal_core::failure_policy::start_first_warning;
 use shoal_core::model::{
     LABEL_PREFIX, RegistryAuth, RollbackCause, Secret, Service, ServiceId, ServiceMode, ServiceSpec, Task,
     TaskState, UpdateState, UpdateStatus,
@@ -80,14 +81,16 @@ fn mode_name(mode: &ServiceMode) -> &'static str {
 /// How many tasks a service has and shall have.
 pub(in crate::http) fn status(state: &State, service: &Service) -> ServiceStatus {
     let live = || state.tasks_of_service(service.id).filter(|task| task.desired <= TaskState::Running);
+    let reachable = || live().filter(|task| !state.is_on_down_node(task));
     // Those of another release that have no traffic are there besides.
     let serves = |task: &&Arc<Task>| state.rollout(service.id).is_none_or(|rollout| !rollout.withholds(task));
-    let running = live().filter(|task| task.status.state == TaskState::Running).filter(serves).count() as u64;
+    let running =
+        reachable().filter(|task| task.status.state == TaskState::Running).filter(serves).count() as u64;
     let desired = match service.spec.mode {
         ServiceMode::Replicated { replicas } => replicas,
         ServiceMode::ReplicatedJob { concurrent, .. } => concurrent,
         ServiceMode::Global | ServiceMode::GlobalJob => {
-            live().filter(|task| !task.status.state.is_terminal()).count() as u64
+            reachable().filter(|task| !task.status.state.is_terminal()).count() as u64
         }
     };
     let is_done =
@@ -135,15 +138,20 @@ pub(in crate::http) async fn create(
     let service = Service::new(id, spec);
     // Docker's client waits until a job is done.
     let first = schedules::next(&service, None, clock::now());
-    let warning = first.map(|at| {
-        vec![format!(
+    let schedule_warning = first.map(|at| {
+        format!(
             "the first run is due at {at}; Docker's client waits without end unless it is told not to, with --detach"
-        )]
+        )
     });
+    let warnings = warnings([schedule_warning, start_first_warning(&service.spec)]);
     let mut expects = granted(&service.spec);
     expects.push(Expect::Absent(ObjectId::Service(id)));
     context.propose(expects, vec![Write::ServiceCreate(Box::new(service))]).await?;
-    Ok(body::json(StatusCode::CREATED, &ServiceCreated { id: id.to_string(), warnings: warning }))
+    Ok(body::json(StatusCode::CREATED, &ServiceCreated { id: id.to_string(), warnings }))
+}
+
+fn warnings<const N: usize>(candidates: [Option<String>; N]) -> Option<Vec<String>> {
+    Some(candidates.into_iter().flatten().collect::<Vec<_>>()).filter(|found| !found.is_empty())
 }
 
 /// Refuse a name in a network that a user's container has there already.
@@ -241,11 +249,12 @@ pub(in crate::http) async fn update(
     }
     if !rollback && service.update.is_none() && spec == service.spec && snapshot.is_fresh() {
         // A stack that is deployed again as it is costs no write, and its services can still be rolled back to what they were.
-        return Ok(body::json(StatusCode::OK, &ServiceUpdated { warnings: None }));
+        let warnings = warnings([start_first_warning(&spec)]);
+        return Ok(body::json(StatusCode::OK, &ServiceUpdated { warnings }));
     }
     let mut expects = granted(&spec);
     expects.push(Expect::SpecVersion(ObjectId::Service(service.id), version));
-    let warnings = beyond_limits(&spec).map(|warning| vec![warning]);
+    let warnings = warnings([beyond_limits(&spec), start_first_warning(&spec)]);
     let mut writes = vec![Write::ServiceSpec(service.id, spec)];
     if rollback {
         // A rollback goes by the service's rollback settings, and is shown as one.
