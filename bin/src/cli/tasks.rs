@@ -1,6 +1,6 @@
 //! Lists of tasks, as `service ps` and `node ps` print them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use time::OffsetDateTime;
@@ -12,12 +12,14 @@ use super::error::{CliError, Outcome};
 use super::output::{self, Format, items, short_age, slot_of, text};
 
 const ERROR_CHARS_MAX: usize = 60;
+/// Maximum number of messages that are repeated in full below the table.
+const REMEDIES_MAX: usize = 10;
 
 /// Print the tasks that pass the filters.
 pub(crate) async fn print(client: &Client, tasks: Vec<Value>, flags: &PsArgs) -> Outcome {
     let nodes = names(&client.get("/nodes").await?, "/Description/Hostname");
     let services = client.get("/services").await?;
-    let services = items(&services).iter().map(|service| (text(service, "/ID"), service)).collect();
+    let services = services_by_id(&services);
     let mut kept = Vec::new();
     for task in tasks {
         if passes(&task, &flags.filter, &nodes, &services)? {
@@ -31,6 +33,9 @@ pub(crate) async fn print(client: &Client, tasks: Vec<Value>, flags: &PsArgs) ->
         output::print(&output::json(&Value::Array(kept)));
     } else {
         output::print(&table(&kept, &nodes, &services, flags.no_trunc, clock::now()));
+        if !flags.no_trunc {
+            remedies(&kept, &services).iter().for_each(|remedy| say!("{remedy}"));
+        }
     }
     Ok(())
 }
@@ -42,14 +47,38 @@ fn names(list: &Value, pointer: &str) -> Names {
 }
 
 /// By id.
-type Services<'a> = BTreeMap<&'a str, &'a Value>;
+pub(super) type Services<'a> = BTreeMap<&'a str, &'a Value>;
+
+pub(super) fn services_by_id(services: &Value) -> Services<'_> {
+    items(services).iter().map(|service| (text(service, "/ID"), service)).collect()
+}
+
+/// The error of a task, or else the reason why it waits or was stopped.
+fn message(task: &Value) -> &str {
+    match text(task, "/Status/Err") {
+        "" if matches!(text(task, "/Status/State"), "new" | "pending") => text(task, "/Status/Message"),
+        "" => text(task, "/Status/StopReason"),
+        error => error,
+    }
+}
+
+/// The distinct messages of live tasks that name a command. The table would cut that off.
+fn remedies(tasks: &[Value], services: &Services<'_>) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    let waiting = tasks.iter().filter(|task| is_live(task) || text(task, "/DesiredState") == "complete");
+    let waiting = waiting.filter(|task| message(task).contains("`shoal ") && seen.insert(message(task)));
+    waiting
+        .take(REMEDIES_MAX)
+        .map(|task| format!("{}: {}", task_name(task, services), message(task)))
+        .collect()
+}
 
 fn slot(task: &Value, services: &Services<'_>) -> Option<u64> {
     slot_of(task, services.get(text(task, "/ServiceID")).map_or(&Value::Null, |service| &service["Spec"]))
 }
 
 /// `web.1`, or `web.<node id>` for a global service.
-fn task_name(task: &Value, services: &Services<'_>) -> String {
+pub(super) fn task_name(task: &Value, services: &Services<'_>) -> String {
     let id = text(task, "/ServiceID");
     let service = services.get(id).map_or(id, |service| text(service, "/Spec/Name"));
     match slot(task, services) {
@@ -135,10 +164,6 @@ fn table(
             }
         };
         let node = text(task, "/NodeID");
-        let error = match text(task, "/Status/Err") {
-            "" if matches!(text(task, "/Status/State"), "new" | "pending") => text(task, "/Status/Message"),
-            error => error,
-        };
         let mut row = vec![
             if whole { text(task, "/ID").to_owned() } else { text(task, "/ID").chars().take(12).collect() },
             shown,
@@ -146,14 +171,14 @@ fn table(
             nodes.get(node).cloned().unwrap_or_else(|| node.to_owned()),
             text(task, "/DesiredState").to_owned(),
             format!("{} {}", text(task, "/Status/State"), short_age(text(task, "/Status/Timestamp"), now)),
-            cut(error, ERROR_CHARS_MAX),
+            cut(message(task), ERROR_CHARS_MAX),
         ];
         if has_releases {
             row.insert(2, release_and_traffic(task));
         }
         rows.push(row);
     }
-    let mut headings = vec!["ID", "NAME", "IMAGE", "NODE", "DESIRED", "STATE", "ERROR"];
+    let mut headings = vec!["ID", "NAME", "IMAGE", "NODE", "DESIRED", "STATE", "MESSAGE"];
     if has_releases {
         headings.insert(2, "RELEASE");
     }
@@ -187,6 +212,17 @@ mod tests {
         let names: Vec<&str> = out.lines().map(|line| line.split("   ").next().unwrap_or_default()).collect();
         assert_eq!(names, ["ID", "new", "old", "b"]);
         assert!(out.contains(" \\_ web.1") && out.contains("bb:1 ") && !out.contains("sha256"), "{out}");
+    }
+
+    #[test]
+    fn stop_reason_is_shown_and_remedies_are_repeated_in_full() {
+        let mut updated = task("a", 1, "2026-01-01T00:00:00Z", "");
+        updated["Status"]["StopReason"] = json!("its service was updated");
+        let held = format!("{}: run `shoal volume pin data NODE`", "x".repeat(ERROR_CHARS_MAX));
+        let tasks = [updated, task("b", 2, "", &held), task("c", 3, "", &held)];
+        let out = table(&tasks, &Names::new(), &Services::new(), false, OffsetDateTime::UNIX_EPOCH);
+        assert!(out.contains("its service was updated") && !out.contains("volume pin"), "{out}");
+        assert_eq!(remedies(&tasks, &Services::new()), [format!("s.2: {held}")]);
     }
 
     #[test]

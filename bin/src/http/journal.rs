@@ -1,6 +1,6 @@
 //! What happened in the cluster, as Docker's events: remembered for a while, so that whoever asks later is told, too.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde_json::json;
 use shoal_actors::api::{EventStream, NodeApi};
-use shoal_core::model::{ContentKind, Node, Service, ServiceMode, Timestamp};
+use shoal_core::model::{ContentKind, Node, Service, ServiceMode, TaskId, Timestamp};
 use shoal_core::store::{Event, EventKind, ObjectId, State};
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
@@ -18,6 +18,8 @@ use super::query::Filters;
 
 /// Events that are remembered, and that may wait for a slow reader.
 const REMEMBERED_MAX: usize = 1_024;
+/// Type of the events for stopped tasks. Docker has no such type.
+const TASK: &str = "task";
 /// How often a node that is no manager looks whether it has become one.
 const ATTACH_EVERY: Duration = Duration::from_millis(500);
 /// Filters that name an object by the beginning of its id or name, whatever kind it is of.
@@ -48,6 +50,28 @@ pub(super) struct Entry {
 }
 
 impl Entry {
+    fn new(
+        at: Timestamp,
+        kind: &'static str,
+        action: &'static str,
+        id: String,
+        attributes: &Attributes,
+    ) -> Self {
+        let nanos = i128::from(at.0) * 1_000_000;
+        let name = attributes.get("name").cloned().unwrap_or_default();
+        let mut line = json!({
+            "Type": kind,
+            "Action": action,
+            "Actor": { "ID": id, "Attributes": attributes },
+            "scope": "swarm",
+            "time": at.0 / 1000,
+            "timeNano": i64::try_from(nanos).unwrap_or(i64::MAX),
+        })
+        .to_string();
+        line.push('\n');
+        Self { at, kind, action, id, name, line: line.into() }
+    }
+
     /// Whether a client with these filters wants it.
     pub(super) fn fits(&self, filters: &Filters) -> bool {
         filters.any("scope", |scope| scope == "swarm")
@@ -86,7 +110,7 @@ impl Journal {
         *is_attached = true;
         let (journal, api) = (Arc::clone(self), Arc::clone(api));
         tokio::spawn(async move {
-            let mut writer = Writer { names: names(&state), before: state };
+            let mut writer = Writer::new(state);
             journal.follow(events, &api, &mut writer).await;
             *journal.is_attached.lock() = false;
         });
@@ -115,14 +139,11 @@ impl Journal {
             match events.recv().await {
                 Ok(batch) => {
                     let Ok(after) = api.state() else { return };
-                    for entry in batch.iter().filter_map(|event| writer.entry(event, &after)) {
-                        self.add(entry);
-                    }
-                    writer.before = after;
+                    writer.entries(&batch, after).into_iter().for_each(|entry| self.add(entry));
                 }
                 Err(RecvError::Lagged(_)) => {
                     let Ok(state) = api.state() else { return };
-                    *writer = Writer { names: names(&state), before: state };
+                    *writer = Writer::new(state);
                 }
                 Err(RecvError::Closed) => return,
             }
@@ -133,7 +154,10 @@ impl Journal {
         let entry = Arc::new(entry);
         let mut entries = self.entries.lock();
         if entries.len() == REMEMBERED_MAX {
-            entries.pop_front();
+            // The update of a large service must not displace all other events.
+            let is_flooded = entries.iter().filter(|entry| entry.kind == TASK).count() > REMEMBERED_MAX / 2;
+            let oldest = entries.iter().position(|entry| !is_flooded || entry.kind == TASK);
+            entries.remove(oldest.unwrap_or_default());
         }
         entries.push_back(Arc::clone(&entry));
         // Nobody may listen.
@@ -146,6 +170,8 @@ struct Writer {
     before: State,
     /// Names of what there was: an object may be gone before the state is looked at.
     names: BTreeMap<ObjectId, String>,
+    /// Tasks whose stop record has been published, or predates this writer.
+    stopped: BTreeSet<TaskId>,
 }
 
 /// The name of every service, network and node.
@@ -160,6 +186,24 @@ fn names(state: &State) -> BTreeMap<ObjectId, String> {
 }
 
 impl Writer {
+    fn new(state: State) -> Self {
+        let stopped =
+            state.tasks().map(|task| task.id).filter(|id| state.stop_record(*id).is_some()).collect();
+        Self { names: names(&state), stopped, before: state }
+    }
+
+    fn entries(&mut self, batch: &[Event], after: State) -> Vec<Entry> {
+        // A volume report is a status change too, and would repeat the node's other differences.
+        let mut nodes = BTreeSet::new();
+        let is_new = |event: &&Event| match event.object {
+            ObjectId::Node(id) => nodes.insert(id) || event.kind != EventKind::StatusChanged,
+            _ => true,
+        };
+        let entries = batch.iter().filter(is_new).filter_map(|event| self.entry(event, &after)).collect();
+        self.before = after;
+        entries
+    }
+
     fn entry(&mut self, event: &Event, after: &State) -> Option<Entry> {
         let (kind, id, mut attributes) = match event.object {
             ObjectId::Service(id) => {
@@ -184,7 +228,8 @@ impl Writer {
                 let kind = if known.spec.kind == ContentKind::Secret { "secret" } else { "config" };
                 (kind, id.to_string(), Attributes::from([("name".to_owned(), known.spec.name.clone())]))
             }
-            ObjectId::Cluster | ObjectId::Task(_) | ObjectId::Attachment(_) => return None,
+            ObjectId::Task(id) => return self.stop_entry(id, event, after),
+            ObjectId::Cluster | ObjectId::Attachment(_) => return None,
         };
         match attributes.get("name").filter(|_| event.kind != EventKind::Removed) {
             Some(name) => {
@@ -207,19 +252,34 @@ impl Writer {
             EventKind::StatusChanged if attributes.len() > 1 => "update",
             EventKind::StatusChanged => return None,
         };
-        let nanos = i128::from(event.at.0) * 1_000_000;
-        let name = attributes.get("name").cloned().unwrap_or_default();
-        let mut line = json!({
-            "Type": kind,
-            "Action": action,
-            "Actor": { "ID": id, "Attributes": attributes },
-            "scope": "swarm",
-            "time": event.at.0 / 1000,
-            "timeNano": i64::try_from(nanos).unwrap_or(i64::MAX),
-        })
-        .to_string();
-        line.push('\n');
-        Some(Entry { at: event.at, kind, action, id, name, line: line.into() })
+        Some(Entry::new(event.at, kind, action, id, &attributes))
+    }
+
+    /// The event for a task's stop record, once per task. `after` may be ahead of `event`, so a
+    /// comparison with `before` would miss records.
+    fn stop_entry(&mut self, id: TaskId, event: &Event, after: &State) -> Option<Entry> {
+        let is_published = if event.kind == EventKind::Removed {
+            self.stopped.remove(&id)
+        } else {
+            self.stopped.contains(&id)
+        };
+        if is_published {
+            return None;
+        }
+        let state = [after, &self.before].into_iter().find(|state| state.stop_record(id).is_some())?;
+        let (task, record) = (state.task(id)?, state.stop_record(id)?);
+        if event.kind != EventKind::Removed {
+            self.stopped.insert(id);
+        }
+        let node = task.node_id.and_then(|id| self.names.get(&ObjectId::Node(id)).cloned());
+        let attributes = [
+            ("name", Some(task.slot_name())),
+            ("service", Some(task.service_name.to_string())),
+            ("node", node.or_else(|| task.node_id.map(|id| id.to_string()))),
+            ("reason", Some(record.reason.clone())),
+        ];
+        let attributes = attributes.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
+        Some(Entry::new(record.at, TASK, "stop", id.to_string(), &attributes.collect()))
     }
 }
 

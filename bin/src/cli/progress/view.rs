@@ -167,6 +167,8 @@ pub(crate) fn view(service: &Value, tasks: &[Value], fresh: &BTreeSet<String>, n
     let mut slots: BTreeMap<Place<'_>, &Value> = BTreeMap::new();
     let mut failures: BTreeMap<Place<'_>, &Value> = BTreeMap::new();
     let mut last: BTreeMap<Place<'_>, &Value> = BTreeMap::new();
+    // Tasks that the cluster leaves on a node that is down or drained.
+    let mut held: BTreeMap<Place<'_>, &Value> = BTreeMap::new();
     let spec = &service["Spec"];
     let delay = number(service, "/Spec/TaskTemplate/RestartPolicy/Delay").map(Duration::from_nanos);
     let mut view = View {
@@ -187,10 +189,18 @@ pub(crate) fn view(service: &Value, tasks: &[Value], fresh: &BTreeSet<String>, n
             keep_newest(&mut last, spec, task);
         } else if !live {
             view.ending += u64::from(!has_ended(task) && is_placed(task) && is_reachable(task, &nodes));
+        } else if !is_reachable(task, &nodes) && !has_ended(task) {
+            // A global service has no slot on a node that is down.
+            if slot_of(task, spec).is_some() {
+                keep_newest(&mut held, spec, task);
+            }
         } else if fresh.contains(text(task, "/ID")) {
             keep_newest(&mut slots, spec, task);
         } else if text(task, "/Status/State") == "running" {
             view.former += 1;
+            if task.pointer("/Status/HoldVolumes").is_some() {
+                keep_newest(&mut held, spec, task);
+            }
         }
         if fresh.contains(text(task, "/ID"))
             && let Some(reason) = end_of(task)
@@ -205,12 +215,14 @@ pub(crate) fn view(service: &Value, tasks: &[Value], fresh: &BTreeSet<String>, n
             });
         }
     }
-    for (slot, task) in last {
+    held.retain(|slot, _| !slots.contains_key(slot));
+    for (slot, task) in last.into_iter().filter(|(slot, _)| !held.contains_key(slot)) {
         slots.entry(slot).or_insert(task);
     }
     view.slots = slots
         .iter()
         .map(|(slot, task)| slot_view(service, task, failures.get(slot).copied(), &nodes))
+        .chain(held.values().map(|task| held_view(spec, task, &nodes)))
         .collect();
     for task in slots.values().filter(|task| !starts_again(service, task)) {
         match text(task, "/Status/State") {
@@ -259,7 +271,7 @@ pub(crate) fn is_scheduled(spec: &Value) -> bool {
     spec.pointer("/Labels/shoal.schedule").is_some()
 }
 
-fn has_ended(task: &Value) -> bool {
+pub(crate) fn has_ended(task: &Value) -> bool {
     matches!(
         text(task, "/Status/State"),
         "complete" | "shutdown" | "failed" | "rejected" | "remove" | "orphaned"
@@ -346,6 +358,14 @@ fn slot_view(
     SlotView { name: slot_name(&service["Spec"], task, nodes), state, why }
 }
 
+fn held_view(spec: &Value, task: &Value, nodes: &BTreeMap<&str, &Value>) -> SlotView {
+    let why = match text(task, "/Status/HoldReason") {
+        "" => "its node is down",
+        reason => reason,
+    };
+    SlotView { name: slot_name(spec, task, nodes), state: "waiting".to_owned(), why: why.to_owned() }
+}
+
 /// The ids of tasks in an answer.
 pub(crate) fn ids(tasks: &Value) -> BTreeSet<String> {
     items(tasks).iter().map(|task| text(task, "/ID").to_owned()).collect()
@@ -365,7 +385,8 @@ mod tests {
     fn judge(service: &Value, tasks: &[Value]) -> View {
         let fresh =
             tasks.iter().map(|t| text(t, "/ID").to_owned()).filter(|id| !id.starts_with("old")).collect();
-        view(service, tasks, &fresh, &[json!({"ID": "n1", "Status": {"State": "ready"}})])
+        let node = |id: &str, state: &str| json!({"ID": id, "Status": {"State": state}});
+        view(service, tasks, &fresh, &[node("n1", "ready"), node("n2", "down")])
     }
 
     fn web(replicas: u64) -> Value {
@@ -406,10 +427,43 @@ mod tests {
 
     #[test]
     fn tasks_on_a_node_that_is_down_are_not_waited_for() {
-        let tasks = [task("a", 1, "running", "running", ""), task("old", 1, "shutdown", "running", "")];
-        let fresh = BTreeSet::from(["a".to_owned()]);
-        let down = [json!({"ID": "n1", "Status": {"State": "down"}})];
-        assert!(view(&web(1), &tasks, &fresh, &down).is_converged());
+        let tasks = [task("a", 1, "running", "running", ""), on_down_node("old", 1, "shutdown")];
+        assert!(judge(&web(1), &tasks).is_converged());
+    }
+
+    fn on_down_node(id: &str, slot: u64, desired: &str) -> Value {
+        let mut task = task(id, slot, desired, "running", "");
+        task["NodeID"] = json!("n2");
+        task["Version"]["Index"] = json!(9);
+        task["Status"]["HoldReason"] = json!("node h2 is down");
+        task
+    }
+
+    #[test]
+    fn task_on_a_down_node_does_not_count_as_running() {
+        let original = on_down_node("a", 1, "running");
+        let view = judge(&web(1), std::slice::from_ref(&original));
+        assert_eq!(view.line(), "0/1 running; 1 waiting: node h2 is down");
+        assert!(view.is_held_up());
+        assert!(judge(&web(1), &[original, task("b", 1, "running", "running", "")]).is_converged());
+    }
+
+    #[test]
+    fn global_service_converges_without_its_down_nodes() {
+        let service = json!({"Spec": {"Mode": {"Global": {}}}});
+        let view =
+            judge(&service, &[on_down_node("a", 0, "running"), task("b", 0, "running", "running", "")]);
+        assert_eq!((view.line().as_str(), view.is_converged()), ("1/1 running", true));
+    }
+
+    #[test]
+    fn update_of_a_pinned_task_on_a_drained_node_shows_the_reason() {
+        let mut old = task("old", 1, "running", "running", "");
+        old["Status"]["HoldReason"] = json!("node h1 is drained");
+        old["Status"]["HoldVolumes"] = json!(["data"]);
+        let view = judge(&web(1), &[old]);
+        assert_eq!(view.line(), "0/1 updated, 1 still run as before; 1 waiting: node h1 is drained");
+        assert!(view.is_held_up());
     }
 
     #[test]

@@ -23,6 +23,7 @@ fn sign(word: &str) -> (&'static str, Ink) {
         "running" => ("●", Ink::Good),
         "failed" => ("✕", Ink::Bad),
         "unhealthy" => ("!", Ink::Bad),
+        "unreachable" => ("?", Ink::Bad),
         "done" => ("✓", Ink::Good),
         "stopping" | "ended" => ("◌", Ink::Plain),
         _ => ("○", Ink::Warning),

@@ -9,7 +9,7 @@ fn cluster() -> Value {
     let gauges = [gauge("processors", 25), gauge("memory", 85), gauge("disk", 97)];
     json!({
         "Leader": "host1",
-        "Problems": [{"Severity": "warning", "Kind": "node", "Name": "host2", "Text": "is down: its tasks run elsewhere"}],
+        "Problems": [{"Severity": "warning", "Kind": "node", "Name": "host2", "Text": "is down"}],
         "ProblemsLeft": 3,
         "Waiting": {"db": {"waiting": [2]}},
         "Nodes": [
@@ -32,7 +32,7 @@ fn a_picture_has_the_sum_then_problems_nodes_with_tasks_and_services() {
 1 of 2 nodes ready · 3 of 5 tasks running · 1 service · 0.50 processors, 954 MB in use · host1 leads
 
 WRONG
-! warning  host2 is down: its tasks run elsewhere
+! warning  host2 is down
   … and 3 more
 
 NODES   tasks: ● running  ○ starting  ✕ failed  ! unhealthy  ◌ stopping  ✓ done

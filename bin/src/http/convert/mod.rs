@@ -32,7 +32,7 @@ pub(super) use ports::port_json;
 pub(super) use root::{RootView, refuse_root, root_change, root_warnings};
 pub(super) use service::{insert_defaults, service_json, service_spec};
 pub(super) use swarm::{address_pools, cluster_info, swarm_json, swarm_spec};
-pub(super) use task::{SpecOnce, desired_state, task_json};
+pub(super) use task::{SpecOnce, desired_state, join_reasons, task_json};
 pub(super) use unlock_key::{unlock_key, unlock_key_text};
 pub(super) use validate::availability;
 

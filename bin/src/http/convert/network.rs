@@ -224,7 +224,8 @@ pub(in crate::http) fn services_json(
 ) -> std::collections::BTreeMap<String, types::NetworkService> {
     let service = |service: &Arc<Service>| {
         let place = service.networks.iter().find(|place| place.network == network.id)?;
-        let tasks = state.tasks_of_service(service.id).filter(|task| task.is_live());
+        let tasks =
+            state.tasks_of_service(service.id).filter(|task| task.is_live() && !state.is_on_down_node(task));
         let json = types::NetworkService {
             vip: Some(place.addresses.first().map(ToString::to_string).unwrap_or_default()),
             ports: Some(service.spec.endpoint.ports.iter().map(port).collect()),

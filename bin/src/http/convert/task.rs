@@ -4,6 +4,8 @@ use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
 use shoal_core::model::{PortConfig, Service, Slot, Task, TaskSpec, TaskState, TaskStatus};
+use shoal_core::orchestrator::hold_reason;
+use shoal_core::storage::pinned_volumes;
 use shoal_core::store::State;
 
 use super::super::clock;
@@ -98,7 +100,7 @@ fn without_spec(task: &Task, state: &State) -> types::Task {
                 Slot::Replica(_) => None,
             })
             .map(|id| id.to_string()),
-        status: Some(status_json(task)),
+        status: Some(status_json(task, state)),
         desired_state: Some(desired_state(task, service).as_str().to_owned()),
         networks_attachments: filled(&attachments.collect()),
         generic_resources: None,
@@ -132,16 +134,27 @@ fn port_there(task: &Task, port: &PortConfig) -> Option<types::Port> {
     }
 }
 
-fn status_json(task: &Task) -> types::TaskStatus {
+/// Joins the texts that are not empty.
+pub(in crate::http) fn join_reasons<'a>(texts: impl IntoIterator<Item = Option<&'a str>>) -> String {
+    texts.into_iter().flatten().filter(|text| !text.is_empty()).collect::<Vec<_>>().join("; ")
+}
+
+fn status_json(task: &Task, cluster: &State) -> types::TaskStatus {
     let TaskStatus { state, at, message, error, container } = &task.status;
+    let (hold, stop) = (hold_reason(cluster, task), cluster.stop_record(task.id));
+    let held_service = cluster.service(task.service_id).filter(|_| hold.is_some());
+    let stop_reason = |is_routine| stop.filter(|it| it.is_routine == is_routine).map(|it| it.reason.as_str());
     // Docker's clients print this error where there is one; a pending task has its reason in its message.
     let err = if error.is_empty() && *state == TaskState::Pending { message } else { error };
     let held = task.status.state == TaskState::Running || task.status.state == TaskState::Starting;
     types::TaskStatus {
         timestamp: Some(clock::text(*at)),
         state: Some(state.as_str().to_owned()),
-        message: Some(message.clone()),
-        err: filled(err),
+        message: Some(join_reasons([Some(message.as_str()), stop_reason(true)])),
+        err: filled(&join_reasons([Some(err.as_str()), stop_reason(false), hold.as_deref()])),
+        hold_volumes: held_service.and_then(|service| filled(&pinned_volumes(cluster, service, task))),
+        hold_reason: hold,
+        stop_reason: stop.map(|record| record.reason.clone()),
         container_status: container.as_ref().map(|c| ContainerStatus {
             container_id: Some(c.container_id.clone()),
             pid: Some(c.pid.unwrap_or_default()),

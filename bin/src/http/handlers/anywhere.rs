@@ -6,7 +6,7 @@ use hyper::body::Incoming;
 use hyper::http::uri::PathAndQuery;
 use hyper::{Method, Request, StatusCode, Uri};
 use serde_json::Value;
-use shoal_core::model::{Task, TaskId, TaskState};
+use shoal_core::model::{Task, TaskId};
 use shoal_core::store::State;
 
 use super::super::body::{self, Answer};
@@ -39,7 +39,7 @@ pub(super) fn find(state: &State, wanted: &str) -> Option<Arc<Task>> {
     let service = state.service_named(wanted.rsplit_once('.')?.0)?;
     let in_slot =
         state.tasks_of_service(service.id).filter(|task| task.slot_name() == wanted).filter(has_any);
-    in_slot.max_by_key(|task| (task.status.state == TaskState::Running, task.meta.created_at)).cloned()
+    in_slot.max_by_key(|task| (state.is_running(task), task.meta.created_at)).cloned()
 }
 
 /// `/containers/{id}/…`

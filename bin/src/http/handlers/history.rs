@@ -1,11 +1,13 @@
 //! `/shoal/v1/history`: what was measured of a service, a node or a task.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use hyper::StatusCode;
 use serde_json::{Value, json};
 use shoal_core::figures::{Figure, Plot, Point, Subject};
-use shoal_core::model::{Change, Timestamp};
+use shoal_core::model::{Change, Note, StopRecord, Task, Timestamp};
 use shoal_core::store::{ObjectId, State};
 
 use super::super::body::{self, Answer};
@@ -19,6 +21,8 @@ use super::{nodes, services, tasks};
 /// Points of each figure, unless the client wants another number.
 const POINTS_DEFAULT: u32 = 60;
 const POINTS_MAX: u32 = 1_000;
+/// Maximum number of stopped tasks in one response. Routine stops are left out first.
+const STOPS_MAX: usize = 100;
 const HOUR_MS: u64 = 3_600_000;
 
 /// Whose figures are wanted: `service`, `node` or `task` names it.
@@ -104,12 +108,39 @@ pub(in crate::http) async fn list(context: &Context, query: &Query) -> Result<An
             figures.insert(figure.name(), points.iter().map(point).collect());
         }
     }
-    let changes =
-        object(&snapshot.state, subject).map(|object| snapshot.state.changes(object)).unwrap_or_default();
+    let state = &snapshot.state;
+    let stops = match subject {
+        Subject::Service(id) => stops(state, state.tasks_of_service(id), from, to),
+        Subject::Node(id) => stops(state, state.tasks_of_node(id), from, to),
+        Subject::Task(id) => stops(state, state.task(id).into_iter(), from, to),
+    };
+    let changes = object(state, subject).map(|object| state.changes(object)).unwrap_or_default();
     let changes = changes.iter().filter(|change| (from..=to).contains(&change.at));
-    let changes: Vec<Value> = changes.map(change).collect();
+    let mut changes: Vec<&Change> = changes.chain(stops.iter().map(|(stop, _)| stop)).collect();
+    changes.sort_by_key(|change| (change.at, change.version));
+    let changes: Vec<Value> = changes.into_iter().map(change).collect();
     let found = json!({ "Name": name, "Figures": figures, "Problem": problem, "Changes": changes });
     Ok(snapshot.mark(body::json(StatusCode::OK, &found)))
+}
+
+/// The stop records of tasks as changes, each with its task. They are not part of the change log,
+/// where one failed node would displace everything else.
+fn stops<'a>(
+    state: &State,
+    tasks: impl Iterator<Item = &'a Arc<Task>>,
+    from: Timestamp,
+    to: Timestamp,
+) -> Vec<(Change, &'a Arc<Task>)> {
+    let records = tasks.filter_map(|task| Some((state.stop_record(task.id)?, task)));
+    let mut records: Vec<_> = records.filter(|(record, _)| (from..=to).contains(&record.at)).collect();
+    records.sort_by_key(|(record, task)| (record.is_routine, Reverse(record.at), task.slot));
+    let as_change = |(record, task): (&StopRecord, &'a Arc<Task>)| {
+        let node = task.node_id.map(|id| format!(" on {}", name_of(ObjectId::Node(id), state, state)));
+        let what = format!("stopped {}{}: {}", task.slot_name(), node.unwrap_or_default(), record.reason);
+        let version = task.meta.spec_version;
+        (Change { at: record.at, version, note: Note::of_cluster(what), release: None }, task)
+    };
+    records.into_iter().take(STOPS_MAX).map(as_change).collect()
 }
 
 /// What was done in this time to anything, oldest first.
@@ -119,6 +150,9 @@ fn all_changes(state: &State, from: Timestamp, to: Timestamp) -> Vec<Value> {
         let of = if object == ObjectId::Cluster { String::new() } else { name_of(object, state, state) };
         changes.iter().map(move |change| (change, of.clone()))
     });
+    let stops = stops(state, state.tasks(), from, to);
+    let changes =
+        changes.chain(stops.iter().map(|(stop, task)| (stop, format!("service {}", task.service_name))));
     let mut changes: Vec<_> = changes.filter(|(change, _)| (from..=to).contains(&change.at)).collect();
     changes.sort_by_key(|(change, _)| (change.at, change.version));
     let with_object = |(one, of): &(&Change, String)| {

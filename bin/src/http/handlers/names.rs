@@ -63,7 +63,7 @@ fn task(state: &State, task: &Task) -> Value {
         "Addresses": task.networks.iter().flat_map(|place| &place.addresses).collect::<Vec<_>>(),
         "Ports": on_host.map(port_json).collect::<Vec<_>>(),
         "State": task.status.state.as_str(),
-        "Health": health(task),
+        "Health": if task.is_live() && state.is_on_down_node(task) { "unknown" } else { health(task) },
         "TakesTraffic": node.is_some_and(|node| has_traffic(state, task, node)),
     })
 }

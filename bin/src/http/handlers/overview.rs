@@ -56,7 +56,7 @@ fn slots(state: &State) -> BTreeMap<Option<NodeId>, Slots<'_>> {
             Slot::Node(_) => 0,
         };
         let of_service = placed.entry(task.node_id).or_default().entry(&task.service_name).or_default();
-        of_service.entry(word(task)).or_default().push(number);
+        of_service.entry(word(state, task)).or_default().push(number);
     }
     let lists = placed.values_mut().flat_map(BTreeMap::values_mut).flat_map(BTreeMap::values_mut);
     lists.for_each(|slots| slots.sort_unstable());

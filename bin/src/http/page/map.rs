@@ -101,7 +101,7 @@ impl Square {
     fn new(state: &State, task: &Task, is_newest: bool, colour: Option<u64>) -> Self {
         Self {
             id: if is_newest { format!("q-{}", task.slot_name()) } else { format!("q-{}", task.id) },
-            word: word(task),
+            word: word(state, task),
             is_old: state.service(task.service_id).is_some_and(|service| service.spec.task != task.spec),
             // Of services that are gone the last tasks are still to end.
             colour: colour.unwrap_or_default(),

@@ -5,8 +5,10 @@ use shoal_core::heal::is_paused_for_disk;
 use shoal_core::model::{
     Node, NodeId, NodeState, Role, RollbackCause, Service, Task, TaskState, UpdateState,
 };
+use shoal_core::orchestrator::hold_reason;
 use shoal_core::store::State;
 
+use super::super::convert::join_reasons;
 use super::super::handlers::services::status;
 
 /// Problems that are shown at most: who has more mends the first ones first.
@@ -125,7 +127,11 @@ fn node_problem(state: &State, node: &Node) -> Option<String> {
             };
             Some(format!("is down: {up} of {all} managers are left, and {rest}"))
         }
-        NodeState::Down => Some("is down: its tasks run elsewhere".to_owned()),
+        NodeState::Down => Some(match state.tasks_of_node(node.id).filter(|task| task.is_live()).count() {
+            0 => "is down".to_owned(),
+            1 => "is down: 1 task has not been replaced".to_owned(),
+            tasks => format!("is down: {tasks} tasks have not been replaced"),
+        }),
     }
 }
 
@@ -162,7 +168,8 @@ fn service_problem(state: &State, service: &Service) -> Option<(Severity, String
         let failed = state
             .tasks_of_service(service.id)
             .find(|task| task.desired <= TaskState::Running && has_failed(task));
-        return failed.map(|task| (Severity::Warning, format!("{} failed: {}", task.slot_name(), why(task))));
+        return failed
+            .map(|task| (Severity::Warning, format!("{} failed: {}", task.slot_name(), why(state, task))));
     }
     if running + done >= desired {
         return None;
@@ -176,10 +183,8 @@ fn service_problem(state: &State, service: &Service) -> Option<(Severity, String
     };
     let during = if is_updated { " in its update" } else { "" };
     let waits = state.tasks_of_service(service.id).filter(|task| task.desired <= TaskState::Running);
-    let reason = waits
-        .filter(|task| task.status.state != TaskState::Running)
-        .map(|task| why(task))
-        .find(|why| !why.is_empty());
+    let reason =
+        waits.filter(|task| !state.is_running(task)).map(|task| why(state, task)).find(|why| !why.is_empty());
     let reason = reason.map(|why| format!(": {why}")).unwrap_or_default();
     Some((severity, format!("{running} of {desired} tasks run{during}{reason}")))
 }
@@ -196,7 +201,9 @@ fn has_failed(task: &Task) -> bool {
     matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
 }
 
-/// What a task says of itself, its error first.
-pub(super) fn why(task: &Task) -> &str {
-    if task.status.error.is_empty() { &task.status.message } else { &task.status.error }
+/// The task's own error, and why the cluster stopped or holds it. Otherwise its status message.
+pub(super) fn why(state: &State, task: &Task) -> String {
+    let stop = state.stop_record(task.id).map(|record| record.reason.as_str());
+    let reasons = join_reasons([Some(task.status.error.as_str()), stop, hold_reason(state, task).as_deref()]);
+    if reasons.is_empty() { task.status.message.clone() } else { reasons }
 }

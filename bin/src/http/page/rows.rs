@@ -31,8 +31,10 @@ pub(super) fn node_link(id: NodeId) -> String {
 }
 
 /// One word for people: `running`, `starting`, `waiting`, `failed`, `ended`; where it is stopped, `stopping`.
-pub(in crate::http) fn word(task: &Task) -> &'static str {
+pub(in crate::http) fn word(state: &State, task: &Task) -> &'static str {
     match task.status.state {
+        _ if is_lost(state, task) => "lost",
+        _ if task.is_live() && state.is_on_down_node(task) => "unreachable",
         TaskState::Running if task.is_unhealthy() => "unhealthy",
         TaskState::Running if task.desired > TaskState::Running => "stopping",
         TaskState::Running => "running",
@@ -44,8 +46,9 @@ pub(in crate::http) fn word(task: &Task) -> &'static str {
     }
 }
 
-fn dot(task: &Task) -> char {
-    match word(task) {
+fn dot(state: &State, task: &Task) -> char {
+    match word(state, task) {
+        "unreachable" => '?',
         "running" => '●',
         "failed" | "unhealthy" => '✕',
         "done" => '✓',
@@ -136,8 +139,7 @@ fn sleeps(service: &Service) -> Option<String> {
 
 /// Whether a task was given up with its node, which alone could tell that it has ended.
 fn is_lost(state: &State, task: &Task) -> bool {
-    let is_down = |id| state.node(id).is_none_or(|node| node.status.state == NodeState::Down);
-    task.desired > TaskState::Running && !task.status.state.is_terminal() && task.node_id.is_some_and(is_down)
+    task.desired > TaskState::Running && !task.status.state.is_terminal() && state.is_on_down_node(task)
 }
 
 /// Whether a task is of the present: what has ended or is lost is of the past, unless it shall run and cannot.
@@ -148,8 +150,11 @@ pub(in crate::http) fn is_present(state: &State, task: &Task) -> bool {
 pub(super) fn service_row(state: &State, service: &Service, used: Option<&Sample>) -> Part {
     let name = &service.spec.name;
     let live = || state.tasks_of_service(service.id).filter(|task| task.desired <= TaskState::Running);
-    let dots =
-        if live().nth(DOTS_MAX).is_some() { String::new() } else { live().map(|task| dot(task)).collect() };
+    let dots = if live().nth(DOTS_MAX).is_some() {
+        String::new()
+    } else {
+        live().map(|task| dot(state, task)).collect()
+    };
     let (count, is_short) = count(state, service);
     let id = format!("s-{}", service.id);
     let row = ServiceRow {
@@ -271,7 +276,7 @@ pub(super) fn node_card(state: &State, node: &Node, is_leader: bool, board: &Boa
         role: role_word(node, is_leader),
         tasks: state
             .tasks_of_node(node.id)
-            .filter(|task| task.occupies_node() && !is_lost(state, task))
+            .filter(|task| task.occupies_node() && !state.is_on_down_node(task))
             .count(),
         gauges: gauges(state, node, board),
     };
@@ -288,7 +293,7 @@ struct TaskRow<'a> {
     node: Option<(String, String)>,
     image: String,
     since: String,
-    why: &'a str,
+    why: String,
     /// Where it is shown with its curves and a shell, and what the link says.
     link: Option<(String, &'static str)>,
 }
@@ -304,17 +309,16 @@ pub(super) fn slot_text(task: &Task) -> String {
 pub(super) fn task_row(state: &State, task: &Task) -> Part {
     let id = format!("t-{}", task.id);
     let node = task.node_id.and_then(|node| state.node(node));
-    let is_lost = is_lost(state, task);
-    let runs = task.status.state == TaskState::Running && !is_lost;
+    let runs = state.is_running(task);
     let row = TaskRow {
         id: &id,
         slot: slot_text(task),
         service: service_link(&task.service_name),
-        word: if is_lost { "lost" } else { word(task) },
+        word: word(state, task),
         node: node.map(|node| (node_link(node.id), node_name(node))),
         image: image_name(&task.spec.container.image),
         since: clock::text(task.meta.updated_at),
-        why: why(task),
+        why: why(state, task),
         link: (task.status.state >= TaskState::Running)
             .then(|| (format!("/ui/tasks/{}", task.id), if runs { "Shell" } else { "Past" })),
     };

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use askama::Template;
-use shoal_core::model::{Service, ServiceMode, Task, TaskState};
+use shoal_core::model::{Service, ServiceMode, Task};
 use shoal_core::orchestrator::has_newest_spec;
 use shoal_core::scheduler::{NodeVerdict, Scheduler};
 use shoal_core::store::{ObjectId, State};
@@ -112,8 +112,7 @@ pub(super) fn show(context: &Context, state: &State, name: &str) -> Result<Page,
 
 fn service_head<'a>(state: &State, service: &'a Service) -> ServiceHead<'a> {
     let live = || state.tasks_of_service(service.id).filter(|task| task.is_live());
-    let is_done =
-        |task: &&Arc<Task>| has_newest_spec(service, task) && task.status.state == TaskState::Running;
+    let is_done = |task: &&Arc<Task>| has_newest_spec(service, task) && state.is_running(task);
     let stack = service.spec.labels.get(STACK_LABEL);
     let update = service.update.as_ref();
     ServiceHead {

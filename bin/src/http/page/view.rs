@@ -115,7 +115,7 @@ impl View {
 }
 
 fn summary(state: &State, leader: Option<NodeId>) -> List {
-    let runs = |task: &&Arc<Task>| task.is_live() && task.status.state == TaskState::Running;
+    let runs = |task: &&Arc<Task>| task.is_live() && state.is_running(task);
     let summary = Summary {
         ready: state.nodes().filter(|node| node.status.state == NodeState::Ready).count(),
         nodes: state.nodes().len(),

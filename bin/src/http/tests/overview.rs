@@ -25,7 +25,7 @@ async fn an_overview_has_what_is_wrong_and_where_each_task_is() {
     assert_eq!((&found["Leader"], &found["ProblemsLeft"]), (&json!("host1"), &json!(0)), "{found}");
     let problems = found["Problems"].as_array().unwrap();
     let about = |name: &str| problems.iter().find(|problem| problem["Name"] == name).unwrap();
-    assert_eq!(about("host2")["Text"], "is down: its tasks run elsewhere", "{found}");
+    assert_eq!(about("host2")["Text"], "is down", "{found}");
     assert!(about("web")["Text"].as_str().unwrap().contains("no disk"), "{found}");
     // Who is not ready comes first.
     let [down, ready] = [&found["Nodes"][0], &found["Nodes"][1]];

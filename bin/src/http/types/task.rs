@@ -32,6 +32,12 @@ object! {
         state: String,
         message: String,
         err: String,
+        /// Shoal extension: why the task stays on a node that is down or drained.
+        hold_reason: String,
+        /// Shoal extension: the volumes that keep it there.
+        hold_volumes: Vec<String>,
+        /// Shoal extension: why the cluster stopped or replaced the task.
+        stop_reason: String,
         container_status: ContainerStatus,
         port_status: PortStatus,
     }
