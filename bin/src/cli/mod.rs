@@ -13,6 +13,7 @@ pub mod client;
 mod clock;
 mod compose;
 mod content;
+mod drain;
 mod error;
 mod exec;
 mod explain;
@@ -44,6 +45,7 @@ mod ui;
 mod unlock;
 mod up;
 mod versions;
+mod volume;
 
 #[cfg(test)]
 mod client_tests;
@@ -134,6 +136,7 @@ async fn perform_verb(cli: Cli) -> Outcome {
         Verb::Swarm(verb) => swarm::run(&connect(&connection)?, verb).await,
         Verb::Node(verb) => node::run(&connect(&connection)?, verb).await,
         Verb::Network(verb) => network::run(&connect(&connection)?, verb).await,
+        Verb::Volume(verb) => volume::run(&connect(&connection)?, verb).await,
         Verb::Secret(verb) => content::run(&connect(&connection)?, "secrets", verb).await,
         Verb::Config(verb) => content::run(&connect(&connection)?, "configs", verb).await,
         Verb::Service(verb) => service::run(&connect(&connection)?, verb).await,

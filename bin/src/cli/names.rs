@@ -39,6 +39,10 @@ pub(crate) fn networks() -> Vec<CompletionCandidate> {
     named("/networks", "/Name")
 }
 
+pub(crate) fn volumes() -> Vec<CompletionCandidate> {
+    named("/shoal/v1/volumes", "/Name")
+}
+
 pub(crate) fn stacks() -> Vec<CompletionCandidate> {
     named("/services", "/Spec/Labels/com.docker.stack.namespace")
 }

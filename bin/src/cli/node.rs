@@ -2,12 +2,12 @@
 
 use serde_json::Value;
 
-use super::args::{ListArgs, NodeUpdate, NodeVerb, PsArgs};
+use super::args::{Availability, ListArgs, NodeUpdate, NodeVerb, PsArgs};
 use super::client::{Client, encode, filters};
 use super::error::{CliError, Outcome};
 use super::output::{self, Format, items, number, text};
 use super::spec::json::{edit_map, put};
-use super::tasks;
+use super::{drain, tasks};
 
 pub(crate) async fn run(client: &Client, verb: NodeVerb) -> Outcome {
     match verb {
@@ -76,7 +76,7 @@ fn status(node: &Value) -> String {
 }
 
 /// A node by id, name, or `self`, which the API knows only as the id that it tells.
-async fn find(client: &Client, node: &str) -> Outcome<Value> {
+pub(super) async fn find(client: &Client, node: &str) -> Outcome<Value> {
     let own = match node {
         "self" => text(&client.get("/info").await?, "/Swarm/NodeID").to_owned(),
         _ => String::new(),
@@ -147,16 +147,21 @@ fn describe(node: &Value) -> String {
 
 async fn update(client: &Client, flags: &NodeUpdate) -> Outcome {
     let asked = flags.availability.is_some()
+        || flags.drain_deadline.is_some()
         || flags.role.is_some()
         || !flags.label_add.is_empty()
         || !flags.label_rm.is_empty();
     if !asked {
         return Err(CliError::Usage(
-            "nothing to change: name --availability, --role, --label-add or --label-rm".into(),
+            "nothing to change: name --availability, --drain-deadline, --role, --label-add or --label-rm"
+                .into(),
         ));
     }
     change(client, &flags.node, |spec| lay_over(spec, flags)).await?;
     output::print(&flags.node);
+    if flags.availability == Some(Availability::Drain) && !client.is_planning() {
+        return drain::watch(client, &flags.node, &flags.converge).await;
+    }
     Ok(())
 }
 
@@ -169,6 +174,9 @@ pub(crate) fn lay_over(spec: &mut Value, flags: &NodeUpdate) {
         put(spec, "Role", role.to_string());
     }
     edit_map(spec, "Labels", &flags.label_add, &flags.label_rm);
+    if let Some(deadline) = &flags.drain_deadline {
+        put(spec, &format!("Labels/{}", drain::DEADLINE_LABEL), deadline.as_str());
+    }
 }
 
 async fn set_role(client: &Client, nodes: &[String], role: &str) -> Outcome {

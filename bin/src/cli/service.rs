@@ -115,7 +115,7 @@ fn by_flag(error: ClientError) -> CliError {
     named.map_or(CliError::Client(error), CliError::Usage)
 }
 
-fn warn(answer: &Value) {
+pub(super) fn warn(answer: &Value) {
     for warning in answer.get("Warnings").map(items).unwrap_or_default() {
         say!("warning: {}", warning.as_str().unwrap_or_default());
     }

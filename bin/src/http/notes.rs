@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nix::unistd::{Uid, User};
 use serde_json::Value;
-use shoal_core::model::{Author, Note, ServiceId, UpdateState};
+use shoal_core::model::{Author, Note, PinChange, ServiceId, UpdateState};
 use shoal_core::store::{Command, EventKind, ObjectId, State, Write};
 use shoal_core::trends::readable;
 
@@ -58,9 +58,28 @@ pub(super) fn notes(state: &State, writes: &[Write], by: &Author) -> Vec<Write> 
             EventKind::Removed => format!("removed {}", name_of(object, state, &after)),
             _ => changed(object, state, &after, is_rollback),
         };
-        Write::Note(object, Box::new(Note { by: by.clone(), what }.cut()))
+        (object, what)
     })
+    .chain(writes.iter().filter_map(|write| match write {
+        Write::VolumePin(change) => pin_changed(state, change),
+        _ => None,
+    }))
+    .map(|(object, what)| Write::Note(object, Box::new(Note { by: by.clone(), what }.cut())))
     .collect()
+}
+
+/// Describes a pin change. It belongs to the history of its service, if that exists.
+fn pin_changed(state: &State, change: &PinChange) -> Option<(ObjectId, String)> {
+    let PinChange { volume, service, from, to, .. } = change;
+    let previous = state.volume_pin(volume, service).map(|pin| pin.hostname.as_str());
+    let node = |id| name_of(ObjectId::Node(id), state, state);
+    let what = match (previous, *to) {
+        _ if from == to => return None,
+        (None, to) => format!("pinned volume {volume} to {}", node(to?)),
+        (Some(previous), Some(to)) => format!("pinned volume {volume} to {} (was {previous})", node(to)),
+        (Some(previous), None) => format!("unpinned volume {volume} from node {previous}"),
+    };
+    Some((state.service_named(service).map_or(ObjectId::Cluster, |it| ObjectId::Service(it.id)), what))
 }
 
 fn changed(object: ObjectId, before: &State, after: &State, is_rollback: bool) -> String {

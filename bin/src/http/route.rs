@@ -15,7 +15,7 @@ use super::cross_site::is_foreign_call;
 use super::error::HttpError;
 use super::handlers::{
     anywhere, containers, contents, events, explain, history, logs, names, networks, nodes, overview, plans,
-    ports, prune, schedules, services, swarm, system, tasks,
+    ports, prune, schedules, services, swarm, system, tasks, volumes,
 };
 use super::page;
 use super::proxy;
@@ -217,6 +217,11 @@ async fn call(
         (&Method::GET, ["shoal", "v1", "history"]) => history::list(context, &query).await,
         (&Method::GET, ["shoal", "v1", "overview"]) => overview::show(context),
         (&Method::GET, ["shoal", "v1", "names"]) => names::list(context, &query).await,
+
+        (&Method::GET, ["shoal", "v1", "volumes"]) => volumes::list(context).await,
+        (&Method::GET, ["shoal", "v1", "volumes", name]) => volumes::inspect(context, name).await,
+        (&Method::POST, ["shoal", "v1", "volumes", name, "pin"]) => volumes::pin(context, name, &bytes).await,
+        (&Method::POST, ["shoal", "v1", "volumes", name, "unpin"]) => volumes::unpin(context, name).await,
 
         (method, [noun @ ("secrets" | "configs"), rest @ ..]) => {
             let kind = if *noun == "secrets" { ContentKind::Secret } else { ContentKind::Config };

@@ -9,6 +9,7 @@ mod service;
 mod shared;
 mod stack;
 mod swarm;
+mod volume;
 
 use std::path::PathBuf;
 
@@ -25,6 +26,7 @@ pub use service::{ConvergeArgs, CreateArgs, ExecArgs, LogsArgs, Mode, ServiceVer
 pub use shared::{EndpointMode, FailureAction, RestartCondition, SharedArgs, UpdateOrder};
 pub use stack::{ProjectArgs, StackDeploy, StackVerb};
 pub use swarm::{CaArgs, InitArgs, JoinArgs, RotateCa, SwarmUpdate, SwarmVerb, TokenRole};
+pub use volume::{VolumePin, VolumeVerb};
 
 use super::host::{HOST_DEFAULT, Host};
 use super::output::Format;
@@ -108,6 +110,9 @@ pub enum Verb {
     /// Networks that span nodes: services in one find each other by name.
     #[command(subcommand)]
     Network(NetworkVerb),
+    /// Named volumes, and the nodes to which they pin tasks.
+    #[command(subcommand)]
+    Volume(VolumeVerb),
     /// Secrets: content that only tasks read.
     #[command(subcommand)]
     Secret(ContentVerb),

@@ -8,7 +8,7 @@ use clap_complete::ArgValueCandidates;
 use super::super::names;
 use super::super::output::Format;
 use super::super::parse;
-use super::{ListArgs, PsArgs};
+use super::{ConvergeArgs, ListArgs, PsArgs};
 
 /// What to do with nodes.
 #[derive(Debug, Subcommand)]
@@ -41,7 +41,7 @@ pub enum NodeVerb {
         #[arg(long, value_enum, default_value = "json", hide = true)]
         format: Format,
     },
-    /// Change a node.
+    /// Change a node. A drain waits until all tasks that can move have stopped.
     Update(NodeUpdate),
     /// Make nodes managers.
     Promote {
@@ -115,6 +115,9 @@ pub struct NodeUpdate {
     /// active, pause or drain.
     #[arg(long, value_name = "WORD")]
     pub availability: Option<Availability>,
+    /// Stop the remaining tasks this long after a drain began. Also applies to later drains.
+    #[arg(long, value_name = "DURATION")]
+    pub drain_deadline: Option<String>,
     /// worker or manager.
     #[arg(long, value_name = "WORD")]
     pub role: Option<Role>,
@@ -124,4 +127,7 @@ pub struct NodeUpdate {
     /// Remove a label; repeatable.
     #[arg(long, value_name = "K")]
     pub label_rm: Vec<String>,
+    /// How to wait for a drain.
+    #[command(flatten)]
+    pub converge: ConvergeArgs,
 }

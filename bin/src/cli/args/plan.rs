@@ -13,7 +13,8 @@ use super::{ConvergeArgs, CreateArgs, StackDeploy, UpdateArgs};
 /// Flags of `plan`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "+ starts or is created, - stops or is removed, ~ is changed or replaced where it is, > moves, ! waits for a node.\n\
+    after_help = "+ starts or is created, - stops or is removed, ~ is changed or replaced where it is, > moves, ! waits for a node,\n\
+    = stays on a drained or lost node.\n\
     With --detailed-exitcode: 0 nothing would change, 1 failed, 2 something would change."
 )]
 pub struct PlanArgs {
@@ -112,7 +113,14 @@ pub enum PlanNodeVerb {
     /// They take no new tasks.
     Pause(NodeNames),
     /// They give their tasks away.
-    Drain(NodeNames),
+    Drain {
+        /// The nodes.
+        #[command(flatten)]
+        names: NodeNames,
+        /// Stop the remaining tasks this long after the drain began.
+        #[arg(long, value_name = "DURATION")]
+        drain_deadline: Option<String>,
+    },
     /// They are lost, all at once.
     Lost(NodeNames),
     /// They are removed.

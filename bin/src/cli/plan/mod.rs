@@ -97,10 +97,10 @@ async fn perform(client: &Client, verb: PlanVerb) -> Outcome {
             stack::run(client, StackVerb::Rm { stacks, converge }).await
         }
         PlanVerb::Node(verb) => {
-            let (names, availability) = match verb {
-                PlanNodeVerb::Active(names) => (names, Availability::Active),
-                PlanNodeVerb::Pause(names) => (names, Availability::Pause),
-                PlanNodeVerb::Drain(names) => (names, Availability::Drain),
+            let (names, availability, drain_deadline) = match verb {
+                PlanNodeVerb::Active(names) => (names, Availability::Active, None),
+                PlanNodeVerb::Pause(names) => (names, Availability::Pause, None),
+                PlanNodeVerb::Drain { names, drain_deadline } => (names, Availability::Drain, drain_deadline),
                 PlanNodeVerb::Rm { names: NodeNames { nodes }, force } => {
                     return node::run(client, NodeVerb::Rm { nodes, force }).await;
                 }
@@ -108,9 +108,15 @@ async fn perform(client: &Client, verb: PlanVerb) -> Outcome {
                 PlanNodeVerb::Lost(_) => return Ok(()),
             };
             for node in names.nodes {
-                let (label_add, label_rm) = (Vec::new(), Vec::new());
-                let availability = Some(availability);
-                let update = NodeUpdate { node, availability, role: None, label_add, label_rm };
+                let update = NodeUpdate {
+                    node,
+                    availability: Some(availability),
+                    drain_deadline: drain_deadline.clone(),
+                    role: None,
+                    label_add: Vec::new(),
+                    label_rm: Vec::new(),
+                    converge: converge.clone(),
+                };
                 node::run(client, NodeVerb::Update(update)).await?;
             }
             Ok(())

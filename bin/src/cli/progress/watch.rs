@@ -18,9 +18,9 @@ use crate::cli::port;
 
 /// First pause between two looks; it grows to the second.
 const POLL_MIN: Duration = Duration::from_millis(50);
-const POLL_MAX: Duration = Duration::from_millis(500);
+pub(crate) const POLL_MAX: Duration = Duration::from_millis(500);
 /// A node that is away for longer ends the wait; a shorter absence (a new leader) is waited out.
-const AWAY_MAX: Duration = Duration::from_secs(30);
+pub(crate) const AWAY_MAX: Duration = Duration::from_secs(30);
 /// Docker's default for how long tasks must stay up, where the service does not say.
 const MONITOR_DEFAULT: Duration = Duration::from_secs(5);
 /// A global service without a task after this time has no node that fits.
@@ -29,7 +29,7 @@ const NO_NODE_AFTER: Duration = Duration::from_secs(5);
 /// So many ends of tasks in one slot, and what was asked for does not come by itself.
 const ENDS_MAX: usize = 3;
 /// What holds tasks up without any change for so long stays.
-const HELD_UP_MAX: Duration = Duration::from_secs(60);
+pub(crate) const HELD_UP_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Goal {
@@ -322,7 +322,7 @@ fn stopped(goal: Goal, view: &View) -> Option<&str> {
 }
 
 /// Whether the error may go by itself: a leader is being chosen, the node restarts.
-fn may_pass(error: &ClientError) -> bool {
+pub(crate) fn may_pass(error: &ClientError) -> bool {
     match error {
         ClientError::Unreachable { .. } => true,
         ClientError::Refused { status, .. } => *status >= 500,

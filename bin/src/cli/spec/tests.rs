@@ -349,6 +349,27 @@ fn swarm_requests_match_the_golden_ones() {
 }
 
 #[test]
+fn failure_delay_and_drain_deadline_flags_set_labels() {
+    let Verb::Node(NodeVerb::Update(flags)) = verb("shoal node update --drain-deadline 5m n1") else {
+        panic!("node update")
+    };
+    let mut spec = json!({"Labels": null});
+    super::super::node::lay_over(&mut spec, &flags);
+    assert_eq!(spec, json!({"Labels": {"shoal.drain.deadline": "5m"}}));
+
+    let mut spec = json!({});
+    for (delay, labels) in [("never", json!({"shoal.failure.delay": "never"})), ("default", json!({}))] {
+        let Verb::Swarm(SwarmVerb::Update(flags)) =
+            verb(&format!("shoal swarm update --failure-delay {delay}"))
+        else {
+            panic!("swarm update")
+        };
+        super::super::swarm::settings(&mut spec, &flags);
+        assert_eq!(spec["Labels"], labels);
+    }
+}
+
+#[test]
 fn node_update_keeps_what_it_does_not_name() {
     let Verb::Node(NodeVerb::Update(flags)) =
         verb("shoal node update --availability drain --label-add a=1 --label-rm b n1")

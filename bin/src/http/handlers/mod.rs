@@ -19,6 +19,7 @@ pub(super) mod services;
 pub(super) mod swarm;
 pub(super) mod system;
 pub(super) mod tasks;
+pub(super) mod volumes;
 
 use super::error::HttpError;
 

@@ -11,7 +11,7 @@ use tokio::net::{UnixListener, UnixStream};
 use super::fake::Fake;
 use super::harness::{Server, filters};
 
-async fn watch(server: &Server, query: &str) -> BufReader<UnixStream> {
+pub(super) async fn watch(server: &Server, query: &str) -> BufReader<UnixStream> {
     let mut stream = server.connect().await;
     let request = format!("GET /events{query} HTTP/1.1\r\nHost: d\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
@@ -25,7 +25,7 @@ async fn watch(server: &Server, query: &str) -> BufReader<UnixStream> {
 }
 
 /// The next event; lines of the chunked encoding are passed over.
-async fn event(reader: &mut BufReader<UnixStream>) -> Value {
+pub(super) async fn event(reader: &mut BufReader<UnixStream>) -> Value {
     let next = async {
         loop {
             let mut line = String::new();

@@ -16,6 +16,7 @@ mod plan;
 mod service;
 mod swarm;
 mod task;
+mod volume;
 
 pub use container::{
     AppArmor, BindOptions, ContainerSpec, DnsConfig, Driver, GrantedConfig, GrantedFile, GrantedSecret,
@@ -44,6 +45,7 @@ pub use swarm::{
     UnlockKey,
 };
 pub use task::{ContainerStatus, PortStatus, Task, TaskStatus};
+pub use volume::PinRequest;
 
 /// Labels, options and the like.
 pub type Map = BTreeMap<String, String>;

@@ -1,0 +1,163 @@
+//! `/shoal/v1/volumes`: the named volumes of all nodes. Docker's `/volumes` is forwarded to the
+//! local engine.
+
+use hyper::StatusCode;
+use serde_json::{Value, json};
+use shoal_core::model::{Availability, Node, NodeId, NodeState, VolumeScope};
+use shoal_core::release::Feature;
+use shoal_core::storage::{self, PinError, PinRequest, VolumeStatus, VolumeSummary};
+use shoal_core::store::{State, Write};
+
+use super::super::body::{self, Answer};
+use super::super::context::Context;
+use super::super::convert::docker_names::node_state;
+use super::super::decode::decode;
+use super::super::error::HttpError;
+use super::super::{clock, types};
+use super::{nodes, services};
+
+/// A pin conflicts with a concurrent placement by the scheduler, and is then decided again.
+const PIN_ATTEMPTS: usize = 3;
+
+impl From<PinError> for HttpError {
+    fn from(error: PinError) -> Self {
+        match error {
+            PinError::NotFound(_) => Self::not_found(error.to_string()),
+            _ => Self::conflict(error.to_string()),
+        }
+    }
+}
+
+/// `GET /shoal/v1/volumes`
+pub(in crate::http) async fn list(context: &Context) -> Result<Answer, HttpError> {
+    let snapshot = context.read().await?;
+    let state = &snapshot.state;
+    let summaries = storage::summaries(state);
+    let volumes: Vec<Value> = summaries.iter().map(|(name, it)| volume_json(state, name, it)).collect();
+    Ok(snapshot.mark(body::json(StatusCode::OK, &volumes)))
+}
+
+/// `GET /shoal/v1/volumes/{name}`
+pub(in crate::http) async fn inspect(context: &Context, name: &str) -> Result<Answer, HttpError> {
+    let snapshot = context.read().await?;
+    let summary = storage::summaries(&snapshot.state).remove(name);
+    let summary = summary.ok_or_else(|| PinError::NotFound(name.to_owned()))?;
+    Ok(snapshot.mark(body::json(StatusCode::OK, &volume_json(&snapshot.state, name, &summary))))
+}
+
+/// `POST /shoal/v1/volumes/{name}/pin`
+pub(in crate::http) async fn pin(context: &Context, name: &str, bytes: &[u8]) -> Result<Answer, HttpError> {
+    let request: types::PinRequest = decode(bytes, "")?;
+    for _ in 1..PIN_ATTEMPTS {
+        match try_pin(context, name, &request).await {
+            Err(error) if error == HttpError::out_of_sequence() => {}
+            result => return result,
+        }
+    }
+    try_pin(context, name, &request).await
+}
+
+async fn try_pin(context: &Context, volume: &str, request: &types::PinRequest) -> Result<Answer, HttpError> {
+    let node = request.node.as_deref().filter(|node| !node.is_empty());
+    let node = node.ok_or_else(|| HttpError::field("Node", "missing: expected a node ID or name"))?;
+    let state = context.read().await?.state;
+    if !state.records_volumes() {
+        return Err(HttpError::conflict(format!(
+            "this cluster does not record volume locations yet: upgrade all nodes, then run \
+             `shoal swarm update --release {}`",
+            Feature::Volumes.since()
+        )));
+    }
+    let node = nodes::resolve(context, &state, node)?;
+    // A pin outlives its service, so an unknown name is passed on as it is.
+    let service = request.service.as_deref().filter(|name| !name.is_empty()).map(|name| {
+        let has_pin = state.volume_pin(volume, name).is_some();
+        let found = services::resolve(&state, name).ok().filter(|_| !has_pin);
+        found.map_or_else(|| name.to_owned(), |service| service.spec.name.clone())
+    });
+    let allow_empty = request.allow_empty.unwrap_or_default();
+    let request = PinRequest { volume, node: &node, service: service.as_deref(), allow_empty };
+    let step = storage::pin(&state, request, clock::now())?;
+    let stopped = step.writes.iter().filter_map(|write| match write {
+        Write::TaskDesired(id, _) => Some(state.task(*id)?.slot_name()),
+        _ => None,
+    });
+    let response = json!({
+        "NodeID": node.id.to_string(),
+        "Node": node.name(),
+        "Restarting": stopped.collect::<Vec<_>>(),
+        "Warnings": pin_warnings(&state, volume, &node),
+    });
+    context.propose(step.expects, step.writes).await?;
+    Ok(body::json(StatusCode::OK, &response))
+}
+
+fn pin_warnings(state: &State, volume: &str, node: &Node) -> Vec<String> {
+    let (name, mut warnings) = (node.name(), Vec::new());
+    if !state.volume(volume).is_some_and(|volume| volume.copies.contains_key(&node.id)) {
+        warnings.push(format!("node {name} has no volume {volume}, so tasks start with an empty one"));
+    }
+    if node.status.state != NodeState::Ready || node.spec.availability != Availability::Active {
+        warnings.push(format!("tasks cannot start until node {name} is ready and active"));
+    }
+    warnings
+}
+
+/// `POST /shoal/v1/volumes/{name}/unpin`
+pub(in crate::http) async fn unpin(context: &Context, name: &str) -> Result<Answer, HttpError> {
+    let step = storage::unpin(&context.read().await?.state, name)?;
+    let removed = step.writes.len();
+    if removed > 0 {
+        context.propose(step.expects, step.writes).await?;
+    }
+    Ok(body::json(StatusCode::OK, &json!({ "PinsRemoved": removed })))
+}
+
+fn volume_json(state: &State, name: &str, summary: &VolumeSummary) -> Value {
+    let on_node = |id: NodeId, last_name: &str| {
+        let node = state.node(id);
+        json!({
+            "NodeID": id.to_string(),
+            "Node": node.map_or(last_name, |node| node.name()),
+            "NodeState": node.map_or("removed", |node| node_state(node.status.state)),
+        })
+    };
+    let copies = state.volume(name).into_iter().flat_map(|volume| &volume.copies).map(|(node, copy)| {
+        let mut json = on_node(*node, "");
+        json["Scope"] = scope_name(copy.scope).into();
+        json
+    });
+    let pins = summary.pins.iter().map(|(service, pin)| {
+        let mut json = on_node(pin.node, &pin.hostname);
+        json["Service"] = service.as_str().into();
+        json
+    });
+    json!({
+        "Name": name,
+        "Scope": scope_name(summary.scope),
+        "Status": status_name(summary.status),
+        "Message": summary.conflict.as_ref().map(ToString::to_string).unwrap_or_default(),
+        "Services": summary.services,
+        "Pins": pins.collect::<Vec<_>>(),
+        "Copies": copies.collect::<Vec<_>>(),
+    })
+}
+
+const fn scope_name(scope: VolumeScope) -> &'static str {
+    match scope {
+        VolumeScope::Local => "local",
+        VolumeScope::Shared => "shared",
+    }
+}
+
+const fn status_name(status: VolumeStatus) -> &'static str {
+    match status {
+        VolumeStatus::Unpinned => "unpinned",
+        VolumeStatus::Pinned => "pinned",
+        VolumeStatus::Missing => "missing",
+        VolumeStatus::NodeDrained => "node drained",
+        VolumeStatus::NodeDown => "node down",
+        VolumeStatus::NodeRemoved => "node removed",
+        VolumeStatus::Conflict => "conflict",
+    }
+}
