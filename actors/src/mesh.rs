@@ -11,7 +11,7 @@ use std::time::Duration;
 use shoal_core::dns::NameTable;
 use shoal_core::mesh::{Route, RouteChange, RouteOwner, Routes};
 use shoal_core::model::{
-    ContainerStatus, NetworkId, NodeDescription, NodeId, ServiceId, Task, TaskId, TaskNetwork,
+    ContainerStatus, NetworkId, NodeDescription, NodeId, ServiceId, Task, TaskId, TaskNetwork, VolumeScope,
 };
 use shoal_core::task::{
     BoxFuture, Controller, ControllerError, EngineProbe, ExitStatus, ImageSource, LocalContainer, Progress,
@@ -349,6 +349,14 @@ impl Controller for ClusterController {
 
     fn without_process(&self, containers: BTreeSet<String>) -> BoxFuture<'_, BTreeSet<String>> {
         self.runtime.without_process(containers)
+    }
+
+    fn volumes(&self) -> Answer<'_, BTreeMap<String, VolumeScope>> {
+        self.runtime.volumes()
+    }
+
+    fn volumes_changed(&self) -> BoxFuture<'_, ()> {
+        self.runtime.volumes_changed()
     }
 
     fn drains(&self) -> bool {

@@ -13,7 +13,9 @@ use bollard::query_parameters::{
     RemoveContainerOptionsBuilder, StartContainerOptions, StopContainerOptionsBuilder,
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
-use shoal_core::model::{ContainerStatus, NetworkId, NodeDescription, NodeId, PortMode, Task, TaskId};
+use shoal_core::model::{
+    ContainerStatus, NetworkId, NodeDescription, NodeId, PortMode, Task, TaskId, VolumeScope,
+};
 use shoal_core::task::{
     BoxFuture, Controller, ControllerError, EngineProbe, ExitStatus, ImageSource, LocalContainer, Progress,
     RunState, StandaloneContainers, TaskFile,
@@ -27,6 +29,7 @@ use crate::networks;
 use crate::probe::Prober;
 use crate::processes::Processes;
 use crate::pull::{self, PullError};
+use crate::volumes::{self, VolumeEvents};
 use crate::{config, describe, labels, state, wait};
 
 /// The client's own time-out; each call is bounded by a shorter one of ours, but a stream may go on for ever.
@@ -74,6 +77,7 @@ pub struct DockerController {
     own: Box<config::OwnAddresses>,
     prober: Prober,
     processes: Processes,
+    volume_events: VolumeEvents,
 }
 
 impl DockerController {
@@ -95,6 +99,7 @@ impl DockerController {
             own: Box::new(|| Ok(Vec::new())),
             prober: Prober::default(),
             processes: Processes::default(),
+            volume_events: VolumeEvents::default(),
         }
     }
 
@@ -501,6 +506,14 @@ impl Controller for DockerController {
 
     fn without_process(&self, containers: BTreeSet<String>) -> BoxFuture<'_, BTreeSet<String>> {
         Box::pin(self.processes.without_process(containers))
+    }
+
+    fn volumes(&self) -> BoxFuture<'_, Answer<BTreeMap<String, VolumeScope>>> {
+        Box::pin(async { volumes::list(self.docker()?).await })
+    }
+
+    fn volumes_changed(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.volume_events.changed(&self.socket))
     }
 
     fn wait(&self, task: TaskId) -> BoxFuture<'_, Answer<ExitStatus>> {

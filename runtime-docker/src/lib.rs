@@ -17,6 +17,7 @@ mod processes;
 mod pull;
 mod standalone;
 mod state;
+mod volumes;
 mod wait;
 
 pub use controller::DockerController;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use common::{Cable, controller, docker, image, program, silent, socket, task};
 use shoal_core::model::{
     ContainerSpec, HealthConfig, Mount, MountKind, PortConfig, PortMode, ResourceRequirements, Resources,
-    Task, TaskSpec,
+    Task, TaskSpec, VolumeScope,
 };
 use shoal_core::task::conformance::{Programs, check};
 use shoal_core::task::{Controller, ControllerError, ExitStatus, RunState};
@@ -243,4 +243,47 @@ async fn the_engine_describes_its_host() {
     assert_eq!(description.platform.os, "linux");
     assert!(!description.engine.version.is_empty() && !description.platform.architecture.is_empty());
     assert!(description.engine.plugins.contains(&("Volume".into(), "local".into())));
+}
+
+#[tokio::test]
+async fn named_volumes_are_listed_and_changes_are_signalled() {
+    let Some(_image) = image("named_volumes_are_listed_and_changes_are_signalled") else { return };
+    let mut cable = Cable::new();
+    let engine = controller(cable.socket());
+    assert!(engine.volumes().await.is_err(), "an outage is not an empty list");
+    cable.mend();
+    let is_signalled = async |seconds| {
+        tokio::time::timeout(Duration::from_secs(seconds), engine.volumes_changed()).await.is_ok()
+    };
+    let settle = async || {
+        for _ in 0..100 {
+            if !is_signalled(2).await {
+                return;
+            }
+        }
+        panic!("changes are signalled without end");
+    };
+    let volume = |args: &[&str]| {
+        let output = docker(&[&["volume"], args].concat()).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    };
+    let name = |suffix| format!("shoaltest-{}-{suffix}", std::process::id());
+
+    settle().await;
+    let names = [
+        volume(&["create", &name("local")]),
+        volume(&["create", "-o", "type=nfs", "-o", "o=addr=192.0.2.1", "-o", "device=:/a", &name("nfs")]),
+        volume(&["create", "-o", "type=tmpfs", "-o", "device=tmpfs", &name("tmpfs")]),
+        volume(&["create"]),
+    ];
+    let (saw_creation, listed) = (is_signalled(60).await, engine.volumes().await);
+    settle().await;
+    names.iter().for_each(|name| drop(volume(&["rm", name])));
+
+    assert!(saw_creation && is_signalled(60).await);
+    let listed = listed.unwrap();
+    let scopes = names.each_ref().map(|name| listed.get(name).copied());
+    assert_eq!(scopes, [Some(VolumeScope::Local), Some(VolumeScope::Shared), None, None]);
+    assert!(!engine.volumes().await.unwrap().contains_key(&names[0]));
 }

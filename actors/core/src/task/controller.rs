@@ -1,7 +1,7 @@
 //! What a container runtime must be able to do. Implemented by the Docker engine, by plain child
 //! processes, and by the simulator; all pass the same suite.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::standalone::StandaloneContainers;
 use super::{EngineProbe, TaskFile};
-use crate::model::{ContainerFault, ContainerStatus, NetworkId, NodeDescription, Task, TaskId};
+use crate::model::{ContainerFault, ContainerStatus, NetworkId, NodeDescription, Task, TaskId, VolumeScope};
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -119,6 +119,16 @@ pub trait Controller: Send + Sync + 'static {
     /// Returns those of the container IDs that certainly have no process, without using the engine.
     fn without_process(&self, _containers: BTreeSet<String>) -> BoxFuture<'_, BTreeSet<String>> {
         Box::pin(std::future::ready(BTreeSet::new()))
+    }
+
+    /// Lists the named volumes that keep data. A failure must not be returned as an empty list.
+    fn volumes(&self) -> BoxFuture<'_, Result<BTreeMap<String, VolumeScope>, ControllerError>> {
+        Box::pin(std::future::ready(Ok(BTreeMap::new())))
+    }
+
+    /// Resolves when [`volumes`](Self::volumes) may have changed since this future was first polled.
+    fn volumes_changed(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
     }
 
     /// Whether tasks have traffic that must end before they are stopped.

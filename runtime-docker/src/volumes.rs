@@ -1,0 +1,67 @@
+//! Lists the engine's named volumes and watches them for changes.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use bollard::Docker;
+use bollard::query_parameters::ListVolumesOptions;
+use shoal_core::model::VolumeScope;
+use shoal_core::task::ControllerError;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+use tokio::sync::Mutex;
+
+use crate::call::{Failure, within};
+
+/// The engine asks every volume plugin, and retries one that does not respond for 15 s or more.
+const LIST_TIMEOUT: Duration = Duration::from_secs(90);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+/// The filter is `{"type":["volume"],"event":["create","destroy","prune"]}`. The engine sends the
+/// response header before it subscribes; `since` makes it replay the events in between.
+const EVENTS_REQUEST: &str = "GET /events?since=1&filters=%7B%22type%22%3A%5B%22volume%22%5D%2C%22event%22\
+                              %3A%5B%22create%22%2C%22destroy%22%2C%22prune%22%5D%7D HTTP/1.0\r\n\
+                              Host: docker\r\n\r\n";
+
+pub(crate) async fn list(docker: &Docker) -> Result<BTreeMap<String, VolumeScope>, ControllerError> {
+    let listed = within(LIST_TIMEOUT, docker.list_volumes(None::<ListVolumesOptions>)).await;
+    let volumes = listed.map_err(Failure::unavailable)?.volumes.unwrap_or_default();
+    let named = volumes.into_iter().filter(|volume| !is_anonymous(&volume.name));
+    let classified = named.filter_map(|volume| {
+        let scope = VolumeScope::of(&volume.driver, |key| volume.options.get(key).map(String::as_str))?;
+        Some((volume.name, scope))
+    });
+    Ok(classified.collect())
+}
+
+fn is_anonymous(name: &str) -> bool {
+    name.len() == 64 && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+/// A subscription to volume events. It stays open between calls, so no event is lost, and uses a
+/// bare socket because the content of the events does not matter.
+#[derive(Default)]
+pub(crate) struct VolumeEvents(Mutex<Option<UnixStream>>);
+
+impl VolumeEvents {
+    /// Returns after an event, and whenever the subscription begins or ends. Cancel-safe.
+    pub(crate) async fn changed(&self, socket: &str) {
+        let mut subscription = self.0.lock().await;
+        if subscription.is_none() {
+            *subscription = subscribe(socket).await.ok();
+        }
+        if let Some(stream) = subscription.as_mut()
+            && matches!(stream.read(&mut [0; 4096]).await, Ok(1..))
+        {
+            return;
+        }
+        *subscription = None;
+        tokio::time::sleep(RECONNECT_DELAY).await;
+    }
+}
+
+async fn subscribe(socket: &str) -> io::Result<UnixStream> {
+    let mut engine = UnixStream::connect(socket).await?;
+    engine.write_all(EVENTS_REQUEST.as_bytes()).await?;
+    Ok(engine)
+}
