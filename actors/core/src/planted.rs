@@ -178,6 +178,10 @@ bugs! {
     EngineHealthIgnored = "engine-health-ignored",
     /// A task that is not assigned any more is forgotten while its container runs.
     UnassignedNotStopped = "unassigned-not-stopped",
+    /// An at-most-one task keeps running after its node's lease has expired.
+    LeaseNeverExpires = "lease-never-expires",
+    /// A task starts while a task that is being stopped still writes to its volume.
+    VolumeWriterNotAwaited = "volume-writer-not-awaited",
     // The mesh.
     /// A task is stopped while it has traffic (Swarm's requests lost in every update).
     StoppedUndrained = "stopped-undrained",

@@ -347,6 +347,11 @@ fn tasks(page: &mut Page<'_>, node: &Node) -> fmt::Result {
         stats.orphans_removed_total,
     )?;
     page.counter(
+        "shoal_tasks_leases_expired",
+        "At-most-one tasks stopped because the node's lease expired",
+        stats.leases_expired_total,
+    )?;
+    page.counter(
         "shoal_tasks_runtime_unavailable",
         "Steps put off because the container runtime did not answer",
         stats.runtime_unavailable_total,

@@ -14,6 +14,7 @@ use shoal_core::task::{
     Action, Container, Controller, ControllerError, Local, Next, Outcome, interrupts, step,
 };
 
+use super::guards::Guards;
 use super::handle::Shared;
 use super::messages::{
     ChangeAssignments, Leave, Running, RunningTask, SetComplete, Shutdown, StepDone, StepProgress,
@@ -31,11 +32,26 @@ pub(super) struct Entry {
     timer: Option<SpawnHandle>,
     /// From the records, and not looked at since.
     restored: bool,
+    /// From the records, and not named by a manager since.
+    pub(super) is_unconfirmed: bool,
+    /// The runner's uptime when the entry was created.
+    pub(super) known_since: Duration,
+    pub(super) lease_timer: Option<SpawnHandle>,
 }
 
 impl Entry {
-    fn new(task: Arc<Task>, local: Local, restored: bool) -> Self {
-        Self { task, local, step: None, timer: None, restored }
+    fn new(task: Arc<Task>, local: Local, restored: bool, known_since: Duration) -> Self {
+        let is_unconfirmed = restored;
+        Self {
+            task,
+            local,
+            step: None,
+            timer: None,
+            restored,
+            is_unconfirmed,
+            known_since,
+            lease_timer: None,
+        }
     }
 }
 
@@ -45,6 +61,7 @@ pub(super) struct TaskRunner {
     pub(super) records: Records,
     pub(super) sweep: Sweep,
     pub(super) gates: Gates,
+    pub(super) guards: Guards,
     pub(super) limits: Limits,
     pub(super) shared: Arc<Shared>,
     clock: Clock,
@@ -67,6 +84,7 @@ impl TaskRunner {
             records: Records::new(store),
             sweep: Sweep::default(),
             gates: Gates::new(&limits),
+            guards: Guards::default(),
             limits,
             shared,
             clock,
@@ -89,11 +107,35 @@ impl TaskRunner {
             self.shared.outbox.put(task.id, status.clone());
             self.track(None, Some(status.state));
             let local = Local { drains: self.controller.drains(), ..Local::restored(status) };
-            self.tasks.insert(task.id, Entry::new(task, local, true));
+            self.tasks.insert(task.id, Entry::new(task, local, true, self.shared.uptime()));
         }
-        for id in ids {
-            self.drive(id, ctx);
+        self.drive_all(&ids, ctx);
+    }
+
+    /// Records all changes before any task is driven, so their order cannot affect the volume guard.
+    fn reassign(
+        &mut self,
+        tasks: Vec<Arc<Task>>,
+        removed: Vec<TaskId>,
+        complete: bool,
+        ctx: &mut Context<Self>,
+    ) {
+        for id in &removed {
+            if let Some(entry) = self.tasks.get_mut(id) {
+                entry.local.removed = true;
+            }
         }
+        let mut ids = removed;
+        for task in tasks {
+            ids.push(task.id);
+            self.assign(task, complete, ctx);
+        }
+        self.drive_all(&ids, ctx);
+    }
+
+    fn drive_all(&mut self, ids: &[TaskId], ctx: &mut Context<Self>) {
+        ids.iter().for_each(|id| self.track_writer(*id, ctx));
+        ids.iter().for_each(|id| self.drive(*id, ctx));
     }
 
     /// A task from a manager; new or changed.
@@ -109,13 +151,13 @@ impl TaskRunner {
             }
             let local = Local { drains: self.controller.drains(), ..Local::assigned(&task, !complete) };
             self.track(None, Some(local.status.state));
-            self.tasks.insert(id, Entry::new(task, local, false));
+            self.tasks.insert(id, Entry::new(task, local, false, self.shared.uptime()));
             self.keep(id, ctx);
-            self.drive(id, ctx);
             return;
         };
         let mut task = task;
         entry.local.removed = false;
+        entry.is_unconfirmed = false;
         if task.desired < entry.task.desired {
             // A late message of an old session: what shall end never shall run again.
             Arc::make_mut(&mut task).desired = entry.task.desired;
@@ -135,19 +177,12 @@ impl TaskRunner {
         if changed {
             self.keep(id, ctx);
         }
-        self.drive(id, ctx);
-    }
-
-    fn unassign(&mut self, id: TaskId, ctx: &mut Context<Self>) {
-        if let Some(entry) = self.tasks.get_mut(&id) {
-            entry.local.removed = true;
-            self.drive(id, ctx);
-        }
     }
 
     /// Go on with a task as far as can be without waiting.
     pub(super) fn drive(&mut self, id: TaskId, ctx: &mut Context<Self>) {
         loop {
+            self.guard(id, ctx);
             let now = self.now();
             let Some(entry) = self.tasks.get_mut(&id) else { return };
             if let Some(action) = entry.step.as_ref().map(|step| step.action) {
@@ -215,6 +250,7 @@ impl TaskRunner {
             self.controller.forget_files(id);
             self.shared.outbox.forget(id);
             self.drop_record(id, ctx);
+            self.guard(id, ctx);
         }
     }
 
@@ -302,14 +338,10 @@ impl Handler<SetComplete> for TaskRunner {
 
     fn handle(&mut self, SetComplete(tasks): SetComplete, ctx: &mut Self::Context) {
         let wanted: std::collections::BTreeSet<TaskId> = tasks.iter().map(|task| task.id).collect();
-        let surplus: Vec<TaskId> = self.tasks.keys().filter(|id| !wanted.contains(id)).copied().collect();
-        for id in surplus.into_iter().filter(|_| !is_planted(Bug::SurplusKept)) {
-            self.unassign(id, ctx);
-        }
-        for task in tasks {
-            self.assign(task, true, ctx);
-        }
+        let surplus = self.tasks.keys().filter(|id| !wanted.contains(id) && !is_planted(Bug::SurplusKept));
+        let surplus = surplus.copied().collect();
         self.allow_sweep(ctx);
+        self.reassign(tasks, surplus, true, ctx);
     }
 }
 
@@ -318,9 +350,7 @@ impl Handler<Leave> for TaskRunner {
 
     fn handle(&mut self, _: Leave, ctx: &mut Self::Context) {
         self.leaving = true;
-        for id in self.tasks.keys().copied().collect::<Vec<_>>() {
-            self.unassign(id, ctx);
-        }
+        self.reassign(Vec::new(), self.tasks.keys().copied().collect(), true, ctx);
         self.allow_sweep(ctx);
     }
 }
@@ -329,12 +359,7 @@ impl Handler<ChangeAssignments> for TaskRunner {
     type Result = ();
 
     fn handle(&mut self, message: ChangeAssignments, ctx: &mut Self::Context) {
-        for id in message.removed {
-            self.unassign(id, ctx);
-        }
-        for task in message.changed {
-            self.assign(task, false, ctx);
-        }
+        self.reassign(message.changed, message.removed, false, ctx);
     }
 }
 

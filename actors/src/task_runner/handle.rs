@@ -2,12 +2,16 @@
 
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::time::Duration;
 
 use actix::{Actor, Addr};
 use shoal_core::model::{Task, TaskId};
 use shoal_core::task::{Controller, Outage};
+use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::actor::TaskRunner;
+use super::guards::LeaseGranted;
 use super::messages::{ChangeAssignments, Leave, Running, RunningTask, SetComplete, Shutdown, StoppedTasks};
 use super::outage::EngineUnavailable;
 use super::outbox::Outbox;
@@ -18,13 +22,20 @@ use super::{Clock, Limits, Reports, Stats, TaskStore};
 pub struct RunnerStopped;
 
 /// Shared by the runner and its handles.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Shared {
     pub(super) outbox: Arc<Outbox>,
     stats: Mutex<Stats>,
+    pub(super) needs_lease: watch::Sender<bool>,
+    started: Instant,
 }
 
 impl Shared {
+    /// The monotonic clock of leases.
+    pub(super) fn uptime(&self) -> Duration {
+        self.started.elapsed()
+    }
+
     pub(super) fn count(&self, change: impl FnOnce(&mut Stats)) {
         change(&mut self.stats.lock());
     }
@@ -47,7 +58,12 @@ impl TaskRunnerHandle {
         clock: Clock,
         limits: Limits,
     ) -> Self {
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(Shared {
+            outbox: Arc::default(),
+            stats: Mutex::default(),
+            needs_lease: watch::Sender::new(false),
+            started: Instant::now(),
+        });
         let addr = TaskRunner::new(controller, store, clock, limits, shared.clone()).start();
         Self { addr, shared }
     }
@@ -91,6 +107,22 @@ impl TaskRunnerHandle {
     /// If the runner has stopped.
     pub async fn engine_unavailable(&self, outage: Outage) -> Result<(), RunnerStopped> {
         self.addr.send(EngineUnavailable(outage)).await.map_err(|_| RunnerStopped)
+    }
+
+    /// Waits until a task needs the lease, and returns the number of a request that is sent next.
+    /// The number is the current time, from which a granted lease counts.
+    pub async fn lease_request(&self) -> u64 {
+        // `self` keeps the sender alive.
+        let _ = self.shared.needs_lease.subscribe().wait_for(|is_needed| *is_needed).await;
+        u64::try_from(self.shared.uptime().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Renews the lease: the leader has granted the request with this number.
+    ///
+    /// # Errors
+    /// If the runner has stopped.
+    pub async fn lease_granted(&self, number: u64) -> Result<(), RunnerStopped> {
+        self.addr.send(LeaseGranted(Duration::from_millis(number))).await.map_err(|_| RunnerStopped)
     }
 
     /// The tasks that have stopped or are unhealthy, most recent first.

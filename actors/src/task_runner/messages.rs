@@ -85,7 +85,7 @@ pub(super) struct Listed(pub(super) Result<Vec<LocalContainer>, ControllerError>
 /// A container that belonged to no task is gone.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub(super) struct OrphanRemoved;
+pub(super) struct OrphanRemoved(pub(super) TaskId);
 
 /// A write of the records has ended; what could not be written comes back.
 #[derive(Message)]

@@ -5,6 +5,7 @@
 //! Containers of unknown tasks are removed only once a manager has sent all tasks that belong here.
 
 mod actor;
+mod guards;
 mod handle;
 mod limits;
 mod messages;

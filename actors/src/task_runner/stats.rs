@@ -24,6 +24,8 @@ pub struct Stats {
     pub adopted_total: u64,
     /// Containers removed because they belonged to no task.
     pub orphans_removed_total: u64,
+    /// At-most-one tasks stopped because the lease expired.
+    pub leases_expired_total: u64,
     /// Steps that the runtime did not answer.
     pub runtime_unavailable_total: u64,
     /// Writes of the node's records that failed.

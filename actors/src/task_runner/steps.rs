@@ -42,11 +42,14 @@ impl Gates {
         self.stops.clone()
     }
 
-    fn of(&self, action: Action) -> Option<Arc<Semaphore>> {
+    fn of(&self, action: Action, task: &Task) -> Option<Arc<Semaphore>> {
         match action {
             Action::Prepare => Some(self.prepares.clone()),
             Action::Start => Some(self.starts.clone()),
-            Action::Stop | Action::Remove | Action::Inspect => Some(self.stops.clone()),
+            // The leader's wait for an at-most-one task does not include time in a queue.
+            Action::Stop | Action::Remove | Action::Inspect => {
+                task.spec.container.options.lease.is_none().then(|| self.stops.clone())
+            }
             Action::Wait | Action::WaitHealthy | Action::Drain => None,
         }
     }
@@ -75,7 +78,7 @@ impl Step {
         gates: &Gates,
         runner: Addr<TaskRunner>,
     ) -> Self {
-        let gate = gates.of(action);
+        let gate = gates.of(action, &task);
         let work = actix_rt::spawn(async move {
             let turn = match gate {
                 Some(gate) => gate.acquire_owned().await.ok(),

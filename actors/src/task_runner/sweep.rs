@@ -2,20 +2,28 @@
 //! was given up. Only from the first complete set of assignments on, so that a restart without managers kills nothing.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use actix::{AsyncContext, Context, Handler, Message};
 use shoal_core::model::TaskId;
 use shoal_core::planted::{Bug, is_planted};
+use shoal_core::task::RunState;
 use tokio::task::JoinHandle;
 
 use super::actor::TaskRunner;
 use super::messages::{Listed, OrphanRemoved};
+
+/// Time between two sweeps while a task waits for one.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Where the search for such containers stands.
 #[derive(Default)]
 pub(super) struct Sweep {
     allowed: bool,
     work: Option<JoinHandle<()>>,
+    /// The orphans that were running at the last listing. `None` before the first one.
+    running: Option<BTreeSet<TaskId>>,
+    is_retry_armed: bool,
 }
 
 #[derive(Message)]
@@ -23,6 +31,10 @@ pub(super) struct Sweep {
 pub(super) struct SweepNow;
 
 impl Sweep {
+    pub(super) fn orphans_may_run(&self) -> bool {
+        self.allowed && self.running.as_ref().is_none_or(|running| !running.is_empty())
+    }
+
     pub(super) fn give_up(&mut self) {
         if let Some(work) = self.work.take() {
             work.abort();
@@ -43,13 +55,26 @@ impl TaskRunner {
 
     /// A manager has sent all tasks that belong here.
     pub(super) fn allow_sweep(&mut self, ctx: &mut Context<Self>) {
-        self.sweep.allowed = true;
+        self.sweep.allowed = !is_planted(Bug::OrphansKept);
         self.look_for_orphans(ctx);
+    }
+
+    /// Repeats a failed sweep soon, because a task waits for it.
+    pub(super) fn hurry_sweep(&mut self, ctx: &mut Context<Self>) {
+        if self.sweep.orphans_may_run() && !std::mem::replace(&mut self.sweep.is_retry_armed, true) {
+            ctx.run_later(RETRY_DELAY, |runner, ctx| {
+                runner.sweep.is_retry_armed = false;
+                if runner.sweep.orphans_may_run() {
+                    runner.look_for_orphans(ctx);
+                    runner.wake_waiting(ctx);
+                }
+            });
+        }
     }
 
     fn look_for_orphans(&mut self, ctx: &mut Context<Self>) {
         let under_way = self.sweep.work.as_ref().is_some_and(|work| !work.is_finished());
-        if !self.sweep.allowed || under_way || is_planted(Bug::OrphansKept) {
+        if !self.sweep.allowed || under_way {
             return;
         }
         let (controller, runner) = (self.controller.clone(), ctx.address());
@@ -81,8 +106,11 @@ impl Handler<Listed> for TaskRunner {
             Err(error) => return tracing::warn!(%error, "cannot list containers"),
         };
         // A task assigned after the list was made is known here by now, so its container is safe.
-        let orphans: Vec<TaskId> =
-            containers.iter().map(|c| c.task_id).filter(|id| !self.tasks.contains_key(id)).collect();
+        let orphans = containers.iter().filter(|container| !self.tasks.contains_key(&container.task_id));
+        let running = orphans.clone().filter(|container| matches!(container.state, RunState::Running { .. }));
+        self.sweep.running = Some(running.map(|container| container.task_id).collect());
+        let orphans: Vec<TaskId> = orphans.map(|container| container.task_id).collect();
+        self.wake_waiting(ctx);
         if orphans.is_empty() {
             return;
         }
@@ -92,7 +120,7 @@ impl Handler<Listed> for TaskRunner {
                 let _turn = gate.acquire().await;
                 tracing::warn!(task = %id, "removing a container that belongs to no task");
                 match controller.remove(id).await {
-                    Ok(()) => runner.do_send(OrphanRemoved),
+                    Ok(()) => runner.do_send(OrphanRemoved(id)),
                     Err(error) => tracing::warn!(task = %id, %error, "cannot remove it; trying again later"),
                 }
             }
@@ -103,7 +131,10 @@ impl Handler<Listed> for TaskRunner {
 impl Handler<OrphanRemoved> for TaskRunner {
     type Result = ();
 
-    fn handle(&mut self, _: OrphanRemoved, _: &mut Self::Context) {
+    fn handle(&mut self, OrphanRemoved(id): OrphanRemoved, ctx: &mut Self::Context) {
+        if self.sweep.running.as_mut().is_some_and(|running| running.remove(&id)) {
+            self.wake_waiting(ctx);
+        }
         self.shared.count(|stats| stats.orphans_removed_total += 1);
     }
 }

@@ -71,6 +71,9 @@ pub fn step(task: &Task, local: &Local, now: Timestamp) -> Next {
     if state.is_terminal() {
         return rest(local);
     }
+    if local.is_lease_expired {
+        return fence(task, local, now);
+    }
     if task.desired >= TaskState::Shutdown {
         return wind_down(local, now);
     }
@@ -78,11 +81,23 @@ pub fn step(task: &Task, local: &Local, now: Timestamp) -> Next {
 }
 
 /// Whether the step under way is to be given up, because the task shall end. Steps that only look, and a pull that may
-/// take minutes, are given up; a start and a stop are short and are let finish.
+/// take minutes, are given up; a start and a stop are short and are let finish. An expired lease cannot wait
+/// for a start or a drain either.
 #[must_use]
 pub fn interrupts(task: &Task, local: &Local, under_way: Action) -> bool {
+    if local.is_lease_expired {
+        return !matches!(under_way, Action::Inspect | Action::Stop | Action::Remove);
+    }
     let ends = local.removed || task.desired >= TaskState::Shutdown || local.status.state.is_terminal();
     ends && matches!(under_way, Action::Prepare | Action::WaitHealthy | Action::Wait)
+}
+
+/// Whether the next thing to do is to start its container, unless [`Local::hold`] is set.
+#[must_use]
+pub fn awaits_start(task: &Task, local: &Local) -> bool {
+    let is_wanted = task.desired == TaskState::Running && !local.removed && !local.is_lease_expired;
+    let is_prepared = matches!(local.status.state, TaskState::Ready | TaskState::Starting);
+    is_wanted && is_prepared && local.container == Container::Created
 }
 
 /// Whether its traffic has to end before it is stopped.
@@ -136,6 +151,19 @@ fn wind_down(local: &Local, now: Timestamp) -> Next {
     }
 }
 
+/// Its lease has expired. The report lets a successor start, so it waits until nothing can run.
+fn fence(task: &Task, local: &Local, now: Timestamp) -> Next {
+    match &local.container {
+        Container::Unknown => Next::Do(Action::Inspect),
+        Container::Running(_) => Next::Do(halt(local)),
+        // The engine may still carry out an interrupted start.
+        Container::Created => Next::Do(Action::Remove),
+        _ if task.desired >= TaskState::Shutdown => wind_down(local, now),
+        Container::Exited(exit) => Next::Report(with_exit(failed(local, now, LEASE_EXPIRED), exit)),
+        Container::Absent => Next::Report(failed(local, now, LEASE_EXPIRED)),
+    }
+}
+
 /// It shall run. The restart delay (`start_after`) is the managers' to keep: they hold `desired` at `Ready`.
 fn advance(task: &Task, local: &Local, now: Timestamp) -> Next {
     let report = |state| Next::Report(moved(local, now, state));
@@ -155,6 +183,7 @@ fn advance(task: &Task, local: &Local, now: Timestamp) -> Next {
         (TaskState::Preparing, _) => report(TaskState::Ready),
         (_, Container::Absent) => Next::Report(failed(local, now, "its container has vanished")),
         (TaskState::Ready, _) if task.desired < TaskState::Running => Next::Idle,
+        (_, Container::Created) if local.hold.is_some() => Next::Idle,
         (TaskState::Ready, _) => report(TaskState::Starting),
         (_, Container::Created) => Next::Do(Action::Start),
         (_, Container::Exited(exit)) => Next::Report(ended(local, now, exit)),
@@ -189,7 +218,8 @@ fn unhealthy(local: &Local, now: Timestamp) -> TaskStatus {
 #[must_use]
 pub fn reworded(local: &Local, now: Timestamp) -> Option<TaskStatus> {
     let state = local.status.state;
-    let text = clip(if local.note.is_empty() { message(state) } else { &local.note });
+    let note = local.hold.as_ref().unwrap_or(&local.note);
+    let text = clip(if note.is_empty() { message(state) } else { note });
     let error = match local.attempts {
         _ if local.status.has_started() => local.status.error.clone(),
         0 => String::new(),
@@ -206,6 +236,7 @@ pub fn reworded(local: &Local, now: Timestamp) -> Option<TaskStatus> {
 
 /// Why an unhealthy task is stopped, and has failed, where its health check said nothing.
 const UNHEALTHY: &str = "unhealthy container";
+const LEASE_EXPIRED: &str = "lease expired: the node lost contact with the leader and stopped the task";
 
 pub(super) fn moved(local: &Local, now: Timestamp, state: TaskState) -> TaskStatus {
     debug_assert!(state > local.status.state, "{state:?} after {:?}", local.status.state);

@@ -87,6 +87,10 @@ pub struct Local {
     pub attempts: u32,
     /// Nothing is tried before.
     pub retry_at: Option<Timestamp>,
+    /// Why its prepared container must not be started now. Shown as its message.
+    pub hold: Option<String>,
+    /// The node's lease expired while the task may have been running, so it must stop.
+    pub is_lease_expired: bool,
 }
 
 impl Local {
@@ -106,6 +110,24 @@ impl Local {
     #[must_use]
     pub fn restored(status: TaskStatus) -> Self {
         Self { status, ..Self::default() }
+    }
+
+    /// Whether its container runs, or may do so without this node knowing.
+    #[must_use]
+    pub fn may_run(&self) -> bool {
+        match self.container {
+            Container::Unknown | Container::Running(_) => true,
+            // The engine may still carry out a start that is in progress or has timed out.
+            Container::Created => self.status.state >= TaskState::Starting,
+            Container::Absent | Container::Exited(_) => false,
+        }
+    }
+
+    /// Makes the task stop at once, without a traffic drain or a back-off.
+    pub fn expire_lease(&mut self) {
+        self.is_lease_expired = true;
+        self.drains = false;
+        self.retry_at = None;
     }
 
     /// Take in what a step brought.
@@ -154,8 +176,8 @@ impl Local {
             Outcome::Removed(result) => {
                 self.take(result, now, |local, ()| local.container = Container::Absent);
             }
-            // The runtime may still finish making the container. Whatever else was dropped only looked.
-            Outcome::Dropped(Action::Prepare) => self.container = Container::Unknown,
+            // The runtime may still create or start the container. Other dropped steps only waited.
+            Outcome::Dropped(Action::Prepare | Action::Start) => self.container = Container::Unknown,
             Outcome::Dropped(_) => {}
         }
     }

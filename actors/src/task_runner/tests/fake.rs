@@ -22,6 +22,9 @@ pub(super) struct World {
     pub(super) down: bool,
     /// Stops never return.
     pub(super) hang_stops: bool,
+    /// Tasks that are assigned from now on have traffic that never ends.
+    pub(super) hang_drains: bool,
+    pub(super) fail_removals: bool,
     /// What a started container says of its health.
     pub(super) health: Option<bool>,
     /// Why a prepare fails.
@@ -187,6 +190,15 @@ impl Controller for Fake {
         }))
     }
 
+    fn drains(&self) -> bool {
+        self.world().hang_drains
+    }
+
+    fn drain<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, ()> {
+        self.world().calls.push((Action::Drain, task.id));
+        Box::pin(std::future::pending())
+    }
+
     fn stop<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Answer<ExitStatus>> {
         Box::pin(async move {
             if self.world().hang_stops {
@@ -205,6 +217,9 @@ impl Controller for Fake {
 
     fn remove(&self, task: TaskId) -> BoxFuture<'_, Answer<()>> {
         Box::pin(self.call(Action::Remove, task, 20 * MS, move |world| {
+            if world.fail_removals {
+                return Err(ControllerError::Unavailable("device or resource busy".into()));
+            }
             world.containers.remove(&task);
             Ok(())
         }))

@@ -1,6 +1,7 @@
 //! The task runner against a runtime in memory, in virtual time.
 
 pub(crate) mod fake;
+mod guards;
 mod histories;
 mod stories;
 

@@ -1,0 +1,118 @@
+//! A node's lease, without which its at-most-one tasks must not run.
+//!
+//! Times are durations since the task runner started, measured by a monotonic clock.
+
+use std::time::Duration;
+
+use super::{Container, Local};
+use crate::model::{Task, TaskState};
+use crate::planted::{Bug, is_planted};
+
+/// Time for which an adopted container may run until the daemon obtains its first renewal. Must be
+/// less than [`crate::failure_policy::FENCE_MARGIN`].
+const ADOPTION_GRACE: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Lease {
+    /// When the latest granted request was sent.
+    requested_at: Option<Duration>,
+}
+
+impl Lease {
+    pub const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+
+    /// Records the grant of a request. A request cannot have been sent in the future.
+    pub fn renew(&mut self, requested_at: Duration, now: Duration) {
+        if requested_at <= now {
+            self.requested_at = self.requested_at.max(Some(requested_at));
+        }
+    }
+
+    /// Whether the node must renew its lease for this task.
+    #[must_use]
+    pub fn is_needed(task: &Task, local: &Local) -> bool {
+        let is_active = !local.status.state.is_terminal() || matches!(local.container, Container::Running(_));
+        task.spec.container.options.lease.is_some() && is_active && !local.is_lease_expired
+    }
+
+    #[must_use]
+    pub fn allows_start(&self, task: &Task, now: Duration) -> bool {
+        let Some(length) = task.spec.container.options.lease else { return true };
+        self.requested_at.is_some_and(|at| now < at.saturating_add(length))
+    }
+
+    /// When the task must be stopped. `None` if it has no lease or is not started.
+    #[must_use]
+    pub fn deadline(&self, task: &Task, local: &Local, known_since: Duration) -> Option<Duration> {
+        let length = task.spec.container.options.lease?;
+        // An unknown container of an earlier state is inspected first: most likely there is none.
+        let is_new = local.container == Container::Unknown && local.status.state < TaskState::Starting;
+        if is_new || !local.may_run() || !Self::is_needed(task, local) || is_planted(Bug::LeaseNeverExpires) {
+            return None;
+        }
+        Some(self.requested_at.map_or(known_since + ADOPTION_GRACE, |at| at.saturating_add(length)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::model::{TaskStatus, Timestamp};
+    use crate::task::fsm::tests::task;
+    use crate::task::{Action, ExitStatus, Health, Next, interrupts, step};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn leased() -> Task {
+        let mut task = task();
+        Arc::make_mut(&mut task.spec).container.options.lease = Some(15 * SECOND);
+        task
+    }
+
+    fn local(state: TaskState, container: Container) -> Local {
+        Local { status: TaskStatus { state, ..TaskStatus::default() }, container, ..Local::default() }
+    }
+
+    #[test]
+    fn lease_counts_from_the_latest_granted_request() {
+        let mut lease = Lease::default();
+        assert!(lease.allows_start(&task(), SECOND) && !lease.allows_start(&leased(), SECOND));
+        for requested_at in [5, 4, 99] {
+            lease.renew(requested_at * SECOND, 10 * SECOND);
+        }
+        assert!(lease.allows_start(&leased(), 19 * SECOND) && !lease.allows_start(&leased(), 20 * SECOND));
+        let running = local(TaskState::Running, Container::Running(Health::Good));
+        assert_eq!(lease.deadline(&leased(), &running, 19 * SECOND), Some(20 * SECOND));
+        assert_eq!(lease.deadline(&task(), &running, SECOND), None);
+    }
+
+    #[test]
+    fn only_a_container_that_may_run_has_a_deadline() {
+        let deadline =
+            |state, container| Lease::default().deadline(&leased(), &local(state, container), SECOND);
+        assert_eq!(deadline(TaskState::Running, Container::Unknown), Some(4 * SECOND));
+        assert_eq!(deadline(TaskState::Starting, Container::Created), Some(4 * SECOND));
+        assert_eq!(deadline(TaskState::Ready, Container::Running(Health::Good)), Some(4 * SECOND));
+        assert_eq!(deadline(TaskState::Ready, Container::Created), None);
+        assert_eq!(deadline(TaskState::Preparing, Container::Unknown), None);
+        assert_eq!(deadline(TaskState::Failed, Container::Unknown), None);
+    }
+
+    #[test]
+    fn expired_task_is_reported_only_when_it_cannot_run() {
+        let next = |container| {
+            let mut local = Local { drains: true, ..local(TaskState::Starting, container) };
+            local.status.message = "starting".into();
+            local.retry_at = Some(Timestamp(2));
+            local.expire_lease();
+            assert!([Action::Start, Action::Drain].iter().all(|it| interrupts(&leased(), &local, *it)));
+            step(&leased(), &local, Timestamp(1))
+        };
+        assert_eq!(next(Container::Running(Health::Good)), Next::Do(Action::Stop));
+        assert_eq!(next(Container::Created), Next::Do(Action::Remove));
+        let Next::Report(status) = next(Container::Exited(ExitStatus::default())) else { panic!() };
+        assert_eq!(status.state, TaskState::Failed);
+    }
+}

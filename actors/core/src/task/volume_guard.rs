@@ -1,0 +1,70 @@
+//! Keeps a task from starting while a task that is being stopped may still write to its volumes.
+//!
+//! The orchestrator orders the tasks of one slot. Only the node can order tasks that have nothing
+//! else in common, such as those of a removed stack and of its redeployment.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Local;
+use crate::model::{Task, TaskId, TaskState};
+use crate::planted::{Bug, is_planted};
+use crate::storage::written_volumes;
+
+#[derive(Debug)]
+struct Writer {
+    name: String,
+    volumes: BTreeSet<String>,
+}
+
+/// The tasks of a node that are being stopped and may still write to a named volume.
+#[derive(Debug, Default)]
+pub struct VolumeGuard {
+    writers: BTreeMap<TaskId, Writer>,
+}
+
+impl VolumeGuard {
+    /// Records the current state of a task. Returns whether it has released its volumes.
+    ///
+    /// A task `is_unconfirmed` if it was restored from disk and no manager has named it since. It
+    /// may have been unassigned before the restart, which is not stored.
+    pub fn update(&mut self, task: &Task, local: &Local, is_unconfirmed: bool) -> bool {
+        let is_stopping = task.desired > TaskState::Running
+            || local.removed
+            || local.is_lease_expired
+            || local.status.state.is_terminal()
+            || local.status.is_unhealthy();
+        if !((is_stopping || is_unconfirmed) && local.may_run()) {
+            return self.remove(task.id);
+        }
+        let volumes = written_volumes(task);
+        if !volumes.is_empty() {
+            self.writers.insert(task.id, Writer { name: task.name(), volumes });
+        }
+        false
+    }
+
+    /// Forgets a task. Returns whether it held any volumes.
+    pub fn remove(&mut self, task: TaskId) -> bool {
+        self.writers.remove(&task).is_some()
+    }
+
+    /// The status message of a task that must not start yet.
+    ///
+    /// The volumes of orphaned containers are unknown, so every writer waits if `orphans_may_run`.
+    #[must_use]
+    pub fn hold(&self, task: &Task, orphans_may_run: bool) -> Option<String> {
+        if is_planted(Bug::VolumeWriterNotAwaited) {
+            return None;
+        }
+        let volumes = written_volumes(task);
+        let first = volumes.first()?;
+        let mut others = self.writers.iter().filter(|(id, _)| **id != task.id);
+        let conflict = others.find_map(|(_, writer)| {
+            let volume = writer.volumes.intersection(&volumes).next()?;
+            Some(format!("waiting for task {} to stop writing to volume {volume}", writer.name))
+        });
+        let orphans =
+            || format!("waiting for the removal of orphaned containers that may use volume {first}");
+        conflict.or_else(|| orphans_may_run.then(orphans))
+    }
+}
