@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use shoal_core::dispatcher::VolumeList;
 use shoal_core::mesh::Routes;
 use shoal_core::model::{NodeDescription, NodeId, NodeTrust, Role, Task};
-use shoal_core::task::{Controller, EngineHealth};
+use shoal_core::release::Feature;
+use shoal_core::task::{Controller, EngineHealth, Lease};
 use shoal_core::time_scale::TimeScale;
 use shoal_net::{CallError, Endpoint, FrameReceiver, FrameSender, PacketWatch, Peer, timer_slots};
 use shoal_wire::v1::{
@@ -23,7 +25,7 @@ use tokio::time::Instant;
 use super::clearing::Clearing;
 use super::probe::{self, Asked};
 use super::search::Search;
-use super::server::supports_conditions;
+use super::server::supports;
 use crate::peer_addresses::PeerAddresses;
 use crate::routing::Routing;
 use crate::task_runner::TaskRunnerHandle;
@@ -72,6 +74,8 @@ pub struct Agent {
     /// Whether a leader ever asked for a renewal: it wants to know of the outcome, and so does the next one.
     pub tells_trust: bool,
     pub engine: watch::Receiver<Option<EngineHealth>>,
+    /// `None` until the volumes have been listed.
+    pub volumes: watch::Receiver<Option<VolumeList>>,
     /// Grows with each start.
     pub incarnation: u64,
     pub updates: mpsc::Sender<ClusterUpdate>,
@@ -252,8 +256,12 @@ impl Agent {
         if self.tells_trust {
             self.trust.mark_changed();
         }
-        let reports_engine = supports_conditions(&self.endpoint, manager);
+        let reports_engine = supports(&self.endpoint, manager, Feature::NodeConditions);
         self.engine.mark_changed();
+        let reports_volumes = supports(&self.endpoint, manager, Feature::Volumes);
+        self.volumes.mark_changed();
+        let grants_leases = supports(&self.endpoint, manager, Feature::Leases);
+        let mut next_renewal = None;
         // Other nodes that the leader does not hear, being asked.
         let mut probes = FuturesUnordered::new();
         loop {
@@ -307,6 +315,17 @@ impl Agent {
                     // To managers that were asked for the leader.
                     self.endpoint.close_unused_for_sessions();
                     send(&mut tx, &FromNode::Beat(beats)).await
+                }
+                number = lease_request(&self.runner, next_renewal), if grants_leases => {
+                    next_renewal = Some(Instant::now() + Lease::RENEW_INTERVAL);
+                    send(&mut tx, &FromNode::RenewLease(number)).await
+                }
+                Ok(()) = self.volumes.changed(), if reports_volumes => {
+                    let volumes = self.volumes.borrow_and_update().clone();
+                    match volumes {
+                        Some(volumes) => send(&mut tx, &FromNode::Volumes(volumes)).await,
+                        None => Ok(()),
+                    }
                 }
                 // Sent before task reports, so that replacements are not scheduled here.
                 Ok(()) = self.engine.changed(), if reports_engine => {
@@ -397,6 +416,7 @@ impl Agent {
                 let _ = self.updates.send(ClusterUpdate::Member { role, removed }).await;
                 Ok(())
             }
+            ToNode::LeaseGranted(number) => self.runner.lease_granted(number).await,
             ToNode::Acknowledged(number) => {
                 self.runner.ack(number);
                 Ok(())
@@ -405,6 +425,13 @@ impl Agent {
         };
         taken.err().map(|error| Ended::Failed(error.to_string()))
     }
+}
+
+async fn lease_request(runner: &TaskRunnerHandle, not_before: Option<Instant>) -> u64 {
+    if let Some(at) = not_before {
+        tokio::time::sleep_until(at).await;
+    }
+    runner.lease_request().await
 }
 
 /// A message from a manager in a session.

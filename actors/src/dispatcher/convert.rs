@@ -40,6 +40,7 @@ pub(super) fn outgoing(
             ToNode::Probe { number, node, addr, question: question(number, node), within_ms }
         }
         Message::Renew => ToNode::Renew,
+        Message::LeaseGranted(number) => ToNode::LeaseGranted(number),
         Message::Closed => ToNode::Closed(None),
         Message::Removed => ToNode::Reply(SessionReply::Removed),
     })]
@@ -76,6 +77,8 @@ pub(super) fn incoming(
         }
         FromNode::Described(description) => Incoming::Described(description),
         FromNode::Engine(health) => Incoming::Engine(health),
+        FromNode::Volumes(volumes) => Incoming::Volumes(volumes),
+        FromNode::RenewLease(number) => Incoming::RenewLease(number),
         FromNode::Leaving => Incoming::Leaving,
         FromNode::Trust(trust) => Incoming::Trust(trust),
         FromNode::NetworksCleared(networks) => Incoming::NetworksCleared(networks),

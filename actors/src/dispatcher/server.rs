@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use actix::prelude::*;
@@ -44,6 +46,8 @@ pub struct DispatcherParts {
     pub secret: [u8; 32],
     pub metrics: DispatcherMetrics,
     pub time_scale: TimeScale,
+    /// Whether this process has known a leader, including itself. If not, a term is a cold start.
+    pub has_known_leader: Arc<AtomicBool>,
 }
 
 /// Roots that a node may say it trusts.
@@ -58,6 +62,7 @@ struct Stream {
 struct Leading {
     /// Tells this leadership from earlier ones: results of work that was begun in another are ignored.
     generation: u64,
+    term: u64,
     dispatcher: Dispatcher,
     streams: BTreeMap<NodeId, Stream>,
     next_tick: Instant,
@@ -139,7 +144,7 @@ impl DispatcherActor {
         let Some(leading) = &mut self.leading else { return SessionReply::Elsewhere(hint) };
         self.counter += 1;
         let session = SessionId(self.counter);
-        let is_current = supports_conditions(&self.parts.endpoint, node);
+        let is_current = supports(&self.parts.endpoint, node, Feature::NodeConditions);
         let hello = Hello { incarnation, description, source: Some(source), reports_engine: is_current };
         if let Err(error) = leading.dispatcher.open(&state, node, session, hello, now) {
             if let SessionError::Duplicate { original, .. } = error {
@@ -217,8 +222,26 @@ impl DispatcherActor {
         self.flush(ctx);
     }
 
+    /// Confirms the leadership with a quorum if lease requests wait for that.
+    fn check_leases(&mut self, ctx: &mut Context<Self>) {
+        let now = self.now();
+        let Some(leading) = &mut self.leading else { return };
+        if !leading.dispatcher.begin_lease_check(now) {
+            return;
+        }
+        let (raft, generation, term) = (self.parts.raft.clone(), leading.generation, leading.term);
+        let check = async move { raft.confirm_leadership(term).await };
+        ctx.spawn(check.into_actor(self).map(move |is_leader, actor, ctx| {
+            let state = actor.parts.raft.state();
+            let Some(leading) = actor.leading(generation) else { return };
+            leading.dispatcher.end_lease_check(&state, is_leader);
+            actor.flush(ctx);
+        }));
+    }
+
     /// Send what the dispatcher wants sent, and commit what waits.
     fn flush(&mut self, ctx: &mut Context<Self>) {
+        self.check_leases(ctx);
         let (state, now) = (self.parts.raft.state(), self.now());
         let Some(leading) = &mut self.leading else { return };
         for output in leading.dispatcher.outputs() {
@@ -280,6 +303,10 @@ impl DispatcherActor {
             }
         }
         let raft = &self.parts.raft;
+        // A restarted leader resumes its old term before any manager has responded. That does not count.
+        if raft.hears_majority(|_| false) {
+            self.parts.has_known_leader.store(true, Ordering::Relaxed);
+        }
         for declared in leading.dispatcher.tick(&state, now, late, |is_heard| raft.hears_majority(is_heard)) {
             let name = state.node(declared.node).map(|node| node.name().to_owned()).unwrap_or_default();
             tracing::warn!(node = %declared.node, name, state = ?declared.state, reason = %declared.reason, "node is not heard");
@@ -297,9 +324,9 @@ impl DispatcherActor {
     }
 }
 
-/// Whether a node's version supports engine health reports and duplicate detection.
-pub(super) fn supports_conditions(endpoint: &Endpoint, node: NodeId) -> bool {
-    endpoint.release_of(node).is_some_and(|runs| runs >= Feature::NodeConditions.since())
+/// Whether a node is known to run a version that supports the feature.
+pub(super) fn supports(endpoint: &Endpoint, node: NodeId, feature: Feature) -> bool {
+    endpoint.release_of(node).is_some_and(|runs| runs >= feature.since())
 }
 
 /// Whether a node's program knows of rotations of the root.
@@ -335,12 +362,16 @@ impl Handler<SetLeading> for DispatcherActor {
         self.leading = None;
         let Some(term) = term else { return };
         self.counter += 1;
-        let mut dispatcher =
-            Dispatcher::new(&self.parts.raft.state(), term, self.now(), self.parts.time_scale);
+        let (state, now) = (self.parts.raft.state(), self.now());
+        let mut dispatcher = Dispatcher::new(&state, term, now, self.parts.time_scale);
+        if !self.parts.has_known_leader.load(Ordering::Relaxed) {
+            dispatcher.start_cold(&state, now);
+        }
         self.forget_stopped();
         self.stopping.keys().for_each(|node| dispatcher.stops(*node));
         self.leading = Some(Leading {
             generation: self.counter,
+            term,
             dispatcher,
             streams: BTreeMap::new(),
             next_tick: Instant::now(),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use actix::prelude::*;
@@ -20,7 +21,6 @@ use shoal_net::next_root::next_root;
 use shoal_net::task_scope::Scope;
 use shoal_net::{Endpoint, FrameReceiver, FrameSender, timer_slots};
 use shoal_wire::v1::{AttachRequest, AttachResponse, InputRequest, InputResponse, Outcome};
-use tokio::sync::watch;
 
 use crate::autoscaler::Waker;
 use crate::clock::{Clock, LeaderClock};
@@ -29,7 +29,7 @@ use crate::identity::Authority;
 use crate::leader::{LeaderActor, SetLeading, StopActor, feed};
 use crate::metric_definitions::Metrics;
 use crate::peer_addresses::PeerAddresses;
-use crate::raft::{Leadership, ProposeError, RaftActor, RaftHandle, Stop};
+use crate::raft::{ProposeError, RaftActor, RaftHandle, Stop};
 use crate::reconcilers::{OrchestratorActor, SchedulerActor};
 
 /// Least and most time between two comparisons of voters and managers.
@@ -49,6 +49,7 @@ pub(super) struct ManagerParts {
     pub(super) scope: Scope,
     pub(super) time_scale: TimeScale,
     pub(super) waker: Waker,
+    pub(super) has_known_leader: Arc<AtomicBool>,
 }
 
 pub(super) struct Manager {
@@ -79,6 +80,7 @@ impl Manager {
             scope,
             time_scale,
             waker,
+            has_known_leader,
         } = parts;
         let rng = |purpose: u64| ChaCha12Rng::seed_from_u64(seed ^ (purpose << 56));
         let mut secret = [0; 32];
@@ -98,6 +100,7 @@ impl Manager {
             secret,
             metrics: metrics.dispatcher.clone(),
             time_scale,
+            has_known_leader: Arc::clone(&has_known_leader),
         })
         .start();
         scope.spawn(feed(raft.events(), scheduler.clone()));
@@ -105,7 +108,8 @@ impl Manager {
         scope.spawn(feed(raft.events(), dispatcher.clone()));
         scope.spawn(keep_voters(raft.clone(), leader_clock.reading(), addresses.clone(), time_scale));
         scope.spawn(follow_leadership(
-            raft.leadership(),
+            raft.clone(),
+            has_known_leader,
             leader_clock,
             addresses,
             scheduler.clone(),
@@ -208,17 +212,20 @@ impl Manager {
 }
 
 async fn follow_leadership(
-    mut leadership: watch::Receiver<Leadership>,
+    raft: RaftHandle,
+    has_known_leader: Arc<AtomicBool>,
     leader_clock: LeaderClock,
     addresses: PeerAddresses,
     scheduler: Addr<SchedulerActor>,
     orchestrator: Addr<OrchestratorActor>,
     dispatcher: Addr<DispatcherActor>,
 ) {
+    let mut leadership = raft.leadership();
     let mut announced: Option<u64> = None;
     loop {
         let now = leadership.borrow_and_update().clone();
         addresses.set_leader(now.leader);
+        has_known_leader.fetch_or(raft.has_followed_leader(), Ordering::Relaxed);
         let term = now.is_me.then_some(now.term);
         if term != announced {
             announced = term;

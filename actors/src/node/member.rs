@@ -26,6 +26,7 @@ use super::engine_watch::{describe, keep_described, watch_health};
 use super::folder_lock::FolderLock;
 use super::lifecycle_loop::Orders;
 use super::manager::Manager;
+use super::volume_watch::watch_volumes;
 use super::{FigureSource, Measures, Node, Saved, internal};
 use crate::api::ApiError;
 use crate::clock::Clock;
@@ -206,6 +207,8 @@ impl Member {
             TaskRunnerHandle::start(controller.clone(), store.clone(), inner.clock.clone(), inner.limits);
         let (publish_health, engine) = watch::channel(None);
         scope.spawn(watch_health(controller.clone(), runner.clone(), publish_health, inner.time_scale));
+        let (publish_volumes, volumes) = watch::channel(None);
+        scope.spawn(watch_volumes(controller.clone(), publish_volumes));
         let labels = inner.labels.clone();
         let described = describe(controller.clone(), &base, &labels);
         if let Ok(Some(first)) = tokio::time::timeout(DESCRIBE_FIRST, described).await {
@@ -223,6 +226,7 @@ impl Member {
             trust: trust_told,
             tells_trust: false,
             engine: engine.clone(),
+            volumes,
             incarnation,
             updates: updates_tx,
             routing: routing.clone(),

@@ -15,6 +15,7 @@ mod member;
 mod relocation;
 mod resume;
 mod router;
+mod volume_watch;
 
 pub use address::{PORT_DEFAULT, choose as choose_address, resolve as resolve_address};
 
@@ -23,6 +24,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use actix::{Actor as _, Addr};
@@ -189,6 +191,8 @@ struct NodeParts {
     lifecycle: Arc<tokio::sync::Mutex<()>>,
     status: Mutex<(LocalState, String)>,
     resumption: Resumption,
+    /// Whether this process has followed a leader or has been one.
+    has_known_leader: Arc<AtomicBool>,
     /// Set while the node waits for the unlock key.
     locked_start: Mutex<Option<LockedStart>>,
     unlock_tries: Mutex<Rate<()>>,
@@ -240,6 +244,7 @@ impl Node {
             measures: config.measures,
             time_scale: config.time_scale,
             actor_thread: ActorThread::here(),
+            has_known_leader: Arc::default(),
             consensus: RaftActor::default().start(),
             scope,
             endpoint,
@@ -493,6 +498,7 @@ impl Node {
             scope: self.0.scope.child(),
             time_scale: self.0.time_scale,
             waker,
+            has_known_leader: Arc::clone(&self.0.has_known_leader),
         });
         manager.spawn(locking);
         if let Some((scaling, healing)) = loops {

@@ -78,6 +78,19 @@ impl RaftHandle {
         self.consensus.read_index().await
     }
 
+    /// Whether a quorum confirms, after this call began, that this manager is the leader of `term`.
+    /// If so, the state here includes everything that was committed before the call.
+    pub async fn confirm_leadership(&self, term: u64) -> bool {
+        self.consensus.confirm_leadership(term).await
+    }
+
+    /// Whether a message from another leader was accepted since raft started. In contrast,
+    /// [`Leadership::leader`] may name a leader that is only known from the stored vote.
+    #[must_use]
+    pub fn has_followed_leader(&self) -> bool {
+        self.consensus.reachability.has_been_led()
+    }
+
     /// The state as it is here now.
     #[must_use]
     pub fn state(&self) -> State {

@@ -641,6 +641,53 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ),
         ("wake", bytes(&WakeRequest { service: ServiceId::from_u128(6) })),
         ("woken", bytes(&WakeResponse { hold_ms: 30_000 })),
+        ("volumes", bytes(&FromNode::Volumes(scopes().into()))),
+        ("renew lease", bytes(&FromNode::RenewLease(7))),
+        ("lease granted", bytes(&ToNode::LeaseGranted(7))),
+        ("container options with a lease", bytes(&leased())),
+        ("propose volumes and a stop", bytes(&ProposeRequest { id: 17, command: volumes() })),
+        ("volumes in a snapshot", bytes(&volume_extras())),
+    ]
+}
+
+fn scopes() -> [(String, VolumeScope); 2] {
+    [("data".into(), VolumeScope::Local), ("nfs".into(), VolumeScope::Shared)]
+}
+
+fn leased() -> ContainerOptions {
+    ContainerOptions { lease: Some(Duration::from_secs(15)), ..ContainerOptions::default() }
+}
+
+fn stop_record() -> StopRecord {
+    StopRecord { at: Timestamp(9), reason: "its node h2 is down".into(), is_routine: true }
+}
+
+fn volumes() -> Command {
+    let added = scopes().map(|(name, scope)| (name, VolumeCopy { scope, created_by: Some("web".into()) }));
+    let pin = PinChange {
+        volume: "data".into(),
+        service: "db".into(),
+        from: Some(node(1)),
+        to: Some(node(2)),
+        is_new_volume: true,
+    };
+    let writes = vec![
+        Write::NodeVolumes { node: node(2), added: added.into(), removed: vec!["old".into()] },
+        Write::VolumePin(Box::new(pin)),
+        Write::TaskStopped(TaskId::from_u128(5), Box::new(stop_record())),
+    ];
+    Command { writes, ..Command::default() }
+}
+
+fn volume_extras() -> Vec<Extra> {
+    let copy = VolumeCopy { scope: VolumeScope::Local, created_by: None };
+    let pin = VolumePin { node: node(2), hostname: "h2".into(), is_provisional: true };
+    let volume = Volume { copies: [(node(2), copy)].into(), pins: [("db".into(), pin)].into() };
+    vec![
+        Extra::Volume("data".into(), Arc::new(volume)),
+        Extra::VolumesReported(node(2)),
+        Extra::StopRecord(TaskId::from_u128(5), Arc::new(stop_record())),
+        Extra::Drain(node(2), Timestamp(9)),
     ]
 }
 
@@ -721,6 +768,7 @@ fn options() -> ContainerOptions {
 #[test]
 fn options_read_back_and_credentials_alone_are_written_as_before_there_were_options() {
     assert_eq!(codec::decode::<ContainerOptions>(&bytes(&options())).unwrap(), options());
+    assert_eq!(codec::decode::<ContainerOptions>(&bytes(&leased())).unwrap(), leased());
     assert_eq!(codec::decode::<ContainerStatus>(&bytes(&with_port())).unwrap(), with_port());
     for registry_auth in [None, Some(RegistryAuth(Secret(vec![1, 2, 3])))] {
         let alone = ContainerOptions { registry_auth: registry_auth.clone(), ..ContainerOptions::default() };

@@ -25,8 +25,10 @@ impl Dispatcher {
         if changes.members {
             let gone: Vec<_> = self.detector.nodes().filter(|id| state.node(*id).is_none()).collect();
             gone.into_iter().for_each(|node| self.detector.forget(node));
+            self.inventories.forget_removed(state);
         }
         changes.joined.iter().for_each(|node| self.detector.expect_newly_joined(*node, now));
+        changes.states.iter().for_each(|node| self.inventories.recheck(*node));
         // A node that was down when this manager began to lead is not watched yet; that it came back may be committed
         // only now. After a snapshot nobody knows which nodes are newly joined: they get the ordinary grace.
         let is_up =

@@ -8,6 +8,7 @@ use crate::model::{
     Node, NodeDescription, NodeId, NodeState, NodeStatus, ServiceId, Slot, Task, TaskId, TaskSpec, TaskState,
     TaskStatus, Timestamp,
 };
+use crate::release::Release;
 use crate::store::{Command, State, Write};
 use crate::time_scale::TimeScale;
 
@@ -55,7 +56,7 @@ fn cluster() -> State {
     for write in nodes.chain(tasks) {
         apply(&mut state, Command { writes: vec![write], ..Command::default() }).expect("a usual cluster");
     }
-    state
+    state.needing(Release::THIS)
 }
 
 fn apply(state: &mut State, command: Command) -> Result<(), crate::store::ApplyError> {
@@ -126,6 +127,9 @@ impl Leader {
         let own = self.state.node(BROKEN_IN).expect("it is a member still");
         let is_anothers = (2..=NODES).any(|other| own.hostname().eq_ignore_ascii_case(&hostname(other)));
         assert!(!is_anothers, "it took {}", own.hostname());
+        for (name, volume) in self.state.volumes() {
+            assert!(volume.pins.is_empty() && volume.copies.keys().eq([&BROKEN_IN]), "volume {name}");
+        }
         for task in self.state.tasks() {
             let longest = task.status.message.len().max(task.status.error.len());
             assert!(longest <= TEXT_BYTES_MAX, "a text of {longest} bytes");
@@ -138,7 +142,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::model::{NetworkId, Resources};
+    use crate::model::{NetworkId, Resources, VolumeScope};
 
     fn a_status() -> impl Strategy<Value = TaskStatus> {
         let states = prop::sample::select(vec![
@@ -183,6 +187,8 @@ mod tests {
             2 => probed.prop_map(|(number, node, answers)| Incoming::Probed { number, node, answers }),
             1 => networks.prop_map(Incoming::NetworksCleared),
             1 => Just(Incoming::Leaving),
+            2 => prop::collection::btree_map(".{0,9}", Just(VolumeScope::Local), 0..9).prop_map(Incoming::Volumes),
+            1 => any::<u64>().prop_map(Incoming::RenewLease),
         ]
     }
 

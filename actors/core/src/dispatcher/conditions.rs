@@ -58,8 +58,12 @@ impl Dispatcher {
         if self.status(state, node).is_none_or(|known| key(known) == key(&status)) {
             return false;
         }
+        self.queue_status(node, status);
+        true
+    }
+
+    pub(super) fn queue_status(&mut self, node: NodeId, status: NodeStatus) {
         self.pending_states.insert(node, status.clone());
         self.pending.states.entry(node).or_default().push(Write::NodeStatus(node, status));
-        true
     }
 }

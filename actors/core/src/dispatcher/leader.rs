@@ -4,12 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::cold_start::ColdStart;
 use super::conditions::recorded_health;
 use super::descriptions::Descriptions;
+use super::leases::Leases;
 use super::pending::{Acknowledgement, Pending};
 use super::reachability::Reachability;
 use super::renewals::Renewals;
 use super::session::Session;
+use super::volumes::Inventories;
 use super::{
     AssignmentSet, Batch, ClusterView, Hello, Incoming, Message, Output, Refusal, SessionError, SessionId,
 };
@@ -59,6 +62,9 @@ pub struct Dispatcher {
     pub(super) cluster: Arc<ClusterView>,
     pub(super) descriptions: Descriptions,
     pub(super) renewals: Renewals,
+    pub(super) inventories: Inventories,
+    pub(super) leases: Leases,
+    pub(super) cold_start: ColdStart,
     pub(super) pending: Pending,
     /// Whether a batch is on its way: the next one gathers meanwhile.
     pub(super) committing: bool,
@@ -100,6 +106,9 @@ impl Dispatcher {
             cluster: Arc::new(cluster_view(state)),
             descriptions: Descriptions::default(),
             renewals: Renewals::default(),
+            inventories: Inventories::default(),
+            leases: Leases::default(),
+            cold_start: ColdStart::default(),
             pending: Pending::default(),
             committing: false,
             pending_states: BTreeMap::new(),
@@ -161,6 +170,7 @@ impl Dispatcher {
             return Err(SessionError::Stale { node, known: newer.incarnation, offered: incarnation });
         }
         self.detector.opened(node, now);
+        self.cold_start.missing.remove(&node);
         // Conditions outlive sessions and leaders: only a new result clears them.
         let known = self.status(state, node).unwrap_or(&member.status);
         let conditions = known.conditions();
@@ -271,6 +281,8 @@ impl Dispatcher {
                 }
             }
             Incoming::Trust(trust) => self.renewals.take(node, trust),
+            Incoming::Volumes(volumes) => self.inventories.report(node, volumes),
+            Incoming::RenewLease(number) => self.request_lease(node, session, number),
             Incoming::Leaving => self.end(node),
         }
         Ok(Vec::new())
@@ -292,19 +304,23 @@ impl Dispatcher {
             return None;
         }
         self.pending.descriptions = self.descriptions.due(state, now);
+        self.pending.volumes = self.inventories.due(state, now);
         let of_root = self.renewals.writes(state);
         if self.pending.is_empty() && of_root.is_empty() {
             return None;
         }
         self.committing = true;
         let mut pending = std::mem::take(&mut self.pending);
+        let volumes = pending.volumes.iter().map(|(node, _)| *node).collect();
+        let has_statuses = !pending.states.is_empty();
         let mut commands = pending.commands(state, self.term, now);
         if !of_root.is_empty() {
             let (term, expects) = (Some(self.term), Vec::new());
             commands.push(Command { term, at: now, expects, writes: of_root });
         }
         let cleared = pending.cleared.into_keys().collect();
-        Some(Batch { commands, acknowledgements: pending.acknowledgements, cleared })
+        let (acknowledgements, has_commands) = (pending.acknowledgements, !commands.is_empty());
+        Some(Batch { commands, acknowledgements, cleared, volumes, has_statuses, has_commands })
     }
 
     /// A batch was committed, or (`is_committed` is false) a part of it was not: then the nodes send their reports again, in
@@ -326,7 +342,12 @@ impl Dispatcher {
             for node in &batch.cleared {
                 self.ask_for_cleared(state, *node);
             }
+            batch.volumes.iter().for_each(|node| self.inventories.retry(*node));
+            self.leases.is_status_in_doubt |= batch.has_statuses;
+        } else if batch.has_commands {
+            self.leases.is_status_in_doubt = false;
         }
+        self.grant_leases(state);
     }
 
     pub(super) fn send(&mut self, node: NodeId, message: Message) {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Assignments;
+use super::{Assignments, VolumeList};
 use crate::mesh::Routes;
 use crate::model::{NetworkId, NodeDescription, NodeId, NodeTrust, Role, TaskId, TaskStatus};
 use crate::task::EngineHealth;
@@ -44,6 +44,8 @@ pub enum Message {
     },
     /// The node is to renew its certificate now: the cluster's root is being replaced.
     Renew,
+    /// Grants the lease request with this number.
+    LeaseGranted(u64),
     /// The session ends; the node opens another.
     Closed,
     /// The node was removed from the cluster.
@@ -89,4 +91,8 @@ pub enum Incoming {
     NetworksCleared(Vec<NetworkId>),
     /// By what it proves itself and verifies others, now that it is on its disk.
     Trust(NodeTrust),
+    /// All of its named volumes.
+    Volumes(VolumeList),
+    /// Requests a renewal of its lease. The grant repeats the number.
+    RenewLease(u64),
 }

@@ -6,10 +6,12 @@ mod assignments;
 #[cfg(any(test, fuzzing))]
 pub mod broken_in;
 mod changes;
+mod cold_start;
 mod conditions;
 mod descriptions;
 mod duplicates;
 mod leader;
+mod leases;
 mod message;
 mod node_status;
 mod pending;
@@ -17,9 +19,12 @@ mod reachability;
 mod renewals;
 mod reports;
 mod session;
+mod volumes;
 
 #[cfg(test)]
 mod condition_tests;
+#[cfg(test)]
+mod storage_tests;
 #[cfg(test)]
 mod tests;
 
@@ -31,3 +36,4 @@ pub use node_status::Declared;
 pub use pending::Batch;
 pub use reports::{Refusal, Reports, TEXT_BYTES_MAX, shorten};
 pub use session::{Hello, SessionError, SessionId};
+pub use volumes::{VolumeList, bound_volumes};

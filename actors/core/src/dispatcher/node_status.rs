@@ -40,6 +40,9 @@ impl Dispatcher {
         }
         let majority = hears_majority(&|node| self.detector.hears(node, now));
         self.detector.set_majority(majority);
+        if majority {
+            self.mark_missing(state, now);
+        }
         let mut declared = Vec::new();
         for (node, verdict, reason) in self.detector.decide(now) {
             let Some(known) = state.node(node) else { continue };
@@ -52,7 +55,11 @@ impl Dispatcher {
                 self.end(node);
             }
             let conditions = self.status(state, node).map(NodeStatus::conditions).unwrap_or_default();
-            let status = NodeStatus::with_conditions(wanted, &reason.to_string(), &conditions, now);
+            let status = if wanted == NodeState::Down && self.cold_start.missing.contains(&node) {
+                NodeStatus::missing_after_cold_start(&conditions, now)
+            } else {
+                NodeStatus::with_conditions(wanted, &reason.to_string(), &conditions, now)
+            };
             let is_new = self.set_status(state, node, status);
             if is_new && known.status.state != wanted {
                 declared.push(Declared { node, state: wanted, reason });

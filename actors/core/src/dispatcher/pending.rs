@@ -23,6 +23,11 @@ pub struct Batch {
     pub commands: Vec<Command>,
     pub(super) acknowledgements: Vec<Acknowledgement>,
     pub(super) cleared: BTreeSet<NodeId>,
+    /// The nodes whose volumes it writes.
+    pub(super) volumes: Vec<NodeId>,
+    pub(super) has_statuses: bool,
+    /// The caller may take `commands` out of the batch.
+    pub(super) has_commands: bool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -33,6 +38,9 @@ pub(super) struct Pending {
     pub(super) descriptions: Vec<(NodeId, NodeDescription)>,
     /// Removed networks of which these nodes have nothing any more.
     pub(super) cleared: BTreeMap<NodeId, BTreeSet<NetworkId>>,
+    pub(super) volumes: Vec<(NodeId, Write)>,
+    /// The batch must have a command, even if it is empty.
+    pub(super) needs_barrier: bool,
 }
 
 impl Pending {
@@ -42,9 +50,11 @@ impl Pending {
             && self.states.is_empty()
             && self.descriptions.is_empty()
             && self.cleared.is_empty()
+            && self.volumes.is_empty()
+            && !self.needs_barrier
     }
 
-    /// All of it as commands of bounded size: one for each node, then cleared networks, then tasks.
+    /// All of it as commands of bounded size: volumes, nodes, cleared networks, then tasks.
     pub(super) fn commands(&mut self, state: &State, term: u64, at: Timestamp) -> Vec<Command> {
         let command = |writes| Command { term: Some(term), at, expects: Vec::new(), writes };
         let mut of_nodes = std::mem::take(&mut self.states);
@@ -52,7 +62,11 @@ impl Pending {
             of_nodes.entry(node).or_default().push(Write::NodeDescription(node, description));
         }
         let known = of_nodes.into_iter().filter(|(node, _)| state.node(*node).is_some());
-        let mut commands: Vec<Command> = known.map(|(_, writes)| command(writes)).collect();
+        // Volumes come first, so that they are known when their node becomes ready.
+        let volumes = std::mem::take(&mut self.volumes).into_iter().map(|(_, write)| vec![write]);
+        let barrier = self.needs_barrier.then(Vec::new);
+        let writes = volumes.chain(known.map(|(_, writes)| writes)).chain(barrier);
+        let mut commands: Vec<Command> = writes.map(command).collect();
         let cleared = self.cleared.iter().flat_map(|(node, networks)| {
             networks.iter().map(|network| Write::NetworkCleared { network: *network, node: *node })
         });

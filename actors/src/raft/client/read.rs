@@ -17,6 +17,7 @@ use crate::raft::types::Raft;
 
 /// Reads that may wait.
 const QUEUE: usize = 4096;
+const READ_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 type Asker = oneshot::Sender<Attempt<ProposeError>>;
 
@@ -75,8 +76,7 @@ async fn run(raft: Raft, mut rx: mpsc::Receiver<Asker>) {
 impl Consensus {
     /// An index; a state that has it applied is no older than this call. It is applied here on return.
     pub(in crate::raft) async fn read_index(&self) -> Result<u64, ProposeError> {
-        const TIME: Duration = Duration::from_millis(1_500);
-        let deadline = Instant::now() + self.timing.time_scale.of(TIME);
+        let deadline = Instant::now() + self.timing.time_scale.of(READ_TIMEOUT);
         let index = loop {
             let attempt = match self.leader() {
                 Some(leader) if leader == self.me => self.index_here(deadline).await,
@@ -100,6 +100,13 @@ impl Consensus {
             }
         };
         self.wait_applied(index, deadline).await
+    }
+
+    /// Like [`Self::read_index`], but succeeds only if this node is the leader of `term`.
+    pub(in crate::raft) async fn confirm_leadership(&self, term: u64) -> bool {
+        let deadline = Instant::now() + self.timing.time_scale.of(READ_TIMEOUT);
+        let Ok(index) = self.index_here(deadline).await else { return false };
+        self.wait_applied(index, deadline).await.is_ok() && self.raft.metrics().borrow().current_term == term
     }
 
     /// The index that a read beginning now must have applied, if this node leads still.

@@ -60,6 +60,10 @@ impl PeerReachability {
         inner.led_at = inner.leader_at;
     }
 
+    pub(in crate::raft) fn has_been_led(&self) -> bool {
+        self.inner().leader.is_some()
+    }
+
     /// Packets of the leader came, if `last_packet` says when. They count as long as it also sends messages: a process may live that
     /// leads no more.
     pub(in crate::raft) fn look_for_leader(

@@ -25,6 +25,20 @@ async fn any_manager_takes_a_write_and_has_it_applied_when_it_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_leader_with_a_quorum_confirms_its_leadership() {
+    let cluster = Cluster::of(3).await;
+    let leader = cluster.leader().await;
+    let (raft, follower) = (&cluster.nodes[&leader], &cluster.nodes[&cluster.followers(leader)[0]]);
+    let term = raft.metrics().term;
+    assert!(raft.confirm_leadership(term).await);
+    assert!(!raft.confirm_leadership(term + 1).await);
+    assert!(!follower.confirm_leadership(term).await && follower.has_followed_leader());
+    cluster.network.isolate(id(leader));
+    assert!(!raft.confirm_leadership(term).await);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_go_on_within_a_second_of_losing_the_leader() {
     let mut cluster = Cluster::of(3).await;
     let mut times = Vec::new();

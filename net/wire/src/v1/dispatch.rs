@@ -1,11 +1,12 @@
 //! Sessions between every node and the leader.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use shoal_core::model::{
-    NetworkId, NodeDescription, NodeId, NodeTrust, Role, Task, TaskBundle, TaskId, TaskStatus,
+    NetworkId, NodeDescription, NodeId, NodeTrust, Role, Task, TaskBundle, TaskId, TaskStatus, VolumeScope,
 };
 use shoal_core::task::EngineHealth;
 
@@ -142,6 +143,8 @@ pub enum ToNode {
     },
     /// Renew the certificate now: the cluster's root is being replaced. From then on the node tells by `Trust` what it has.
     Renew,
+    /// Grants the `RenewLease` with this number. Since version 0.2.
+    LeaseGranted(u64),
 }
 
 /// The status of a task.
@@ -180,4 +183,9 @@ pub enum FromNode {
     Trust(NodeTrust),
     /// Sent when the session opens and after each change. Since version 0.2.
     Engine(EngineHealth),
+    /// All named volumes. Sent when the session opens and after each change. Since version 0.2.
+    Volumes(BTreeMap<String, VolumeScope>),
+    /// Sent every second while the node has at-most-one tasks. The number is opaque to the leader.
+    /// Since version 0.2.
+    RenewLease(u64),
 }

@@ -1,0 +1,80 @@
+//! Grants the leases of nodes that run at-most-one tasks.
+//!
+//! A lease counts from the time at which the node sent its request. The orchestrator counts its wait
+//! from the time at which the node stopped being connected, or from the start of its term. A grant
+//! is therefore safe if both happen after the request was sent: this manager must still have been
+//! the leader, and no status with an earlier time may be on its way into the state.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Dispatcher, Message, SessionId};
+use crate::dirty_set::DirtySet;
+use crate::model::{NodeId, Timestamp};
+use crate::store::State;
+
+/// Minimum time between two leadership checks. Limits the traffic that a worker can cause.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The latest request of each node.
+type Requests = BTreeMap<NodeId, (SessionId, u64)>;
+
+#[derive(Debug, Default)]
+pub(super) struct Leases {
+    received: Requests,
+    /// Received before the leadership check in progress began.
+    checking: Option<Requests>,
+    /// Granted as soon as the node is connected.
+    confirmed: Requests,
+    checked_at: Option<Timestamp>,
+    /// A batch with node statuses failed and may still be committed. The next successful batch
+    /// settles this, because it is later in the log.
+    pub(super) is_status_in_doubt: bool,
+}
+
+impl Dispatcher {
+    pub(super) fn request_lease(&mut self, node: NodeId, session: SessionId, number: u64) {
+        self.leases.received.insert(node, (session, number));
+        self.pending.needs_barrier |= self.leases.is_status_in_doubt;
+    }
+
+    /// Whether the caller must now confirm its leadership with a quorum, and then call
+    /// [`Dispatcher::end_lease_check`].
+    pub fn begin_lease_check(&mut self, now: Timestamp) -> bool {
+        let leases = &mut self.leases;
+        let is_too_soon = leases.checked_at.is_some_and(|at| at.waits(CHECK_INTERVAL, now).is_some());
+        if leases.received.is_empty() || leases.checking.is_some() || is_too_soon {
+            return false;
+        }
+        leases.checking = Some(std::mem::take(&mut leases.received));
+        leases.checked_at = Some(now);
+        true
+    }
+
+    /// Ends a leadership check. `state` must have been read after it.
+    pub fn end_lease_check(&mut self, state: &State, is_leader: bool) {
+        if let Some(requests) = self.leases.checking.take().filter(|_| is_leader) {
+            self.leases.confirmed.extend(requests);
+            self.grant_leases(state);
+        }
+    }
+
+    pub(super) fn grant_leases(&mut self, state: &State) {
+        if self.leases.is_status_in_doubt {
+            return;
+        }
+        for (node, (session, number)) in std::mem::take(&mut self.leases.confirmed) {
+            if !self.is_open(node, session) {
+                continue;
+            }
+            let is_connected = state.node(node).is_some_and(|node| node.status.is_connected());
+            if is_connected && !self.pending_states.contains_key(&node) {
+                // The node must learn that a task was replaced before it may start that task.
+                self.assign(state, node, &DirtySet::All);
+                self.send(node, Message::LeaseGranted(number));
+            } else {
+                self.leases.confirmed.insert(node, (session, number));
+            }
+        }
+    }
+}

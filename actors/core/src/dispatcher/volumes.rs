@@ -1,0 +1,132 @@
+//! Turns the volume lists that nodes report into writes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::model::{NodeId, Timestamp, VolumeCopy, VolumeScope};
+use crate::release::{Feature, is_native};
+use crate::storage::creator;
+use crate::store::{State, Write};
+
+const NAME_BYTES_MAX: usize = 255;
+/// Maximum size of one node's list. Each name counts with [`ENTRY_BYTES`] added.
+const LIST_BYTES_MAX: usize = 128 << 10;
+const ENTRY_BYTES: usize = 16;
+
+/// Each write costs its node this much time, plus one millisecond per [`BYTES_PER_MS`].
+const WRITE_COST: Duration = Duration::from_millis(100);
+const BYTES_PER_MS: usize = 32;
+const FAILURE_COST: Duration = Duration::from_secs(2);
+/// The cost that a node may accumulate before its writes are delayed.
+const BURST: Duration = Duration::from_secs(1);
+
+/// The named volumes of a node.
+pub type VolumeList = BTreeMap<String, VolumeScope>;
+
+/// Removes invalid names and those beyond the size limit. Returns how many were removed.
+pub fn bound_volumes(volumes: &mut VolumeList) -> usize {
+    let (before, mut bytes) = (volumes.len(), 0);
+    volumes.retain(|name, _| {
+        // Plugins accept more characters than the `local` driver does.
+        let is_valid =
+            (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic());
+        bytes += if is_valid { size(name) } else { 0 };
+        is_valid && bytes <= LIST_BYTES_MAX
+    });
+    before - volumes.len()
+}
+
+fn size(name: &str) -> usize {
+    name.len() + ENTRY_BYTES
+}
+
+#[derive(Debug, Default)]
+struct Inventory {
+    /// Kept after it is written, because a write that seemed to fail may still be committed later.
+    volumes: VolumeList,
+    /// When the cost of the node's earlier writes has been paid off.
+    paid_at: Timestamp,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Inventories {
+    nodes: BTreeMap<NodeId, Inventory>,
+    /// The nodes whose list may differ from the state.
+    dirty: BTreeSet<NodeId>,
+    has_tried_to_begin: bool,
+}
+
+impl Inventories {
+    pub(super) fn report(&mut self, node: NodeId, mut volumes: VolumeList) {
+        bound_volumes(&mut volumes);
+        self.nodes.entry(node).or_default().volumes = volumes;
+        self.dirty.insert(node);
+    }
+
+    /// Compares the list of a node with the state again.
+    pub(super) fn recheck(&mut self, node: NodeId) {
+        if self.nodes.contains_key(&node) {
+            self.dirty.insert(node);
+        }
+    }
+
+    /// Repeats a failed write later. An outdated manager can make it fail for a long time.
+    pub(super) fn retry(&mut self, node: NodeId) {
+        if let Some(inventory) = self.nodes.get_mut(&node) {
+            inventory.paid_at = inventory.paid_at.plus(FAILURE_COST);
+            self.dirty.insert(node);
+        }
+    }
+
+    pub(super) fn forget_removed(&mut self, state: &State) {
+        self.nodes.retain(|node, _| state.node(*node).is_some());
+    }
+
+    /// The writes that may be proposed now, at most one per node.
+    pub(super) fn due(&mut self, state: &State, now: Timestamp) -> Vec<(NodeId, Write)> {
+        if self.dirty.is_empty() || !(state.records_volumes() || self.begins_recording(state)) {
+            return Vec::new();
+        }
+        let mut writes = Vec::new();
+        self.dirty.retain(|&node| {
+            let Some(inventory) = self.nodes.get_mut(&node).filter(|_| state.node(node).is_some()) else {
+                return false;
+            };
+            if inventory.paid_at.since(now) > BURST {
+                return true;
+            }
+            if let Some((write, bytes)) = difference(state, node, &inventory.volumes) {
+                let cost = WRITE_COST + Duration::from_millis((bytes / BYTES_PER_MS) as u64);
+                inventory.paid_at = inventory.paid_at.max(now).plus(cost);
+                writes.push((node, write));
+            }
+            false
+        });
+        writes
+    }
+
+    /// A cluster founded by this version begins recording as soon as there is a volume, so older
+    /// nodes can join until then. It is tried once, because an older manager makes the write fail.
+    fn begins_recording(&mut self, state: &State) -> bool {
+        let begins = !self.has_tried_to_begin
+            && is_native(state, Feature::Volumes)
+            && self.nodes.values().any(|inventory| !inventory.volumes.is_empty());
+        self.has_tried_to_begin |= begins;
+        begins
+    }
+}
+
+/// The write that makes the state match a node's list, and its size.
+fn difference(state: &State, node: NodeId, volumes: &VolumeList) -> Option<(Write, usize)> {
+    let recorded = |name: &str| Some(state.volume(name)?.copies.get(&node)?.scope);
+    let added: Vec<(String, VolumeCopy)> = volumes
+        .iter()
+        .filter(|(name, scope)| recorded(name) != Some(**scope))
+        .map(|(name, &scope)| (name.clone(), VolumeCopy { scope, created_by: creator(state, node, name) }))
+        .collect();
+    let removed: Vec<String> =
+        state.volumes_of_node(node).filter(|name| !volumes.contains_key(*name)).map(str::to_owned).collect();
+    let bytes = added.iter().map(|(name, _)| name).chain(&removed).map(|name| size(name)).sum();
+    (bytes > 0 || !state.has_reported_volumes(node))
+        .then_some((Write::NodeVolumes { node, added, removed }, bytes))
+}
