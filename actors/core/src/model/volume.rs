@@ -49,7 +49,7 @@ pub struct VolumeCopy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumePin {
     pub node: NodeId,
-    /// Hostname of the node. Identifies the host after the node has been removed.
+    /// Hostname of the node, for messages after the node has been removed.
     pub hostname: String,
     /// The scheduler chose the node for a new volume, and the node has not reported it yet.
     pub is_provisional: bool,

@@ -206,7 +206,7 @@ fn locate(state: &State, service: &Service, task: &Task, mount: &VolumeMount) ->
         !has_become_shared && !is_abandoned(state, &mount.name, pin)
     };
     if let Some(pin) = volume.pins.get(&service.spec.name).filter(|pin| is_valid(pin)) {
-        return Location::Node(current_node(state, volume, pin));
+        return Location::Node(pin.node);
     }
     let copies = |scope| -> Nodes {
         volume.copies.iter().filter(|(_, copy)| copy.scope == scope).map(|(node, _)| *node).collect()
@@ -222,7 +222,7 @@ fn locate(state: &State, service: &Service, task: &Task, mount: &VolumeMount) ->
         if state.service_named(name).is_some_and(|other| is_separate(state, service, mount, other)) {
             local.remove(&pin.node);
         } else {
-            pinned.insert(current_node(state, volume, pin));
+            pinned.insert(pin.node);
         }
     }
     if !pinned.is_empty() {
@@ -260,15 +260,6 @@ fn common_nodes(state: &State, service: &Service, mount: &VolumeMount) -> Option
     }
     let suits = |node: &&Arc<Node>| satisfies(node, service) && others.iter().all(|it| satisfies(node, it));
     Some(state.nodes().filter(suits).map(|node| node.id).collect()).filter(|nodes: &Nodes| !nodes.is_empty())
-}
-
-/// The node of a pin. A host that was removed and has joined again has a new node ID.
-fn current_node(state: &State, volume: &Volume, pin: &VolumePin) -> NodeId {
-    let is_same_host = |id: &NodeId| state.node(*id).is_some_and(|node| node.hostname() == pin.hostname);
-    match volume.copies.keys().collect::<Vec<_>>()[..] {
-        [only] if state.node(pin.node).is_none() && is_same_host(only) => *only,
-        _ => pin.node,
-    }
 }
 
 /// Whether the node chosen for a new volume has rejected every task, so it cannot have any data.
