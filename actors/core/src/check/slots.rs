@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Violation;
 use crate::model::{NodeState, ServiceId, Slot, Task, TaskState};
+use crate::orchestrator::RELEASE_LABELS;
 use crate::store::State;
 
 pub(super) fn tasks_make_sense(state: &State, found: &mut Vec<Violation>) {
@@ -49,6 +50,10 @@ fn runs_on_live_node(state: &State, task: &Task) -> bool {
         && is_node_up
 }
 
+fn has_rollouts(state: &State, service: ServiceId) -> bool {
+    state.service(service).is_some_and(|it| it.spec.labels.keys().any(|key| key.starts_with(RELEASE_LABELS)))
+}
+
 /// A slot has one task that shall run, or two of different versions while the one takes over from the other.
 pub(super) fn no_slot_runs_twice(state: &State, found: &mut Vec<Violation>) {
     let mut slots: BTreeMap<(ServiceId, Slot, Option<u64>), Vec<&Task>> = BTreeMap::new();
@@ -59,12 +64,18 @@ pub(super) fn no_slot_runs_twice(state: &State, found: &mut Vec<Violation>) {
     }
     for ((service, slot, _), tasks) in slots {
         // A running task may get a replacement next to it, unless it must never overlap with one.
-        let is_movable = |task: &&Task| {
+        let is_movable = |task: &Task| {
             task.status.state == TaskState::Running && task.spec.container.options.lease.is_none()
         };
-        let takes_over = tasks.len() == 2
-            && (tasks[0].spec_version != tasks[1].spec_version || tasks.iter().any(is_movable));
-        if tasks.len() > 1 && !takes_over {
+        let has_two_versions = tasks.iter().any(|task| task.spec_version != tasks[0].spec_version);
+        let movable = tasks.iter().copied().filter(|task| is_movable(task)).count();
+        let most = match has_two_versions {
+            // The old and the new side of a rollout may both be moving.
+            true if has_rollouts(state, service) => 2 + movable.min(2),
+            true => 2,
+            false => 1 + movable.min(1),
+        };
+        if tasks.len() > most {
             let tasks = tasks.iter().map(|task| task.id).collect();
             found.push(Violation::SlotTwice { service, slot, tasks });
         }

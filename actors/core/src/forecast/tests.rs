@@ -291,7 +291,7 @@ fn a_drain_moves_tasks_and_tells_the_lowest_point() {
     assert!(
         web.tasks.values().all(|change| matches!(change, TaskChange::Move { from, .. } if *from == n(3)))
     );
-    assert_eq!(web.running, RunningCounts { before: 6, least: 4, after: 6 });
+    assert_eq!(web.running, RunningCounts { before: 6, least: 5, after: 6 });
 }
 
 #[test]

@@ -1,1 +1,105 @@
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use super::*;
+use crate::failure_policy::{start_first_warning, validate_node, validate_service};
+use crate::model::{
+    Mount, MountKind, ServiceId, ServiceMode, ServiceSpec, Slot, TaskSpec, UpdateConfig, UpdateOrder,
+    VolumeScope,
+};
+use crate::orchestrator::ReleaseSettings;
+
+fn service(source: &str, labels: &[(&str, &str)]) -> ServiceSpec {
+    let mut task = TaskSpec::default();
+    task.container.mounts.push(Mount::at_data(MountKind::Volume, source));
+    ServiceSpec {
+        name: "db".into(),
+        labels: labels.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect(),
+        mode: ServiceMode::Replicated { replicas: 1 },
+        task: Arc::new(task),
+        update: None,
+        rollback: None,
+        endpoint: Default::default(),
+    }
+}
+
+fn starting_first(spec: ServiceSpec) -> ServiceSpec {
+    ServiceSpec {
+        update: Some(UpdateConfig { order: UpdateOrder::StartFirst, ..Default::default() }),
+        ..spec
+    }
+}
+
+fn storage(spec: &ServiceSpec) -> Storage {
+    Storage::of_slot(ServiceId::default(), spec, Slot::Replica(2))
+}
+
+#[test]
+fn driver_options_decide_the_scope() {
+    for (driver, kind, flags, expected) in [
+        ("", "", "", Some(VolumeScope::Local)),
+        ("local", "ext4", "noatime", Some(VolumeScope::Local)),
+        ("local", "nfs4", "", Some(VolumeScope::Shared)),
+        ("local", "none", "rw,bind", Some(VolumeScope::Shared)),
+        ("rexray/ebs", "", "", Some(VolumeScope::Shared)),
+        ("local", "tmpfs", "size=1m", None),
+    ] {
+        let option = |key: &str| Some(if key == "type" { kind } else { flags });
+        assert_eq!(VolumeScope::of(driver, option), expected, "{driver} {kind} {flags}");
+    }
+}
+
+#[test]
+fn template_decides_who_owns_a_volume() {
+    for (source, expected, is_writable) in [
+        ("{{.Service.Name}}-data", Some(("db-data", false)), true),
+        ("data{{ .Task.Slot }}", Some(("data2", true)), true),
+        ("data-{{.Node.Hostname}}", None, true),
+        ("{{.Task.Name}}", None, false),
+        ("", None, false),
+    ] {
+        let found = storage(&service(source, &[]));
+        let volume = found.volumes.first().map(|volume| (volume.name.as_str(), volume.is_per_slot));
+        assert_eq!((volume, found.is_writable), (expected, is_writable), "{source}");
+    }
+}
+
+#[test]
+fn disposable_volume_is_found_by_name_stack_name_or_path() {
+    for item in ["shop_cache", "cache", "/data", "*"] {
+        let spec = service("shop_cache", &[(DISPOSABLE_LABEL, item), ("com.docker.stack.namespace", "shop")]);
+        assert_eq!((validate(&spec), storage(&spec)), (Ok(()), Storage::default()), "{item}");
+    }
+}
+
+#[test]
+fn invalid_labels_are_rejected_by_name() {
+    for (label, value) in [
+        (DISPOSABLE_LABEL, "other"),
+        (DISPOSABLE_LABEL, ""),
+        ("shoal.volume.disposeable", "data"),
+        ("shoal.failure.delay", "soon"),
+        ("shoal.failure.delay", "-1s"),
+        ("shoal.failure.at-most-one", "yes"),
+        ("shoal.drain.deadline", "1m"),
+    ] {
+        assert_eq!(validate_service(&service("data", &[(label, value)])).unwrap_err().label, label);
+    }
+    assert!(validate_node(&BTreeMap::from([("shoal.drain.deadline".into(), "soon".into())])).is_err());
+}
+
+#[test]
+fn overlapping_writers_need_start_first_and_get_a_warning() {
+    let canary = service("data", &[("shoal.update.strategy", "canary")]);
+    assert!(ReleaseSettings::of(&canary).unwrap_err().problem.contains("volume data"));
+    assert_eq!(start_first_warning(&canary), None);
+    let canary = starting_first(canary);
+    assert!(ReleaseSettings::of(&canary).is_ok() && start_first_warning(&canary).is_some());
+}
+
+#[test]
+fn at_most_one_rejects_overlapping_updates() {
+    let label = ("shoal.failure.at-most-one", "true");
+    assert!(validate_service(&starting_first(service("", &[label]))).is_err());
+    assert!(ReleaseSettings::of(&service("", &[label, ("shoal.update.strategy", "blue-green")])).is_err());
+}

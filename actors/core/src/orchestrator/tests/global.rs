@@ -67,22 +67,16 @@ fn only_nodes_that_meet_the_constraints_have_it() {
 }
 
 #[test]
-fn a_lost_node_stops_its_old_task_before_it_starts_a_new_one() {
+fn task_on_a_down_node_resumes_when_it_returns() {
     let mut world = World::new(2);
     global(&mut world);
-    world.cut_off.insert(n(1));
+    let before = world.live_ids();
     world.node_state(n(1), NodeState::Down);
     world.settle();
-    assert_eq!(nodes(&world), [2]);
-    let old = world.tasks().into_iter().find(|task| task.node_id == Some(n(1))).unwrap();
-    world.node_state(n(1), NodeState::Ready);
-    world.orchestrate();
-    let new = world.live().into_iter().find(|task| task.node_id == Some(n(1))).unwrap();
-    assert_eq!(new.desired, TaskState::Ready, "held back while {} may run", old.id);
-    world.cut_off.clear();
-    world.settle();
     world.assert_converged();
-    assert_eq!(world.containers.len(), 2);
+    world.node_state(n(1), NodeState::Ready);
+    world.settle();
+    assert_eq!(world.live_ids(), before);
 }
 
 #[test]

@@ -14,23 +14,11 @@ fn count_on(world: &World, node: NodeId) -> usize {
 }
 
 #[test]
-fn a_lost_nodes_tasks_are_replaced_at_once() {
-    let mut world = four_on_two();
-    world.cut_off.insert(n(1));
-    world.node_state(n(1), NodeState::Down);
-    let at = world.now;
-    world.act();
-    assert_eq!((world.now, count_on(&world, n(2))), (at, 4), "no time passed");
-    assert!(world.live().iter().all(|task| task.status.state == TaskState::Running));
-    world.assert_converged();
-}
-
-#[test]
 fn a_node_that_returns_stops_what_was_replaced() {
     let mut world = four_on_two();
     world.cut_off.insert(n(1));
     world.node_state(n(1), NodeState::Down);
-    world.act();
+    world.settle();
     assert_eq!(world.containers.len(), 6, "the lost ones go on behind the cut");
     world.cut_off.clear();
     world.node_state(n(1), NodeState::Ready);
@@ -84,7 +72,7 @@ fn a_drained_node_gives_its_tasks_away_and_each_stops_before_its_successor_start
     world.availability(n(1), Availability::Drain);
     world.orchestrate();
     let held = world.live().iter().filter(|task| task.desired == TaskState::Ready).count();
-    assert_eq!(held, 2);
+    assert_eq!(held, 1);
     let at = world.now;
     world.act();
     assert_eq!((world.now, count_on(&world, n(2))), (at, 4), "no restart delay");
@@ -97,7 +85,7 @@ fn a_task_that_does_not_stop_holds_its_successor_back_for_a_while_only() {
     world.cut_off.insert(n(1));
     world.availability(n(1), Availability::Drain);
     world.act();
-    assert_eq!(world.live().iter().filter(|task| task.desired == TaskState::Ready).count(), 2);
+    assert_eq!(world.live().iter().filter(|task| task.desired == TaskState::Ready).count(), 1);
     assert_eq!(world.wake_at, Some(world.now.plus(Duration::from_secs(70))));
     world.settle();
     assert!(world.live().iter().all(|task| task.status.state == TaskState::Running));
@@ -120,7 +108,7 @@ fn a_new_leader_waits_anew_for_a_task_to_stop_whatever_clock_began_the_wait() {
             world.elect();
             world.act();
             let held = world.live().iter().filter(|task| task.desired == TaskState::Ready).count();
-            assert_eq!((held, world.wake_at), (2, Some(world.now.plus(limit))), "{clock:?} ahead: {ahead}");
+            assert_eq!((held, world.wake_at), (1, Some(world.now.plus(limit))), "{clock:?} ahead: {ahead}");
             world.settle_within(limit * 8);
             assert!(world.live().iter().all(|task| task.status.state == TaskState::Running));
         }

@@ -3,6 +3,8 @@
 
 mod blue_green;
 mod canary;
+mod drain;
+mod failure_policy;
 mod global;
 mod jobs;
 mod loss;
@@ -13,6 +15,8 @@ mod restart;
 mod rolling_update;
 mod rollout_property;
 mod schedules;
+mod volumes;
+mod with_scheduler;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -59,6 +63,8 @@ struct World {
     containers: BTreeMap<TaskId, NodeId>,
     wake_at: Option<Timestamp>,
     reasons: Vec<String>,
+    /// Whether the real scheduler places tasks.
+    uses_scheduler: bool,
 }
 
 impl World {
@@ -74,6 +80,7 @@ impl World {
             containers: BTreeMap::new(),
             wake_at: None,
             reasons: Vec::new(),
+            uses_scheduler: false,
         };
         for number in 1..=nodes {
             world.add_node(number);
@@ -143,6 +150,9 @@ impl World {
 
     /// Place what waits, wherever the checker allows it, on the node with the fewest tasks.
     fn schedule(&mut self) -> bool {
+        if self.uses_scheduler {
+            return self.run_scheduler();
+        }
         let waiting: Vec<Arc<Task>> = self
             .state
             .tasks()
@@ -234,6 +244,7 @@ impl World {
         };
         if next == TaskState::Running {
             self.containers.insert(task.id, node);
+            self.create_volumes(node, task);
         }
         self.report(task.id, next);
         true

@@ -420,7 +420,8 @@ proptest! {
         let same: u64 = old.rng.random();
         old.rng = ChaCha8Rng::seed_from_u64(same);
         new.rng = ChaCha8Rng::seed_from_u64(same);
-        new.elect();
+        // Only the start of the term may make a difference: it restarts failure delays.
+        new.orchestrator = Orchestrator::new(&new.state, old.orchestrator.since);
         let (old, new) = (old.decide(), new.decide());
         prop_assert_eq!((old.steps, old.reasons), (new.steps, new.reasons));
         // The old one may look too early at what has gone on since it last looked, but never too late.

@@ -1,0 +1,205 @@
+//! When tasks on unreachable nodes are replaced.
+
+use super::with_scheduler::*;
+use super::*;
+use crate::failure_policy::{AT_MOST_ONE_LABEL, DELAY_LABEL, fence_time};
+use crate::model::MountKind;
+use crate::orchestrator::hold_reason;
+
+const ONE: ServiceMode = ServiceMode::Replicated { replicas: 1 };
+const TWO: ServiceMode = ServiceMode::Replicated { replicas: 2 };
+
+fn running(mode: ServiceMode, task: TaskSpec) -> World {
+    let mut world = World::scheduled(3);
+    world.create(S, mode, task);
+    world.settle();
+    world
+}
+
+/// Seconds until the first replacement is created, if that happens within ten minutes.
+fn replacement_delay(world: &mut World) -> Option<u64> {
+    let before = world.live_ids();
+    (0..600).find(|second| {
+        world.wait(seconds(u64::from(*second > 0)));
+        world.live_ids() != before
+    })
+}
+
+fn delay_after_loss(mut world: World) -> Option<u64> {
+    world.node_state(world.live()[0].node_id.unwrap(), NodeState::Down);
+    replacement_delay(&mut world)
+}
+
+fn at_most_one() -> (World, Arc<Task>) {
+    let mut world = running(ONE, spec("a"));
+    world.set_label(AT_MOST_ONE_LABEL, "true");
+    world.settle();
+    let task = world.live_in(1);
+    world.cut_off.insert(task.node_id.unwrap());
+    (world, task)
+}
+
+#[test]
+fn default_delay_depends_on_replicas_and_storage() {
+    let mut nfs = with_volume("data");
+    nfs.container.mounts[0].volume_driver = Some(("local".into(), [("type".into(), "nfs".into())].into()));
+    let mut read_only = with_mount(MountKind::Bind, "/srv");
+    read_only.container.mounts[0].read_only = true;
+    let job = ServiceMode::ReplicatedJob { completions: 2, concurrent: 2 };
+    for (mode, task, expected) in [
+        (TWO, spec("a"), Some(2)),
+        (TWO, read_only, Some(2)),
+        (TWO, with_volume(""), Some(2)),
+        (ONE, spec("a"), Some(10)),
+        (job, spec("a"), Some(10)),
+        (ONE, with_mount(MountKind::Bind, "/srv"), Some(15)),
+        (ONE, nfs, Some(15)),
+        (TWO, with_volume("data"), Some(15)),
+        (ONE, with_volume("data"), None),
+        (TWO, with_volume("data{{.Task.Slot}}"), None),
+        (ServiceMode::Global, spec("a"), None),
+    ] {
+        let case = format!("{mode:?} {:?}", task.container.mounts);
+        assert_eq!(delay_after_loss(running(mode, task)), expected, "{case}");
+    }
+}
+
+#[test]
+fn service_delay_overrides_node_delay() {
+    for (service, expected) in [(None, Some(30)), (Some("5s"), Some(5)), (Some("never"), None)] {
+        let mut world = running(ONE, spec("a"));
+        (1..=3).for_each(|node| world.label(n(node), DELAY_LABEL, "30s"));
+        service.into_iter().for_each(|delay| world.set_label(DELAY_LABEL, delay));
+        assert_eq!(delay_after_loss(world), expected);
+    }
+}
+
+#[test]
+fn delay_does_not_unpin_a_task_but_disposable_does() {
+    let mut world = running(ONE, with_volume("data"));
+    world.set_label(DELAY_LABEL, "1s");
+    assert_eq!(delay_after_loss(world), None);
+    let mut world = running(ONE, with_volume("data"));
+    world.set_label(crate::storage::DISPOSABLE_LABEL, "data");
+    assert_eq!(delay_after_loss(world), Some(10));
+}
+
+#[test]
+fn original_is_kept_if_its_node_returns_before_the_replacement_runs() {
+    let mut world = running(TWO, spec("a"));
+    let (before, original) = (world.live_ids(), world.live_in(1));
+    world.node_state(original.node_id.unwrap(), NodeState::Down);
+    world.pass(seconds(2));
+    world.orchestrate();
+    world.schedule();
+    let replacement = *world.live_ids().difference(&before).next().unwrap();
+    world.node_state(original.node_id.unwrap(), NodeState::Ready);
+    world.settle();
+    assert_eq!(world.live_ids(), before);
+    assert!(world.stop_reason(replacement).contains("available again"));
+}
+
+#[test]
+fn new_leader_keeps_a_pending_replacement_and_records_the_reason() {
+    let mut world = running(ONE, spec("a"));
+    let original = world.live_in(1);
+    world.node_state(n(1), NodeState::Down);
+    assert!(hold_reason(&world.state, &original).unwrap().contains("within 10s"));
+    world.pass(seconds(10));
+    world.orchestrate();
+    world.elect();
+    world.act();
+    assert_eq!(world.placement(S), [2]);
+    assert_eq!(world.stop_reason(original.id), "its node h1 is down");
+}
+
+#[test]
+fn failing_replacement_backs_off_and_keeps_the_original() {
+    let mut world = running(ONE, spec("a"));
+    let original = world.live_in(1);
+    world.broken.insert("a".into());
+    world.node_state(n(1), NodeState::Down);
+    world.wait(seconds(27));
+    assert_eq!(world.live().iter().map(|task| task.restarts).max(), Some(4));
+    world.node_state(n(1), NodeState::Ready);
+    world.settle();
+    assert_eq!(world.live_in(1).id, original.id);
+}
+
+#[test]
+fn cold_start_gives_missing_nodes_a_minute() {
+    let mut world = running(TWO, spec("a"));
+    let status = NodeStatus::missing_after_cold_start(&BTreeSet::new(), world.now);
+    world.write(Write::NodeStatus(n(1), status));
+    assert_eq!(replacement_delay(&mut world), Some(60));
+}
+
+#[test]
+fn update_does_not_shorten_the_delay_of_a_writer() {
+    for is_update_first in [false, true] {
+        let mut world = running(ONE, with_mount(MountKind::Bind, "/srv"));
+        world.cut_off.insert(n(1));
+        world.force_update();
+        if is_update_first {
+            world.act();
+        }
+        world.node_state(n(1), NodeState::Down);
+        world.wait(seconds(14));
+        assert_eq!(world.containers.len(), 1);
+        world.wait(seconds(1));
+        assert_eq!(world.placement(S), [2]);
+    }
+}
+
+#[test]
+fn global_update_completes_without_a_down_node_and_resumes_later() {
+    let mut world = running(ServiceMode::Global, spec("a"));
+    world.node_state(n(1), NodeState::Down);
+    world.change_task(S, |task| task.container.image = "b".into());
+    world.settle();
+    assert_eq!(world.update_state(), Some(UpdateState::Completed));
+    world.node_state(n(1), NodeState::Ready);
+    world.settle();
+    assert!(world.live().iter().all(|task| task.spec.container.image == "b"));
+}
+
+#[test]
+fn at_most_one_successor_waits_out_the_lease_on_every_path() {
+    let paths: [fn(&mut World, NodeId); 6] = [
+        |world, node| world.node_state(node, NodeState::Down),
+        |world, node| world.node_state(node, NodeState::Disconnected),
+        |world, node| world.write(Write::NodeRemove(node)),
+        |world, node| {
+            world.force_update();
+            world.act();
+            world.node_state(node, NodeState::Down);
+        },
+        |world, node| {
+            world.availability(node, Availability::Drain);
+            world.act();
+            world.node_state(node, NodeState::Down);
+        },
+        |world, node| {
+            world.node_state(node, NodeState::Down);
+            world.scale(S, 0);
+            world.act();
+            world.scale(S, 1);
+        },
+    ];
+    for (number, path) in paths.into_iter().enumerate() {
+        let (mut world, task) = at_most_one();
+        path(&mut world, task.node_id.unwrap());
+        world.wait(fence_time(&task).unwrap() - seconds(1));
+        assert_eq!(world.containers.keys().collect::<Vec<_>>(), [&task.id], "path {number}");
+        world.settle();
+        assert!(world.live_in(1).runs_well() && world.live_in(1).id != task.id, "path {number}");
+    }
+}
+
+#[test]
+fn at_most_one_successor_waits_indefinitely_for_a_connected_node() {
+    let (mut world, _) = at_most_one();
+    world.force_update();
+    world.settle();
+    assert_eq!(world.live_in(1).desired, TaskState::Ready);
+}

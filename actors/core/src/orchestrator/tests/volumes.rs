@@ -1,0 +1,336 @@
+//! Tasks stay with their volumes on every path that places a task.
+
+use proptest::prelude::*;
+
+use super::with_scheduler::*;
+use super::*;
+use crate::model::{MountKind, UpdateOrder, VolumeScope};
+use crate::orchestrator::hold_reason;
+use crate::storage::{PinError, PinRequest, pin, unpin};
+
+const ONE: ServiceMode = ServiceMode::Replicated { replicas: 1 };
+
+/// Runs a database on node 3, which the scheduler would choose last.
+fn database_in(mut world: World) -> World {
+    (1..=2).for_each(|node| world.availability(n(node), Availability::Pause));
+    world.replicated(1, with_volume("data"));
+    world.settle();
+    (1..=2).for_each(|node| world.availability(n(node), Availability::Active));
+    world
+}
+
+fn database() -> World {
+    database_in(World::scheduled(3))
+}
+
+fn on_host(host: &str) -> TaskSpec {
+    let mut task = with_volume("data");
+    task.placement.constraints.push(format!("node.hostname=={host}").parse().unwrap());
+    task
+}
+
+fn pin_to(world: &mut World, node: u128, allow_empty: bool) -> Result<(), PinError> {
+    let node = Arc::clone(world.state.node(n(node)).unwrap());
+    let request = PinRequest { volume: "data", node: &node, service: None, allow_empty };
+    let step = pin(&world.state, request, world.now)?;
+    world.try_commit(step.expects, step.writes).unwrap();
+    world.settle();
+    Ok(())
+}
+
+fn remove(world: &mut World) {
+    world.write(Write::ServiceRemove(S));
+    world.settle();
+}
+
+#[test]
+fn existing_volume_attracts_its_task() {
+    let mut world = World::scheduled(3);
+    world.report_volume(n(2), "data", VolumeScope::Local);
+    world.replicated(1, with_volume("data"));
+    world.settle();
+    assert_eq!(world.placement(S), [2]);
+}
+
+#[test]
+fn first_placement_waits_for_the_report_of_a_new_node() {
+    let mut world = World::scheduled(2);
+    world.add_node(3);
+    world.replicated(1, with_volume("data"));
+    world.wait(seconds(3));
+    world.report_volume(n(3), "data", VolumeScope::Local);
+    world.settle();
+    assert_eq!(world.placement(S), [3]);
+}
+
+#[test]
+fn ambiguous_volume_waits_for_a_pin_or_a_constraint() {
+    for uses_pin in [true, false] {
+        let mut world = World::scheduled(3);
+        (2..=3).for_each(|node| world.report_volume(n(node), "data", VolumeScope::Local));
+        world.replicated(1, with_volume("data"));
+        world.settle();
+        let error = world.live_in(1).status.error.clone();
+        assert!(error.contains("(h2, h3)") && error.contains("shoal volume pin data"), "{error}");
+        if uses_pin {
+            assert!(matches!(pin_to(&mut world, 1, false), Err(PinError::NoCopy { .. })));
+            pin_to(&mut world, 3, false).unwrap();
+        } else {
+            world.change_task(S, |task| *task = on_host("h3"));
+            world.settle();
+        }
+        assert_eq!(world.placement(S), [3]);
+    }
+}
+
+#[test]
+fn pin_outlives_its_service_and_beats_other_copies() {
+    let mut world = database();
+    world.report_volume(n(1), "data", VolumeScope::Local);
+    remove(&mut world);
+    world.create(OTHER, ONE, with_volume("data"));
+    world.settle();
+    assert_eq!(world.placement(OTHER), [3]);
+}
+
+#[test]
+fn deleted_volume_releases_the_pin_of_a_removed_service_only() {
+    let mut world = database();
+    world.write(Write::NodeVolumes { node: n(3), added: Vec::new(), removed: vec!["data".into()] });
+    assert!(world.state.volume_pin("data", "s900").is_some());
+    remove(&mut world);
+    assert_eq!(world.state.volume("data"), None);
+}
+
+#[test]
+fn pin_overrides_a_down_node() {
+    let mut world = database();
+    let task = world.live_in(1);
+    world.node_state(n(3), NodeState::Down);
+    world.settle();
+    let reason = hold_reason(&world.state, &task).unwrap();
+    assert!(reason.starts_with("volume data is on node h3, which is down"), "{reason}");
+    pin_to(&mut world, 1, true).unwrap();
+    world.node_state(n(3), NodeState::Ready);
+    world.settle();
+    assert_eq!(world.placement(S), [1]);
+    assert_eq!(world.stop_reason(task.id), "volume data was pinned to node h1");
+}
+
+#[test]
+fn pin_of_a_removed_node_is_not_taken_over_by_hostname() {
+    let mut world = database();
+    let mut host = Node::clone(world.state.node(n(3)).unwrap());
+    world.write(Write::NodeRemove(n(3)));
+    world.settle();
+    assert!(world.live_in(1).status.error.contains("h3, which was removed"));
+    assert!(matches!(unpin(&world.state, "data"), Err(PinError::InUse { .. })));
+    host.id = n(4);
+    world.write(Write::NodeCreate(Box::new(host)));
+    world.report_volume(n(4), "data", VolumeScope::Local);
+    world.settle();
+    assert_eq!(world.placement(S), []);
+    pin_to(&mut world, 4, false).unwrap();
+    assert_eq!(world.placement(S), [4]);
+}
+
+#[test]
+fn drain_keeps_a_pinned_task_and_defers_its_update() {
+    let mut world = database();
+    let task = world.live_in(1);
+    world.label(n(3), crate::failure_policy::DRAIN_DEADLINE_LABEL, "1s");
+    world.availability(n(3), Availability::Drain);
+    world.force_update();
+    world.settle();
+    assert_eq!(world.live_in(1).id, task.id);
+    assert!(hold_reason(&world.state, &task).unwrap().contains("is drained"));
+    world.availability(n(3), Availability::Active);
+    world.settle();
+    assert_eq!((world.placement(S), world.update_state()), (vec![3], Some(UpdateState::Completed)));
+}
+
+#[test]
+fn services_that_share_a_new_volume_run_together() {
+    for (mode, task, expected) in [
+        (ONE, with_volume("data"), vec![1]),
+        (ONE, on_host("h2"), vec![2]),
+        (ServiceMode::Replicated { replicas: 3 }, with_volume("data"), vec![1; 3]),
+        (ServiceMode::ReplicatedJob { completions: 1, concurrent: 1 }, on_host("h3"), vec![3]),
+    ] {
+        let mut world = World::scheduled(3);
+        world.replicated(1, with_volume("data"));
+        world.act();
+        world.create(OTHER, mode, task);
+        world.settle();
+        assert_eq!((world.placement(S), world.placement(OTHER)), (vec![expected[0]], expected));
+    }
+}
+
+#[test]
+fn pin_moves_all_services_that_share_the_volume() {
+    let mut world = database();
+    world.create(OTHER, ServiceMode::Replicated { replicas: 2 }, with_volume("data"));
+    world.settle();
+    pin_to(&mut world, 2, true).unwrap();
+    assert_eq!((world.placement(S), world.placement(OTHER)), (vec![2], vec![2, 2]));
+}
+
+#[test]
+fn writers_constrained_to_different_nodes_have_separate_volumes() {
+    let mut world = World::scheduled(3);
+    world.replicated(1, on_host("h2"));
+    world.settle();
+    world.create(OTHER, ONE, on_host("h3"));
+    world.settle();
+    assert_eq!((world.placement(S), world.placement(OTHER)), (vec![2], vec![3]));
+}
+
+#[test]
+fn constraint_against_the_volume_leaves_the_task_pending() {
+    let mut world = database();
+    world.create(OTHER, ONE, on_host("h1"));
+    world.settle();
+    let task = world.state.tasks_of_service(OTHER).next().unwrap();
+    assert!(task.status.error.contains("h3, which does not satisfy"), "{}", task.status.error);
+}
+
+#[test]
+fn copies_created_by_a_global_service_do_not_make_a_volume_ambiguous() {
+    let mut world = World::scheduled(3);
+    world.report_volume(n(2), "data", VolumeScope::Local);
+    world.create(OTHER, ServiceMode::Global, with_volume("data"));
+    world.settle();
+    world.replicated(1, with_volume("data"));
+    world.settle();
+    assert_eq!(world.placement(S), [2]);
+}
+
+#[test]
+fn external_shared_volume_fails_over_among_its_nodes() {
+    let mut world = World::scheduled(3);
+    (2..=3).for_each(|node| world.report_volume(n(node), "data", VolumeScope::Shared));
+    world.replicated(1, with_volume("data"));
+    world.settle();
+    world.node_state(n(2), NodeState::Down);
+    world.settle();
+    assert_eq!(world.placement(S), [3]);
+}
+
+#[test]
+fn node_that_rejects_the_first_task_is_not_pinned() {
+    let mut world = World::scheduled(2);
+    world.unmakeable.insert("a".into());
+    world.replicated(1, with_volume("data"));
+    world.wait(seconds(2));
+    world.availability(n(1), Availability::Pause);
+    world.unmakeable.clear();
+    world.settle();
+    assert_eq!(world.placement(S), [2]);
+}
+
+#[test]
+fn slot_volumes_survive_scaling_down_and_up() {
+    let mut world = World::scheduled(3);
+    world.replicated(4, with_volume("data{{.Task.Slot}}"));
+    world.settle();
+    let before = world.placement(S);
+    for replicas in [2, 0, 4] {
+        world.scale(S, replicas);
+        world.settle();
+        assert_eq!(world.placement(S), before[..replicas as usize]);
+    }
+}
+
+#[test]
+fn scaling_up_spreads_and_scaling_down_keeps_the_original_data() {
+    let mut world = database();
+    world.scale(S, 3);
+    world.settle();
+    assert_eq!(world.placement(S), [3, 1, 2]);
+    world.scale(S, 0);
+    world.settle();
+    world.scale(S, 3);
+    world.settle();
+    world.scale(S, 1);
+    world.settle();
+    assert_eq!(world.placement(S), [3]);
+}
+
+#[test]
+fn writer_prefers_its_previous_node_even_if_it_must_wait_for_resources() {
+    let mut world = World::scheduled(3);
+    let mut task = with_mount(MountKind::Bind, "/srv");
+    task.resources.reservations.memory_bytes = 5 << 30;
+    world.availability(n(1), Availability::Pause);
+    world.replicated(1, task);
+    world.settle();
+    world.availability(n(1), Availability::Active);
+    world.force_update();
+    world.settle();
+    world.report(world.live_in(1).id, TaskState::Failed);
+    world.settle();
+    assert_eq!(world.placement(S), [2]);
+}
+
+#[test]
+fn task_from_before_an_upgrade_stays_and_is_adopted() {
+    let mut world = database_in(World::upgraded(3));
+    world.force_update();
+    world.settle();
+    assert_eq!((world.placement(S), world.state.volume("data")), (vec![3], None));
+    world.finish_upgrade();
+    world.settle();
+    assert_eq!(world.state.volume_pin("data", "s900").unwrap().node, n(3));
+}
+
+#[test]
+fn snapshot_extras_restore_volumes_reasons_and_drains() {
+    let mut world = database();
+    world.force_update();
+    world.settle();
+    world.availability(n(1), Availability::Drain);
+    let restored = State::default().with_extras(world.state.extras());
+    let node = world.state.node(n(1)).unwrap();
+    assert!(restored.volumes().eq(world.state.volumes()) && restored.has_reported_volumes(n(1)));
+    assert!(restored.volumes_of_node(n(3)).eq(["data"]));
+    assert!(restored.stop_record(world.in_slot(1)[0].id).is_some());
+    assert_eq!(restored.drain_began(&Node { meta: Meta::default(), ..Node::clone(node) }), world.now);
+}
+
+fn disturb(world: &mut World, action: u8, node: NodeId) {
+    let exists = world.state.service(S).is_some();
+    match action {
+        0 => world.node_state(node, NodeState::Down),
+        1 => world.node_state(node, NodeState::Ready),
+        2 => world.availability(node, Availability::Drain),
+        3 => world.availability(node, Availability::Active),
+        4 => world.elect(),
+        5 => world.wait(seconds(90)),
+        6 if exists => world.force_update(),
+        7 if exists => world.scale(S, 0),
+        8 if exists => world.scale(S, 1),
+        9 if exists => world.set_order(UpdateOrder::StartFirst, 1),
+        10 if exists => world.write(Write::ServiceRemove(S)),
+        11 if !exists && world.tasks().is_empty() => world.replicated(1, with_volume("data")),
+        12 => {
+            let running = world.live().into_iter().filter(|task| task.runs_well());
+            running.for_each(|task| world.report(task.id, TaskState::Failed));
+        }
+        13 => world.report_volume(node, "data", VolumeScope::Local),
+        14 => drop(world.orchestrate() | world.schedule()),
+        _ => world.act(),
+    }
+}
+
+proptest! {
+    #[test]
+    fn task_is_never_placed_away_from_its_volume(
+        actions in proptest::collection::vec((0..18u8, 1..=3u128), 1..50),
+    ) {
+        let mut world = database();
+        for (action, node) in actions {
+            disturb(&mut world, action, n(node));
+            prop_assert!(world.tasks().iter().all(|task| task.node_id.is_none_or(|node| node == n(3))));
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Runs the real scheduler in a [`World`], and models the volumes of its nodes.
+
+use super::*;
+use crate::model::{Mount, MountKind, Note, UpdateOrder, VolumeCopy, VolumeScope};
+use crate::scheduler::Scheduler;
+use crate::storage::{Storage, creator};
+
+pub(super) const OTHER: ServiceId = ServiceId::from_u128(901);
+
+pub(super) fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+pub(super) fn with_mount(kind: MountKind, source: &str) -> TaskSpec {
+    let mut task = spec("a");
+    task.container.mounts.push(Mount::at_data(kind, source));
+    task
+}
+
+pub(super) fn with_volume(name: &str) -> TaskSpec {
+    with_mount(MountKind::Volume, name)
+}
+
+impl World {
+    /// A cluster that has just been upgraded, and does not record volumes or reasons yet.
+    pub(super) fn upgraded(nodes: u128) -> Self {
+        Self { uses_scheduler: true, ..Self::new(nodes) }
+    }
+
+    pub(super) fn scheduled(nodes: u128) -> Self {
+        let mut world = Self::upgraded(nodes);
+        world.finish_upgrade();
+        world
+    }
+
+    pub(super) fn finish_upgrade(&mut self) {
+        self.write(Write::Note(ObjectId::Cluster, Box::new(Note::of_cluster("upgraded"))));
+        for node in self.state.nodes().map(|node| node.id).collect::<Vec<_>>() {
+            self.write(Write::NodeVolumes { node, added: Vec::new(), removed: Vec::new() });
+        }
+    }
+
+    pub(super) fn run_scheduler(&mut self) -> bool {
+        let plan = Scheduler::new(&self.state).decide(&self.state, self.now);
+        self.wake_at = self.wake_at.into_iter().chain(plan.wake_at).min();
+        let any = !plan.is_empty();
+        for step in plan.steps {
+            self.try_commit(step.expects, step.writes).unwrap();
+        }
+        any
+    }
+
+    /// Creates the volumes of a task that has started.
+    pub(super) fn create_volumes(&mut self, node: NodeId, task: &Task) {
+        for mount in Storage::of(task, &BTreeMap::new()).volumes {
+            let exists = self.state.volumes_of_node(node).any(|name| name == mount.name);
+            if !exists && self.state.records_volumes() {
+                self.report_volume(node, &mount.name, VolumeScope::Local);
+            }
+        }
+    }
+
+    pub(super) fn report_volume(&mut self, node: NodeId, name: &str, scope: VolumeScope) {
+        let copy = VolumeCopy { scope, created_by: creator(&self.state, node, name) };
+        self.write(Write::NodeVolumes { node, added: vec![(name.into(), copy)], removed: Vec::new() });
+    }
+
+    pub(super) fn wait(&mut self, time: Duration) {
+        let end = self.now.plus(time);
+        self.settle_within(time);
+        self.now = end;
+        self.act();
+    }
+
+    pub(super) fn set_label(&mut self, key: &str, value: &str) {
+        self.change(S, |spec| drop(spec.labels.insert(key.into(), value.into())));
+    }
+
+    pub(super) fn set_order(&mut self, order: UpdateOrder, parallelism: u64) {
+        self.change(S, |spec| spec.update = Some(UpdateConfig { order, parallelism, ..Default::default() }));
+    }
+
+    pub(super) fn force_update(&mut self) {
+        self.change_task(S, |task| task.force_update += 1);
+    }
+
+    /// The node numbers of a service's tasks that run and shall run, by slot.
+    pub(super) fn placement(&self, service: ServiceId) -> Vec<u128> {
+        let tasks = self.state.tasks_of_service(service);
+        let mut running: Vec<_> = tasks.filter(|task| task.is_live() && task.runs_well()).collect();
+        running.sort_by_key(|task| task.slot);
+        running.iter().map(|task| task.node_id.unwrap().as_u128()).collect()
+    }
+
+    pub(super) fn live_ids(&self) -> BTreeSet<TaskId> {
+        self.live().iter().map(|task| task.id).collect()
+    }
+
+    pub(super) fn stop_reason(&self, task: TaskId) -> &str {
+        self.state.stop_record(task).map_or("", |record| &record.reason)
+    }
+}
+
+impl Mount {
+    /// A writable mount at `/data`.
+    pub(crate) fn at_data(kind: MountKind, source: &str) -> Self {
+        Self {
+            kind,
+            source: source.into(),
+            target: "/data".into(),
+            read_only: false,
+            propagation: None,
+            no_copy: false,
+            volume_labels: BTreeMap::new(),
+            volume_driver: None,
+            tmpfs_size_bytes: 0,
+            tmpfs_mode: 0,
+        }
+    }
+}
