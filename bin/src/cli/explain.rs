@@ -21,7 +21,27 @@ pub(super) async fn run(client: &Client, service: &str, all: bool, format: Forma
 fn explained(found: &Value, all: bool) -> String {
     let name = text(found, "/Name");
     let explained = found.get("Explained").map(items).unwrap_or_default();
-    explained.iter().map(|one| explanation(name, one, all)).collect::<Vec<_>>().join("\n")
+    let bound = Some(bound_tasks(items(&found["Bound"]), all)).filter(|text| !text.is_empty());
+    let sections = bound.into_iter().chain(explained.iter().map(|one| explanation(name, one, all)));
+    sections.collect::<Vec<_>>().join("\n")
+}
+
+/// A line for each task that cannot leave its node.
+fn bound_tasks(tasks: &[Value], all: bool) -> String {
+    let line = |task: &Value| {
+        let (name, node) = (text(task, "/Name"), text(task, "/Node"));
+        let volumes: Vec<&str> = items(&task["Volumes"]).iter().filter_map(Value::as_str).collect();
+        match text(task, "/HoldReason") {
+            "" => format!("{name} is pinned to {node} by volume {}\n", volumes.join(", ")),
+            reason => format!("{name} stays on {node}: {reason}\n"),
+        }
+    };
+    let listed = if all { tasks.len() } else { tasks.len().min(LISTED_MAX) };
+    let mut out: String = tasks[..listed].iter().map(line).collect();
+    if listed < tasks.len() {
+        out += &format!("{} more tasks: --all lists them\n", tasks.len() - listed);
+    }
+    out
 }
 
 fn explanation(service: &str, one: &Value, all: bool) -> String {
@@ -120,6 +140,14 @@ mod tests {
             lines[6],
             "-        h1     is drained; needs 2 CPUs, 1 free; low.4 would make room for it, as it matters more"
         );
+    }
+
+    #[test]
+    fn pinned_and_held_tasks_are_listed_with_their_volumes() {
+        let task = |name: &str, reason: &str| json!({"Name": name, "Node": "h1", "Volumes": ["data"], "HoldReason": reason});
+        let found = json!({"Name": "db", "Bound": [task("db.1", ""), task("db.2", "node h1 is down")]});
+        let expected = "db.1 is pinned to h1 by volume data\ndb.2 stays on h1: node h1 is down\n";
+        assert_eq!(explained(&found, false), expected);
     }
 
     #[test]

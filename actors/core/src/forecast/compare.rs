@@ -6,7 +6,8 @@ use std::sync::Arc;
 use super::effects::{Fate, ServiceForecast, TaskChange, Wave};
 use super::world::World;
 use crate::model::{Service, ServiceId, Slot, Task, TaskState, UpdateState};
-use crate::orchestrator::outdated;
+use crate::orchestrator::{hold_reason, outdated};
+use crate::storage::pinned_volumes;
 use crate::store::{ObjectId, State};
 
 fn fate<T>(before: Option<&T>, after: Option<&T>, is_same: impl FnOnce(&T, &T) -> bool) -> Fate {
@@ -65,11 +66,13 @@ fn service(before: &State, planned: &State, world: &World, id: ServiceId) -> Opt
     let name = name?;
     let history = world.histories.get(&id).cloned().unwrap_or_default();
     let wave = |(at, slots)| Wave { after: world.since_begin(at), slots };
+    let tasks = tasks(before, planned, after, id);
     let forecast = ServiceForecast {
         id,
         name,
         fate: service_fate(before, planned, id),
-        tasks: tasks(before, planned, after, id),
+        volumes: after.service(id).map(|service| volumes(after, service, &tasks)).unwrap_or_default(),
+        tasks,
         waves: history.waves.into_iter().map(wave).collect(),
         running: history.running,
         trouble: after.service(id).and_then(|after| trouble(before.service(id).map(Arc::as_ref), after)),
@@ -94,10 +97,21 @@ fn to_follow(after: &State, service: &Service) -> usize {
     if is_under_way { after.tasks_of_service(service.id).filter(is_old).count() } else { 0 }
 }
 
-/// The task that stands for each slot: one that runs rather than one that does not, then the newest.
+fn volumes(
+    after: &State,
+    service: &Service,
+    tasks: &BTreeMap<Slot, TaskChange>,
+) -> BTreeMap<Slot, Vec<String>> {
+    let changed = holders(after, service.id).into_iter().filter(|(slot, _)| tasks.contains_key(slot));
+    let volumes = changed.map(|(slot, task)| (slot, pinned_volumes(after, service, task)));
+    volumes.filter(|(_, names)| !names.is_empty()).collect()
+}
+
+/// The task that stands for each slot: one that runs, else one whose node is not down, then the newest.
 fn holders(state: &State, id: ServiceId) -> BTreeMap<Slot, &Arc<Task>> {
     let mut holders: BTreeMap<Slot, &Arc<Task>> = BTreeMap::new();
-    let order = |task: &Task| (task.status.state == TaskState::Running, task.meta.created_at, task.id);
+    let order =
+        |task: &Task| (state.is_running(task), !state.is_on_down_node(task), task.meta.created_at, task.id);
     for task in state.tasks_of_service(id).filter(|task| task.desired <= TaskState::Running) {
         let holder = holders.entry(task.slot).or_insert(task);
         if order(task) > order(holder) {
@@ -119,13 +133,26 @@ fn tasks(before: &State, planned: &State, after: &State, id: ServiceId) -> BTree
         }
     }
     // Canaries, and releases without traffic, come beside the old tasks.
-    let stays = |task: &Arc<Task>| after.task(task.id).is_some_and(|task| task.is_live());
+    let stays = |task: &Arc<Task>| {
+        after.task(task.id).is_some_and(|task| task.is_live() && !after.is_on_down_node(task))
+    };
     let change = |slot: Slot| {
         let (old, new) = (old.get(&slot).copied(), new.get(&slot).copied());
         let is_other = old.zip(new).is_some_and(|(old, new)| old.id != new.id);
-        Some((slot, change(old.filter(|old| !(is_other && stays(old))), new)?))
+        let change = change(old.filter(|old| !(is_other && stays(old))), new);
+        Some((slot, change.or_else(|| held(before, after, old?, new?))?))
     };
     slots.into_iter().filter_map(change).collect()
+}
+
+/// A task that the change leaves on a drained or lost node, or fails to update there.
+fn held(before: &State, after: &State, old: &Task, new: &Task) -> Option<TaskChange> {
+    let why = hold_reason(after, new)?;
+    let is_outdated =
+        |state: &State, task| state.service(new.service_id).is_some_and(|it| outdated(state, it, task));
+    let is_new = hold_reason(before, old).as_ref() != Some(&why)
+        || is_outdated(after, new) && !is_outdated(before, old);
+    is_new.then_some(TaskChange::Stay { on: new.node_id?, why })
 }
 
 fn change(old: Option<&Arc<Task>>, new: Option<&Arc<Task>>) -> Option<TaskChange> {

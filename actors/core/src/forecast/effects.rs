@@ -41,6 +41,11 @@ pub enum TaskChange {
         from: Option<NodeId>,
         why: String,
     },
+    /// It stays on a node that is drained or down.
+    Stay {
+        on: NodeId,
+        why: String,
+    },
 }
 
 /// Tasks that are made together.
@@ -66,8 +71,10 @@ pub struct ServiceForecast {
     pub id: ServiceId,
     pub name: String,
     pub fate: Fate,
-    /// Slots whose task changes.
+    /// Slots whose task changes, or stays although its node is drained or down.
     pub tasks: BTreeMap<Slot, TaskChange>,
+    /// The volumes that pin the tasks of those slots to their nodes.
+    pub volumes: BTreeMap<Slot, Vec<String>>,
     pub waves: Vec<Wave>,
     pub running: RunningCounts,
     /// How its update ends, if that is not as it shall.

@@ -6,8 +6,8 @@ use crate::store::State;
 use super::effects::RunningCounts;
 
 /// Whether a task does its work, and is to go on.
-pub(super) fn serves(task: &Task) -> bool {
-    task.desired <= TaskState::Running && task.status.state == TaskState::Running
+pub(super) fn serves(state: &State, task: &Task) -> bool {
+    task.desired <= TaskState::Running && state.is_running(task)
 }
 
 #[derive(Debug, Clone, Default)]
@@ -19,7 +19,7 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn new(before: &State, service: ServiceId) -> Self {
-        let count = before.tasks_of_service(service).filter(|task| serves(task)).count();
+        let count = before.tasks_of_service(service).filter(|task| serves(before, task)).count();
         let count = u32::try_from(count).unwrap_or(u32::MAX);
         Self { running: RunningCounts { before: count, least: count, after: count }, waves: Vec::new() }
     }

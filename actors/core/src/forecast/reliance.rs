@@ -28,7 +28,9 @@ impl Forecast {
             objects.insert(ObjectId::Service(service.id));
             for change in service.tasks.values() {
                 let (one, other) = match change {
-                    TaskChange::Start { on } | TaskChange::Replace { on } => (Some(*on), None),
+                    TaskChange::Start { on } | TaskChange::Replace { on } | TaskChange::Stay { on, .. } => {
+                        (Some(*on), None)
+                    }
                     TaskChange::Stop { on } | TaskChange::Wait { from: on, .. } => (*on, None),
                     TaskChange::Move { from, to } => (Some(*from), Some(*to)),
                 };

@@ -10,8 +10,8 @@ use rand_chacha::ChaCha8Rng;
 
 use super::*;
 use crate::model::{
-    Availability, Node, NodeDescription, PortConfig, Resources, Service, ServiceMode, ServiceSpec, Slot,
-    Task, TaskSpec, TaskState, TaskStatus, UpdateConfig, UpdateOrder,
+    Availability, Mount, MountKind, Node, NodeDescription, PortConfig, Resources, Service, ServiceMode,
+    ServiceSpec, Slot, Task, TaskSpec, TaskState, TaskStatus, UpdateConfig, UpdateOrder,
 };
 use crate::orchestrator::Orchestrator;
 use crate::scheduler::Scheduler;
@@ -180,7 +180,9 @@ fn foretold(before: &State, forecast: &Forecast) -> Placement {
                     live.remove(&(service.id, *slot));
                     continue;
                 }
-                TaskChange::Start { on } | TaskChange::Replace { on } => Some(*on),
+                TaskChange::Start { on } | TaskChange::Replace { on } | TaskChange::Stay { on, .. } => {
+                    Some(*on)
+                }
                 TaskChange::Move { to, .. } => Some(*to),
                 TaskChange::Wait { .. } => None,
             };
@@ -444,4 +446,52 @@ fn a_canary_comes_beside_the_old_tasks_and_waits_for_somebody() {
     let tasks: Vec<_> = told.services[0].tasks.values().collect();
     assert!(matches!(tasks[..], [TaskChange::Start { .. }]), "{tasks:?}");
     assert!(told.services[0].trouble.as_ref().is_some_and(|state| state.awaits_promotion()));
+}
+
+#[test]
+fn pinned_task_stays_on_a_lost_or_drained_node() {
+    let mut db = service(1, 1);
+    let mount = Mount {
+        kind: MountKind::Volume,
+        source: "data".into(),
+        target: "/d".into(),
+        read_only: false,
+        propagation: None,
+        no_copy: false,
+        volume_labels: BTreeMap::new(),
+        volume_driver: None,
+        tmpfs_size_bytes: 0,
+        tmpfs_mode: 0,
+    };
+    Arc::make_mut(&mut db.spec.task).container.mounts.push(mount);
+    let mut cluster = Cluster::new(2, vec![db]);
+    let home = cluster.state.tasks().find_map(|task| task.node_id).unwrap();
+    let slot = Slot::Replica(1);
+    let stays = |forecast: Forecast, problem: &str| {
+        let db = &forecast.services[0];
+        let TaskChange::Stay { on, why } = &db.tasks[&slot] else { panic!("{db:?}") };
+        assert!(*on == home && why.contains(problem) && db.volumes[&slot] == ["data"], "{db:?}");
+        (db.running.before, db.running.after)
+    };
+    assert_eq!(stays(cluster.foretell(vec![loss_of(home, cluster.now)]).unwrap(), "is down"), (1, 0));
+    let update = cluster.foretell(vec![cluster.change(1, image("db:2"))]).unwrap().services.remove(0);
+    assert_eq!(update.tasks[&slot], TaskChange::Replace { on: home });
+    assert_eq!(update.volumes[&slot], ["data"]);
+
+    let drain = cluster.availability(home.as_u128(), Availability::Drain);
+    assert_eq!(stays(cluster.foretell(vec![drain.clone()]).unwrap(), "is drained"), (1, 1));
+    cluster.write(vec![drain]);
+    assert!(cluster.foretell(Vec::new()).unwrap().is_empty());
+    stays(cluster.foretell(vec![cluster.change(1, image("db:2"))]).unwrap(), "is drained");
+}
+
+#[test]
+fn lost_task_without_a_free_node_is_shown_as_waiting() {
+    let mut web = service(1, 2);
+    Arc::make_mut(&mut web.spec.task).placement.max_replicas = 1;
+    let cluster = Cluster::new(2, vec![web]);
+    let web = cluster.foretell(vec![loss_of(n(1), cluster.now)]).unwrap().services.remove(0);
+    let changes: Vec<&TaskChange> = web.tasks.values().collect();
+    assert!(matches!(changes[..], [TaskChange::Wait { from, .. }] if *from == Some(n(1))), "{web:?}");
+    assert_eq!((web.running.before, web.running.after), (2, 1));
 }

@@ -180,6 +180,8 @@ impl World {
             match event.object {
                 ObjectId::Task(id) => tasks.push(id),
                 ObjectId::Service(id) => drop(self.dirty.insert(id)),
+                // Its tasks may be held there, or stop counting as running, without any change.
+                ObjectId::Node(id) => tasks.extend(before.tasks_of_node(id).map(|task| task.id)),
                 _ => {}
             }
         }
@@ -191,7 +193,10 @@ impl World {
             let (was, is) = (before.task(id), self.state.task(id));
             let Some(task) = is.or(was) else { continue };
             let (ended, begun) = counts.entry(task.service_id).or_default();
-            match (was.is_some_and(|task| serves(task)), is.is_some_and(|task| serves(task))) {
+            match (
+                was.is_some_and(|task| serves(before, task)),
+                is.is_some_and(|task| serves(&self.state, task)),
+            ) {
                 (true, false) => *ended += 1,
                 (false, true) => *begun += 1,
                 _ => {}

@@ -24,6 +24,7 @@ fn sign(does: &str) -> (char, u8) {
         "remove" | "stop" => ('-', 31),
         "move" => ('>', 36),
         "wait" => ('!', 35),
+        "stay" => ('=', 35),
         "keep" => (' ', 0),
         _ => ('~', 33),
     }
@@ -112,11 +113,12 @@ fn said(value: &str) -> &str {
 fn show_tasks(page: &mut Page, service: &Value, all: bool) {
     let tasks = service.get("Tasks").map(items).unwrap_or_default();
     let way = |task: &Value| match (text(task, "/Does"), text(task, "/From"), text(task, "/To")) {
-        ("move", from, to) => format!("{from} -> {to}"),
+        ("move", from, to) => format!("{from} -> {to}{}", volumes(task)),
+        ("stay", on, _) => format!("stays on {on}: {}", text(task, "/Why")),
         ("wait", "", _) => format!("waits: {}", text(task, "/Why")),
         ("wait", from, _) => format!("{from} -> waits: {}", text(task, "/Why")),
         ("stop", from, _) => from.to_owned(),
-        (_, _, to) => to.to_owned(),
+        (_, _, to) => format!("{to}{}", volumes(task)),
     };
     if all || tasks.len() <= TASKS_MAX {
         let name_of = |task: &Value| {
@@ -132,7 +134,7 @@ fn show_tasks(page: &mut Page, service: &Value, all: bool) {
     } else {
         let mut ways: BTreeMap<(&str, String), usize> = BTreeMap::new();
         for task in tasks {
-            let way = if text(task, "/Does") == "wait" { way(task) } else { String::new() };
+            let way = if matches!(text(task, "/Does"), "wait" | "stay") { way(task) } else { String::new() };
             *ways.entry((text(task, "/Does"), way)).or_default() += 1;
         }
         for ((does, way), count) in ways {
@@ -141,6 +143,7 @@ fn show_tasks(page: &mut Page, service: &Value, all: bool) {
                 "stop" => "stop".to_owned(),
                 "replace" => "are replaced where they are".to_owned(),
                 "move" => "move".to_owned(),
+                "stay" => way.replacen("stays", "stay", 1),
                 _ => way,
             };
             page.line(1, does, &format!("{count} tasks {what}"));
@@ -153,6 +156,12 @@ fn show_tasks(page: &mut Page, service: &Value, all: bool) {
     if !text(service, "/Trouble").is_empty() {
         page.line(1, "wait", text(service, "/Trouble"));
     }
+}
+
+/// The volumes that pin a task to its node.
+fn volumes(task: &Value) -> String {
+    let names: Vec<&str> = items(&task["Volumes"]).iter().filter_map(Value::as_str).collect();
+    if names.is_empty() { String::new() } else { format!(" (volume {})", names.join(", ")) }
 }
 
 /// What else is worth knowing of the way there.
@@ -176,8 +185,14 @@ fn notes(service: &Value) -> Vec<String> {
 
 fn sum(forecast: &Value, objects: usize) -> String {
     let count = |name: &str| number(forecast, &format!("/Tasks/{name}")).unwrap_or_default();
-    let words =
-        [("start", "start"), ("stop", "stop"), ("replace", "replaced"), ("move", "move"), ("wait", "wait")];
+    let words = [
+        ("start", "start"),
+        ("stop", "stop"),
+        ("replace", "replaced"),
+        ("move", "move"),
+        ("wait", "wait"),
+        ("stay", "stay"),
+    ];
     let told: Vec<String> = words
         .iter()
         .filter(|(name, _)| count(name) > 0)
@@ -258,6 +273,17 @@ Plan: 2 objects change; tasks: 1 replaced, 1 move, 1 wait; takes 10 s at least b
         assert_eq!(render(&json!({"Changes": false}), false, false), "Nothing would change.\n");
         let scaled = json!({"Changes": false, "Loads": [{"Service": "web", "Would": "3 -> 4", "To": 4}]});
         assert_eq!(render(&scaled, false, false), "By its load web: 3 -> 4\n");
+    }
+
+    #[test]
+    fn plan_shows_volumes_and_tasks_that_stay() {
+        let mut replaced = task("web.1", "replace", "h1", "h1", "");
+        replaced["Volumes"] = json!(["data"]);
+        let mut forecast = forecast(&[replaced, task("web.2", "stay", "h2", "h2", "node h2 is drained")]);
+        forecast["Tasks"]["stay"] = json!(1);
+        let text = render(&forecast, false, false);
+        let tasks = "    ~ web.1  h1 (volume data)\n    = web.2  stays on h2: node h2 is drained\n";
+        assert!(text.contains(tasks) && text.contains("tasks: 1 replaced, 1 stay;"), "{text}");
     }
 
     #[test]

@@ -190,8 +190,16 @@ fn task_json(
         TaskChange::Replace { on } => ("replace", Some(*on), Some(*on), ""),
         TaskChange::Move { from, to } => ("move", Some(*from), Some(*to), ""),
         TaskChange::Wait { from, why } => ("wait", *from, None, why.as_str()),
+        TaskChange::Stay { on, why } => ("stay", Some(*on), Some(*on), why.as_str()),
     };
-    json!({ "Name": slot.of(&service.name), "Does": does, "From": place(from), "To": place(to), "Why": why })
+    json!({
+        "Name": slot.of(&service.name),
+        "Does": does,
+        "From": place(from),
+        "To": place(to),
+        "Why": why,
+        "Volumes": service.volumes.get(&slot).cloned().unwrap_or_default(),
+    })
 }
 
 fn service_json(service: &ServiceForecast, name: &dyn Fn(NodeId) -> String) -> Value {
@@ -222,7 +230,7 @@ pub(in crate::http) fn forecast_json(before: &State, forecast: &Forecast) -> Val
         objects.map(|(object, fate)| object_json(*object, *fate, before, after)).collect();
     let services: Vec<Value> = forecast.services.iter().map(|service| service_json(service, &name)).collect();
     let mut counts: BTreeMap<&str, usize> =
-        ["start", "stop", "replace", "move", "wait"].into_iter().map(|does| (does, 0)).collect();
+        ["start", "stop", "replace", "move", "wait", "stay"].into_iter().map(|does| (does, 0)).collect();
     for task in services.iter().filter_map(|service| service["Tasks"].as_array()).flatten() {
         if let Some(count) = task["Does"].as_str().and_then(|does| counts.get_mut(does)) {
             *count += 1;

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use shoal_core::model::TaskId;
+use shoal_core::model::{Service, TaskId};
+use shoal_core::orchestrator::hold_reason;
 use shoal_core::scheduler::{Explanation, Filter, NodeVerdict, Scheduler, Score};
+use shoal_core::storage::pinned_volumes;
 use shoal_core::store::State;
 
 use super::super::body::{self, Answer};
@@ -32,9 +34,30 @@ pub(in crate::http) async fn service(context: &Context, query: &Query) -> Result
     let found = json!({
         "ID": service.id.to_string(),
         "Name": service.spec.name,
+        "Bound": bound_tasks(state, &service),
         "Explained": explained.iter().map(|one| explanation(state, one)).collect::<Vec<_>>(),
     });
     Ok(snapshot.mark(body::json(StatusCode::OK, &found)))
+}
+
+/// The placed tasks that are pinned by a volume, or stay on a node that is down or drained.
+fn bound_tasks(state: &State, service: &Service) -> Vec<Value> {
+    let mut tasks: Vec<_> = state.tasks_of_service(service.id).filter(|task| task.is_live()).collect();
+    tasks.sort_by_key(|task| task.slot);
+    let bound = tasks.into_iter().filter_map(|task| {
+        let node = state.node(task.node_id?)?;
+        let (volumes, hold) = (pinned_volumes(state, service, task), hold_reason(state, task));
+        (!volumes.is_empty() || hold.is_some()).then(|| {
+            json!({
+                "ID": task.id.to_string(),
+                "Name": task.slot_name(),
+                "Node": node.name(),
+                "Volumes": volumes,
+                "HoldReason": hold.unwrap_or_default(),
+            })
+        })
+    });
+    bound.collect()
 }
 
 fn explanation(state: &State, explained: &Explanation) -> Value {
