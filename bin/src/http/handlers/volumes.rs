@@ -4,7 +4,6 @@
 use hyper::StatusCode;
 use serde_json::{Value, json};
 use shoal_core::model::{Availability, Node, NodeId, NodeState, VolumeScope};
-use shoal_core::release::Feature;
 use shoal_core::storage::{self, PinError, PinRequest, VolumeStatus, VolumeSummary};
 use shoal_core::store::{State, Write};
 
@@ -62,11 +61,10 @@ async fn try_pin(context: &Context, volume: &str, request: &types::PinRequest) -
     let node = node.ok_or_else(|| HttpError::field("Node", "missing: expected a node ID or name"))?;
     let state = context.read().await?.state;
     if !state.records_volumes() {
-        return Err(HttpError::conflict(format!(
+        return Err(HttpError::conflict(
             "this cluster does not record volume locations yet: upgrade all nodes, then run \
-             `shoal swarm update --release {}`",
-            Feature::Volumes.since()
-        )));
+             `shoal swarm update --release 0.2`",
+        ));
     }
     let node = nodes::resolve(context, &state, node)?;
     // A pin outlives its service, so an unknown name is passed on as it is.
