@@ -12,6 +12,7 @@ mod relay;
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
 use std::sync::Arc;
@@ -55,6 +56,13 @@ fn main() -> Result<()> {
         _ => bail!(
             "traffic serve PORT | hold PORT | relay PORT ADDR | ask URL | echo PORT | sink PORT | shout ADDR N | mingle PORT ADDR… | stream ADDR SECONDS|eof | lookup NAME | load http://HOST:PORT/PATH [clients=N] [requests=N|seconds=N|until=eof] [keep] [pause=MS] [each]"
         ),
+    }
+}
+
+/// Exits if the reader has gone, as it does when a scenario no longer needs the result.
+fn print_line(line: impl Display) {
+    if writeln!(io::stdout(), "{line}").is_err() {
+        std::process::exit(1);
     }
 }
 
@@ -180,14 +188,14 @@ fn big(stream: &mut &TcpStream, count: usize) -> Result<()> {
 
 /// Ask once; an error if there is no answer.
 fn ask(url: &str) -> Result<()> {
-    println!("{}", Load::read(url, &["requests=1"])?.one(&mut None)?);
+    print_line(Load::read(url, &["requests=1"])?.one(&mut None)?);
     Ok(())
 }
 
 /// Print the addresses of a name, one a line; none if nobody knows it.
 fn lookup(name: &str) -> Result<()> {
     let found = (name, 80).to_socket_addrs().into_iter().flatten().map(|addr| addr.ip());
-    found.collect::<std::collections::BTreeSet<_>>().iter().for_each(|ip| println!("{ip}"));
+    found.collect::<std::collections::BTreeSet<_>>().iter().for_each(print_line);
     Ok(())
 }
 
@@ -211,7 +219,7 @@ fn sink(port: u16) -> Result<()> {
     loop {
         let from = socket.recv_from(&mut [0; 65_535])?.1.ip().to_canonical();
         if last.replace(from) != Some(from) {
-            println!("{from}");
+            print_line(from);
         }
     }
 }
@@ -256,7 +264,7 @@ fn shout(addr: &str, count: usize) -> Result<()> {
     }
     let lost = count - answered;
     let figures = serde_json::json!({"answered": answered, "lost": lost, "refused": refused, "servers": servers, "seen": seen});
-    println!("{figures}");
+    print_line(figures);
     Ok(())
 }
 
@@ -276,7 +284,7 @@ fn mingle(port: u16, addrs: &[&str]) -> Result<()> {
             all.insert((*addr).to_owned(), client.into());
         }
     }
-    println!("{}", serde_json::Value::from(all));
+    print_line(serde_json::Value::from(all));
     Ok(())
 }
 
@@ -309,7 +317,7 @@ fn stream(addr: &str, goes_on: impl Fn() -> bool) -> Result<()> {
     }
     let longest = longest.max(last_reply.elapsed()).as_millis();
     let figures = serde_json::json!({"answered": answered, "lost": lost, "last": last, "servers": servers, "seen": seen, "longest_ms": longest});
-    println!("{figures}");
+    print_line(figures);
     Ok(())
 }
 
@@ -333,7 +341,7 @@ fn proxied(reader: &mut BufReader<&TcpStream>) -> Result<Option<SocketAddr>> {
 
 /// Becomes true once the input has ended. Says that this client has begun, for whoever waits for that.
 fn input_ended() -> Result<Arc<AtomicBool>> {
-    println!("begun");
+    print_line("begun");
     let ended = Arc::new(AtomicBool::new(false));
     let told = ended.clone();
     std::thread::Builder::new().spawn(move || {
@@ -433,7 +441,7 @@ impl Load {
             "seconds": seconds,
             "per_second": tally.answered as f64 / seconds,
         });
-        println!("{json}");
+        print_line(json);
         Ok(())
     }
 
