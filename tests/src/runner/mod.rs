@@ -6,7 +6,6 @@ use parking_lot::{Mutex, MutexGuard};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -30,16 +29,29 @@ pub struct Scenario {
     pub name: &'static str,
     /// Whether the peer can do it, too (the rest asks for what only Shoal has).
     pub both: bool,
-    /// Whether no other may run beside it: it takes the machine's processors, or relies on a node that returns before it is missed.
-    pub alone: bool,
+    pub load: Load,
     pub run: Run,
 }
 
+/// Decides which other scenarios may run at the same time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Load {
+    Normal,
+    /// Mostly waits, on a small cluster. May run on an additional lab.
+    Light,
+    /// Needs all CPUs, or measures time.
+    Exclusive,
+}
+
 impl Scenario {
-    /// The same, with no other beside it.
     #[must_use]
     pub const fn alone(self) -> Self {
-        Self { alone: true, ..self }
+        Self { load: Load::Exclusive, ..self }
+    }
+
+    #[must_use]
+    pub const fn light(self) -> Self {
+        Self { load: Load::Light, ..self }
     }
 }
 
@@ -72,42 +84,35 @@ pub fn main(scenarios: &[Scenario], hosts: usize) -> ExitCode {
     results.tell(scenarios.len() - wanted.len(), begun.elapsed())
 }
 
-/// Run scenarios on as many labs as are asked for, each lab taking the next one when it has done with its last; then those that
-/// want the machine for themselves.
+/// Runs normal scenarios on the requested number of labs, and light ones on one more lab and on any
+/// that has become free. Exclusive scenarios run last.
 fn run(scenarios: &[&Scenario], hosts: usize, options: &Options, results: &Results) -> Result<()> {
     let machine = Machine::take()?;
-    let (alone, together): (Vec<&Scenario>, Vec<&Scenario>) =
-        scenarios.iter().partition(|scenario| scenario.alone);
     let peer = if options.swarm { Peer::Swarm } else { Peer::Shoal };
-    for (scenarios, labs) in [(together, options.labs), (alone, 1)] {
-        side_by_side(
-            &scenarios,
-            labs,
-            |number| Bench { machine: &machine, number, hosts, peer, lab: None },
-            results,
-        );
-    }
+    let queue = Mutex::new(scenarios.to_vec());
+    let work = |number: usize, loads: &[Load]| {
+        let mut bench = Bench { machine: &machine, number, hosts, peer, lab: None };
+        while let Some(scenario) = take_next(&queue, loads) {
+            bench.one(scenario, results);
+        }
+    };
+    thread::scope(|scope| {
+        for number in 1..=options.labs {
+            scope.spawn(move || work(number, &[Load::Normal, Load::Light]));
+        }
+        if options.labs > 1 {
+            scope.spawn(|| work(options.labs + 1, &[Load::Light]));
+        }
+    });
+    work(1, &[Load::Exclusive]);
     Ok(())
 }
 
-fn side_by_side<'run>(
-    scenarios: &[&Scenario],
-    labs: usize,
-    bench: impl Fn(usize) -> Bench<'run> + Sync,
-    results: &Results,
-) {
-    let next = AtomicUsize::new(0);
-    thread::scope(|scope| {
-        for number in 1..=labs.min(scenarios.len()) {
-            let (bench, next) = (&bench, &next);
-            scope.spawn(move || {
-                let mut bench = bench(number);
-                while let Some(scenario) = scenarios.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    bench.one(scenario, results);
-                }
-            });
-        }
-    });
+/// Removes the first scenario with the first of these loads that has any left.
+fn take_next<'a>(queue: &Mutex<Vec<&'a Scenario>>, loads: &[Load]) -> Option<&'a Scenario> {
+    let mut queue = queue.lock();
+    let index = loads.iter().find_map(|load| queue.iter().position(|scenario| scenario.load == *load))?;
+    Some(queue.remove(index))
 }
 
 /// How the scenarios ended so far.

@@ -16,7 +16,7 @@ pub(super) struct Options {
     pub(super) list: bool,
     /// Run them on the peer.
     pub(super) swarm: bool,
-    /// How many labs are up side by side, at least one.
+    /// The number of labs for normal scenarios. With more than one, light scenarios get another.
     pub(super) labs: usize,
 }
 

@@ -16,10 +16,10 @@ use super::{START_MAX, both, ensure_contains, mesh, metrics, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("voting_app_is_updated_without_a_lost_vote", votes),
-    both("docker_of_every_age_runs_a_stack", ages),
-    both("python_package_runs_services", python),
-    ours("compose_runs_containers_beside_services", compose),
-    both("prometheus_discovers_the_cluster", discovery),
+    both("docker_of_every_age_runs_a_stack", ages).light(),
+    both("python_package_runs_services", python).light(),
+    ours("compose_runs_containers_beside_services", compose).light(),
+    both("prometheus_discovers_the_cluster", discovery).light(),
 ];
 
 /// Each command takes as long as starting a few containers does.

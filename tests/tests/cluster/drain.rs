@@ -16,10 +16,10 @@ use super::streams::{connect, echoes};
 use super::{START_MAX, STOP_MAX, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("upgraded_connection_goes_on_to_its_deadline", upgraded),
-    ours("removed_service_answers_what_is_under_way", removed),
+    ours("upgraded_connection_goes_on_to_its_deadline", upgraded).light(),
+    ours("removed_service_answers_what_is_under_way", removed).light(),
     ours("removed_service_answers_what_is_under_way_by_name", removed_by_name),
-    ours("short_drain_breaks_off_in_time", broken_off),
+    ours("short_drain_breaks_off_in_time", broken_off).light(),
 ];
 
 const POLL: Duration = Duration::from_millis(100);

@@ -52,7 +52,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use shoal_tests::runner::{self, Scenario};
+use shoal_tests::runner::{self, Load, Scenario};
 
 /// How many hosts the lab has.
 const HOSTS: usize = 5;
@@ -116,12 +116,12 @@ fn main() -> ExitCode {
 
 /// For Shoal alone.
 const fn ours(name: &'static str, run: runner::Run) -> Scenario {
-    Scenario { name, both: false, alone: false, run }
+    Scenario { name, both: false, load: Load::Normal, run }
 }
 
 /// For the peer, too.
 const fn both(name: &'static str, run: runner::Run) -> Scenario {
-    Scenario { name, both: true, alone: false, run }
+    Scenario { name, both: true, load: Load::Normal, run }
 }
 
 /// Fails with the whole text. Upper and lower case are the same.

@@ -15,10 +15,10 @@ use shoal_tests::{sh, wait};
 use super::{START_MAX, STOP_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("release_that_fails_rolls_back_by_itself", rolls_back),
-    both("release_that_fails_pauses_and_goes_on_when_mended", pauses),
-    ours("release_rests_as_long_as_it_is_told", rests),
-    ours("change_that_tasks_do_not_see_restarts_none", restarts_none),
+    ours("release_that_fails_rolls_back_by_itself", rolls_back).light(),
+    both("release_that_fails_pauses_and_goes_on_when_mended", pauses).light(),
+    ours("release_rests_as_long_as_it_is_told", rests).light(),
+    ours("change_that_tasks_do_not_see_restarts_none", restarts_none).light(),
 ];
 
 const POLL: Duration = Duration::from_millis(100);

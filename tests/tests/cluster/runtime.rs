@@ -13,9 +13,9 @@ use shoal_tests::{http, wait};
 use super::{START_MAX, STOP_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    both("container_is_made_as_the_service_asks", as_asked),
-    both("task_that_cannot_be_made_is_rejected_with_the_engines_words", rejected),
-    ours("engine_is_reached_through_the_nodes_socket", passed_through),
+    both("container_is_made_as_the_service_asks", as_asked).light(),
+    both("task_that_cannot_be_made_is_rejected_with_the_engines_words", rejected).light(),
+    ours("engine_is_reached_through_the_nodes_socket", passed_through).light(),
 ];
 
 fn as_asked(lab: &mut Lab, peer: Peer) -> Result<()> {

@@ -17,10 +17,10 @@ use super::{START_MAX, ensure_contains, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("load_has_its_tasks_soon_and_a_person_counts_more", scale_by_load),
     ours("four_times_the_load_over_kept_connections_is_shared_by_new_tasks", share_kept),
-    ours("a_task_that_leaks_is_replaced_before_it_dies", replace_leak),
-    ours("the_first_client_wakes_a_service_that_sleeps", wake_from_zero),
-    ours("a_release_with_many_more_errors_is_rolled_back", roll_back_errors),
-    ours("a_node_with_a_full_disk_takes_no_tasks_until_there_is_room", spare_full_disk),
+    ours("a_task_that_leaks_is_replaced_before_it_dies", replace_leak).light(),
+    ours("the_first_client_wakes_a_service_that_sleeps", wake_from_zero).light(),
+    ours("a_release_with_many_more_errors_is_rolled_back", roll_back_errors).light(),
+    ours("a_node_with_a_full_disk_takes_no_tasks_until_there_is_room", spare_full_disk).light(),
     ours("the_past_outlives_the_loss_of_a_node", remember),
 ];
 

@@ -16,8 +16,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     both("service_lives_through_docker", through_docker),
     ours("service_lives_through_shoal", through_shoal),
     both("scaling_up_and_down_never_overshoots", scaling),
-    both("failing_task_is_restarted_and_its_history_kept", restarted),
-    both("task_that_may_not_restart_stays_ended", not_restarted),
+    both("failing_task_is_restarted_and_its_history_kept", restarted).light(),
+    both("task_that_may_not_restart_stays_ended", not_restarted).light(),
     ours("sixty_tasks_start_on_three_hosts", sixty),
 ];
 

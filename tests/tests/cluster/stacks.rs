@@ -16,12 +16,12 @@ use super::{START_MAX, STOP_MAX, both, ensure_contains, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     both("stack_file_is_deployed_again_and_removed_at_once", through_docker),
     ours("changed_secret_is_rolled_out_and_back", versions),
-    ours("services_of_a_stack_begin_in_the_order_of_their_needs", needs),
+    ours("services_of_a_stack_begin_in_the_order_of_their_needs", needs).light(),
     ours("image_of_one_node_reaches_those_that_need_it", images),
-    ours("mounted_engine_socket_is_the_clusters", sockets),
+    ours("mounted_engine_socket_is_the_clusters", sockets).light(),
     ours("tasks_find_each_other_as_they_used_to", peers),
-    ours("stack_is_replaced_while_its_former_tasks_still_stop", stubborn),
-    ours("stacks_show_their_progress_on_a_terminal", terminal),
+    ours("stack_is_replaced_while_its_former_tasks_still_stop", stubborn).light(),
+    ours("stacks_show_their_progress_on_a_terminal", terminal).light(),
 ];
 
 const STACK: &str = r#"

@@ -17,7 +17,7 @@ use super::{START_MAX, STOP_MAX, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("ends_and_resets_pass_the_proxy_as_they_are", ends_and_resets),
     ours("slow_readers_hold_up_nobody_and_lose_nothing", slow_readers),
-    ours("idle_connections_are_there_when_they_speak_again", idle),
+    ours("idle_connections_are_there_when_they_speak_again", idle).light(),
 ];
 
 const POLL: Duration = Duration::from_millis(100);
@@ -229,14 +229,14 @@ fn idle(lab: &mut Lab, peer: Peer) -> Result<()> {
         let streams = (0..COUNT)
             .map(|number| raw(&cluster, host, &format!("{way}-{number} echo")))
             .collect::<Result<Vec<_>>>()?;
-        for _ in 0..2 {
+        // The pause is longer than nodes go without a heartbeat between them.
+        for pause in [0, 8] {
+            std::thread::sleep(Duration::from_secs(pause));
             for (number, stream) in streams.iter().enumerate() {
                 echoes(stream, &number.to_string()).with_context(|| format!("{way}, number {number}"))?;
             }
             let open = open(&cluster, host)?;
             ensure!(open >= COUNT as u64, "{way}: {open} of {COUNT} are open");
-            // Longer than nodes go without a heartbeat between them.
-            std::thread::sleep(Duration::from_secs(8));
         }
         drop(streams);
         await_none_open(&cluster)?;

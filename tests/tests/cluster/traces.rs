@@ -13,8 +13,8 @@ use super::{START_MAX, STOP_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("bridges_of_dying_tasks_go_with_their_network", dying),
-    ours("range_that_a_lost_host_still_has_is_left_to_it", resting),
-    ours("what_is_in_a_networks_way_is_told_of_its_tasks", in_the_way),
+    ours("range_that_a_lost_host_still_has_is_left_to_it", resting).light(),
+    ours("what_is_in_a_networks_way_is_told_of_its_tasks", in_the_way).light(),
     ours("hosts_are_as_before_once_their_nodes_left", left),
     ours("ports_that_are_gone_leave_no_rule_on_a_host", ports),
 ];
