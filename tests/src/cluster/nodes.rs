@@ -111,6 +111,16 @@ impl Cluster<'_> {
         Ok(took)
     }
 
+    /// Sets a node's availability to `active`, `pause` or `drain`.
+    pub fn set_availability(&self, host: usize, availability: &str) -> Result<()> {
+        let args = ["node", "update", "--availability", availability, &format!("h{host}")];
+        // Docker's client fails if the node changes between its read and its write.
+        wait::until(&format!("h{host} to be set to {availability}"), DOCKER_MAX, POLL, || {
+            self.docker(1, &args)
+        })
+        .map(drop)
+    }
+
     /// The host that leads, in the eyes of a manager.
     ///
     /// # Errors

@@ -120,8 +120,54 @@ impl Cluster<'_> {
         list.as_array().cloned().context("no list of tasks")
     }
 
+    /// The tasks that are running and should keep running, according to h1.
+    pub fn running_tasks(&self, service: &str) -> Result<Vec<Value>> {
+        let mut tasks = self.tasks(1, service)?;
+        tasks.retain(|task| task["Status"]["State"] == "running" && task["DesiredState"] == "running");
+        Ok(tasks)
+    }
+
+    /// Waits until h1 knows of exactly `count` running tasks.
+    pub fn await_tasks(&self, service: &str, count: usize) -> Result<()> {
+        self.await_running_tasks(service, |tasks| tasks.len() == count)
+    }
+
+    /// Waits until h1 knows of exactly `count` running tasks, none of them on `host`. Until then,
+    /// an original task is kept if its node returns.
+    pub fn await_replaced(&self, service: &str, count: usize, host: usize) -> Result<()> {
+        let node = self.node(1, host)?.id;
+        self.await_running_tasks(service, |tasks| {
+            tasks.len() == count && tasks.iter().all(|task| task["NodeID"] != node)
+        })
+    }
+
+    /// Runs `create` while all other nodes are paused, so that each of the services starts on
+    /// `host` without being constrained to it.
+    pub fn place_on<T>(
+        &self,
+        host: usize,
+        services: &[&str],
+        create: impl FnOnce() -> Result<T>,
+    ) -> Result<()> {
+        let others: Vec<_> = self.nodes(1)?.iter().map(|node| node.host).filter(|it| *it != host).collect();
+        others.iter().try_for_each(|&other| self.set_availability(other, "pause"))?;
+        create()?;
+        services
+            .iter()
+            .try_for_each(|service| self.await_running_tasks(service, |tasks| !tasks.is_empty()))?;
+        others.iter().try_for_each(|&other| self.set_availability(other, "active"))
+    }
+
+    fn await_running_tasks(&self, service: &str, is_expected: impl Fn(&[Value]) -> bool) -> Result<()> {
+        let result = wait::until(&format!("the running tasks of {service}"), CHANGE_MAX, POLL * 2, || {
+            let tasks = self.running_tasks(service)?;
+            wait::seen(is_expected(&tasks), || format!("{} tasks", tasks.len()))
+        });
+        result.map(drop).with_context(|| self.why(service))
+    }
+
     /// The status messages of a service's tasks, for a message about a failure.
-    fn why(&self, service: &str) -> String {
+    pub fn why(&self, service: &str) -> String {
         let Some(at) = (1..=self.lab.size()).find(|&host| self.nodes(host).is_ok()) else {
             return "no manager answers".to_owned();
         };

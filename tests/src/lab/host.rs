@@ -103,6 +103,11 @@ impl Host {
         self.dir.join("docker.sock")
     }
 
+    /// The directory with the data of a local volume.
+    pub fn volume_dir(&self, name: &str) -> PathBuf {
+        self.dir.join("engine/volumes").join(name).join("_data")
+    }
+
     /// Calls to its engine, past whatever cluster it is in.
     pub fn engine(&self) -> Api {
         Api::new(&self.engine_socket(), CALL_MAX)

@@ -13,7 +13,7 @@ use crate::{sh, wait};
 /// Port of all traffic between nodes.
 pub const NODE_PORT: u16 = 2377;
 const METRICS_PORT: u16 = 9323;
-const START_MAX: Duration = Duration::from_secs(10);
+const START_MAX: Duration = Duration::from_secs(30);
 /// As long as the systemd unit gives it.
 const STOP_MAX: Duration = Duration::from_secs(30);
 

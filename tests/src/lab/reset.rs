@@ -23,6 +23,7 @@ impl Host {
             self.engine().call("POST", "/swarm/leave?force=1", None)?;
         }
         self.remove_containers()?;
+        self.remove_volumes()?;
         self.remove_networks()?;
         ensure!(self.is_alone()?, "h{} is in a swarm", self.number());
         Ok(())
@@ -54,6 +55,17 @@ impl Host {
         for container in list.as_array().context("no list of containers")? {
             let id = container["Id"].as_str().context("a container without an ID")?;
             self.engine().call("DELETE", &format!("/containers/{id}?force=1&v=1"), None)?;
+        }
+        Ok(())
+    }
+
+    /// A leftover volume would decide where the next scenario's tasks run.
+    fn remove_volumes(&self) -> Result<()> {
+        let list = self.engine().get("/volumes")?;
+        for volume in list["Volumes"].as_array().into_iter().flatten() {
+            let name = volume["Name"].as_str().context("a volume has no name")?;
+            let response = self.engine().call("DELETE", &format!("/volumes/{name}?force=1"), None)?;
+            ensure!(response.status == 204, "failed to remove volume {name}: {}", response.text());
         }
         Ok(())
     }

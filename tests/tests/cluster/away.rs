@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Lab, docker};
 use shoal_tests::runner::Scenario;
@@ -20,8 +20,6 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 const POLL: Duration = Duration::from_millis(100);
-/// Restarts that may come too late for what is to be seen: on a busy machine a node may be missed.
-const ATTEMPTS: usize = 6;
 
 /// Whether a request that was lost had not begun: nobody listened.
 fn is_refusal(reason: &str) -> bool {
@@ -85,55 +83,47 @@ fn outlived(lab: &mut Lab, peer: Peer) -> Result<()> {
     kept_by_the_kernel(&mut cluster)
 }
 
-/// One restart that nobody missed: open connections between containers go on, and all else is there again.
+/// A restart keeps the tasks and the open connections between them, and restores names and ports.
 fn seen_through_a_restart(cluster: &mut Cluster<'_>, host: usize) -> Result<()> {
     let address = cluster.virtual_address("far")?;
-    for _ in 0..ATTEMPTS {
-        let asks = container(cluster, 2, "asks")?;
-        let from = (2, asks.as_str());
-        wait::until("an answer of far", START_MAX, POLL, || {
-            let figures = load(cluster, from, "http://far:80/", &["requests=1"])?;
-            wait::seen(lost(&figures) == 0, || figures.to_string())
-        })?;
-        let before = faults::containers(cluster)?;
-        let url = format!("http://{address}:80/");
-        let slow = format!("{url}slow/4000");
-        let open = [
-            ("kept", ask(cluster, from, &url, &["clients=4", "keep", "pause=50"])?),
-            ("slow", ask(cluster, from, &slow, &["requests=4", "clients=4"])?),
-        ];
-        thread::sleep(Duration::from_millis(700));
-        let took = cluster.lab.host_mut(host).stop_node()?;
-        let late = ask(cluster, from, &url, &["requests=4", "clients=4"])?;
-        cluster.restart(host)?;
-        cluster.await_ready(1, 3)?;
-        thread::sleep(Duration::from_secs(4));
-        if faults::containers(cluster)? != before {
-            println!("h{host} was missed, and its tasks were replaced");
-            cluster.await_running("far", 1, &[], START_MAX)?;
-            cluster.await_running("asks", 1, &[], START_MAX)?;
-            continue;
-        }
-        println!("the stop of h{host} took {took:?}");
-        for (how, asking) in open {
-            let figures = asking.end()?;
-            println!("{how}: {figures}");
-            ensure!(lost(&figures) == 0, "{how} was lost: {figures}");
-        }
-        let late = late.end()?;
-        println!("begun meanwhile: {late}");
-        // The kernel looks for the other host for three seconds, which a busy machine may take to start a node.
-        let explained = late["reasons"]
-            .as_object()
-            .is_some_and(|reasons| reasons.keys().all(|reason| reason.starts_with("No route to host")));
-        ensure!(explained, "begun meanwhile was lost: {late}");
-        wait::until("the name", START_MAX, POLL, || {
-            let found = lookup(cluster, from, "far")?;
-            wait::seen(found == [address.clone()], || format!("{found:?}"))
-        })?;
-        return mesh::await_answer(cluster, 1, host, 8080);
+    let asks = container(cluster, 2, "asks")?;
+    let from = (2, asks.as_str());
+    wait::until("an answer of far", START_MAX, POLL, || {
+        let figures = load(cluster, from, "http://far:80/", &["requests=1"])?;
+        wait::seen(lost(&figures) == 0, || figures.to_string())
+    })?;
+    let before = faults::containers(cluster)?;
+    let url = format!("http://{address}:80/");
+    let slow = format!("{url}slow/4000");
+    let open = [
+        ("kept", ask(cluster, from, &url, &["clients=4", "keep", "pause=50"])?),
+        ("slow", ask(cluster, from, &slow, &["requests=4", "clients=4"])?),
+    ];
+    thread::sleep(Duration::from_millis(700));
+    let took = cluster.lab.host_mut(host).stop_node()?;
+    let late = ask(cluster, from, &url, &["requests=4", "clients=4"])?;
+    cluster.restart(host)?;
+    cluster.await_ready(1, 3)?;
+    thread::sleep(Duration::from_secs(4));
+    ensure!(faults::containers(cluster)? == before, "the restart replaced tasks");
+    println!("the stop of h{host} took {took:?}");
+    for (how, asking) in open {
+        let figures = asking.end()?;
+        println!("{how}: {figures}");
+        ensure!(lost(&figures) == 0, "{how} was lost: {figures}");
     }
-    bail!("the node was missed {ATTEMPTS} times")
+    let late = late.end()?;
+    println!("begun meanwhile: {late}");
+    // The kernel looks for the other host for three seconds, which a busy machine may take to start a node.
+    let explained = late["reasons"]
+        .as_object()
+        .is_some_and(|reasons| reasons.keys().all(|reason| reason.starts_with("No route to host")));
+    ensure!(explained, "begun meanwhile was lost: {late}");
+    wait::until("the name", START_MAX, POLL, || {
+        let found = lookup(cluster, from, "far")?;
+        wait::seen(found == [address.clone()], || format!("{found:?}"))
+    })?;
+    mesh::await_answer(cluster, 1, host, 8080)
 }
 
 /// While a node is away the kernel alone leads containers of its host to each other.

@@ -25,7 +25,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("hanging_engine_is_ridden_out", engine_hangs),
 ];
 
-/// The peer needs about 20 s for what Shoal does in 3.
+/// Swarm needs about 20 s to replace the tasks of a lost node.
 const FAILOVER_MAX: Duration = Duration::from_secs(60);
 
 /// Put `count` tasks of a service all on one host, free to move to any other afterwards.
@@ -54,12 +54,13 @@ fn worker_cut(lab: &mut Lab, peer: Peer) -> Result<()> {
     let (elsewhere, down) = (elsewhere?, down?);
     println!("20 tasks elsewhere: {elsewhere:?}, node down after {down:?}");
     if peer == Peer::Shoal {
-        // Two seconds and three are the aim, which the benchmark holds it against; here the machine may be busy.
+        // The benchmark checks the real targets. These limits allow for a busy machine.
         ensure!(down < Duration::from_secs(8), "the node was declared down only after {down:?}");
         ensure!(elsewhere.running < Duration::from_secs(20), "20 tasks ran elsewhere late: {elsewhere:?}");
     }
     // The host itself lost nothing: its own copies run on, and go once it is back.
     ensure!(cluster.running("web")?.get(&4) == Some(&20), "h4 stopped tasks while cut off");
+    cluster.await_replaced("web", 20, 4)?;
     cluster.lab.heal(4)?;
     let healed = Instant::now();
     observer.unmute(4);

@@ -14,7 +14,7 @@ use super::{START_MAX, STOP_MAX, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("fifty_joins_and_leaves_leave_no_trace", fifty),
     ours("removed_node_is_refused_at_once", removed),
-    ours("node_with_a_new_address_is_found_again", moved).alone(),
+    ours("node_with_a_new_address_is_found_again", moved),
     ours("stopped_node_has_time_to_be_back", paused),
     ours("promoted_worker_survives_the_loss_of_the_first_manager", promoted),
 ];

@@ -456,7 +456,7 @@ fn names_after_leaders(cluster: &mut Cluster<'_>, all: &[usize]) -> Result<()> {
 
     cluster.restart(lost)?;
     cluster.await_ready(at, all.len())?;
-    // Its tasks run elsewhere by now; new ones come to it.
+    // Its tasks may have been replaced, so give it new ones.
     cluster.docker(lost, &["service", "scale", "--detach", "asks=8", "web=5"])?;
     cluster.await_running("asks", 8, &[], START_MAX)?;
     cluster.await_running("web", 5, &[], START_MAX)?;
@@ -531,7 +531,7 @@ fn added(lab: &mut Lab, peer: Peer) -> Result<()> {
 fn outlive(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = form(lab, peer, 1, 1)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
-    create(&cluster, "web", 4, &["--network", "back"])?;
+    create(&cluster, "web", 4, &["--network", "back", "--label", "shoal.failure.delay=never"])?;
     let from = container(&cluster, 2, "web")?;
     let address = cluster.virtual_address("web")?;
     let url = format!("http://{address}:80/");
@@ -559,7 +559,7 @@ fn outlive(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(reached >= 2, "{reached} of this host's own tasks answer without the daemon");
     cluster.restart(2)?;
     cluster.await_ready(1, 2)?;
-    // Its tasks run elsewhere by now; new ones come to it.
+    // The node serves both the tasks that it adopted and new ones.
     cluster.change(1, "web", &["service", "scale", "web=8"])?;
     cluster.await_running("web", 8, &[], START_MAX)?;
     let from = container(&cluster, 2, "web")?;

@@ -16,7 +16,7 @@ use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("without_quorum_reads_are_stale_and_writes_fail_soon", lost_and_found).alone(),
-    ours("lost_majority_is_overcome_by_force", forced).alone(),
+    ours("lost_majority_is_overcome_by_force", forced),
     ours("full_disk_of_a_follower_loses_nothing", follower_full).alone(),
     ours("full_disk_of_the_leader_loses_nothing", leader_full).alone(),
 ];
@@ -61,7 +61,12 @@ fn lost_and_found(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 fn forced(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 2)?;
-    cluster.create(1, "web", 4, &["--constraint", "node.role==worker"])?;
+    cluster.create(
+        1,
+        "web",
+        4,
+        &["--constraint", "node.role==worker", "--label", "shoal.failure.delay=15s"],
+    )?;
     cluster.await_running("web", 4, &[], START_MAX)?;
     let before = containers(&cluster)?;
     cluster.kill(1)?;

@@ -16,16 +16,16 @@ use super::faults::containers;
 use super::{START_MAX, STOP_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("restarted_node_adopts_its_containers", adopted).alone(),
-    ours("restart_of_the_whole_cluster_keeps_its_containers", whole).alone(),
-    ours("kill_of_every_process_in_turn_loses_no_change", killed_in_turn).alone(),
+    ours("restarted_node_adopts_its_containers", adopted),
+    ours("restart_of_the_whole_cluster_keeps_its_containers", whole),
+    ours("kill_of_every_process_in_turn_loses_no_change", killed_in_turn),
     ours("drain_under_change_loses_nothing", drained),
-    ours("node_that_ends_again_and_again_is_started_again_by_systemd", kept_by_systemd),
+    ours("node_that_ends_again_and_again_is_started_again_by_systemd", kept_by_systemd).light(),
 ];
 
 fn adopted(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 1, 2)?;
-    cluster.create(1, "web", 6, &[])?;
+    cluster.create(1, "web", 6, &["--label", "shoal.failure.delay=15s"])?;
     cluster.await_running("web", 6, &[], START_MAX)?;
     let before = containers(&cluster)?;
     println!("a clean stop took {:?}", cluster.lab.host_mut(2).stop_node()?);
@@ -63,8 +63,7 @@ fn whole(lab: &mut Lab, peer: Peer) -> Result<()> {
         if host % 2 == 0 { cluster.kill(host)? } else { cluster.lab.host_mut(host).stop_node().map(drop)? }
     }
     ensure!(containers(&cluster)? == before, "stopping the nodes touched their containers");
-    // Workers first: the managers would take one that a busy machine starts seconds later for lost.
-    for host in [4, 5, 1, 2, 3] {
+    for host in 1..=5 {
         cluster.restart(host)?;
     }
     println!("all ready {:?} after the last start", cluster.await_ready(2, 5)?);
@@ -84,7 +83,7 @@ fn killed_in_turn(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 2)?;
     let observer = Observer::start(cluster.lab);
     observer.expect("web", 10);
-    cluster.create(1, "web", 10, &[])?;
+    cluster.create(1, "web", 10, &["--label", "shoal.failure.delay=0s"])?;
     cluster.await_running("web", 10, &[], START_MAX)?;
     let apis: Vec<_> = (1..=3).map(|manager| cluster.api_within(manager, Duration::from_secs(6))).collect();
     let clients = Clients::start(&apis);

@@ -14,8 +14,8 @@ use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("job_runs_each_time_that_it_is_due_whoever_leads", each_time),
-    ours("job_that_finds_no_node_in_time_says_why", deadline),
-    ours("service_that_matters_more_takes_the_place_of_another", priority),
+    ours("job_that_finds_no_node_in_time_says_why", deadline).light(),
+    ours("service_that_matters_more_takes_the_place_of_another", priority).light(),
 ];
 
 const EVERY: Duration = Duration::from_millis(100);
@@ -52,7 +52,8 @@ fn each_time(lab: &mut Lab, peer: Peer) -> Result<()> {
         &[&job[..], &["--label", "shoal.schedule=soon", "busybox:latest", "true"]].concat(),
     )?;
     ensure_contains(&refused, "shoal.schedule")?;
-    cluster.docker(1, &[&job[..], &["--detach", "--label", &label, "busybox:latest", "true"]].concat())?;
+    let labels = ["--label", &label, "--label", "shoal.failure.delay=0s"];
+    cluster.docker(1, &[&job[..], &labels, &["--detach", "busybox:latest", "true"]].concat())?;
     let runs = |cluster: &Cluster<'_>, at: usize, count: usize| {
         wait::until("more runs", START_MAX, EVERY, || {
             let runs = begun(cluster, at)?;

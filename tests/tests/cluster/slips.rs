@@ -14,7 +14,7 @@ use super::{START_MAX, ensure_contains, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("absurd_numbers_are_refused_and_cost_nothing", absurd),
     ours("hundreds_of_tasks_with_a_large_environment_run_and_move", large),
-    ours("command_that_ends_by_itself_is_told_and_not_waited_for", ends),
+    ours("command_that_ends_by_itself_is_told_and_not_waited_for", ends).light(),
 ];
 
 /// A manager that made as many tasks as asked for would have grown by gigabytes by now.
@@ -61,27 +61,26 @@ fn large(lab: &mut Lab, peer: Peer) -> Result<()> {
     let create = ["service", "create", "--init", "--detach", "--no-resolve-image", "--name", "large"];
     let task = ["--env", &text, "--replicas", &replicas, "plain", "sleep", "1d"];
     cluster.docker(1, &[&create[..], &task].concat())?;
-    all_run(&cluster, TASKS, 0)?;
+    all_run(&cluster, TASKS, 0, None)?;
     let lost = cluster.node(1, 4)?.id;
     cluster.lab.cut(4)?;
     cluster.await_state(1, 4, "down", START_MAX)?;
-    let moved = all_run(&cluster, TASKS, TASKS / 8)?;
-    ensure!(moved.iter().all(|task| task["NodeID"] != lost.as_str()), "tasks stay on a lost node");
-    Ok(())
+    all_run(&cluster, TASKS, TASKS / 8, Some(&lost))
 }
 
-/// Wait until so many tasks run, and at least so many have ended or were given up.
-fn all_run(cluster: &Cluster<'_>, count: usize, gone: usize) -> Result<Vec<Value>> {
-    let (running, took) = wait::until("all tasks running", START_MAX * 2, POLL, || {
+/// Waits until `count` tasks run, none of them on the node `lost`, and `gone` more have ended.
+fn all_run(cluster: &Cluster<'_>, count: usize, gone: usize, lost: Option<&str>) -> Result<()> {
+    let ((), took) = wait::until("all tasks running", START_MAX * 2, POLL, || {
         let all = cluster.tasks(1, "large")?;
         let total = all.len();
         let runs = |task: &Value| task["Status"]["State"] == "running" && task["DesiredState"] == "running";
         let running: Vec<Value> = all.into_iter().filter(runs).collect();
         let status = format!("{} of {total} run", running.len());
-        (running.len() == count && total >= count + gone).then_some(running).context(status)
+        let is_moved = running.iter().all(|task| task["NodeID"].as_str() != lost);
+        (running.len() == count && total >= count + gone && is_moved).then_some(()).context(status)
     })?;
     println!("{count} tasks run after {took:?}");
-    Ok(running)
+    Ok(())
 }
 
 fn ends(lab: &mut Lab, peer: Peer) -> Result<()> {
