@@ -1,7 +1,5 @@
 //! Node conditions, address changes and cloned nodes.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use shoal_tests::cluster::{Cluster, Peer, Role};
@@ -10,7 +8,7 @@ use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
 
 use super::faults::containers;
-use super::{START_MAX, ensure_contains, ours};
+use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("dead_engine_ends_only_exited_tasks", dead_engine),
@@ -18,10 +16,6 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("cluster_recovers_after_all_managers_move", managers_move),
     ours("cloned_manager_is_rejected", cloned_manager),
 ];
-
-fn eventually(what: &str, check: impl FnMut() -> Result<()>) -> Result<()> {
-    wait::until(what, START_MAX, Duration::from_millis(200), check).map(drop)
-}
 
 fn dead_engine(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;

@@ -1,13 +1,15 @@
 //! Scenarios on whole clusters of real hosts: `cargo test -p shoal-tests --test cluster -- --ignored [NAME…]`.
 //!
-//! They are run on two labs of five hosts side by side (`--test-threads` says otherwise), each on a lab as new. With `--swarm` those that ask for nothing but Docker's
-//! own words are run on the engines' own swarm, which shows that they ask for the right thing.
+//! They run on two labs of five hosts (see `--test-threads`), plus one for light scenarios. A lab is
+//! reset after each scenario. With `--swarm`, those that use only Docker features run on Docker
+//! Swarm, which validates their expectations.
 
 mod authority;
 mod away;
 mod clients;
 mod conditions;
 mod corruption;
+mod database;
 mod disks;
 mod drain;
 mod engines;
@@ -34,6 +36,7 @@ mod proxies;
 mod quorum;
 mod refusals;
 mod releases;
+mod replacement;
 mod restarts;
 mod rollouts;
 mod runtime;
@@ -47,12 +50,14 @@ mod streams;
 mod traces;
 mod up;
 mod upgrades;
+mod volumes;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use shoal_tests::runner::{self, Load, Scenario};
+use shoal_tests::wait;
 
 /// How many hosts the lab has.
 const HOSTS: usize = 5;
@@ -66,10 +71,13 @@ fn main() -> ExitCode {
     let upgrades = upgrades::scenarios();
     let scenarios = [
         &upgrades,
+        database::SCENARIOS,
         proxies::SCENARIOS,
         releases::SCENARIOS,
         rollouts::SCENARIOS,
         scaling::SCENARIOS,
+        replacement::SCENARIOS,
+        volumes::SCENARIOS,
         traces::SCENARIOS,
         streams::SCENARIOS,
         leaders::SCENARIOS,
@@ -122,6 +130,11 @@ const fn ours(name: &'static str, run: runner::Run) -> Scenario {
 /// For the peer, too.
 const fn both(name: &'static str, run: runner::Run) -> Scenario {
     Scenario { name, both: true, load: Load::Normal, run }
+}
+
+/// Retries until `attempt` succeeds, for at most [`START_MAX`].
+fn eventually<T>(what: &str, attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    Ok(wait::until(what, START_MAX, Duration::from_millis(100), attempt)?.0)
 }
 
 /// Fails with the whole text. Upper and lower case are the same.

@@ -1,0 +1,12 @@
+version: "3.8"
+services:
+  db:
+    image: postgres:lab
+    environment: {REVISION: "${REVISION}"}
+    ports: ["5432:5432"]
+    volumes: ["data:/var/lib/postgresql/data"]
+    deploy:
+      restart_policy: {delay: 1s}
+      update_config: {monitor: 1s}
+      rollback_config: {monitor: 1s}
+volumes: {data: {}}
