@@ -43,6 +43,10 @@ upgrade-test *COMMIT:
     cargo build --workspace --bin node --bin shoal --locked
     tests/upgrade-test {{COMMIT}}
 
+# The long tests, as root: 100 faults against PostgreSQL, the upgrade test, 10,000 simulator seeds.
+pre-release *COMMIT:
+    tests/pre-release {{COMMIT}}
+
 # Licences, advisories, bans.
 deny:
     cargo deny check
