@@ -28,8 +28,18 @@ fn is_ready(node: &Node) -> bool {
     node.status.state == NodeState::Ready && node.spec.availability == Availability::Active
 }
 
-fn waits(task: &Task) -> bool {
-    task.status.state <= TaskState::Pending && task.desired <= TaskState::Running
+fn waits(state: &State, task: &Task) -> bool {
+    task.status.state <= TaskState::Pending
+        && task.desired <= TaskState::Running
+        && !is_held_back(state, task)
+}
+
+/// A restarted task is not placed before it may start, and that needs its predecessor to stop.
+fn is_held_back(state: &State, task: &Task) -> bool {
+    let is_stopping = |other: &Task| other.desired > TaskState::Running && other.occupies_node();
+    task.desired == TaskState::Ready
+        && task.start_after.is_some()
+        && state.tasks_of_service(task.service_id).any(|other| other.slot == task.slot && is_stopping(other))
 }
 
 /// Whether any ready node can take the task: it needs nothing that other tasks may have used up.
@@ -62,7 +72,7 @@ impl Waiting {
         let ready = state.nodes().filter(|node| is_ready(node)).map(|node| node.id);
         self.ready = ready.map(|id| (id, since.get(&id).copied().unwrap_or(now))).collect();
         let since = std::mem::take(&mut self.tasks);
-        let waiting = state.tasks().filter(|task| waits(task) && fits_anywhere(state, task));
+        let waiting = state.tasks().filter(|task| waits(state, task) && fits_anywhere(state, task));
         self.tasks = waiting.map(|task| (task.id, since.get(&task.id).copied().unwrap_or(now))).collect();
     }
 
