@@ -1,26 +1,73 @@
-//! The leader moves tasks away from nodes that are down or drained.
+//! Checks that the leader replaces the tasks of nodes that are down or drained.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::model::{Availability, Node, NodeId, NodeState, TaskState};
+use shoal_core::failure_policy::DRAIN_DEADLINE_LABEL;
+use shoal_core::model::{Availability, Node, NodeState, Task, TaskId, TaskState, Timestamp};
 use shoal_core::store::State;
 use shoal_core::time_scale::TimeScale;
 use tokio::time::Instant;
 
-/// The leader has so long to move tasks, from its election or from the change of the node.
-const DONE_AFTER: Duration = Duration::from_secs(20);
+use super::failure_delays::{expected_delay, label_duration};
+use crate::workload::apps::{START_FIRST_ENV, may_be_pinned};
 
-/// Since when each node is down or drained, under one leader.
+/// Time that the leader has to act, beyond the delay that applies to the task.
+const DONE_AFTER: Duration = Duration::from_secs(20);
+const COLD_START_GRACE: Duration = Duration::from_secs(60);
+
+/// Why a task must leave its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Duty {
+    /// The node has been down since this time.
+    Down(Timestamp),
+    /// The node is drained, and no other task of the service is moving.
+    Drain,
+    /// The node is drained with a deadline.
+    Deadline,
+}
+
+/// Since when each duty has been open, under one leader.
 #[derive(Default)]
 pub(super) struct Duties {
     time_scale: TimeScale,
-    leader: Option<(usize, u64, Instant)>,
-    open: BTreeMap<NodeId, Instant>,
+    leader: Option<(usize, u64)>,
+    open: BTreeMap<(TaskId, Duty), Instant>,
 }
 
-fn must_go(node: &Node) -> bool {
-    node.status.state == NodeState::Down || node.spec.availability == Availability::Drain
+fn has_replacement(state: &State, task: &Task) -> bool {
+    let mut slot = state.tasks_of_service(task.service_id).filter(|other| other.slot == task.slot);
+    slot.any(|other| other.id != task.id && other.desired <= TaskState::Running)
+}
+
+/// Whether a gradual drain may be waiting for a task of the same service to start.
+fn awaits_start(state: &State, task: &Task) -> bool {
+    let starts_first = task.spec.container.env.iter().any(|entry| entry == START_FIRST_ENV);
+    state.tasks_of_service(task.service_id).any(|other| {
+        let is_starting = other.id != task.id && other.is_live() && !other.runs_well();
+        is_starting && (starts_first || other.node_id.is_some() || other.desired == TaskState::Ready)
+    })
+}
+
+/// The duties of the leader towards a task, each with the time after which it is due.
+fn duties(state: &State, node: &Node, task: &Task) -> Vec<(Duty, Duration)> {
+    let mut duties = Vec::new();
+    if may_be_pinned(&task.spec.container) {
+        return duties;
+    }
+    if node.status.state == NodeState::Down && !has_replacement(state, task) {
+        let service = state.service(task.service_id);
+        let delay =
+            service.map_or(Some(Duration::ZERO), |service| expected_delay(state, service, task, node));
+        let grace = if node.status.is_missing_after_cold_start() { COLD_START_GRACE } else { Duration::ZERO };
+        duties.extend(delay.map(|delay| (Duty::Down(node.status.since), delay.max(grace))));
+    }
+    if node.spec.availability == Availability::Drain {
+        duties.extend((!awaits_start(state, task)).then_some((Duty::Drain, Duration::ZERO)));
+        let deadline = node.spec.labels.get(DRAIN_DEADLINE_LABEL).and_then(|text| label_duration(text));
+        duties.extend(deadline.map(|deadline| (Duty::Deadline, deadline)));
+    }
+    duties
 }
 
 impl Duties {
@@ -33,29 +80,24 @@ impl Duties {
     }
 
     pub(super) fn look(&mut self, leader: usize, term: u64, state: &State) -> Vec<String> {
-        if self.leader.is_none_or(|(who, when, _)| (who, when) != (leader, term)) {
-            self.leader = Some((leader, term, Instant::now()));
+        if self.leader.replace((leader, term)) != Some((leader, term)) {
             self.open.clear();
         }
-        let (mut found, done_after) = (Vec::new(), self.time_scale.of(DONE_AFTER));
-        for node in state.nodes() {
-            if !must_go(node) {
-                self.open.remove(&node.id);
-                continue;
-            }
-            let since = *self.open.entry(node.id).or_insert_with(Instant::now);
-            let held = state.tasks_of_node(node.id).find(|task| {
-                task.desired <= TaskState::Running
-                    && (TaskState::Assigned..=TaskState::Running).contains(&task.status.state)
-            });
-            if since.elapsed() > done_after
-                && let Some(task) = held
-            {
-                let (name, how) = (node.hostname(), (node.status.state, node.spec.availability));
-                found.push(format!(
-                    "{name} is {how:?} for {done_after:?}, and task {} shall run on it",
-                    task.id
-                ));
+        let (before, mut found) = (std::mem::take(&mut self.open), Vec::new());
+        let is_affected = |node: &Node| {
+            node.status.state == NodeState::Down || node.spec.availability == Availability::Drain
+        };
+        for node in state.nodes().filter(|node| is_affected(node)) {
+            for task in state.tasks_of_node(node.id).filter(|task| task.is_live() && task.occupies_node()) {
+                for (duty, delay) in duties(state, node, task) {
+                    let since = before.get(&(task.id, duty)).copied().unwrap_or_else(Instant::now);
+                    self.open.insert((task.id, duty), since);
+                    let limit = delay + self.time_scale.of(DONE_AFTER);
+                    if since.elapsed() > limit {
+                        let (id, name) = (task.id, node.hostname());
+                        found.push(format!("task {id} is still on {name} after {limit:?} of {duty:?}"));
+                    }
+                }
             }
         }
         found
@@ -66,7 +108,7 @@ impl Duties {
 mod tests {
     use std::sync::Arc;
 
-    use shoal_core::model::{Task, TaskId, TaskStatus};
+    use shoal_core::model::{NodeId, TaskStatus};
     use shoal_core::store::{Command, Write};
 
     use super::*;

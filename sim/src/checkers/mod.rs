@@ -1,10 +1,12 @@
 //! Checkers: each watches one kind of promise and reports violations.
 
+mod at_most_one;
 mod bounded;
 mod deaths;
 mod duties;
 mod engine_outages;
 mod engines;
+mod failure_delays;
 mod healed;
 mod healing;
 mod leader_terms;
@@ -17,13 +19,16 @@ mod slots;
 mod states;
 mod trust;
 mod verdicts;
+mod volumes;
 mod waiting;
 mod watch;
 mod world_history;
 
+pub use at_most_one::AtMostOne;
 pub use bounded::Bounded;
 pub use deaths::Deaths;
 pub use engines::Engines;
+pub use failure_delays::FailureDelays;
 pub use healed::healed;
 pub use healing::{calls, healing};
 pub use leaders::Leaders;
@@ -31,5 +36,6 @@ pub use logs::Logs;
 pub use scaling::Scaling;
 pub use states::States;
 pub use trust::Trust;
+pub use volumes::VolumeData;
 pub use watch::Watch;
 pub use world_history::{WorldSnapshot, host_number};

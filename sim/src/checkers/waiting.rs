@@ -10,6 +10,8 @@ use shoal_core::store::State;
 use shoal_core::time_scale::TimeScale;
 use tokio::time::Instant;
 
+use crate::workload::apps::may_be_pinned;
+
 /// A task is overdue if for so long it was pending, a node was ready and the leader was the same.
 pub(super) const PLACED_AFTER: Duration = Duration::from_secs(20);
 
@@ -49,6 +51,7 @@ fn fits_anywhere(state: &State, task: &Task) -> bool {
         && placement.platforms.is_empty()
         && placement.max_replicas == 0
         && task.spec.networks.is_empty()
+        && !may_be_pinned(&task.spec.container)
         && task.spec.resources.reservations == Resources::default()
         && task.ports.iter().all(|port| port.mode != PortMode::Host)
         && state

@@ -11,7 +11,7 @@ use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use shoal_core::model::{
     ContainerStatus, EngineInfo, NetworkId, NetworkInfo, NodeDescription, NodeId, Platform, Resources, Task,
-    TaskId, TaskNetwork,
+    TaskId, TaskNetwork, TaskState, VolumeScope,
 };
 use shoal_core::task::{
     BoxFuture, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
@@ -19,9 +19,11 @@ use shoal_core::task::{
 };
 use tokio::sync::{oneshot, watch};
 
+use crate::engine::activity::{Activity, Instance};
 use crate::engine::bridges::Bridges;
 use crate::engine::daemon::Daemon;
 use crate::engine::standalone::StandaloneEngine;
+use crate::engine::volumes::Volumes;
 use crate::report::event::EventKind;
 use crate::report::trace::Trace;
 use crate::transport::mesh::Slot;
@@ -74,9 +76,14 @@ struct Container {
     /// Found unhealthy for good.
     unhealthy: bool,
     networks: BTreeSet<NetworkId>,
+    instance: Arc<Instance>,
 }
 
 impl Container {
+    fn runs(&self) -> bool {
+        matches!(*self.state.borrow(), RunState::Running { .. })
+    }
+
     /// An ended container is kept for its logs, and needs no network.
     fn needs(&self, network: NetworkId) -> bool {
         self.networks.contains(&network) && !matches!(*self.state.borrow(), RunState::Exited(_))
@@ -95,6 +102,7 @@ struct EngineState {
     ready: BTreeSet<TaskId>,
     /// Secrets and configs in this host's memory.
     files: BTreeMap<TaskId, Vec<TaskFile>>,
+    activity: Activity,
 }
 
 /// One host's simulated engine. Cheap to clone.
@@ -105,6 +113,7 @@ pub struct Engine {
     /// The mesh that sends its containers traffic.
     mesh: Slot,
     pub standalone: StandaloneEngine,
+    pub volumes: Volumes,
     trace: Trace,
     pub(super) daemon: watch::Sender<Daemon>,
 }
@@ -121,12 +130,14 @@ impl Engine {
             wipes: 0,
             ready: BTreeSet::new(),
             files: BTreeMap::new(),
+            activity: Activity::default(),
         };
         Self {
             host,
             inner: Arc::new(Mutex::new(inner)),
             mesh,
             standalone: StandaloneEngine::default(),
+            volumes: Volumes::new(host),
             trace,
             daemon: watch::Sender::default(),
         }
@@ -143,9 +154,15 @@ impl Engine {
     /// The tasks whose containers run now.
     #[must_use]
     pub fn running(&self) -> Vec<TaskId> {
-        let inner = self.lock();
-        let runs = |c: &Container| matches!(*c.state.borrow(), RunState::Running { .. });
-        inner.containers.iter().filter(|(_, c)| runs(c)).map(|(id, _)| *id).collect()
+        self.lock().containers.iter().filter(|(_, c)| c.runs()).map(|(id, _)| *id).collect()
+    }
+
+    /// Adds the running containers to `all`, and what has happened since the last call.
+    pub fn collect_activity(&self, all: &mut Activity) {
+        let EngineState { containers, activity, .. } = &mut *self.lock();
+        all.started.append(&mut activity.started);
+        all.self_stopped.append(&mut activity.self_stopped);
+        all.running.extend(containers.values().filter(|c| c.runs()).map(|c| Arc::clone(&c.instance)));
     }
 
     /// The tasks that have a container, whether it runs or not.
@@ -163,8 +180,7 @@ impl Engine {
     /// Whether the task's container runs.
     #[must_use]
     pub fn serves(&self, task: TaskId) -> bool {
-        let inner = self.lock();
-        inner.containers.get(&task).is_some_and(|c| matches!(*c.state.borrow(), RunState::Running { .. }))
+        self.lock().containers.get(&task).is_some_and(Container::runs)
     }
 
     /// Whether the task has a container, and none of its containers was ready yet: started, and healthy if that is checked.
@@ -180,7 +196,7 @@ impl Engine {
         inner.containers.get(&task).is_some_and(unready) && !inner.ready.contains(&task)
     }
 
-    /// The machine is lost, and all containers with it.
+    /// The machine is lost, and all containers and volumes with it.
     pub fn wipe(&self) {
         let mut inner = self.lock();
         inner.containers.clear();
@@ -188,6 +204,7 @@ impl Engine {
         inner.bridges = Bridges::default();
         inner.wipes += 1;
         self.standalone.wipe();
+        self.volumes.wipe();
     }
 
     /// The machine goes down and comes up again: no container of a task runs any more.
@@ -246,7 +263,11 @@ impl Engine {
                 let number = inner.numbers;
                 let state = watch::channel(RunState::Created).0;
                 let networks = task.networks.iter().map(|place| place.network.id).collect();
-                inner.containers.insert(id, Container { state, number, unhealthy: false, networks });
+                let volumes = self.volumes.mount(task);
+                let instance = Arc::new(Instance { host: self.host, task: task.clone(), volumes });
+                inner
+                    .containers
+                    .insert(id, Container { state, number, unhealthy: false, networks, instance });
             }
         }
         self.step(id, "prepared");
@@ -272,8 +293,7 @@ impl Engine {
             _ => None,
         };
         let container_id = format!("h{}-{}", self.host, container.number);
-        let runs = matches!(*container.state.borrow(), RunState::Running { .. });
-        let pid = u32::try_from(container.number).ok().filter(|_| runs);
+        let pid = u32::try_from(container.number).ok().filter(|_| container.runs());
         Ok(ContainerStatus { container_id, pid, exit_code, ..ContainerStatus::default() })
     }
 
@@ -337,6 +357,14 @@ impl Engine {
         if turns {
             self.step(id, if healthy { "healthy" } else { "unhealthy" });
         }
+    }
+
+    fn record_stop(&self, task: &Task) {
+        let EngineState { containers, activity, .. } = &mut *self.lock();
+        let is_wanted = |c: &&Container| c.runs() && !c.unhealthy && task.desired <= TaskState::Running;
+        activity
+            .self_stopped
+            .extend(containers.get(&task.id).filter(is_wanted).map(|c| Arc::clone(&c.instance)));
     }
 
     fn is_unhealthy(&self, id: TaskId) -> bool {
@@ -413,6 +441,14 @@ impl Controller for Engine {
         Box::pin(std::future::ready(containers))
     }
 
+    fn volumes(&self) -> BoxFuture<'_, Result<BTreeMap<String, VolumeScope>, ControllerError>> {
+        Box::pin(async { self.respond().await.map(|()| self.volumes.list()) })
+    }
+
+    fn volumes_changed(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.volumes.changed())
+    }
+
     fn give_files(&self, task: TaskId, files: Vec<TaskFile>) -> BoxFuture<'_, Result<(), ControllerError>> {
         let given = self.answer().map(|()| drop(self.lock().files.insert(task, files)));
         Box::pin(std::future::ready(given))
@@ -468,6 +504,8 @@ impl Controller for Engine {
                     }
                     starts
                 });
+                let instance = started.then(|| Arc::clone(&container.instance));
+                inner.activity.started.extend(instance);
                 if checked.is_none() {
                     inner.ready.insert(task.id);
                 }
@@ -509,9 +547,12 @@ impl Controller for Engine {
     fn stop<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>> {
         Box::pin(async move {
             self.respond().await?;
-            if let Some(mesh) = self.mesh.get().filter(|_| self.serves(task.id)) {
+            // An expired lease does not wait for connections to end.
+            let must_drain = task.spec.container.options.lease.is_none() && self.serves(task.id);
+            if let Some(mesh) = self.mesh.get().filter(|_| must_drain) {
                 mesh.stops(task.id);
             }
+            self.record_stop(task);
             self.pause(10, 100).await;
             let deaf = self.happens(|mishaps| mishaps.slow_stops)
                 || task.spec.container.image.starts_with(DEAF) && self.serves(task.id);

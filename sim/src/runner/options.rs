@@ -29,18 +29,21 @@ pub enum Profile {
     Disks,
     /// Nodes that leave or are wiped and join again, and rolling restarts.
     Churn,
+    /// Node and engine failures, with a workload of volumes, failure policies and drains.
+    Volumes,
     /// All of these, engines that fail, and clocks that are wrong.
     Everything,
 }
 
 impl Profile {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Calm,
         Self::Lossy,
         Self::Partitions,
         Self::Crashes,
         Self::Disks,
         Self::Churn,
+        Self::Volumes,
         Self::Everything,
     ];
 
@@ -53,6 +56,7 @@ impl Profile {
             Self::Crashes => "crashes",
             Self::Disks => "disks",
             Self::Churn => "churn",
+            Self::Volumes => "volumes",
             Self::Everything => "everything",
         }
     }
@@ -99,8 +103,9 @@ pub struct Weights {
 impl Weights {
     fn of(profile: Profile) -> Self {
         let weight = |on: bool, weight: u32| if on { weight } else { 0 };
-        let crashes = profile.is(Profile::Crashes);
-        let cuts = profile.is(Profile::Partitions);
+        let volumes = profile.is(Profile::Volumes);
+        let crashes = profile.is(Profile::Crashes) || volumes;
+        let cuts = profile.is(Profile::Partitions) || volumes;
         let disks = profile.is(Profile::Disks);
         let lossy = profile.is(Profile::Lossy);
         let churn = profile.is(Profile::Churn);
@@ -118,17 +123,17 @@ impl Weights {
             storm: weight(lossy, 4),
             clog: weight(lossy, 2),
             shuffle: weight(lossy, 2),
-            engine_away: weight(everything, 3),
+            engine_away: weight(volumes, 3),
             disk_full: weight(disks, 2),
             disk_slow: weight(disks, 2),
             rot: weight(disks, 1),
-            clock_jump: weight(everything, 6),
+            clock_jump: weight(volumes, 6),
             clock_drift: weight(everything, 1),
             rolling: weight(churn, 1),
-            wipe: weight(churn, 2),
-            leave: weight(churn, 2),
+            wipe: weight(churn || volumes, 2),
+            leave: weight(churn || volumes, 2),
             sever: weight(cuts, 3),
-            forget: weight(disks, 3),
+            forget: weight(disks || volumes, 3),
             brownout: weight(disks, 4),
             shorthanded: weight(churn, 2),
             reboot: weight(crashes, 3),
@@ -189,6 +194,9 @@ pub struct Options {
     /// Whether clients lock the managers.
     #[serde(default)]
     pub locks: bool,
+    /// Whether clients deploy services with volumes and failure policies.
+    #[serde(default)]
+    pub volumes: bool,
     pub mishaps: Mishaps,
     pub weights: Weights,
 }
@@ -197,11 +205,12 @@ impl Options {
     #[must_use]
     pub fn drawn(seed: u64, profile: Profile, depth: Depth, chaos: Duration) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let hosts = rng.random_range(3..=6);
+        let focused = profile == Profile::Volumes;
+        let hosts = rng.random_range(3..=if focused { 4 } else { 6 });
         let managers = if hosts >= 5 && rng.random_bool(0.3) { 5 } else { 3 };
         let everything = profile == Profile::Everything;
         let calm = profile == Profile::Calm;
-        let (weights, short_lives) = (Weights::of(profile), rng.random_bool(0.5));
+        let (weights, short_lives) = (Weights::of(profile), rng.random_bool(0.5) && !focused);
         // Each has a random generator of its own, so that the rest of the run does not depend on it.
         let in_half =
             |salt: u64| profile.is(Profile::Disks) && ChaCha8Rng::seed_from_u64(seed ^ salt).random_bool(0.5);
@@ -217,7 +226,7 @@ impl Options {
             fault_every: if calm {
                 Duration::ZERO
             } else {
-                Duration::from_millis(rng.random_range(3_000..20_000))
+                Duration::from_millis(rng.random_range(3_000..if focused { 10_000 } else { 20_000 }))
             },
             change_every: Duration::from_millis(rng.random_range(500..4_000)),
             latency: (
@@ -239,7 +248,7 @@ impl Options {
                 (10_000, 500)
             },
             history: rng.random_range(0..=5),
-            mishaps: if everything && rng.random_bool(0.5) {
+            mishaps: if (everything || focused) && rng.random_bool(0.5) {
                 Mishaps {
                     prepare_fails: 0.05,
                     crashes: 0.1,
@@ -254,6 +263,7 @@ impl Options {
             records: in_half(0x7ec0),
             files: in_half(0xf11e),
             locks: profile.is(Profile::Churn) && ChaCha8Rng::seed_from_u64(seed ^ 0x10c4).random_bool(0.5),
+            volumes: focused || everything && ChaCha8Rng::seed_from_u64(seed ^ 0x701).random_bool(0.5),
             outlives: short_lives && rng.random_bool(OUTLIVES),
             weights: Weights {
                 clock_jump: if short_lives { 0 } else { weights.clock_jump },

@@ -11,7 +11,11 @@ use shoal_core::model::Availability;
 use shoal_core::store::State;
 use tokio::time::{Instant, sleep};
 
-use crate::checkers::{Bounded, Deaths, Engines, Leaders, Logs, States, Trust, Watch, WorldSnapshot, healed};
+use crate::checkers::{
+    AtMostOne, Bounded, Deaths, Engines, FailureDelays, Leaders, Logs, States, Trust, VolumeData, Watch,
+    WorldSnapshot, healed,
+};
+use crate::engine::activity::Activity;
 use crate::engine::containers::Engine;
 use crate::faults::imposter::FORGED;
 use crate::faults::schedule::Fault;
@@ -22,6 +26,7 @@ use crate::runner::plan::Plan;
 use crate::runner::world::{Nodes, World};
 use crate::storage::disk::SimDisk;
 use crate::transport::mesh::{Clients, Door};
+use crate::workload::apps::{LEGACY_VOLUME, TWIN_VOLUME};
 use crate::workload::client::{Client, is_absent};
 use crate::workload::clients::{Workload, any_manager, run_operations};
 use crate::workload::malicious_worker::believed;
@@ -56,6 +61,9 @@ struct Checkers {
     engines: Engines,
     deaths: Deaths,
     watch: Watch,
+    volumes: VolumeData,
+    delays: FailureDelays,
+    at_most_one: AtMostOne,
     logs: Logs,
     bounded: Bounded,
     disks: Vec<SimDisk>,
@@ -67,7 +75,7 @@ struct Checkers {
 }
 
 impl Checkers {
-    fn new(trace: Trace, world: &World) -> Self {
+    fn new(trace: Trace, world: &World, volumes: VolumeData) -> Self {
         let time_scale = world.options.time_scale;
         Self {
             leaders: Leaders::default(),
@@ -76,6 +84,9 @@ impl Checkers {
             engines: Engines::default(),
             deaths: Deaths::new(time_scale),
             watch: Watch::new(time_scale),
+            volumes,
+            delays: FailureDelays::new(time_scale),
+            at_most_one: AtMostOne::default(),
             logs: Logs::new(time_scale, Rc::clone(&world.unlock_keys)),
             bounded: Bounded::new(world.hosts.len(), world.fabric.clone(), time_scale),
             disks: world.hosts.iter().map(|host| host.disk.clone()).collect(),
@@ -126,7 +137,7 @@ impl Checkers {
             }
         }
         self.now.retain(|host, _| nodes.borrow().contains_key(host));
-        let mut running = Vec::new();
+        let (mut running, mut activity) = (Vec::new(), Activity::default());
         for (at, engine) in engines.iter().enumerate() {
             let here = engine.running();
             report("engines", self.engines.look(at + 1, &here));
@@ -135,6 +146,7 @@ impl Checkers {
             }
             report("networks", engine.take_broken());
             running.extend(here);
+            engine.collect_activity(&mut activity);
         }
         report("logs", self.logs.look(&self.disks, &applied_by, nodes.borrow().keys().copied()));
         let (nodes, states) = (&nodes.borrow(), &self.now);
@@ -146,6 +158,10 @@ impl Checkers {
             }
         }
         let snapshot = WorldSnapshot { nodes, states, turning, faults, hosts: engines.len() };
+        let pins = workload.client.pins();
+        report("volumes", self.volumes.look(&activity, faults, &pins));
+        report("at-most-one", self.at_most_one.look(&snapshot, &activity));
+        report("delays", self.delays.look(&snapshot, workload.has_liar(), &activity, &pins));
         report("watch", self.watch.look(&snapshot, &running));
         self.trace_leaders(leading);
         self.report_violations(found);
@@ -193,9 +209,13 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
     let options = &plan.options;
     trace.note(None, format!("{options:?}"));
     let mut world = World::new(options.clone(), trace.clone());
+    let volumes = create_existing_volumes(&world);
     world.form().await.context("the cluster is not formed")?;
-    let formed = Instant::now();
     let client = Client::new(options, trace.clone());
+    if let Some(node) = any_manager(&world.nodes, 0).filter(|_| options.volumes) {
+        client.configure_cluster(&node).await;
+    }
+    let formed = Instant::now();
     world.unlock_keys = client.unlock_keys();
     let workload = Workload::new(&world, client.clone(), trace.clone());
     let (nodes, newcomers) = (Rc::clone(&world.nodes), Rc::clone(&world.newcomers));
@@ -203,7 +223,7 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
     let turning = Rc::clone(&world.turning);
     let calm_since = Rc::clone(&world.calm_since);
     let engines: Vec<_> = world.hosts.iter().map(|host| host.engine.clone()).collect();
-    let mut checkers = Checkers::new(trace.clone(), &world);
+    let mut checkers = Checkers::new(trace.clone(), &world, volumes);
     let misrouted = RefCell::new(Vec::new());
     let (broken, over) = (Cell::new(false), Rc::new(Cell::new(false)));
     let doors: Vec<_> = world
@@ -221,7 +241,7 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
                 run_operations(plan, &workload, formed, &broken)
             );
             let verdict = match &lived {
-                Ok(()) => heal(&client, &mut world, &broken).await,
+                Ok(()) => heal(&client, &mut world, &engines, &broken).await,
                 Err(_) => Verdict::Kept,
             };
             over.set(true);
@@ -288,6 +308,19 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
     Ok(Report { verdict, figures })
 }
 
+/// Creates the volumes that hosts have before they join. Returns the checker that knows them.
+fn create_existing_volumes(world: &World) -> VolumeData {
+    let mut checker = VolumeData::default();
+    if world.options.volumes {
+        let first = usize::from(world.options.seed.to_le_bytes()[0]);
+        let hosts = world.hosts.iter().cycle().skip(first);
+        for (name, host) in [LEGACY_VOLUME, TWIN_VOLUME, TWIN_VOLUME].into_iter().zip(hosts) {
+            checker.add_existing(name, host.engine.volumes.create(name));
+        }
+    }
+    checker
+}
+
 fn newest(world: &World) -> Option<State> {
     let states = world.hosts.iter().filter_map(|host| Some(Node::raft(host.node()?)?.state()));
     states.max_by_key(State::applied)
@@ -318,7 +351,7 @@ fn all_active(world: &World) -> bool {
 }
 
 /// Wait until the cluster has healed, then check the promises to clients.
-async fn heal(client: &Client, world: &mut World, broken: &Cell<bool>) -> Verdict {
+async fn heal(client: &Client, world: &mut World, engines: &[Engine], broken: &Cell<bool>) -> Verdict {
     let mut give_up = Instant::now() + world.options.heal;
     let mut outlives = world.options.outlives;
     let mut active = false;
@@ -366,6 +399,11 @@ async fn heal(client: &Client, world: &mut World, broken: &Cell<bool>) -> Verdic
                     problem = what;
                     // A manager that lags behind may have reported nodes as active that are not.
                     active = all_active(world);
+                    if world.options.volumes
+                        && let Some(node) = any_manager(&world.nodes, client.number())
+                    {
+                        client.resolve_volumes(&node, engines).await;
+                    }
                 }
             }
         }

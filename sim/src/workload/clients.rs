@@ -69,13 +69,15 @@ pub struct Workload {
     /// The engines of the hosts, in their order.
     pub(crate) engines: Rc<[Engine]>,
     newcomers: Newcomers,
-    client: Client,
+    pub(crate) client: Client,
     pub(crate) trace: Trace,
     pub(super) broken: Rc<std::cell::RefCell<Vec<String>>>,
     pub(super) options: Rc<Options>,
     pub(super) fabric: Fabric,
     intruder_active: Rc<Cell<bool>>,
     pub(super) imposter_active: Rc<Cell<bool>>,
+    /// Number of running [`Action::Lie`] operations.
+    liars: Rc<Cell<usize>>,
 }
 
 impl Workload {
@@ -92,6 +94,7 @@ impl Workload {
             fabric: world.fabric.clone(),
             intruder_active: Rc::default(),
             imposter_active: Rc::default(),
+            liars: Rc::default(),
         }
     }
 
@@ -103,9 +106,19 @@ impl Workload {
         broken
     }
 
+    /// Whether a malicious worker may be interrupting the session of its own node.
+    #[must_use]
+    pub fn has_liar(&self) -> bool {
+        self.liars.get() > 0
+    }
+
     async fn perform(&self, operation: &Operation) {
         match &operation.ask {
-            Action::Lie { pick } => self.lie(*pick).await,
+            Action::Lie { pick } => {
+                self.liars.set(self.liars.get() + 1);
+                self.lie(*pick).await;
+                self.liars.set(self.liars.get() - 1);
+            }
             Action::OldToken => self.join_with_old_token(operation.through).await,
             Action::Intruder { seed } => self.send_intruder(*seed).await,
             Action::Run { pick } => self.run_container(*pick).await,

@@ -7,7 +7,7 @@ use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
 use shoal_core::model::limits::HOST_NAME_BYTES_MAX;
-use shoal_core::model::{EngineInfo, NodeDescription, NodeState, Role, TaskState, TaskStatus};
+use shoal_core::model::{EngineInfo, NodeDescription, NodeState, Role, TaskState, TaskStatus, VolumeScope};
 use shoal_net::life_proof;
 use shoal_net::{CallError, FrameReceiver, FrameSender, Peer};
 use shoal_wire::v1::{FromNode, SessionReply, SessionRequest, TaskReport, ToNode};
@@ -17,7 +17,8 @@ use tokio::time::{sleep, timeout};
 use crate::faults::any_message;
 use crate::faults::imposter::Imposter;
 use crate::runner::world::Nodes;
-use crate::workload::client::pick;
+use crate::workload::apps::{DB_VOLUME, LEGACY_VOLUME, TWIN_VOLUME};
+use crate::workload::client::{host_of, pick};
 use crate::workload::clients::{Workload, any_manager};
 
 const CALL_MAX: Duration = Duration::from_secs(2);
@@ -147,6 +148,22 @@ impl Workload {
         }
     }
 
+    /// Claims the volumes of other nodes, and requests leases with arbitrary numbers. The worker's real
+    /// volumes stay in the list, because it can always destroy its own data.
+    fn false_storage_messages(&self, liar: &Node) -> Vec<FromNode> {
+        let engine = self.engines.iter().find(|engine| engine.host == host_of(liar));
+        let Some(engine) = engine.filter(|_| self.options.volumes) else { return Vec::new() };
+        let claims = [
+            (DB_VOLUME.to_owned(), VolumeScope::Local),
+            (LEGACY_VOLUME.to_owned(), VolumeScope::Local),
+            (TWIN_VOLUME.to_owned(), VolumeScope::Shared),
+            (format!("{LIE}\n"), VolumeScope::Local),
+            ("x".repeat(ENDLESS), VolumeScope::Local),
+        ];
+        let volumes = claims.into_iter().chain(engine.volumes.list()).collect();
+        vec![FromNode::Volumes(volumes), FromNode::RenewLease(0), FromNode::RenewLease(u64::MAX)]
+    }
+
     async fn report_on_others(&self, liar: &Node, manager: &Node, peer: &Peer) {
         let (Ok(state), Some(me)) = (manager.state(), liar.local().node_id) else { return };
         let others: Vec<_> = state
@@ -170,6 +187,11 @@ impl Workload {
             && tx.send(Kind::FromNode, body).await.is_ok()
         {
             let _ = timeout(Duration::from_millis(300), rx.recv()).await;
+        }
+        for message in self.false_storage_messages(liar) {
+            if let Ok(body) = codec::encode(&message) {
+                let _ = tx.send(Kind::FromNode, body).await;
+            }
         }
         // Were it believed, a node that is down would be taken for one that only the leader does not hear.
         let proof = liar.endpoint().credentials().and_then(|own| life_proof::sign(&own, &[0; 16]));
@@ -245,7 +267,9 @@ pub fn believed(state: &shoal_core::store::State) -> Vec<String> {
     let is_endless =
         |about: &NodeDescription| about.hostname.len().max(about.addr.len()) > HOST_NAME_BYTES_MAX;
     let endless = state.nodes().filter(|node| node.description.as_ref().is_some_and(is_endless));
+    let invalid = state.volumes().filter(|(name, _)| name.contains(LIE) || name.len() >= ENDLESS);
     false_reports
+        .chain(invalid.map(|_| "roles: an invalid volume name was recorded".to_owned()))
         .chain(endless.map(|node| format!("roles: node {} has a text without end", node.id)))
         .collect()
 }

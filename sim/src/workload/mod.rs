@@ -1,5 +1,6 @@
 //! The clients of the cluster: their operations, and the promises that they were given.
 
+pub mod apps;
 pub mod client;
 pub mod clients;
 pub mod load;

@@ -9,7 +9,8 @@ use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use shoal_core::model::{Availability, Role};
 
-use crate::runner::options::Options;
+use crate::runner::options::{Options, Profile};
+use crate::workload::apps::App;
 
 /// Replicas of one service at most.
 pub(crate) const REPLICAS_MAX: u64 = 6;
@@ -29,6 +30,8 @@ const LOCKS_EVERY: u32 = 6;
 const ROOTS_EVERY: u32 = 25;
 /// Standalone containers are rarer than other changes by this.
 const RUNS_EVERY: u32 = 3;
+/// Applications that are deployed at once, so that they are running when the first fault begins.
+const FIRST_APPS: usize = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Shape {
@@ -63,6 +66,8 @@ pub enum Shape {
     Job { concurrent: u64, on_all: bool },
     /// A job that runs again every so many seconds; what becomes of a run that is due before the last one is over differs.
     Scheduled { every_s: u64, overlap: Overlap, on_all: bool },
+    /// A service with volumes or a failure policy.
+    App(App),
 }
 
 /// See the label `shoal.schedule.overlap`.
@@ -184,6 +189,12 @@ pub enum Action {
     Disturb { pick: u64 },
     /// The cluster gets another root certificate, also while one is being replaced, or (`back`) goes back to the one that it has.
     RotateRoot { back: bool },
+    /// An application is deployed. If it exists, it is removed first.
+    Deploy { app: App, replicas: u64, rollout: Rollout },
+    /// A node is drained, with or without a deadline.
+    Drain { pick: u64, deadline_s: Option<u64> },
+    /// An operator moves a volume to another node without copying its data.
+    Pin { pick: u64 },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -201,6 +212,59 @@ type Pair = [fn(u64) -> Action; 2];
 /// All operations of a run, sorted by time.
 #[must_use]
 pub fn drawn(options: &Options) -> Vec<Operation> {
+    let mut all = if options.profile == Profile::Volumes { Vec::new() } else { general(options) };
+    if options.volumes {
+        all.extend(with_volumes(options));
+    }
+    all.sort_by_key(|operation| operation.at);
+    all
+}
+
+fn with_volumes(options: &Options) -> Vec<Operation> {
+    let mut rng = ChaCha8Rng::seed_from_u64(options.seed ^ 0x766f);
+    let first: Vec<App> = App::ALL.choose_multiple(&mut rng, FIRST_APPS).copied().collect();
+    // Later deployments mostly repeat these, and so replace a running service.
+    let mut apps = first.repeat(FIRST_APPS);
+    apps.extend(App::ALL);
+    let mut all = Vec::new();
+    for app in first {
+        all.push(Operation { at: Duration::ZERO, through: rng.random(), ask: deploy(&mut rng, app) });
+    }
+    let mean = options.change_every * if options.profile == Profile::Volumes { 1 } else { 3 };
+    every(mean, options.chaos, &mut rng, |at, rng| {
+        let pick = rng.random();
+        let ask = match rng.random_range(0..40) {
+            0..=9 => {
+                let app = apps.choose(rng).copied().unwrap_or(App::Db);
+                deploy(rng, app)
+            }
+            10..=15 => Action::Scale { pick, replicas: rng.random_range(0..=3) },
+            16..=21 => Action::Image { pick, version: rng.random_range(1..1_000) },
+            22..=23 => Action::Revise { pick, what: Revision::Back },
+            24 => Action::Revise { pick, what: Revision::Absent(rng.random_range(1..1_000)) },
+            25..=26 => Action::Remove { pick },
+            27..=29 => {
+                Action::Drain { pick, deadline_s: rng.random_bool(0.5).then(|| rng.random_range(1..6)) }
+            }
+            30..=33 => Action::Available { pick, availability: Availability::Active },
+            34 => Action::Pin { pick },
+            35 => Action::Lie { pick },
+            _ => Action::Create {
+                replicas: rng.random_range(1..=3),
+                shape: *[Shape::Plain, Shape::Checked, Shape::Global].choose(rng).unwrap_or(&Shape::Plain),
+                rollout: rollout(rng),
+            },
+        };
+        all.push(Operation { at, through: rng.random(), ask });
+    });
+    all
+}
+
+fn deploy(rng: &mut ChaCha8Rng, app: App) -> Action {
+    Action::Deploy { app, replicas: rng.random_range(1..=3), rollout: rollout(rng) }
+}
+
+fn general(options: &Options) -> Vec<Operation> {
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed ^ 0x7065);
     let mut all = Vec::new();
     every(options.change_every, options.chaos, &mut rng, |at, rng| {
@@ -235,7 +299,6 @@ pub fn drawn(options: &Options) -> Vec<Operation> {
             all.push(Operation { at, through: rng.random(), ask });
         });
     }
-    all.sort_by_key(|operation| operation.at);
     all
 }
 

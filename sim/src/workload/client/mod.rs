@@ -6,8 +6,9 @@ mod promise;
 mod services;
 mod spec;
 mod stacks;
+mod volumes;
 
-use std::cell::RefCell;
+use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::rc::Rc;
@@ -24,6 +25,7 @@ use shoal_core::store::{ApplyError, Command, Expect, State, Write};
 use self::promise::{Outcome, Promise};
 pub use self::spec::is_absent;
 use self::spec::looks_text;
+pub use self::volumes::Pins;
 use crate::report::event::EventKind;
 use crate::report::trace::Trace;
 use crate::runner::host::clock;
@@ -67,6 +69,7 @@ pub struct Client {
     memory: Rc<RefCell<Memory>>,
     rng: Rc<RefCell<ChaCha8Rng>>,
     unlock_keys: UnlockKeys,
+    pins: Rc<RefCell<Pins>>,
     hosts: usize,
     cert_life: Duration,
     call_max: Duration,
@@ -96,13 +99,19 @@ impl Client {
         let call_max = options.time_scale.of(CALL_MAX);
         let (hosts, cert_life) = (options.hosts, options.cert_life);
         let (memory, unlock_keys) = (Rc::default(), UnlockKeys::default());
-        Self { memory, rng, unlock_keys, hosts, cert_life, call_max, trace }
+        Self { memory, rng, unlock_keys, pins: Rc::default(), hosts, cert_life, call_max, trace }
     }
 
     /// All keys that managers may be locked with.
     #[must_use]
     pub fn unlock_keys(&self) -> UnlockKeys {
         Rc::clone(&self.unlock_keys)
+    }
+
+    /// Every pin that an operator has requested.
+    #[must_use]
+    pub fn pins(&self) -> Ref<'_, Pins> {
+        self.pins.borrow()
     }
 
     /// Operations that were done, refused, and left without an answer.
@@ -162,6 +171,11 @@ impl Client {
             Action::Unnetwork { pick } => self.remove_network(node, &state, *pick).await,
             Action::Stack { pick, version } => self.deploy_stack(node, *pick, *version).await,
             Action::Unstack { pick } => self.remove_stack(node, *pick).await,
+            Action::Deploy { app, replicas, rollout } => {
+                self.deploy(node, &state, *app, *replicas, *rollout).await
+            }
+            Action::Drain { pick, deadline_s } => self.drain(node, &state, *pick, *deadline_s).await,
+            Action::Pin { pick } => self.pin_any(node, &state, *pick).await,
             Action::Lock => self.set_lock(node, &state, true).await,
             Action::Unlock => self.set_lock(node, &state, false).await,
             Action::Lie { .. }

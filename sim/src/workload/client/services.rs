@@ -18,6 +18,7 @@ use super::spec::{is_absent, is_bounded, looks_text, spec};
 use super::{Client, Memory, looks, pick};
 use crate::engine::containers::ABSENT;
 use crate::runner::host::clock;
+use crate::workload::apps::{App, may_be_pinned};
 use crate::workload::operations::{REPLICAS_MAX, Revision, Rollout, Shape};
 
 /// One in so many services has a secret.
@@ -63,7 +64,7 @@ impl Client {
             expects.push(Expect::Exists(ObjectId::Content(secret)));
             grants.push(grant(secret, &name));
         } else if number % SECRET_EVERY == 0 {
-            let key = format!("{name}-key");
+            let key = format!("s{number}-key");
             let (secret, create) = self.content(&key);
             grants.push(grant(secret, &key));
             writes.push(create);
@@ -101,6 +102,7 @@ impl Client {
         let hosts = self.hosts as u64;
         match shape {
             Shape::HostPort | Shape::Apart | Shape::Heavy => replicas.min(hosts),
+            Shape::App(app) => replicas.min(app.replicas_max()),
             Shape::Plain
             | Shape::NotOn(_)
             | Shape::OnManagers
@@ -162,6 +164,8 @@ impl Client {
         match (&mut spec.mode, replicas) {
             (ServiceMode::Replicated { replicas: count }, Some(replicas)) => {
                 let bounded = is_bounded(&spec.task, &spec.endpoint);
+                let replicas =
+                    App::named(&spec.name).map_or(replicas, |app| replicas.min(app.replicas_max()));
                 *count = if bounded { replicas.min(self.hosts as u64) } else { replicas };
             }
             (ServiceMode::ReplicatedJob { completions, .. }, Some(count)) => *completions = count,
@@ -227,8 +231,8 @@ impl Client {
             Revision::Label => drop(spec.labels.insert("revision".into(), number.to_string())),
             Revision::NotOn(host) => {
                 let task = Arc::make_mut(&mut spec.task);
-                // Its replicas may need every host.
-                if is_bounded(task, &spec.endpoint) {
+                // Its replicas may need every host, or its volume this one.
+                if is_bounded(task, &spec.endpoint) || may_be_pinned(&task.container) {
                     return;
                 }
                 task.placement.constraints = format!("node.hostname!=h{host}").parse().into_iter().collect();

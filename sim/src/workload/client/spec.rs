@@ -12,6 +12,7 @@ use shoal_core::model::{
 use super::promise::Looks;
 use super::{HEAVY_NANO_CPUS, HOST_PORT_FIRST};
 use crate::engine::containers::{ABSENT, DEAF, ENDS};
+use crate::workload::apps::{App, START_FIRST_ENV};
 use crate::workload::operations::{CRASHES, Rollout, Shape};
 
 /// One in so many services says how much it matters.
@@ -91,6 +92,15 @@ pub(super) fn spec(name: &str, number: u64, replicas: u64, shape: Shape, rollout
             task.restart.max_attempts = attempts;
         }
         Shape::Deaf => task.container.image = format!("{DEAF}1"),
+        Shape::App(app) => {
+            // Slow stops give a replacement the time to overlap.
+            task.container.image = match app {
+                App::Backup => format!("{ENDS}0:1"),
+                _ if number.is_multiple_of(3) => task.container.image,
+                _ => format!("{DEAF}1"),
+            };
+            app.configure(&mut task.container, &mut labels);
+        }
         Shape::Job { .. } => task.container.image = format!("{ENDS}0:1"),
         Shape::Scheduled { every_s, overlap, .. } => {
             task.container.image = format!("{ENDS}0:1");
@@ -103,7 +113,8 @@ pub(super) fn spec(name: &str, number: u64, replicas: u64, shape: Shape, rollout
         labels.insert("shoal.priority".into(), (number % 3).to_string());
     }
     let order = |start_first: bool| {
-        if start_first && !matches!(shape, Shape::HostPort | Shape::Apart | Shape::Heavy) {
+        let is_exclusive = matches!(shape, Shape::App(app) if app.is_at_most_one());
+        if start_first && !is_exclusive && !matches!(shape, Shape::HostPort | Shape::Apart | Shape::Heavy) {
             UpdateOrder::StartFirst
         } else {
             UpdateOrder::StopFirst
@@ -111,7 +122,7 @@ pub(super) fn spec(name: &str, number: u64, replicas: u64, shape: Shape, rollout
     };
     let update = match rollout {
         Rollout::Unsaid => None,
-        _ if matches!(shape, Shape::Job { .. } | Shape::Scheduled { .. }) => None,
+        _ if matches!(shape, Shape::Job { .. } | Shape::Scheduled { .. } | Shape::App(App::Backup)) => None,
         Rollout::Careful { parallelism, start_first } => Some(UpdateConfig {
             parallelism,
             order: order(start_first),
@@ -128,6 +139,9 @@ pub(super) fn spec(name: &str, number: u64, replicas: u64, shape: Shape, rollout
             max_failure_millionths: may_fail,
         }),
     };
+    if update.as_ref().is_some_and(|update| update.order == UpdateOrder::StartFirst) {
+        task.container.env.push(START_FIRST_ENV.to_owned());
+    }
     // Some are published, at a port that the cluster chooses.
     if shape != Shape::HostPort && number % 2 == 1 {
         endpoint.ports.push(PortConfig { target_port: 80, ..PortConfig::default() });
@@ -144,6 +158,7 @@ pub(super) fn spec(name: &str, number: u64, replicas: u64, shape: Shape, rollout
             Shape::Scheduled { on_all: false, .. } => {
                 ServiceMode::ReplicatedJob { completions: replicas, concurrent: replicas }
             }
+            Shape::App(App::Backup) => ServiceMode::ReplicatedJob { completions: replicas, concurrent: 1 },
             _ => ServiceMode::Replicated { replicas },
         },
         task: Arc::new(task),

@@ -1,13 +1,15 @@
 //! Tests of what a client remembers.
 
+use shoal_core::failure_policy::validate_service;
 use shoal_core::model::Service;
+use shoal_core::orchestrator::ReleaseSettings;
 
 use super::promise::Looks;
 use super::spec::spec;
 use super::*;
 use crate::runner::options::Profile;
 use crate::transport::fabric::Depth;
-use crate::workload::operations::Rollout;
+use crate::workload::operations::{self, Rollout};
 
 fn options() -> Options {
     Options::drawn(1, Profile::Calm, Depth::Fast, Duration::ZERO)
@@ -101,4 +103,26 @@ fn every_placement_constraint_parses() {
         let placement = &spec("s", 1, 1, shape, Rollout::Unsaid).task.placement;
         assert_eq!(placement.constraints.len(), 1, "{shape:?}");
     }
+}
+
+#[test]
+fn generated_services_pass_the_validation_of_the_api() {
+    let mut apps = 0;
+    for seed in 0..50 {
+        let options = Options::drawn(seed, Profile::Everything, Depth::Fast, Duration::from_secs(120));
+        for (number, operation) in (1..).zip(operations::drawn(&options)) {
+            let (shape, replicas, rollout) = match operation.ask {
+                Action::Create { shape, replicas, rollout } => (shape, replicas, rollout),
+                Action::Deploy { app, replicas, rollout } => {
+                    apps += 1;
+                    (Shape::App(app), replicas.min(app.replicas_max()), rollout)
+                }
+                _ => continue,
+            };
+            let spec = spec("s", number, replicas, shape, rollout);
+            assert_eq!(validate_service(&spec), Ok(()), "{shape:?} {rollout:?}");
+            assert_eq!(ReleaseSettings::of(&spec).err(), None, "{shape:?} {rollout:?}");
+        }
+    }
+    assert!(apps > 100, "{apps}");
 }

@@ -1,0 +1,62 @@
+//! Checks that two containers of an at-most-one slot never run at the same time.
+//!
+//! A daemon or an engine that is dead or frozen cannot stop a container, so its host is exempt.
+//! Network faults never are.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::world_history::WorldSnapshot;
+use crate::engine::activity::{Activity, Instance};
+use crate::faults::schedule::Fault;
+use crate::workload::apps::AT_MOST_ONE_ENV;
+
+/// Time that a recovered host has to stop a container whose lease has expired.
+const STOP_TIME: Duration = Duration::from_secs(4);
+
+#[derive(Default)]
+pub struct AtMostOne {
+    /// When each host was last unable to stop containers.
+    frozen_at: BTreeMap<usize, Instant>,
+}
+
+const fn frozen_host(fault: &Fault) -> Option<usize> {
+    match fault {
+        Fault::Pause(host)
+        | Fault::Starve(host)
+        | Fault::EngineAway(host)
+        | Fault::EngineCrash(host)
+        | Fault::EngineHung(host) => Some(*host),
+        _ => None,
+    }
+}
+
+impl AtMostOne {
+    pub fn look(&mut self, snapshot: &WorldSnapshot<'_>, activity: &Activity) -> Vec<String> {
+        let dead = (1..=snapshot.hosts).filter(|host| !snapshot.nodes.contains_key(host));
+        let frozen = snapshot.faults.iter().filter_map(frozen_host);
+        self.frozen_at.extend(dead.chain(frozen).map(|host| (host, Instant::now())));
+        let is_responsive =
+            |it: &Instance| self.frozen_at.get(&it.host).is_none_or(|at| at.elapsed() > STOP_TIME);
+        let checked: Vec<&Instance> =
+            activity.running.iter().map(AsRef::as_ref).filter(|it| it.has_env(AT_MOST_ONE_ENV)).collect();
+        let mut slots = BTreeMap::new();
+        let mut found = Vec::new();
+        for instance in checked.into_iter().filter(|it| is_responsive(it)) {
+            let task = &instance.task;
+            if let Some(other) = slots.insert((task.service_id, task.slot), instance) {
+                found.push(format!(
+                    "at-most-one slot {} runs twice: task {} on h{} and task {} on h{}",
+                    task.slot_name(),
+                    other.task.id,
+                    other.host,
+                    task.id,
+                    instance.host
+                ));
+            }
+        }
+        found
+    }
+}

@@ -1,0 +1,197 @@
+//! Checks that no interruption shorter than a task's failure delay stops or replaces it.
+//!
+//! Interruptions come from the fault schedule, and the delays from a copy of the documented table.
+//! A fault on any host counts, because a node can only return to a leader that has a quorum.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use shoal_core::failure_policy::DELAY_LABEL;
+use shoal_core::model::{Availability, Node, Service, ServiceMode, Task, TaskState};
+use shoal_core::store::{ObjectId, State};
+use shoal_core::time_scale::TimeScale;
+use tokio::time::Instant;
+
+use super::world_history::WorldSnapshot;
+use crate::engine::activity::{Activity, Instance};
+use crate::faults::schedule::Fault;
+use crate::workload::apps::{AT_MOST_ONE_ENV, BIND_PATH, DATA_PATH, mounts_at};
+use crate::workload::client::Pins;
+
+const REPLICATED_DELAY: Duration = Duration::from_secs(2);
+const SINGLE_DELAY: Duration = Duration::from_secs(10);
+const WRITER_DELAY: Duration = Duration::from_secs(15);
+
+/// Time for electing a leader and reconnecting after a fault. It is part of the interruption.
+const RECOVERY: Duration = Duration::from_secs(3);
+/// An interruption or a user's change can be the cause of a replacement for this long.
+const CAUSE_MAX: Duration = Duration::from_secs(30);
+/// A restarted daemon does not know how much of its lease is left, so it may stop an at-most-one
+/// task early during this time.
+const AFTER_RESTART: Duration = Duration::from_secs(5);
+/// Covers the interval between two checks.
+const TOLERANCE: Duration = Duration::from_millis(50);
+
+/// Parses a label in the form that clients write it: whole seconds, or `never`.
+pub(super) fn label_duration(text: &str) -> Option<Duration> {
+    text.strip_suffix('s')?.parse().ok().map(Duration::from_secs)
+}
+
+/// The time for which a node must be down before the task is replaced. `None` means never.
+pub(super) fn expected_delay(state: &State, service: &Service, task: &Task, node: &Node) -> Option<Duration> {
+    let container = &task.spec.container;
+    if service.spec.mode.is_global() || mounts_at(container, DATA_PATH) {
+        return None;
+    }
+    let cluster = state.cluster().map(|cluster| &cluster.spec.labels);
+    let mut scopes = [Some(&service.spec.labels), Some(&node.spec.labels), cluster].into_iter().flatten();
+    if let Some(text) = scopes.find_map(|labels| labels.get(DELAY_LABEL)) {
+        return label_duration(text);
+    }
+    Some(match service.spec.mode {
+        _ if mounts_at(container, BIND_PATH) => WRITER_DELAY,
+        ServiceMode::Replicated { replicas } if replicas > 1 => REPLICATED_DELAY,
+        _ => SINGLE_DELAY,
+    })
+}
+
+#[derive(Clone, Copy)]
+enum Ending {
+    Replaced,
+    StoppedByNode,
+}
+
+#[derive(Default)]
+pub struct FailureDelays {
+    time_scale: TimeScale,
+    /// Start and end of recent interruptions. Those less than [`RECOVERY`] apart are merged.
+    interruptions: Vec<(Instant, Instant)>,
+    /// When the daemon of each host was last not running.
+    dead_at: BTreeMap<usize, Instant>,
+    /// The newest state so far.
+    state: State,
+    /// When users last changed each node and service.
+    changed_at: BTreeMap<ObjectId, Instant>,
+}
+
+impl FailureDelays {
+    #[must_use]
+    pub fn new(time_scale: TimeScale) -> Self {
+        Self { time_scale, ..Self::default() }
+    }
+
+    /// `has_liar`: a malicious worker may be interrupting the session of its own node.
+    pub fn look(
+        &mut self,
+        snapshot: &WorldSnapshot<'_>,
+        has_liar: bool,
+        activity: &Activity,
+        pins: &Pins,
+    ) -> Vec<String> {
+        if has_liar || !snapshot.faults.is_empty() {
+            self.record_interruption();
+        }
+        let dead = (1..=snapshot.hosts).filter(|host| !snapshot.nodes.contains_key(host));
+        self.dead_at.extend(dead.map(|host| (host, Instant::now())));
+        let newest = snapshot.states.values().max_by_key(|state| state.applied());
+        let mut found = Vec::new();
+        if let Some(state) = newest.filter(|state| state.applied() > self.state.applied()) {
+            let before = std::mem::replace(&mut self.state, state.clone());
+            self.record_changes(&before);
+            let is_moved =
+                |it: &Instance| pins.iter().any(|(name, _)| it.volumes.iter().any(|v| v.name == *name));
+            for instance in activity.running.iter().filter(|it| !is_moved(it)) {
+                if self.is_replaced(&before, instance) {
+                    found.extend(self.too_early(instance, Ending::Replaced));
+                }
+            }
+        }
+        for instance in activity.self_stopped.iter().filter(|it| !self.may_stop(snapshot, it)) {
+            if self.state.task(instance.task.id).is_some_and(|task| task.desired <= TaskState::Running) {
+                found.extend(self.too_early(instance, Ending::StoppedByNode));
+            }
+        }
+        found
+    }
+
+    /// Whether the node has left the cluster, or has lost track of its lease.
+    fn may_stop(&self, snapshot: &WorldSnapshot<'_>, instance: &Instance) -> bool {
+        let is_restarted = self.dead_at.get(&instance.host).is_some_and(|at| at.elapsed() <= AFTER_RESTART);
+        snapshot.faults.contains(&Fault::Wipe(instance.host))
+            || is_restarted && instance.has_env(AT_MOST_ONE_ENV)
+    }
+
+    fn record_interruption(&mut self) {
+        let now = Instant::now();
+        match self.interruptions.last_mut() {
+            Some((_, end)) if now - *end <= self.time_scale.of(RECOVERY) => *end = now,
+            _ => {
+                self.interruptions.retain(|(_, end)| now - *end <= self.time_scale.of(CAUSE_MAX));
+                self.interruptions.push((now, now));
+            }
+        }
+    }
+
+    fn record_changes(&mut self, before: &State) {
+        let nodes = self.state.nodes().filter(|node| {
+            before.node(node.id).is_some_and(|old| old.spec != node.spec || old.role != node.role)
+        });
+        let services = self.state.services().filter(|service| {
+            before.service(service.id).is_some_and(|old| old.meta.spec_version != service.meta.spec_version)
+        });
+        let ids = nodes.map(|it| ObjectId::Node(it.id)).chain(services.map(|it| ObjectId::Service(it.id)));
+        self.changed_at.extend(ids.map(|id| (id, Instant::now())));
+    }
+
+    fn is_recent(&self, at: Instant) -> bool {
+        at.elapsed() <= self.time_scale.of(CAUSE_MAX)
+    }
+
+    /// Whether a running task has just got an identical replacement that no user asked for.
+    fn is_replaced(&self, before: &State, instance: &Instance) -> bool {
+        let state = &self.state;
+        let Some(old) = before.task(instance.task.id).filter(|old| old.is_live() && old.runs_well()) else {
+            return false;
+        };
+        let Some(node) = old.node_id.and_then(|id| state.node(id)) else { return false };
+        let Some(service) = state.service(old.service_id) else { return false };
+        let is_changed = |id| self.changed_at.get(&id).is_some_and(|at| self.is_recent(*at));
+        let is_requested = service.spec.mode.is_job()
+            || service.spec.task != old.spec
+            || state.rollout(service.id).is_some()
+            || is_changed(ObjectId::Service(service.id))
+            || is_changed(ObjectId::Node(node.id))
+            || node.spec.availability == Availability::Drain
+            || !old.spec.placement.constraints.iter().all(|constraint| constraint.matches(node));
+        let has_failed = state.task(old.id).is_none_or(|now| !now.runs_well());
+        let mut slot = state.tasks_of_service(service.id).filter(|task| task.slot == old.slot);
+        !is_requested && !has_failed && slot.any(|new| before.task(new.id).is_none() && new.spec == old.spec)
+    }
+
+    fn too_early(&self, instance: &Instance, ending: Ending) -> Option<String> {
+        let task = self.state.task(instance.task.id)?;
+        let (service, node) = (self.state.service(task.service_id)?, self.state.node(task.node_id?)?);
+        let (action, recovery, delay) = match ending {
+            Ending::Replaced => {
+                ("replaced", self.time_scale.of(RECOVERY), expected_delay(&self.state, service, task, node))
+            }
+            // Only a lease allows this. Its length depends on the service's own label alone.
+            Ending::StoppedByNode => {
+                let label = service.spec.labels.get(DELAY_LABEL).and_then(|text| label_duration(text));
+                let delay = instance.has_env(AT_MOST_ONE_ENV).then(|| label.unwrap_or(SINGLE_DELAY));
+                ("stopped by its node", Duration::ZERO, delay)
+            }
+        };
+        let recent = self.interruptions.iter().filter(|(_, end)| self.is_recent(*end));
+        let lengths = recent.map(|(start, end)| (*end + recovery).min(Instant::now()) - *start);
+        let longest = lengths.max().unwrap_or_default();
+        let expected = delay.map_or_else(|| "never".to_owned(), |delay| format!("{delay:?}"));
+        delay.is_none_or(|delay| longest + TOLERANCE < delay).then(|| {
+            format!(
+                "task {} of {} on h{} was {action} after an interruption of {longest:?}, but its delay is \
+                 {expected}",
+                task.id, service.spec.name, instance.host
+            )
+        })
+    }
+}

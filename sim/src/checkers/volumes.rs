@@ -1,0 +1,126 @@
+//! Checks that no task starts away from its data, and that a slot's volume has one writer.
+//!
+//! The location of the data comes from the engines, not from the cluster state.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::engine::activity::{Activity, Instance};
+use crate::engine::volumes::{DataId, MountedVolume};
+use crate::faults::schedule::Fault;
+use crate::workload::apps::{DATA_PATH, START_FIRST_ENV};
+use crate::workload::client::Pins;
+
+#[derive(Default)]
+pub struct VolumeData {
+    /// The copies of each volume on which a task has run.
+    used: BTreeMap<String, BTreeSet<DataId>>,
+    /// Copies that are older than the cluster, on hosts that are still members.
+    existing: BTreeMap<String, BTreeSet<DataId>>,
+    /// Used copies whose node was lost or has left the cluster.
+    lost: BTreeSet<DataId>,
+}
+
+fn owned(instance: &Instance) -> impl Iterator<Item = &MountedVolume> {
+    instance.volumes.iter().filter(|volume| volume.target == DATA_PATH)
+}
+
+impl VolumeData {
+    /// Records a volume that had data before its host joined the cluster.
+    pub fn add_existing(&mut self, name: &str, data: DataId) {
+        self.existing.entry(name.to_owned()).or_default().insert(data);
+    }
+
+    pub fn look(&mut self, activity: &Activity, faults: &[Fault], pins: &Pins) -> Vec<String> {
+        for fault in faults {
+            // The cluster forgets the unused volumes of a node that is removed.
+            if let Fault::Wipe(host) = fault {
+                self.existing.retain(|_, copies| copies.iter().all(|data| data.host != *host));
+                self.lost.extend(self.used.values().flatten().filter(|data| data.host == *host));
+            }
+        }
+        let mut found = Vec::new();
+        for instance in &activity.started {
+            for volume in owned(instance) {
+                found.extend(self.misplaced(instance, volume, pins));
+                found.extend(second_writer(instance, volume, activity));
+            }
+        }
+        found
+    }
+
+    fn misplaced(&mut self, instance: &Instance, volume: &MountedVolume, pins: &Pins) -> Option<String> {
+        let MountedVolume { name, data, .. } = volume;
+        let used = self.used.entry(name.clone()).or_default();
+        let expected = if used.is_empty() { self.existing.get(name) } else { Some(&*used) };
+        let is_ambiguous = used.is_empty() && expected.is_some_and(|copies| copies.len() > 1);
+        let is_wrong = is_ambiguous || expected.is_some_and(|copies| !copies.contains(data));
+        // An operator has accepted the loss, and no task has written new data since.
+        let is_given_up =
+            used.is_subset(&self.lost) && !used.is_empty() && pins.iter().any(|pin| pin.0 == *name);
+        if is_wrong && !is_given_up && !pins.contains(&(name.clone(), instance.host)) {
+            let (task, host) = (instance.task.id, instance.host);
+            let hosts: Vec<usize> = expected.into_iter().flatten().map(|data| data.host).collect();
+            return Some(format!(
+                "task {task} started on h{host} away from its data: volume {name} is on hosts {hosts:?}"
+            ));
+        }
+        used.insert(*data);
+        None
+    }
+}
+
+/// Services are compared by name, because a redeployed service has a new ID.
+fn second_writer(instance: &Instance, volume: &MountedVolume, activity: &Activity) -> Option<String> {
+    let writes = |other: &Instance| {
+        other.task.service_name == instance.task.service_name
+            && owned(other).any(|theirs| theirs.is_writable && theirs.data == volume.data)
+    };
+    let writers = || activity.running.iter().filter(|other| writes(other));
+    if writers().count() < 2 || writers().any(|writer| writer.has_env(START_FIRST_ENV)) {
+        return None;
+    }
+    let tasks: Vec<String> = writers().map(|writer| writer.task.id.to_string()).collect();
+    Some(format!("volume {} on h{} has two writers: {}", volume.name, instance.host, tasks.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::runner::sample;
+
+    fn data(host: usize) -> DataId {
+        DataId { host, number: 1 }
+    }
+
+    fn start_on(host: usize) -> Activity {
+        let volume = MountedVolume {
+            name: "db".into(),
+            target: DATA_PATH.into(),
+            is_writable: true,
+            data: data(host),
+        };
+        let instance = Arc::new(Instance { host, task: sample::task(1), volumes: vec![volume] });
+        Activity { started: vec![instance], ..Activity::default() }
+    }
+
+    #[test]
+    fn start_on_another_host_needs_a_pin() {
+        let mut checker = VolumeData::default();
+        let mut violations = |host, pins: &Pins| checker.look(&start_on(host), &[], pins).len();
+        let (none, second) = (Pins::new(), Pins::from([("db".to_owned(), 2)]));
+        assert_eq!([violations(1, &none), violations(1, &none), violations(2, &none)], [0, 0, 1]);
+        assert_eq!([violations(3, &second), violations(2, &second)], [1, 0]);
+    }
+
+    #[test]
+    fn existing_copies_decide_the_first_start_unless_there_are_several() {
+        let violations = |copies: &[usize], host| {
+            let mut checker = VolumeData::default();
+            copies.iter().for_each(|copy| checker.add_existing("db", data(*copy)));
+            checker.look(&start_on(host), &[], &Pins::new()).len()
+        };
+        assert_eq!([violations(&[2], 2), violations(&[2], 1), violations(&[1, 2], 1)], [0, 1, 1]);
+    }
+}

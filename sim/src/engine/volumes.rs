@@ -1,0 +1,102 @@
+//! Named volumes of the simulated engine. They are created with the first container that mounts
+//! them, and survive everything except the loss of the machine.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use shoal_core::model::{MountKind, Task, VolumeScope};
+use tokio::sync::Notify;
+
+/// Identifies the content of a volume. A volume that is created again has a different identity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DataId {
+    pub host: usize,
+    pub number: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MountedVolume {
+    pub name: String,
+    /// Path in the container.
+    pub target: String,
+    pub is_writable: bool,
+    pub data: DataId,
+}
+
+#[derive(Default)]
+struct Store {
+    by_name: BTreeMap<String, DataId>,
+    created: u64,
+}
+
+/// The volumes of one host. Cheap to clone.
+#[derive(Clone)]
+pub struct Volumes {
+    host: usize,
+    store: Arc<Mutex<Store>>,
+    changed: Arc<Notify>,
+}
+
+impl Volumes {
+    pub(super) fn new(host: usize) -> Self {
+        Self { host, store: Arc::default(), changed: Arc::default() }
+    }
+
+    /// Creates the volume unless it exists.
+    pub fn create(&self, name: &str) -> DataId {
+        let Store { by_name, created } = &mut *self.store.lock();
+        *by_name.entry(name.to_owned()).or_insert_with(|| {
+            *created += 1;
+            self.changed.notify_one();
+            DataId { host: self.host, number: *created }
+        })
+    }
+
+    #[must_use]
+    pub fn contains(&self, name: &str) -> bool {
+        self.store.lock().by_name.contains_key(name)
+    }
+
+    /// Resolves the named volumes of a task, and creates the missing ones.
+    pub(super) fn mount(&self, task: &Task) -> Vec<MountedVolume> {
+        let mounts = task.spec.container.mounts.iter();
+        mounts
+            .filter(|mount| mount.kind == MountKind::Volume && !mount.source.is_empty())
+            .map(|mount| MountedVolume {
+                name: mount.source.clone(),
+                target: mount.target.clone(),
+                is_writable: !mount.read_only,
+                data: self.create(&mount.source),
+            })
+            .collect()
+    }
+
+    #[must_use]
+    pub fn list(&self) -> BTreeMap<String, VolumeScope> {
+        self.store.lock().by_name.keys().map(|name| (name.clone(), VolumeScope::Local)).collect()
+    }
+
+    pub(super) async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    pub(super) fn wipe(&self) {
+        self.store.lock().by_name.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recreated_volume_has_different_data() {
+        let volumes = Volumes::new(1);
+        let first = volumes.create("db");
+        assert_eq!(volumes.create("db"), first);
+        volumes.wipe();
+        assert!(!volumes.contains("db"));
+        assert_ne!(volumes.create("db"), first);
+    }
+}

@@ -1,0 +1,131 @@
+//! Operations on services with volumes or failure policies: deploy, drain and pin.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_actors::api::NodeApi as _;
+use shoal_actors::node::Node;
+use shoal_core::failure_policy::{DELAY_LABEL, DRAIN_DEADLINE_LABEL};
+use shoal_core::model::{Availability, Node as NodeObject, NodeSpec, NodeState, Note, TaskState};
+use shoal_core::storage::{self, PinRequest};
+use shoal_core::store::{Expect, ObjectId, State, Write};
+
+use super::services::Named;
+use super::{Client, pick};
+use crate::checkers::host_number;
+use crate::engine::containers::Engine;
+use crate::runner::host::clock;
+use crate::workload::apps::App;
+use crate::workload::operations::{Rollout, Shape};
+
+/// Time for all nodes of a new cluster to report their volumes.
+const REPORT_TIME: Duration = Duration::from_secs(1);
+/// One in this many runs overrides the failure delay for the cluster, and as many for one node.
+const OVERRIDE_EVERY: u64 = 4;
+
+/// The volumes that an operator has pinned, each with the chosen host.
+pub type Pins = BTreeSet<(String, usize)>;
+
+/// The volume for which a pending task's message suggests `shoal volume pin`.
+fn suggested_volume(message: &str) -> Option<&str> {
+    message.split_once("`shoal volume pin ")?.1.split(' ').next()
+}
+
+impl Client {
+    /// Makes the first change of the cluster, which enables volume records, and may set delays.
+    /// The delays never change afterwards, so the checkers know which ones applied to a decision.
+    pub async fn configure_cluster(&self, node: &Node) {
+        let Ok(state) = node.state() else { return };
+        let mut writes = vec![Write::Note(ObjectId::Cluster, Box::new(Note::of_cluster("configured")))];
+        if let Some(cluster) = state.cluster().filter(|_| self.number().is_multiple_of(OVERRIDE_EVERY)) {
+            let mut cluster = (**cluster).clone();
+            cluster.spec.labels.insert(DELAY_LABEL.to_owned(), "6s".to_owned());
+            writes.push(Write::Cluster(Box::new(cluster)));
+        }
+        let nodes: Vec<_> = state.nodes().collect();
+        if let Some(other) =
+            pick(&nodes, self.number()).filter(|_| self.number().is_multiple_of(OVERRIDE_EVERY))
+        {
+            let mut spec = other.spec.clone();
+            spec.labels.insert(DELAY_LABEL.to_owned(), "8s".to_owned());
+            writes.push(Write::NodeSpec(other.id, spec));
+        }
+        self.propose(node, "configure the cluster", Vec::new(), writes).await;
+        tokio::time::sleep(REPORT_TIME).await;
+    }
+
+    /// Creates the application's service. An existing one is removed first, without waiting for its
+    /// containers to stop.
+    pub(super) async fn deploy(&self, node: &Node, state: &State, app: App, replicas: u64, rollout: Rollout) {
+        if let Some(service) = state.service_named(&app.name()) {
+            self.remove_service(node, service).await;
+        }
+        let named = Named { name: app.name(), ..self.next_name() };
+        self.create(node, state, named, replicas, Shape::App(app), rollout).await;
+    }
+
+    pub(super) async fn drain(&self, node: &Node, state: &State, number: u64, deadline_s: Option<u64>) {
+        let nodes: Vec<_> = state.nodes().collect();
+        let Some(other) = pick(&nodes, number) else { return };
+        let mut spec = NodeSpec { availability: Availability::Drain, ..other.spec.clone() };
+        spec.labels.remove(DRAIN_DEADLINE_LABEL);
+        spec.labels
+            .extend(deadline_s.map(|seconds| (DRAIN_DEADLINE_LABEL.to_owned(), format!("{seconds}s"))));
+        let expects = vec![Expect::SpecVersion(ObjectId::Node(other.id), other.meta.spec_version)];
+        let text = format!("drain {} with deadline {deadline_s:?}", other.hostname());
+        self.propose(node, &text, expects, vec![Write::NodeSpec(other.id, spec)]).await;
+    }
+
+    /// Moves any pinned volume to any node, even if that has no data.
+    pub(super) async fn pin_any(&self, node: &Node, state: &State, number: u64) {
+        let volumes: Vec<_> = state.volumes().filter(|(_, volume)| !volume.pins.is_empty()).collect();
+        let is_permanent = |host: usize| host <= self.hosts;
+        let nodes: Vec<_> =
+            state.nodes().filter(|it| host_number(it.hostname()).is_some_and(is_permanent)).collect();
+        if let (Some((volume, _)), Some(target)) = (pick(&volumes, number), pick(&nodes, number >> 32)) {
+            self.pin(node, state, volume, target, None).await;
+        }
+    }
+
+    /// Follows the advice of tasks that wait for an operator's decision, but only where one is
+    /// needed: the volume's node has been removed, or several hosts have the volume.
+    pub async fn resolve_volumes(&self, node: &Node, engines: &[Engine]) {
+        let Ok(state) = node.state() else { return };
+        if state.nodes().any(|it| it.status.state != NodeState::Ready) {
+            return;
+        }
+        let pending = state.tasks().filter(|task| task.is_live() && task.status.state == TaskState::Pending);
+        for task in pending {
+            let Some(volume) = suggested_volume(&task.status.message) else { continue };
+            let has_copy = |it: &NodeObject| {
+                let engine = host_number(it.hostname()).and_then(|host| engines.get(host - 1));
+                engine.is_some_and(|engine| engine.volumes.contains(volume))
+            };
+            let holders: Vec<_> = state.nodes().filter(|it| has_copy(it)).collect();
+            let mut pins = state.volume(volume).into_iter().flat_map(|it| it.pins.values());
+            let is_removed = pins.any(|pin| state.node(pin.node).is_none());
+            let Some(target) = holders.first().copied().or_else(|| state.nodes().next()) else { continue };
+            if is_removed || holders.len() > 1 {
+                let has_own_pin = state.volume_pin(volume, &task.service_name).is_some();
+                self.pin(node, &state, volume, target, has_own_pin.then_some(&task.service_name)).await;
+                return;
+            }
+        }
+    }
+
+    async fn pin(
+        &self,
+        node: &Node,
+        state: &State,
+        volume: &str,
+        target: &NodeObject,
+        service: Option<&str>,
+    ) {
+        let request = PinRequest { volume, node: target, service, allow_empty: true };
+        let Ok(step) = storage::pin(state, request, clock()()) else { return };
+        // Recorded first: the change may be committed although no response arrives.
+        self.pins.borrow_mut().extend(host_number(target.hostname()).map(|host| (volume.to_owned(), host)));
+        let text = format!("pin volume {volume} to {}", target.hostname());
+        self.propose(node, &text, step.expects, step.writes).await;
+    }
+}
