@@ -681,7 +681,7 @@ fn volumes() -> Command {
 
 fn volume_extras() -> Vec<Extra> {
     let copy = VolumeCopy { scope: VolumeScope::Local, created_by: None };
-    let pin = VolumePin { node: node(2), hostname: "h2".into(), is_provisional: true };
+    let pin = VolumePin { node: node(2), hostname: "h2".into(), is_provisional: true, is_deleted: false };
     let volume = Volume { copies: [(node(2), copy)].into(), pins: [("db".into(), pin)].into() };
     vec![
         Extra::Volume("data".into(), Arc::new(volume)),

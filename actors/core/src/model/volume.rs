@@ -53,6 +53,8 @@ pub struct VolumePin {
     pub hostname: String,
     /// The scheduler chose the node for a new volume, and the node has not reported it yet.
     pub is_provisional: bool,
+    /// The node had the volume, and has stopped reporting it.
+    pub is_deleted: bool,
 }
 
 /// Everything the cluster knows about one volume name.

@@ -37,6 +37,11 @@ pub enum VolumeConflict {
          `shoal volume pin VOLUME NODE`"
     )]
     Split { first: String, second: String },
+    #[error(
+        "volume {volume} is gone from node {pinned}, but exists on {nodes}: choose the node with the \
+         data by running `shoal volume pin {volume} NODE`"
+    )]
+    Moved { volume: String, pinned: String, nodes: String },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,6 +52,8 @@ enum Location {
     /// The volume is backed by shared storage, and is defined on these nodes.
     Shared(Nodes),
     Ambiguous(Nodes),
+    /// The volume was deleted on its pinned node, and exists on these others.
+    Moved(String, Nodes),
 }
 
 /// Finds the nodes on which `task` may start.
@@ -60,6 +67,9 @@ pub fn requirement(state: &State, service: &Service, task: &Task) -> Result<Requ
         let nodes = match locate(state, service, task, &mount) {
             Location::Ambiguous(nodes) => {
                 return Err(VolumeConflict::Ambiguous { volume, nodes: node_names(state, &nodes) });
+            }
+            Location::Moved(pinned, nodes) => {
+                return Err(VolumeConflict::Moved { volume, pinned, nodes: node_names(state, &nodes) });
             }
             Location::Shared(nodes) => Some(nodes),
             Location::Node(node) => {
@@ -206,7 +216,14 @@ fn locate(state: &State, service: &Service, task: &Task, mount: &VolumeMount) ->
         !has_become_shared && !is_abandoned(state, &mount.name, pin)
     };
     if let Some(pin) = volume.pins.get(&service.spec.name).filter(|pin| is_valid(pin)) {
-        return Location::Node(pin.node);
+        let is_unclaimed = |node: &NodeId| volume.pins.values().all(|pin| pin.node != *node);
+        let others: Nodes = volume.copies.keys().copied().filter(is_unclaimed).collect();
+        let has_moved = pin.is_deleted && !others.is_empty();
+        return if has_moved {
+            Location::Moved(pin.hostname.clone(), others)
+        } else {
+            Location::Node(pin.node)
+        };
     }
     let copies = |scope| -> Nodes {
         volume.copies.iter().filter(|(_, copy)| copy.scope == scope).map(|(node, _)| *node).collect()

@@ -80,13 +80,19 @@ fn add_service(state: &State, service: &Service, all: &mut Summaries) {
         mounted.extend(Storage::of(task, &service.spec.labels).volumes.into_iter().map(|it| it.name));
         if let Some(node) = task.node_id.and_then(|id| state.node(id)) {
             for name in pinned_volumes(state, service, task) {
-                let pin =
-                    VolumePin { node: node.id, hostname: node.hostname().to_owned(), is_provisional: true };
+                let pin = VolumePin {
+                    node: node.id,
+                    hostname: node.hostname().to_owned(),
+                    is_provisional: true,
+                    is_deleted: false,
+                };
                 all.entry(name).or_default().pins.entry(service.spec.name.clone()).or_insert(pin);
             }
         } else if let Err(conflict) = requirement(state, service, task) {
             let names = match &conflict {
-                VolumeConflict::Ambiguous { volume, .. } => vec![volume],
+                VolumeConflict::Ambiguous { volume, .. } | VolumeConflict::Moved { volume, .. } => {
+                    vec![volume]
+                }
                 VolumeConflict::Split { first, second } => vec![first, second],
             };
             for name in names {

@@ -103,6 +103,22 @@ fn deleted_volume_releases_the_pin_of_a_removed_service_only() {
 }
 
 #[test]
+fn task_waits_if_its_volume_was_moved_without_a_pin() {
+    for (node, allow_empty) in [(1, false), (3, true)] {
+        let mut world = database();
+        world.scale(S, 0);
+        world.settle();
+        world.report_volume(n(1), "data", VolumeScope::Local);
+        world.write(Write::NodeVolumes { node: n(3), added: Vec::new(), removed: vec!["data".into()] });
+        world.scale(S, 1);
+        world.settle();
+        assert!(world.live_in(1).status.error.contains("gone from node h3, but exists on h1"));
+        pin_to(&mut world, node, allow_empty).unwrap();
+        assert_eq!(world.placement(S), [node]);
+    }
+}
+
+#[test]
 fn pin_overrides_a_down_node() {
     let mut world = database();
     let task = world.live_in(1);

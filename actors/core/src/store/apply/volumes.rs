@@ -32,13 +32,14 @@ impl Applying<'_> {
                 volume.copies.remove(&node);
                 // An existing service keeps its pin: the engine's disk may only be unmounted.
                 volume.pins.retain(|service, pin| pin.node != node || services.contains_key(service));
+                volume.pins.values_mut().filter(|pin| pin.node == node).for_each(|pin| pin.is_deleted = true);
             });
         }
         for (name, copy) in added {
             self.change_volume(&name, |volume| {
                 volume.copies.insert(node, copy);
                 let pins = volume.pins.values_mut().filter(|pin| pin.node == node);
-                pins.for_each(|pin| pin.is_provisional = false);
+                pins.for_each(|pin| (pin.is_provisional, pin.is_deleted) = (false, false));
             });
             names.insert(name);
         }
@@ -50,11 +51,12 @@ impl Applying<'_> {
     pub(super) fn volume_pin(&mut self, change: PinChange) -> Result<(), ApplyError> {
         let PinChange { volume: name, service, from, to, is_new_volume } = change;
         let current = self.state.volume(&name).and_then(|volume| volume.pins.get(&service));
+        let is_deleted = current.is_some_and(|pin| pin.is_deleted);
         let current = current.map(|pin| pin.node);
-        if current == to {
+        if current == to && !is_deleted {
             return Ok(());
         }
-        if current != from {
+        if current != from && current != to {
             return Err(ApplyError::OutOfSequence(ObjectId::Cluster));
         }
         let target =
@@ -63,7 +65,12 @@ impl Applying<'_> {
         self.change_volume(&name, |volume| match target {
             Some(node) => {
                 let is_provisional = is_new_volume && !volume.copies.contains_key(&node.id);
-                let pin = VolumePin { node: node.id, hostname: node.hostname().to_owned(), is_provisional };
+                let pin = VolumePin {
+                    node: node.id,
+                    hostname: node.hostname().to_owned(),
+                    is_provisional,
+                    is_deleted: false,
+                };
                 volume.pins.insert(service, pin);
             }
             None => drop(volume.pins.remove(&service)),
