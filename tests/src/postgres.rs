@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use crate::lab::{self, DOCKER_MAX, Lab, Namespace};
 use crate::{requirements, sh};
 
-/// Like the official image, it initializes an empty `/var/lib/postgresql/data` and stops on SIGINT.
+/// Like the official image, it initializes `/var/lib/postgresql/data` if that is empty.
 pub const IMAGE: &str = "postgres:lab";
 
 const BUILD_SCRIPT: &str = include_str!("postgres-image.sh");
@@ -37,7 +37,7 @@ pub fn import_image(lab: &Lab, hosts: &[usize]) -> Result<()> {
         build.args(["-c", BUILD_SCRIPT, "postgres-image"]).arg(installed).current_dir(&dir),
         DOCKER_MAX,
     )?;
-    let changes = ["USER postgres", "STOPSIGNAL SIGINT", r#"CMD ["/start"]"#].map(|it| ["--change", it]);
+    let changes = ["USER postgres", r#"CMD ["/start"]"#].map(|it| ["--change", it]);
     for &host in hosts {
         let mut import = lab::docker(&lab.host(host).engine_socket());
         import.arg("import").args(changes.as_flattened()).arg(dir.path().join("image.tar")).arg(IMAGE);
