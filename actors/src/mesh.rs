@@ -355,6 +355,10 @@ impl Controller for ClusterController {
         self.runtime.volumes()
     }
 
+    fn stop_leased(&self, tracked: BTreeSet<TaskId>) -> BoxFuture<'_, Result<(), ControllerError>> {
+        self.runtime.stop_leased(tracked)
+    }
+
     fn volumes_changed(&self) -> BoxFuture<'_, ()> {
         self.runtime.volumes_changed()
     }

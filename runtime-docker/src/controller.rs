@@ -160,8 +160,12 @@ impl DockerController {
     }
 
     async fn list_labelled(&self, task: Option<TaskId>) -> Answer<Vec<LocalContainer>> {
-        let mut wanted = vec![format!("{}={}", labels::NODE_ID, self.node)];
-        wanted.push(task.map_or_else(|| labels::TASK_ID.into(), |id| format!("{}={id}", labels::TASK_ID)));
+        let label = task.map_or_else(|| labels::TASK_ID.into(), |id| format!("{}={id}", labels::TASK_ID));
+        self.list_with_label(label).await
+    }
+
+    async fn list_with_label(&self, label: String) -> Answer<Vec<LocalContainer>> {
+        let wanted = vec![format!("{}={}", labels::NODE_ID, self.node), label];
         let filters = [("label".to_string(), wanted)].into();
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
         let listed = within(LOOK_TIME_MAX, self.docker()?.list_containers(Some(options))).await;
@@ -522,6 +526,18 @@ impl Controller for DockerController {
 
     fn stop<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Answer<ExitStatus>> {
         Box::pin(self.stopped(task))
+    }
+
+    fn stop_leased(&self, tracked: BTreeSet<TaskId>) -> BoxFuture<'_, Answer<()>> {
+        Box::pin(async move {
+            let (docker, leased) = (self.docker()?, self.list_with_label(labels::LEASE.into()).await?);
+            let stops = leased.iter().filter(|it| !tracked.contains(&it.task_id)).map(|it| async move {
+                // Without options, the engine uses the container's own grace period.
+                let call = docker.stop_container(&it.status.container_id, None);
+                within(CHANGE_TIME_MAX, call).await.map_err(Failure::unavailable)
+            });
+            futures_util::future::join_all(stops).await.into_iter().collect()
+        })
     }
 
     fn remove(&self, task: TaskId) -> BoxFuture<'_, Answer<()>> {

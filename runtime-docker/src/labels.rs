@@ -19,6 +19,8 @@ pub(crate) const NETWORK_ID: &str = "shoal.network.id";
 /// On a container: which of the engine's generic resources are its own, as `kind=name`, with commas between.
 pub(crate) const RESOURCES: &str = "shoal.resources";
 
+/// Marks the container of an at-most-one task, so that it is found without a task record.
+pub(crate) const LEASE: &str = "shoal.lease";
 /// On a container that is no task: whose places in networks it has.
 pub(crate) const ATTACHMENT: &str = "shoal.attachment";
 
@@ -38,6 +40,8 @@ pub(crate) fn of(task: &Task, node: NodeId) -> BTreeMap<String, String> {
     );
     labels.remove(NETWORKS);
     labels.remove(RESOURCES);
+    labels.remove(LEASE);
+    labels.extend(task.spec.container.options.lease.map(|_| (LEASE.to_owned(), String::new())));
     if !task.networks.is_empty() {
         let ids: Vec<String> = task.networks.iter().map(|place| place.network.id.to_string()).collect();
         labels.insert(NETWORKS.to_string(), ids.join(","));

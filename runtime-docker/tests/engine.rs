@@ -287,3 +287,25 @@ async fn named_volumes_are_listed_and_changes_are_signalled() {
     assert_eq!(scopes, [Some(VolumeScope::Local), Some(VolumeScope::Shared), None, None]);
     assert!(!engine.volumes().await.unwrap().contains_key(&names[0]));
 }
+
+#[tokio::test]
+async fn only_untracked_leased_containers_are_stopped() {
+    let Some(image) = image("only_untracked_leased_containers_are_stopped") else { return };
+    let engine = controller(&socket());
+    let tasks = [true, true, false].map(|is_leased| {
+        let mut container = program(&image, &["sleep", "600"]);
+        container.stop_grace_period = Some(Duration::ZERO);
+        container.options.lease = is_leased.then_some(Duration::from_secs(15));
+        task(container)
+    });
+    for task in &tasks {
+        engine.prepare(task, silent()).await.unwrap();
+        engine.start(task).await.unwrap();
+    }
+    engine.stop_leased([tasks[1].id].into()).await.unwrap();
+    let running = tasks.each_ref().map(|task| inspect(task, "{{.State.Running}}"));
+    for task in &tasks {
+        engine.remove(task.id).await.unwrap();
+    }
+    assert_eq!(running, ["false", "true", "true"]);
+}

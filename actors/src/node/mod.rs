@@ -271,6 +271,9 @@ impl Node {
         }
         let force_new_cluster = config.force_new_cluster;
         let Found::Opened(opened) = found else {
+            if let Some(id) = node.certified_id().await {
+                tokio::spawn(crate::task_runner::stop_leased((node.0.controller)(id), Default::default()));
+            }
             node.wait_for_key(LockedStart { saved, force_new_cluster });
             return Ok(node);
         };

@@ -22,7 +22,7 @@ use super::messages::{
 };
 use super::records::Records;
 use super::steps::{Gates, Step, UNHEALTHY_DRAIN_MAX};
-use super::sweep::Sweep;
+use super::sweep::{Sweep, stop_leased};
 use super::{Clock, Limits, StoredTask, TaskStore};
 
 pub(super) struct Entry {
@@ -321,12 +321,18 @@ impl Actor for TaskRunner {
         // No message is handled before the records are read.
         async move { store.load().await }
             .into_actor(self)
-            .map(|result, runner, ctx| match result {
-                Ok(stored) => runner.restore(stored, ctx),
-                // Running containers stay until a manager sends the tasks that belong here.
-                Err(error) => {
-                    tracing::error!(%error, "the node's task records are unreadable; going on without")
+            .map(|result, runner, ctx| {
+                match result {
+                    Ok(stored) => runner.restore(stored, ctx),
+                    // Running containers stay until a manager sends the tasks that belong here.
+                    Err(error) => {
+                        tracing::error!(%error, "the node's task records are unreadable; going on without")
+                    }
                 }
+                actix_rt::spawn(stop_leased(
+                    runner.controller.clone(),
+                    runner.tasks.keys().copied().collect(),
+                ));
             })
             .wait(ctx);
         self.arm_sweep(ctx);

@@ -28,6 +28,7 @@ pub use outbox::{Batch, Reports};
 pub use redb_store::RedbTaskStore;
 pub use stats::Stats;
 pub use store::{Change, MemoryTaskStore, StoreError, StoredTask, TaskStore};
+pub(crate) use sweep::stop_leased;
 
 use std::sync::Arc;
 

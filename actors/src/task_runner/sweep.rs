@@ -2,12 +2,13 @@
 //! was given up. Only from the first complete set of assignments on, so that a restart without managers kills nothing.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{AsyncContext, Context, Handler, Message};
 use shoal_core::model::TaskId;
 use shoal_core::planted::{Bug, is_planted};
-use shoal_core::task::RunState;
+use shoal_core::task::{Controller, RunState};
 use tokio::task::JoinHandle;
 
 use super::actor::TaskRunner;
@@ -45,6 +46,13 @@ impl Sweep {
 impl Drop for Sweep {
     fn drop(&mut self) {
         self.give_up();
+    }
+}
+
+/// Stops the at-most-one containers whose lease this node cannot renew.
+pub(crate) async fn stop_leased(controller: Arc<dyn Controller>, tracked: BTreeSet<TaskId>) {
+    if let Err(error) = controller.stop_leased(tracked).await {
+        tracing::warn!(%error, "failed to stop at-most-one containers that have no lease");
     }
 }
 

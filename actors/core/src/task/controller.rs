@@ -126,6 +126,12 @@ pub trait Controller: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(BTreeMap::new())))
     }
 
+    /// Stops the containers of at-most-one tasks, except those in `tracked`. Without its task, the node
+    /// cannot renew a container's lease.
+    fn stop_leased(&self, _tracked: BTreeSet<TaskId>) -> BoxFuture<'_, Result<(), ControllerError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Resolves when [`volumes`](Self::volumes) may have changed since this future was first polled.
     fn volumes_changed(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
