@@ -48,7 +48,11 @@ impl Node {
         let current = if listen.ip().is_unspecified() {
             let mut managers = saved.managers.iter().filter_map(|manager| manager.addr.parse().ok());
             let towards = managers.find(|addr| route_source(*addr).is_some());
-            let wanted = choose(configured, listen, towards)?;
+            let wanted = match (choose(configured, listen, towards), previous) {
+                // Without any route, the node still has to look after its containers.
+                (Err(_), Some(current)) if configured.is_none() => return Ok(Location { current, previous }),
+                (wanted, _) => wanted?,
+            };
             NodeAddress::select(wanted, is_local(wanted.ip()), towards.and_then(route_source), previous)
         } else {
             let wanted = choose(configured, listen, None)?;
