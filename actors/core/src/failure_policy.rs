@@ -10,7 +10,7 @@ use crate::mesh::{OptionsError, seconds};
 use crate::model::limits::DURATION_MAX;
 use crate::model::{Node, Service, ServiceMode, ServiceSpec, Task, UpdateOrder};
 use crate::planted::{Bug, is_planted};
-use crate::storage::{self, DISPOSABLE_LABEL, Storage, pinned_volumes, written_local_volume};
+use crate::storage::{self, DISPOSABLE_LABEL, Storage, exclusive_volume, pinned_volumes};
 use crate::store::State;
 
 /// Label of a service, a node or the cluster, in this order of precedence: the time for which a
@@ -143,7 +143,7 @@ pub fn validate_cluster(labels: &Labels) -> Result<(), OptionsError> {
 /// A warning for a service whose updates run two tasks on the same volume.
 #[must_use]
 pub fn start_first_warning(spec: &ServiceSpec) -> Option<String> {
-    let volume = written_local_volume(spec).filter(|_| starts_first(spec))?;
+    let volume = exclusive_volume(spec).filter(|_| starts_first(spec))?;
     Some(format!(
         "service {} uses start-first: during an update, the old and the new task both write to volume \
          {volume}. Use stop-first unless the application supports this",
@@ -162,7 +162,7 @@ pub(crate) fn overlap_conflict(spec: &ServiceSpec) -> Option<String> {
         return Some(format!("conflicts with {AT_MOST_ONE_LABEL}: remove one of the two labels"));
     }
     let is_requested = spec.update.as_ref().is_some_and(|config| config.order == UpdateOrder::StartFirst);
-    let volume = written_local_volume(spec).filter(|_| !is_requested)?;
+    let volume = exclusive_volume(spec).filter(|_| !is_requested)?;
     Some(format!(
         "old and new tasks would both write to volume {volume}: set the update order to start-first if \
          the application supports this, or list the volume in {DISPOSABLE_LABEL}"

@@ -317,3 +317,17 @@ fn each_cold_start_restarts_the_grace_period_of_a_down_node() {
         assert_eq!(leader.other().since, leader.now);
     }
 }
+
+#[test]
+fn truncated_report_keeps_pinned_volumes() {
+    let mut leader = Leader::recording();
+    let mut volumes = VolumeList::from([("zz".to_owned(), Local)]);
+    leader.receive(Incoming::Volumes(volumes.clone()));
+    leader.commit();
+    let pin = crate::storage::pin_change(&leader.state, "removed", "zz", NODE);
+    leader.write(Write::VolumePin(Box::new(pin)));
+    volumes.extend((0..600).map(|number| (format!("{number:0250}"), Local)));
+    leader.receive(Incoming::Volumes(volumes));
+    assert!(!leader.commit().is_empty());
+    assert!(leader.state.volume_pin("zz", "removed").is_some());
+}

@@ -1,11 +1,12 @@
 //! Turns the volume lists that nodes report into writes.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::model::{NodeId, Timestamp, VolumeCopy, VolumeScope};
 use crate::release::{Feature, is_native};
-use crate::storage::creator;
+use crate::storage::creators;
 use crate::store::{State, Write};
 
 const NAME_BYTES_MAX: usize = 255;
@@ -119,13 +120,22 @@ impl Inventories {
 /// The write that makes the state match a node's list, and its size.
 fn difference(state: &State, node: NodeId, volumes: &VolumeList) -> Option<(Write, usize)> {
     let recorded = |name: &str| Some(state.volume(name)?.copies.get(&node)?.scope);
+    let creators = LazyCell::new(|| creators(state, node));
     let added: Vec<(String, VolumeCopy)> = volumes
         .iter()
         .filter(|(name, scope)| recorded(name) != Some(**scope))
-        .map(|(name, &scope)| (name.clone(), VolumeCopy { scope, created_by: creator(state, node, name) }))
+        .map(|(name, &scope)| (name.clone(), VolumeCopy { scope, created_by: creators.get(name).cloned() }))
         .collect();
-    let removed: Vec<String> =
-        state.volumes_of_node(node).filter(|name| !volumes.contains_key(*name)).map(str::to_owned).collect();
+    // A full list may have been cut off after its last name, and must not release the pins beyond it.
+    let is_full =
+        volumes.keys().map(|name| size(name)).sum::<usize>() + NAME_BYTES_MAX + ENTRY_BYTES > LIST_BYTES_MAX;
+    let may_exist = |name: &str| {
+        is_full
+            && volumes.last_key_value().is_some_and(|(last, _)| name > last.as_str())
+            && state.volume(name).is_some_and(|volume| volume.pins.values().any(|pin| pin.node == node))
+    };
+    let gone = state.volumes_of_node(node).filter(|name| !volumes.contains_key(*name) && !may_exist(name));
+    let removed: Vec<String> = gone.map(str::to_owned).collect();
     let bytes = added.iter().map(|(name, _)| name).chain(&removed).map(|name| size(name)).sum();
     (bytes > 0 || !state.has_reported_volumes(node))
         .then_some((Write::NodeVolumes { node, added, removed }, bytes))

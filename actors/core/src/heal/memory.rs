@@ -6,11 +6,12 @@ use std::time::Duration;
 use rand::RngCore;
 
 use super::HealOptions;
-use crate::failure_policy::overlap_conflict;
+use crate::failure_policy::{overlap_conflict, starts_first};
 use crate::figures::{Board, Figure};
 use crate::model::{Author, Change, Note, Rule, Service, ServiceId, Task, TaskId, TaskState, Timestamp};
 use crate::orchestrator::reason::StopReason;
 use crate::plan::{Action, Step};
+use crate::storage::{Storage, has_one_writer};
 use crate::store::{Expect, NewTask, ObjectId, State, Write};
 use crate::trends::readable;
 
@@ -156,7 +157,10 @@ fn replace(
             what += ". That hardly helps, and is done no more until the service is changed: mend the leak, or raise the limit";
         }
     }
-    let stops_first = overlap_conflict(&service.spec).is_some();
+    let is_only_writer =
+        has_one_writer(&service.spec.mode) && Storage::of(task, &service.spec.labels).is_writable;
+    let stops_first =
+        overlap_conflict(&service.spec).is_some() || is_only_writer && !starts_first(&service.spec);
     if stops_first && !task.node_id.and_then(|id| state.node(id)).is_some_and(|node| node.is_schedulable()) {
         // The successor may be unable to start anywhere else.
         return None;

@@ -6,7 +6,7 @@ use super::pass::{ReconcilePass, Successor};
 use super::reason::StopReason;
 use super::restart::{Restart, restart};
 use super::slot::{SlotTasks, slots_of};
-use crate::model::{Service, Task, TaskState, UpdateOrder};
+use crate::model::{Availability, Service, Task, TaskState, UpdateOrder};
 use crate::store::State;
 
 /// Begins to move a running task, unless too many replicas of its service are unavailable already.
@@ -30,14 +30,25 @@ pub(super) fn try_move(
     true
 }
 
-/// The update parallelism, less the slots that are starting a task for any reason.
+/// The update parallelism, less the slots that are still moving.
 fn budget(state: &State, service: &Service) -> u64 {
     let parallelism = service.spec.update.as_ref().map_or(1, |config| config.parallelism);
     if parallelism == 0 {
         return u64::MAX;
     }
-    let starting = slots_of(state, service.id).into_values().filter(|slot| is_starting(service, slot));
+    let starting = slots_of(state, service.id).into_values().filter(|slot| {
+        slot.tasks.iter().any(|task| is_drained_away(state, task)) && is_starting(service, slot)
+    });
     parallelism.saturating_sub(starting.count() as u64)
+}
+
+/// Whether the current drain of its node has stopped the task, or is about to.
+pub(super) fn is_drained_away(state: &State, task: &Task) -> bool {
+    let node = task.node_id.and_then(|id| state.node(id));
+    node.filter(|node| node.spec.availability == Availability::Drain).is_some_and(|node| {
+        let is_recent = task.meta.updated_at >= state.drain_began(node);
+        task.occupies_node() || task.status.state == TaskState::Shutdown && is_recent
+    })
 }
 
 /// A task that no node can take does not count. As in Swarm, a drain ends even without capacity.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::node_impact::is_lost;
+use super::outdated::outdated;
 use super::pass::ReconcilePass;
 use crate::failure_policy::{COLD_START_GRACE, FailurePolicy, fence_time};
 use crate::model::{Availability, Node, NodeState, Service, Task, Timestamp};
@@ -56,8 +57,14 @@ impl ReconcilePass<'_> {
             (Some(node), None) => {
                 let service = self.state.service(task.service_id);
                 let writer = service.filter(|service| Storage::of(task, &service.spec.labels).is_writable);
-                let at = writer.and_then(|service| self.replacement_time(service, task, node));
-                at.map_or(StopWait::None, until)
+                let Some(service) = writer.filter(|service| !service.spec.mode.is_global()) else {
+                    return StopWait::None;
+                };
+                match FailurePolicy::of(self.state, service, task, node) {
+                    FailurePolicy::Keep => StopWait::Unlimited,
+                    // A pinned successor runs on the same node, unless the user has moved the pin.
+                    _ => self.replacement_time(service, task, node).map_or(StopWait::None, until),
+                }
             }
         }
     }
@@ -68,7 +75,7 @@ impl ReconcilePass<'_> {
     }
 }
 
-/// Explains why a task is still assigned to a node that is down or drained.
+/// Explains why a task is still assigned to a node that is down or drained, or is not updated.
 #[must_use]
 pub fn hold_reason(state: &State, task: &Task) -> Option<String> {
     let node = state.node(task.node_id.filter(|_| task.is_live() && task.occupies_node())?)?;
@@ -86,7 +93,9 @@ pub fn hold_reason(state: &State, task: &Task) -> Option<String> {
         });
     }
     if node.spec.availability != Availability::Drain {
-        return None;
+        let is_held = !node.is_schedulable() && outdated(state, service, task);
+        let volume = is_held.then(|| pinned_volumes(state, service, task))?.into_iter().next()?;
+        return Some(unavailable_message(state, &volume, node.id, "takes no new tasks, so the update waits"));
     }
     Some(match pinned_volumes(state, service, task).first() {
         Some(volume) => unavailable_message(state, volume, node.id, "is drained, so the task stays there"),

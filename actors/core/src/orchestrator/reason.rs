@@ -16,6 +16,7 @@ pub(crate) enum StopReason {
     /// The task that it was going to replace can stay after all.
     OriginalKept,
     MemoryFull,
+    VolumeElsewhere(String),
     Ended(TaskState),
     NodeRemoved,
     NodeLost,
@@ -71,6 +72,7 @@ impl fmt::Display for StopReason {
             Self::SlotUnwanted => f.write_str("its slot is not wanted any more"),
             Self::SlotTaken => f.write_str("its slot has another task"),
             Self::OriginalKept => f.write_str("the task that it was going to replace is available again"),
+            Self::VolumeElsewhere(volume) => write!(f, "volume {volume} is pinned to another node"),
             Self::MemoryFull => f.write_str("its memory is nearly full"),
             Self::Ended(state) => write!(f, "it is {}", state.as_str()),
             Self::NodeRemoved => f.write_str("its node was removed"),
@@ -122,6 +124,7 @@ pub(crate) fn examples() -> Vec<String> {
         StopReason::SlotTaken,
         StopReason::OriginalKept,
         StopReason::MemoryFull,
+        StopReason::VolumeElsewhere("data".into()),
         StopReason::Ended(TaskState::Failed),
         StopReason::NodeRemoved,
         StopReason::NodeLost,

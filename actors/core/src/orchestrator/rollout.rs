@@ -306,7 +306,8 @@ fn retire(
     let kept_to = since.waits(keep, pass.now);
     let mut is_any_left = false;
     for task in sides.iter().flat_map(|sides| sides.old.holders()) {
-        let is_gone = task.status.state.is_terminal() || node_impact(pass, service, task) != NodeImpact::Keep;
+        let is_gone = task.status.state.is_terminal()
+            || !matches!(node_impact(pass, service, task), NodeImpact::Keep | NodeImpact::Wait(_));
         if kept_to.is_none() || is_gone {
             pass.shut_down(task, &StopReason::ServiceUpdated);
         }

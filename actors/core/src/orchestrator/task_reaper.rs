@@ -10,6 +10,7 @@ use crate::model::{NodeState, Service, Slot, Task, TaskState};
 use crate::planted::{Bug, is_planted};
 use crate::store::Write;
 
+use super::drain::is_drained_away;
 use super::node_loss::StopWait;
 use super::pass::ReconcilePass;
 use super::restart::is_attempt;
@@ -106,6 +107,9 @@ fn trim(
     let has_mounts = !service.spec.task.container.mounts.is_empty();
     let is_unplaced = has_mounts && !slot.holders().any(|task| task.may_have_run());
     let previous = ended.iter().rfind(|task| is_unplaced && task.may_have_run()).map(|task| task.id);
+    // A drain recognizes by this task that the slot is still moving.
+    let is_moving = |task: &Task| !slot.is_running() && is_drained_away(pass.state, task);
+    let drained = ended.iter().rfind(|task| is_moving(task)).map(|task| task.id);
     let newest = slot.tasks.last();
     let policy = &service.spec.task.restart;
     // Without a window each task knows how many there were before it.
@@ -120,7 +124,7 @@ fn trim(
         let ran = task.status.state >= TaskState::Assigned;
         if ran && kept < keep {
             kept += 1;
-        } else if !counts && predecessor != Some(task.id) && previous != Some(task.id) {
+        } else if !counts && ![predecessor, previous, drained].contains(&Some(task.id)) {
             forget(pass, task);
         }
     }

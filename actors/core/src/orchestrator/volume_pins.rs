@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 
 use super::pass::ReconcilePass;
+use super::reason::StopReason;
 use super::slot::SlotTasks;
-use crate::model::{MountKind, Service, Slot, Task};
+use crate::model::{MountKind, Service, Slot, Task, VolumeScope};
 use crate::storage::{has_one_writer, pin_change, pinned_volumes};
 use crate::store::Write;
 
-/// Pins each volume to the node on which the service uses it, if there is exactly one.
+/// Pins each volume to the node on which the service uses it, if there is exactly one. An existing
+/// pin is never moved: the task is restarted on its node instead.
 pub(super) fn adopt(pass: &mut ReconcilePass<'_>, service: &Service, slots: &BTreeMap<Slot, SlotTasks<'_>>) {
     let state = pass.state;
     let mut volumes = service.spec.task.container.mounts.iter().filter(|it| it.kind == MountKind::Volume);
@@ -24,13 +26,22 @@ pub(super) fn adopt(pass: &mut ReconcilePass<'_>, service: &Service, slots: &BTr
         }
     }
     for (volume, tasks) in users {
-        // An ended task is not stopped when a user moves the pin, so it must not move the pin back.
-        let is_pinned = state.volume_pin(&volume, &service.spec.name).is_some();
-        let Some(task) = tasks.iter().find(|task| task.is_live() || !is_pinned) else { continue };
+        let Some(task) = tasks.iter().max_by_key(|task| task.is_live()) else { continue };
         let Some(node) = task.node_id.filter(|node| state.node(*node).is_some()) else { continue };
-        let change = pin_change(state, &service.spec.name, &volume, node);
-        if change.from != change.to && tasks.iter().all(|other| other.node_id == task.node_id) {
-            pass.on_task(task, vec![Write::VolumePin(Box::new(change))]);
+        let copy = state.volume(&volume).and_then(|volume| volume.copies.get(&node));
+        let is_shared = copy.is_some_and(|copy| copy.scope == VolumeScope::Shared);
+        if is_shared || tasks.iter().any(|other| other.node_id != task.node_id) {
+            continue;
+        }
+        match state.volume_pin(&volume, &service.spec.name) {
+            None => {
+                let change = pin_change(state, &service.spec.name, &volume, node);
+                pass.on_task(task, vec![Write::VolumePin(Box::new(change))]);
+            }
+            Some(pin) if pin.node != node && task.is_live() => {
+                pass.shut_down(task, &StopReason::VolumeElsewhere(volume));
+            }
+            Some(_) => {}
         }
     }
 }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
-use super::mounts::{Storage, VolumeMount, has_one_writer};
+use super::mounts::{STACK_LABEL, Storage, VolumeMount, has_one_writer};
 use crate::model::{Node, NodeId, PinChange, Service, Slot, Task, TaskState, Volume, VolumePin, VolumeScope};
 use crate::planted::{Bug, is_planted};
 use crate::store::State;
@@ -12,6 +13,8 @@ type Nodes = BTreeSet<NodeId>;
 
 /// Maximum number of node names in a message.
 const NAMES_MAX: usize = 5;
+/// Maximum time between the creation of two services by one deployment of a stack.
+const DEPLOYMENT_MAX: Duration = Duration::from_secs(300);
 
 /// What the volumes of a task require of its node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -98,12 +101,13 @@ pub fn requirement(state: &State, service: &Service, task: &Task) -> Result<Requ
 /// The volumes that keep a placed task on its node.
 #[must_use]
 pub fn pinned_volumes(state: &State, service: &Service, task: &Task) -> Vec<String> {
-    let is_shared = |name: &String| {
-        let copy = task.node_id.and_then(|node| state.volume(name)?.copies.get(&node));
-        copy.is_some_and(|copy| copy.scope == VolumeScope::Shared)
+    let is_elsewhere_too = |name: &String| {
+        let copies = state.volume(name).into_iter().flat_map(|volume| &volume.copies);
+        let shared: Vec<_> = copies.filter(|(_, copy)| copy.scope == VolumeScope::Shared).collect();
+        shared.len() > 1 && shared.iter().any(|(node, _)| Some(**node) == task.node_id)
     };
     let names = pinning_mounts(state, service, task).into_iter().map(|mount| mount.name);
-    names.filter(|name| !is_shared(name)).collect()
+    names.filter(|name| !is_elsewhere_too(name)).collect()
 }
 
 /// Pins a volume of a service to a node, provided that its current pin does not change meanwhile.
@@ -149,16 +153,37 @@ pub(super) fn pinning_mounts(state: &State, service: &Service, task: &Task) -> V
     }
     let mut mounts = Storage::of(task, &service.spec.labels).volumes;
     let has_one_writer = has_one_writer(&service.spec.mode);
-    mounts.retain(|mount| has_one_writer || mount.is_per_slot || follows_owner(state, service, mount));
+    mounts.retain(|mount| {
+        has_one_writer
+            || mount.is_per_slot
+            || original_slot(state, service, mount) == Some(task.slot)
+            || follows_owner(state, service, mount)
+    });
     mounts
 }
 
-/// Whether all replicas run next to a single-replica service with which they share the volume.
-/// Replicas that already have their own copies on several nodes keep them.
+/// The slot that keeps using the pinned volume after its service was scaled up.
+fn original_slot(state: &State, service: &Service, mount: &VolumeMount) -> Option<Slot> {
+    let pin = state.volume_pin(&mount.name, &service.spec.name)?;
+    let is_own = |task: &&Arc<Task>| task.service_id == service.id && task.desired < TaskState::Remove;
+    let tasks = state.tasks_of_node(pin.node).filter(is_own);
+    let holder = tasks.min_by_key(|task| (task.desired > TaskState::Running, task.slot));
+    Some(holder.map_or(Slot::Replica(1), |task| task.slot))
+}
+
+/// Whether all replicas run next to a single-replica service with which they share the volume. That
+/// service may have been removed, or not be deployed again yet. Replicas that already have their own
+/// copies on several nodes keep them.
 fn follows_owner(state: &State, service: &Service, mount: &VolumeMount) -> bool {
-    let is_owner = |other: &&Service| has_one_writer(&other.spec.mode);
-    let Some(owner) = sharers(state, service, mount).find(is_owner) else { return false };
-    let home = state.volume_pin(&mount.name, &owner.spec.name).map(|pin| pin.node);
+    let owner = sharers(state, service, mount).find(|other| has_one_writer(&other.spec.mode));
+    let mut pins = state.volume(&mount.name).into_iter().flat_map(|volume| &volume.pins);
+    let home = match owner {
+        Some(owner) => state.volume_pin(&mount.name, &owner.spec.name).map(|pin| pin.node),
+        None => match pins.find(|(name, _)| state.service_named(name).is_none()) {
+            Some((_, pin)) => Some(pin.node),
+            None => return false,
+        },
+    };
     let copies = state.volume(&mount.name).into_iter().flat_map(|volume| &volume.copies);
     let created = copies.filter(|(_, copy)| copy.created_by.as_ref() == Some(&service.spec.name));
     let running =
@@ -253,9 +278,21 @@ fn locate(state: &State, service: &Service, task: &Task, mount: &VolumeMount) ->
     match (candidates.is_empty(), shared.is_empty()) {
         (false, _) => choose(state, service, &candidates | &shared),
         (true, false) => Location::Shared(shared),
-        (true, true) if !foreign.is_empty() => Location::New(Some(foreign)),
-        (true, true) => Location::New(common_nodes(state, service, mount)),
+        (true, true) if foreign.is_empty() => Location::New(common_nodes(state, service, mount)),
+        (true, true) if is_deployed_with_creators(state, service, volume) => Location::New(Some(foreign)),
+        (true, true) => choose(state, service, foreign),
     }
+}
+
+/// Whether all copies were created by the same deployment of a stack, and so hold no data yet.
+fn is_deployed_with_creators(state: &State, service: &Service, volume: &Volume) -> bool {
+    let stack = service.spec.labels.get(STACK_LABEL);
+    let is_sibling = |creator: &Arc<Service>| {
+        let age = service.meta.created_at.since(creator.meta.created_at);
+        stack.is_some() && creator.spec.labels.get(STACK_LABEL) == stack && age <= DEPLOYMENT_MAX
+    };
+    let mut creators = volume.copies.values().filter_map(|copy| copy.created_by.as_deref());
+    creators.all(|name| state.service_named(name).is_some_and(is_sibling))
 }
 
 /// Constraints that leave one of several candidates count as the user's choice.
@@ -290,7 +327,10 @@ fn is_abandoned(state: &State, name: &str, pin: &VolumePin) -> bool {
 
 /// The node of the newest task that may have used the volume. Covers tasks that predate their pin.
 fn previous_node(state: &State, service: &Service, task: &Task, mount: &VolumeMount) -> Option<NodeId> {
-    if !mount.is_per_slot && !has_one_writer(&service.spec.mode) {
+    // Searching for each of many new slots would take quadratic time.
+    let is_new = state.records_volumes() && state.volume(&mount.name).is_none();
+    let has_history = if mount.is_per_slot { !is_new } else { has_one_writer(&service.spec.mode) };
+    if !has_history {
         return None;
     }
     state

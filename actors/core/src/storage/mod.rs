@@ -14,6 +14,6 @@ mod tests;
 pub use location::{Requirement, VolumeConflict, pinned_volumes, requirement};
 pub(crate) use location::{pin_change, unavailable_message};
 pub use mounts::{DISPOSABLE_LABEL, Storage, VolumeMount, validate, written_volumes};
-pub(crate) use mounts::{has_one_writer, written_local_volume};
-pub use pin::{PinError, PinRequest, creator, pin, unpin, users};
+pub(crate) use mounts::{exclusive_volume, has_one_writer};
+pub use pin::{PinError, PinRequest, creators, pin, unpin, users};
 pub use summary::{VolumeStatus, VolumeSummary, summaries, waits_for_volume};

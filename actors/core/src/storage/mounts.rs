@@ -14,7 +14,7 @@ use crate::task::{Expansion, NodeFacts};
 pub const DISPOSABLE_LABEL: &str = "shoal.volume.disposable";
 
 const LABEL_PREFIX: &str = "shoal.volume.";
-const STACK_LABEL: &str = "com.docker.stack.namespace";
+pub(super) const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 type Labels = BTreeMap<String, String>;
 
@@ -46,7 +46,7 @@ impl Storage {
                 storage.is_writable |= !mount.read_only;
             }
             let Some(scope) = scope(mount) else { continue };
-            if disposable(labels).any(|item| item == "*" || identifies(item, mount, labels)) {
+            if is_disposable(mount, labels) {
                 continue;
             }
             let name = VolumeName::of(mount, task, labels);
@@ -87,10 +87,25 @@ pub(crate) const fn has_one_writer(mode: &ServiceMode) -> bool {
     }
 }
 
-/// A local volume that the tasks of a service write to, if there is one.
-pub(crate) fn written_local_volume(spec: &ServiceSpec) -> Option<String> {
-    let volumes = Storage::of_slot(ServiceId::default(), spec, Slot::Replica(1)).volumes;
-    volumes.into_iter().find(|volume| volume.is_writable).map(|volume| volume.name)
+/// A volume that two tasks of one slot would both write to, if there is one. Several replicas on a
+/// shared volume do that anyway.
+pub(crate) fn exclusive_volume(spec: &ServiceSpec) -> Option<String> {
+    let task = Task::new(
+        TaskId::default(),
+        ServiceId::default(),
+        &spec.name,
+        Slot::Replica(1),
+        Arc::clone(&spec.task),
+    );
+    let is_single = spec.mode.slots() == Some(1);
+    let mounts =
+        spec.task.container.mounts.iter().filter(|it| !it.read_only && !is_disposable(it, &spec.labels));
+    mounts.filter_map(|mount| Some((scope(mount)?, VolumeName::of(mount, &task, &spec.labels)))).find_map(
+        |(scope, name)| {
+            let is_exclusive = scope == VolumeScope::Local || is_single || name.is_per_slot;
+            (is_exclusive && !name.is_per_task).then_some(name.text)
+        },
+    )
 }
 
 /// Validates the `shoal.volume.*` labels of a service.
@@ -115,6 +130,10 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), OptionsError> {
 
 fn disposable(labels: &Labels) -> impl Iterator<Item = &str> {
     labels.get(DISPOSABLE_LABEL).into_iter().flat_map(|list| list.split(',')).map(str::trim)
+}
+
+fn is_disposable(mount: &Mount, labels: &Labels) -> bool {
+    disposable(labels).any(|item| item == "*" || identifies(item, mount, labels))
 }
 
 fn identifies(item: &str, mount: &Mount, labels: &Labels) -> bool {

@@ -1,10 +1,11 @@
 //! Lets a user choose the node of a volume.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::location::{mounts, node_names, pin_change, pinned_volumes, pinning_mounts};
-use crate::model::{Node, NodeId, PinChange, Service, StopRecord, Task, TaskState, Timestamp};
+use super::mounts::Storage;
+use crate::model::{Node, NodeId, PinChange, Service, Slot, StopRecord, Task, TaskState, Timestamp};
 use crate::plan::Step;
 use crate::store::{Expect, ObjectId, State, Write};
 
@@ -53,7 +54,8 @@ pub fn pin(state: &State, request: PinRequest<'_>, now: Timestamp) -> Result<Ste
     let pins = || known.into_iter().flat_map(|known| &known.pins);
     let service_name = |task: &Task| state.service(task.service_id).map(|it| it.spec.name.as_str());
     let mut services: BTreeSet<&str> = pins().map(|(name, _)| name.as_str()).collect();
-    services.extend(tasks.iter().filter_map(|task| service_name(task)));
+    let replicas = users(state, volume).filter(|task| matches!(task.slot, Slot::Replica(_)));
+    services.extend(replicas.filter_map(|task| service_name(task)));
     let nodes: BTreeSet<NodeId> = pins().map(|(_, pin)| pin.node).collect();
     match service {
         Some(service) if services.contains(service) => services = BTreeSet::from([service]),
@@ -113,20 +115,19 @@ fn pinned_tasks<'a>(state: &'a State, volume: &'a str) -> impl Iterator<Item = &
     })
 }
 
-/// The value of [`crate::model::VolumeCopy::created_by`] for a volume that has just appeared on a
-/// node.
+/// The values of [`crate::model::VolumeCopy::created_by`] for volumes that have just appeared on a
+/// node, by volume name.
 #[must_use]
-pub fn creator(state: &State, node: NodeId, volume: &str) -> Option<String> {
-    if !state.has_reported_volumes(node) {
-        return None;
+pub fn creators(state: &State, node: NodeId) -> BTreeMap<String, String> {
+    let (mut creators, mut pinned) = (BTreeMap::new(), Vec::new());
+    for task in state.tasks_of_node(node).filter(|_| state.has_reported_volumes(node)) {
+        let Some(service) = state.service(task.service_id) else { continue };
+        let volumes = Storage::of(task, &service.spec.labels).volumes;
+        creators.extend(volumes.into_iter().map(|mount| (mount.name, service.spec.name.clone())));
+        pinned.extend(pinned_volumes(state, service, task));
     }
-    let mut creator = None;
-    for task in state.tasks_of_node(node).filter(|task| mounts(state, task, volume)) {
-        let service = state.service(task.service_id)?;
-        if pinned_volumes(state, service, task).iter().any(|name| name == volume) {
-            return None;
-        }
-        creator = Some(service.spec.name.clone());
+    for name in pinned {
+        creators.remove(&name);
     }
-    creator
+    creators
 }

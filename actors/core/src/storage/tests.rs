@@ -98,6 +98,15 @@ fn overlapping_writers_need_start_first_and_get_a_warning() {
 }
 
 #[test]
+fn single_writer_of_a_shared_volume_cannot_overlap() {
+    let mut spec = service("data", &[("shoal.update.strategy", "blue-green")]);
+    Arc::make_mut(&mut spec.task).container.mounts[0].volume_driver = Some(("ebs".into(), BTreeMap::new()));
+    assert!(ReleaseSettings::of(&spec).is_err());
+    spec.mode = ServiceMode::Replicated { replicas: 2 };
+    assert!(ReleaseSettings::of(&spec).is_ok());
+}
+
+#[test]
 fn at_most_one_rejects_overlapping_updates() {
     let label = ("shoal.failure.at-most-one", "true");
     assert!(validate_service(&starting_first(service("", &[label]))).is_err());

@@ -72,6 +72,18 @@ fn failing_replacement_holds_a_drain_until_its_deadline() {
 }
 
 #[test]
+fn unrelated_crash_loop_does_not_hold_a_drain() {
+    let mut world = World::scheduled(3);
+    world.replicated(2, spec("a"));
+    world.settle();
+    let elsewhere = world.live().into_iter().find(|task| task.node_id != Some(n(1))).unwrap();
+    world.report(elsewhere.id, TaskState::Failed);
+    drain(&mut world);
+    assert_eq!(world.placement(S).len(), 1);
+    assert!(!world.placement(S).contains(&1));
+}
+
+#[test]
 fn cancelled_start_first_drain_keeps_the_original() {
     let mut world = on_first_node(1, UpdateOrder::StartFirst, 1);
     let before = world.live_ids();

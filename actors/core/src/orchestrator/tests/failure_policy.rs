@@ -152,6 +152,18 @@ fn update_does_not_shorten_the_delay_of_a_writer() {
 }
 
 #[test]
+fn successor_of_a_writer_with_delay_never_waits_for_the_node() {
+    let mut world = running(ONE, with_mount(MountKind::Bind, "/srv"));
+    world.set_label(DELAY_LABEL, "never");
+    world.cut_off.insert(n(1));
+    world.availability(n(1), Availability::Drain);
+    world.act();
+    world.node_state(n(1), NodeState::Down);
+    world.settle();
+    assert_eq!(world.live_in(1).desired, TaskState::Ready);
+}
+
+#[test]
 fn global_update_completes_without_a_down_node_and_resumes_later() {
     let mut world = running(ServiceMode::Global, spec("a"));
     world.node_state(n(1), NodeState::Down);

@@ -183,6 +183,82 @@ fn services_that_share_a_new_volume_run_together() {
 }
 
 #[test]
+fn replicas_stay_with_a_shared_volume_while_its_owner_is_absent() {
+    let mut world = database();
+    let three = ServiceMode::Replicated { replicas: 3 };
+    world.create(OTHER, three.clone(), with_volume("data"));
+    world.settle();
+    remove(&mut world);
+    world.write(Write::ServiceRemove(OTHER));
+    world.settle();
+    world.create(OTHER, three, with_volume("data"));
+    world.settle();
+    assert_eq!(world.placement(OTHER), [3; 3]);
+}
+
+#[test]
+fn original_replica_stays_pinned_while_its_service_is_scaled_up() {
+    let mut world = database();
+    world.scale(S, 2);
+    world.settle();
+    world.availability(n(3), Availability::Drain);
+    world.node_state(n(3), NodeState::Down);
+    world.settle();
+    world.scale(S, 1);
+    world.settle();
+    assert_eq!((world.placement(S), world.state.volume_pin("data", "s900").unwrap().node), (vec![3], n(3)));
+}
+
+#[test]
+fn pin_selects_the_replica_that_survives_scaling_down() {
+    let mut world = World::scheduled(3);
+    world.replicated(3, with_volume("data"));
+    world.settle();
+    pin_to(&mut world, 2, false).unwrap();
+    world.scale(S, 1);
+    world.settle();
+    assert_eq!(world.placement(S), [2]);
+}
+
+#[test]
+fn copies_of_a_global_service_are_ambiguous_unless_deployed_together() {
+    for is_same_stack in [true, false] {
+        let mut world = World::scheduled(3);
+        world.create(OTHER, ServiceMode::Global, with_volume("data"));
+        world.settle();
+        world.replicated(1, with_volume("data"));
+        for service in [S, OTHER].into_iter().filter(|_| is_same_stack) {
+            world.change(service, |it| {
+                drop(it.labels.insert("com.docker.stack.namespace".into(), "a".into()))
+            });
+        }
+        world.settle();
+        assert_eq!(world.live_in(1).runs_well(), is_same_stack);
+    }
+}
+
+#[test]
+fn shared_volume_defined_on_one_node_keeps_its_task_during_a_drain() {
+    let mut world = World::scheduled(2);
+    world.report_volume(n(2), "data", VolumeScope::Shared);
+    world.replicated(1, with_volume("data"));
+    world.settle();
+    world.availability(n(2), Availability::Drain);
+    world.settle();
+    assert_eq!(world.placement(S), [2]);
+}
+
+#[test]
+fn update_on_a_paused_node_reports_why_it_waits() {
+    let mut world = database();
+    world.availability(n(3), Availability::Pause);
+    assert_eq!(hold_reason(&world.state, &world.live_in(1)), None);
+    world.force_update();
+    world.settle();
+    assert!(hold_reason(&world.state, &world.live_in(1)).unwrap().contains("the update waits"));
+}
+
+#[test]
 fn pin_moves_all_services_that_share_the_volume() {
     let mut world = database();
     world.create(OTHER, ServiceMode::Replicated { replicas: 2 }, with_volume("data"));

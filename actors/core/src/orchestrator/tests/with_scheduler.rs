@@ -3,7 +3,7 @@
 use super::*;
 use crate::model::{Mount, MountKind, Note, UpdateOrder, VolumeCopy, VolumeScope};
 use crate::scheduler::Scheduler;
-use crate::storage::{Storage, creator};
+use crate::storage::{Storage, creators};
 
 pub(super) const OTHER: ServiceId = ServiceId::from_u128(901);
 
@@ -61,7 +61,7 @@ impl World {
     }
 
     pub(super) fn report_volume(&mut self, node: NodeId, name: &str, scope: VolumeScope) {
-        let copy = VolumeCopy { scope, created_by: creator(&self.state, node, name) };
+        let copy = VolumeCopy { scope, created_by: creators(&self.state, node).remove(name) };
         self.write(Write::NodeVolumes { node, added: vec![(name.into(), copy)], removed: Vec::new() });
     }
 

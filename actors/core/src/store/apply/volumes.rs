@@ -6,6 +6,10 @@ use super::{ApplyError, Applying};
 use crate::model::{NodeId, PinChange, Volume, VolumeCopy, VolumePin};
 use crate::store::{EventKind, ObjectId};
 
+/// Pins of removed services are kept so that a redeployed stack is placed as before. Beyond this
+/// many, only those that name another node are.
+const PINS_KEPT: usize = 16;
+
 impl Applying<'_> {
     fn change_volume(&mut self, name: &str, change: impl FnOnce(&mut Volume)) {
         let mut volume = self.state.volumes.remove(name).unwrap_or_default();
@@ -92,7 +96,8 @@ impl Applying<'_> {
         let volumes = self.state.volumes.clone();
         for (name, volume) in &volumes {
             let Some(pin) = volume.pins.get(service) else { continue };
-            let is_redundant = volume.pins.iter().any(|(other, it)| other != service && it.node == pin.node);
+            let is_redundant = volume.pins.len() > PINS_KEPT
+                && volume.pins.iter().any(|(other, it)| other != service && it.node == pin.node);
             let is_deleted = !pin.is_provisional
                 && self.state.has_reported_volumes(pin.node)
                 && !volume.copies.contains_key(&pin.node);
