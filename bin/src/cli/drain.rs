@@ -161,7 +161,7 @@ fn unplaced(tasks: &[Value], services: &Services<'_>) -> Vec<String> {
             && text(task, "/Status/Err").starts_with("no suitable node")
     };
     let message =
-        |task| format!("{} is not running: {}", task_name(task, services), text(task, "/Status/Err"));
+        |task| format!("new task of {} is waiting: {}", task_name(task, services), text(task, "/Status/Err"));
     tasks.iter().filter(is_unplaced).map(message).collect()
 }
 
@@ -217,7 +217,7 @@ mod tests {
         ];
         assert_eq!(
             unplaced(&tasks, &Services::new()),
-            ["db.1 is not running: no suitable node (1 node not available)"]
+            ["new task of db.1 is waiting: no suitable node (1 node not available)"]
         );
     }
 }

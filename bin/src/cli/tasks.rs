@@ -62,11 +62,13 @@ fn message(task: &Value) -> &str {
     }
 }
 
-/// The distinct messages of live tasks that name a command. The table would cut that off.
+/// The distinct messages of live tasks that name a command or a delay, which the table cuts off.
 fn remedies(tasks: &[Value], services: &Services<'_>) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let waiting = tasks.iter().filter(|task| is_live(task) || text(task, "/DesiredState") == "complete");
-    let waiting = waiting.filter(|task| message(task).contains("`shoal ") && seen.insert(message(task)));
+    let is_important =
+        |task: &Value| message(task).contains("`shoal ") || !text(task, "/Status/HoldReason").is_empty();
+    let waiting = waiting.filter(|task| is_important(task) && seen.insert(message(task)));
     waiting
         .take(REMEDIES_MAX)
         .map(|task| format!("{}: {}", task_name(task, services), message(task)))

@@ -173,6 +173,9 @@ fn known_settings(labels: &BTreeMap<String, String>) -> Result<(), mesh::Options
         label.starts_with("shoal.") && !is_judged(label) && !SETTINGS.contains(&label.as_str())
     };
     let Some(label) = labels.keys().find(unknown) else { return Ok(()) };
+    if label == failure_policy::DRAIN_DEADLINE_LABEL {
+        return Err(mesh::OptionsError::new(label, "only supported on nodes"));
+    }
     let nearest = nearest(SETTINGS, label).map_or("", |(known, _)| known);
     Err(mesh::OptionsError::new(label, format!("there is no such setting; did you mean {nearest}?")))
 }

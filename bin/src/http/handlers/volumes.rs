@@ -84,19 +84,27 @@ async fn try_pin(context: &Context, volume: &str, request: &types::PinRequest) -
         "NodeID": node.id.to_string(),
         "Node": node.name(),
         "Restarting": stopped.collect::<Vec<_>>(),
-        "Warnings": pin_warnings(&state, volume, &node),
+        "Warnings": pin_warnings(&state, volume, &node, &step.writes),
     });
     context.propose(step.expects, step.writes).await?;
     Ok(body::json(StatusCode::OK, &response))
 }
 
-fn pin_warnings(state: &State, volume: &str, node: &Node) -> Vec<String> {
+fn pin_warnings(state: &State, volume: &str, node: &Node, writes: &[Write]) -> Vec<String> {
     let (name, mut warnings) = (node.name(), Vec::new());
     if !state.volume(volume).is_some_and(|volume| volume.copies.contains_key(&node.id)) {
         warnings.push(format!("node {name} has no volume {volume}, so tasks start with an empty one"));
     }
     if node.status.state != NodeState::Ready || node.spec.availability != Availability::Active {
         warnings.push(format!("tasks cannot start until node {name} is ready and active"));
+    }
+    for write in writes {
+        if let Write::TaskDesired(id, _) = write
+            && let Some(task) = state.task(*id).filter(|task| state.is_on_down_node(task))
+        {
+            let name = task.slot_name();
+            warnings.push(format!("{name} may keep running on its old copy until its node reconnects"));
+        }
     }
     warnings
 }
@@ -134,11 +142,25 @@ fn volume_json(state: &State, name: &str, summary: &VolumeSummary) -> Value {
         "Name": name,
         "Scope": scope_name(summary.scope),
         "Status": status_name(summary.status),
-        "Message": summary.conflict.as_ref().map(ToString::to_string).unwrap_or_default(),
+        "Message": message(name, summary),
         "Services": summary.services,
         "Pins": pins.collect::<Vec<_>>(),
         "Copies": copies.collect::<Vec<_>>(),
     })
+}
+
+/// The problem of a volume and its remedy. Empty if there is none.
+fn message(name: &str, summary: &VolumeSummary) -> String {
+    let problem = match summary.status {
+        VolumeStatus::Missing => "no longer has it",
+        VolumeStatus::NodeDown => "is down",
+        VolumeStatus::NodeRemoved => "was removed (a host that joins again is a new node)",
+        _ => return summary.conflict.as_ref().map(ToString::to_string).unwrap_or_default(),
+    };
+    format!(
+        "volume {name} is pinned to a node that {problem}. If another node has the data, run \
+         `shoal volume pin {name} NODE`"
+    )
 }
 
 const fn scope_name(scope: VolumeScope) -> &'static str {

@@ -64,6 +64,7 @@ async fn invalid_labels_are_rejected_by_name() {
         ("/services", "shoal.failure.dealy", "1s", "did you mean shoal.failure.delay?"),
         ("/services", "shoal.failure.at-most-one", "yes", "expected true or false"),
         ("/services", "shoal.volume.disposable", "cache", "invalid volume"),
+        ("/services", "shoal.drain.deadline", "1m", "only supported on nodes"),
         ("/nodes/host2", "shoal.drain.deadline", "soon", "invalid duration"),
         ("/nodes/host2", "shoal.drain-deadline", "1s", "did you mean shoal.drain.deadline?"),
         ("/nodes/host2", "shoal.failure.at-most-one", "true", "unknown label"),
