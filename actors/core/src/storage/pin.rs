@@ -56,7 +56,9 @@ pub fn pin(state: &State, request: PinRequest<'_>, now: Timestamp) -> Result<Ste
     let mut services: BTreeSet<&str> = pins().map(|(name, _)| name.as_str()).collect();
     let replicas = users(state, volume).filter(|task| matches!(task.slot, Slot::Replica(_)));
     services.extend(replicas.filter_map(|task| service_name(task)));
-    let nodes: BTreeSet<NodeId> = pins().map(|(_, pin)| pin.node).collect();
+    // A pin on a removed node protects no data that this change could hide.
+    let nodes = pins().map(|(_, pin)| pin.node).filter(|node| state.node(*node).is_some());
+    let nodes: BTreeSet<NodeId> = nodes.collect();
     match service {
         Some(service) if services.contains(service) => services = BTreeSet::from([service]),
         Some(service) => {

@@ -151,6 +151,17 @@ fn pin_of_a_removed_node_is_not_taken_over_by_hostname() {
 }
 
 #[test]
+fn pin_on_a_removed_node_does_not_require_selecting_a_service() {
+    let mut world = database();
+    let stale = crate::storage::pin_change(&world.state, "backup", "data", n(2));
+    world.write(Write::VolumePin(Box::new(stale)));
+    assert!(matches!(pin_to(&mut world, 3, false), Err(PinError::SeveralNodes { .. })));
+    world.write(Write::NodeRemove(n(2)));
+    pin_to(&mut world, 3, false).unwrap();
+    assert_eq!(world.state.volume_pin("data", "backup").unwrap().node, n(3));
+}
+
+#[test]
 fn drain_keeps_a_pinned_task_and_defers_its_update() {
     let mut world = database();
     let task = world.live_in(1);
