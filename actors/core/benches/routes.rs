@@ -1,4 +1,5 @@
-//! What a change of one task costs where its service has many: the leader, who finds and sends it, and every node, which takes it in.
+//! Benchmarks the route update for one changed task of a large service, both on the leader that
+//! computes it and on each node that applies it.
 
 #[path = "common/clock.rs"]
 mod clock;
@@ -19,16 +20,17 @@ use shoal_core::overlay::OverlayTable;
 use shoal_core::store::{Command, State, Write};
 
 const NODES: u32 = 20;
-/// The least of so many rounds counts: other work on a shared machine only ever adds.
+/// Number of rounds. The fastest is reported, because other load on the machine only adds time.
 const ROUNDS: u32 = 15;
 
-/// A service with a port and a network, whose tasks all run.
+/// Builds a cluster with one service that has a published port, a network and `tasks` running
+/// tasks.
 fn cluster(tasks: u32) -> State {
     let subnet = "10.0.0.0/16".parse().expect("a range");
     let pool = Pool { subnet, gateway: [10, 0, 0, 1].into(), range: None };
     let spec = NetworkSpec { name: "net".into(), pools: vec![pool], ..NetworkSpec::default() };
     let network = Network { id: NetworkId::from_u128(1), spec, ..Network::default() };
-    let place = Arc::new(network.info());
+    let network_info = Arc::new(network.info());
     let address = |number: u32| (0x0a00_0000 + number).to_be_bytes().into();
 
     let spec = ServiceSpec {
@@ -56,7 +58,7 @@ fn cluster(tasks: u32) -> State {
     });
     let spec = Arc::new(TaskSpec::default());
     let tasks = (1..=tasks).map(|number| {
-        let network = Arc::clone(&place);
+        let network = Arc::clone(&network_info);
         Write::TaskCreate(Arc::new(Task {
             node_id: Some(NodeId::from_u128((number % NODES + 1).into())),
             networks: vec![TaskNetwork {
@@ -85,12 +87,12 @@ type Touch<'a> = &'a mut dyn FnMut(&State, shoal_core::store::ObjectId, shoal_co
 
 fn apply(state: &mut State, writes: Vec<Write>, touch: Touch<'_>) {
     let applied = state.apply(state.applied() + 1, 1, Command { writes, ..Command::default() });
-    for event in &applied.expect("a usual command").events {
+    for event in &applied.expect("command is valid").events {
         touch(state, event.object, event.kind);
     }
 }
 
-/// What a node keeps of routes.
+/// The routing state held by each node.
 #[derive(Default)]
 struct Tables {
     routes: BTreeMap<RouteOwner, Arc<Route>>,
@@ -100,19 +102,19 @@ struct Tables {
 
 impl Tables {
     fn take(&mut self, routes: Routes) {
-        let changes = routes.take_into(&mut self.routes);
+        let changes = routes.apply_to(&mut self.routes);
         let (names, overlay) = (self.names.clone(), self.overlay.clone());
         for change in &changes {
             self.names.apply(change);
             self.overlay.follow(change);
         }
-        // Who reads them now has the ones before.
+        // The clones stand in for readers that still hold the previous tables.
         drop((names, overlay));
     }
 }
 
 fn main() {
-    println!("a change of one task, least of {ROUNDS} rounds");
+    println!("time to apply one task change, best of {ROUNDS} rounds");
     println!("{:>8} {:>12} {:>12}", "tasks", "leader", "each node");
     for tasks in [100, 1_000, 10_000] {
         let mut state = cluster(tasks);
@@ -128,7 +130,7 @@ fn main() {
             });
             let (changes, time) = timed(|| table.renew(&state, &touched));
             leader = leader.min(time);
-            assert!(!changes.is_empty(), "the change is seen");
+            assert!(!changes.is_empty(), "the change must affect the routes");
             let ((), time) = timed(|| changes.into_iter().for_each(|routes| node.take(routes)));
             each = each.min(time);
         }

@@ -1,9 +1,9 @@
-//! How fast and how well the scheduler places, beside Docker Swarm's figures.
+//! Benchmarks scheduler speed and placement quality, compared with Docker Swarm.
 //!
-//! `place` is the pure decision on the table of nodes: filters, order, spread tree and the accounting
-//! of what is taken. `decide` is all that a leader's scheduler does between a snapshot of the state
-//! and the proposal: it also finds the groups, marks each task as placed and builds the writes.
-//! Swarm's figures were measured separately, for its scheduler alone, and not in this run.
+//! `place` measures only the placement on the node table: filters, ordering, spread tree and
+//! resource accounting. `decide` measures everything between the state snapshot and the proposal:
+//! it also groups tasks, marks them as placed and builds the writes. Swarm's numbers were measured
+//! separately and cover its scheduler only.
 
 #[path = "common/clock.rs"]
 mod clock;
@@ -18,8 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::clock::timed;
-use self::hosts::{node, scattered};
-use self::reference::{Reference, Wanted};
+use self::hosts::{node, pseudo_random_id};
+use self::reference::{Reference, TaskRequirements};
 use shoal_core::model::{
     EndpointSpec, Node, NodeId, Platform, Preference, Service, ServiceId, ServiceMode, ServiceSpec, Slot,
     Task, TaskId, TaskSpec, TaskState, TaskStatus, Timestamp,
@@ -29,7 +29,7 @@ use shoal_core::store::{Command, State, Write};
 use shoal_core::{mesh, model};
 
 const NOW: Timestamp = Timestamp(1_000_000);
-/// The least of so many rounds counts: other work on a shared machine only ever adds.
+/// Number of rounds. The fastest is reported, because other load on the machine only adds time.
 const ROUNDS: usize = 9;
 const SWARM_UNIFORM: &str = "11,000/s";
 const SWARM_MIXED: &str = "3,600/s";
@@ -38,11 +38,12 @@ const SWARM_HUGE: &str = "53.7 s";
 fn cluster(nodes: u64) -> State {
     let mut state = State::default();
     let writes = (0..nodes).map(|number| Write::NodeCreate(Box::new(node(number)))).collect();
-    state.apply(1, 0, Command { writes, ..Command::default() }).expect("nodes are taken in");
+    state.apply(1, 0, Command { writes, ..Command::default() }).expect("nodes are valid");
     state
 }
 
-/// Service number `number`: half want a disk or a zone, most reserve, all but every fourth are spread.
+/// Returns a task spec that varies with `number`. Half of the specs have a disk or zone constraint,
+/// three quarters spread over zones, and all reserve resources.
 fn mixed(number: u64) -> TaskSpec {
     let mut spec = TaskSpec::default();
     let placement = &mut spec.placement;
@@ -91,7 +92,7 @@ fn new_task(number: u64, service: &Service, slot: u64) -> Task {
         spec_version: 2,
         status: TaskStatus::default(),
         ..Task::new(
-            TaskId::from_u128(scattered(3, number)),
+            TaskId::from_u128(pseudo_random_id(3, number)),
             service.id,
             service.spec.name.as_str(),
             Slot::Replica(slot),
@@ -100,7 +101,7 @@ fn new_task(number: u64, service: &Service, slot: u64) -> Task {
     }
 }
 
-/// The state with these services and their tasks, all waiting.
+/// Adds the services and their pending tasks to `state`.
 fn with_tasks(mut state: State, services: &[(Service, u64)]) -> State {
     let mut writes = Vec::new();
     let mut next = 0u64;
@@ -111,11 +112,11 @@ fn with_tasks(mut state: State, services: &[(Service, u64)]) -> State {
             writes.push(Write::TaskCreate(Arc::new(new_task(next, service, slot))));
         }
     }
-    state.apply(2, 0, Command { writes, ..Command::default() }).expect("tasks are taken in");
+    state.apply(2, 0, Command { writes, ..Command::default() }).expect("tasks are valid");
     state
 }
 
-struct Figure {
+struct Measurement {
     what: String,
     tasks: u64,
     place: Duration,
@@ -125,7 +126,7 @@ struct Figure {
     met: bool,
 }
 
-impl Figure {
+impl Measurement {
     fn rate(&self, time: Duration) -> f64 {
         self.tasks as f64 / time.as_secs_f64()
     }
@@ -143,15 +144,15 @@ impl Figure {
             self.rate(self.decide)
         );
         println!(
-            "  bar {} ({}); Swarm {}",
+            "  target {} ({}); Swarm {}",
             self.bar,
-            if self.met { "met by place" } else { "MISSED" },
+            if self.met { "met by `place`" } else { "MISSED" },
             self.swarm
         );
     }
 }
 
-/// Least time to place all tasks of these services, `place` alone and `decide` whole.
+/// Returns the fastest times of `place` and `decide` for all tasks of `services`.
 fn measure(nodes: u64, services: &[(Service, u64)]) -> (Duration, Duration) {
     let state = cluster(nodes);
     let table = NodeTable::new(&state);
@@ -167,7 +168,7 @@ fn measure(nodes: u64, services: &[(Service, u64)]) -> (Duration, Duration) {
                 })
                 .sum::<u64>()
         });
-        assert_eq!(placed, services.iter().map(|(_, replicas)| replicas).sum::<u64>(), "all are placed");
+        assert_eq!(placed, services.iter().map(|(_, replicas)| replicas).sum::<u64>(), "unplaced tasks");
         place.push(time);
     }
     let state = with_tasks(state, services);
@@ -176,7 +177,7 @@ fn measure(nodes: u64, services: &[(Service, u64)]) -> (Duration, Duration) {
     for _ in 0..ROUNDS {
         let mut scheduler = scheduler.clone();
         let (plan, time) = timed(|| scheduler.decide(&state, NOW));
-        assert!(scheduler.waiting() == 0 && !plan.is_empty(), "all are placed");
+        assert!(scheduler.waiting() == 0 && !plan.is_empty(), "unplaced tasks");
         decide.push(time);
     }
     place.sort();
@@ -184,14 +185,14 @@ fn measure(nodes: u64, services: &[(Service, u64)]) -> (Duration, Duration) {
     (place[0], decide[0])
 }
 
-/// What a placement looks like: how far the loads of nodes and of zones lie apart.
+/// How evenly a placement spreads tasks over nodes and zones.
 struct Spread {
     variance: f64,
     widest: u32,
     widest_zone: u32,
 }
 
-/// Loads by node and by (service, zone) of the placement.
+/// Computes the spread from the task counts per node and per (service, zone).
 fn spread(nodes: &[Arc<Node>], placed: &[(ServiceId, NodeId)]) -> Spread {
     let mut loads: BTreeMap<NodeId, u32> = nodes.iter().map(|node| (node.id, 0)).collect();
     let mut zones: BTreeMap<ServiceId, BTreeMap<&str, u32>> = BTreeMap::new();
@@ -209,7 +210,7 @@ fn spread(nodes: &[Arc<Node>], placed: &[(ServiceId, NodeId)]) -> Spread {
     Spread { variance, widest: range(loads.values().copied().collect()), widest_zone }
 }
 
-/// The same tasks placed by us and by an exhaustive search over every node for every task.
+/// Compares the scheduler's placement with an exhaustive search over all nodes for each task.
 fn compare_with_exhaustive() {
     let services: Vec<_> = (0..40).map(|n| (service(n, mixed(n), 50), 50u64)).collect();
     let state = cluster(500);
@@ -222,7 +223,7 @@ fn compare_with_exhaustive() {
         let demand = Demand::new(service.id, 2, &service.spec.task, &[]);
         let placed = table.place(&demand, *replicas as usize, NOW);
         ours.extend(placed.slots.iter().map(|slot| (service.id, table.node(*slot).expect("a node").id)));
-        let wanted = Wanted { service, version: 2, spec: &service.spec.task };
+        let wanted = TaskRequirements { service, version: 2, spec: &service.spec.task };
         for _ in 0..*replicas {
             let Some(node) = search.choose(&wanted) else { break };
             let mut task = new_task(1, service, 1);
@@ -235,14 +236,14 @@ fn compare_with_exhaustive() {
     let (a, b) = (spread(&nodes, &ours), spread(&nodes, &theirs));
     println!("2,000 mixed tasks on 500 nodes, against an exhaustive search for every task");
     println!(
-        "  ours      : {} placed, variance of tasks a node {:.4}, widest gap of nodes {}, of a service's zones {}",
+        "  ours      : {} placed, tasks per node variance {:.4}, max node skew {}, max zone skew {}",
         ours.len(),
         a.variance,
         a.widest,
         a.widest_zone
     );
     println!(
-        "  exhaustive: {} placed, variance of tasks a node {:.4}, widest gap of nodes {}, of a service's zones {}",
+        "  exhaustive: {} placed, tasks per node variance {:.4}, max node skew {}, max zone skew {}",
         theirs.len(),
         b.variance,
         b.widest,
@@ -250,26 +251,26 @@ fn compare_with_exhaustive() {
     );
     let met = ours.len() == theirs.len() && a.variance <= b.variance * 1.01 && a.widest_zone <= b.widest_zone;
     println!(
-        "  bar: within 1 % ({}); {}",
+        "  target: within 1% ({}); {}",
         if met { "met" } else { "MISSED" },
-        if ours == theirs { "the same node for every task" } else { "other nodes for some tasks" }
+        if ours == theirs { "the same node for every task" } else { "different nodes for some tasks" }
     );
 }
 
 fn main() {
     println!(
-        "least of {ROUNDS} rounds; Swarm's figures: its scheduler alone, measured separately, not in this run"
+        "best of {ROUNDS} rounds; Swarm's times cover only its scheduler and were measured in a separate run"
     );
     if let Ok(load) = std::fs::read_to_string("/proc/loadavg") {
-        println!("wall time; load of this machine when it began: {}", load.trim());
+        println!("wall-clock time; load average at start: {}", load.trim());
     }
     println!(
-        "place : filters (their masks are made within the time), order, spread tree, accounting on the table of nodes"
+        "place : filtering (including building the masks), ordering, spread tree and node table accounting"
     );
-    println!("decide: place, and grouping, marking each task as placed, building the writes of the plan");
+    println!("decide: `place`, plus grouping, marking tasks as placed and building the plan's writes");
     let uniform = [(service(0, TaskSpec::default(), 100_000), 100_000)];
     let (place, decide) = measure(10_000, &uniform);
-    let mut figure = Figure {
+    let mut measurement = Measurement {
         what: "100,000 tasks of one service on 10,000 nodes".into(),
         tasks: 100_000,
         place,
@@ -278,16 +279,16 @@ fn main() {
         swarm: SWARM_UNIFORM,
         met: false,
     };
-    figure.met = figure.rate(place) >= 1e6;
-    figure.print();
+    measurement.met = measurement.rate(place) >= 1e6;
+    measurement.print();
 
     for replicas in [10u64, 100] {
         let services: Vec<_> =
             (0..20_000 / replicas).map(|n| (service(n, mixed(n), replicas), replicas)).collect();
         let (place, decide) = measure(10_000, &services);
-        let mut figure = Figure {
+        let mut measurement = Measurement {
             what: format!(
-                "20,000 tasks of {} services of {replicas}, mixed constraints, reservations, preferences, on 10,000 nodes",
+                "20,000 tasks of {} services with {replicas} replicas and mixed placement on 10,000 nodes",
                 services.len()
             ),
             tasks: 20_000,
@@ -297,13 +298,13 @@ fn main() {
             swarm: SWARM_MIXED,
             met: false,
         };
-        figure.met = figure.rate(place) >= 1e5;
-        figure.print();
+        measurement.met = measurement.rate(place) >= 1e5;
+        measurement.print();
     }
 
     let huge = [(service(0, TaskSpec::default(), 1000), 1000)];
     let (place, decide) = measure(100_000, &huge);
-    Figure {
+    Measurement {
         what: "1,000 tasks onto 100,000 nodes".into(),
         tasks: 1000,
         place,

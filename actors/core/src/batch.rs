@@ -1,14 +1,15 @@
-//! Groups writes into steps of bounded number and size.
+//! Splits writes into atomic steps (`Step`), each with a limited write count and size.
 
 use crate::plan::Step;
 use crate::store::{Expect, Write};
 
-/// Writes of a step at most.
+/// Maximum number of writes per step.
 pub(crate) const WRITES_PER_STEP: usize = 256;
-/// Bytes of a step at most, as long as it has more than what must go together. An entry of the log takes several.
+/// Maximum size of a step, unless a single atomic group of writes is larger. A log entry holds
+/// several steps.
 pub(crate) const BYTES_PER_STEP: usize = 128 << 10;
 
-/// Collects writes that rely on the same thing.
+/// Collects writes that share the same preconditions into steps.
 pub(crate) struct Batch {
     base: Vec<Expect>,
     most: usize,
@@ -18,14 +19,14 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    /// Steps of `most` writes, each of which relies on `base`.
+    /// Creates a batch whose steps have at most `most` writes and the preconditions `base`.
     pub(crate) fn new(base: Vec<Expect>, most: usize) -> Self {
         Self { base, most, open: Step::default(), bytes: 0, full: Vec::new() }
     }
 
-    /// Add writes that go together, and what they rely on beside the base.
+    /// Adds writes that must stay in one step, with their additional preconditions.
     pub(crate) fn add(&mut self, expects: impl IntoIterator<Item = Expect>, writes: Vec<Write>) {
-        // A whole object is as large as may be: it goes without others.
+        // A write of a whole object has no size bound, so it gets its own step.
         let bytes: usize = writes.iter().map(|write| write.bytes_max().unwrap_or(BYTES_PER_STEP)).sum();
         let is_full =
             self.open.writes.len() + writes.len() > self.most || self.bytes + bytes > BYTES_PER_STEP;

@@ -1,7 +1,7 @@
-//! An independent checker of states and of the steps between them, for tests and the simulator.
+//! Invariant checker for states and state transitions, used by tests and the simulator.
 //!
-//! It shares no code with the orchestrator and the scheduler: it knows what must hold, not how that is reached, and
-//! returns violations as data.
+//! It shares no code with the orchestrator or the scheduler, so it verifies their results
+//! independently. Violations are returned as values.
 
 mod addresses;
 mod converged;
@@ -20,104 +20,108 @@ use std::net::IpAddr;
 use crate::model::{NodeId, ServiceId, Slot, TaskId};
 use crate::store::State;
 
-pub use converged::{Missing, converged};
+pub use converged::{Divergence, converged};
 pub use transition::check_transition;
 
 /// A broken invariant.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Violation {
-    /// More than one task of a slot shall run where they can.
-    SlotTwice { service: ServiceId, slot: Slot, tasks: Vec<TaskId> },
-    /// A service got further tasks though it had all that were asked for.
-    AboveCount {
+    /// A slot has too many tasks whose desired state is ready or running, not counting those on
+    /// down nodes.
+    DuplicateSlotTasks { service: ServiceId, slot: Slot, tasks: Vec<TaskId> },
+    /// A service gained tasks beyond its replica count.
+    ExcessReplicas {
         service: ServiceId,
-        /// Slots that shall run.
+        /// Number of slots with a task that is meant to run.
         slots: usize,
-        /// Slots asked for.
+        /// The service's replica count.
         wanted: u64,
     },
-    /// A task was placed where it must not be.
+    /// A task was placed on an ineligible node.
     Misplaced { task: TaskId, node: NodeId, why: String },
-    /// A task contradicts itself.
-    Senseless { task: TaskId, why: String },
-    /// A task went back, or changed what never changes.
-    WentBack { task: TaskId, why: String },
+    /// A task's fields are inconsistent.
+    InconsistentTask { task: TaskId, why: String },
+    /// A task's state moved backwards, or an immutable field changed.
+    TaskRegressed { task: TaskId, why: String },
     /// An ingress port was allocated twice.
-    PortTwice { published: u16, services: Vec<ServiceId> },
-    /// An address has several owners, or its network does not have it.
-    AddressTwice { address: IpAddr, owners: Vec<String> },
-    /// A task was forgotten that may still run.
-    ForgottenAlive(TaskId),
-    /// A slot of a job that had ended well began again.
-    JobTwice { service: ServiceId, slot: Slot },
-    /// Runs of a schedule neither began nor were said to be left out, or did more than once.
-    RunUnsaid {
+    DuplicatePort { published: u16, services: Vec<ServiceId> },
+    /// An address has several owners or lies outside its network's ranges.
+    DuplicateAddress { address: IpAddr, owners: Vec<String> },
+    /// A task was deleted while it may still be running.
+    LiveTaskDeleted(TaskId),
+    /// A job slot that had completed was started again.
+    JobSlotRerun { service: ServiceId, slot: Slot },
+    /// The started and skipped runs of a schedule do not add up to the runs that were due.
+    UnaccountedRuns {
         service: ServiceId,
-        /// How often it was due.
+        /// Number of runs that were due.
         due: u64,
-        /// How many runs were accounted for.
+        /// Number of runs that were started or skipped.
         counted: u64,
     },
-    /// A service needs a secret or config that is not there.
+    /// A service refers to a secret or config that does not exist.
     ContentMissing { service: ServiceId, name: String },
-    /// An index disagrees with the objects.
+    /// An index is inconsistent with the stored objects.
     Index(String),
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::SlotTwice { service, slot, tasks } => {
+            Self::DuplicateSlotTasks { service, slot, tasks } => {
                 write!(
                     f,
-                    "slot {slot:?} of service {service} has {} tasks that shall run: {tasks:?}",
+                    "slot {slot:?} of service {service} has {} tasks that should be running: \
+                     {tasks:?}",
                     tasks.len()
                 )
             }
-            Self::AboveCount { service, slots, wanted } => {
-                write!(f, "service {service} grew to {slots} slots, {wanted} are wanted")
+            Self::ExcessReplicas { service, slots, wanted } => {
+                write!(f, "service {service} grew to {slots} slots, expected {wanted}")
             }
             Self::Misplaced { task, node, why } => write!(f, "task {task} was placed on node {node}: {why}"),
-            Self::Senseless { task, why } => write!(f, "task {task}: {why}"),
-            Self::WentBack { task, why } => write!(f, "task {task} went back: {why}"),
-            Self::PortTwice { published, services } => {
-                write!(f, "port {published} was handed out to {services:?}")
+            Self::InconsistentTask { task, why } => write!(f, "task {task}: {why}"),
+            Self::TaskRegressed { task, why } => write!(f, "task {task} regressed: {why}"),
+            Self::DuplicatePort { published, services } => {
+                write!(f, "port {published} was allocated to several services: {services:?}")
             }
-            Self::AddressTwice { address, owners } => {
-                write!(f, "address {address} was handed out wrongly, to {owners:?}")
+            Self::DuplicateAddress { address, owners } => {
+                write!(f, "address {address} was allocated incorrectly to {owners:?}")
             }
-            Self::ForgottenAlive(task) => write!(f, "task {task} was forgotten though it may still run"),
-            Self::RunUnsaid { service, due, counted } => {
+            Self::LiveTaskDeleted(task) => {
+                write!(f, "task {task} was deleted although it may still be running")
+            }
+            Self::UnaccountedRuns { service, due, counted } => {
                 write!(
                     f,
                     "the schedule of service {service} was due {due} times, and {counted} runs are accounted for"
                 )
             }
-            Self::JobTwice { service, slot } => {
-                write!(f, "slot {slot:?} of job {service} had ended well, and began again")
+            Self::JobSlotRerun { service, slot } => {
+                write!(f, "slot {slot:?} of job {service} started again after it had completed")
             }
             Self::ContentMissing { service, name } => {
-                write!(f, "service {service} needs {name}, which is not there")
+                write!(f, "service {service} requires {name}, which does not exist")
             }
             Self::Index(what) => f.write_str(what),
         }
     }
 }
 
-/// What is wrong with a state, however it came to be.
+/// Returns the invariants that `state` violates.
 #[must_use]
 pub fn check(state: &State) -> Vec<Violation> {
     let mut found = Vec::new();
     indexes(state, &mut found);
-    slots::tasks_make_sense(state, &mut found);
-    slots::no_slot_runs_twice(state, &mut found);
-    ports::are_allocated_once(state, &mut found);
-    addresses::are_allocated_once(state, &mut found);
-    contents_are_there(state, &mut found);
+    slots::check_task_consistency(state, &mut found);
+    slots::check_no_duplicate_slots(state, &mut found);
+    ports::check_unique_allocation(state, &mut found);
+    addresses::check_unique_allocation(state, &mut found);
+    check_contents_exist(state, &mut found);
     found
 }
 
-fn contents_are_there(state: &State, found: &mut Vec<Violation>) {
+fn check_contents_exist(state: &State, found: &mut Vec<Violation>) {
     for service in state.services() {
         let grants = &service.spec.task.container.options.grants;
         let missing = grants.iter().filter(|grant| state.content(grant.content).is_none());
@@ -132,7 +136,7 @@ fn indexes(state: &State, found: &mut Vec<Violation>) {
         let named = state.service_named(&service.spec.name).map(|named| named.id);
         if named != Some(service.id) {
             found.push(Violation::Index(format!(
-                "the name {} does not lead to its service",
+                "name {} does not resolve to its service",
                 service.spec.name
             )));
         }
@@ -144,29 +148,29 @@ fn indexes(state: &State, found: &mut Vec<Violation>) {
         .collect();
     let (by_service, all) = (of_service.len(), state.tasks().len());
     if by_service != all {
-        found.push(Violation::Index(format!("{by_service} tasks by service, {all} in all")));
+        found.push(Violation::Index(format!("the service index has {by_service} tasks, expected {all}")));
     }
     let of_node: BTreeSet<(NodeId, TaskId)> =
         nodes.iter().flat_map(|id| state.tasks_of_node(*id).map(|task| (*id, task.id))).collect();
     for task in state.tasks() {
         if !of_service.contains(&(task.service_id, task.id)) {
-            found.push(Violation::Index(format!("task {} is not among its service's", task.id)));
+            found.push(Violation::Index(format!("task {} is missing from its service's index", task.id)));
         }
         if task.node_id.is_some_and(|node| !of_node.contains(&(node, task.id))) {
-            found.push(Violation::Index(format!("task {} is not among its node's", task.id)));
+            found.push(Violation::Index(format!("task {} is missing from its node's index", task.id)));
         }
     }
     for attachment in state.attachments() {
         if state.node(attachment.node).is_none() || attachment.networks.is_empty() {
             found.push(Violation::Index(format!(
-                "container {} is on no node or in no network",
+                "attachment of container {} has an unknown node or no networks",
                 attachment.id
             )));
         }
     }
     for node in state.nodes() {
         if let Some(task) = state.tasks_of_node(node.id).find(|task| task.node_id != Some(node.id)) {
-            found.push(Violation::Index(format!("task {} is among another node's", task.id)));
+            found.push(Violation::Index(format!("task {} is in another node's index", task.id)));
         }
     }
 }

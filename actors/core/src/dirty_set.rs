@@ -1,13 +1,13 @@
-//! Tasks that may be different after a commit.
+//! Tracks the tasks that a commit may have changed.
 
 use std::collections::BTreeSet;
 
 use crate::model::TaskId;
 
-/// Tasks of a node or a service whose changes matter.
+/// The possibly changed tasks of a node or service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DirtySet {
-    /// All, and what else is known of it.
+    /// All tasks, and the node or service itself, may have changed.
     All,
     Some(BTreeSet<TaskId>),
 }

@@ -4,7 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-/// Stored in the data directory. If it differs at the next start, the node has moved or was cloned.
+/// A node's addresses, stored in its data directory. If they differ at the next start, the node has
+/// moved or was cloned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeAddress {
     pub advertised: SocketAddr,
@@ -40,9 +41,9 @@ impl NodeAddress {
 /// Responses from the cluster to a node whose address has changed.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MoveEvidence {
-    /// Another node leads, and has granted this node a session.
+    /// Whether another node is the leader and has granted this node a session.
     pub is_accepted: bool,
-    /// This node is the leader. A clone of the only manager leads too.
+    /// Whether this node is the leader. A clone of the only manager would be a leader too.
     pub is_leader: bool,
     pub peers: usize,
     pub responses: usize,
@@ -50,7 +51,8 @@ pub struct MoveEvidence {
 }
 
 impl MoveEvidence {
-    /// Whether the new address may be published, provided that the old one does not respond.
+    /// Returns whether the new address may be published, provided that the old one does not
+    /// respond.
     ///
     /// An isolated node cannot rule out that it is a clone. If there is a leader, it decides. If
     /// there is none, the new address may be needed to elect one.
@@ -90,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn move_is_confirmed_by_the_leader_or_by_peers_without_one() {
+    fn move_is_confirmed_by_leader_or_leaderless_peers() {
         let isolated = MoveEvidence { peers: 2, ..MoveEvidence::default() };
         assert!(!isolated.confirms_move());
         assert!(!MoveEvidence { is_leader: true, ..isolated }.confirms_move());

@@ -1,77 +1,78 @@
-//! A node's life in a cluster: what it does next to be what the cluster wants it to be.
+//! Decides a node's next step toward its desired role.
 //!
-//! A worker becomes a manager, or the reverse, in steps of which each may fail and is then tried again: a certificate of the new
-//! role, consensus on this node, a vote. In whatever order changes arrive, the next step follows from the present situation alone.
+//! Promotion and demotion take several steps: renewing the certificate, starting or stopping Raft,
+//! and becoming a voter. Each may fail and be retried. The next step depends only on the current
+//! situation, not on the order in which changes arrived.
 
 use crate::model::Role;
 
-/// What the cluster wants of this node.
+/// The desired membership of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wanted {
-    /// To be a member of this role.
+pub enum DesiredMembership {
+    /// A member with this role.
     Member(Role),
-    /// To be none: it was removed.
+    /// The node was removed from the cluster.
     Nothing,
 }
 
-/// Consensus on this node.
+/// The state of Raft on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Consensus {
-    /// It does not run here, and has left nothing.
+pub enum RaftStatus {
+    /// Not running, with no data on disk.
     Stopped,
-    /// It does not run here any more, and its log is still there.
+    /// Not running, but its log is still on disk.
     Leftover,
     Running {
-        /// Whether this node is a voter, by its own log and according to the leader.
+        /// Whether this node is a voter according to both its own log and the leader.
         votes: bool,
     },
 }
 
-/// The present situation of a node.
+/// The inputs that determine a node's next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Situation {
-    pub wanted: Wanted,
-    /// The role in its certificate.
+pub struct LifecycleState {
+    pub wanted: DesiredMembership,
+    /// The role in the node's certificate.
     pub certified: Role,
-    pub consensus: Consensus,
-    /// Whether a user has it leave: then it asks for no vote any more.
+    pub consensus: RaftStatus,
+    /// Whether a user asked the node to leave. It then stops trying to become a voter.
     pub is_leaving: bool,
 }
 
-/// What a node does next.
+/// A node's next lifecycle action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Nothing: it is what it shall be.
-    Rest,
-    /// Ask the managers for a certificate of the wanted role.
+    /// Nothing to do.
+    Idle,
+    /// Request a certificate for the desired role.
     Renew,
-    /// Start consensus, without a vote yet.
-    StartConsensus,
-    /// Stop consensus, if it runs, and forget its log.
-    StopConsensus,
-    /// Ask the leader for a vote.
-    AskToVote,
-    /// Stop all tasks, and be a member no longer.
-    Retire,
+    /// Start Raft as a non-voter.
+    StartRaft,
+    /// Stop Raft if it is running, and delete its log.
+    StopRaft,
+    /// Ask the leader to make this node a voter.
+    RequestVoterRole,
+    /// Stop all tasks and leave the cluster.
+    Leave,
 }
 
-impl Situation {
+impl LifecycleState {
     #[must_use]
     pub fn next_step(&self) -> Step {
-        let Wanted::Member(role) = self.wanted else { return Step::Retire };
+        let DesiredMembership::Member(role) = self.wanted else { return Step::Leave };
         if self.is_leaving {
-            return Step::Rest;
+            return Step::Idle;
         }
-        // Managers refuse a node whose certificate says something else.
+        // Managers reject a node whose certificate has a different role.
         if role != self.certified {
             return Step::Renew;
         }
         match (role, self.consensus) {
-            (Role::Manager, Consensus::Stopped | Consensus::Leftover) => Step::StartConsensus,
-            (Role::Manager, Consensus::Running { votes: false }) => Step::AskToVote,
-            (Role::Worker, Consensus::Running { .. } | Consensus::Leftover) => Step::StopConsensus,
-            (Role::Manager, Consensus::Running { votes: true }) | (Role::Worker, Consensus::Stopped) => {
-                Step::Rest
+            (Role::Manager, RaftStatus::Stopped | RaftStatus::Leftover) => Step::StartRaft,
+            (Role::Manager, RaftStatus::Running { votes: false }) => Step::RequestVoterRole,
+            (Role::Worker, RaftStatus::Running { .. } | RaftStatus::Leftover) => Step::StopRaft,
+            (Role::Manager, RaftStatus::Running { votes: true }) | (Role::Worker, RaftStatus::Stopped) => {
+                Step::Idle
             }
         }
     }
@@ -81,29 +82,29 @@ impl Situation {
 mod tests {
     use super::*;
 
-    fn worker() -> Situation {
-        Situation {
-            wanted: Wanted::Member(Role::Worker),
+    fn worker() -> LifecycleState {
+        LifecycleState {
+            wanted: DesiredMembership::Member(Role::Worker),
             certified: Role::Worker,
-            consensus: Consensus::Stopped,
+            consensus: RaftStatus::Stopped,
             is_leaving: false,
         }
     }
 
-    /// What a step changes if it succeeds.
-    fn done(step: Step, situation: &mut Situation) {
+    /// Applies the effect of a successful step.
+    fn done(step: Step, situation: &mut LifecycleState) {
         match (step, situation.wanted) {
-            (Step::Renew, Wanted::Member(role)) => situation.certified = role,
-            (Step::StartConsensus, _) => situation.consensus = Consensus::Running { votes: false },
-            (Step::AskToVote, _) => situation.consensus = Consensus::Running { votes: true },
-            (Step::StopConsensus, _) => situation.consensus = Consensus::Stopped,
+            (Step::Renew, DesiredMembership::Member(role)) => situation.certified = role,
+            (Step::StartRaft, _) => situation.consensus = RaftStatus::Running { votes: false },
+            (Step::RequestVoterRole, _) => situation.consensus = RaftStatus::Running { votes: true },
+            (Step::StopRaft, _) => situation.consensus = RaftStatus::Stopped,
             _ => {}
         }
     }
 
-    fn steps(mut situation: Situation) -> Vec<Step> {
+    fn steps(mut situation: LifecycleState) -> Vec<Step> {
         let mut steps = Vec::new();
-        while !matches!(situation.next_step(), Step::Rest | Step::Retire) {
+        while !matches!(situation.next_step(), Step::Idle | Step::Leave) {
             let step = situation.next_step();
             done(step, &mut situation);
             steps.push(step);
@@ -113,28 +114,35 @@ mod tests {
     }
 
     #[test]
-    fn a_promotion_and_a_demotion_take_their_steps_in_order() {
-        let promoted = Situation { wanted: Wanted::Member(Role::Manager), ..worker() };
-        assert_eq!(steps(promoted), [Step::Renew, Step::StartConsensus, Step::AskToVote]);
-        let manager =
-            Situation { certified: Role::Manager, consensus: Consensus::Running { votes: true }, ..promoted };
+    fn promotion_and_demotion_steps_are_ordered() {
+        let promoted = LifecycleState { wanted: DesiredMembership::Member(Role::Manager), ..worker() };
+        assert_eq!(steps(promoted), [Step::Renew, Step::StartRaft, Step::RequestVoterRole]);
+        let manager = LifecycleState {
+            certified: Role::Manager,
+            consensus: RaftStatus::Running { votes: true },
+            ..promoted
+        };
         assert_eq!(steps(manager), []);
-        let demoted = Situation { wanted: Wanted::Member(Role::Worker), ..manager };
-        assert_eq!(steps(demoted), [Step::Renew, Step::StopConsensus]);
+        let demoted = LifecycleState { wanted: DesiredMembership::Member(Role::Worker), ..manager };
+        assert_eq!(steps(demoted), [Step::Renew, Step::StopRaft]);
     }
 
     #[test]
-    fn from_every_situation_a_member_comes_to_rest_as_what_it_shall_be() {
+    fn every_situation_converges_within_three_steps() {
         for wanted in [Role::Worker, Role::Manager] {
             for certified in [Role::Worker, Role::Manager] {
                 for consensus in [
-                    Consensus::Stopped,
-                    Consensus::Leftover,
-                    Consensus::Running { votes: false },
-                    Consensus::Running { votes: true },
+                    RaftStatus::Stopped,
+                    RaftStatus::Leftover,
+                    RaftStatus::Running { votes: false },
+                    RaftStatus::Running { votes: true },
                 ] {
-                    let situation =
-                        Situation { wanted: Wanted::Member(wanted), certified, consensus, is_leaving: false };
+                    let situation = LifecycleState {
+                        wanted: DesiredMembership::Member(wanted),
+                        certified,
+                        consensus,
+                        is_leaving: false,
+                    };
                     assert!(steps(situation).len() <= 3, "{situation:?}");
                 }
             }
@@ -142,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_wants_no_vote_and_who_is_removed_retires_all_the_same() {
-        let manager = Situation {
-            wanted: Wanted::Member(Role::Manager),
+    fn leaving_node_does_not_become_voter_and_stops_when_removed() {
+        let manager = LifecycleState {
+            wanted: DesiredMembership::Member(Role::Manager),
             certified: Role::Manager,
-            consensus: Consensus::Running { votes: false },
+            consensus: RaftStatus::Running { votes: false },
             is_leaving: true,
         };
-        assert_eq!(manager.next_step(), Step::Rest);
-        assert_eq!(Situation { wanted: Wanted::Nothing, ..manager }.next_step(), Step::Retire);
+        assert_eq!(manager.next_step(), Step::Idle);
+        assert_eq!(LifecycleState { wanted: DesiredMembership::Nothing, ..manager }.next_step(), Step::Leave);
     }
 }

@@ -1,52 +1,52 @@
-//! The shape of every decision: what to write, why, and when to look again.
+//! The common output of all decision functions: writes, their reasons, and the next wake-up time.
 
 use crate::model::Timestamp;
 use crate::store::{Expect, Write};
 
-/// A group of writes that belong together: applied whole or not at all.
+/// A group of writes that is applied atomically.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Step {
     pub expects: Vec<Expect>,
     pub writes: Vec<Write>,
 }
 
-/// Something that the cluster does by itself because of what was measured. Whoever changes meanwhile what it relies on wins.
+/// An automatic change triggered by metrics. It is rejected if an object it depends on changes
+/// concurrently.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Action {
     pub step: Step,
-    /// For the log: what it concerns, and what is done why.
-    pub told: String,
+    /// Log message that names the affected object, the action and the reason.
+    pub log_message: String,
 }
 
-/// The outcome of a decision.
+/// The output of a decision function.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
-    /// Independent steps, in order of urgency. The shell may batch them.
+    /// Independent steps, most urgent first. The calling actor may batch them.
     pub steps: Vec<Step>,
-    /// One line each.
+    /// Human-readable reasons, one line each.
     pub reasons: Vec<String>,
-    /// When the decision wants to be asked again though nothing changes.
+    /// Time at which to re-evaluate, even if the state has not changed.
     pub wake_at: Option<Timestamp>,
 }
 
 impl Plan {
-    /// Whether nothing is to be done now.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
     }
 
-    /// Add a step without expectations.
+    /// Adds a step with no preconditions.
     pub fn write(&mut self, write: Write) {
         self.steps.push(Step { expects: Vec::new(), writes: vec![write] });
     }
 
-    /// Ask again at `at`, or earlier if that was asked for already.
+    /// Schedules a re-evaluation at `at`, unless an earlier one is already scheduled.
     pub fn wake(&mut self, at: Timestamp) {
         self.wake_at = Some(self.wake_at.map_or(at, |known| known.min(at)));
     }
 
-    /// Take over what another decision wants too.
+    /// Merges another plan into this one.
     pub fn absorb(&mut self, other: Self) {
         self.steps.extend(other.steps);
         self.reasons.extend(other.reasons);

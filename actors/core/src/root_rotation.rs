@@ -1,66 +1,60 @@
-//! Rotation of the cluster's root certificate: when it goes on, who holds it up, and when the cluster begins one by itself.
+//! Root CA rotation: its next step, the nodes it waits for, and when it starts automatically.
 //!
-//! A rotation goes from committed state to committed state, whoever leads. First every node gets a certificate of the next root and trusts
-//! both; nodes that do not know the next root yet verify the others by its cross-signed certificate. When none is behind, the next root takes
-//! the place of the present one, and the join tokens change. Then every node forgets the former root, and when none is behind in that, the
-//! rotation is over. So any two nodes trust each other at any time, and no node is left behind.
+//! Each step is committed, so a rotation survives leader changes. Any two nodes trust each other
+//! throughout:
+//!
+//! 1. Every node gets a certificate from the new root and trusts both roots. Nodes that do not have
+//!    the new root yet verify peers through its cross-signed certificate.
+//! 2. Once all nodes have done so, the new root replaces the old one and the join tokens change.
+//! 3. Every node drops the old root, which completes the rotation.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::{LABEL_PREFIX, Node, RotationStage, Timestamp};
-use crate::planted::{Bug, is_planted};
+use crate::injected_bugs::{Bug, is_injected};
+use crate::labels::ROTATE_CA;
+use crate::model::{Node, RotationStage, Timestamp};
 use crate::store::{State, Write};
 
-/// The cluster's label that says whether it replaces its root by itself when somebody who knew the key manages it no more.
-pub const ROTATE_LABEL: &str = "shoal.rotate-ca";
-/// The value by which it does.
-pub const ROTATES: &str = "auto";
+/// Delay from a manager's departure to the automatic rotation, so that one rotation also covers
+/// departures that follow shortly after.
+const ROTATION_DELAY: Duration = Duration::from_secs(10 * 60);
+/// Minimum time from the start of one rotation to the next automatic one.
+const ROTATION_COOLDOWN: Duration = Duration::from_secs(3600);
 
-/// After the first manager has gone the cluster waits for others to follow.
-const GATHERS: Duration = Duration::from_secs(10 * 60);
-/// Between two rotations that it begins by itself.
-const RESTS: Duration = Duration::from_secs(3600);
-
-/// What is to be written for the rotation to go on, if it can.
+/// Returns the write that advances the rotation, or `None` if it cannot advance yet.
 #[must_use]
 pub fn next_step(state: &State) -> Option<Write> {
     let rotation = state.root_rotation()?;
     let is_early = state.nodes_behind().len() > 0;
     match (rotation.stage(), &rotation.next) {
-        (RotationStage::Moving, Some(next)) if !is_early || is_planted(Bug::RootReplacedEarly) => {
+        (RotationStage::Reissuing, Some(next)) if !is_early || is_injected(Bug::RootReplacedEarly) => {
             Some(Write::RootReplace(next.digest))
         }
-        (RotationStage::Forgetting, _) if !is_early => Some(Write::RootRotationEnd),
+        (RotationStage::DroppingOldRoots, _) if !is_early => Some(Write::RootRotationEnd),
         _ => None,
     }
 }
 
-/// The nodes that a running rotation waits for.
+/// Returns the nodes that the current rotation is waiting for.
 pub fn awaited(state: &State) -> impl Iterator<Item = &Arc<Node>> {
-    let runs = state.root_rotation().is_some_and(|rotation| rotation.stage() != RotationStage::Over);
+    let runs = state.root_rotation().is_some_and(|rotation| rotation.stage() != RotationStage::Finished);
     state.nodes_behind().filter(move |_| runs).filter_map(|id| state.node(id))
 }
 
-/// Whether the value of [`ROTATE_LABEL`] means something.
-#[must_use]
-pub fn is_rotate_value(value: &str) -> bool {
-    debug_assert!(ROTATE_LABEL.starts_with(LABEL_PREFIX));
-    matches!(value, ROTATES | "manual" | "")
-}
-
-/// Whether the cluster replaces its root by itself now.
+/// Returns whether an automatic rotation should start now.
 #[must_use]
 pub fn is_due(state: &State, now: Timestamp) -> bool {
-    let is_automatic = |value: &String| value == ROTATES;
-    let label = state.cluster().and_then(|cluster| cluster.spec.labels.get(ROTATE_LABEL));
-    let Some(exposed) = state.root_key_exposed().filter(|_| label.is_some_and(is_automatic)) else {
+    let is_automatic =
+        state.cluster().is_some_and(|cluster| ROTATE_CA.stored_or_default(&cluster.spec.labels));
+    let Some(exposed) = state.root_key_exposed().filter(|_| is_automatic) else {
         return false;
     };
     let rests = state.root_rotation().is_some_and(|rotation| {
-        rotation.stage() != RotationStage::Over || rotation.began.waits(RESTS, now).is_some()
+        rotation.stage() != RotationStage::Finished
+            || rotation.started_at.pending_until(ROTATION_COOLDOWN, now).is_some()
     });
-    !rests && exposed.waits(GATHERS, now).is_none()
+    !rests && exposed.pending_until(ROTATION_DELAY, now).is_none()
 }
 
 #[cfg(test)]
@@ -75,7 +69,7 @@ pub(crate) mod tests {
     };
     use crate::store::{Command, RootChange};
 
-    /// A cluster of so many nodes, whose root has the digest 1.
+    /// Builds a cluster of `nodes` nodes whose root has digest 1.
     pub(crate) fn state_of(nodes: u128) -> State {
         let cluster = Cluster {
             meta: Meta::default(),
@@ -110,13 +104,13 @@ pub(crate) mod tests {
         NextRoot { digest: [root; 32], ca, cross_signed: vec![], tokens }
     }
 
-    /// From one root to another, or back to the first.
+    /// Builds a write that starts a rotation to root `to`, or cancels it if `to` is `None`.
     pub(crate) fn change(present: u8, to: Option<u8>) -> Write {
         Write::RootRotate(Box::new(RootChange { present: [present; 32], next: to.map(next), forced: 0 }))
     }
 
     #[test]
-    fn the_tokens_change_when_every_node_has_moved_and_it_ends_when_none_knows_the_former_root() {
+    fn rotation_advances_only_when_all_nodes_catch_up() {
         let mut state = state_of(2);
         assert_eq!((next_step(&state), awaited(&state).count()), (None, 0));
         apply(&mut state, change(1, Some(2)));
@@ -124,7 +118,7 @@ pub(crate) mod tests {
         let early = state.clone();
         apply(&mut state, Write::RootReplace([2; 32]));
         assert_eq!(state.cluster(), early.cluster(), "a step that is not due is ignored");
-        for stage in [RotationStage::Moving, RotationStage::Forgetting] {
+        for stage in [RotationStage::Reissuing, RotationStage::DroppingOldRoots] {
             let wanted = state.root_rotation().unwrap().wanted();
             assert_eq!(state.root_rotation().unwrap().stage(), stage);
             for id in [1, 2] {
@@ -136,19 +130,19 @@ pub(crate) mod tests {
             apply(&mut state, step);
             let cluster = state.cluster().unwrap();
             assert_eq!((cluster.tokens.worker.as_str(), &cluster.root_ca.cert_der[..]), ("2", &[2][..]));
-            assert_eq!(cluster.meta.spec_version > version, stage == RotationStage::Moving);
+            assert_eq!(cluster.meta.spec_version > version, stage == RotationStage::Reissuing);
         }
-        assert_eq!(state.root_rotation().unwrap().stage(), RotationStage::Over);
+        assert_eq!(state.root_rotation().unwrap().stage(), RotationStage::Finished);
         assert_eq!((next_step(&state), awaited(&state).count()), (None, 0));
         let kept = State::default().with_extras(state.extras());
         assert_eq!(kept.root_rotation(), state.root_rotation());
     }
 
     #[test]
-    fn many_managers_that_leave_cost_one_rotation_and_two_have_an_hour_between_them() {
+    fn automatic_rotations_are_batched_and_an_hour_apart() {
         let mut state = state_of(5);
         let mut cluster = Cluster::clone(state.cluster().unwrap());
-        cluster.spec.labels.insert(ROTATE_LABEL.into(), ROTATES.into());
+        cluster.spec.labels.insert(ROTATE_CA.key.into(), "auto".into());
         apply(&mut state, Write::Cluster(Box::new(cluster)));
         let minute = |minutes: u64| Timestamp(minutes * 60_000);
         assert!(!is_due(&state, minute(100)));
@@ -159,7 +153,7 @@ pub(crate) mod tests {
         apply_at(&mut state, change(1, Some(2)), minute(110));
         assert_eq!(state.root_key_exposed(), None);
         apply_at(&mut state, Write::RootKeyExposed, minute(111));
-        assert!(!is_due(&state, minute(300)), "the first one runs still");
+        assert!(!is_due(&state, minute(300)), "the first rotation is still in progress");
         for _ in 0..2 {
             let wanted = state.root_rotation().unwrap().wanted();
             for node in state.nodes_behind().collect::<Vec<_>>() {
@@ -171,37 +165,38 @@ pub(crate) mod tests {
         assert!(!is_due(&state, minute(169)) && is_due(&state, minute(170)));
     }
 
-    /// What a node has on its disk.
+    /// A node's stored certificate and trusted roots.
     #[derive(Debug, Clone, PartialEq)]
-    struct Has {
+    struct NodeCerts {
         trust: NodeTrust,
-        /// The root that signed the one of its certificate, for those that do not know that.
+        /// The root that cross-signed the certificate's issuer, for peers that do not trust the
+        /// issuer yet.
         cross_signed_by: Option<RootDigest>,
     }
 
-    /// What a manager signs now.
-    fn signed(state: &State) -> Has {
+    /// Returns the certificate and roots that a manager would issue now.
+    fn signed(state: &State) -> NodeCerts {
         match state.root_rotation() {
             Some(rotation) => {
                 let cross_signed_by = rotation.next.as_ref().map(|_| rotation.present);
-                Has { trust: rotation.wanted(), cross_signed_by }
+                NodeCerts { trust: rotation.wanted(), cross_signed_by }
             }
-            None => Has { trust: NodeTrust::of([1; 32]), cross_signed_by: None },
+            None => NodeCerts { trust: NodeTrust::of([1; 32]), cross_signed_by: None },
         }
     }
 
-    fn verifies(one: &Has, other: &Has) -> bool {
+    fn verifies(one: &NodeCerts, other: &NodeCerts) -> bool {
         let trusts = |root: &RootDigest| one.trust.roots.contains(root);
         trusts(&other.trust.issuer) || other.cross_signed_by.as_ref().is_some_and(trusts)
     }
 
     #[derive(Debug, Clone)]
-    enum Happens {
+    enum Op {
         Rotate(u8),
-        BreakOff,
+        Cancel,
         /// A node renews its certificate.
         Renew(u8),
-        /// A node says what it has, perhaps some time after.
+        /// A node reports its trust state, possibly long after renewing.
         Report(u8),
         Join,
         Remove(u8),
@@ -209,50 +204,50 @@ pub(crate) mod tests {
         Step,
     }
 
-    fn happens() -> impl Strategy<Value = Happens> {
+    fn apply_op() -> impl Strategy<Value = Op> {
         prop_oneof![
-            1 => (2u8..250).prop_map(Happens::Rotate),
-            1 => Just(Happens::BreakOff),
-            8 => any::<u8>().prop_map(Happens::Renew),
-            8 => any::<u8>().prop_map(Happens::Report),
-            1 => Just(Happens::Join),
-            1 => any::<u8>().prop_map(Happens::Remove),
-            6 => Just(Happens::Step),
+            1 => (2u8..250).prop_map(Op::Rotate),
+            1 => Just(Op::Cancel),
+            8 => any::<u8>().prop_map(Op::Renew),
+            8 => any::<u8>().prop_map(Op::Report),
+            1 => Just(Op::Join),
+            1 => any::<u8>().prop_map(Op::Remove),
+            6 => Just(Op::Step),
         ]
     }
 
     proptest! {
         #[test]
-        fn any_two_nodes_trust_each_other_at_any_time_and_at_the_end_only_one_root_is_left(
-            story in prop::collection::vec(happens(), 0..200)
+        fn nodes_keep_mutual_trust_and_converge_on_one_root(
+            history in prop::collection::vec(apply_op(), 0..200)
         ) {
             let mut state = state_of(4);
-            let mut has: BTreeMap<NodeId, Has> = state.nodes().map(|node| (node.id, signed(&state))).collect();
+            let mut has: BTreeMap<NodeId, NodeCerts> = state.nodes().map(|node| (node.id, signed(&state))).collect();
             let mut joined = 4;
-            let nth = |has: &BTreeMap<NodeId, Has>, at: u8| has.keys().nth(usize::from(at) % has.len()).copied();
-            for event in story {
+            let nth = |has: &BTreeMap<NodeId, NodeCerts>, at: u8| has.keys().nth(usize::from(at) % has.len()).copied();
+            for event in history {
                 let present = state.root_rotation().map_or(1, |rotation| rotation.present[0]);
                 match event {
-                    Happens::Rotate(to) if to != present => apply(&mut state, change(present, Some(to))),
-                    Happens::Rotate(_) => {}
-                    Happens::BreakOff => apply(&mut state, change(present, None)),
-                    Happens::Renew(at) => drop(nth(&has, at).map(|node| has.insert(node, signed(&state)))),
-                    Happens::Report(at) => {
+                    Op::Rotate(to) if to != present => apply(&mut state, change(present, Some(to))),
+                    Op::Rotate(_) => {}
+                    Op::Cancel => apply(&mut state, change(present, None)),
+                    Op::Renew(at) => drop(nth(&has, at).map(|node| has.insert(node, signed(&state)))),
+                    Op::Report(at) => {
                         let node = nth(&has, at).unwrap();
                         apply(&mut state, Write::NodeTrust(node, has[&node].trust.clone()));
                     }
-                    Happens::Join => {
+                    Op::Join => {
                         joined += 1;
                         join(&mut state, joined);
                         has.insert(NodeId::from_u128(joined), signed(&state));
                     }
-                    Happens::Remove(at) if has.len() > 1 => {
+                    Op::Remove(at) if has.len() > 1 => {
                         let node = nth(&has, at).unwrap();
                         has.remove(&node);
                         apply(&mut state, Write::NodeRemove(node));
                     }
-                    Happens::Remove(_) => {}
-                    Happens::Step => {
+                    Op::Remove(_) => {}
+                    Op::Step => {
                         if let Some(step) = next_step(&state) {
                             apply(&mut state, step);
                         }
@@ -262,7 +257,8 @@ pub(crate) mod tests {
                     prop_assert!(verifies(one, other), "{one:?} does not trust {other:?}");
                 }
             }
-            // The leader asks those that are behind until there is nothing left to do.
+            // Renew the certificates of the lagging nodes and advance the rotation until it
+            // completes.
             for _ in 0..3 {
                 for node in state.nodes_behind().collect::<Vec<_>>() {
                     has.insert(node, signed(&state));
@@ -273,7 +269,7 @@ pub(crate) mod tests {
                 }
             }
             if let Some(rotation) = state.root_rotation() {
-                prop_assert_eq!(rotation.stage(), RotationStage::Over);
+                prop_assert_eq!(rotation.stage(), RotationStage::Finished);
                 for has in has.values() {
                     prop_assert_eq!(&has.trust, &NodeTrust::of(rotation.present));
                 }

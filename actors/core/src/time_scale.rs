@@ -1,48 +1,49 @@
-//! The scale of all of a cluster's heartbeats and timeouts.
+//! A cluster-wide multiplier for heartbeat intervals and timeouts.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// How many times slower than usual a cluster sends heartbeats, checks for changes, and runs into timeouts.
+/// Factor by which a cluster slows down its heartbeats, polling and timeouts.
 ///
-/// All of a cluster's nodes have the same scale, so that a node's silence means the same to all. What takes its time for other reasons (a
-/// packet, a disk, a container, a delay that a user chose) is not scaled.
+/// All nodes use the same factor so that they agree on when a peer has timed out. Durations that
+/// depend on the network, disks, containers or user settings are not scaled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TimeScale(u32);
 
 impl Default for TimeScale {
     fn default() -> Self {
-        Self::USUAL
+        Self::DEFAULT
     }
 }
 
 impl TimeScale {
-    /// The default.
-    pub const USUAL: Self = Self(1);
-    /// Slowest: a leader beats every three seconds, and one that is lost is replaced within half a minute.
+    /// The default factor of 1.
+    pub const DEFAULT: Self = Self(1);
+    /// The maximum factor. The leader sends a heartbeat every 3 s and is replaced within 30 s of
+    /// failing.
     pub const SLOWEST: Self = Self(60);
 
-    /// So many times slower; none if that is out of bounds.
+    /// Creates a scale with this factor, or returns `None` if it is 0 or above the maximum.
     #[must_use]
     pub const fn slower(times: u32) -> Option<Self> {
         if times == 0 || times > Self::SLOWEST.0 { None } else { Some(Self(times)) }
     }
 
-    /// How many times slower than usual.
+    /// Returns the factor.
     #[must_use]
     pub const fn times(self) -> u32 {
         self.0
     }
 
-    /// A time at this scale.
+    /// Scales a duration.
     #[must_use]
     pub const fn of(self, usual: Duration) -> Duration {
         usual.saturating_mul(self.0)
     }
 
-    /// Two times at this scale.
+    /// Scales a pair of durations.
     #[must_use]
     pub const fn both(self, usual: (Duration, Duration)) -> (Duration, Duration) {
         (self.of(usual.0), self.of(usual.1))
@@ -54,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_usual_scale_changes_nothing_and_none_stands_still() {
+    fn time_scale_multiplies_durations_and_is_bounded() {
         let second = Duration::from_secs(1);
         assert_eq!(TimeScale::default().of(second), second);
         assert_eq!(

@@ -1,24 +1,24 @@
-//! Who shall be a voter in raft: follows the roles that the user asked for.
+//! Keeps the Raft voters in line with the node roles that the user has set.
 
 use std::collections::BTreeMap;
 
 use crate::model::{ManagerStatus, NodeId, Role};
 use crate::store::{State, Write};
 
-/// What is to be done about the voters, besides the writes.
+/// An action that reconciles the Raft voters with the state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VoterChange {
-    /// Remove a node that is demoted or gone.
+    /// Remove a demoted or deleted node from the voters.
     Remove(NodeId),
-    /// Write down who is a voter.
+    /// Record a node's voter status in the state.
     Record(Box<Write>),
 }
 
-/// Compare raft's voters, with their addresses, with the roles and voters in the state.
+/// Compares Raft's voters and their addresses with the nodes in the state.
 ///
-/// A node becomes a voter at its own request, once it has its certificate as a manager; here voters are only removed, one after the
-/// other, never the last one. Each unwanted voter is named: the first may have to stay until another, whose node is gone for good, was
-/// removed.
+/// This never adds a voter: a node requests that itself once it has a manager certificate. Voters
+/// are removed one at a time, and never the last one. All unwanted voters are listed, because the
+/// first may have to stay until another, permanently lost one has been removed.
 #[must_use]
 pub fn decide(state: &State, voters: &BTreeMap<NodeId, String>) -> Vec<VoterChange> {
     let mut actions = Vec::new();
@@ -34,13 +34,13 @@ pub fn decide(state: &State, voters: &BTreeMap<NodeId, String>) -> Vec<VoterChan
     actions
 }
 
-/// How many managers may fail while `voters` of them still form a majority.
+/// Returns how many of `voters` managers can fail without losing the quorum.
 #[must_use]
 pub const fn tolerated(voters: usize) -> usize {
     voters.saturating_sub(1) / 2
 }
 
-/// Whether a majority of the remaining voters can be reached, such as after one is taken away: `reachable` of them.
+/// Returns whether `reachable` voters are a majority of the `remaining` ones.
 #[must_use]
 pub const fn keeps_quorum(remaining: usize, reachable: usize) -> bool {
     remaining > 0 && reachable > remaining / 2
@@ -71,20 +71,20 @@ mod tests {
     }
 
     #[test]
-    fn a_demoted_manager_loses_its_vote() {
+    fn demoted_manager_is_removed_from_voters() {
         let state = state(&[(1, Role::Manager), (2, Role::Worker)]);
         let actions = decide(&state, &voters(&[1, 2]));
         assert!(actions.contains(&VoterChange::Remove(NodeId::from_u128(2))), "{actions:?}");
     }
 
     #[test]
-    fn a_removed_manager_loses_its_vote() {
+    fn deleted_node_is_removed_from_voters() {
         let actions = decide(&state(&[(1, Role::Manager)]), &voters(&[1, 9]));
         assert!(actions.contains(&VoterChange::Remove(NodeId::from_u128(9))), "{actions:?}");
     }
 
     #[test]
-    fn a_voter_that_cannot_be_removed_now_does_not_hold_up_another() {
+    fn unwanted_voters_are_removed_but_one_voter_remains() {
         let state = state(&[(1, Role::Worker), (2, Role::Manager)]);
         let removed = |ids: &[u128]| {
             let actions = decide(&state, &voters(ids)).into_iter();
@@ -94,20 +94,20 @@ mod tests {
     }
 
     #[test]
-    fn the_last_voter_is_never_removed() {
+    fn last_voter_is_never_removed() {
         let actions = decide(&state(&[(1, Role::Worker)]), &voters(&[1]));
         assert!(!actions.iter().any(|a| matches!(a, VoterChange::Remove(_))), "{actions:?}");
     }
 
     #[test]
-    fn voters_are_written_down() {
+    fn voter_address_is_recorded_in_state() {
         let actions = decide(&state(&[(1, Role::Manager)]), &voters(&[1]));
         let voter = Some(ManagerStatus { addr: "10.0.0.1:2377".into() });
         assert_eq!(actions, [VoterChange::Record(Box::new(Write::NodeManager(NodeId::from_u128(1), voter)))]);
     }
 
     #[test]
-    fn quorum_is_a_reachable_majority_of_what_remains() {
+    fn quorum_requires_reachable_majority() {
         assert!(keeps_quorum(2, 2) && !keeps_quorum(2, 1) && keeps_quorum(1, 1) && !keeps_quorum(0, 0));
         assert_eq!([1, 2, 3, 4, 5, 7].map(tolerated), [0, 0, 1, 1, 2, 3]);
     }

@@ -1,4 +1,5 @@
-//! What people read of tasks, nodes and updates is made from types. One file holds the wording: whoever changes a sentence sees it there.
+//! Snapshot test for user-facing task, node and update messages. Any change in wording shows up in
+//! `wording.txt`.
 
 use std::path::Path;
 
@@ -33,7 +34,7 @@ fn updates() -> Vec<String> {
 }
 
 #[test]
-fn the_wording_is_what_its_file_holds() {
+fn user_messages_match_wording_file() {
     let mut text = String::new();
     for (title, examples) in [
         ("a task is stopped or replaced because", orchestrator::reason::examples()),

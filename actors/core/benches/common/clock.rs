@@ -1,4 +1,4 @@
-//! How long something takes.
+//! Timing helper for benchmarks.
 
 use std::time::Duration;
 

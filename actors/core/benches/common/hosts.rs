@@ -1,11 +1,11 @@
-//! Hosts of five zones, all alike otherwise.
+//! Benchmark nodes with identical resources, spread over five zones.
 
 use std::collections::BTreeMap;
 
 use shoal_core::model::{Node, NodeDescription, NodeId, NodeState, NodeStatus, Platform, Resources};
 
-/// An id as scattered as a random one; the same for the same number of the same kind of object.
-pub(crate) fn scattered(kind: u64, number: u64) -> u128 {
+/// Returns a random-looking ID that is deterministic for a given `kind` and `number`.
+pub(crate) fn pseudo_random_id(kind: u64, number: u64) -> u128 {
     let mut z = (kind << 40 | number).wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -13,7 +13,7 @@ pub(crate) fn scattered(kind: u64, number: u64) -> u128 {
 }
 
 pub(crate) fn node_id(number: u64) -> NodeId {
-    NodeId::from_u128(scattered(1, number))
+    NodeId::from_u128(pseudo_random_id(1, number))
 }
 
 pub(crate) fn node(number: u64) -> Node {

@@ -1,12 +1,15 @@
-//! Standalone containers in networks that span nodes: what a node may ask for them, and which of them are gone. Rules alone: the node's
-//! engine has the containers, the managers have their places.
+//! Rules for attaching standalone containers to overlay networks.
+//!
+//! Containers live on a node's engine, and the managers store their attachments. This module
+//! validates a node's attachment requests and detects stale attachments.
 
-mod keeper;
 mod names;
 mod request;
 #[cfg(test)]
 mod tests;
+mod tracker;
 
-pub use keeper::{CREATION_MAX, Keeper, StandaloneContainer, Step};
-pub use names::{Hidden, NameTaken, hidden};
-pub use request::{AttachError, AttachRequest, Plan, Wanted, plan};
+pub use names::{NameTaken, ShadowedName, hidden};
+pub(crate) use request::allows_domain_aliases;
+pub use request::{AttachError, AttachRequest, NetworkRequest, Plan, plan};
+pub use tracker::{AttachmentTracker, CREATION_TIMEOUT, StandaloneContainer, Step};

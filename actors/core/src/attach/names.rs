@@ -1,5 +1,7 @@
-//! Names of services, which a standalone container in the same network must not have: the engine of its host answers
-//! for a container's own names first, so the service would be hidden from all containers of that host.
+//! Detects name conflicts between services and standalone containers in the same network.
+//!
+//! The engine resolves local container names first, so a container with a service's name would
+//! shadow that service for every container on its host.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,11 +11,12 @@ use crate::mesh::{Backends, Options, Route, RouteNetwork, RouteOwner};
 use crate::model::{Attachment, NetworkAttachment, NetworkId, ServiceId, ServiceSpec, TaskNetwork};
 use crate::store::State;
 
-/// A container would hide a service, or its tasks.
+/// Error returned when a container's name would shadow a service or its tasks.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "'{name}' is a name of service '{service}' in network '{network}', and this host's engine would answer for the container in its \
-     place: give the container another name, hostname or alias"
+    "name '{name}' conflicts with service '{service}' in network '{network}': this host's engine \
+     would resolve it to the container instead of the service. Give the container another name, \
+     hostname or alias"
 )]
 pub struct NameTaken {
     pub name: String,
@@ -21,22 +24,23 @@ pub struct NameTaken {
     pub network: String,
 }
 
-/// A service would be hidden by a container that is there already.
+/// Error returned when an existing container would shadow a service's name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "container '{container}' on node {node} has the name '{name}' in network '{network}', and its host's engine would answer for it in \
-     the service's place: rename the container, or take it out of the network"
+    "container '{container}' on node {node} already uses the name '{name}' in network '{network}': \
+     its host's engine would resolve the name to the container instead of the service. Rename the \
+     container, or disconnect it from the network"
 )]
-pub struct Hidden {
+pub struct ShadowedName {
     pub container: String,
-    /// The host's name, or the node's id before its first session.
+    /// Hostname, or the node ID if the node has not connected yet.
     pub node: String,
-    /// The name that both would have.
+    /// The conflicting name.
     pub name: String,
     pub network: String,
 }
 
-/// The first of a container's names that a service has in the network.
+/// Returns the first of `names` that a service already uses in `network`.
 pub(super) fn taken<'a>(
     state: &State,
     network: NetworkId,
@@ -52,43 +56,43 @@ pub(super) fn taken<'a>(
     Some(NameTaken { name: name.to_owned(), service: route.name.clone(), network })
 }
 
-/// The first container that would hide a service as it shall be, and did not as it was: what is so already is no reason to
-/// refuse a service its change.
+/// Returns the first container that would shadow a DNS name of the service with the spec `after`,
+/// but not with the spec `before`. Existing conflicts do not block an update.
 #[must_use]
-pub fn hidden(state: &State, before: Option<&ServiceSpec>, after: &ServiceSpec) -> Option<Hidden> {
+pub fn hidden(state: &State, before: Option<&ServiceSpec>, after: &ServiceSpec) -> Option<ShadowedName> {
     if after.task.networks.is_empty() || state.attachments().len() == 0 {
         return None;
     }
     let before = before.map(|spec| own_names(state, spec)).unwrap_or_default();
     let after = own_names(state, after);
     state.attachments().find_map(|container| {
-        container.networks.iter().find_map(|place| {
-            let scope = Scope::one(place.network.id);
+        container.networks.iter().find_map(|membership| {
+            let scope = Scope::one(membership.network.id);
             let is_new =
                 |name: &&str| after.holder(&scope, name).is_some() && before.holder(&scope, name).is_none();
-            let name = names_of(container, place).find(is_new)?;
-            Some(Hidden {
+            let name = names_of(container, membership).find(is_new)?;
+            Some(ShadowedName {
                 container: container.title(),
-                node: title_of(state, container),
+                node: display_name_of(state, container),
                 name: name.to_owned(),
-                network: place.network.name.to_string(),
+                network: membership.network.name.to_string(),
             })
         })
     })
 }
 
-fn title_of(state: &State, container: &Attachment) -> String {
+fn display_name_of(state: &State, container: &Attachment) -> String {
     let known = state.node(container.node).map(|node| node.hostname()).filter(|name| !name.is_empty());
     known.map_or_else(|| container.node.to_string(), str::to_owned)
 }
 
-/// The names of a container in a network.
-fn names_of<'a>(container: &'a Attachment, place: &'a TaskNetwork) -> impl Iterator<Item = &'a str> {
-    let aliases = place.aliases.iter().map(String::as_str);
+/// Returns the container's name and its aliases in one network.
+fn names_of<'a>(container: &'a Attachment, membership: &'a TaskNetwork) -> impl Iterator<Item = &'a str> {
+    let aliases = membership.aliases.iter().map(String::as_str);
     std::iter::once(container.name.as_str()).chain(aliases).filter(|name| !name.is_empty())
 }
 
-/// The names that a service would have if there were no other.
+/// Builds a name table that contains only this service.
 fn own_names(state: &State, spec: &ServiceSpec) -> NameTable {
     let network = |wanted: &NetworkAttachment| {
         let network = Arc::new(state.network(wanted.network)?.info());

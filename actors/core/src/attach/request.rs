@@ -1,123 +1,160 @@
-//! What a node asks of the managers for the containers of its engine.
+//! Validates and plans a node's requests to attach its containers to networks.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::names::{NameTaken, taken};
+use crate::labels::DOMAIN_ALIASES;
 use crate::model::limits::ALIASES_BYTES_MAX;
 use crate::model::{
     Attachment, AttachmentId, Network, NetworkAttachment, NetworkId, NetworkSpec, NodeId, Pool,
 };
 use crate::store::{ApplyError, ObjectId, State, Write};
 
-/// Containers of a node in networks at most.
+/// Maximum number of attached containers per node.
 const CONTAINERS_MAX: usize = 4096;
-/// Networks of a container at most.
+/// Maximum number of networks per container.
 const NETWORKS_MAX: usize = 64;
-/// Networks that a request may name, the engine's own among them.
+/// Maximum number of networks in a request, including the engine's local networks.
 const NAMED_MAX: usize = 1024;
-/// Further names of a container in a network at most.
+/// Maximum number of aliases per container and network.
 const ALIASES_MAX: usize = 64;
-/// Bytes of a name at most.
+/// Maximum length of a container ID or name, in bytes.
 const NAME_BYTES_MAX: usize = 255;
+/// Maximum number of aliases in one request, across all networks.
+const REQUEST_ALIASES_MAX: usize = NETWORKS_MAX * ALIASES_MAX;
+/// Maximum [`cost`] of all attachments of one node. Every node keeps them in memory.
+const NODE_BYTES_MAX: usize = 2 << 20;
 
-/// A network that a container shall be in.
+/// A network to attach a container to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wanted {
-    /// Its name, or its whole id.
+pub struct NetworkRequest {
+    /// Network name or full ID.
     pub network: String,
-    /// Further names there, beside the container's.
+    /// Additional DNS names for the container in this network.
     pub aliases: Vec<String>,
 }
 
-/// What a node asks. It speaks for its own containers alone: its certificate says which node it is.
+/// An attachment request from a node. A node, identified by its certificate, can only act on its
+/// own containers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AttachRequest {
-    /// All places of its containers that the asked manager knows.
+    /// Lists the node's attachments, as seen by the receiving manager.
     List,
-    /// Places in networks. Those that the cluster does not have are passed over.
+    /// Attaches a container to networks. Networks that do not exist in the cluster are ignored.
     Attach {
-        /// Which; a container that has places already keeps its id.
+        /// Proposed attachment ID. A container that is already attached keeps its existing ID.
         id: AttachmentId,
-        /// The engine's id and name of it; the id is empty if it is yet to be made, the name if the engine shall choose one.
+        /// Container ID and name. The ID is empty before creation, and the name is empty if the
+        /// engine will choose it.
         container: (String, String),
-        networks: Vec<Wanted>,
+        networks: Vec<NetworkRequest>,
     },
-    /// It is made, or has another name.
+    /// Reports that the container was created or renamed.
     Created {
         id: AttachmentId,
-        /// The engine's id and name of it.
+        /// Container ID and name.
         container: (String, String),
     },
-    /// It leaves a network, or is gone.
+    /// Reports that the container left a network or was removed.
     Detach {
         id: AttachmentId,
-        /// None means all.
+        /// The network to leave, or `None` for all networks.
         network: Option<NetworkId>,
     },
 }
 
-/// Why a request was refused.
+impl AttachRequest {
+    /// Checks the limits that bound the size of the request in memory.
+    ///
+    /// # Errors
+    /// Returns an error if the request has too many networks or aliases.
+    pub fn check_size(&self) -> Result<(), AttachError> {
+        let Self::Attach { networks, .. } = self else { return Ok(()) };
+        // Each network costs a scan of its services, and the requesting node is untrusted.
+        if networks.len() > NAMED_MAX {
+            return Err(too_many());
+        }
+        if networks.iter().map(|wanted| wanted.aliases.len()).sum::<usize>() > REQUEST_ALIASES_MAX {
+            let reason = format!("too many aliases: expected at most {ALIASES_MAX} per network");
+            return Err(AttachError::LimitExceeded(reason));
+        }
+        Ok(())
+    }
+}
+
+fn too_many() -> AttachError {
+    AttachError::LimitExceeded(format!("too many networks: a container can join at most {NETWORKS_MAX}"))
+}
+
+/// The approximate size in bytes of a container's entry in one network.
+fn cost(aliases: &[String]) -> usize {
+    256 + aliases.iter().map(|alias| alias.len() + 64).sum::<usize>()
+}
+
+/// Reason for rejecting an attachment request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AttachError {
     #[error(transparent)]
-    Refused(#[from] ApplyError),
+    Rejected(#[from] ApplyError),
     /// A limit is exceeded.
     #[error("{0}")]
-    TooMuch(String),
-    /// It would hide a service.
+    LimitExceeded(String),
+    /// The container would shadow a service.
     #[error(transparent)]
     NameTaken(#[from] NameTaken),
 }
 
-/// What is to be written, and then answered.
+/// The writes and the response for an attachment request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// None if all is as it was asked.
+    /// Empty if the state already matches the request.
     pub writes: Vec<Write>,
-    /// Attachments that the answer contains.
-    pub answered: Vec<AttachmentId>,
+    /// Attachments to include in the response.
+    pub response_ids: Vec<AttachmentId>,
 }
 
 impl Plan {
-    /// The answer to the node, once the writes are applied.
+    /// Builds the response. Call this after the writes are applied.
     #[must_use]
-    pub fn answer(&self, state: &State) -> Vec<Arc<Attachment>> {
-        self.answered.iter().filter_map(|id| state.attachment(*id).cloned()).collect()
+    pub fn response(&self, state: &State) -> Vec<Arc<Attachment>> {
+        self.response_ids.iter().filter_map(|id| state.attachment(*id).cloned()).collect()
     }
 }
 
-/// Decide on a node's request.
+/// Validates a request from `node` and returns the plan that fulfills it.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Returns an error if the request exceeds a limit, conflicts with a service name, uses a network
+/// that is not attachable, or refers to a missing attachment or one of another node.
 pub fn plan(state: &State, node: NodeId, request: &AttachRequest) -> Result<Plan, AttachError> {
+    request.check_size()?;
     match request {
         AttachRequest::List => {
             let all = state.attachments_of_node(node);
-            Ok(Plan { writes: Vec::new(), answered: all.map(|attachment| attachment.id).collect() })
+            Ok(Plan { writes: Vec::new(), response_ids: all.map(|attachment| attachment.id).collect() })
         }
         AttachRequest::Attach { id, container, networks } => attach(state, node, *id, container, networks),
         AttachRequest::Created { id, container } => {
             let known = own(state, node, *id)?.ok_or(ApplyError::NotFound(ObjectId::Attachment(*id)))?;
-            Ok(Plan { writes: set_container(*id, Some(known), container)?, answered: vec![*id] })
+            Ok(Plan { writes: set_container(*id, Some(known), container)?, response_ids: vec![*id] })
         }
         AttachRequest::Detach { id, network } => {
             let known = own(state, node, *id)?;
             let is_in = |known: &Arc<Attachment>| {
-                network.is_none_or(|id| known.networks.iter().any(|place| place.network.id == id))
+                network.is_none_or(|id| known.networks.iter().any(|membership| membership.network.id == id))
             };
             let leave = Write::Detach { id: *id, network: *network };
             Ok(Plan {
                 writes: known.filter(|known| is_in(known)).map(|_| leave).into_iter().collect(),
-                answered: vec![*id],
+                response_ids: vec![*id],
             })
         }
     }
 }
 
-/// The attachment, if it is known; refused if it is another node's.
+/// Looks up an attachment. Returns a not-found error if it belongs to another node.
 fn own(state: &State, node: NodeId, id: AttachmentId) -> Result<Option<&Arc<Attachment>>, AttachError> {
     match state.attachment(id) {
         Some(known) if known.node != node => Err(ApplyError::NotFound(ObjectId::Attachment(id)).into()),
@@ -130,13 +167,8 @@ fn attach(
     node: NodeId,
     id: AttachmentId,
     container: &(String, String),
-    wanted: &[Wanted],
+    wanted: &[NetworkRequest],
 ) -> Result<Plan, AttachError> {
-    let too_many = || AttachError::TooMuch(format!("a container is in {NETWORKS_MAX} networks at most"));
-    // Each costs a look at the services there: this node may ask for anything.
-    if wanted.len() > NAMED_MAX {
-        return Err(too_many());
-    }
     let mut networks: Vec<NetworkAttachment> = Vec::new();
     for wanted in wanted {
         let found =
@@ -150,23 +182,24 @@ fn attach(
         let bytes: usize = wanted.aliases.iter().map(String::len).sum();
         if wanted.aliases.len() > ALIASES_MAX || bytes > ALIASES_BYTES_MAX {
             let reason = format!(
-                "network {}: {ALIASES_MAX} aliases with {ALIASES_BYTES_MAX} bytes in all at most",
+                "network {}: too many aliases: expected at most {ALIASES_MAX} aliases and \
+                 {ALIASES_BYTES_MAX} bytes in total",
                 found.spec.name
             );
-            return Err(AttachError::TooMuch(reason));
+            return Err(AttachError::LimitExceeded(reason));
         }
         if !found.spec.attachable {
             return Err(ApplyError::NotAttachable(found.spec.name.clone()).into());
         }
-        if wanted.aliases.iter().any(|alias| alias.contains('.')) && !allows_domains(&found.spec) {
+        if wanted.aliases.iter().any(|alias| alias.contains('.')) && !allows_domain_aliases(&found.spec) {
             let reason = format!(
-                "network {}: aliases with a dot are refused, as a container could answer for a name of the world's there; the network's \
-                 label {DOMAINS_LABEL}=allow permits them",
+                "network {}: aliases with a dot are not allowed because they could shadow public \
+                 DNS names: set the network label {DOMAIN_ALIASES}=allow to permit them",
                 found.spec.name
             );
-            return Err(AttachError::TooMuch(reason));
+            return Err(AttachError::LimitExceeded(reason));
         }
-        check_share(state, node, found)?;
+        check_address_quota(state, node, found)?;
         let names = std::iter::once(&container.1).chain(&wanted.aliases).map(String::as_str);
         if let Some(name) = taken(state, found.id, names) {
             return Err(name.into());
@@ -174,7 +207,7 @@ fn attach(
         networks.push(NetworkAttachment { network: found.id, aliases: wanted.aliases.clone() });
     }
     if networks.is_empty() {
-        return Ok(Plan { writes: Vec::new(), answered: Vec::new() });
+        return Ok(Plan { writes: Vec::new(), response_ids: Vec::new() });
     }
     let known = match own(state, node, id)? {
         None if !container.0.is_empty() => {
@@ -184,53 +217,64 @@ fn attach(
     };
     let id = known.map_or(id, |known| known.id);
     let is_new = |attachment: &NetworkAttachment| {
-        known.is_none_or(|known| known.networks.iter().all(|place| place.network.id != attachment.network))
+        known.is_none_or(|known| {
+            known.networks.iter().all(|membership| membership.network.id != attachment.network)
+        })
     };
     networks.retain(is_new);
     if known.map_or(0, |known| known.networks.len()) + networks.len() > NETWORKS_MAX {
         return Err(too_many());
     }
     if known.is_none() && state.attachments_of_node(node).count() >= CONTAINERS_MAX {
-        let reason = format!("a node has {CONTAINERS_MAX} containers in the cluster's networks at most");
-        return Err(AttachError::TooMuch(reason));
+        let reason =
+            format!("too many containers: a node can attach at most {CONTAINERS_MAX} to cluster networks");
+        return Err(AttachError::LimitExceeded(reason));
     }
     let mut writes = Vec::new();
     if !networks.is_empty() {
+        let present = state.attachments_of_node(node).flat_map(|known| &known.networks);
+        let aliases = present.map(|it| &it.aliases).chain(networks.iter().map(|it| &it.aliases));
+        if aliases.map(|aliases| cost(aliases)).sum::<usize>() > NODE_BYTES_MAX {
+            return Err(AttachError::LimitExceeded(
+                "the network attachments and aliases of this node's containers exceed 2 MiB: remove \
+                 unused containers or use fewer aliases"
+                    .into(),
+            ));
+        }
         writes.push(Write::Attach { id, node, networks });
     }
     if !container.0.is_empty() {
         writes.extend(set_container(id, known, container)?);
     }
-    Ok(Plan { writes, answered: vec![id] })
+    Ok(Plan { writes, response_ids: vec![id] })
 }
 
-/// Label of a network: `allow` lets containers have names there that look like the world's.
-const DOMAINS_LABEL: &str = "shoal.domain-aliases";
-
-fn allows_domains(network: &NetworkSpec) -> bool {
-    network.labels.get(DOMAINS_LABEL).is_some_and(|value| value == "allow")
+pub(crate) fn allows_domain_aliases(network: &NetworkSpec) -> bool {
+    DOMAIN_ALIASES.stored_or_default(&network.labels)
 }
 
-/// So many containers of a node may be in a network however small its range is.
+/// Minimum per-node quota of containers in a network, however small its subnet.
 const SHARE_MIN: u128 = 16;
 
-/// Half of a network's addresses are left to the other nodes.
-fn check_share(state: &State, node: NodeId, network: &Network) -> Result<(), AttachError> {
+/// Limits a node's containers to half of a network's addresses (but at least `SHARE_MIN`), leaving
+/// the rest to other nodes. Single-node clusters have no limit.
+fn check_address_quota(state: &State, node: NodeId, network: &Network) -> Result<(), AttachError> {
     let others = state.nodes().len() > 1;
     let capacity = network.spec.pools.iter().map(Pool::capacity).min();
     let Some(share) = capacity.filter(|_| others).map(|capacity| (capacity / 2).max(SHARE_MIN)) else {
         return Ok(());
     };
-    let is_there =
-        |known: &&Arc<Attachment>| known.networks.iter().any(|place| place.network.id == network.id);
-    let taken = state.attachments_of_node(node).filter(is_there).count() as u128;
+    let exists = |known: &&Arc<Attachment>| {
+        known.networks.iter().any(|membership| membership.network.id == network.id)
+    };
+    let taken = state.attachments_of_node(node).filter(exists).count() as u128;
     if taken >= share {
         let reason = format!(
-            "network {}: this node's containers have {taken} of its addresses already, and half of them are left to other nodes: give the \
-             network a larger range",
+            "network {}: this node's containers already use {taken} addresses, and half of the \
+             addresses are reserved for other nodes: give the network a larger subnet",
             network.spec.name
         );
-        return Err(AttachError::TooMuch(reason));
+        return Err(AttachError::LimitExceeded(reason));
     }
     Ok(())
 }
@@ -241,8 +285,8 @@ fn set_container(
     (container, name): &(String, String),
 ) -> Result<Vec<Write>, AttachError> {
     if container.len() > NAME_BYTES_MAX || name.len() > NAME_BYTES_MAX {
-        return Err(AttachError::TooMuch(format!(
-            "a container's id and name have {NAME_BYTES_MAX} bytes at most"
+        return Err(AttachError::LimitExceeded(format!(
+            "container ID or name is too long: expected at most {NAME_BYTES_MAX} bytes"
         )));
     }
     let is_known = known.is_some_and(|known| known.container == *container && known.name == *name);

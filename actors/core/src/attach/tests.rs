@@ -48,7 +48,7 @@ fn names(container: &str, name: &str) -> (String, String) {
 }
 
 fn enter(number: u128, container: &str, networks: &[&str]) -> AttachRequest {
-    let wanted = |name: &&str| Wanted { network: (*name).to_owned(), aliases: vec!["alias".into()] };
+    let wanted = |name: &&str| NetworkRequest { network: (*name).to_owned(), aliases: vec!["alias".into()] };
     AttachRequest::Attach {
         id: id(number),
         container: names(container, container),
@@ -56,107 +56,119 @@ fn enter(number: u128, container: &str, networks: &[&str]) -> AttachRequest {
     }
 }
 
-/// Ask, and commit the writes.
-fn ask(state: &mut State, node: NodeId, ask: &AttachRequest) -> Result<Vec<Arc<Attachment>>, AttachError> {
-    let mut plan = plan(state, node, ask)?;
+/// Plans a request, applies its writes and returns the response.
+fn submit(
+    state: &mut State,
+    node: NodeId,
+    submit: &AttachRequest,
+) -> Result<Vec<Arc<Attachment>>, AttachError> {
+    let mut plan = plan(state, node, submit)?;
     if !plan.writes.is_empty() {
         apply(state, std::mem::take(&mut plan.writes))?;
     }
-    Ok(plan.answer(state))
+    Ok(plan.response(state))
 }
 
 fn addresses(attachment: &Attachment) -> Vec<String> {
-    attachment.networks.iter().flat_map(|place| place.addresses.iter().map(ToString::to_string)).collect()
+    attachment
+        .networks
+        .iter()
+        .flat_map(|membership| membership.addresses.iter().map(ToString::to_string))
+        .collect()
 }
 
 #[test]
-fn a_container_gets_an_address_in_each_network_and_keeps_what_it_has() {
+fn attach_assigns_stable_address_per_network() {
     let mut state = state();
-    let answer = ask(&mut state, HERE, &enter(7, "", &["open", "nobodys", "bridge"])).unwrap();
-    assert_eq!(addresses(&answer[0]), ["10.9.1.2"]);
-    // Asked again, as after an answer that was lost, it is the same.
-    let answer = ask(&mut state, HERE, &enter(7, "", &["open"])).unwrap();
-    assert_eq!(addresses(&answer[0]), ["10.9.1.2"]);
-    ask(&mut state, HERE, &AttachRequest::Created { id: id(7), container: names("c0ffee", "box") }).unwrap();
-    // A further network for the same container, under another id.
+    let response = submit(&mut state, HERE, &enter(7, "", &["open", "nobodys", "bridge"])).unwrap();
+    assert_eq!(addresses(&response[0]), ["10.9.1.2"]);
+    // A retry, as after a lost response, returns the same address.
+    let response = submit(&mut state, HERE, &enter(7, "", &["open"])).unwrap();
+    assert_eq!(addresses(&response[0]), ["10.9.1.2"]);
+    submit(&mut state, HERE, &AttachRequest::Created { id: id(7), container: names("c0ffee", "box") })
+        .unwrap();
+    // Attach the same container to a second network, using a different attachment ID.
     let more = AttachRequest::Attach {
         id: id(8),
         container: names("c0ffee", "box"),
-        networks: vec![Wanted { network: NetworkId::from_u128(2).to_string(), aliases: vec![] }],
+        networks: vec![NetworkRequest { network: NetworkId::from_u128(2).to_string(), aliases: vec![] }],
     };
-    let answer = ask(&mut state, HERE, &more).unwrap();
+    let response = submit(&mut state, HERE, &more).unwrap();
     assert_eq!(
-        (answer[0].id, addresses(&answer[0])),
+        (response[0].id, addresses(&response[0])),
         (id(7), vec!["10.9.1.2".to_owned(), "10.9.2.2".into()])
     );
-    assert_eq!(ask(&mut state, HERE, &AttachRequest::List).unwrap().len(), 1);
-    assert_eq!(ask(&mut state, THERE, &AttachRequest::List).unwrap(), []);
+    assert_eq!(submit(&mut state, HERE, &AttachRequest::List).unwrap().len(), 1);
+    assert_eq!(submit(&mut state, THERE, &AttachRequest::List).unwrap(), []);
     let leave = |network: Option<u128>| AttachRequest::Detach {
         id: id(7),
         network: network.map(NetworkId::from_u128),
     };
-    ask(&mut state, HERE, &leave(Some(1))).unwrap();
+    submit(&mut state, HERE, &leave(Some(1))).unwrap();
     assert_eq!(addresses(state.attachment(id(7)).unwrap()), ["10.9.2.2"]);
     assert_eq!(plan(&state, HERE, &leave(Some(1))).unwrap().writes, []);
-    ask(&mut state, HERE, &leave(None)).unwrap();
+    submit(&mut state, HERE, &leave(None)).unwrap();
     assert_eq!(state.attachments().len(), 0);
     assert_eq!(plan(&state, HERE, &leave(None)).unwrap().writes, []);
 }
 
 #[test]
-fn what_cannot_be_is_refused_with_a_reason() {
+fn invalid_attach_requests_are_rejected() {
     let mut state = state();
-    let refused = ask(&mut state, HERE, &enter(7, "", &["shut"])).unwrap_err().to_string();
-    assert!(refused.contains("'shut'") && refused.contains("--attachable"), "{refused}");
-    let apply_shut = Write::Attach {
+    let rejected = submit(&mut state, HERE, &enter(7, "", &["shut"])).unwrap_err().to_string();
+    assert!(rejected.contains("'shut'") && rejected.contains("--attachable"), "{rejected}");
+    let attach_to_unattachable = Write::Attach {
         id: id(7),
         node: HERE,
         networks: vec![NetworkAttachment { network: NetworkId::from_u128(3), aliases: vec![] }],
     };
-    assert_eq!(apply(&mut state, vec![apply_shut]), Err(ApplyError::NotAttachable("shut".into())));
-    // Not in a network of the cluster at all: that is for the engine.
-    assert_eq!(ask(&mut state, HERE, &enter(7, "", &["bridge"])).unwrap(), []);
+    assert_eq!(
+        apply(&mut state, vec![attach_to_unattachable]),
+        Err(ApplyError::NotAttachable("shut".into()))
+    );
+    // A request for a local network such as `bridge` creates no attachment.
+    assert_eq!(submit(&mut state, HERE, &enter(7, "", &["bridge"])).unwrap(), []);
     for number in 1..=5 {
         let node = if number < 4 { HERE } else { THERE };
-        ask(&mut state, node, &enter(number, "", &["open"])).unwrap();
+        submit(&mut state, node, &enter(number, "", &["open"])).unwrap();
     }
-    let full = ask(&mut state, HERE, &enter(6, "", &["open"])).unwrap_err();
-    assert_eq!(full, AttachError::Refused(ApplyError::NoAddressLeft("open".into())));
+    let full = submit(&mut state, HERE, &enter(6, "", &["open"])).unwrap_err();
+    assert_eq!(full, AttachError::Rejected(ApplyError::NoAddressLeft("open".into())));
     let missing = Err(ApplyError::NotFound(ObjectId::Attachment(id(9))).into());
     assert_eq!(
-        ask(&mut state, HERE, &AttachRequest::Created { id: id(9), container: names("c", "c") }),
+        submit(&mut state, HERE, &AttachRequest::Created { id: id(9), container: names("c", "c") }),
         missing
     );
     let long = "x".repeat(256);
     assert!(matches!(
-        ask(&mut state, HERE, &AttachRequest::Created { id: id(1), container: names("c", &long) }),
-        Err(AttachError::TooMuch(_))
+        submit(&mut state, HERE, &AttachRequest::Created { id: id(1), container: names("c", &long) }),
+        Err(AttachError::LimitExceeded(_))
     ));
 }
 
 #[test]
-fn a_node_speaks_for_its_own_containers_alone() {
+fn node_cannot_modify_other_nodes_attachments() {
     let mut state = state();
-    ask(&mut state, HERE, &enter(7, "", &["open"])).unwrap();
-    let not_found = Err(AttachError::Refused(ApplyError::NotFound(ObjectId::Attachment(id(7)))));
-    for asked in [
+    submit(&mut state, HERE, &enter(7, "", &["open"])).unwrap();
+    let not_found = Err(AttachError::Rejected(ApplyError::NotFound(ObjectId::Attachment(id(7)))));
+    for requested in [
         enter(7, "", &["more"]),
         AttachRequest::Created { id: id(7), container: names("c", "c") },
         AttachRequest::Detach { id: id(7), network: None },
     ] {
-        assert_eq!(ask(&mut state, THERE, &asked), not_found, "{asked:?}");
+        assert_eq!(submit(&mut state, THERE, &requested), not_found, "{requested:?}");
     }
     let outsider = NodeId::from_u128(77);
     assert_eq!(
-        ask(&mut state, outsider, &enter(8, "", &["open"])),
+        submit(&mut state, outsider, &enter(8, "", &["open"])),
         Err(ApplyError::NotFound(ObjectId::Node(outsider)).into())
     );
 }
 
 #[test]
-fn a_network_with_a_container_stays_and_a_removed_node_gives_its_addresses_back() {
+fn attachment_blocks_network_removal_until_node_is_removed() {
     let mut state = state();
-    ask(&mut state, HERE, &enter(7, "box", &["open"])).unwrap();
+    submit(&mut state, HERE, &enter(7, "box", &["open"])).unwrap();
     let remove = || vec![Write::NetworkRemove(NetworkId::from_u128(1))];
     let kept = apply(&mut state, remove()).unwrap_err().to_string();
     assert!(kept.starts_with("network 'open' is in use by container 'box' on node"), "{kept}");
@@ -181,44 +193,50 @@ fn seconds(seconds: u64) -> Duration {
 }
 
 #[test]
-fn a_container_that_was_never_made_is_gone_after_a_while_and_one_that_was_removed_at_once() {
+fn tracker_reports_uncreated_renamed_and_removed_containers() {
     let mut state = state();
-    let mut keeper = Keeper::default();
-    let places = ask(&mut state, HERE, &enter(7, "", &["open"])).unwrap();
-    assert_eq!(keeper.look(&places, &[], seconds(100)), []);
-    assert_eq!(keeper.next(seconds(110)), Some(seconds(50)));
-    assert_eq!(keeper.look(&places, &[], seconds(159)), []);
-    assert_eq!(keeper.look(&places, &[], seconds(160)), [Step::Gone(id(7))]);
-    // It was made meanwhile, and the manager does not know.
+    let mut tracker = AttachmentTracker::default();
+    let attachments = submit(&mut state, HERE, &enter(7, "", &["open"])).unwrap();
+    assert_eq!(tracker.reconcile(&attachments, &[], seconds(100)), []);
+    assert_eq!(tracker.next(seconds(110)), Some(seconds(50)));
+    assert_eq!(tracker.reconcile(&attachments, &[], seconds(159)), []);
+    assert_eq!(tracker.reconcile(&attachments, &[], seconds(160)), [Step::Gone(id(7))]);
+    // The container now exists, but the managers have not recorded it yet.
     let there = [container("c0ffee", "box", Some(7), &["open"])];
-    let made = Step::Made(id(7), names("c0ffee", "box"));
-    assert_eq!(keeper.look(&places, &there, seconds(161)), [made]);
-    assert_eq!(keeper.next(seconds(161)), None);
-    let places =
-        ask(&mut state, HERE, &AttachRequest::Created { id: id(7), container: names("c0ffee", "box") })
+    let made = Step::Created(id(7), names("c0ffee", "box"));
+    assert_eq!(tracker.reconcile(&attachments, &there, seconds(161)), [made]);
+    assert_eq!(tracker.next(seconds(161)), None);
+    let attachments =
+        submit(&mut state, HERE, &AttachRequest::Created { id: id(7), container: names("c0ffee", "box") })
             .unwrap();
-    assert_eq!(keeper.look(&places, &there, seconds(162)), []);
+    assert_eq!(tracker.reconcile(&attachments, &there, seconds(162)), []);
     let renamed = [container("c0ffee", "crate", Some(7), &["open"])];
-    assert_eq!(keeper.look(&places, &renamed, seconds(163)), [Step::Made(id(7), names("c0ffee", "crate"))]);
-    // Another one that bears the same label is not it.
+    assert_eq!(
+        tracker.reconcile(&attachments, &renamed, seconds(163)),
+        [Step::Created(id(7), names("c0ffee", "crate"))]
+    );
+    // A different container with the same label does not match.
     let forged = [container("f0rged", "box", Some(7), &["open"])];
-    assert_eq!(keeper.look(&places, &forged, seconds(164)), [Step::Gone(id(7))]);
+    assert_eq!(tracker.reconcile(&attachments, &forged, seconds(164)), [Step::Gone(id(7))]);
 }
 
 #[test]
-fn a_network_that_a_container_left_is_given_back_after_a_while() {
+fn disconnected_network_is_released_after_timeout() {
     let mut state = state();
-    let mut keeper = Keeper::default();
-    let places = ask(&mut state, HERE, &enter(7, "c0ffee", &["open", "more"])).unwrap();
+    let mut tracker = AttachmentTracker::default();
+    let attachments = submit(&mut state, HERE, &enter(7, "c0ffee", &["open", "more"])).unwrap();
     let there = [container("c0ffee", "c0ffee", None, &["open", "bridge"])];
-    assert_eq!(keeper.look(&places, &there, seconds(0)), []);
-    assert_eq!(keeper.look(&places, &there, seconds(60)), [Step::Left(id(7), NetworkId::from_u128(2))]);
+    assert_eq!(tracker.reconcile(&attachments, &there, seconds(0)), []);
+    assert_eq!(
+        tracker.reconcile(&attachments, &there, seconds(60)),
+        [Step::Left(id(7), NetworkId::from_u128(2))]
+    );
     let back = [container("c0ffee", "c0ffee", None, &["open", "more"])];
-    assert_eq!(keeper.look(&places, &back, seconds(61)), []);
-    assert_eq!(keeper.look(&places, &there, seconds(62)), []);
+    assert_eq!(tracker.reconcile(&attachments, &back, seconds(61)), []);
+    assert_eq!(tracker.reconcile(&attachments, &there, seconds(62)), []);
 }
 
-/// A service in the network `open`, which is known there as `www`, too.
+/// Creates a service in the network `open` with the alias `www`.
 fn serve(state: &mut State, name: &str) {
     let service = Service::new(ServiceId::from_u128(9), spec(name, 1));
     apply(state, vec![Write::ServiceCreate(Box::new(service))]).unwrap();
@@ -240,57 +258,58 @@ fn spec(name: &str, network: u128) -> ServiceSpec {
 }
 
 #[test]
-fn a_container_takes_no_name_that_a_service_has_in_its_network() {
+fn container_name_conflicting_with_service_is_rejected() {
     let mut state = state();
     serve(&mut state, "Web");
     let named = |container: &str, name: &str, alias: &str, network: &str| AttachRequest::Attach {
         id: id(7),
         container: names(container, name),
-        networks: vec![Wanted { network: network.into(), aliases: vec![alias.into()] }],
+        networks: vec![NetworkRequest { network: network.into(), aliases: vec![alias.into()] }],
     };
     for (name, alias) in
         [("web", ""), ("WEB", ""), ("WWW", "box"), ("box", "www"), ("tasks.web", ""), ("web.open", "")]
     {
-        let refused = ask(&mut state, HERE, &named("", name, alias, "open")).unwrap_err();
-        let AttachError::NameTaken(taken) = &refused else { panic!("{name} {alias}: {refused}") };
+        let rejected = submit(&mut state, HERE, &named("", name, alias, "open")).unwrap_err();
+        let AttachError::NameTaken(taken) = &rejected else { panic!("{name} {alias}: {rejected}") };
         assert_eq!((taken.service.as_str(), taken.network.as_str()), ("Web", "open"), "{name} {alias}");
-        assert!(refused.to_string().contains("'Web' in network 'open'"), "{refused}");
+        assert!(rejected.to_string().contains("'Web' in network 'open'"), "{rejected}");
     }
-    // Elsewhere nobody has these names.
-    ask(&mut state, HERE, &named("c0ffee", "web", "www", "more")).unwrap();
-    // Neither does it come in, nor is it called so, where a service is.
+    // The names are free in other networks.
+    submit(&mut state, HERE, &named("c0ffee", "web", "www", "more")).unwrap();
+    // A conflicting name also prevents the container from joining the service's network, and from
+    // being renamed once it has joined.
     assert!(matches!(
-        ask(&mut state, HERE, &named("c0ffee", "web", "", "open")),
+        submit(&mut state, HERE, &named("c0ffee", "web", "", "open")),
         Err(AttachError::NameTaken(_))
     ));
-    ask(&mut state, HERE, &named("c0ffee", "box", "", "open")).unwrap();
-    let renamed = ask(&mut state, HERE, &named("c0ffee", "web", "", "open"));
+    submit(&mut state, HERE, &named("c0ffee", "box", "", "open")).unwrap();
+    let renamed = submit(&mut state, HERE, &named("c0ffee", "web", "", "open"));
     assert!(matches!(renamed, Err(AttachError::NameTaken(_))), "{renamed:?}");
     assert_eq!(state.attachment(id(7)).unwrap().name, "box");
-    let renamed = ask(&mut state, HERE, &named("c0ffee", "crate", "", "open")).unwrap();
+    let renamed = submit(&mut state, HERE, &named("c0ffee", "crate", "", "open")).unwrap();
     assert_eq!((renamed[0].name.as_str(), renamed[0].networks.len()), ("crate", 2));
 }
 
 #[test]
-fn a_service_comes_under_no_name_that_a_container_has_in_its_network() {
+fn service_name_conflicting_with_container_is_rejected() {
     let mut state = state();
-    ask(&mut state, HERE, &enter(7, "web", &["open"])).unwrap();
-    let refused = hidden(&state, None, &spec("web", 1)).unwrap();
-    assert_eq!((refused.container.as_str(), refused.name.as_str()), ("web", "web"));
-    let message = refused.to_string();
+    submit(&mut state, HERE, &enter(7, "web", &["open"])).unwrap();
+    let rejected = hidden(&state, None, &spec("web", 1)).unwrap();
+    assert_eq!((rejected.container.as_str(), rejected.name.as_str()), ("web", "web"));
+    let message = rejected.to_string();
     assert!(message.contains("container 'web' on node") && message.contains("network 'open'"), "{message}");
     assert_eq!(hidden(&state, None, &spec("alias", 1)).map(|hidden| hidden.name), Some("alias".into()));
     assert_eq!(hidden(&state, None, &spec("api", 1)), None);
     assert_eq!(hidden(&state, None, &spec("web", 2)), None, "it is not in that network");
-    // What is so already does not hold up a change.
+    // An existing conflict does not block an update.
     assert_eq!(hidden(&state, Some(&spec("web", 1)), &spec("web", 1)), None);
     assert!(hidden(&state, Some(&spec("web", 2)), &spec("web", 1)).is_some());
 }
 
 proptest! {
-    /// Whatever is called how: what may enter beside a service is what does not hide it, whichever of them comes first.
+    /// A name conflict is detected whether the service or the container is created first.
     #[test]
-    fn both_orders_are_refused_alike(
+    fn name_conflict_is_independent_of_creation_order(
         service in "[abW]{1,2}", name in "(tasks\\.)?[abw]{1,2}(\\.open)?", alias in "[aBw]{1,2}",
     ) {
         let mut first = state();
@@ -298,17 +317,18 @@ proptest! {
         let enter = AttachRequest::Attach {
             id: id(7),
             container: names("c0ffee", &name),
-            networks: vec![Wanted { network: "open".into(), aliases: vec![alias] }],
+            networks: vec![NetworkRequest { network: "open".into(), aliases: vec![alias] }],
         };
-        let refused = ask(&mut first, HERE, &enter).is_err();
+        let rejected = submit(&mut first, HERE, &enter).is_err();
         let mut second = state();
-        ask(&mut second, HERE, &enter).unwrap();
-        prop_assert_eq!(hidden(&second, None, &spec(&service, 1)).is_some(), refused);
+        submit(&mut second, HERE, &enter).unwrap();
+        prop_assert_eq!(hidden(&second, None, &spec(&service, 1)).is_some(), rejected);
     }
 
-    /// Whatever is asked in whatever order: every address has one owner, and an id never changes its node.
+    /// After any sequence of requests, each address has one owner and no attachment changes its
+    /// node.
     #[test]
-    fn no_question_breaks_the_state(
+    fn arbitrary_requests_preserve_invariants(
         asks in prop::collection::vec((0..5u8, 1..6u128, any::<bool>(), 0..4usize), 1..60)
     ) {
         let mut state = state();
@@ -316,20 +336,20 @@ proptest! {
         for (kind, number, here, network) in asks {
             let node = if here { HERE } else { THERE };
             let known = state.attachment(id(number)).map(|known| known.node);
-            let asked = match kind {
+            let requested = match kind {
                 0 => enter(number, "", &[names_of[network]]),
                 1 => enter(number, &format!("c{number}"), &names_of[..network.min(2)]),
                 2 => AttachRequest::Created { id: id(number), container: names(&format!("c{number}"), "n") },
                 3 => AttachRequest::Detach { id: id(number), network: None },
                 _ => AttachRequest::Detach { id: id(number), network: Some(NetworkId::from_u128(network as u128)) },
             };
-            // Refusals are fine: `apply` here checks what is written.
-            let result = ask(&mut state, node, &asked);
-            if known.is_some_and(|known| known != node) && !matches!(asked, AttachRequest::Attach { .. }) {
+            // Requests may be rejected. The `apply` helper checks the invariants after each write.
+            let result = submit(&mut state, node, &requested);
+            if known.is_some_and(|known| known != node) && !matches!(requested, AttachRequest::Attach { .. }) {
                 prop_assert!(result.is_err());
             }
             if let (Some(before), Some(after)) = (known, state.attachment(id(number))) {
-                prop_assert!(before == after.node || result.is_ok());
+                prop_assert_eq!(before, after.node);
             }
             let owners: BTreeSet<_> = state.attachments().flat_map(|a| addresses(a)).collect();
             let all: usize = state.attachments().map(|a| addresses(a).len()).sum();
@@ -339,22 +359,23 @@ proptest! {
 }
 
 #[test]
-fn no_container_answers_for_a_name_of_the_worlds_unless_the_network_allows_it() {
+fn domain_names_are_not_allowed_by_default() {
     let mut state = state();
     let with_alias = |number: u128, alias: &str| AttachRequest::Attach {
         id: id(number),
-        container: names("c1", "api.example.com"),
-        networks: vec![Wanted { network: "open".into(), aliases: vec![alias.into()] }],
+        container: names("github.com", "api.example.com"),
+        networks: vec![NetworkRequest { network: "open".into(), aliases: vec![alias.into()] }],
     };
-    let refused = ask(&mut state, HERE, &with_alias(1, "api.example.com")).unwrap_err();
-    assert!(refused.to_string().contains("shoal.domain-aliases=allow"), "{refused}");
-    let placed = ask(&mut state, HERE, &with_alias(1, "api")).unwrap();
-    let route = Route::of_attachment(&state, &placed[0]).unwrap();
+    let rejected = submit(&mut state, HERE, &with_alias(1, "api.example.com")).unwrap_err();
+    assert!(rejected.to_string().contains("shoal.domain-aliases=allow"), "{rejected}");
+    let placed = submit(&mut state, HERE, &with_alias(1, "api")).unwrap();
+    let route = Route::from_attachment(&state, &placed[0]).unwrap();
     assert_eq!(route.name, "", "nor by its own name");
+    assert_eq!(route.networks[0].aliases, ["api"], "nor by its ID");
 }
 
 #[test]
-fn one_node_leaves_half_of_a_networks_addresses_to_the_others() {
+fn node_uses_at_most_half_of_network_addresses() {
     let mut state = state();
     let pools = vec![Pool::new("10.8.0.0/26".parse().unwrap(), None).unwrap()];
     let spec = NetworkSpec { name: "wide".into(), attachable: true, pools, ..NetworkSpec::default() };
@@ -362,8 +383,26 @@ fn one_node_leaves_half_of_a_networks_addresses_to_the_others() {
     apply(&mut state, vec![Write::NetworkCreate(Box::new(wide))]).unwrap();
     let mut taken = |node: NodeId, from: u128| {
         let enter = |number: u128| enter(number, &format!("c{number}"), &["wide"]);
-        (from..from + 40).take_while(|number| ask(&mut state, node, &enter(*number)).is_ok()).count()
+        (from..from + 40).take_while(|number| submit(&mut state, node, &enter(*number)).is_ok()).count()
     };
     let (here, there) = (taken(HERE, 100), taken(THERE, 200));
     assert_eq!((here, there), (30, 30));
+}
+
+#[test]
+fn total_alias_size_per_node_is_limited() {
+    let mut state = state();
+    let pools = vec![Pool::new("10.8.0.0/16".parse().unwrap(), None).unwrap()];
+    let spec = NetworkSpec { name: "large".into(), attachable: true, pools, ..NetworkSpec::default() };
+    let large = Network { id: NetworkId::from_u128(9), spec, ..Network::default() };
+    apply(&mut state, vec![Write::NetworkCreate(Box::new(large))]).unwrap();
+    let request = |number, aliases| AttachRequest::Attach {
+        id: id(number),
+        container: names("", ""),
+        networks: vec![NetworkRequest { network: "large".into(), aliases: vec!["a".repeat(60); aliases] }],
+    };
+    assert!(request(1, 100_000).check_size().is_err());
+    let error = (1..300).find_map(|number| submit(&mut state, HERE, &request(number, 64)).err());
+    assert!(error.unwrap().to_string().contains("exceed 2 MiB"));
+    assert!(submit(&mut state, THERE, &request(300, 64)).is_ok());
 }

@@ -1,101 +1,103 @@
-//! All services that scale by their load, as the leader judges them.
+//! Runs the autoscaler on the leader for all services that enable it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Decision, SCALE_LABEL, ScaleOptions, Scaler, ServiceLoad, TaskLoad};
-use crate::figures::{Board, Figure, Sample};
-use crate::model::{Note, ScaleStatus, Service, ServiceId, ServiceMode, TaskId, Timestamp};
+use super::{Decision, Scaler, ServiceLoad, TaskLoad};
+use crate::labels::{SCALE, ScaleOptions, is_published};
+use crate::metrics::{MetricsCache, Sample, with_traffic};
+use crate::model::{AuditEntry, Role, ScaleStatus, Service, ServiceId, ServiceMode, TaskId, Timestamp};
 use crate::plan::{Action, Step};
 use crate::store::{Expect, ObjectId, State, Write};
 
-/// Figures that are known of a service as a whole: each of its tasks has an equal part.
-const SHARED: [Figure; 2] = [Figure::Connections, Figure::Requests];
-
-/// Remembers what services needed lately. It begins with a leader's term.
+/// Holds the recent load history of each autoscaled service. A new leader starts with an empty one.
 #[derive(Debug, Default)]
 pub struct Autoscaler {
     scalers: BTreeMap<ServiceId, Scaler>,
 }
 
-/// Do what was decided. None if the replicas stay.
+/// Converts a decision into writes. Returns `None` if the replica count is unchanged.
 fn scale(state: &State, service: &Service, decision: &Decision, now: Timestamp) -> Option<Action> {
     let to = decision.replicas?;
     let status = ScaleStatus { at: now, from: decision.from, to, why: decision.reason.to_string() };
     let object = ObjectId::Service(service.id);
-    let note = Note::of_cluster(format!("Replicas {decision}"));
-    let note = state.notes_changes().then(|| Write::Note(object, Box::new(note)));
+    let audit_entry = AuditEntry::by_cluster(format!("Replicas {decision}"));
+    let audit_entry = state.records_changes().then(|| Write::AuditEntry(object, Box::new(audit_entry)));
     let expects = vec![Expect::SpecVersion(object, service.meta.spec_version)];
-    let writes = [Write::Scale(service.id, status)].into_iter().chain(note).collect();
-    Some(Action { step: Step { expects, writes }, told: format!("{}: {decision}", service.spec.name) })
+    let writes = [Write::Scale(service.id, status)].into_iter().chain(audit_entry).collect();
+    Some(Action { step: Step { expects, writes }, log_message: format!("{}: {decision}", service.spec.name) })
 }
 
-/// What becomes of a client at a published port of a service without tasks.
+/// Outcome of a client connecting to a published port of a service that has no running tasks.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Waking {
-    /// No task will come because of it.
-    Refused,
-    /// A task is about to run, and the client may wait for it so long.
+pub enum WakeOutcome {
+    /// The service is not scaled up, and the client is not held.
+    Rejected,
+    /// The service already has replicas. The client may wait up to this duration for one to start.
     Held(Duration),
-    /// The same, once this is committed.
-    Woken(Duration, Box<Action>),
+    /// Like `Held`, but the action that scales the service up from zero must be committed first.
+    ScalingUp(Duration, Box<Action>),
 }
 
 impl Autoscaler {
     fn scaler(&mut self, state: &State, service: &Service) -> &mut Scaler {
         self.scalers
             .entry(service.id)
-            .or_insert_with(|| Scaler::begun(state.scale(service.id).map(|newest| &**newest)))
+            .or_insert_with(|| Scaler::from_status(state.scale(service.id).map(|newest| &**newest)))
     }
 
-    /// A client waits at a published port of a service, and no task takes it.
-    pub fn wake(&mut self, state: &State, service: ServiceId, now: Timestamp) -> Waking {
-        let Some(service) = state.service(service) else { return Waking::Refused };
-        let options = match ScaleOptions::of_labels(&service.spec.labels) {
-            Ok(Some(options)) if options.min == 0 => options,
-            _ => return Waking::Refused,
+    /// Handles a client waiting at a published port of `service` with no task to serve it.
+    pub fn wake(&mut self, state: &State, service: ServiceId, now: Timestamp) -> WakeOutcome {
+        let Some(service) = state.service(service) else { return WakeOutcome::Rejected };
+        let options = match service.spec.settings().scale() {
+            // Any node can send a wake request, so it must have no more effect than a real client
+            // connection.
+            Some(options) if options.min == 0 && is_published(&service.spec) => options,
+            _ => return WakeOutcome::Rejected,
         };
         let scaler = self.scaler(state, service);
         if !matches!(service.spec.mode, ServiceMode::Replicated { replicas: 0 }) {
-            scaler.awaited(now);
-            return Waking::Held(options.hold);
+            scaler.record_waiting_client(now);
+            return WakeOutcome::Held(options.hold);
         }
         let load = ServiceLoad {
             service,
             tasks: &[],
-            outside: None,
+            external: None,
             waiting: true,
-            is_partial: false,
-            scaled_by_hand: state.scaled_by_hand(service.id),
+            has_pending_tasks: false,
+            manually_scaled_at: state.manually_scaled_at(service.id),
         };
         let decision = scaler.decide(&options, &load, now);
         match scale(state, service, &decision, now) {
-            Some(action) => Waking::Woken(options.hold, Box::new(action)),
-            None => Waking::Refused,
+            Some(action) => WakeOutcome::ScalingUp(options.hold, Box::new(action)),
+            None => WakeOutcome::Rejected,
         }
     }
 
-    /// Judge every service by the newest figures. To be called again once what it returned is committed or refused.
-    /// `outside` has the numbers that are not measured here, as far as they are known.
+    /// Evaluates every autoscaled service against the latest metrics.
+    ///
+    /// `external` holds the available external metric values. Call this again only after the
+    /// returned actions are committed or rejected.
     pub fn decide(
         &mut self,
         state: &State,
-        board: &Board,
-        outside: &BTreeMap<ServiceId, f64>,
+        cache: &MetricsCache,
+        external: &BTreeMap<ServiceId, f64>,
         now: Timestamp,
     ) -> Vec<Action> {
-        let scaled = |service: &&std::sync::Arc<Service>| service.spec.labels.contains_key(SCALE_LABEL);
+        let scaled = |service: &&std::sync::Arc<Service>| service.spec.labels.contains_key(SCALE.key);
         if !state.services().any(|service| scaled(&service)) {
             self.scalers.clear();
             return Vec::new();
         }
-        let measured = Measured::of(state, board, now);
+        let measured = Measured::of(state, cache);
         self.scalers.retain(|id, _| state.service(*id).is_some());
         let mut actions = Vec::new();
         for service in state.services().filter(scaled) {
-            let Ok(Some(options)) = ScaleOptions::of_labels(&service.spec.labels) else { continue };
+            let Some(options) = service.spec.settings().scale() else { continue };
             let tasks = measured.tasks(state, service);
-            let load = measured.load(state, service, &tasks, outside);
+            let load = measured.load(state, service, &tasks, external);
             let decision = self.scaler(state, service).decide(&options, &load, now);
             actions.extend(scale(state, service, &decision, now));
         }
@@ -103,49 +105,45 @@ impl Autoscaler {
     }
 }
 
-/// What services would be scaled to by the newest figures alone, with the reasons; those whose labels do not ask for that are left out. The leader
-/// remembers the last minutes, too, and so may wait for longer.
+/// Returns the scaling decision for each autoscaled service, based only on the latest metrics. The
+/// leader also considers recent history, so it may act later.
+///
+/// `services` may be planned revisions of the services in `state`. A replica count that is only
+/// planned does not count as manual scaling.
 pub fn preview<'a>(
     state: &State,
-    board: &Board,
-    outside: &BTreeMap<ServiceId, f64>,
+    cache: &MetricsCache,
+    external: &BTreeMap<ServiceId, f64>,
     services: impl Iterator<Item = &'a Service>,
     now: Timestamp,
 ) -> Vec<(&'a Service, Decision)> {
-    let options =
-        |service: &'a Service| Some((service, ScaleOptions::of_labels(&service.spec.labels).ok()??));
+    let options = |service: &'a Service| Some((service, service.spec.settings().scale()?));
     let mut scaled = services.filter_map(options).peekable();
     if scaled.peek().is_none() {
         return Vec::new();
     }
-    let measured = Measured::of(state, board, now);
+    let measured = Measured::of(state, cache);
     let decide = |(service, options): (&'a Service, ScaleOptions)| {
         let tasks = measured.tasks(state, service);
-        (service, Scaler::preview(&options, &measured.load(state, service, &tasks, outside), now))
+        (service, Scaler::preview(&options, &measured.load(state, service, &tasks, external), now))
     };
     scaled.map(decide).collect()
 }
 
-/// Where the numbers come from that services are scaled by and nobody here measures.
+/// Returns the URL of each service that is scaled by an external metric.
 pub fn urls(state: &State) -> impl Iterator<Item = (ServiceId, String)> {
     state.services().filter_map(|service| {
-        let options = ScaleOptions::of_labels(&service.spec.labels).ok()??;
-        Some((service.id, options.outside?.url))
+        let options = service.spec.settings().scale()?;
+        Some((service.id, options.external?.url))
     })
 }
 
-/// What nodes told of everything, read once for all services.
-struct Measured {
-    own: BTreeMap<TaskId, (Timestamp, Sample)>,
-    whole: BTreeMap<ServiceId, Sample>,
-    /// Whether some node is not heard.
-    is_partial: bool,
-}
+/// The latest sample of every task, collected once for all services.
+struct Measured(BTreeMap<TaskId, (Timestamp, Sample)>);
 
 impl Measured {
-    fn of(state: &State, board: &Board, now: Timestamp) -> Self {
-        let own = board.tasks(state).map(|(task, at, sample)| (task.id, (at, *sample))).collect();
-        Self { own, whole: board.services(state, now), is_partial: !board.is_whole(state, now) }
+    fn of(state: &State, cache: &MetricsCache) -> Self {
+        Self(cache.tasks(state).map(|(task, at, sample)| (task.id, (at, with_traffic(sample)))).collect())
     }
 
     fn load<'a>(
@@ -153,36 +151,30 @@ impl Measured {
         state: &State,
         service: &'a Service,
         tasks: &'a [TaskLoad],
-        outside: &BTreeMap<ServiceId, f64>,
+        external: &BTreeMap<ServiceId, f64>,
     ) -> ServiceLoad<'a> {
         ServiceLoad {
             service,
             tasks,
-            outside: outside.get(&service.id).copied(),
+            external: external.get(&service.id).copied(),
             waiting: false,
-            is_partial: self.is_partial,
-            scaled_by_hand: state.scaled_by_hand(service.id),
+            has_pending_tasks: state.tasks_of_service(service.id).filter(|task| task.is_live()).count()
+                > tasks.len(),
+            manually_scaled_at: state.manually_scaled_at(service.id),
         }
     }
 
-    /// The tasks that run and shall go on, with what each of them does.
+    /// Returns the load of each task that is running and meant to keep running.
     fn tasks(&self, state: &State, service: &Service) -> Vec<TaskLoad> {
-        let whole = self.whole.get(&service.id);
+        let is_manager = |id| state.node(id).is_some_and(|node| node.role == Role::Manager);
         let live = state.tasks_of_service(service.id).filter(|task| task.is_live());
-        let running: Vec<_> = live.filter(|task| task.runs_well() && state.is_running(task)).collect();
-        let count = running.len() as f32;
-        let load = |task: &&std::sync::Arc<crate::model::Task>| {
-            let newest = self.own.get(&task.id).map(|(at, sample)| {
-                let shared = SHARED.iter().filter_map(|figure| Some((*figure, whole?.get(*figure)? / count)));
-                let latency =
-                    whole.and_then(|whole| whole.get(Figure::Latency)).map(|all| (Figure::Latency, all));
-                let all =
-                    shared.chain(latency).fold(*sample, |sample, (figure, value)| sample.with(figure, value));
-                (*at, all)
-            });
-            TaskLoad { runs_since: task.meta.updated_at, newest }
-        };
-        running.iter().map(load).collect()
+        live.filter(|task| task.is_running_healthy() && state.is_running(task))
+            .map(|task| TaskLoad {
+                running_since: task.meta.updated_at,
+                newest: self.0.get(&task.id).copied(),
+                worker: task.node_id.filter(|id| !is_manager(*id)),
+            })
+            .collect()
     }
 }
 
@@ -192,22 +184,28 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::figures::NodeFigures;
+    use crate::labels::SCALE;
+    use crate::metrics::{Metric, NodeMetrics, REPORT_INTERVAL};
     use crate::model::{
-        Author, Node, NodeId, ServiceMode, ServiceSpec, Slot, Task, TaskSpec, TaskState, TaskStatus,
+        Author, EndpointSpec, Node, NodeId, PortConfig, ServiceMode, ServiceSpec, Slot, Task, TaskSpec,
+        TaskState, TaskStatus,
     };
     use crate::store::Command;
 
     const WEB: ServiceId = ServiceId::from_u128(9);
     const NODE: NodeId = NodeId::from_u128(1);
+    const OTHER: NodeId = NodeId::from_u128(2);
     const STEP: Duration = Duration::from_secs(15);
 
-    /// A cluster whose tasks share what comes.
+    /// A test cluster whose tasks share the load evenly.
     struct Cluster {
         state: State,
         autoscaler: Autoscaler,
         now: Timestamp,
-        told: Vec<String>,
+        log_message: Vec<String>,
+        cache: MetricsCache,
+        /// Nodes that tasks are placed on, round-robin.
+        nodes: Vec<NodeId>,
     }
 
     impl Cluster {
@@ -221,17 +219,20 @@ mod tests {
                 task: Arc::new(TaskSpec::default()),
                 update: None,
                 rollback: None,
-                endpoint: Default::default(),
+                endpoint: EndpointSpec { ports: vec![PortConfig::default()], ..EndpointSpec::default() },
             };
             let writes = vec![
                 Write::NodeCreate(Box::new(Node { id: NODE, ..Node::default() })),
+                Write::NodeCreate(Box::new(Node { id: OTHER, ..Node::default() })),
                 Write::ServiceCreate(Box::new(Service::new(WEB, spec))),
             ];
             let mut cluster = Self {
                 state: State::default(),
                 autoscaler: Autoscaler::default(),
                 now: Timestamp(1_000_000),
-                told: Vec::new(),
+                log_message: Vec::new(),
+                cache: MetricsCache::default(),
+                nodes: vec![NODE],
             };
             cluster.write(writes);
             cluster
@@ -242,16 +243,18 @@ mod tests {
             self.state.apply(index, 1, Command { at: self.now, writes, ..Command::default() }).unwrap();
         }
 
-        /// A person changes the service, a while later.
+        /// Advances the clock by one step and applies `change` to the service as a user's update.
         fn change(&mut self, change: impl FnOnce(&mut ServiceSpec)) {
             let mut spec = self.state.service(WEB).unwrap().spec.clone();
             change(&mut spec);
             self.now = self.now.plus(STEP);
-            let note =
-                Note { by: Author::Client { name: "eva".into(), node: "h1".into() }, what: "changed".into() };
+            let audit_entry = AuditEntry {
+                by: Author::Client { name: "eva".into(), node: "h1".into() },
+                description: "changed".into(),
+            };
             self.write(vec![
                 Write::ServiceSpec(WEB, spec),
-                Write::Note(ObjectId::Service(WEB), Box::new(note)),
+                Write::AuditEntry(ObjectId::Service(WEB), Box::new(audit_entry)),
             ]);
         }
 
@@ -262,7 +265,7 @@ mod tests {
             }
         }
 
-        /// Let as many tasks run as there should be.
+        /// Creates or removes running tasks to match the replica count.
         fn run_tasks(&mut self) {
             let wanted = self.replicas() as u128;
             let writes = (1..=30u128).filter_map(|number| {
@@ -273,7 +276,8 @@ mod tests {
                         let slot = Slot::Replica(number as u64);
                         let task = Task::new(id, WEB, "web", slot, Arc::new(TaskSpec::default()));
                         let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
-                        Some(Write::TaskCreate(Arc::new(Task { node_id: Some(NODE), status, ..task })))
+                        let node_id = Some(self.nodes[number as usize % self.nodes.len()]);
+                        Some(Write::TaskCreate(Arc::new(Task { node_id, status, ..task })))
                     }
                     _ => None,
                 }
@@ -282,62 +286,146 @@ mod tests {
             self.write(writes);
         }
 
-        /// So many clients a second come for so many steps.
+        /// Serves `clients` requests per second for `steps` steps.
         fn serve(&mut self, clients: f32, steps: usize) {
             for _ in 0..steps {
                 self.run_tasks();
                 self.now = self.now.plus(STEP);
-                let mut board = Board::default();
-                let tasks = self.state.tasks().map(|task| (task.id, Sample::default())).collect();
-                let traffic =
-                    Sample::default().with(Figure::Requests, clients).with(Figure::Connections, 1.0);
-                let figures =
-                    NodeFigures { tasks, traffic: vec![("web".into(), traffic)], ..NodeFigures::default() };
-                assert!(board.take(NODE, figures, self.now));
-                for scaling in self.autoscaler.decide(&self.state, &board, &BTreeMap::new(), self.now) {
-                    self.told.push(scaling.told);
-                    self.write(scaling.step.writes);
-                }
+                let share = clients / self.replicas().max(1) as f32;
+                self.report(NODE, requests(share).with(Metric::Connections, 1.0));
+                self.decide();
+            }
+        }
+
+        /// Makes `node` report `sample` for every task in the cluster and as its own traffic.
+        fn report(&mut self, node: NodeId, sample: Sample) {
+            let tasks = self.state.tasks().map(|task| (task.id, sample)).collect();
+            let report =
+                NodeMetrics { tasks, traffic: vec![("web".into(), sample)], ..NodeMetrics::default() };
+            assert!(self.cache.take(node, report, self.now));
+        }
+
+        fn decide(&mut self) {
+            self.cache.forget(self.now);
+            for scaling in self.autoscaler.decide(&self.state, &self.cache, &BTreeMap::new(), self.now) {
+                self.log_message.push(scaling.log_message);
+                self.write(scaling.step.writes);
+            }
+        }
+
+        /// Runs `intervals` reporting intervals, in each of which only the nodes in `reports` send
+        /// their sample.
+        fn run(&mut self, intervals: usize, reports: &[(NodeId, Sample)]) {
+            for _ in 0..intervals {
+                self.run_tasks();
+                self.now = self.now.plus(REPORT_INTERVAL);
+                reports.iter().for_each(|(node, sample)| self.report(*node, *sample));
+                self.decide();
             }
         }
     }
 
+    fn requests(rate: f32) -> Sample {
+        Sample::default().with(Metric::Requests, rate)
+    }
+
+    const SCALE_TO_ZERO: [(&str, &str); 2] = [("shoal.scale", "0..9"), ("shoal.scale.requests", "100")];
+
     #[test]
-    fn four_times_the_load_has_its_tasks_within_two_samples_and_they_go_again() {
-        let mut cluster = Cluster::new(&[("shoal.scale", "2..10"), ("shoal.scale.requests", "100")], 2);
-        cluster.serve(200.0, 40);
-        assert_eq!((cluster.replicas(), cluster.told.len()), (2, 0), "{:?}", cluster.told);
-        cluster.serve(800.0, 2);
-        assert_eq!(cluster.replicas(), 8, "{:?}", cluster.told);
-        cluster.serve(200.0, 60);
-        assert_eq!(cluster.replicas(), 2, "{:?}", cluster.told);
-        assert!(cluster.told[0].starts_with("web: 2 -> "), "{:?}", cluster.told);
+    fn worker_without_a_task_does_not_affect_scaling() {
+        for lie in [vec![(OTHER, requests(1e6))], vec![(OTHER, requests(0.0))], Vec::new()] {
+            let mut cluster = Cluster::new(&SCALE_TO_ZERO, 1);
+            cluster.run(40, &[&[(NODE, requests(50.0))], &lie[..]].concat());
+            assert_eq!(cluster.log_message, [""; 0]);
+            cluster.run(80, &[&[(NODE, requests(0.0))], &lie[..]].concat());
+            assert_eq!(cluster.log_message, ["web: 1 -> 0: idle for 90 s"]);
+        }
     }
 
     #[test]
-    fn the_first_client_wakes_a_service_that_sleeps() {
+    fn one_of_several_workers_cannot_inflate_the_load() {
+        let lie = Sample::from_values([1e9; Metric::ALL.len()]);
+        let honest = requests(10.0).with(Metric::Latency, 0.1);
+        let labels =
+            [("shoal.scale", "2..9"), ("shoal.scale.requests", "100"), ("shoal.scale.latency", "250ms")];
+        let mut cluster = Cluster::new(&labels, 2);
+        cluster.nodes = vec![NODE, OTHER];
+        cluster.run(200, &[(NODE, honest), (OTHER, lie)]);
+        assert_eq!(cluster.log_message, [""; 0]);
+        cluster.run(1, &[(NODE, requests(200.0)), (OTHER, requests(400.0))]);
+        assert_eq!(cluster.replicas(), 6, "a load that both nodes measure counts in full");
+    }
+
+    #[test]
+    fn lost_reports_delay_scale_to_zero_but_keep_idle_timer() {
+        let (mut cluster, idle) = (Cluster::new(&SCALE_TO_ZERO, 1), [(NODE, requests(0.0))]);
+        cluster.run(28, &idle);
+        cluster.run(10, &[]);
+        assert_eq!(cluster.replicas(), 1, "the current traffic is unknown");
+        cluster.run(4, &idle);
+        assert_eq!(cluster.replicas(), 0);
+    }
+
+    #[test]
+    fn client_between_two_evaluations_resets_the_idle_timer() {
+        let (mut cluster, idle) = (Cluster::new(&SCALE_TO_ZERO, 1), [(NODE, requests(0.0))]);
+        // Evaluations happen in intervals 1, 5, 9 and so on.
+        for _ in 0..10 {
+            cluster.run(19, &idle);
+            cluster.run(1, &[(NODE, requests(0.3))]);
+        }
+        assert_eq!(cluster.log_message, [""; 0]);
+    }
+
+    #[test]
+    fn unpublished_service_is_not_scaled_up_from_zero() {
+        let labels = [("shoal.scale", "0..9"), ("shoal.scale.url", "http://q"), ("shoal.scale.value", "10")];
+        let mut cluster = Cluster::new(&labels, 0);
+        cluster.change(|spec| spec.endpoint.ports.clear());
+        assert_eq!(cluster.autoscaler.wake(&cluster.state, WEB, cluster.now), WakeOutcome::Rejected);
+    }
+
+    #[test]
+    fn fourfold_load_scales_up_in_two_samples_and_back_down() {
+        let mut cluster = Cluster::new(&[("shoal.scale", "2..10"), ("shoal.scale.requests", "100")], 2);
+        cluster.serve(200.0, 40);
+        assert_eq!((cluster.replicas(), cluster.log_message.len()), (2, 0), "{:?}", cluster.log_message);
+        cluster.serve(800.0, 2);
+        assert_eq!(cluster.replicas(), 8, "{:?}", cluster.log_message);
+        cluster.serve(200.0, 60);
+        assert_eq!(cluster.replicas(), 2, "{:?}", cluster.log_message);
+        assert!(cluster.log_message[0].starts_with("web: 2 -> "), "{:?}", cluster.log_message);
+    }
+
+    #[test]
+    fn first_client_scales_service_up_from_zero() {
         let labels = [("shoal.scale", "0..3"), ("shoal.scale.requests", "100"), ("shoal.scale.hold", "20s")];
         let mut cluster = Cluster::new(&labels, 0);
         let hold = Duration::from_secs(20);
         let wake = |cluster: &mut Cluster| cluster.autoscaler.wake(&cluster.state, WEB, cluster.now);
-        let Waking::Woken(held, scaling) = wake(&mut cluster) else { panic!("nobody wakes it") };
-        assert_eq!((held, scaling.told.as_str()), (hold, "web: 0 -> 1: a client waits"));
+        let WakeOutcome::ScalingUp(held, scaling) = wake(&mut cluster) else { panic!("no scale-up") };
+        assert_eq!((held, scaling.log_message.as_str()), (hold, "web: 0 -> 1: a client is waiting"));
         cluster.write(scaling.step.writes);
-        assert_eq!((cluster.replicas(), wake(&mut cluster)), (1, Waking::Held(hold)), "a task is on its way");
-        // Nobody comes, and after a while somebody does again.
+        assert_eq!(
+            (cluster.replicas(), wake(&mut cluster)),
+            (1, WakeOutcome::Held(hold)),
+            "a task is already starting"
+        );
+        // An open connection prevents scaling to zero even without requests.
         cluster.serve(0.0, 20);
         cluster.write(vec![Write::TaskRemove(TaskId::from_u128(1))]);
         assert_eq!(cluster.replicas(), 1, "one connection is open");
-        // A person puts it to sleep.
+        // After a manual scale to zero, a client still scales the service up.
         cluster.change(|spec| spec.mode = ServiceMode::Replicated { replicas: 0 });
-        assert!(matches!(wake(&mut cluster), Waking::Woken(..)));
+        assert!(matches!(wake(&mut cluster), WakeOutcome::ScalingUp(..)));
     }
 
     #[test]
-    fn a_woken_service_that_fails_again_and_again_sleeps_once_nobody_waits() {
+    fn failing_service_scales_back_to_zero_after_clients_leave() {
         let mut cluster = Cluster::new(&[("shoal.scale", "0..3"), ("shoal.scale.requests", "100")], 0);
-        let Waking::Woken(_, action) = cluster.autoscaler.wake(&cluster.state, WEB, cluster.now) else {
-            panic!("nobody wakes it")
+        let WakeOutcome::ScalingUp(_, action) = cluster.autoscaler.wake(&cluster.state, WEB, cluster.now)
+        else {
+            panic!("no scale-up")
         };
         cluster.write(action.step.writes);
         let mut replicas = Vec::new();
@@ -345,47 +433,47 @@ mod tests {
             cluster.now = cluster.now.plus(STEP);
             let (state, now) = (cluster.state.clone(), cluster.now);
             if step < 4 {
-                assert!(matches!(cluster.autoscaler.wake(&state, WEB, now), Waking::Held(_)));
+                assert!(matches!(cluster.autoscaler.wake(&state, WEB, now), WakeOutcome::Held(_)));
             }
-            for action in cluster.autoscaler.decide(&state, &Board::default(), &BTreeMap::new(), now) {
+            for action in cluster.autoscaler.decide(&state, &MetricsCache::default(), &BTreeMap::new(), now) {
                 cluster.write(action.step.writes);
             }
             replicas.push(cluster.replicas());
         }
-        // 90 s after the last client, 60 s from the beginning.
+        // The last client waits at 60 s, and the service scales to zero 90 s later.
         assert_eq!(replicas, [1, 1, 1, 1, 1, 1, 1, 1, 1, 0, 0, 0]);
     }
 
     #[test]
-    fn the_next_leader_keeps_to_a_persons_number() {
+    fn new_leader_respects_manual_scaling() {
         let mut cluster = Cluster::new(&[("shoal.scale", "2..10"), ("shoal.scale.requests", "100")], 2);
         cluster.change(|spec| spec.mode = ServiceMode::Replicated { replicas: 3 });
         cluster.autoscaler = Autoscaler::default();
         cluster.serve(2000.0, 15);
-        assert_eq!(cluster.replicas(), 3, "{:?}", cluster.told);
+        assert_eq!(cluster.replicas(), 3, "{:?}", cluster.log_message);
         cluster.serve(2000.0, 10);
         assert!(cluster.replicas() > 3);
     }
 
     #[test]
-    fn services_that_never_sleep_hold_no_client() {
+    fn wake_request_is_rejected_unless_minimum_is_zero() {
         for labels in [&[][..], &[("shoal.scale", "1..3"), ("shoal.scale.requests", "100")]] {
             let mut cluster = Cluster::new(labels, 0);
             let (state, now) = (&cluster.state, cluster.now);
-            assert_eq!(cluster.autoscaler.wake(state, WEB, now), Waking::Refused);
-            assert_eq!(cluster.autoscaler.wake(state, ServiceId::from_u128(1), now), Waking::Refused);
+            assert_eq!(cluster.autoscaler.wake(state, WEB, now), WakeOutcome::Rejected);
+            assert_eq!(cluster.autoscaler.wake(state, ServiceId::from_u128(1), now), WakeOutcome::Rejected);
         }
     }
 
     #[test]
-    fn services_without_the_label_are_left_alone() {
+    fn services_without_scale_label_are_not_scaled() {
         let mut cluster = Cluster::new(&[], 3);
         cluster.serve(1e6, 20);
-        assert_eq!((cluster.replicas(), cluster.told.len()), (3, 0));
+        assert_eq!((cluster.replicas(), cluster.log_message.len()), (3, 0));
     }
 
     #[test]
-    fn a_rollback_keeps_the_replicas_that_the_load_asked_for() {
+    fn previous_spec_follows_autoscaled_replica_count() {
         let mut cluster = Cluster::new(&[("shoal.scale", "2..10"), ("shoal.scale.requests", "100")], 2);
         let former = cluster.state.service(WEB).unwrap().spec.clone();
         let mut next = former.clone();
@@ -401,27 +489,28 @@ mod tests {
     }
 
     #[test]
-    fn who_switches_it_on_chooses_no_number() {
+    fn enabling_autoscaling_is_not_manual_scaling() {
         let mut cluster = Cluster::new(&[("shoal.scale.requests", "100")], 2);
-        cluster.change(|spec| drop(spec.labels.insert(SCALE_LABEL.into(), "2..10".into())));
+        cluster.change(|spec| drop(spec.labels.insert(SCALE.key.into(), "2..10".into())));
         cluster.serve(800.0, 2);
-        assert_eq!(cluster.replicas(), 8, "{:?}", cluster.told);
+        assert_eq!(cluster.replicas(), 8, "{:?}", cluster.log_message);
     }
 
     #[test]
-    fn a_preview_says_where_a_load_leads_and_knows_of_a_person() {
+    fn preview_reflects_load_and_manual_scaling() {
         let labels = [("shoal.scale", "1..9"), ("shoal.scale.url", "http://q"), ("shoal.scale.value", "10")];
         let mut cluster = Cluster::new(&labels, 4);
         cluster.run_tasks();
-        let would = |cluster: &Cluster, value| {
+        let preview_of = |cluster: &Cluster, value| {
             let services = cluster.state.services().map(|service| &**service);
-            preview(&cluster.state, &Board::default(), &[(WEB, value)].into(), services, cluster.now)[0]
-                .1
-                .to_string()
+            preview(&cluster.state, &MetricsCache::default(), &[(WEB, value)].into(), services, cluster.now)
+                [0]
+            .1
+            .to_string()
         };
-        assert_eq!(would(&cluster, 60.0), "4 -> 6: value is at 150 % of its target");
-        assert_eq!(would(&cluster, 15.0), "4 -> 2: once its load has been as low for some minutes");
+        assert_eq!(preview_of(&cluster, 60.0), "4 -> 6: value is at 150% of target");
+        assert_eq!(preview_of(&cluster, 15.0), "4 -> 2: if the load stays this low for several minutes");
         cluster.change(|spec| spec.mode = ServiceMode::Replicated { replicas: 3 });
-        assert_eq!(would(&cluster, 60.0), "stays at 3: a person scaled it less than 5 min ago");
+        assert_eq!(preview_of(&cluster, 60.0), "stays at 3: scaled manually less than 5 min ago");
     }
 }

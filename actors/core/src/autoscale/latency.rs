@@ -1,43 +1,50 @@
-//! How many tasks a service needs for its latency.
+//! Latency-based scaling.
 //!
-//! Latency hardly changes with the load until a task has too much of it, and then it leaps. So it says that tasks are too few, but neither by how
-//! many nor that they are too many:
+//! Latency is nearly flat until a task is overloaded and then rises sharply. It shows that there
+//! are too few tasks, but not how many are missing or whether there are too many. So:
 //!
-//! - Above its target it asks for as many more as it is above, up to half of what is there, and for no more until these have settled.
-//! - Well below its target, at 70 %, it lets go of a tenth, but one at least. As each step down takes 5 min, its effect is seen before the next one.
-//! - It lets go of none with which each task would get nearly as many requests as were too many within the last day: otherwise a steady load would
-//!   make the service shrink and grow again and again.
+//! - Above the target, the service grows in proportion to the excess, by at most 50%, and not again
+//!   until the new tasks have warmed up.
+//! - At or below 70% of the target, it shrinks by 10%, and by at least one task. Each step down
+//!   takes 5 minutes, so its effect is visible before the next.
+//! - It does not shrink to where the request rate per task approaches one that caused an overload
+//!   in the last day. Otherwise a steady load would make the service oscillate.
 
 use super::load::ServiceLoad;
-use super::scaler::{REMEMBERED, Recommendation, TOLERANCE, percent, tasks_for};
-use crate::figures::{Figure, SAMPLE_EVERY};
+use super::scaler::{OVERLOAD_RETENTION, Recommendation, TOLERANCE, percent, tasks_for};
+use crate::metrics::{Metric, SAMPLE_INTERVAL};
 use crate::model::Timestamp;
 
 /// Seconds between two samples.
-const PERIOD: f64 = SAMPLE_EVERY.as_secs() as f64;
+const PERIOD: f64 = SAMPLE_INTERVAL.as_secs() as f64;
 const GROWTH_MAX: f64 = 1.5;
-/// Of the target: what is below is well below it.
-const LOW: f64 = 0.7;
-/// By fewer requests between two samples nothing grows: one slow answer at night is no load.
+/// Fraction of the target latency below which the service may shrink.
+const SCALE_DOWN_LATENCY_FRACTION: f64 = 0.7;
+/// Minimum requests per sample period for scaling up, so that one slow response on a quiet service
+/// is ignored.
 const REQUESTS_MIN: f64 = 10.0;
-/// Of the requests that were too many; less of them if they were far too many.
-const SAFE: f64 = 0.8;
+/// Fraction of the request rate at the last overload that is considered safe. A smaller fraction is
+/// used after a severe overload.
+const SAFE_RATE_FRACTION: f64 = 0.8;
 
-/// What is remembered of a service's latency.
+/// Record of a service's most recent latency overload.
 #[derive(Debug, Clone, Default)]
-pub(super) struct LatencyMemory {
-    /// When the latency was last above its target, and how many requests a second a task can have, to judge by what it had then.
+pub(super) struct LatencyOverload {
+    /// When latency last exceeded its target, and the safe requests per second per task derived
+    /// from it.
     safe: Option<(Timestamp, f64)>,
 }
 
-impl LatencyMemory {
-    /// How many tasks are known to be needed for so many requests a second.
+impl LatencyOverload {
+    /// Returns the number of tasks needed to serve `requests` per second at the safe rate, or 0 if
+    /// there was no recent overload.
     pub(super) fn need(&self, requests: f64, now: Timestamp) -> f64 {
-        let safe = self.safe.filter(|(at, _)| at.waits(REMEMBERED, now).is_some());
+        let safe = self.safe.filter(|(at, _)| at.pending_until(OVERLOAD_RETENTION, now).is_some());
         safe.map_or(0.0, |(_, safe)| requests / safe)
     }
 
-    /// How many tasks a service with so many replicas, one at least, should have for this latency in seconds. None if it is not known.
+    /// Recommends a task count for a latency `target` in seconds. `replicas` must be at least 1.
+    /// Returns `None` if the latency is unknown.
     pub(super) fn recommend(
         &mut self,
         target: f64,
@@ -45,33 +52,34 @@ impl LatencyMemory {
         replicas: u64,
         now: Timestamp,
     ) -> Option<Recommendation> {
-        let rates: Vec<f64> =
-            load.tasks.iter().filter_map(|task| task.value(Figure::Requests, now)).collect();
+        let task_rates = load.capped(Metric::Requests, 1.0 / PERIOD, now);
+        let rates: Vec<f64> = task_rates.iter().copied().flatten().collect();
         let requests: f64 = rates.iter().sum();
-        let (mut answers, mut waited) = (0.0, 0.0);
-        for task in load.tasks {
-            let Some(latency) = task.value(Figure::Latency, now) else { continue };
-            // A task with a latency has answered once at least since the sample before.
-            let rate = task.value(Figure::Requests, now).unwrap_or_default().max(1.0 / PERIOD);
-            answers += rate;
+        let (mut responses, mut waited) = (0.0, 0.0);
+        for (latency, rate) in load.capped(Metric::Latency, target, now).into_iter().zip(task_rates) {
+            let Some(latency) = latency else { continue };
+            // A task that reports a latency has served at least one request since the previous
+            // sample.
+            let rate = rate.unwrap_or_default().max(1.0 / PERIOD);
+            responses += rate;
             waited += rate * latency;
         }
         let is_quiet = requests * PERIOD < REQUESTS_MIN;
-        if rates.is_empty() || answers == 0.0 && !is_quiet {
+        if rates.is_empty() || responses == 0.0 && !is_quiet {
             return None;
         }
-        let ratio = if answers == 0.0 { 0.0 } else { waited / answers / target };
+        let ratio = if responses == 0.0 { 0.0 } else { waited / responses / target };
         let tasks = if ratio > 1.0 + TOLERANCE && !is_quiet {
             let growth = ratio.min(GROWTH_MAX);
-            self.safe = Some((now, requests / rates.len() as f64 * SAFE.min(1.0 / growth)));
-            let settled = load.tasks.iter().filter(|task| task.has_settled(now)).count() as f64;
+            self.safe = Some((now, requests / rates.len() as f64 * SAFE_RATE_FRACTION.min(1.0 / growth)));
+            let settled = load.tasks.iter().filter(|task| task.is_warmed_up(now)).count() as f64;
             tasks_for(settled * growth).max(replicas)
-        } else if ratio > LOW {
+        } else if ratio > SCALE_DOWN_LATENCY_FRACTION {
             replicas
         } else {
             let least = tasks_for(self.need(requests, now));
             (replicas - (replicas / 10).max(1)).max(least).min(replicas)
         };
-        Some(Recommendation { tasks, signal: Figure::Latency.name(), percent: percent(ratio) })
+        Some(Recommendation { tasks, signal: Metric::Latency.name(), percent: percent(ratio) })
     }
 }

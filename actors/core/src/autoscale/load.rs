@@ -1,71 +1,79 @@
-//! The load of a service, and how many tasks it needs.
+//! Computes how many tasks a service's load requires.
 
 use std::time::Duration;
 
-use super::options::{ScaleOptions, is_published};
-use crate::figures::{Figure, SAMPLE_EVERY, Sample};
-use crate::model::{Service, Timestamp};
+use crate::injected_bugs::{Bug, is_injected};
+use crate::labels::{ScaleOptions, is_published};
+use crate::metrics::{Metric, SAMPLE_INTERVAL, Sample, is_current};
+use crate::model::{NodeId, Service, Timestamp};
 
-/// A task that runs for less has not settled: its processor is busy with the start, and it has little of the traffic.
-const SETTLED_AFTER: Duration = Duration::from_secs(30);
-/// An older sample says nothing of now: two are missing since.
-const SAMPLE_AGE_MAX: Duration = SAMPLE_EVERY.saturating_mul(3);
-/// Nothing that is measured is larger: who says so lies.
+/// Warm-up period of a task, during which startup dominates its CPU usage and it gets little
+/// traffic.
+const WARM_UP_PERIOD: Duration = Duration::from_secs(30);
+/// Age at which a sample is stale, after two missed samples.
+const SAMPLE_AGE_MAX: Duration = SAMPLE_INTERVAL.saturating_mul(3);
+/// Largest plausible metric value. Larger values are treated as missing.
 const VALUE_MAX: f64 = 1e15;
+/// Cap on a task's metric value as reported by a worker, as a multiple of the highest value on any
+/// other node.
+const WORKER_WEIGHT_MAX: f64 = 2.0;
 
-/// A task's newest figures.
+/// The latest metrics of one task.
 #[derive(Debug, Clone, Copy)]
 pub struct TaskLoad {
-    /// Since when it runs, by a manager's clock.
-    pub runs_since: Timestamp,
-    /// Its newest sample, and when that came, by this manager's clock.
+    /// When the task started running, by a manager's clock.
+    pub running_since: Timestamp,
+    /// The latest sample and its arrival time, by this manager's clock.
     pub newest: Option<(Timestamp, Sample)>,
+    /// The worker that runs and measures the task. `None` on a manager, whose samples are trusted.
+    pub worker: Option<NodeId>,
 }
 
-/// What is known of a service's load.
+/// Inputs for one service's scaling decision.
 #[derive(Debug, Clone, Copy)]
 pub struct ServiceLoad<'a> {
     pub service: &'a Service,
-    /// All of its tasks that run and shall go on, with figures or without.
+    /// Tasks that are running and meant to keep running, with or without metrics.
     pub tasks: &'a [TaskLoad],
-    /// The newest number from outside, for all tasks together. None if it cannot be had, or none is asked for.
-    pub outside: Option<f64>,
-    /// Whether a client waits at one of its ports because no task runs.
+    /// Latest external metric value for the whole service. `None` if unavailable or not configured.
+    pub external: Option<f64>,
+    /// Whether a client is waiting at a published port because no task is running.
     pub waiting: bool,
-    /// Whether the clients of some node are not counted: there may be more, and are no fewer.
-    pub is_partial: bool,
-    /// When a person last changed its replicas.
-    pub scaled_by_hand: Option<Timestamp>,
+    /// Whether the service has live tasks that are not in `tasks`, because they are starting or on
+    /// an unreachable node.
+    pub has_pending_tasks: bool,
+    /// When a user last changed the replica count.
+    pub manually_scaled_at: Option<Timestamp>,
 }
 
-/// How many tasks a load needs. Between the two lies what tasks without figures might have to do.
+/// The number of tasks a load requires, as a range because some tasks may have no metrics.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Need {
-    /// If they are idle.
+pub(super) struct TaskRequirement {
+    /// Lower bound, which assumes that tasks without metrics are idle.
     pub(super) low: f64,
-    /// If each has as much to do as it should.
+    /// Upper bound, which assumes that tasks without metrics are at their target load.
     pub(super) high: f64,
 }
 
-/// What the signals say that are proportional to load.
+/// The combined result of all metrics that are proportional to load.
 #[derive(Debug, Default)]
 pub(super) struct Measured {
-    /// Of the signal that needs most.
-    pub(super) need: Need,
-    /// The name of that signal. None if none says anything.
+    /// The highest requirement of any metric.
+    pub(super) need: TaskRequirement,
+    /// Name of the metric that requires the most tasks. `None` if no metric has data.
     pub(super) signal: Option<&'static str>,
-    /// Tasks that have no figure for a signal.
+    /// Largest number of tasks without data for any one metric.
     pub(super) missing: usize,
-    /// Whether there is a signal that says nothing at all.
+    /// Whether any metric has no data at all.
     pub(super) has_failed: bool,
 }
 
 impl Measured {
-    fn add(&mut self, signal: &'static str, need: Need) {
+    fn add(&mut self, signal: &'static str, need: TaskRequirement) {
         if self.signal.is_none() || need.low > self.need.low {
             self.signal = Some(signal);
         }
-        self.need = Need { low: self.need.low.max(need.low), high: self.need.high.max(need.high) };
+        self.need = TaskRequirement { low: self.need.low.max(need.low), high: self.need.high.max(need.high) };
     }
 }
 
@@ -74,62 +82,87 @@ fn plausible(value: f64) -> Option<f64> {
 }
 
 impl TaskLoad {
-    pub(super) fn has_settled(&self, now: Timestamp) -> bool {
-        self.runs_since.waits(SETTLED_AFTER, now).is_none()
+    pub(super) fn is_warmed_up(&self, now: Timestamp) -> bool {
+        self.running_since.pending_until(WARM_UP_PERIOD, now).is_none()
     }
 
-    /// None if it is not known, or says nothing yet.
-    pub(super) fn value(&self, figure: Figure, now: Timestamp) -> Option<f64> {
-        let (_, sample) = self.newest.filter(|(at, _)| at.waits(SAMPLE_AGE_MAX, now).is_some())?;
-        if figure == Figure::Cpu && !self.has_settled(now) {
+    /// Returns the task's latest value of a metric. Returns `None` if the value is missing, stale
+    /// or implausible, and for CPU during warm-up.
+    pub(super) fn value(&self, metric: Metric, now: Timestamp) -> Option<f64> {
+        let (_, sample) = self.newest.filter(|(at, _)| at.pending_until(SAMPLE_AGE_MAX, now).is_some())?;
+        if metric == Metric::Cpu && !self.is_warmed_up(now) {
             return None;
         }
-        plausible(sample.get(figure)?.into())
+        plausible(sample.get(metric)?.into())
     }
 }
 
 impl ServiceLoad<'_> {
-    pub(super) fn outside(&self) -> Option<f64> {
-        self.outside.and_then(plausible)
+    pub(super) fn external(&self) -> Option<f64> {
+        self.external.and_then(plausible)
     }
 
-    /// Whether a release is not done with.
+    /// Returns whether the service has an unfinished rollout.
     pub(super) fn awaits_update(&self) -> bool {
         self.service.update.as_ref().is_some_and(|update| !update.state.is_completed())
     }
 
-    /// Whether nobody uses the service, as far as can be known: at published ports, and by the number from outside.
+    /// Returns whether the service is known to be unused, based on traffic at its published ports
+    /// and on its external metric.
     pub(super) fn is_idle(&self, options: &ScaleOptions, now: Timestamp) -> bool {
-        // Connections that come and go between two samples are only seen in their rate.
-        let is_silent = |figure: &Figure| self.tasks.iter().all(|task| task.value(*figure, now) == Some(0.0));
+        // Connections that open and close between two samples show up only in the request rate.
+        let is_silent = |metric: &Metric| self.tasks.iter().all(|task| task.value(*metric, now) == Some(0.0));
         let without_clients = is_published(&self.service.spec)
-            .then(|| [Figure::Connections, Figure::Requests].iter().all(is_silent));
-        let without_work = options.outside.as_ref().map(|_| self.outside() == Some(0.0));
+            .then(|| [Metric::Connections, Metric::Requests].iter().all(is_silent));
+        let without_work = options.external.as_ref().map(|_| self.external() == Some(0.0));
         let mut known = without_clients.into_iter().chain(without_work).peekable();
-        !self.waiting && !self.is_partial && known.peek().is_some() && known.all(|is_silent| is_silent)
+        !self.waiting && known.peek().is_some() && known.all(|is_silent| is_silent)
     }
 
-    /// How many tasks the load needs, by all signals but latency.
+    /// Returns whether every task's traffic report is up to date. Always true for a service without
+    /// published ports.
+    pub(super) fn is_traffic_current(&self, now: Timestamp) -> bool {
+        !is_published(&self.service.spec)
+            || self.tasks.iter().all(|task| task.newest.is_some_and(|(at, _)| is_current(at, now)))
+    }
+
+    /// Returns each task's value of a metric, capped so that one worker cannot inflate the load of
+    /// a service that also runs elsewhere. Values up to `floor` are never capped.
+    pub(super) fn capped(&self, metric: Metric, floor: f64, now: Timestamp) -> Vec<Option<f64>> {
+        let values = || self.tasks.iter().map(|task| task.value(metric, now));
+        let known =
+            || self.tasks.iter().zip(values()).filter_map(|(task, value)| Some((task.worker, value?)));
+        // Only the node with the highest value can exceed the others.
+        let busiest = known().max_by(|a, b| a.1.total_cmp(&b.1)).and_then(|(worker, _)| worker);
+        let runs_all = !self.has_pending_tasks && self.tasks.iter().all(|task| task.worker == busiest);
+        if busiest.is_none() || runs_all || is_injected(Bug::WorkerLoadUncapped) {
+            return values().collect();
+        }
+        let others = known().filter(|(worker, _)| *worker != busiest).map(|(_, value)| value);
+        let cap = floor.max(others.fold(0.0, f64::max) * WORKER_WEIGHT_MAX);
+        values().map(|value| Some(value?.min(cap))).collect()
+    }
+
+    /// Computes the required task count from all metrics except latency.
     pub(super) fn measure(&self, options: &ScaleOptions, now: Timestamp) -> Measured {
         let mut measured = Measured::default();
-        for figure in options.targets.keys().filter(|figure| **figure != Figure::Latency) {
-            let values = || self.tasks.iter().filter_map(|task| task.value(*figure, now));
+        for metric in options.targets.keys().filter(|metric| **metric != Metric::Latency) {
+            let values = || self.tasks.iter().filter_map(|task| task.value(*metric, now));
             let missing = self.tasks.len() - values().count();
             measured.missing = measured.missing.max(missing);
-            match options.target(*figure, &self.service.spec) {
+            match options.target(*metric, &self.service.spec) {
                 Some(target) if missing < self.tasks.len() => {
-                    let low = values().sum::<f64>() / target;
-                    let is_unsure =
-                        self.is_partial && matches!(figure, Figure::Connections | Figure::Requests);
-                    let least = if is_unsure { self.tasks.len() as f64 } else { 0.0 };
-                    measured.add(figure.name(), Need { low, high: (low + missing as f64).max(least) });
+                    // The cap only restrains growth: an uneven load is no reason to shrink.
+                    let low = self.capped(*metric, target, now).into_iter().flatten().sum::<f64>() / target;
+                    let high = values().sum::<f64>() / target + missing as f64;
+                    measured.add(metric.name(), TaskRequirement { low, high });
                 }
                 _ => measured.has_failed = true,
             }
         }
-        if let Some(outside) = &options.outside {
-            match self.outside().map(|value| value / outside.target) {
-                Some(need) => measured.add("value", Need { low: need, high: need }),
+        if let Some(external) = &options.external {
+            match self.external().map(|value| value / external.target) {
+                Some(need) => measured.add("value", TaskRequirement { low: need, high: need }),
                 None => measured.has_failed = true,
             }
         }

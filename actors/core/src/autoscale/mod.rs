@@ -1,37 +1,42 @@
-//! How many replicas a service should have, by its load. The rules are those of Kubernetes' HorizontalPodAutoscaler (HPA), with Knative's
-//! short window beside them:
+//! Horizontal autoscaling. Follows Kubernetes' HorizontalPodAutoscaler (HPA), with Knative's short
+//! window for bursts.
 //!
-//! - *Need*: the load of all tasks together, divided by what one task should have. Of several signals the one that needs most tasks counts.
-//! - *Up*: by the average of 60 s, and not for less than 10 %. A newest sample that alone needs twice what is there decides at once. Replicas
-//!   double with each sample at most, or grow by 4.
-//! - *Down*: to the highest need of the last 5 min, once needs have been known for as long: a new leader watches first.
-//! - *Swings*: replicas turn once in 10 min at most under a load that comes in waves. They do not shrink within 10 min after they turned to growing,
-//!   nor below what may be needed within 10 min after they turned to shrinking (`outlook.rs`). A leap cannot be foreseen, and gets its tasks: a
-//!   service that had to grow again so soon looks back 30 min from then on, for a day.
-//! - *Missing figures*: no load for growing, and a full one for shrinking. While a signal says nothing at all, nothing shrinks.
-//! - *Latency*: has rules of its own (`latency.rs`), as it is not proportional to load.
-//! - *Zero*: after 90 s without a client, where the minimum is 0, and up again as soon as one waits. Clients are those of published ports:
-//!   nobody counts those that come by a network.
-//! - *Releases*: nothing is scaled until they are done.
+//! - *Required tasks*: the total load divided by the target per task. With several metrics, the
+//!   highest result wins.
+//! - *Scaling up*: uses a 60 s average with a 10% tolerance. A single sample that requires twice
+//!   the current replicas takes effect immediately. Each step at most doubles the replicas or adds
+//!   4, whichever is more.
+//! - *Scaling down*: goes to the highest requirement of the last 5 minutes. This needs 5 minutes of
+//!   history, so a new leader waits first.
+//! - *Oscillation*: under a periodic load, scaling reverses direction at most once in 10 minutes. A
+//!   service does not shrink for 10 minutes after reversing to growth, nor below the load projected
+//!   for the 10 minutes after it starts to shrink (`projection.rs`). Spikes are unpredictable and
+//!   always scale up. If a service has to grow within 10 minutes of starting to shrink, its
+//!   scale-down window is 30 minutes for the next day.
+//! - *Missing metrics*: count as no load when scaling up and as the target load when scaling down.
+//!   A service does not shrink while any metric has no data at all.
+//! - *Latency*: has its own rules (`latency.rs`) because it is not proportional to load.
+//! - *Scale to zero*: with a minimum of 0, a service scales to zero after 90 s without clients and
+//!   scales up when a client connects. Only clients of published ports count, not overlay network
+//!   traffic.
+//! - *Rollouts*: scaling pauses until they finish.
 //!
-//! What a person scales counts more than figures. As with Nomad's autoscaler the number then stays for 5 min, whatever the load. As with HPA one
-//! that is less than the minimum or more than the maximum becomes that, and 0 switches scaling off until a person scales it up again. Where the
-//! minimum is 0 there is nothing to switch off: who scales it to 0 puts it to sleep, and the next client wakes it. That a person
-//! scaled is found by comparing replicas with what was decided last, so a new leader takes the number that it finds as its own.
+//! Manual scaling overrides metrics. As in Nomad's autoscaler, the chosen count stays for 5 minutes
+//! regardless of load. As in HPA, it is clamped to the configured range, and 0 disables autoscaling
+//! until a user scales up again. With a minimum of 0, a manual scale to 0 lasts only until the next
+//! client connects. The time of the last manual change is in the replicated state, so a new leader
+//! respects it too.
 
 mod autoscaler;
 mod latency;
 mod load;
-mod options;
-mod outlook;
+mod projection;
 mod reason;
 mod scaler;
 #[cfg(test)]
 mod tests;
 
-pub use autoscaler::{Autoscaler, Waking, preview, urls};
+pub use autoscaler::{Autoscaler, WakeOutcome, preview, urls};
 pub use load::{ServiceLoad, TaskLoad};
-pub(crate) use options::is_url;
-pub use options::{Outside, SCALE_LABEL, ScaleOptions};
 pub use reason::{Decision, Reason};
 pub use scaler::Scaler;

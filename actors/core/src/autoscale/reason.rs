@@ -1,61 +1,64 @@
-//! What was decided about a service's replicas, and the one wording of it for people.
+//! Scaling decisions and their user-facing descriptions.
 
 use std::fmt;
 
-/// How many replicas a service should have.
+use crate::labels::SCALE;
+
+/// The outcome of evaluating one service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decision {
-    /// How many it has now.
+    /// Current replica count.
     pub from: u64,
-    /// How many it should have. None if they stay.
+    /// New replica count, or `None` if unchanged.
     pub replicas: Option<u64>,
     pub reason: Reason,
 }
 
-/// Why replicas change or stay.
+/// Reason for a scaling decision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reason {
-    /// What the signal is at that needs most tasks.
+    /// Utilization of the metric that requires the most tasks.
     Load {
-        /// Name of a figure, or `value` for the number from outside.
+        /// Metric name, or `value` for the external metric.
         signal: &'static str,
-        /// Of its target.
+        /// Current value as a percentage of the target.
         percent: u64,
     },
-    /// What was needed within the last minutes could be needed again.
-    HighestNeed { minutes: u64 },
-    /// The load has not come to rest, and may need as many again soon.
-    MayReturn,
-    /// It turned from shrinking to growing not long ago.
-    JustGrown,
-    /// The load has not been known for long enough to shrink by it.
-    Watching,
-    /// In a preview: the present load needs fewer tasks.
-    IfItLasts,
-    /// The label allows no other number.
+    /// The replica count is the highest requirement of the last `minutes` (the stabilization
+    /// window).
+    Stabilizing { minutes: u64 },
+    /// The service keeps tasks because its load is projected to rise again soon.
+    LoadMayReturn,
+    /// The service does not shrink because it recently reversed from shrinking to growing.
+    RecentlyScaledUp,
+    /// There is not enough history yet to scale down.
+    CollectingHistory,
+    /// Previews only: the service will shrink if the current load persists.
+    IfLoadPersists,
+    /// The count is clamped to the configured range.
     Limits { min: u64, max: u64 },
-    /// A client waits at a port of a service without tasks.
-    ClientWaits,
-    /// There is a number from outside for a service without tasks.
-    WorkWaits,
-    /// Nobody has used the service for a while.
+    /// A client is waiting at a port of a service that has no tasks.
+    ClientWaiting,
+    /// The external metric is above zero for a service that has no tasks.
+    WorkWaiting,
+    /// The service has been unused for the idle timeout.
     Idle,
-    /// Nobody uses it, and no task runs.
-    Asleep,
-    /// A person chose the number not long ago.
-    Person,
-    /// A person scaled it to 0, which is less than the minimum.
+    /// The service is unused and already scaled to zero.
+    ScaledToZero,
+    /// A user recently set the replica count.
+    ManuallyScaled,
+    /// A user scaled the service to 0, below its minimum, which disables autoscaling.
     Off { min: u64 },
-    /// A release is under way, waits for somebody or was stopped by a failure.
+    /// A rollout is in progress, awaiting promotion or paused after a failure.
     Update,
-    /// So many tasks say nothing of a signal, and with their load it might be another number.
-    NoFigures { missing: usize, tasks: usize },
-    /// No task runs, whose load could be measured.
+    /// Too many tasks have no metrics to decide.
+    NoMetrics { missing: usize, tasks: usize },
+    /// No task is running, so there is no load to measure.
     NoTasks,
-    /// The number from outside cannot be had.
+    /// The external metric is unavailable.
     NoValue,
-    /// The newest figures were judged already.
-    NextFigures,
+    /// The service was evaluated recently and waits for new metrics.
+    AwaitingMetrics,
 }
 
 impl fmt::Display for Decision {
@@ -67,9 +70,9 @@ impl fmt::Display for Decision {
                 None,
                 Reason::Off { .. }
                 | Reason::Update
-                | Reason::NoFigures { .. }
+                | Reason::NoMetrics { .. }
                 | Reason::NoTasks
-                | Reason::NextFigures,
+                | Reason::AwaitingMetrics,
             ) => write!(f, "{reason}"),
             (None, reason) => write!(f, "stays at {from}: {reason}"),
         }
@@ -80,30 +83,34 @@ impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Load { signal, percent } if signal.ends_with('s') => {
-                write!(f, "{signal} are at {percent} % of their target")
+                write!(f, "{signal} are at {percent}% of target")
             }
-            Self::Load { signal, percent } => write!(f, "{signal} is at {percent} % of its target"),
-            Self::HighestNeed { minutes } => write!(f, "the most that the last {minutes} min needed"),
-            Self::MayReturn => f.write_str("its load may need as many again within 10 min"),
-            Self::JustGrown => f.write_str("it began to grow less than 10 min ago"),
-            Self::Watching => f.write_str("its load is watched for 5 min before it shrinks"),
-            Self::IfItLasts => f.write_str("once its load has been as low for some minutes"),
-            Self::Limits { min, max } => write!(f, "shoal.scale allows {min} to {max}"),
-            Self::ClientWaits => f.write_str("a client waits"),
-            Self::WorkWaits => f.write_str("there is work for it"),
-            Self::Idle => f.write_str("nobody has used it for 90 s"),
-            Self::Asleep => f.write_str("nobody uses it"),
-            Self::Person => f.write_str("a person scaled it less than 5 min ago"),
+            Self::Load { signal, percent } => write!(f, "{signal} is at {percent}% of target"),
+            Self::Stabilizing { minutes } => write!(f, "peak demand in the last {minutes} min"),
+            Self::LoadMayReturn => f.write_str("the load may return within 10 min"),
+            Self::RecentlyScaledUp => f.write_str("started scaling up less than 10 min ago"),
+            Self::CollectingHistory => f.write_str("observing the load for 5 min before scaling down"),
+            Self::IfLoadPersists => f.write_str("if the load stays this low for several minutes"),
+            Self::Limits { min, max } => write!(f, "{SCALE} allows {min} to {max}"),
+            Self::ClientWaiting => f.write_str("a client is waiting"),
+            Self::WorkWaiting => f.write_str("the external metric reports pending work"),
+            Self::Idle => f.write_str("idle for 90 s"),
+            Self::ScaledToZero => f.write_str("the service is idle"),
+            Self::ManuallyScaled => f.write_str("scaled manually less than 5 min ago"),
             Self::Off { min } => {
-                write!(f, "is off, as a person scaled it to 0: {min} or more switch it on again")
+                write!(
+                    f,
+                    "disabled because the service was manually scaled to 0: scale it to {min} or \
+                     more to re-enable"
+                )
             }
-            Self::Update => f.write_str("waits for the update"),
-            Self::NoFigures { missing, tasks } => {
-                write!(f, "waits: no figures of {missing} of {tasks} tasks")
+            Self::Update => f.write_str("waiting for the update to finish"),
+            Self::NoMetrics { missing, tasks } => {
+                write!(f, "waiting for metrics from {missing} of {tasks} tasks")
             }
-            Self::NoTasks => f.write_str("waits: none of its tasks runs"),
-            Self::NoValue => f.write_str("no number comes from its url"),
-            Self::NextFigures => f.write_str("waits for the next figures"),
+            Self::NoTasks => f.write_str("waiting for a running task"),
+            Self::NoValue => f.write_str("the external metric is unavailable"),
+            Self::AwaitingMetrics => f.write_str("waiting for new metrics"),
         }
     }
 }

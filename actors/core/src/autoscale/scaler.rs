@@ -1,132 +1,141 @@
-//! Decides how many replicas a service should have, and remembers what that needs.
+//! The scaling algorithm and load history for a single service.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::latency::LatencyMemory;
-use super::load::{Need, ServiceLoad};
-use super::options::ScaleOptions;
-use super::outlook;
+use super::latency::LatencyOverload;
+use super::load::{ServiceLoad, TaskRequirement};
+use super::projection;
 use super::reason::{Decision, Reason};
-use crate::figures::{Figure, SAMPLE_EVERY, TELL_EVERY};
+use crate::labels::ScaleOptions;
+use crate::metrics::{Metric, REPORT_INTERVAL, SAMPLE_INTERVAL};
 use crate::model::{ScaleStatus, ServiceMode, Timestamp};
 
-/// Replicas stay if the need differs by no more; a little above a tenth, as figures are rounded.
+/// Relative deviation that does not trigger scaling. Slightly above 10% because metrics are
+/// rounded.
 pub(super) const TOLERANCE: f64 = 0.1001;
-/// The same for growing soon after a turn to shrinking: noise is no reason to turn again.
-const TURN_TOLERANCE: f64 = 0.25;
-/// Over so long needs are averaged, and so long a burst lasts.
-const AVERAGED: Duration = Duration::from_secs(60);
-/// A newest sample that needs so many times what is there is a burst, which Knative calls panic.
+/// Tolerance for growing soon after shrinking began. Higher, so that noise cannot cause a reversal.
+const REVERSAL_TOLERANCE: f64 = 0.25;
+/// Averaging window for the load, and the duration of a burst.
+const AVERAGING_WINDOW: Duration = Duration::from_secs(60);
+/// Ratio of required to current tasks at which one sample counts as a burst (Knative's panic mode).
 const BURST: f64 = 2.0;
-/// Replicas shrink to the highest need of so long, and only once needs have been known for as long: HPA's stabilization window.
+/// HPA's stabilization window. A service shrinks to the highest requirement in this window, and
+/// only with a full window of history.
 const WINDOW: Duration = Duration::from_secs(300);
-/// The same while the load is known to swing.
+/// Stabilization window for a service that recently flapped.
 const LONG_WINDOW: Duration = Duration::from_secs(1800);
-/// Between two turns from growing to shrinking or back. A service that has to grow again sooner flaps.
-const CALM: Duration = Duration::from_secs(600);
-/// For so long after the first step down no more tasks shall be needed: longer, as means lag and noise hides where a load was lowest.
-const AHEAD: Duration = Duration::from_secs(720);
-/// How long it is remembered what went wrong, by too few tasks. Loads repeat daily.
-pub(super) const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
-/// A person's number stays for so long.
-const PERSON: Duration = Duration::from_secs(300);
-/// A service that nobody uses for so long sleeps: a minute without a connection, and half a minute of grace.
+/// Minimum time between reversals of the scaling direction. Growing again sooner counts as
+/// flapping.
+const REVERSAL_COOLDOWN: Duration = Duration::from_secs(600);
+/// Projection horizon after the first step down. Longer than `REVERSAL_COOLDOWN` because averages lag and noise
+/// obscures the minimum of the load.
+const PROJECTION_HORIZON: Duration = Duration::from_secs(720);
+/// How long overloads and flapping are remembered. Loads tend to repeat daily.
+pub(super) const OVERLOAD_RETENTION: Duration = Duration::from_secs(24 * 3600);
+/// How long a manually set replica count is kept.
+const MANUAL_SCALE_HOLD: Duration = Duration::from_secs(300);
+/// Idle time before scaling to zero: one minute without connections plus a 30 s grace period.
 const IDLE: Duration = Duration::from_secs(90);
-/// So many tasks may be added with each sample, or as many as there are if these are more.
-const ADDED_MAX: u64 = 4;
+/// Maximum tasks added per step, unless doubling adds more.
+const SCALE_UP_STEP_MAX: u64 = 4;
 
-/// How many tasks there should be by one kind of signal, and why.
+/// A task count recommended by one metric.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Recommendation {
     pub(super) tasks: u64,
     pub(super) signal: &'static str,
-    /// Of the signal's target.
+    /// Current value as a percentage of the metric's target.
     pub(super) percent: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct PastNeed {
+struct PastRequirement {
     at: Timestamp,
-    need: Need,
-    /// How many tasks were recommended then, by all signals.
+    need: TaskRequirement,
+    /// Task count recommended at that time, across all metrics.
     tasks: u64,
-    /// The need by the mean of a minute: without rounding and tolerance it shows where the load goes.
+    /// One-minute average of the required tasks. Shows the trend without rounding or tolerance.
     level: f64,
-    /// A second, of all tasks.
+    /// Requests per second across all tasks.
     requests: f64,
 }
 
-/// Which way replicas went last.
+/// Direction of the most recent scaling.
 #[derive(Debug, Clone, Copy, Default)]
-enum Course {
+enum Direction {
     #[default]
     Unchanged,
-    /// With the time of the turn, if they shrank before.
+    /// Holds the time of the reversal, if the service was shrinking before.
     Growing(Option<Timestamp>),
-    /// With the time of the first step.
+    /// Holds the time of the first step down.
     Shrinking(Timestamp),
 }
 
-/// What the leader remembers of one service's load, in some kilobytes. A new leader begins with an empty one.
+/// The leader's in-memory load history for one service, a few kilobytes in size. A new leader
+/// starts without history.
 #[derive(Debug, Clone, Default)]
 pub struct Scaler {
-    /// Oldest first.
-    past: VecDeque<PastNeed>,
-    /// When the newest sample alone last needed twice what was there, and the most tasks that a sample has needed since.
+    /// Results of past evaluations, oldest first.
+    past: VecDeque<PastRequirement>,
+    /// When the latest burst was detected, and the highest task requirement during it.
     burst: Option<(Timestamp, f64)>,
-    course: Course,
-    /// When it last had to grow again soon after it began to shrink.
+    direction: Direction,
+    /// When the service last had to grow soon after it started to shrink.
     flapped_at: Option<Timestamp>,
-    latency: LatencyMemory,
-    /// Since when nobody uses the service.
+    latency: LatencyOverload,
+    /// When the service became idle.
     idle_since: Option<Timestamp>,
-    /// When a client was last known to wait for a task while none runs, or since when none runs.
-    awaited_at: Option<Timestamp>,
+    /// Start of the idle timeout while no task is running: the last time a client waited or, if
+    /// none has, the time when no running task was first seen.
+    client_waited_at: Option<Timestamp>,
 }
 
 impl Scaler {
-    /// How many replicas the service should have. To be asked whenever there are new figures, every 3 s, and at once when a client waits: a burst is judged then, all
-    /// else every 15 s.
-    /// The options have to [fit](ScaleOptions::fit) the service.
+    /// Decides the service's replica count.
+    ///
+    /// Call this whenever new metrics arrive (every 3 s) and as soon as a client waits. Bursts are
+    /// evaluated at that rate and everything else every 15 s. `options` must
+    /// fit the service.
     pub fn decide(&mut self, options: &ScaleOptions, load: &ServiceLoad<'_>, now: Timestamp) -> Decision {
         let ServiceMode::Replicated { replicas: from } = load.service.spec.mode else {
             return Decision { from: 0, replicas: None, reason: Reason::Off { min: options.min } };
         };
-        let (to, reason) = self.judge(options, load, from, now);
+        let (to, reason) = self.evaluate(options, load, from, now);
         Decision { from, replicas: (to != from).then_some(to), reason }
     }
 
-    /// Where this load leads, for who has not watched it.
+    /// Returns the decision that the current load leads to, without any history.
     pub(super) fn preview(options: &ScaleOptions, load: &ServiceLoad<'_>, now: Timestamp) -> Decision {
         let mut scaler = Self::default();
         let decision = scaler.decide(options, load, now);
         match (&decision.reason, scaler.past.back()) {
-            (Reason::Watching, Some(newest)) => {
-                Decision { replicas: Some(newest.tasks), reason: Reason::IfItLasts, ..decision }
+            (Reason::CollectingHistory, Some(newest)) => {
+                Decision { replicas: Some(newest.tasks), reason: Reason::IfLoadPersists, ..decision }
             }
             _ => decision,
         }
     }
 
-    /// Go on from the newest change by load that is written down, which may have been a turn.
-    pub(super) fn begun(newest: Option<&ScaleStatus>) -> Self {
-        let course = match newest {
-            None => Course::Unchanged,
-            Some(change) if change.to > change.from => Course::Growing(Some(change.at)),
-            Some(change) => Course::Shrinking(change.at),
+    /// Creates a scaler for a new leader from the service's last recorded scaling event. The event
+    /// is assumed to have reversed the scaling direction.
+    pub(super) fn from_status(newest: Option<&ScaleStatus>) -> Self {
+        let direction = match newest {
+            None => Direction::Unchanged,
+            Some(change) if change.to > change.from => Direction::Growing(Some(change.at)),
+            Some(change) => Direction::Shrinking(change.at),
         };
-        Self { course, ..Self::default() }
+        Self { direction, ..Self::default() }
     }
 
-    /// A client waits for a task that is on its way.
-    pub(super) fn awaited(&mut self, now: Timestamp) {
-        self.awaited_at = Some(now);
+    /// Records that a client is waiting for a task to start.
+    pub(super) fn record_waiting_client(&mut self, now: Timestamp) {
+        self.client_waited_at = Some(now);
     }
 
-    /// The replicas that there should be, and why.
-    fn judge(
+    /// Returns the desired replica count and the reason for it.
+    fn evaluate(
         &mut self,
         options: &ScaleOptions,
         load: &ServiceLoad<'_>,
@@ -134,9 +143,11 @@ impl Scaler {
         now: Timestamp,
     ) -> (u64, Reason) {
         let ScaleOptions { min, max, .. } = *options;
-        // Who used the service while its figures were not looked at is not known.
+        // Take the idle timer, so that early returns reset it: they do not check whether the
+        // service is in use.
         let idle_since = self.idle_since.take();
-        let is_chosen = load.scaled_by_hand.is_some_and(|at| at.waits(PERSON, now).is_some());
+        let is_manually_scaled =
+            load.manually_scaled_at.is_some_and(|at| at.pending_until(MANUAL_SCALE_HOLD, now).is_some());
         if replicas == 0 && min > 0 {
             return (0, Reason::Off { min });
         }
@@ -147,38 +158,53 @@ impl Scaler {
             return (replicas.max(min).min(max), Reason::Limits { min, max });
         }
         if replicas == 0 {
-            // Who scales it to 0 puts it to sleep: that is nothing to the next client.
-            return if is_chosen && !load.waiting { (0, Reason::Person) } else { wake(options, load) };
+            // After a manual scale to 0, a waiting client still wakes the service.
+            return if is_manually_scaled && !load.waiting {
+                (0, Reason::ManuallyScaled)
+            } else {
+                wake(options, load)
+            };
         }
-        // Who asks more often would have a short memory, and might double more often than figures can follow. A burst does not wait.
+        // Each report covers only its own interval, so all of them are checked for clients.
+        let is_idle = load.is_idle(options, now);
+        let idle_since = idle_since.filter(|_| is_idle);
+        // Evaluating more often would shorten the history and could double the replicas faster than
+        // the metrics can follow. Bursts bypass the longer interval.
         let is_burst = || load.measure(options, now).need.low >= replicas as f64 * BURST;
-        let judged_within = |time| self.past.back().is_some_and(|past| past.at.waits(time, now).is_some());
-        if judged_within(TELL_EVERY * 2 / 3) || judged_within(SAMPLE_EVERY * 2 / 3) && !is_burst() {
+        let evaluated_within =
+            |time| self.past.back().is_some_and(|past| past.at.pending_until(time, now).is_some());
+        if evaluated_within(REPORT_INTERVAL * 2 / 3)
+            || evaluated_within(SAMPLE_INTERVAL * 2 / 3) && !is_burst()
+        {
             self.idle_since = idle_since;
-            return (replicas, Reason::NextFigures);
+            return (replicas, Reason::AwaitingMetrics);
         }
         if load.tasks.is_empty() {
-            // One that was woken, and fails again and again, would go on with that for ever.
-            let awaited_at = *self.awaited_at.get_or_insert(now);
-            let has_work = options.outside.is_some() && load.outside() != Some(0.0);
-            let is_forgotten = min == 0 && !has_work && !is_chosen && now.since(awaited_at) >= IDLE;
-            return if is_forgotten { (0, Reason::Idle) } else { (replicas, Reason::NoTasks) };
+            // If the tasks keep failing after a scale-up from zero, scale back to zero instead of
+            // retrying forever.
+            let client_waited_at = *self.client_waited_at.get_or_insert(now);
+            let has_work = options.external.is_some() && load.external() != Some(0.0);
+            let is_idle_expired =
+                min == 0 && !has_work && !is_manually_scaled && now.since(client_waited_at) >= IDLE;
+            return if is_idle_expired { (0, Reason::Idle) } else { (replicas, Reason::NoTasks) };
         }
-        self.awaited_at = None;
+        self.client_waited_at = None;
         self.forget(now);
         let idle_since = idle_since.filter(|_| !self.past.is_empty()).unwrap_or(now);
-        self.idle_since = load.is_idle(options, now).then_some(idle_since);
+        self.idle_since = is_idle.then_some(idle_since);
+        // A lost report does not reset the idle timer, but scaling to zero requires current data.
+        let sleeps = is_idle && now.since(idle_since) >= IDLE && load.is_traffic_current(now);
         let (to, reason) = self.follow_load(options, load, replicas, now);
-        if is_chosen {
-            (replicas, Reason::Person)
-        } else if min == 0 && self.idle_since.is_some_and(|since| now.since(since) >= IDLE) {
+        if is_manually_scaled {
+            (replicas, Reason::ManuallyScaled)
+        } else if min == 0 && sleeps {
             (0, Reason::Idle)
         } else {
             (to, reason)
         }
     }
 
-    /// The replicas that the load asks for, as far as they may change at once.
+    /// Returns the replica count that the load requires, limited to the maximum step size.
     fn follow_load(
         &mut self,
         options: &ScaleOptions,
@@ -189,22 +215,22 @@ impl Scaler {
         let newest = load.measure(options, now);
         let average = self.average(newest.need, now);
         let by_load = newest.signal.map(|signal| self.recommend(signal, newest.need, average, replicas, now));
-        let target = options.targets.get(&Figure::Latency);
+        let target = options.targets.get(&Metric::Latency);
         let by_latency = target.map(|target| self.latency.recommend(*target, load, replicas, now));
         let is_latency_known = by_latency.is_none_or(|known| known.is_some());
         let gap = || match newest.missing {
-            _ if options.outside.is_some() && load.outside().is_none() => Reason::NoValue,
-            missing if is_latency_known => Reason::NoFigures { missing, tasks: load.tasks.len() },
-            _ => Reason::NoFigures { missing: load.tasks.len(), tasks: load.tasks.len() },
+            _ if options.external.is_some() && load.external().is_none() => Reason::NoValue,
+            missing if is_latency_known => Reason::NoMetrics { missing, tasks: load.tasks.len() },
+            _ => Reason::NoMetrics { missing: load.tasks.len(), tasks: load.tasks.len() },
         };
         let recommended = by_load.into_iter().chain(by_latency.flatten());
         let Some(highest) = recommended.max_by_key(|one| one.tasks) else { return (replicas, gap()) };
         let tasks = highest.tasks.max(options.min).max(1).min(options.max);
         let has_failed = newest.has_failed || !is_latency_known;
-        // What a silent signal needs is not known: it is taken to need what was needed before.
+        // If a metric has no data, assume that the previous requirement still holds.
         let before = self.past.back().filter(|_| has_failed).map_or(0, |past| past.tasks);
-        let requests = load.tasks.iter().filter_map(|task| task.value(Figure::Requests, now)).sum();
-        self.past.push_back(PastNeed {
+        let requests = load.tasks.iter().filter_map(|task| task.value(Metric::Requests, now)).sum();
+        self.past.push_back(PastRequirement {
             at: now,
             need: newest.need,
             tasks: tasks.max(before),
@@ -216,7 +242,7 @@ impl Scaler {
         match tasks.cmp(&replicas) {
             Ordering::Greater => {
                 self.grows(now);
-                (tasks.min(replicas + replicas.max(ADDED_MAX)), because)
+                (tasks.min(replicas + replicas.max(SCALE_UP_STEP_MAX)), because)
             }
             Ordering::Equal if highest.tasks > tasks => {
                 (replicas, Reason::Limits { min: options.min, max: options.max })
@@ -228,25 +254,27 @@ impl Scaler {
         }
     }
 
-    /// How many tasks there should be by all signals but latency, on average or in a burst.
+    /// Recommends a task count from the average or burst load of all metrics except latency.
     fn recommend(
         &mut self,
         signal: &'static str,
-        newest: Need,
-        average: Need,
+        newest: TaskRequirement,
+        average: TaskRequirement,
         replicas: u64,
         now: Timestamp,
     ) -> Recommendation {
         let there = replicas as f64;
-        let above = if self.has_just_shrunk(now) { TURN_TOLERANCE } else { TOLERANCE };
+        let above = if self.has_just_shrunk(now) { REVERSAL_TOLERANCE } else { TOLERANCE };
         let (fewer, more) = (there * (1.0 - TOLERANCE), there * (1.0 + above));
-        // Tasks that were added for a burst say nothing for a while, so what it needed is remembered, unless it is over.
-        let burst = self.burst.filter(|(at, _)| at.waits(AVERAGED, now).is_some() && newest.high >= fewer);
+        // New tasks have no metrics at first, so keep the burst's requirement until the burst ends.
+        let burst = self
+            .burst
+            .filter(|(at, _)| at.pending_until(AVERAGING_WINDOW, now).is_some() && newest.high >= fewer);
         let since = if newest.low >= there * BURST { Some(now) } else { burst.map(|(since, _)| since) };
         self.burst = since.map(|since| (since, burst.map_or(0.0, |(_, need)| need).max(newest.low)));
         let (low, high) = match self.burst {
             Some((_, need)) => (need, need.max(there)),
-            // Nothing grows by a load that has gone.
+            // Do not grow for a load that has already passed.
             None => (average.low.min(newest.low), average.high),
         };
         let need = if low > more {
@@ -259,60 +287,63 @@ impl Scaler {
         Recommendation { tasks: tasks_for(need), signal, percent: percent(low / there) }
     }
 
-    fn average(&self, newest: Need, now: Timestamp) -> Need {
-        let recent = self.past.iter().rev().take_while(|past| now.since(past.at) < AVERAGED);
+    fn average(&self, newest: TaskRequirement, now: Timestamp) -> TaskRequirement {
+        let recent = self.past.iter().rev().take_while(|past| now.since(past.at) < AVERAGING_WINDOW);
         let (mut sum, mut count) = (newest, 1.0);
-        for PastNeed { need, .. } in recent {
-            sum = Need { low: sum.low + need.low, high: sum.high + need.high };
+        for PastRequirement { need, .. } in recent {
+            sum = TaskRequirement { low: sum.low + need.low, high: sum.high + need.high };
             count += 1.0;
         }
-        Need { low: sum.low / count, high: sum.high / count }
+        TaskRequirement { low: sum.low / count, high: sum.high / count }
     }
 
     fn has_just_shrunk(&self, now: Timestamp) -> bool {
-        matches!(self.course, Course::Shrinking(since) if since.waits(CALM, now).is_some())
+        matches!(self.direction, Direction::Shrinking(since) if since.pending_until(REVERSAL_COOLDOWN, now).is_some())
     }
 
     fn grows(&mut self, now: Timestamp) {
         if self.has_just_shrunk(now) {
             self.flapped_at = Some(now);
         }
-        self.course = Course::Growing(match self.course {
-            Course::Unchanged => None,
-            Course::Growing(turned_at) => turned_at,
-            Course::Shrinking(_) => Some(now),
+        self.direction = Direction::Growing(match self.direction {
+            Direction::Unchanged => None,
+            Direction::Growing(reversed_at) => reversed_at,
+            Direction::Shrinking(_) => Some(now),
         });
     }
 
-    /// Down to what was needed within the last minutes, if that is known, and to no less than the next ones may need.
+    /// Shrinks to the highest requirement in the stabilization window, but not below the projected
+    /// load. Requires a full window of history.
     fn shrink(&mut self, replicas: u64, now: Timestamp) -> (u64, Reason) {
-        let swings = self.flapped_at.is_some_and(|at| at.waits(REMEMBERED, now).is_some());
-        let window = if swings { LONG_WINDOW } else { WINDOW };
+        let has_flapped =
+            self.flapped_at.is_some_and(|at| at.pending_until(OVERLOAD_RETENTION, now).is_some());
+        let window = if has_flapped { LONG_WINDOW } else { WINDOW };
         let recent = self.past.iter().filter(|past| now.since(past.at) <= window);
         let highest = recent.map(|past| past.tasks).max().unwrap_or(replicas);
         let is_known = self.past.front().is_some_and(|oldest| now.since(oldest.at) >= WINDOW);
-        let needed = Reason::HighestNeed { minutes: window.as_secs() / 60 };
+        let needed = Reason::Stabilizing { minutes: window.as_secs() / 60 };
         if highest >= replicas {
             return (replicas, needed);
         }
         if !is_known {
-            return (replicas, Reason::Watching);
+            return (replicas, Reason::CollectingHistory);
         }
-        let since = match self.course {
-            Course::Growing(Some(at)) if at.waits(CALM, now).is_some() => {
-                return (replicas, Reason::JustGrown);
+        let since = match self.direction {
+            Direction::Growing(Some(at)) if at.pending_until(REVERSAL_COOLDOWN, now).is_some() => {
+                return (replicas, Reason::RecentlyScaledUp);
             }
-            Course::Shrinking(since) => since,
-            Course::Growing(_) | Course::Unchanged => now,
+            Direction::Shrinking(since) => since,
+            Direction::Growing(_) | Direction::Unchanged => now,
         };
-        let level = |past: &PastNeed| past.level.max(self.latency.need(past.requests, now));
+        let level = |past: &PastRequirement| past.level.max(self.latency.need(past.requests, now));
         let levels = self.past.iter().rev().map(|past| (now.since(past.at), level(past)));
-        let expected =
-            since.waits(AHEAD, now).map_or(0, |end| tasks_for(outlook::highest(levels, end.since(now))));
+        let expected = since
+            .pending_until(PROJECTION_HORIZON, now)
+            .map_or(0, |end| tasks_for(projection::highest(levels, end.since(now))));
         if expected < replicas {
-            self.course = Course::Shrinking(since);
+            self.direction = Direction::Shrinking(since);
         }
-        if expected > highest { (expected.min(replicas), Reason::MayReturn) } else { (highest, needed) }
+        if expected > highest { (expected.min(replicas), Reason::LoadMayReturn) } else { (highest, needed) }
     }
 
     #[cfg(test)]
@@ -320,9 +351,11 @@ impl Scaler {
         self.past.len()
     }
 
-    /// A gap in the figures begins the window anew, and so does a clock that was set back.
+    /// Drops old history. Clears all of it after a gap in the metrics or if the clock went
+    /// backwards.
     fn forget(&mut self, now: Timestamp) {
-        if self.past.back().is_some_and(|newest| newest.at > now || now.since(newest.at) >= AVERAGED) {
+        if self.past.back().is_some_and(|newest| newest.at > now || now.since(newest.at) >= AVERAGING_WINDOW)
+        {
             self.past.clear();
         }
         while self.past.front().is_some_and(|oldest| now.since(oldest.at) > LONG_WINDOW) {
@@ -331,21 +364,22 @@ impl Scaler {
     }
 }
 
-/// Wake a service without tasks if somebody needs it.
+/// Scales a service up from zero if a client is waiting or the external metric shows work.
 fn wake(options: &ScaleOptions, load: &ServiceLoad<'_>) -> (u64, Reason) {
-    let value = options.outside.as_ref().map(|outside| load.outside().map(|value| value / outside.target));
+    let value =
+        options.external.as_ref().map(|external| load.external().map(|value| value / external.target));
     match value {
-        _ if load.waiting => (1, Reason::ClientWaits),
-        None => (0, Reason::Asleep),
+        _ if load.waiting => (1, Reason::ClientWaiting),
+        None => (0, Reason::ScaledToZero),
         Some(None) => (0, Reason::NoValue),
-        Some(Some(need)) => match tasks_for(need).min(ADDED_MAX).min(options.max) {
-            0 => (0, Reason::Asleep),
-            tasks => (tasks, Reason::WorkWaits),
+        Some(Some(need)) => match tasks_for(need).min(SCALE_UP_STEP_MAX).min(options.max) {
+            0 => (0, Reason::ScaledToZero),
+            tasks => (tasks, Reason::WorkWaiting),
         },
     }
 }
 
-/// So many tasks are enough. What figures lose by rounding is no need for one more.
+/// Rounds `need` up to whole tasks, ignoring floating-point error.
 pub(super) fn tasks_for(need: f64) -> u64 {
     (need * (1.0 - 1e-6)).ceil() as u64
 }

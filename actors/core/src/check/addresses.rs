@@ -1,4 +1,5 @@
-//! An address belongs to one task, service or attached container, and lies in its network's ranges; ranges do not overlap.
+//! Checks that each address has one owner and lies in its network's ranges, and that ranges do not
+//! overlap.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,47 +8,50 @@ use super::Violation;
 use crate::model::{NetworkId, Pool, TaskState};
 use crate::store::State;
 
-pub(super) fn are_allocated_once(state: &State, found: &mut Vec<Violation>) {
+pub(super) fn check_unique_allocation(state: &State, found: &mut Vec<Violation>) {
     let mut owners: BTreeMap<IpAddr, Vec<String>> = BTreeMap::new();
     let mut outside = Vec::new();
-    // What still stops, and so `goes`, may outlive its network.
-    let mut own = |network: NetworkId, address: IpAddr, owner: String, goes: bool| {
+    // `is_leaving` marks a stopping task, which may outlive its network.
+    let mut own = |network: NetworkId, address: IpAddr, owner: String, is_leaving: bool| {
         let can_allocate = |pool: &Pool| {
             let range = pool.range.unwrap_or(pool.subnet);
             range.contains(&address) && pool.subnet.contains(&address) && pool.gateway != address
         };
         let inside =
-            state.network(network).map_or(goes, |network| network.spec.pools.iter().any(can_allocate));
+            state.network(network).map_or(is_leaving, |network| network.spec.pools.iter().any(can_allocate));
         if !inside {
-            outside.push(Violation::AddressTwice { address, owners: vec![owner.clone()] });
+            outside.push(Violation::DuplicateAddress { address, owners: vec![owner.clone()] });
         }
         owners.entry(address).or_default().push(owner);
     };
     for service in state.services() {
-        for place in &service.networks {
-            place
+        for membership in &service.networks {
+            membership
                 .addresses
                 .iter()
-                .for_each(|address| own(place.network, *address, service.spec.name.clone(), false));
+                .for_each(|address| own(membership.network, *address, service.spec.name.clone(), false));
         }
     }
     for task in state.tasks().filter(|task| task.node_id.is_some() && !task.status.state.is_terminal()) {
-        let goes = task.desired > TaskState::Running || state.service(task.service_id).is_none();
-        for place in &task.networks {
-            place.addresses.iter().for_each(|address| own(place.network.id, *address, task.name(), goes));
+        let is_leaving = task.desired > TaskState::Running || state.service(task.service_id).is_none();
+        for membership in &task.networks {
+            membership
+                .addresses
+                .iter()
+                .for_each(|address| own(membership.network.id, *address, task.name(), is_leaving));
         }
     }
     for attachment in state.attachments() {
-        for place in &attachment.networks {
-            place
+        for membership in &attachment.networks {
+            membership
                 .addresses
                 .iter()
-                .for_each(|address| own(place.network.id, *address, attachment.title(), false));
+                .for_each(|address| own(membership.network.id, *address, attachment.title(), false));
         }
     }
     found.extend(outside);
     let twice = owners.into_iter().filter(|(_, owners)| owners.len() > 1);
-    found.extend(twice.map(|(address, owners)| Violation::AddressTwice { address, owners }));
+    found.extend(twice.map(|(address, owners)| Violation::DuplicateAddress { address, owners }));
     let pools: Vec<_> = state
         .networks()
         .flat_map(|network| network.spec.pools.iter().map(|pool| (pool.subnet, network.spec.name.clone())))
@@ -56,7 +60,7 @@ pub(super) fn are_allocated_once(state: &State, found: &mut Vec<Violation>) {
         for (b, second) in &pools[at + 1..] {
             if a.contains(b) || b.contains(a) {
                 let owners = vec![first.clone(), second.clone()];
-                found.push(Violation::AddressTwice { address: a.addr(), owners });
+                found.push(Violation::DuplicateAddress { address: a.addr(), owners });
             }
         }
     }

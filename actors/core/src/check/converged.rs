@@ -1,4 +1,4 @@
-//! What is still missing until everything is as it was asked for.
+//! Checks whether the cluster has converged to its desired state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,56 +11,56 @@ use crate::model::{
 use crate::storage::pinned_volumes;
 use crate::store::State;
 
-/// Something that is not yet as it shall be.
+/// A difference between a service's desired and observed state.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Missing {
+pub struct Divergence {
     pub service: ServiceId,
     pub what: String,
 }
 
-impl fmt::Display for Missing {
+impl fmt::Display for Divergence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "service {}: {}", self.service, self.what)
     }
 }
 
-/// What is missing; empty if the cluster is as its users want it. What waits for a node that is down is not
-/// counted: nobody can do it.
+/// Returns the remaining differences from the desired state, or an empty list if the cluster has
+/// converged. Work that is blocked by a down node is ignored.
 #[must_use]
-pub fn converged(state: &State) -> Vec<Missing> {
+pub fn converged(state: &State) -> Vec<Divergence> {
     let mut missing = Vec::new();
     for service in state.services() {
-        let mut report = |what: String| missing.push(Missing { service: service.id, what });
+        let mut report = |what: String| missing.push(Divergence { service: service.id, what });
         slots(state, service, &mut report);
         if service.update.as_ref().is_some_and(|update| update.state.is_under_way()) {
-            report("its update is under way".into());
+            report("its update is in progress".into());
         }
     }
     for task in state.tasks() {
-        let out_of_reach = task
+        let is_node_unreachable = task
             .node_id
             .and_then(|id| state.node(id))
             .is_some_and(|node| node.status.state == NodeState::Down);
         let leftover = if task.desired == TaskState::Remove {
-            !(out_of_reach && task.occupies_node())
+            !(is_node_unreachable && task.occupies_node())
         } else {
-            task.desired == TaskState::Shutdown && task.occupies_node() && !out_of_reach
+            task.desired == TaskState::Shutdown && task.occupies_node() && !is_node_unreachable
         };
-        if leftover || state.service(task.service_id).is_none() && !out_of_reach {
-            let what = format!("task {} is still there as {}", task.id, task.status.state.as_str());
-            missing.push(Missing { service: task.service_id, what });
+        if leftover || state.service(task.service_id).is_none() && !is_node_unreachable {
+            let what = format!("task {} still exists in state {}", task.id, task.status.state.as_str());
+            missing.push(Divergence { service: task.service_id, what });
         }
     }
     missing
 }
 
-/// A job is as it shall be once each of its slots was done, or has failed for good; one with a schedule while
-/// each run that is under way has a live task: runs may take longer than the time between them.
+/// Checks that every slot of a job has completed or failed permanently. For a scheduled job, only
+/// checks that each active run has a live task, because runs may outlast their interval.
 fn job(state: &State, service: &Service, report: &mut impl FnMut(String)) {
     let fits = |node: &&std::sync::Arc<crate::model::Node>| {
         node.status.state == NodeState::Ready
             && node.spec.availability == Availability::Active
-            && placement::unfit_for(node, &service.spec.task.placement).is_none()
+            && placement::placement_ineligibility(node, &service.spec.task.placement).is_none()
     };
     let wanted: BTreeSet<Slot> = match service.spec.mode.slots() {
         Some(count) => (1..=count).map(Slot::Replica).collect(),
@@ -75,7 +75,7 @@ fn job(state: &State, service: &Service, report: &mut impl FnMut(String)) {
         let idle = active.filter(|run| !works(run)).count();
         let waits_for_node = service.spec.mode.is_global() && wanted.is_empty();
         if idle > 0 && !waits_for_node {
-            report(format!("{idle} runs of its schedule are under way, and none of their tasks"));
+            report(format!("{idle} scheduled runs are active but have no live tasks"));
         }
         return;
     }
@@ -116,14 +116,14 @@ fn slots(state: &State, service: &Service, report: &mut impl FnMut(String)) {
     match service.spec.mode {
         ServiceMode::Replicated { replicas } => {
             if good.len() as u64 != replicas {
-                report(format!("{} of {replicas} slots are served", good.len()));
+                report(format!("{} of {replicas} slots have converged", good.len()));
             }
         }
         _ => {
             for node in state.nodes() {
                 let may = node.status.state == NodeState::Ready
                     && node.spec.availability == Availability::Active
-                    && placement::unfit_for(node, &service.spec.task.placement).is_none();
+                    && placement::placement_ineligibility(node, &service.spec.task.placement).is_none();
                 if may && !good.contains(&Slot::Node(node.id)) {
                     report(format!("node {} has no task", node.id));
                 }
@@ -132,7 +132,8 @@ fn slots(state: &State, service: &Service, report: &mut impl FnMut(String)) {
     }
 }
 
-/// Whether a task that shall run is as it shall be, or has ended as it may.
+/// Returns whether a task is running on an eligible node, or has ended as its restart policy
+/// allows. Passes any problems to `report`.
 fn is_good(
     state: &State,
     service: &Service,
@@ -147,8 +148,8 @@ fn is_good(
         RestartCondition::Any => policy.max_attempts > 0,
     };
     let is_old = task.spec_version < service.task_spec_version
-        && !task.spec.container.runs_as(&service.spec.task.container);
-    // The successor failed beside it, and must not be tried again: better the old one than none.
+        && !task.spec.container.is_equivalent_to(&service.spec.task.container);
+    // If the replacement failed and may not be retried, keeping the old task is better than none.
     let is_last_resort = state.tasks_of_service(service.id).any(|other| {
         other.slot == task.slot
             && other.desired <= TaskState::Running
@@ -156,7 +157,7 @@ fn is_good(
             && other.spec_version >= service.task_spec_version
     });
     if is_old && !paused && !is_last_resort {
-        report(format!("task {} is of an older version", task.id));
+        report(format!("task {} has an outdated spec", task.id));
     }
     if task.status.state.is_terminal() {
         if !may_end || task.status.state == TaskState::Orphaned {
@@ -165,20 +166,20 @@ fn is_good(
         return may_end;
     }
     let node = task.node_id.and_then(|id| state.node(id));
-    // Nobody can move a task away from its volume, or resume one that waits for its node.
+    // A task cannot be moved away from its volume, and a global task on a down node has to wait.
     let is_pinned = !pinned_volumes(state, service, task).is_empty();
     if node.is_some_and(|node| node.status.state == NodeState::Down) && service.spec.mode.is_global() {
         return true;
     }
-    let stays = node.is_some_and(|node| {
+    let is_kept = node.is_some_and(|node| {
         node.status.state != NodeState::Down
             && (node.spec.availability != Availability::Drain || is_pinned)
-            && (placement::unfit(node, task).is_none()
-                || placement::unfit_for(node, &service.spec.task.placement).is_none())
+            && (placement::ineligibility(node, task).is_none()
+                || placement::placement_ineligibility(node, &service.spec.task.placement).is_none())
     });
     let runs = task.status.state == TaskState::Running && task.desired == TaskState::Running;
-    if !(runs && stays) {
+    if !(runs && is_kept) {
         report(format!("task {} is {}: {}", task.id, task.status.state.as_str(), task.status.message));
     }
-    runs && stays
+    runs && is_kept
 }

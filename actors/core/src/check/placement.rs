@@ -1,16 +1,16 @@
-//! Whether a node may have a task, found out by adding everything up.
+//! Verifies task placements by recomputing each node's usage from scratch.
 
-use crate::model::constraint::normal_arch;
+use crate::model::constraint::normalize_arch;
 use crate::model::{Availability, Node, NodeState, PortConfig, PortMode, Task};
 use crate::store::State;
 
-/// What the node's nature forbids: constraints and platforms.
-pub(super) fn unfit(node: &Node, task: &Task) -> Option<String> {
-    unfit_for(node, &task.spec.placement)
+/// Returns the reason if the task's constraints or platforms exclude `node`.
+pub(super) fn ineligibility(node: &Node, task: &Task) -> Option<String> {
+    placement_ineligibility(node, &task.spec.placement)
 }
 
-/// The same for any placement.
-pub(super) fn unfit_for(node: &Node, placement: &crate::model::Placement) -> Option<String> {
+/// Like `ineligibility`, for an arbitrary placement.
+pub(super) fn placement_ineligibility(node: &Node, placement: &crate::model::Placement) -> Option<String> {
     for constraint in &placement.constraints {
         if !constraint.matches(node) {
             return Some(format!("constraint {constraint} does not hold"));
@@ -24,14 +24,14 @@ pub(super) fn unfit_for(node: &Node, placement: &crate::model::Placement) -> Opt
                 let arch = &description.platform.architecture;
                 (wanted.os.is_empty() || *os == wanted.os)
                     && (wanted.architecture.is_empty()
-                        || normal_arch(arch) == normal_arch(&wanted.architecture))
+                        || normalize_arch(arch) == normalize_arch(&wanted.architecture))
             })
         });
-    (!runs).then(|| "none of its platforms is the node's".into())
+    (!runs).then(|| "the task does not support the node's platform".into())
 }
 
-/// What was wrong with placing `task` on its node. `before` is the state in which that was decided, `after`
-/// the state with it.
+/// Returns the reason if placing `task` on `node` was invalid. `before` and `after` are the states
+/// before and after the assignment.
 pub(super) fn forbidden(before: &State, after: &State, node: &Node, task: &Task) -> Option<String> {
     if node.status.state != NodeState::Ready {
         return Some(format!("the node is {:?}", node.status.state));
@@ -39,13 +39,13 @@ pub(super) fn forbidden(before: &State, after: &State, node: &Node, task: &Task)
     if node.spec.availability != Availability::Active {
         return Some(format!("the node's availability is {:?}", node.spec.availability));
     }
-    unfit(node, task)
-        .or_else(|| overfull(after, node, task))
+    ineligibility(node, task)
+        .or_else(|| overcommitted(after, node, task))
         .or_else(|| ports_taken(after, node, task))
         .or_else(|| too_many(before, after, node, task))
 }
 
-fn overfull(after: &State, node: &Node, placed: &Task) -> Option<String> {
+fn overcommitted(after: &State, node: &Node, placed: &Task) -> Option<String> {
     let wanted = &placed.spec.resources.reservations;
     let there =
         node.description.as_ref().map(|description| description.resources.clone()).unwrap_or_default();
@@ -55,7 +55,7 @@ fn overfull(after: &State, node: &Node, placed: &Task) -> Option<String> {
         memory = memory.saturating_add(task.spec.resources.reservations.memory_bytes);
     }
     if wanted.nano_cpus > 0 && cpus > there.nano_cpus {
-        return Some(format!("{cpus} of {} billionths of processors are reserved", there.nano_cpus));
+        return Some(format!("{cpus} of {} nano-CPUs are reserved", there.nano_cpus));
     }
     if wanted.memory_bytes > 0 && memory > there.memory_bytes {
         return Some(format!("{memory} of {} bytes are reserved", there.memory_bytes));
@@ -82,7 +82,7 @@ fn ports_taken(after: &State, node: &Node, placed: &Task) -> Option<String> {
         .ports
         .iter()
         .filter(is_fixed)
-        .find(|port| others.iter().any(|other| super::ports::clash_on_a_host(port, other)))
+        .find(|port| others.iter().any(|other| super::ports::host_ports_conflict(port, other)))
         .map(|port| format!("port {} is taken", port.published_port))
 }
 
@@ -97,5 +97,5 @@ fn too_many(before: &State, after: &State, node: &Node, placed: &Task) -> Option
             .count() as u64
     };
     (most > 0 && copies(after) > most && copies(after) > copies(before))
-        .then(|| format!("{} copies, {most} at most", copies(after)))
+        .then(|| format!("{} replicas on the node, expected at most {most}", copies(after)))
 }

@@ -1,4 +1,4 @@
-//! Tests of the checker: it must find what is planted, and be silent where all is well.
+//! Tests that the checker detects injected violations and accepts valid states.
 
 use std::sync::Arc;
 
@@ -65,7 +65,7 @@ fn reach(state: &State, number: u128, to: TaskState) -> State {
 }
 
 #[test]
-fn a_service_that_runs_as_asked_for_is_converged_and_without_fault() {
+fn running_service_converges_without_violations() {
     let empty = state(TaskSpec::default(), 1);
     assert_eq!(converged(&empty).len(), 1);
     let made = create(&empty, task(&empty, 1, 1));
@@ -80,23 +80,23 @@ fn a_service_that_runs_as_asked_for_is_converged_and_without_fault() {
 }
 
 #[test]
-fn two_tasks_that_shall_run_in_a_slot_are_found() {
+fn duplicate_task_in_slot_is_detected() {
     let state = state(TaskSpec::default(), 1);
     let state = create(&state, task(&state, 1, 1));
     let twice = create(&state, task(&state, 2, 1));
-    assert!(matches!(&check(&twice)[..], [Violation::SlotTwice { tasks, .. }] if tasks.len() == 2));
+    assert!(matches!(&check(&twice)[..], [Violation::DuplicateSlotTasks { tasks, .. }] if tasks.len() == 2));
     let stopped = with(&twice, Write::TaskDesired(id(1), TaskState::Shutdown));
     assert_eq!(check(&stopped), []);
 }
 
 #[test]
-fn growth_beyond_the_count_is_found_and_shrinking_is_not_blamed() {
+fn excess_tasks_are_detected_but_scale_down_is_allowed() {
     let one = state(TaskSpec::default(), 1);
     let full = create(&one, task(&one, 1, 1));
     let above = create(&full, task(&full, 2, 2));
     assert!(matches!(
         check_transition(&full, &above)[..],
-        [Violation::AboveCount { slots: 2, wanted: 1, .. }]
+        [Violation::ExcessReplicas { slots: 2, wanted: 1, .. }]
     ));
     let mut spec = full.service(S).unwrap().spec.clone();
     spec.mode = ServiceMode::Replicated { replicas: 0 };
@@ -104,7 +104,7 @@ fn growth_beyond_the_count_is_found_and_shrinking_is_not_blamed() {
 }
 
 #[test]
-fn a_task_on_a_node_that_its_constraints_forbid_is_found() {
+fn constraint_violation_is_detected() {
     let mut spec = TaskSpec::default();
     spec.placement.constraints.push("node.labels.zone==a".parse().unwrap());
     let state = state(spec, 1);
@@ -114,20 +114,20 @@ fn a_task_on_a_node_that_its_constraints_forbid_is_found() {
 }
 
 #[test]
-fn a_task_beyond_a_nodes_resources_is_found() {
+fn resource_overcommit_is_detected() {
     let mut spec = TaskSpec::default();
     spec.resources.reservations.nano_cpus = 1;
     let state = state(spec, 1);
     let before = create(&state, task(&state, 1, 1));
     let found = check_transition(&before, &assign(&before, 1, vec![]));
     assert!(
-        matches!(&found[..], [Violation::Misplaced { why, .. }] if why.contains("processors")),
+        matches!(&found[..], [Violation::Misplaced { why, .. }] if why.contains("nano-CPUs")),
         "{found:?}"
     );
 }
 
 #[test]
-fn a_port_that_is_given_twice_is_found() {
+fn host_port_conflict_is_detected() {
     let port = PortConfig { published_port: 80, mode: PortMode::Host, ..PortConfig::default() };
     let state = state(TaskSpec::default(), 2);
     let state = create(&state, task(&state, 1, 1));
@@ -137,7 +137,7 @@ fn a_port_that_is_given_twice_is_found() {
 }
 
 #[test]
-fn a_copy_beyond_the_maximum_of_a_node_is_found() {
+fn exceeding_max_replicas_per_node_is_detected() {
     let mut spec = TaskSpec::default();
     spec.placement.max_replicas = 1;
     let state = state(spec, 2);
@@ -148,7 +148,7 @@ fn a_copy_beyond_the_maximum_of_a_node_is_found() {
 }
 
 #[test]
-fn a_task_on_a_node_that_is_not_ready_is_found() {
+fn placement_on_down_node_is_detected() {
     let state = state(TaskSpec::default(), 1);
     let before = create(&state, task(&state, 1, 1));
     let down = with(
@@ -159,17 +159,17 @@ fn a_task_on_a_node_that_is_not_ready_is_found() {
 }
 
 #[test]
-fn forgetting_a_task_that_may_run_is_found() {
+fn deleting_running_task_is_detected() {
     let state = state(TaskSpec::default(), 1);
     let runs = reach(&assign(&create(&state, task(&state, 1, 1)), 1, vec![]), 1, TaskState::Running);
     let forgotten = with(&runs, Write::TaskRemove(id(1)));
-    assert_eq!(check_transition(&runs, &forgotten), [Violation::ForgottenAlive(id(1))]);
+    assert_eq!(check_transition(&runs, &forgotten), [Violation::LiveTaskDeleted(id(1))]);
     let ended = reach(&runs, 1, TaskState::Failed);
     assert_eq!(check_transition(&ended, &with(&ended, Write::TaskRemove(id(1)))), []);
 }
 
 #[test]
-fn a_task_that_goes_back_is_found() {
+fn task_state_regression_is_detected() {
     let state = state(TaskSpec::default(), 1);
     let early = assign(&create(&state, task(&state, 1, 1)), 1, vec![]);
     let late = with(&reach(&early, 1, TaskState::Failed), Write::TaskDesired(id(1), TaskState::Shutdown));
@@ -178,7 +178,7 @@ fn a_task_that_goes_back_is_found() {
 }
 
 #[test]
-fn senseless_tasks_are_found() {
+fn inconsistent_tasks_are_detected() {
     let state = state(TaskSpec::default(), 1);
     let odd = |change: &dyn Fn(&mut Task)| {
         let mut task = task(&state, 1, 1);
@@ -195,7 +195,7 @@ fn senseless_tasks_are_found() {
 }
 
 #[test]
-fn leftovers_and_lost_tasks_are_missing_work() {
+fn leftover_and_lost_tasks_prevent_convergence() {
     let state = state(TaskSpec::default(), 1);
     let runs = reach(&assign(&create(&state, task(&state, 1, 1)), 1, vec![]), 1, TaskState::Running);
     assert_eq!(converged(&runs), []);

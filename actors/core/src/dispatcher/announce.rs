@@ -1,4 +1,4 @@
-//! Messages to nodes about a change of the state.
+//! Notifies nodes of committed state changes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,15 +7,15 @@ use super::changes::Changes;
 use super::leader::{cluster_view, heartbeat};
 use super::{Assignments, Change, Dispatcher, Message, Output};
 use crate::dirty_set::DirtySet;
+use crate::injected_bugs::{Bug, is_injected};
 use crate::mesh::DirtyRoutes;
 use crate::model::{NetworkId, NodeId, NodeState, Timestamp};
-use crate::planted::{Bug, is_planted};
 use crate::store::State;
 
 impl Dispatcher {
-    /// Something was committed, and `state` has it.
+    /// Handles a committed change. `state` already includes it.
     pub fn observe(&mut self, state: &State, change: Change<'_>, now: Timestamp) {
-        if self.committing && is_planted(Bug::ChangesMissedWhileBusy) {
+        if self.committing && is_injected(Bug::ChangesMissedWhileBusy) {
             return;
         }
         let changes = match change {
@@ -29,31 +29,32 @@ impl Dispatcher {
         }
         changes.joined.iter().for_each(|node| self.detector.expect_newly_joined(*node, now));
         changes.states.iter().for_each(|node| self.inventories.recheck(*node));
-        // A node that was down when this manager began to lead is not watched yet; that it came back may be committed
-        // only now. After a snapshot nobody knows which nodes are newly joined: they get the ordinary grace.
+        // A node that was down when this term began is not monitored yet, and its recovery may be
+        // committed only now. After a snapshot is installed, newly joined nodes cannot be
+        // identified, so they get the normal grace period.
         let is_up =
             |node: &&NodeId| state.node(**node).is_some_and(|node| node.status.state != NodeState::Down);
         for node in changes.states.iter().filter(is_up) {
             self.detector.expect(*node, now);
         }
         if changes.settings {
-            self.follow_heartbeat(state);
+            self.apply_heartbeat_period(state);
         }
         if changes.cluster {
-            self.tell_cluster(state, &changes.nodes);
+            self.broadcast_cluster_view(state, &changes.nodes);
         }
-        self.tell_routes(state, &changes.routes);
+        self.broadcast_routes(state, &changes.routes);
         for (node, dirty) in &changes.tasks {
             self.assign(state, *node, dirty);
         }
         if changes.networks {
             for node in self.sessions.keys().copied().collect::<Vec<_>>() {
-                self.ask_for_cleared(state, node);
+                self.request_network_cleanup(state, node);
             }
         }
     }
 
-    /// Send a node what changed of its tasks, in as many messages as it takes.
+    /// Sends a node its task changes, in as many messages as needed.
     pub(super) fn assign(&mut self, state: &State, node: NodeId, dirty: &DirtySet) {
         while let Some(assignments) = self.next_assignments(state, node, dirty) {
             self.send(node, Message::Tasks(assignments));
@@ -78,17 +79,17 @@ impl Dispatcher {
         Some(next)
     }
 
-    /// Ask a node to report when its host has nothing of removed networks any more, if it may still have.
-    pub(super) fn ask_for_cleared(&mut self, state: &State, node: NodeId) {
+    /// Asks a node to confirm that it has cleaned up the removed networks it may still have.
+    pub(super) fn request_network_cleanup(&mut self, state: &State, node: NodeId) {
         let retired: Vec<NetworkId> = state.retired_on(node).map(|network| network.id).collect();
         if !retired.is_empty() {
             self.send(node, Message::NetworksRemoved(retired));
         }
     }
 
-    /// The time between two heartbeats may have been changed: sessions are opened anew, so that all nodes send
-    /// heartbeats as the detector expects.
-    fn follow_heartbeat(&mut self, state: &State) {
+    /// Closes all sessions if the heartbeat period changed, so that nodes reconnect with the period
+    /// that the failure detector expects.
+    fn apply_heartbeat_period(&mut self, state: &State) {
         let heartbeat = heartbeat(state);
         if self.heartbeat == heartbeat {
             return;
@@ -101,18 +102,19 @@ impl Dispatcher {
         }
     }
 
-    /// Send every node the changed routes.
-    fn tell_routes(&mut self, state: &State, dirty: &DirtyRoutes) {
+    /// Sends the changed routes to every node.
+    fn broadcast_routes(&mut self, state: &State, dirty: &DirtyRoutes) {
         let changed = self.routes.renew(state, dirty);
-        if is_planted(Bug::RoutesNotTold) || self.sessions.is_empty() {
+        if is_injected(Bug::RoutesNotTold) || self.sessions.is_empty() {
             return;
         }
         let nodes: Vec<NodeId> = self.sessions.keys().copied().collect();
         self.outputs.extend(changed.into_iter().map(|routes| Output::SendRoutes(nodes.clone(), routes)));
     }
 
-    /// Send every node the cluster view if that changed, or else only the nodes whose role may have changed.
-    fn tell_cluster(&mut self, state: &State, changed: &BTreeSet<NodeId>) {
+    /// Sends the cluster view to every node if it changed, and otherwise only to nodes whose role
+    /// may have changed.
+    fn broadcast_cluster_view(&mut self, state: &State, changed: &BTreeSet<NodeId>) {
         let view = cluster_view(state);
         let all = *self.cluster != view;
         if all {

@@ -1,20 +1,20 @@
-//! The tasks that a node is sent: all of them once, then what changed.
+//! Task assignments sent to a node: the complete set first, then increments.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{NodeId, PortConfig, Task, TaskId, TaskState};
-use crate::planted::{Bug, is_planted};
 use crate::store::State;
 
-/// Tasks in an incremental message at most; the rest follows in the next.
+/// Maximum number of tasks in an incremental message. The rest follow in the next message.
 pub const INCREMENT_MAX: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Assignments {
-    /// All of them: what is not here shall go.
+    /// The complete set. The node removes any task that is not listed.
     Complete {
-        /// Counts the messages of a session, from 1.
+        /// Message number within the session, starting at 1.
         sequence: u64,
         tasks: Vec<Arc<Task>>,
     },
@@ -27,7 +27,7 @@ pub enum Assignments {
     },
 }
 
-/// The part of a task that its node does not decide itself.
+/// The task fields that managers control, as last sent to the node.
 #[derive(Debug, Clone, PartialEq)]
 struct Sent {
     desired: TaskState,
@@ -44,17 +44,19 @@ impl Sent {
     }
 }
 
-/// What was sent in one session of one node so far.
+/// The assignments sent so far in a node's session.
 #[derive(Debug, Clone)]
 pub struct AssignmentSet {
     node: NodeId,
     sequence: u64,
-    /// None before the complete message.
+    /// `None` until the complete set has been sent.
     sent: Option<BTreeMap<TaskId, Sent>>,
 }
 
-/// Whether the task's node has to know of it: it is placed there, and not forgotten. Tasks that shall stop are among them, so that the
-/// node stops them, and those that have ended, so that it keeps what they said for as long as the cluster remembers them.
+/// Returns whether `task` belongs in the assignments of `node`.
+///
+/// Includes tasks that must stop, so that the node stops them, and terminated tasks, so that it
+/// keeps their logs for as long as they are in the task history.
 #[must_use]
 pub fn is_assigned_to_node(task: &Task, node: NodeId) -> bool {
     let is_remembered = || {
@@ -65,32 +67,35 @@ pub fn is_assigned_to_node(task: &Task, node: NodeId) -> bool {
 }
 
 impl AssignmentSet {
-    /// For a new session, in which nothing was sent.
+    /// Creates an empty set for a new session.
     #[must_use]
     pub fn new(node: NodeId) -> Self {
         Self { node, sequence: 0, sent: None }
     }
 
-    /// Number of the last message.
+    /// Returns the sequence number of the last message.
     #[must_use]
     pub fn sequence(&self) -> u64 {
         self.sequence
     }
 
-    /// Begin anew with a complete message, after the node has missed one.
+    /// Makes the next message contain the complete set. Used after the node missed a message.
     pub fn reset(&mut self) {
         self.sent = None;
     }
 
-    /// The next message, if there is anything to send: the complete one first, even if it is empty. What a node reports
-    /// itself is not echoed. Call until it returns nothing.
+    /// Returns the next message, or `None` if the node is up to date. Call repeatedly until `None`.
+    ///
+    /// The first message is always complete, even if empty. Changes that the node reported itself
+    /// are not sent back.
     pub fn next(&mut self, state: &State) -> Option<Assignments> {
         let Some(sent) = &self.sent else { return Some(self.complete(state)) };
         let all = state.tasks_of_node(self.node).map(|task| task.id).chain(sent.keys().copied()).collect();
         self.next_of(state, &all)
     }
 
-    /// Like [`AssignmentSet::next`], if nothing but these tasks can have changed since that returned nothing.
+    /// Like [`AssignmentSet::next`], but checks only the tasks in `dirty`, which must include every
+    /// task that changed since the node was last up to date.
     pub fn next_of(&mut self, state: &State, dirty: &BTreeSet<TaskId>) -> Option<Assignments> {
         let Some(sent) = &mut self.sent else { return Some(self.complete(state)) };
         let (mut changed, mut removed) = (Vec::new(), Vec::new());
@@ -101,10 +106,10 @@ impl AssignmentSet {
             let known = sent.get(id);
             match (state.task(*id).filter(|task| is_assigned_to_node(task, self.node)), known) {
                 (Some(task), None) => changed.push(Arc::clone(task)),
-                (Some(task), Some(known)) if !known.is(task) && !is_planted(Bug::WishNotSent) => {
+                (Some(task), Some(known)) if !known.is(task) && !is_injected(Bug::WishNotSent) => {
                     changed.push(Arc::clone(task));
                 }
-                (None, Some(_)) if !is_planted(Bug::RemovalNotSent) => removed.push(*id),
+                (None, Some(_)) if !is_injected(Bug::RemovalNotSent) => removed.push(*id),
                 _ => {}
             }
         }

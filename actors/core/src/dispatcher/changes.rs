@@ -1,4 +1,4 @@
-//! Which nodes a commit concerns.
+//! Determines which nodes and routes a commit affects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,38 +7,38 @@ use crate::mesh::{DirtyRoutes, RouteTable};
 use crate::model::{NodeId, TaskId};
 use crate::store::{Event, EventKind, ObjectId, State};
 
-/// What was committed.
+/// A committed change to the state.
 #[derive(Debug, Clone, Copy)]
 pub enum Change<'a> {
     Events(&'a [Event]),
-    /// Some that are not known: a snapshot was installed.
+    /// A snapshot was installed, so anything may have changed.
     Unknown,
 }
 
-/// What may be different after a commit.
+/// The parts of the state that a commit may have changed.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
-    /// Tasks, by the node that has or had them.
+    /// Changed tasks, by their current or former node.
     pub(super) tasks: BTreeMap<NodeId, DirtySet>,
-    /// Nodes whose role or address may be.
+    /// Nodes whose role or address may have changed.
     pub(super) nodes: BTreeSet<NodeId>,
-    /// Routes, and which of their tasks.
+    /// Changed routes and their changed tasks.
     pub(super) routes: DirtyRoutes,
     pub(super) joined: Vec<NodeId>,
-    /// Nodes with another state.
+    /// Nodes whose status changed.
     pub(super) states: Vec<NodeId>,
-    /// Who is a member at all.
+    /// Whether a node joined or was removed.
     pub(super) members: bool,
-    /// Managers or removed nodes.
+    /// Whether the list of managers or removed nodes may have changed.
     pub(super) cluster: bool,
-    /// The cluster's specification.
+    /// Whether the cluster spec changed.
     pub(super) settings: bool,
-    /// Removed networks.
+    /// Whether a network was removed.
     pub(super) networks: bool,
 }
 
 impl Changes {
-    /// Everything, for nodes with a session.
+    /// Marks everything as changed for the nodes in `sessions`.
     pub(super) fn all(state: &State, routes: &RouteTable, sessions: impl Iterator<Item = NodeId>) -> Self {
         let nodes: BTreeSet<NodeId> = sessions.collect();
         Self {
@@ -54,7 +54,8 @@ impl Changes {
         }
     }
 
-    /// What these events may have changed. `holders` has the nodes of tasks that may have been removed.
+    /// Collects the changes caused by `events`. `holders` maps each task to the node that it was
+    /// sent to, because a deleted task is no longer in `state`.
     pub(super) fn of(
         state: &State,
         events: &[Event],
@@ -66,8 +67,8 @@ impl Changes {
             routes.touch(state, event.object, event.kind, &mut changes.routes);
             match event.object {
                 ObjectId::Task(id) => {
-                    let now_at = state.task(id).and_then(|task| task.node_id);
-                    for node in holders.get(&id).copied().into_iter().chain(now_at) {
+                    let current_node = state.task(id).and_then(|task| task.node_id);
+                    for node in holders.get(&id).copied().into_iter().chain(current_node) {
                         changes.tasks.entry(node).or_default().add(id);
                     }
                 }

@@ -8,23 +8,25 @@ use crate::store::State;
 
 #[derive(Debug, Default)]
 pub(super) struct ColdStart {
-    began: Timestamp,
-    /// The nodes that have not opened a session in this term. Empty unless it began cold.
+    started_at: Timestamp,
+    /// Nodes that have not opened a session in this term. Empty unless the term began with a cold
+    /// start.
     pub(super) missing: BTreeSet<NodeId>,
 }
 
 impl Dispatcher {
-    /// Declares that this manager has known no leader since its process started.
-    pub fn start_cold(&mut self, state: &State, now: Timestamp) {
-        self.cold_start = ColdStart { began: now, missing: state.nodes().map(|node| node.id).collect() };
+    /// Begins a cold start. Called if this manager has seen no leader since its process started.
+    pub fn start_cold_start_grace(&mut self, state: &State, now: Timestamp) {
+        self.cold_start = ColdStart { started_at: now, missing: state.nodes().map(|node| node.id).collect() };
     }
 
-    /// Gives the grace period to the nodes that were already down, or restarts it.
+    /// Marks down nodes as missing after the cold start, which restarts their grace period. Nodes
+    /// that were already marked in this cold start are skipped.
     pub(super) fn mark_missing(&mut self, state: &State, now: Timestamp) {
-        let ColdStart { began, missing } = &self.cold_start;
+        let ColdStart { started_at, missing } = &self.cold_start;
         let unmarked = missing.iter().filter_map(|&node| {
             let status = self.status(state, node).filter(|status| status.state == NodeState::Down)?;
-            let is_marked = status.is_missing_after_cold_start() && status.since >= *began;
+            let is_marked = status.is_missing_after_cold_start() && status.since >= *started_at;
             (!is_marked).then(|| (node, NodeStatus::missing_after_cold_start(&status.conditions(), now)))
         });
         for (node, status) in unmarked.collect::<Vec<_>>() {

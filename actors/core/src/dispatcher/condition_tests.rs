@@ -16,7 +16,7 @@ fn id(host: u8) -> NodeId {
     NodeId::from_u128(host.into())
 }
 
-/// Managers 1 to 3 and two workers.
+/// Test cluster with three managers (hosts 1 to 3) and two workers.
 struct Cluster {
     state: State,
     dispatcher: Dispatcher,
@@ -39,7 +39,7 @@ impl Cluster {
         let writes = (1..=5).map(|host| Write::NodeCreate(Box::new(node(host)))).collect();
         let (mut state, now) = (State::default(), Timestamp(1_000));
         state.apply(1, 1, Command { writes, ..Command::default() }).unwrap();
-        let dispatcher = Dispatcher::new(&state, 1, now, TimeScale::USUAL);
+        let dispatcher = Dispatcher::new(&state, 1, now, TimeScale::DEFAULT);
         let blocked = blocked.iter().copied().map(id).collect();
         let mut cluster = Self { state, dispatcher, now, blocked, is_silent: false, history: Vec::new() };
         cluster.change_leader();
@@ -47,7 +47,7 @@ impl Cluster {
     }
 
     fn change_leader(&mut self) {
-        self.dispatcher = Dispatcher::new(&self.state, 1, self.now, TimeScale::USUAL);
+        self.dispatcher = Dispatcher::new(&self.state, 1, self.now, TimeScale::DEFAULT);
         (1..=5).for_each(|host| self.open(host, host, 1).unwrap());
         self.run(5);
     }
@@ -67,7 +67,7 @@ impl Cluster {
         for _ in 0..seconds * 10 {
             self.now = self.now.plus(Duration::from_millis(100));
             for host in 1..=5 {
-                self.dispatcher.hears_packets(&self.state, id(host), self.now, self.now);
+                self.dispatcher.record_packets(&self.state, id(host), self.now, self.now);
                 if host != WORKER || !self.is_silent {
                     self.receive(id(host), Incoming::Heartbeat(1));
                 }
@@ -75,10 +75,10 @@ impl Cluster {
             self.dispatcher.tick(&self.state, self.now, Duration::ZERO, |_| true);
             for output in self.dispatcher.outputs() {
                 let Output::Send(prober, Message::Probe { number, node, .. }) = output else { continue };
-                let answers = node != id(WORKER) || !self.blocked.contains(&prober);
+                let is_reachable = node != id(WORKER) || !self.blocked.contains(&prober);
                 // A compromised worker claims that every probe fails.
-                self.receive(id(OTHER_WORKER), Incoming::Probed { number, node, answers: false });
-                self.receive(prober, Incoming::Probed { number, node, answers });
+                self.receive(id(OTHER_WORKER), Incoming::Probed { number, node, is_reachable: false });
+                self.receive(prober, Incoming::Probed { number, node, is_reachable });
             }
             self.commit();
         }

@@ -4,23 +4,24 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::Dispatcher;
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{NodeCondition, NodeId, NodeState, NodeStatus, Timestamp};
-use crate::planted::{Bug, is_planted};
 use crate::store::{State, Write};
 use crate::task::EngineHealth;
 
-/// Minimum time before a condition is changed again. Limits the writes that a worker can cause.
+/// Minimum time before a degraded node's status is changed again. Limits the writes that a worker
+/// can cause.
 const HOLD: Duration = Duration::from_secs(1);
 const AWAITING_ENGINE: &str = "waiting for the container engine";
 
-/// The engine health that an earlier session has recorded.
+/// Returns the engine health that an earlier session recorded in `conditions`.
 pub(super) fn recorded_health(conditions: &BTreeSet<NodeCondition>) -> Option<EngineHealth> {
     let is_recorded = |health: &EngineHealth| health.condition().is_some_and(|it| conditions.contains(&it));
     [EngineHealth::Down, EngineHealth::Hung].into_iter().find(is_recorded)
 }
 
 impl Dispatcher {
-    /// The status of a node, including writes that are not committed yet.
+    /// Returns a node's status, including uncommitted writes.
     pub(super) fn status<'a>(&'a self, state: &'a State, node: NodeId) -> Option<&'a NodeStatus> {
         self.pending_states.get(&node).or_else(|| Some(&state.node(node)?.status))
     }
@@ -37,7 +38,7 @@ impl Dispatcher {
         let engine = session
             .engine
             .and_then(EngineHealth::condition)
-            .filter(|_| !is_planted(Bug::EngineHealthIgnored));
+            .filter(|_| !is_injected(Bug::EngineHealthIgnored));
         let network = (is_reachable == Some(false)).then_some(NodeCondition::Unreachable);
         let conditions: BTreeSet<_> = engine.into_iter().chain(network).collect();
         let (wanted, reason) = if !conditions.is_empty() {
@@ -52,7 +53,8 @@ impl Dispatcher {
         self.set_status(state, node, NodeStatus::with_conditions(wanted, reason, &conditions, now));
     }
 
-    /// Queues a status write unless nothing relevant has changed. Returns whether it was queued.
+    /// Queues a status write unless the node's state and conditions are unchanged. Returns whether
+    /// it was queued.
     pub(super) fn set_status(&mut self, state: &State, node: NodeId, status: NodeStatus) -> bool {
         let key = |status: &NodeStatus| (status.state, status.is_degraded(), status.conditions());
         if self.status(state, node).is_none_or(|known| key(known) == key(&status)) {

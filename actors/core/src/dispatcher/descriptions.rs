@@ -1,4 +1,4 @@
-//! What nodes say of themselves, until it is written down.
+//! Buffers and rate-limits node description updates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,15 +7,15 @@ use std::time::Duration;
 use crate::model::{Node, NodeDescription, NodeId, Timestamp};
 use crate::store::State;
 
-/// A node's description is written no sooner after the one before it: each has some 60 KB at most, and every manager keeps it in its
-/// log for a while.
+/// Minimum interval between writes of a node's description. A description can be about 60 KB and
+/// stays in every manager's Raft log until the log is compacted.
 const EVERY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Descriptions {
-    /// The newest of each node.
+    /// Latest unwritten description of each node.
     waiting: BTreeMap<NodeId, NodeDescription>,
-    /// When one was last written.
+    /// When each node's description was last written.
     written: BTreeMap<NodeId, Timestamp>,
 }
 
@@ -25,30 +25,32 @@ impl Descriptions {
         self.waiting.insert(node, description);
     }
 
-    /// Those that are new, and whose time has come.
+    /// Removes and returns the descriptions that differ from the stored ones and are not
+    /// rate-limited.
     pub(super) fn due(&mut self, state: &State, now: Timestamp) -> Vec<(NodeId, NodeDescription)> {
         if self.waiting.is_empty() {
             return Vec::new();
         }
-        self.written.retain(|_, at| at.waits(EVERY, now).is_some());
+        self.written.retain(|_, at| at.pending_until(EVERY, now).is_some());
         let written = &self.written;
         let ready = self.waiting.extract_if(.., |node, _| !written.contains_key(node));
         let due: Vec<_> =
-            ready.filter_map(|(node, said)| Some((node, changed(state, node, said)?))).collect();
+            ready.filter_map(|(node, reported)| Some((node, changed(state, node, reported)?))).collect();
         self.written.extend(due.iter().map(|(node, _)| (*node, now)));
         due
     }
 }
 
-/// What is known of the node after it said this; none if nothing changes.
-fn changed(state: &State, node: NodeId, said: NodeDescription) -> Option<NodeDescription> {
+/// Merges a reported description with the stored one. Returns `None` if nothing changes.
+fn changed(state: &State, node: NodeId, reported: NodeDescription) -> Option<NodeDescription> {
     let known = state.node(node)?.description.as_ref();
-    let mut description = said.after(known);
-    // Services are pinned to host names: a member does not get another's by calling itself so, nor by having none for a while.
+    let mut description = reported.after(known);
+    // Services can be pinned to hostnames, so a node must not take another node's hostname, either
+    // directly or by clearing its own first.
     let is_named =
         |known: &&NodeDescription| !known.hostname.is_empty() && known.hostname != description.hostname;
     if let Some(known) = known.filter(is_named) {
-        // As constraints compare them.
+        // Case-insensitive, like placement constraints.
         let is_other = |other: &Arc<Node>| {
             other.id != node && other.hostname().eq_ignore_ascii_case(&description.hostname)
         };
@@ -69,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_says_something_else_all_the_time_is_written_down_now_and_then() {
+    fn description_updates_are_rate_limited() {
         let id = NodeId::from_u128(1);
         let mut state = State::default();
         let mut write = |write| {
@@ -88,7 +90,7 @@ mod tests {
             }
         }
         assert_eq!(written, ["h0", "h2000", "h4000"]);
-        // What it said last is not lost, and what is known already is not written again.
+        // The last update is not lost, and an unchanged description is not written again.
         let due = descriptions.due(&known, Timestamp(6_000));
         assert_eq!(due, [(id, called("h4999"))]);
         descriptions.add(id, called("h4000"));

@@ -12,10 +12,12 @@ use crate::model::{NodeId, Timestamp};
 
 /// Longest time between two heartbeat messages, unless the cluster's heartbeat period is longer.
 const MESSAGE_INTERVAL: Duration = Duration::from_secs(2);
-/// Number and spacing of the messages that prove a session alive. A single burst may be delayed.
+/// Number of messages, `PROOF_SPACING` apart, that prove a session is alive. A single burst could
+/// just be delayed traffic.
 const PROOFS: u32 = 3;
 const PROOF_SPACING: Duration = Duration::from_secs(1);
-/// A contender that does not retry within this time is forgotten.
+/// Time after which a contender (a host that requested a session for an already connected node) is
+/// forgotten unless it retries.
 const EXPIRY: Duration = Duration::from_secs(15);
 const CONTENDERS_MAX: usize = 8;
 
@@ -39,7 +41,7 @@ impl Dispatcher {
         let Some(open) = self.sessions.get_mut(&node) else { return Ok(()) };
         let Some(source) = hello.source.filter(|_| hello.source != open.source) else { return Ok(()) };
         let interval = self.heartbeat.max(self.time_scale.of(MESSAGE_INTERVAL));
-        if now.since(open.spoke_at) > interval.saturating_mul(5) / 2 {
+        if now.since(open.last_message_at) > interval.saturating_mul(5) / 2 {
             return Ok(());
         }
         open.contenders.retain(|_, it| now.since(it.requested_at) < self.time_scale.of(EXPIRY));
@@ -52,8 +54,8 @@ impl Dispatcher {
             proofs: 0,
         });
         contender.requested_at = now;
-        if open.spoke_at.since(contender.proven_at) >= PROOF_SPACING {
-            contender.proven_at = open.spoke_at;
+        if open.last_message_at.since(contender.proven_at) >= PROOF_SPACING {
+            contender.proven_at = open.last_message_at;
             contender.proofs = contender.proofs.saturating_add(1);
         }
         match open.source.filter(|_| contender.proofs >= PROOFS) {

@@ -1,4 +1,4 @@
-//! The leader's end of all sessions.
+//! The leader's side of all node sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,51 +14,55 @@ use super::renewals::Renewals;
 use super::session::Session;
 use super::volumes::Inventories;
 use super::{
-    AssignmentSet, Batch, ClusterView, Hello, Incoming, Message, Output, Refusal, SessionError, SessionId,
+    AssignmentSet, Batch, ClusterView, Hello, Incoming, Message, Output, ReportRejection, SessionError,
+    SessionId,
 };
 use crate::dirty_set::DirtySet;
+use crate::injected_bugs::{Bug, is_injected};
 use crate::liveness::{Detector, DetectorConfig, Probes};
 use crate::mesh::RouteTable;
 use crate::model::{NetworkId, Node, NodeCondition, NodeId, NodeState, NodeStatus, TaskId, Timestamp};
-use crate::planted::{Bug, is_planted};
 use crate::store::{Command, State};
 use crate::task::EngineHealth;
 use crate::time_scale::TimeScale;
 
-/// How often [`Dispatcher::tick`] is to be called.
+/// Interval between calls to [`Dispatcher::tick`].
 const TICK: Duration = Duration::from_millis(130);
-/// The same while a node is in doubt.
-const TICK_IN_DOUBT: Duration = Duration::from_millis(25);
-/// A node must send a message in its session within this time, or else its packets prove nothing. Several times as long as the time
-/// between two heartbeats of a node whose packets are heard.
-const SPEAKS_WITHIN: Duration = Duration::from_secs(10);
-/// Reports that may wait to be committed.
+/// Tick interval while any node is suspected.
+const TICK_WHILE_SUSPECTING: Duration = Duration::from_millis(25);
+/// A node's packets prove liveness only if it also sent a session message within this time. This
+/// spans several heartbeats of a node whose packets are arriving.
+const SESSION_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of task status reports waiting to be committed.
 const REPORTS_WAITING_MAX: usize = 200_000;
-/// Time between two heartbeats while there is no cluster yet.
+/// Heartbeat period used before the cluster is initialized.
 const HEARTBEAT_DEFAULT: Duration = Duration::from_millis(150);
 
-/// Too many reports wait to be committed: the node gets no acknowledgement, and sends these again.
+/// Error returned when the report queue is full. The node gets no acknowledgement and resends the
+/// reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{REPORTS_WAITING_MAX} reports wait to be committed")]
+#[error("report queue is full: {REPORTS_WAITING_MAX} reports are waiting to be committed")]
 pub struct ReportsOverflow;
 
-/// The leader's end of all sessions, in one term. Calls that return nothing leave what they want done in
+/// Manages all node sessions on the leader for one term.
+///
+/// Performs no I/O. Methods queue their effects, which the caller takes with
 /// [`Dispatcher::outputs`].
 #[derive(Debug)]
 pub struct Dispatcher {
     pub(super) term: u64,
     pub(super) time_scale: TimeScale,
-    /// Time between two heartbeats of the sessions that are open.
+    /// Heartbeat period of the open sessions.
     pub(super) heartbeat: Duration,
     pub(super) detector: Detector,
-    /// What other nodes were asked about those in doubt.
+    /// Indirect probes of suspected nodes.
     pub(super) probes: Probes,
     pub(super) sessions: BTreeMap<NodeId, Session>,
-    /// Which node holds which task, so that a removed task's node is known.
+    /// The node each task was sent to, needed after the task is deleted from the state.
     pub(super) holders: BTreeMap<TaskId, NodeId>,
-    /// Routes as every node knows them.
+    /// Routes as last sent to the nodes.
     pub(super) routes: RouteTable,
-    /// The cluster as every node knows it.
+    /// Cluster view as last sent to the nodes.
     pub(super) cluster: Arc<ClusterView>,
     pub(super) descriptions: Descriptions,
     pub(super) renewals: Renewals,
@@ -66,9 +70,9 @@ pub struct Dispatcher {
     pub(super) leases: Leases,
     pub(super) cold_start: ColdStart,
     pub(super) pending: Pending,
-    /// Whether a batch is on its way: the next one gathers meanwhile.
+    /// Whether a batch of writes is being committed. The next batch accumulates in the meantime.
     pub(super) committing: bool,
-    /// States of nodes that are on their way, so that they are not proposed twice.
+    /// Node statuses that are queued or being committed, tracked to avoid proposing them twice.
     pub(super) pending_states: BTreeMap<NodeId, NodeStatus>,
     pub(super) outputs: Vec<Output>,
 }
@@ -79,14 +83,18 @@ pub(super) fn heartbeat(state: &State) -> Duration {
 
 pub(super) fn cluster_view(state: &State) -> ClusterView {
     let manager = |node: &Arc<Node>| Some((node.id, node.manager.as_ref()?.addr.clone()));
+    let managers: Vec<_> = state.nodes().filter_map(manager).collect();
+    let keys = managers.iter().filter_map(|(id, _)| Some((*id, state.node_keys(*id)?.clone())));
     ClusterView {
-        managers: state.nodes().filter_map(manager).collect(),
+        manager_keys: keys.collect(),
+        managers,
         removed: state.removed_nodes().map(|(id, _)| id).collect(),
     }
 }
 
 impl Dispatcher {
-    /// For a manager that leads from now on. Nodes that were not down are expected to open their sessions.
+    /// Creates the dispatcher for a new leader. Nodes that are not down are expected to open a
+    /// session.
     #[must_use]
     pub fn new(state: &State, term: u64, now: Timestamp, time_scale: TimeScale) -> Self {
         let heartbeat = heartbeat(state);
@@ -116,41 +124,44 @@ impl Dispatcher {
         }
     }
 
-    /// What is to be done since the last call.
+    /// Takes the outputs queued since the last call.
     pub fn outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.outputs)
     }
 
-    /// Time between two heartbeats of a session that is opened now.
+    /// Returns the heartbeat period for new sessions.
     #[must_use]
     pub fn heartbeat(&self) -> Duration {
         self.heartbeat
     }
 
-    /// When [`Dispatcher::tick`] is to be called again.
+    /// Returns the delay until the next call to [`Dispatcher::tick`].
     #[must_use]
     pub fn next_tick(&self, now: Timestamp) -> Duration {
-        let in_doubt = self.detector.in_doubt(now).next().is_some();
-        self.time_scale.of(if in_doubt { TICK_IN_DOUBT } else { TICK })
+        let suspected = self.detector.suspected(now).next().is_some();
+        self.time_scale.of(if suspected { TICK_WHILE_SUSPECTING } else { TICK })
     }
 
-    /// How many nodes have a session.
+    /// Returns the number of open sessions.
     #[must_use]
     pub fn sessions(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Whether this is the session of the node that counts.
+    /// Returns whether `session` is the node's current session.
     #[must_use]
     pub fn is_open(&self, node: NodeId, session: SessionId) -> bool {
         self.sessions.get(&node).is_some_and(|open| open.id == session)
     }
 
-    /// Open a session for a start of a node; it takes the place of the one before. The same start may open another: its
-    /// connection was lost. Once the node has its answer, [`Dispatcher::begin`] follows.
+    /// Opens a session for a node, replacing its previous one. A node may reconnect with the same
+    /// incarnation number.
+    ///
+    /// Call [`Dispatcher::begin`] after sending the response to the node.
     ///
     /// # Errors
-    /// The node is not a member, or another host or a later start of the node has a session.
+    /// Returns an error if the node is not a member, or if another host or a newer incarnation has
+    /// a session.
     pub fn open(
         &mut self,
         state: &State,
@@ -166,12 +177,13 @@ impl Dispatcher {
         self.check_duplicate(node, &hello, now)?;
         let Hello { incarnation, description, source, reports_engine } = hello;
         let newer = self.sessions.get(&node).filter(|open| open.incarnation > incarnation);
-        if let Some(newer) = newer.filter(|_| !is_planted(Bug::OldLifeWins)) {
+        if let Some(newer) = newer.filter(|_| !is_injected(Bug::OldLifeWins)) {
             return Err(SessionError::Stale { node, known: newer.incarnation, offered: incarnation });
         }
         self.detector.opened(node, now);
         self.cold_start.missing.remove(&node);
-        // Conditions outlive sessions and leaders: only a new result clears them.
+        // Conditions outlive sessions and leaders. Only a new health report or probe result clears
+        // them.
         let known = self.status(state, node).unwrap_or(&member.status);
         let conditions = known.conditions();
         let has_responded = !description.engine.version.is_empty();
@@ -186,7 +198,7 @@ impl Dispatcher {
             id: session,
             incarnation,
             sent: AssignmentSet::new(node),
-            spoke_at: now,
+            last_message_at: now,
             addr: description.addr.clone(),
             source,
             contenders: BTreeMap::new(),
@@ -202,7 +214,7 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Send a node with a new session everything.
+    /// Sends the initial state to a node that has just opened a session.
     pub fn begin(&mut self, state: &State, node: NodeId) {
         let Some(member) = state.node(node).filter(|_| self.sessions.contains_key(&node)) else { return };
         let role = member.spec.role;
@@ -210,10 +222,11 @@ impl Dispatcher {
         let routes = self.routes.complete().into_iter();
         self.outputs.extend(routes.map(|routes| Output::SendRoutes(vec![node], routes)));
         self.assign(state, node, &DirtySet::All);
-        self.ask_for_cleared(state, node);
+        self.request_network_cleanup(state, node);
     }
 
-    /// A session's connection is gone, or does not keep up. Returns whether it was the one that counts.
+    /// Closes a session whose connection was lost or is too slow. Returns whether it was the node's
+    /// current session.
     pub fn close(&mut self, node: NodeId, session: SessionId) -> bool {
         let counts = self.is_open(node, session);
         if counts {
@@ -222,21 +235,21 @@ impl Dispatcher {
         counts
     }
 
-    /// A message came from a node in its open session. Returns the reports that were refused.
+    /// Handles a message from a node's current session. Returns the rejected task status reports.
     ///
     /// # Errors
-    /// Too many reports wait to be committed.
+    /// Returns an error if too many reports are waiting to be committed.
     pub fn receive(
         &mut self,
         state: &State,
         node: NodeId,
         incoming: Incoming,
         now: Timestamp,
-    ) -> Result<Vec<Refusal>, ReportsOverflow> {
+    ) -> Result<Vec<ReportRejection>, ReportsOverflow> {
         let Some(open) = self.sessions.get_mut(&node) else { return Ok(Vec::new()) };
-        open.spoke_at = now;
+        open.last_message_at = now;
         let session = open.id;
-        self.detector.heard(node, now);
+        self.detector.record_message(node, now);
         match incoming {
             Incoming::Heartbeat(number) => {
                 self.update_status(state, node, now);
@@ -255,13 +268,13 @@ impl Dispatcher {
                     return Err(ReportsOverflow);
                 }
                 let take = |(task, status)| self.pending.reports.take(state, node, task, status).err();
-                let refused = reports.into_iter().filter_map(take).collect();
-                if is_planted(Bug::ReportAckedEarly) {
+                let rejected = reports.into_iter().filter_map(take).collect();
+                if is_injected(Bug::ReportAckedEarly) {
                     self.send(node, Message::Acknowledged(number));
                 } else {
-                    self.pending.acknowledgements.push(Acknowledgement { node, session, number });
+                    self.pending.acknowledge(Acknowledgement { node, session, number });
                 }
-                return Ok(refused);
+                return Ok(rejected);
             }
             Incoming::NetworksCleared(networks) => {
                 let named: BTreeSet<NetworkId> = networks.into_iter().collect();
@@ -271,12 +284,12 @@ impl Dispatcher {
                     self.pending.cleared.entry(node).or_default().extend(cleared);
                 }
             }
-            Incoming::Probed { number, node: about, answers } => {
-                self.probes.answered(node, number, about, answers);
+            Incoming::Probed { number, node: about, is_reachable } => {
+                self.probes.record_response(node, number, about, is_reachable);
                 if let Some(probed) = self.sessions.get_mut(&about) {
-                    probed.reachability.record(node, number, answers);
+                    probed.reachability.record(node, number, is_reachable);
                 }
-                if self.detector.hears(about, now) {
+                if self.detector.is_responsive(about, now) {
                     self.update_status(state, about, now);
                 }
             }
@@ -288,17 +301,22 @@ impl Dispatcher {
         Ok(Vec::new())
     }
 
-    /// Packets came from a node, the last one at the time `last`. They show that it lives while it speaks in its session now and then:
-    /// its threads for packets may outlive those that work.
-    pub fn hears_packets(&mut self, state: &State, node: NodeId, last: Timestamp, now: Timestamp) {
-        let speaks = |session: &Session| now.since(session.spoke_at) < self.time_scale.of(SPEAKS_WITHIN);
-        if self.sessions.get(&node).is_some_and(speaks) {
-            self.detector.heard(node, last);
+    /// Records that packets arrived from a node, most recently at `last`.
+    ///
+    /// They prove liveness only while the node also sends session messages, because its network
+    /// threads may keep running when the rest of it hangs.
+    pub fn record_packets(&mut self, state: &State, node: NodeId, last: Timestamp, now: Timestamp) {
+        let has_recent_message = |session: &Session| {
+            now.since(session.last_message_at) < self.time_scale.of(SESSION_MESSAGE_TIMEOUT)
+        };
+        if self.sessions.get(&node).is_some_and(has_recent_message) {
+            self.detector.record_message(node, last);
             self.update_status(state, node, now);
         }
     }
 
-    /// What is to be proposed now, if anything. One batch at a time: [`Dispatcher::committed`] ends it.
+    /// Returns the next batch to propose, if any. Only one batch is in flight until
+    /// [`Dispatcher::committed`] is called.
     pub fn next_batch(&mut self, state: &State, now: Timestamp) -> Option<Batch> {
         if self.committing {
             return None;
@@ -323,8 +341,9 @@ impl Dispatcher {
         Some(Batch { commands, acknowledgements, cleared, volumes, has_statuses, has_commands })
     }
 
-    /// A batch was committed, or (`is_committed` is false) a part of it was not: then the nodes send their reports again, in
-    /// new sessions.
+    /// Handles the outcome of a proposed batch. If it was committed, acknowledges its reports. If
+    /// any part failed, closes the affected sessions so that their nodes reconnect and resend their
+    /// reports.
     pub fn committed(&mut self, state: &State, batch: &Batch, is_committed: bool) {
         self.committing = false;
         self.pending_states.retain(|node, _| self.pending.states.contains_key(node));
@@ -340,12 +359,12 @@ impl Dispatcher {
         }
         if !is_committed {
             for node in &batch.cleared {
-                self.ask_for_cleared(state, *node);
+                self.request_network_cleanup(state, *node);
             }
             batch.volumes.iter().for_each(|node| self.inventories.retry(*node));
-            self.leases.is_status_in_doubt |= batch.has_statuses;
+            self.leases.is_status_uncertain |= batch.has_statuses;
         } else if batch.has_commands {
-            self.leases.is_status_in_doubt = false;
+            self.leases.is_status_uncertain = false;
         }
         self.grant_leases(state);
     }
@@ -356,7 +375,7 @@ impl Dispatcher {
         }
     }
 
-    /// End a node's session, if it has one.
+    /// Closes a node's session, if it has one.
     pub(super) fn end(&mut self, node: NodeId) {
         if self.sessions.remove(&node).is_some() {
             self.outputs.push(Output::Close(node));

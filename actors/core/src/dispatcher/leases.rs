@@ -1,9 +1,11 @@
-//! Grants the leases of nodes that run at-most-one tasks.
+//! Grants leases to nodes that run at-most-one tasks, which must stop before their replacements
+//! start.
 //!
-//! A lease counts from the time at which the node sent its request. The orchestrator counts its wait
-//! from the time at which the node stopped being connected, or from the start of its term. A grant
-//! is therefore safe if both happen after the request was sent: this manager must still have been
-//! the leader, and no status with an earlier time may be on its way into the state.
+//! A lease runs from the time at which the node sent its request. The orchestrator waits for it to
+//! expire, counting from the time at which the node disconnected or from the start of the leader's
+//! term. A grant is therefore safe if both times are later than the request: this manager must
+//! still have been the leader, and no node status with an earlier time may be waiting to be
+//! committed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,33 +18,34 @@ use crate::store::State;
 /// Minimum time between two leadership checks. Limits the traffic that a worker can cause.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The latest request of each node.
+/// The session and number of each node's latest lease request.
 type Requests = BTreeMap<NodeId, (SessionId, u64)>;
 
 #[derive(Debug, Default)]
 pub(super) struct Leases {
     received: Requests,
-    /// Received before the leadership check in progress began.
+    /// Requests received before the current leadership check began. `None` if no check is running.
     checking: Option<Requests>,
-    /// Granted as soon as the node is connected.
+    /// Requests that passed a leadership check. Each is granted once its node is recorded as
+    /// connected.
     confirmed: Requests,
     checked_at: Option<Timestamp>,
-    /// A batch with node statuses failed and may still be committed. The next successful batch
-    /// settles this, because it is later in the log.
-    pub(super) is_status_in_doubt: bool,
+    /// Whether a batch with node statuses failed but may still be committed. The next successful
+    /// batch clears this, because it is later in the log.
+    pub(super) is_status_uncertain: bool,
 }
 
 impl Dispatcher {
     pub(super) fn request_lease(&mut self, node: NodeId, session: SessionId, number: u64) {
         self.leases.received.insert(node, (session, number));
-        self.pending.needs_barrier |= self.leases.is_status_in_doubt;
+        self.pending.needs_barrier |= self.leases.is_status_uncertain;
     }
 
-    /// Whether the caller must now confirm its leadership with a quorum, and then call
-    /// [`Dispatcher::end_lease_check`].
+    /// Starts a leadership check if lease requests are waiting. If this returns true, the caller
+    /// must confirm its leadership with a quorum and then call [`Dispatcher::end_lease_check`].
     pub fn begin_lease_check(&mut self, now: Timestamp) -> bool {
         let leases = &mut self.leases;
-        let is_too_soon = leases.checked_at.is_some_and(|at| at.waits(CHECK_INTERVAL, now).is_some());
+        let is_too_soon = leases.checked_at.is_some_and(|at| at.pending_until(CHECK_INTERVAL, now).is_some());
         if leases.received.is_empty() || leases.checking.is_some() || is_too_soon {
             return false;
         }
@@ -60,7 +63,7 @@ impl Dispatcher {
     }
 
     pub(super) fn grant_leases(&mut self, state: &State) {
-        if self.leases.is_status_in_doubt {
+        if self.leases.is_status_uncertain {
             return;
         }
         for (node, (session, number)) in std::mem::take(&mut self.leases.confirmed) {

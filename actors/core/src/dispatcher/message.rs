@@ -1,98 +1,100 @@
-//! What passes between the leader and a node in a session.
+//! Session messages between the leader and a node.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Assignments, VolumeList};
 use crate::mesh::Routes;
-use crate::model::{NetworkId, NodeDescription, NodeId, NodeTrust, Role, TaskId, TaskStatus};
+use crate::model::{NetworkId, NodeDescription, NodeId, NodeKeys, NodeTrust, Role, TaskId, TaskStatus};
 use crate::task::EngineHealth;
 
-/// Who manages the cluster, and who is a member no longer.
+/// The managers and removed nodes of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterView {
     /// Managers with their addresses, `ip:port`.
     pub managers: Vec<(NodeId, String)>,
-    /// Removed nodes, which nobody talks to any more.
+    /// Key digests of the managers. Managers without recorded keys are omitted.
+    pub manager_keys: Vec<(NodeId, NodeKeys)>,
+    /// Removed nodes, which peers must no longer communicate with.
     pub removed: Vec<NodeId>,
 }
 
-/// A message to a node in its session.
+/// A message from the leader to a node.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Message {
-    /// Answer to its heartbeat of this number.
+    /// Response to the node's heartbeat with this number.
     Heartbeat(u64),
-    /// Its reports up to this number are committed.
+    /// Confirms that the node's reports up to this number are committed.
     Acknowledged(u64),
     Tasks(Assignments),
-    /// The cluster as it is now.
+    /// The current cluster view.
     Cluster {
         view: Arc<ClusterView>,
-        /// The role that the node shall have.
+        /// The node's desired role.
         role: Role,
     },
-    /// Networks that were removed: their ranges are not reused until the node reports that its host has nothing of them.
+    /// Lists removed networks. Their address ranges are not reused until the node confirms cleanup.
     NetworksRemoved(Vec<NetworkId>),
-    /// Ask another node whether it lives, and report that within this time.
+    /// Asks the node to probe another node and report the result before `within` elapses.
     Probe {
-        /// Names the question.
+        /// Identifies the probe.
         number: u64,
         node: NodeId,
-        /// `ip:port`.
+        /// Address of the target node, as `ip:port`.
         addr: String,
         within: Duration,
     },
-    /// The node is to renew its certificate now: the cluster's root is being replaced.
+    /// Requests a certificate renewal, for a CA rotation or to record the node's key.
     Renew,
     /// Grants the lease request with this number.
     LeaseGranted(u64),
-    /// The session ends; the node opens another.
+    /// The session is closed, and the node should open a new one.
     Closed,
     /// The node was removed from the cluster.
     Removed,
 }
 
-/// What the dispatcher wants done, in this order.
+/// An action for the dispatcher's caller to perform. Outputs must be handled in order.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Output {
-    /// Send a node a message.
+    /// Sends a message to a node.
     Send(NodeId, Message),
-    /// Send routes of published ports and of networks to each of these nodes.
+    /// Sends the routes for published ports and networks to each of these nodes.
     SendRoutes(Vec<NodeId>, Routes),
-    /// Close the node's connection, once what was sent before has left.
+    /// Closes the node's connection after flushing earlier messages.
     Close(NodeId),
 }
 
-/// A message from a node in its session.
+/// A message from a node to the leader.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Incoming {
-    /// The number counts up.
+    /// A heartbeat with an increasing sequence number.
     Heartbeat(u64),
-    /// States of its tasks.
+    /// Task status reports.
     Reports {
-        /// Acknowledged once they are committed.
+        /// Sequence number, acknowledged once the reports are committed.
         number: u64,
         reports: Vec<(TaskId, TaskStatus)>,
     },
-    /// Its description has changed.
+    /// The node's description has changed.
     Described(NodeDescription),
-    /// Whether another node answered it, which the leader had asked about.
+    /// The result of a probe that the leader requested.
     Probed {
-        /// Of the question.
+        /// Number from the probe request.
         number: u64,
         node: NodeId,
-        answers: bool,
+        is_reachable: bool,
     },
-    /// The health of its container engine.
+    /// The health of the node's container engine.
     Engine(EngineHealth),
-    /// It stops. Its tasks stay.
+    /// The node is shutting down. Its tasks keep running.
     Leaving,
-    /// Its host has nothing of these removed networks.
+    /// The node has cleaned up these removed networks.
     NetworksCleared(Vec<NetworkId>),
-    /// By what it proves itself and verifies others, now that it is on its disk.
+    /// The node's current certificate issuer and trusted roots, sent once they are on disk.
     Trust(NodeTrust),
-    /// All of its named volumes.
+    /// The complete list of the node's named volumes.
     Volumes(VolumeList),
-    /// Requests a renewal of its lease. The grant repeats the number.
+    /// Requests a renewal of the node's lease. The grant echoes the number.
     RenewLease(u64),
 }

@@ -1,12 +1,14 @@
-//! Between the leader and every node: which session of a node counts, which tasks it is sent, which of its reports are
-//! accepted, and which nodes are down. Rules alone: events in, messages and commands out; the dispatcher's actor sends and receives.
+//! The leader's session logic: tracks each node's session, sends task assignments, validates status
+//! reports and marks failed nodes down.
+//!
+//! This module takes events and produces messages and commands. The dispatcher actor does the I/O.
 
 mod announce;
 mod assignments;
-#[cfg(any(test, fuzzing))]
-pub mod broken_in;
 mod changes;
 mod cold_start;
+#[cfg(any(test, fuzzing))]
+pub mod compromised_worker;
 mod conditions;
 mod descriptions;
 mod duplicates;
@@ -32,8 +34,8 @@ pub use assignments::{AssignmentSet, Assignments, INCREMENT_MAX, is_assigned_to_
 pub use changes::Change;
 pub use leader::{Dispatcher, ReportsOverflow};
 pub use message::{ClusterView, Incoming, Message, Output};
-pub use node_status::Declared;
+pub use node_status::DeclaredNode;
 pub use pending::Batch;
-pub use reports::{Refusal, Reports, TEXT_BYTES_MAX, shorten};
+pub use reports::{ReportRejection, Reports, TEXT_BYTES_MAX, shorten};
 pub use session::{Hello, SessionError, SessionId};
-pub use volumes::{VolumeList, bound_volumes};
+pub use volumes::{VolumeList, truncate_volumes};

@@ -1,4 +1,4 @@
-//! The leader's verdicts on nodes: which are down or disconnected.
+//! Marks nodes as down or disconnected based on the failure detector.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,37 +8,40 @@ use crate::liveness::{DetectorConfig, Probe, Verdict, VerdictReason};
 use crate::model::{NodeId, NodeState, NodeStatus, Timestamp};
 use crate::store::State;
 
-/// A node that was found down or disconnected.
+/// A node that was newly declared down or disconnected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Declared {
+pub struct DeclaredNode {
     pub node: NodeId,
-    /// Its state from now on.
+    /// The node's new state.
     pub state: NodeState,
     pub reason: VerdictReason,
 }
 
 impl Dispatcher {
-    /// A node stops, and its containers run on: it has some time to be back.
+    /// Records that a node's daemon is stopping while its containers keep running. The node gets a
+    /// grace period to return.
     pub fn stops(&mut self, node: NodeId) {
         self.detector.stops(node);
     }
 
-    /// Judge which nodes are up, `late` after that should have been done. `hears_majority` tells whether raft, or the
-    /// function that it is given, hears a majority of the managers.
+    /// Runs periodic failure detection and returns the nodes newly declared down or disconnected.
+    ///
+    /// `late` is how overdue this tick is. `has_quorum_contact` receives a predicate for recently seen
+    /// nodes and returns whether that predicate or Raft shows contact with a majority of managers.
     pub fn tick(
         &mut self,
         state: &State,
         now: Timestamp,
         late: Duration,
-        hears_majority: impl FnOnce(&dyn Fn(NodeId) -> bool) -> bool,
-    ) -> Vec<Declared> {
+        has_quorum_contact: impl FnOnce(&dyn Fn(NodeId) -> bool) -> bool,
+    ) -> Vec<DeclaredNode> {
         self.detector.on_tick(now, late);
         self.probe(state, now);
         self.check_reachability(state, now);
         for node in self.renewals.due(state, |node| self.sessions.contains_key(&node), now) {
             self.send(node, Message::Renew);
         }
-        let majority = hears_majority(&|node| self.detector.hears(node, now));
+        let majority = has_quorum_contact(&|node| self.detector.is_responsive(node, now));
         self.detector.set_majority(majority);
         if majority {
             self.mark_missing(state, now);
@@ -62,29 +65,32 @@ impl Dispatcher {
             };
             let is_new = self.set_status(state, node, status);
             if is_new && known.status.state != wanted {
-                declared.push(Declared { node, state: wanted, reason });
+                declared.push(DeclaredNode { node, state: wanted, reason });
             }
         }
         declared
     }
 
-    /// Have others look for the nodes that this leader does not hear, and give the detector what they found.
+    /// Asks peers to probe suspected nodes and passes their results to the failure detector.
     fn probe(&mut self, state: &State, now: Timestamp) {
-        let in_doubt: BTreeSet<NodeId> = self.detector.in_doubt(now).collect();
-        self.probes.keep(&in_doubt);
-        if in_doubt.is_empty() {
+        let suspected: BTreeSet<NodeId> = self.detector.suspected(now).collect();
+        self.probes.keep(&suspected);
+        if suspected.is_empty() {
             return;
         }
-        let is_heard = |node: &&NodeId| self.detector.hears(**node, now);
-        let peers: BTreeSet<NodeId> = self.sessions.keys().filter(is_heard).copied().collect();
-        let DetectorConfig { silence, answer, .. } = *self.detector.config();
-        for node in in_doubt {
+        let is_in_contact = |node: &&NodeId| self.detector.is_responsive(**node, now);
+        let peers: BTreeSet<NodeId> = self.sessions.keys().filter(is_in_contact).copied().collect();
+        let DetectorConfig { silence, probe_timeout, .. } = *self.detector.config();
+        for node in suspected {
             let addr = state.node(node).and_then(|node| Some(node.description.as_ref()?.addr.clone()));
             if let Some(addr) = addr
                 && let Some(Probe { number, node, ask }) = self.probes.ask(node, &peers, silence, now)
             {
                 for peer in ask {
-                    self.send(peer, Message::Probe { number, node, addr: addr.clone(), within: answer });
+                    self.send(
+                        peer,
+                        Message::Probe { number, node, addr: addr.clone(), within: probe_timeout },
+                    );
                 }
             }
             self.detector.peer_report(node, self.probes.report(node));

@@ -1,4 +1,4 @@
-//! What nodes reported, until it is committed.
+//! Buffers node reports until they are committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,10 +6,12 @@ use super::{Reports, SessionId};
 use crate::model::{NetworkId, NodeDescription, NodeId, Timestamp};
 use crate::store::{Command, State, Write};
 
-/// Status writes in one command.
+/// Maximum number of writes per command.
 const COMMAND_WRITES_MAX: usize = 1_000;
+/// Queue length at which a new acknowledgement replaces its node's earlier ones.
+const ACKNOWLEDGEMENTS_MAX: usize = 1_024;
 
-/// Reports of a session that are acknowledged once they are committed.
+/// An acknowledgement to send once a session's reports are committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Acknowledgement {
     pub(super) node: NodeId,
@@ -17,16 +19,16 @@ pub(super) struct Acknowledgement {
     pub(super) number: u64,
 }
 
-/// Commands to be proposed together, and what follows from their end.
+/// Commands to propose together, and the follow-up work for when they complete.
 #[derive(Debug, Clone)]
 pub struct Batch {
     pub commands: Vec<Command>,
     pub(super) acknowledgements: Vec<Acknowledgement>,
     pub(super) cleared: BTreeSet<NodeId>,
-    /// The nodes whose volumes it writes.
+    /// Nodes whose volumes this batch writes.
     pub(super) volumes: Vec<NodeId>,
     pub(super) has_statuses: bool,
-    /// The caller may take `commands` out of the batch.
+    /// Recorded separately because the caller may take `commands` out of the batch.
     pub(super) has_commands: bool,
 }
 
@@ -36,14 +38,23 @@ pub(super) struct Pending {
     pub(super) acknowledgements: Vec<Acknowledgement>,
     pub(super) states: BTreeMap<NodeId, Vec<Write>>,
     pub(super) descriptions: Vec<(NodeId, NodeDescription)>,
-    /// Removed networks of which these nodes have nothing any more.
+    /// Removed networks that each node has cleaned up.
     pub(super) cleared: BTreeMap<NodeId, BTreeSet<NetworkId>>,
     pub(super) volumes: Vec<(NodeId, Write)>,
-    /// The batch must have a command, even if it is empty.
+    /// Whether the next batch must contain a command, even an empty one. Committing it settles the
+    /// outcome of earlier failed batches.
     pub(super) needs_barrier: bool,
 }
 
 impl Pending {
+    /// Queues an acknowledgement. It also covers all earlier messages of its session.
+    pub(super) fn acknowledge(&mut self, acknowledgement: Acknowledgement) {
+        if self.acknowledgements.len() >= ACKNOWLEDGEMENTS_MAX {
+            self.acknowledgements.retain(|earlier| earlier.node != acknowledgement.node);
+        }
+        self.acknowledgements.push(acknowledgement);
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.reports.is_empty()
             && self.acknowledgements.is_empty()
@@ -54,7 +65,8 @@ impl Pending {
             && !self.needs_barrier
     }
 
-    /// All of it as commands of bounded size: volumes, nodes, cleared networks, then tasks.
+    /// Moves the buffered writes into commands of bounded size, in this order: volumes, nodes,
+    /// cleared networks, tasks.
     pub(super) fn commands(&mut self, state: &State, term: u64, at: Timestamp) -> Vec<Command> {
         let command = |writes| Command { term: Some(term), at, expects: Vec::new(), writes };
         let mut of_nodes = std::mem::take(&mut self.states);
@@ -79,5 +91,22 @@ impl Pending {
             }
             commands.push(command(writes));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flood_of_reports_queues_a_bounded_number_of_acknowledgements() {
+        let of =
+            |node, number| Acknowledgement { node: NodeId::from_u128(node), session: SessionId(1), number };
+        let mut pending = Pending::default();
+        pending.acknowledge(of(1, 7));
+        (0..=10_000).for_each(|number| pending.acknowledge(of(2, number)));
+        let queued = &pending.acknowledgements;
+        assert!(queued.len() <= ACKNOWLEDGEMENTS_MAX);
+        assert_eq!((queued.first(), queued.last()), (Some(&of(1, 7)), Some(&of(2, 10_000))));
     }
 }

@@ -11,16 +11,18 @@ use crate::model::{NodeId, Timestamp};
 use crate::store::State;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A manager that has not reported its result within this time abstains.
+/// Timeout for a round of probes. Managers that have not reported a result by then are not counted.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Stretches the interval in large clusters, which limits the probe rate.
+/// Contribution of each node to the interval between rounds, which limits the probe rate in large
+/// clusters. The interval is at least `INTERVAL`.
 const INTERVAL_PER_NODE: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_secs(1);
 /// Consecutive failed rounds after which a node is unreachable.
 const FAILED_ROUNDS: u32 = 3;
 const PROBERS_MAX: usize = 3;
-/// Maximum concurrent rounds. Leaves most of an agent's probe capacity to the failure detector.
+/// Maximum number of concurrent probe rounds. Leaves most of each manager's probe capacity to the
+/// failure detector.
 const ROUNDS_MAX: usize = 16;
 
 #[derive(Debug)]
@@ -70,7 +72,7 @@ impl Reachability {
         }
     }
 
-    /// Time between the starts of two rounds.
+    /// Returns the time from the start of the last probe round to the start of the next.
     fn delay(&self, interval: Duration) -> Duration {
         match (self.is_reachable, self.failures) {
             (None | Some(false), 0) => Duration::ZERO,
@@ -81,7 +83,7 @@ impl Reachability {
 }
 
 impl Dispatcher {
-    /// Ends the rounds that have timed out, and starts those that are due.
+    /// Ends the probe rounds that have timed out, and starts those that are due.
     pub(super) fn check_reachability(&mut self, state: &State, now: Timestamp) {
         let nodes = u32::try_from(self.sessions.len()).unwrap_or(u32::MAX);
         let interval = INTERVAL.max(INTERVAL_PER_NODE.saturating_mul(nodes));
@@ -96,7 +98,7 @@ impl Dispatcher {
             let delay = self.time_scale.of(check.delay(interval));
             if check.round.is_some() {
                 running += 1;
-            } else if elapsed >= delay && self.detector.hears(*node, now) {
+            } else if elapsed >= delay && self.detector.is_responsive(*node, now) {
                 due.push((delay, check.started, *node));
             }
         }
@@ -110,7 +112,7 @@ impl Dispatcher {
     fn start_round(&mut self, node: NodeId, now: Timestamp) {
         let managers = || self.cluster.managers.iter().map(|(id, _)| *id).filter(|id| *id != node);
         let connected =
-            managers().filter(|id| self.sessions.contains_key(id) && self.detector.hears(*id, now));
+            managers().filter(|id| self.sessions.contains_key(id) && self.detector.is_responsive(*id, now));
         let probers: BTreeSet<NodeId> = connected.take(PROBERS_MAX).collect();
         let Some(session) = self.sessions.get_mut(&node) else { return };
         if managers().next().is_none() {

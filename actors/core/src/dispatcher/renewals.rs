@@ -1,62 +1,65 @@
-//! While the cluster's root is being replaced: which nodes are asked for a renewal of their certificate, and what they said of it.
+//! Requests certificate renewals during a CA rotation, and from nodes without a recorded key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::model::{NodeId, NodeTrust, Timestamp};
 use crate::root_rotation::next_step;
 use crate::store::{State, Write};
 
-/// Nodes that renew their certificates at once: a manager signs them all.
-const AT_ONCE_MAX: usize = 20;
-/// A node that has not got it done by then is asked again, after the others had their turn.
-const AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// Reports in one command.
+/// Maximum number of concurrent renewals, which limits the signing load on a manager.
+const CONCURRENCY_MAX: usize = 20;
+/// Timeout for a renewal. The request is repeated after the other nodes have had their turn.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
+/// Maximum number of trust reports per command.
 const WRITES_MAX: usize = 500;
 
 #[derive(Debug, Default)]
 pub(super) struct Renewals {
-    /// What nodes said, until it is in the state.
+    /// Trust reports that are not committed yet.
     reported: BTreeMap<NodeId, NodeTrust>,
-    /// Nodes that are renewing, and since when.
-    asked: BTreeMap<NodeId, Timestamp>,
-    /// The node that was asked last.
+    /// Nodes that are renewing, with the time of the request.
+    requested_at: BTreeMap<NodeId, Timestamp>,
+    /// The node that received the last renewal request, used for round-robin order.
     last: Option<NodeId>,
 }
 
 impl Renewals {
-    /// A node that was asked said what it has.
+    /// Records a node's report of its certificate issuer and trusted roots.
     pub(super) fn take(&mut self, node: NodeId, trust: NodeTrust) {
         self.reported.insert(node, trust);
     }
 
-    /// What is to be written down: news of nodes, and the rotation's next step.
+    /// Returns the writes for new trust reports and for the next step of the CA rotation.
     pub(super) fn writes(&mut self, state: &State) -> Vec<Write> {
-        self.reported.retain(|node, trust| state.is_news_of(*node, trust));
-        let news = self.reported.iter().take(WRITES_MAX);
-        let news = news.map(|(node, trust)| Write::NodeTrust(*node, trust.clone()));
-        news.chain(next_step(state)).collect()
+        self.reported.retain(|node, trust| state.is_trust_changed(*node, trust));
+        let trust_changes = self.reported.iter().take(WRITES_MAX);
+        let trust_changes = trust_changes.map(|(node, trust)| Write::NodeTrust(*node, trust.clone()));
+        trust_changes.chain(next_step(state)).collect()
     }
 
-    /// The nodes to be asked now, of those that have a session.
+    /// Returns the connected nodes that should be asked to renew now.
     pub(super) fn due(
         &mut self,
         state: &State,
         has_session: impl Fn(NodeId) -> bool,
         now: Timestamp,
     ) -> Vec<NodeId> {
-        self.asked.retain(|node, at| state.is_behind(*node) && at.waits(AGAIN_AFTER, now).is_some());
-        if state.nodes_behind().len() == 0 {
+        let must_renew = |node| state.is_behind(node) || state.node_keys(node).is_none();
+        self.requested_at
+            .retain(|node, at| must_renew(*node) && at.pending_until(RETRY_AFTER, now).is_some());
+        if self.requested_at.len() >= CONCURRENCY_MAX {
             return Vec::new();
         }
         let is_due = |node: &NodeId| {
-            has_session(*node) && !self.asked.contains_key(node) && !self.reported.contains_key(node)
+            has_session(*node) && !self.requested_at.contains_key(node) && !self.reported.contains_key(node)
         };
+        let nodes: BTreeSet<_> = state.nodes_behind().chain(state.nodes_without_keys()).collect();
         let (mut later, mut due): (Vec<_>, Vec<_>) =
-            state.nodes_behind().filter(is_due).partition(|node| self.last.is_some_and(|last| *node <= last));
+            nodes.into_iter().filter(is_due).partition(|node| self.last.is_some_and(|last| *node <= last));
         due.append(&mut later);
-        due.truncate(AT_ONCE_MAX.saturating_sub(self.asked.len()));
-        self.asked.extend(due.iter().map(|node| (*node, now)));
+        due.truncate(CONCURRENCY_MAX.saturating_sub(self.requested_at.len()));
+        self.requested_at.extend(due.iter().map(|node| (*node, now)));
         self.last = due.last().copied().or(self.last);
         due
     }
@@ -78,13 +81,13 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_asked_in_batches_and_those_that_are_stuck_hold_up_no_other() {
+    fn renewals_are_batched_and_not_blocked_by_stuck_nodes() {
         let mut state = state_of(50);
         let mut renewals = Renewals::default();
         assert!(renewals.due(&state, |_| true, Timestamp(0)).is_empty());
         apply(&mut state, vec![change(1, Some(2))]);
         let stuck: Vec<NodeId> = renewals.due(&state, |_| true, Timestamp(0));
-        assert_eq!(stuck.len(), AT_ONCE_MAX);
+        assert_eq!(stuck.len(), CONCURRENCY_MAX);
         assert!(renewals.due(&state, |_| true, Timestamp(1_000)).is_empty(), "the others have to wait");
         let mut now = Timestamp(6_000);
         let mut rounds = 0;
@@ -96,12 +99,12 @@ mod tests {
             }
             let writes = renewals.writes(&state);
             apply(&mut state, writes);
-            now = now.plus(AGAIN_AFTER);
+            now = now.plus(RETRY_AFTER);
             rounds += 1;
             assert!(rounds < 5, "{} are behind", state.nodes_behind().len());
         }
         assert!(state.nodes_behind().eq(stuck.iter().copied()));
-        // One is gone for good, and is removed.
+        // One stuck node never returns and is removed.
         apply(&mut state, vec![Write::NodeRemove(stuck[0])]);
         stuck[1..].iter().for_each(|node| renewals.take(*node, wanted(&state)));
         let writes = renewals.writes(&state);
@@ -109,11 +112,24 @@ mod tests {
         let step = renewals.writes(&state);
         assert!(matches!(step[..], [Write::RootReplace(_)]), "{step:?}");
         apply(&mut state, step);
-        assert_eq!(state.root_rotation().unwrap().stage(), RotationStage::Forgetting);
+        assert_eq!(state.root_rotation().unwrap().stage(), RotationStage::DroppingOldRoots);
     }
 
     #[test]
-    fn who_has_no_session_is_not_asked_and_what_is_known_is_not_written_again() {
+    fn nodes_without_a_recorded_key_are_asked_to_renew() {
+        let (mut state, mut renewals) = (state_of(2), Renewals::default());
+        let [first, second] = [1, 2].map(NodeId::from_u128);
+        let record = |node| vec![Write::NodeKey { node, proven: [1; 32], issued: [2; 32] }];
+        apply(&mut state, record(first));
+        assert_eq!(renewals.due(&state, |_| true, Timestamp(0)), [second]);
+        assert_eq!(renewals.due(&state, |_| true, Timestamp(1_000)), []);
+        assert_eq!(renewals.due(&state, |_| true, Timestamp(6_000)), [second]);
+        apply(&mut state, record(second));
+        assert_eq!(renewals.due(&state, |_| true, Timestamp(60_000)), []);
+    }
+
+    #[test]
+    fn disconnected_nodes_and_redundant_reports_are_skipped() {
         let mut state = state_of(3);
         apply(&mut state, vec![change(1, Some(2))]);
         let mut renewals = Renewals::default();
@@ -123,7 +139,7 @@ mod tests {
         renewals.take(away, behind);
         renewals.take(NodeId::from_u128(99), wanted(&state));
         assert_eq!(renewals.writes(&state), []);
-        // One that joins gets what is wanted now.
+        // A node that joins during the rotation is already up to date.
         let new = Node { id: NodeId::from_u128(50), ..Node::default() };
         apply(&mut state, vec![Write::NodeCreate(Box::new(new))]);
         assert_eq!(state.nodes_behind().len(), 3);

@@ -1,38 +1,39 @@
-//! Reports of nodes: checked, merged until they are proposed together.
+//! Validates task status reports and merges them until they are proposed.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use crate::injected_bugs::{Bug, is_injected};
+use crate::model::limits::PORTS_MAX;
 use crate::model::{NodeId, Task, TaskId, TaskState, TaskStatus};
-use crate::planted::{Bug, is_planted};
 use crate::store::{State, Write};
 
-/// Bytes of a message or an error text that are kept.
+/// Maximum length of a status message or error, in bytes. Longer texts are truncated.
 pub const TEXT_BYTES_MAX: usize = 4096;
-/// Bytes of a runtime's name for a container that are kept; engines' have 64.
+/// Maximum length of a container ID, in bytes. Docker's IDs have 64.
 const ID_BYTES_MAX: usize = 256;
-/// Bytes of the reports that are proposed together, whatever their number.
+/// Size limit for the reports proposed together, in bytes.
 const DRAIN_BYTES: usize = 512 << 10;
 
-/// Why a report was not taken.
+/// Reason for rejecting a task status report.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    /// There is no such task (any more).
-    #[error("task {0} is not known")]
+pub enum ReportRejection {
+    /// The task does not exist, or no longer exists.
+    #[error("unknown task {0}")]
     UnknownTask(TaskId),
-    /// The task is not that node's.
+    /// The task is not assigned to the reporting node.
     #[error("task {task} is not assigned to node {node}")]
-    NotYours {
+    NotAssignedToNode {
         task: TaskId,
-        /// The reporter.
+        /// The reporting node.
         node: NodeId,
     },
-    /// Nodes do not decide on that state.
+    /// Only managers may set this state.
     #[error("task {task} cannot be reported as {}", state.as_str())]
-    NotForNodes { task: TaskId, state: TaskState },
+    ManagerOnlyState { task: TaskId, state: TaskState },
 }
 
-/// Reports that wait to be proposed: one for each task, the furthest.
+/// Task status reports waiting to be proposed. Keeps only the most advanced status of each task.
 #[derive(Debug, Clone, Default)]
 pub struct Reports {
     pending: BTreeMap<TaskId, TaskStatus>,
@@ -44,7 +45,7 @@ impl Reports {
         Self::default()
     }
 
-    /// Tasks with a report that waits.
+    /// Returns the number of tasks with a pending report.
     #[must_use]
     pub fn len(&self) -> usize {
         self.pending.len()
@@ -55,24 +56,25 @@ impl Reports {
         self.pending.is_empty()
     }
 
-    /// Take a node's report on one of its tasks. One that brings nothing new is dropped silently.
+    /// Queues a node's report for one of its tasks. Reports that change nothing are dropped.
     ///
     /// # Errors
-    /// The node may not report that. An unknown task is no fault of the node's: it was removed meanwhile.
+    /// Returns an error if the node may not report this status. An unknown task is not the node's
+    /// fault: it was deleted in the meantime.
     pub fn take(
         &mut self,
         state: &State,
         node: NodeId,
         id: TaskId,
         mut status: TaskStatus,
-    ) -> Result<(), Refusal> {
-        let task = state.task(id).ok_or(Refusal::UnknownTask(id))?;
+    ) -> Result<(), ReportRejection> {
+        let task = state.task(id).ok_or(ReportRejection::UnknownTask(id))?;
         if task.node_id != Some(node) || task.status.state < TaskState::Assigned {
-            return Err(Refusal::NotYours { task: id, node });
+            return Err(ReportRejection::NotAssignedToNode { task: id, node });
         }
-        let for_nodes = (TaskState::Assigned..=TaskState::Rejected).contains(&status.state);
-        if !for_nodes {
-            return Err(Refusal::NotForNodes { task: id, state: status.state });
+        let is_node_state = (TaskState::Assigned..=TaskState::Rejected).contains(&status.state);
+        if !is_node_state {
+            return Err(ReportRejection::ManagerOnlyState { task: id, state: status.state });
         }
         shorten(&mut status);
         if !is_new(task, &status) {
@@ -93,7 +95,8 @@ impl Reports {
         Ok(())
     }
 
-    /// Up to `most` of them as writes, those of ended tasks first. What the state knows by now is left out.
+    /// Removes up to `most` reports and returns them as writes, terminal states first. Skips
+    /// reports that have become redundant.
     pub fn drain(&mut self, state: &State, most: usize) -> Vec<Write> {
         let mut ids: Vec<(bool, TaskId)> =
             self.pending.iter().map(|(id, status)| (!status.state.is_terminal(), *id)).collect();
@@ -120,24 +123,29 @@ fn is_new(task: &Task, status: &TaskStatus) -> bool {
     advances(&task.status, status)
 }
 
-/// Whether `next` may follow `known`: forward, or the same state with another message. What has ended stays so.
+/// Returns whether `next` may follow `known`: a later state, or the same state with other details.
+/// Terminal states are final.
 fn advances(known: &TaskStatus, next: &TaskStatus) -> bool {
-    let back = next.state < known.state && !is_planted(Bug::TaskGoesBack);
+    let back = next.state < known.state && !is_injected(Bug::TaskGoesBack);
     !known.state.is_terminal() && !back && next != known
 }
 
-/// Cut the texts of a status to the length that is kept.
+/// Truncates the texts and the port list of a status to their limits.
 pub fn shorten(status: &mut TaskStatus) {
     truncate(&mut status.message, TEXT_BYTES_MAX);
     truncate(&mut status.error, TEXT_BYTES_MAX);
     if let Some(container) = &mut status.container {
         truncate(&mut container.container_id, ID_BYTES_MAX);
+        if container.ports.len() > PORTS_MAX && !is_injected(Bug::ReportedPortsUnlimited) {
+            container.ports = container.ports[..PORTS_MAX].to_vec();
+        }
     }
 }
 
 fn truncate(text: &mut String, most: usize) {
     if text.len() > most {
         let end = (0..=most).rev().find(|end| text.is_char_boundary(*end)).unwrap_or_default();
-        text.truncate(end);
+        // Truncating in place would keep the allocation.
+        *text = text[..end].to_owned();
     }
 }

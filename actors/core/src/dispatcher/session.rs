@@ -1,4 +1,4 @@
-//! Sessions: at most one for each node, that of its newest start.
+//! Session types. Each node has at most one session, which belongs to its newest incarnation.
 
 use std::net::SocketAddr;
 
@@ -8,14 +8,14 @@ use super::reachability::Reachability;
 use crate::model::{NodeDescription, NodeId, Timestamp};
 use crate::task::EngineHealth;
 
-/// Names a session; never used twice by one manager.
+/// Identifies a session. A manager never reuses an ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionId(pub u64);
 
-/// What a node sends when it opens a session.
+/// The request that opens a session.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hello {
-    /// Grows with each start of the node.
+    /// Increases each time the node starts.
     pub incarnation: u64,
     pub description: NodeDescription,
     /// Source address of the connection.
@@ -24,23 +24,24 @@ pub struct Hello {
     pub reports_engine: bool,
 }
 
-/// Why a node gets no session.
+/// Reason for rejecting a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SessionError {
     #[error("node {0} was removed from this cluster")]
     Removed(NodeId),
     #[error("node {0} is not a member of this cluster")]
     Unknown(NodeId),
-    /// The node must retry until it is known whether the other session is alive.
+    /// The node has a session from another address. The caller must retry until it is known whether
+    /// that session is alive.
     #[error("node {0} already has a session from another address")]
     Contested(NodeId),
     #[error("duplicate node ID: node {node} is already running at {original}")]
     Duplicate { node: NodeId, original: SocketAddr },
-    /// A session of a later start of the node is open.
-    #[error("node {node} has a session of incarnation {known}, newer than {offered}")]
+    /// A newer incarnation of the node has an open session.
+    #[error("node {node} already has a session with incarnation {known}, which is newer than {offered}")]
     Stale {
         node: NodeId,
-        /// Incarnation of its session.
+        /// Incarnation of the open session.
         known: u64,
         offered: u64,
     },
@@ -48,16 +49,17 @@ pub enum SessionError {
 
 #[derive(Debug)]
 pub(super) struct Session {
-    /// When the node's last message came.
-    pub(super) spoke_at: Timestamp,
+    /// When the node's last message arrived.
+    pub(super) last_message_at: Timestamp,
     pub(super) id: SessionId,
     pub(super) incarnation: u64,
     pub(super) sent: AssignmentSet,
-    /// The advertised address.
+    /// The node's advertised address.
     pub(super) addr: String,
     pub(super) source: Option<SocketAddr>,
     pub(super) contenders: Contenders,
-    /// `None` while a node that has just started waits for its engine's first response.
+    /// Health of the node's engine. `None` while a node that has just started waits for its
+    /// engine's first response.
     pub(super) engine: Option<EngineHealth>,
     pub(super) reachability: Reachability,
 }

@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use super::*;
+use crate::labels::FOUNDED;
 use crate::model::VolumeScope::{Local, Shared};
 use crate::model::{
     Cluster, ClusterId, ClusterSpec, JoinTokens, Meta, Node, NodeId, NodeState, NodeStatus, RootCa,
     Timestamp, VolumeScope,
 };
-use crate::release::{FOUNDED_LABEL, Feature};
 use crate::store::{Command, State, Write};
 use crate::time_scale::TimeScale;
+use crate::version::Feature;
 
 const NODE: NodeId = NodeId::from_u128(1);
 const OTHER: NodeId = NodeId::from_u128(2);
@@ -25,7 +26,7 @@ struct Leader {
 impl Leader {
     fn new() -> Self {
         let (state, now) = (State::default(), Timestamp(1_000));
-        let mut leader = Self { dispatcher: Dispatcher::new(&state, 1, now, TimeScale::USUAL), state, now };
+        let mut leader = Self { dispatcher: Dispatcher::new(&state, 1, now, TimeScale::DEFAULT), state, now };
         for id in [NODE, OTHER] {
             let status = NodeStatus { state: NodeState::Ready, ..NodeStatus::default() };
             leader.write(Write::NodeCreate(Box::new(Node { id, status, ..Node::default() })));
@@ -40,9 +41,9 @@ impl Leader {
     }
 
     fn begin_term(&mut self, is_cold: bool) {
-        self.dispatcher = Dispatcher::new(&self.state, 1, self.now, TimeScale::USUAL);
+        self.dispatcher = Dispatcher::new(&self.state, 1, self.now, TimeScale::DEFAULT);
         if is_cold {
-            self.dispatcher.start_cold(&self.state, self.now);
+            self.dispatcher.start_cold_start_grace(&self.state, self.now);
         }
         self.open(NODE, 1);
         self.commit();
@@ -141,7 +142,7 @@ fn volume_reports_are_written_as_differences() {
 }
 
 #[test]
-fn volume_report_is_held_until_the_cluster_records_volumes() {
+fn volume_report_is_held_until_volume_tracking_is_enabled() {
     let mut leader = Leader::new();
     leader.report(&[("a", Local)]);
     assert_eq!(leader.commit(), []);
@@ -151,10 +152,10 @@ fn volume_report_is_held_until_the_cluster_records_volumes() {
 }
 
 #[test]
-fn new_cluster_begins_recording_with_its_first_volume() {
+fn new_cluster_starts_tracking_volumes_with_its_first_volume() {
     let founded = || {
         let mut leader = Leader::new();
-        let labels = [(FOUNDED_LABEL.into(), Feature::Volumes.since().numbers())].into();
+        let labels = [(FOUNDED.key.into(), Feature::Volumes.since().numbers())].into();
         leader.write(Write::Cluster(Box::new(Cluster {
             meta: Meta::default(),
             id: ClusterId::from_u128(1),
@@ -265,7 +266,7 @@ fn lease_waits_until_the_node_is_recorded_as_connected() {
 }
 
 #[test]
-fn lease_waits_while_a_failed_status_may_still_be_committed() {
+fn lease_waits_while_failed_status_write_may_still_commit() {
     let mut leader = Leader::new();
     leader.queue_down();
     leader.fail();

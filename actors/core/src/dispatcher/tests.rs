@@ -23,7 +23,7 @@ fn apply(state: &mut State, write: Write) {
 }
 
 fn task(number: u128) -> Arc<Task> {
-    Arc::new(broken_in::task(number))
+    Arc::new(compromised_worker::task(number))
 }
 
 fn state() -> State {
@@ -54,11 +54,22 @@ fn ids(tasks: &[Arc<Task>]) -> Vec<TaskId> {
     tasks.iter().map(|task| task.id).collect()
 }
 
+#[test]
+fn truncated_status_is_small_in_memory() {
+    use crate::model::limits::PORTS_MAX;
+    let port = crate::model::ChosenPort { protocol: Default::default(), target: 1, published: 1 };
+    let container = Some(ContainerStatus { ports: vec![port; 500_000], ..ContainerStatus::default() });
+    let mut status = TaskStatus { error: "x".repeat(1 << 20), container, ..TaskStatus::default() };
+    shorten(&mut status);
+    assert!(status.error.capacity() <= TEXT_BYTES_MAX);
+    assert_eq!(status.container.unwrap().ports.capacity(), PORTS_MAX);
+}
+
 mod assignments {
     use super::*;
 
     #[test]
-    fn the_first_message_is_complete_even_if_there_is_nothing() {
+    fn first_message_is_full_task_set_even_if_empty() {
         let state = state();
         let mut set = AssignmentSet::new(NODE);
         assert_eq!(set.next(&state), Some(Assignments::Complete { sequence: 1, tasks: vec![] }));
@@ -66,7 +77,7 @@ mod assignments {
     }
 
     #[test]
-    fn a_node_hears_of_its_own_tasks_only_and_not_before_they_are_placed() {
+    fn node_receives_only_tasks_assigned_to_it() {
         let mut state = state();
         place(&mut state, 1, NODE);
         place(&mut state, 2, OTHER);
@@ -78,7 +89,7 @@ mod assignments {
     }
 
     #[test]
-    fn later_messages_tell_what_changed_and_count_up() {
+    fn later_messages_are_numbered_increments() {
         let mut state = state();
         place(&mut state, 1, NODE);
         place(&mut state, 2, NODE);
@@ -90,7 +101,8 @@ mod assignments {
         let Some(Assignments::Incremental { sequence, changed, removed }) = set.next(&state) else {
             panic!("incremental")
         };
-        // What has ended stays the node's, with what it said, until the cluster forgets it.
+        // A terminated task stays assigned, preserving its logs, until it is deleted from the
+        // state.
         assert_eq!((sequence, ids(&changed), removed), (2, vec![id(1), id(3)], vec![]));
         assert_eq!(changed[0].desired, TaskState::Shutdown);
         apply(&mut state, Write::TaskRemove(id(2)));
@@ -100,7 +112,7 @@ mod assignments {
     }
 
     #[test]
-    fn what_a_node_reported_is_not_echoed() {
+    fn reported_status_is_not_echoed() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut set = AssignmentSet::new(NODE);
@@ -110,7 +122,7 @@ mod assignments {
     }
 
     #[test]
-    fn a_node_that_returns_is_told_to_stop_what_was_replaced() {
+    fn returning_node_receives_shutdown_of_replaced_task() {
         let mut state = state();
         place(&mut state, 1, NODE);
         apply(&mut state, Write::TaskStatus(id(1), status(TaskState::Running)));
@@ -122,7 +134,7 @@ mod assignments {
     }
 
     #[test]
-    fn after_a_reset_everything_is_told_again() {
+    fn reset_resends_complete_set() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut set = AssignmentSet::new(NODE);
@@ -134,7 +146,7 @@ mod assignments {
     }
 
     #[test]
-    fn many_changes_come_in_several_messages() {
+    fn large_changes_are_split_into_several_messages() {
         let mut state = state();
         let mut set = AssignmentSet::new(NODE);
         set.next(&state).unwrap();
@@ -149,7 +161,7 @@ mod assignments {
         assert_eq!(received, INCREMENT_MAX + 5);
     }
 
-    /// What a node knows if it believes the messages.
+    /// Applies a message to `known`, as a node would.
     fn follow(known: &mut Vec<(TaskId, TaskState)>, message: Assignments) {
         let upsert = |known: &mut Vec<(TaskId, TaskState)>, task: &Task| {
             known.retain(|(id, _)| *id != task.id);
@@ -170,13 +182,13 @@ mod assignments {
 
     proptest! {
         #[test]
-        fn a_node_that_follows_knows_what_is_in_the_state(acts in proptest::collection::vec((0..6u8, 1..8u128), 1..60)) {
+        fn applying_messages_reproduces_assigned_tasks(ops in proptest::collection::vec((0..6u8, 1..8u128), 1..60)) {
             let mut state = state();
             let mut set = AssignmentSet::new(NODE);
-            let mut of_changed_alone = AssignmentSet::new(NODE);
+            let mut dirty_only = AssignmentSet::new(NODE);
             let mut known = Vec::new();
             let mut last = 0;
-            for (act, number) in acts {
+            for (act, number) in ops {
                 match act {
                     0 if state.task(id(number)).is_none() => place(&mut state, number, NODE),
                     1 if state.task(id(number)).is_none() => place(&mut state, number, OTHER),
@@ -185,17 +197,17 @@ mod assignments {
                     4 => apply(&mut state, Write::TaskStatus(id(number), status(TaskState::Complete))),
                     5 if number == 1 => {
                         set.reset();
-                        of_changed_alone.reset();
+                        dirty_only.reset();
                     }
                     _ => apply(&mut state, Write::TaskRemove(id(number))),
                 }
                 while let Some(message) = set.next(&state) {
                     prop_assert_eq!(set.sequence(), last + 1);
                     last = set.sequence();
-                    prop_assert_eq!(of_changed_alone.next_of(&state, &BTreeSet::from([id(number)])), Some(message.clone()));
+                    prop_assert_eq!(dirty_only.next_of(&state, &BTreeSet::from([id(number)])), Some(message.clone()));
                     follow(&mut known, message);
                 }
-                prop_assert_eq!(of_changed_alone.next(&state), None);
+                prop_assert_eq!(dirty_only.next(&state), None);
                 let wanted: Vec<_> = state
                     .tasks()
                     .filter(|task| is_assigned_to_node(task, NODE))
@@ -221,10 +233,10 @@ mod sessions {
     }
 
     fn dispatcher(state: &State) -> Dispatcher {
-        Dispatcher::new(state, 1, Timestamp(0), TimeScale::USUAL)
+        Dispatcher::new(state, 1, Timestamp(0), TimeScale::DEFAULT)
     }
 
-    /// A dispatcher with a session in which everything was sent.
+    /// Returns a dispatcher with one session that has received its initial state.
     fn with_session(state: &State) -> Dispatcher {
         let mut dispatcher = dispatcher(state);
         dispatcher.open(state, NODE, FIRST, hello(1), Timestamp(0)).unwrap();
@@ -240,7 +252,7 @@ mod sessions {
     }
 
     #[test]
-    fn a_later_start_takes_the_place_of_an_earlier_one_never_the_reverse() {
+    fn only_newer_incarnation_replaces_session() {
         let state = state();
         let mut dispatcher = dispatcher(&state);
         dispatcher.open(&state, NODE, FIRST, hello(5), Timestamp(0)).unwrap();
@@ -254,7 +266,7 @@ mod sessions {
     }
 
     #[test]
-    fn the_same_start_may_connect_again_and_the_end_of_the_old_connection_closes_nothing() {
+    fn closing_replaced_session_keeps_new_session() {
         let state = state();
         let mut dispatcher = dispatcher(&state);
         for session in [FIRST, SECOND] {
@@ -265,7 +277,7 @@ mod sessions {
     }
 
     #[test]
-    fn outsiders_and_removed_nodes_get_no_session() {
+    fn unknown_and_removed_nodes_are_rejected() {
         let mut state = state();
         let outsider = NodeId::from_u128(77);
         let mut dispatcher = dispatcher(&state);
@@ -276,7 +288,7 @@ mod sessions {
     }
 
     #[test]
-    fn a_new_session_is_told_the_cluster_then_routes_then_tasks() {
+    fn new_session_receives_cluster_then_routes_then_tasks() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut dispatcher = dispatcher(&state);
@@ -293,7 +305,7 @@ mod sessions {
     }
 
     #[test]
-    fn reports_are_acknowledged_once_they_are_committed() {
+    fn reports_are_acknowledged_after_commit() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut dispatcher = with_session(&state);
@@ -309,7 +321,7 @@ mod sessions {
     }
 
     #[test]
-    fn reports_that_were_not_committed_end_the_session_that_sent_them() {
+    fn failed_commit_closes_reporting_session() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut dispatcher = with_session(&state);
@@ -320,7 +332,7 @@ mod sessions {
     }
 
     #[test]
-    fn a_silent_node_is_declared_down_once_and_loses_its_session() {
+    fn silent_node_is_declared_down_once_and_loses_session() {
         let state = state();
         let mut dispatcher = with_session(&state);
         let mut tick = |at| {
@@ -334,7 +346,7 @@ mod sessions {
     }
 
     #[test]
-    fn a_leader_without_a_majority_declares_nobody_down() {
+    fn leader_without_majority_declares_no_node_down() {
         let state = state();
         let mut dispatcher = with_session(&state);
         assert_eq!(dispatcher.tick(&state, Timestamp(5_000), Duration::ZERO, |_| false), []);
@@ -342,7 +354,7 @@ mod sessions {
     }
 
     #[test]
-    fn a_removed_node_is_told_so_before_its_session_ends() {
+    fn removed_node_is_notified_before_session_closes() {
         let mut state = state();
         let mut dispatcher = with_session(&state);
         apply(&mut state, Write::NodeRemove(NODE));
@@ -353,7 +365,7 @@ mod sessions {
     }
 
     #[test]
-    fn another_time_between_heartbeats_opens_all_sessions_anew() {
+    fn heartbeat_period_change_closes_sessions() {
         let mut state = state();
         let mut dispatcher = with_session(&state);
         let mut cluster = Cluster {
@@ -371,7 +383,7 @@ mod sessions {
     }
 
     #[test]
-    fn a_removed_task_is_taken_from_the_node_that_had_it() {
+    fn deleted_task_is_unassigned_from_its_node() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut dispatcher = with_session(&state);
@@ -392,33 +404,33 @@ mod reports {
     use super::*;
 
     #[test]
-    fn a_node_speaks_for_its_own_tasks_only() {
+    fn reports_for_unknown_or_other_nodes_tasks_are_rejected() {
         let mut state = state();
         place(&mut state, 1, OTHER);
         apply(&mut state, Write::TaskCreate(task(2)));
         let mut reports = Reports::new();
         for number in [1, 2] {
-            let refused = reports.take(&state, NODE, id(number), status(TaskState::Running));
-            assert_eq!(refused, Err(Refusal::NotYours { task: id(number), node: NODE }));
+            let rejected = reports.take(&state, NODE, id(number), status(TaskState::Running));
+            assert_eq!(rejected, Err(ReportRejection::NotAssignedToNode { task: id(number), node: NODE }));
         }
-        let refused = reports.take(&state, NODE, id(3), status(TaskState::Running));
-        assert_eq!(refused, Err(Refusal::UnknownTask(id(3))));
+        let rejected = reports.take(&state, NODE, id(3), status(TaskState::Running));
+        assert_eq!(rejected, Err(ReportRejection::UnknownTask(id(3))));
         assert!(reports.is_empty());
     }
 
     #[test]
-    fn nodes_do_not_decide_on_the_managers_states() {
+    fn reports_of_manager_only_task_states_are_rejected() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut reports = Reports::new();
         for forbidden in [TaskState::New, TaskState::Pending, TaskState::Remove, TaskState::Orphaned] {
-            let refused = reports.take(&state, NODE, id(1), status(forbidden));
-            assert_eq!(refused, Err(Refusal::NotForNodes { task: id(1), state: forbidden }));
+            let rejected = reports.take(&state, NODE, id(1), status(forbidden));
+            assert_eq!(rejected, Err(ReportRejection::ManagerOnlyState { task: id(1), state: forbidden }));
         }
     }
 
     #[test]
-    fn of_several_reports_the_furthest_is_written() {
+    fn only_most_advanced_status_of_a_task_is_written() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut reports = Reports::new();
@@ -439,7 +451,7 @@ mod reports {
     }
 
     #[test]
-    fn a_report_with_nothing_new_is_dropped() {
+    fn redundant_report_is_dropped() {
         let mut state = state();
         place(&mut state, 1, NODE);
         apply(&mut state, Write::TaskStatus(id(1), status(TaskState::Running)));
@@ -453,7 +465,7 @@ mod reports {
     }
 
     #[test]
-    fn the_same_state_with_another_message_is_taken() {
+    fn same_state_with_new_message_is_accepted() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut reports = Reports::new();
@@ -466,7 +478,7 @@ mod reports {
     }
 
     #[test]
-    fn ends_are_written_first_and_batches_are_bounded() {
+    fn status_reports_are_taken_in_bounded_batches_terminal_first() {
         let mut state = state();
         let mut reports = Reports::new();
         for number in 1..=4 {
@@ -481,7 +493,7 @@ mod reports {
     }
 
     #[test]
-    fn a_task_that_was_removed_meanwhile_is_not_written() {
+    fn report_for_deleted_task_is_dropped() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut reports = Reports::new();
@@ -492,7 +504,7 @@ mod reports {
     }
 
     #[test]
-    fn long_texts_are_cut_between_characters() {
+    fn long_texts_are_truncated_at_char_boundary() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut reports = Reports::new();

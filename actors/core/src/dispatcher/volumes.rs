@@ -5,16 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::model::{NodeId, Timestamp, VolumeCopy, VolumeScope};
-use crate::release::{Feature, is_native};
 use crate::storage::creators;
 use crate::store::{State, Write};
+use crate::version::{Feature, is_native};
 
 const NAME_BYTES_MAX: usize = 255;
-/// Maximum size of one node's list. Each name counts with [`ENTRY_BYTES`] added.
+/// Maximum size of one node's volume list, in bytes. Each entry counts as its name's length plus
+/// [`ENTRY_BYTES`].
 const LIST_BYTES_MAX: usize = 128 << 10;
 const ENTRY_BYTES: usize = 16;
 
-/// Each write costs its node this much time, plus one millisecond per [`BYTES_PER_MS`].
+/// Base cost of a write for rate limiting. Every [`BYTES_PER_MS`] bytes of names add one
+/// millisecond.
 const WRITE_COST: Duration = Duration::from_millis(100);
 const BYTES_PER_MS: usize = 32;
 const FAILURE_COST: Duration = Duration::from_secs(2);
@@ -25,7 +27,7 @@ const BURST: Duration = Duration::from_secs(1);
 pub type VolumeList = BTreeMap<String, VolumeScope>;
 
 /// Removes invalid names and those beyond the size limit. Returns how many were removed.
-pub fn bound_volumes(volumes: &mut VolumeList) -> usize {
+pub fn truncate_volumes(volumes: &mut VolumeList) -> usize {
     let (before, mut bytes) = (volumes.len(), 0);
     volumes.retain(|name, _| {
         // Plugins accept more characters than the `local` driver does.
@@ -43,9 +45,10 @@ fn size(name: &str) -> usize {
 
 #[derive(Debug, Default)]
 struct Inventory {
-    /// Kept after it is written, because a write that seemed to fail may still be committed later.
+    /// The node's latest volume list. Kept after it is written, because a write that seemed to fail
+    /// may still be committed later.
     volumes: VolumeList,
-    /// When the cost of the node's earlier writes has been paid off.
+    /// Rate limiter state: the time until which the node's earlier writes use up its budget.
     paid_at: Timestamp,
 }
 
@@ -54,24 +57,25 @@ pub(super) struct Inventories {
     nodes: BTreeMap<NodeId, Inventory>,
     /// The nodes whose list may differ from the state.
     dirty: BTreeSet<NodeId>,
-    has_tried_to_begin: bool,
+    has_tried_to_start: bool,
 }
 
 impl Inventories {
     pub(super) fn report(&mut self, node: NodeId, mut volumes: VolumeList) {
-        bound_volumes(&mut volumes);
+        truncate_volumes(&mut volumes);
         self.nodes.entry(node).or_default().volumes = volumes;
         self.dirty.insert(node);
     }
 
-    /// Compares the list of a node with the state again.
+    /// Schedules a new comparison of the node's list with the state.
     pub(super) fn recheck(&mut self, node: NodeId) {
         if self.nodes.contains_key(&node) {
             self.dirty.insert(node);
         }
     }
 
-    /// Repeats a failed write later. An outdated manager can make it fail for a long time.
+    /// Schedules a retry of a failed write. The retry is delayed because writes keep failing while
+    /// any manager runs an old version.
     pub(super) fn retry(&mut self, node: NodeId) {
         if let Some(inventory) = self.nodes.get_mut(&node) {
             inventory.paid_at = inventory.paid_at.plus(FAILURE_COST);
@@ -83,9 +87,9 @@ impl Inventories {
         self.nodes.retain(|node, _| state.node(*node).is_some());
     }
 
-    /// The writes that may be proposed now, at most one per node.
+    /// Returns the writes that may be proposed now, at most one per node.
     pub(super) fn due(&mut self, state: &State, now: Timestamp) -> Vec<(NodeId, Write)> {
-        if self.dirty.is_empty() || !(state.records_volumes() || self.begins_recording(state)) {
+        if self.dirty.is_empty() || !(state.records_volumes() || self.should_start_recording(state)) {
             return Vec::new();
         }
         let mut writes = Vec::new();
@@ -106,18 +110,21 @@ impl Inventories {
         writes
     }
 
-    /// A cluster founded by this version begins recording as soon as there is a volume, so older
-    /// nodes can join until then. It is tried once, because an older manager makes the write fail.
-    fn begins_recording(&mut self, state: &State) -> bool {
-        let begins = !self.has_tried_to_begin
+    /// Returns whether to start recording volumes in the cluster state now.
+    ///
+    /// A cluster created by a version with this feature starts when its first volume appears, so
+    /// that older nodes can join until then. This is tried only once, because an older manager
+    /// makes the write fail.
+    fn should_start_recording(&mut self, state: &State) -> bool {
+        let begins = !self.has_tried_to_start
             && is_native(state, Feature::Volumes)
             && self.nodes.values().any(|inventory| !inventory.volumes.is_empty());
-        self.has_tried_to_begin |= begins;
+        self.has_tried_to_start |= begins;
         begins
     }
 }
 
-/// The write that makes the state match a node's list, and its size.
+/// Returns the write that makes the state match a node's list, and its size in bytes.
 fn difference(state: &State, node: NodeId, volumes: &VolumeList) -> Option<(Write, usize)> {
     let recorded = |name: &str| Some(state.volume(name)?.copies.get(&node)?.scope);
     let creators = LazyCell::new(|| creators(state, node));
@@ -126,7 +133,7 @@ fn difference(state: &State, node: NodeId, volumes: &VolumeList) -> Option<(Writ
         .filter(|(name, scope)| recorded(name) != Some(**scope))
         .map(|(name, &scope)| (name.clone(), VolumeCopy { scope, created_by: creators.get(name).cloned() }))
         .collect();
-    // A full list may have been cut off after its last name, and must not release the pins beyond it.
+    // A full list may have been truncated, so keep pinned volumes that sort after its last name.
     let is_full =
         volumes.keys().map(|name| size(name)).sum::<usize>() + NAME_BYTES_MAX + ENTRY_BYTES > LIST_BYTES_MAX;
     let may_exist = |name: &str| {

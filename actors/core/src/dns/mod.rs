@@ -1,13 +1,13 @@
-//! What a name means inside the cluster: services, tasks and addresses, as far as the asking container may see them.
+//! DNS service discovery: resolves the names and addresses of services, tasks and containers.
 //!
-//! A name belongs to a network, and a container sees only the names in its own networks. Other names are not ours: the query goes on to
-//! other name servers.
+//! Names are scoped to networks, and a container sees only the names in its own networks. Queries
+//! for other names are forwarded to upstream DNS servers.
 
-mod answer;
 mod parse;
+mod response;
 mod table;
 #[cfg(test)]
 mod tests;
 
-pub use answer::{Answer, Place, QueryKind};
+pub use response::{Answer, QueryKind, SrvTarget};
 pub use table::{NameTable, Scope};

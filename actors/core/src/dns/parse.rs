@@ -1,19 +1,19 @@
-//! How names are written.
+//! Parses and formats DNS names.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::model::{ID_LEN, Protocol, Slot, TaskId};
 
-/// Longest name that the protocol carries, as text.
+/// Maximum length of a DNS name, in bytes.
 const NAME_BYTES_MAX: usize = 255;
 
-/// As names are compared: in small letters, and without the dot at the end. None if it is no name of a thing.
+/// Lowercases `name` and strips its trailing dot. Returns `None` if it is empty or too long.
 pub(super) fn normalized(name: &str) -> Option<String> {
     let name = name.strip_suffix('.').unwrap_or(name);
     (!name.is_empty() && name.len() <= NAME_BYTES_MAX).then(|| name.to_ascii_lowercase())
 }
 
-/// The address that a reverse name (`4.3.2.1.in-addr.arpa`) asks for.
+/// Parses a reverse lookup name such as `4.3.2.1.in-addr.arpa` into an address.
 pub(super) fn reverse(name: &str) -> Option<IpAddr> {
     if let Some(labels) = name.strip_suffix(".in-addr.arpa") {
         let mut octets = [0; 4];
@@ -41,12 +41,12 @@ pub(super) fn reverse(name: &str) -> Option<IpAddr> {
     (count == 32).then(|| Ipv6Addr::from(bits).into())
 }
 
-/// A port of something: `_http._tcp.web`.
+/// An SRV query name such as `_http._tcp.web`.
 pub(super) struct PortName<'a> {
-    /// Its name, or its number.
+    /// Port name or number.
     pub(super) port: &'a str,
     pub(super) protocol: Protocol,
-    /// The rest of the name: whose port it is.
+    /// The remaining name, which identifies the service, task or container.
     pub(super) of: &'a str,
 }
 
@@ -64,13 +64,13 @@ impl<'a> PortName<'a> {
     }
 }
 
-/// The number of a port, as it is written.
+/// Parses a nonzero port number in canonical decimal form.
 pub(super) fn port(text: &str) -> Option<u16> {
     let number: u16 = text.parse().ok()?;
     (number != 0 && number.to_string() == text).then_some(number)
 }
 
-/// A task's name: its service's, its slot's, and its id where one of several in the slot is meant.
+/// A parsed task name: service, slot and optionally a task ID.
 pub(super) struct TaskName<'a> {
     pub(super) service: &'a str,
     pub(super) slot: Slot,
@@ -78,13 +78,13 @@ pub(super) struct TaskName<'a> {
 }
 
 impl<'a> TaskName<'a> {
-    /// `web.1`.
+    /// Parses a name such as `web.1`.
     pub(super) fn short(name: &'a str) -> Option<Self> {
         let (service, at) = name.rsplit_once('.')?;
         Some(Self { service, slot: slot(at)?, task: None })
     }
 
-    /// `web.1.<task id>`.
+    /// Parses a name such as `web.1.<task id>`.
     pub(super) fn long(name: &'a str) -> Option<Self> {
         let (rest, id) = name.rsplit_once('.')?;
         let task = Some(id.parse().ok()?);
@@ -100,7 +100,7 @@ fn slot(text: &str) -> Option<Slot> {
     (number.to_string() == text).then_some(Slot::Replica(number))
 }
 
-/// The long name of a task.
+/// Formats a task's full name, `<service>.<slot>.<task id>`.
 pub(super) fn task(service: &str, slot: Slot, task: TaskId) -> String {
     match slot {
         Slot::Replica(number) => format!("{service}.{number}.{task}"),

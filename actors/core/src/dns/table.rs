@@ -1,4 +1,4 @@
-//! All names, kept so that a changed route costs what it changes and a copy costs next to nothing.
+//! The DNS name table. It is updated incrementally and is cheap to clone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use crate::model::{NetworkId, NetworkInfo, ServiceId, TaskId};
 /// The networks that a query can see.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Scope {
-    /// All: a program outside the cluster's networks, which sees every one.
+    /// All networks. Used for clients outside the cluster's networks.
     All,
     Networks(BTreeSet<NetworkId>),
 }
@@ -23,7 +23,7 @@ impl Scope {
         Self::Networks(BTreeSet::from([network]))
     }
 
-    /// Whether the network is among them.
+    /// Returns whether `network` is in scope.
     #[must_use]
     pub fn has(&self, network: NetworkId) -> bool {
         match self {
@@ -33,47 +33,48 @@ impl Scope {
     }
 }
 
-/// Who has an address.
+/// The owner of an IP address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Owner {
     pub(super) route: RouteOwner,
-    /// None if it is the service's virtual address.
+    /// `None` for a service's virtual IP.
     pub(super) task: Option<TaskId>,
     pub(super) network: NetworkId,
 }
 
-/// Sorts before every other.
-const NOBODY: Owner = Owner {
+/// The smallest possible owner, used as the lower bound of range queries.
+const OWNER_MIN: Owner = Owner {
     route: RouteOwner::Service(ServiceId::from_u128(0)),
     task: None,
     network: NetworkId::from_u128(0),
 };
 
-/// A network of any service.
+/// A network used by at least one route.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Known {
+pub(super) struct KnownNetwork {
     pub(super) info: Arc<NetworkInfo>,
-    /// In lower case.
+    /// Network name in lowercase.
     pub(super) name: Arc<str>,
-    /// How many services are in it.
+    /// Number of routes that use this network.
     services: usize,
 }
 
-/// What every name in the cluster's networks means. A copy shares all that is not changed later.
+/// Maps names to routes and addresses to owners for all cluster networks. Clones share unchanged
+/// data.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NameTable {
     routes: OrdMap<RouteOwner, Arc<Route>>,
-    /// Names of services and aliases, in small letters: where they are known, and whose they are.
+    /// Maps lowercase names and aliases to their networks and owners.
     names: OrdMap<Arc<str>, BTreeSet<(NetworkId, RouteOwner)>>,
     addresses: OrdSet<(IpAddr, Owner)>,
-    networks: OrdMap<NetworkId, Known>,
+    networks: OrdMap<NetworkId, KnownNetwork>,
 }
 
-/// What a route adds to the table.
+/// The table entries of one route.
 #[derive(Default)]
 struct RouteEntries {
     names: BTreeSet<(Arc<str>, NetworkId)>,
-    /// Its virtual addresses: those of its tasks are looked at by their changes.
+    /// Virtual IPs only. Task addresses are updated separately from the route's task changes.
     addresses: BTreeSet<(IpAddr, Owner)>,
     networks: BTreeMap<NetworkId, Arc<NetworkInfo>>,
 }
@@ -81,13 +82,13 @@ struct RouteEntries {
 impl RouteEntries {
     fn of(route: &Route) -> Self {
         let mut entries = Self::default();
-        for place in &route.networks {
-            let network = place.network.id;
-            let names = std::iter::once(&route.name).chain(&place.aliases);
+        for membership in &route.networks {
+            let network = membership.network.id;
+            let names = std::iter::once(&route.name).chain(&membership.aliases);
             entries.names.extend(names.map(|name| (name.to_ascii_lowercase().into(), network)));
             let owner = Owner { route: route.owner, task: None, network };
-            entries.addresses.extend(place.addresses.iter().map(|address| (*address, owner)));
-            entries.networks.insert(network, Arc::clone(&place.network));
+            entries.addresses.extend(membership.addresses.iter().map(|address| (*address, owner)));
+            entries.networks.insert(network, Arc::clone(&membership.network));
         }
         entries
     }
@@ -103,7 +104,7 @@ impl NameTable {
         table
     }
 
-    /// Follow a change of a route.
+    /// Applies a route change.
     pub fn apply(&mut self, change: &RouteChange) {
         if let Some(route) = change.after.as_ref().or(change.before.as_ref()) {
             self.set(route.owner, change.after.clone());
@@ -115,9 +116,9 @@ impl NameTable {
         let old = change.before.as_ref().map(|route| RouteEntries::of(route)).unwrap_or_default();
         let new = change.after.as_ref().map(|route| RouteEntries::of(route)).unwrap_or_default();
         for (name, network) in old.names.difference(&new.names) {
-            let Some(places) = self.names.get_mut(name) else { continue };
-            places.remove(&(*network, owner));
-            if places.is_empty() {
+            let Some(endpoints) = self.names.get_mut(name) else { continue };
+            endpoints.remove(&(*network, owner));
+            if endpoints.is_empty() {
                 self.names.remove(name);
             }
         }
@@ -130,12 +131,13 @@ impl NameTable {
         for address in new.addresses.difference(&old.addresses) {
             self.addresses.insert(*address);
         }
-        // Whose addresses they are is said by the service.
-        let tasks = if change.is_of_hostname() { Vec::new() } else { change.tasks() };
+        // Skip the tasks of a hostname route: their addresses are already registered under the
+        // service's route.
+        let tasks = if change.is_hostname_route() { Vec::new() } else { change.tasks() };
         let of_task = |task: &Arc<Backend>| {
-            let (task, places) = (task.task, task.places().collect::<Vec<_>>());
+            let (task, endpoints) = (task.task, task.endpoints().collect::<Vec<_>>());
             let owner = move |network| Owner { route: owner, task: Some(task), network };
-            places.into_iter().map(move |(network, address)| (address, owner(network)))
+            endpoints.into_iter().map(move |(network, address)| (address, owner(network)))
         };
         for address in tasks.iter().filter_map(|task| task.before).flat_map(of_task) {
             self.addresses.remove(&address);
@@ -143,8 +145,11 @@ impl NameTable {
         self.addresses.extend(tasks.iter().filter_map(|task| task.after).flat_map(of_task));
         for (network, info) in &new.networks {
             let first = !old.networks.contains_key(network);
-            let known =
-                || Known { info: Arc::clone(info), name: info.name.to_ascii_lowercase().into(), services: 0 };
+            let known = || KnownNetwork {
+                info: Arc::clone(info),
+                name: info.name.to_ascii_lowercase().into(),
+                services: 0,
+            };
             let known = self.networks.entry(*network).or_insert_with(known);
             known.services += usize::from(first);
         }
@@ -161,7 +166,8 @@ impl NameTable {
         };
     }
 
-    /// The networks of a container that asks a network's gateway: those of the task that has its address, and that network.
+    /// Returns the scope of a query from `source` to the gateway of network `gateway`: that
+    /// network, plus all networks of the task that has the source address.
     #[must_use]
     pub fn scope(&self, source: IpAddr, gateway: NetworkId) -> Scope {
         let mut networks = BTreeSet::from([gateway]);
@@ -173,19 +179,35 @@ impl NameTable {
         Scope::Networks(networks)
     }
 
-    /// Services that have this name where it is asked for.
+    /// Returns whether a query for an external name that `source` sent to the gateway of `network`
+    /// may be forwarded to upstream DNS servers.
+    ///
+    /// The gateway of an internal network forwards only for standalone containers that are also in
+    /// a regular network, because they cannot switch gateways if they were connected later. Tasks
+    /// must use their regular network's gateway, since source addresses can be forged within a
+    /// network.
+    #[must_use]
+    pub fn may_forward(&self, source: IpAddr, network: &NetworkInfo) -> bool {
+        let is_standalone =
+            |owner: &Owner| owner.network == network.id && matches!(owner.route, RouteOwner::Container(_));
+        !network.internal
+            || self.owners(source).any(is_standalone)
+                && self.networks(&self.scope(source, network.id)).any(|(_, known)| !known.info.internal)
+    }
+
+    /// Returns the routes in `scope` that have this name or alias.
     pub(super) fn named<'a>(
         &'a self,
         scope: &Scope,
         name: &str,
     ) -> impl Iterator<Item = (NetworkId, &'a Arc<Route>)> {
-        let places = self.names.get(name).into_iter().flatten();
-        let seen = places.filter(|(network, _)| scope.has(*network));
+        let endpoints = self.names.get(name).into_iter().flatten();
+        let seen = endpoints.filter(|(network, _)| scope.has(*network));
         seen.filter_map(|(network, owner)| Some((*network, self.routes.get(owner)?)))
     }
 
     pub(super) fn owners(&self, address: IpAddr) -> impl Iterator<Item = &Owner> {
-        let from = self.addresses.range((address, NOBODY)..);
+        let from = self.addresses.range((address, OWNER_MIN)..);
         from.take_while(move |(at, _)| *at == address).map(|(_, owner)| owner)
     }
 
@@ -193,15 +215,18 @@ impl NameTable {
         self.routes.get(&owner)
     }
 
-    pub(super) fn network(&self, id: NetworkId) -> Option<&Known> {
+    pub(super) fn network(&self, id: NetworkId) -> Option<&KnownNetwork> {
         self.networks.get(&id)
     }
 
-    pub(super) fn networks<'a>(&'a self, scope: &'a Scope) -> impl Iterator<Item = (NetworkId, &'a Known)> {
+    pub(super) fn networks<'a>(
+        &'a self,
+        scope: &'a Scope,
+    ) -> impl Iterator<Item = (NetworkId, &'a KnownNetwork)> {
         self.networks.iter().filter(|(id, _)| scope.has(**id)).map(|(id, known)| (*id, known))
     }
 
-    /// Whether the address lies in a network of ours.
+    /// Returns whether `address` lies in a known cluster network.
     pub(super) fn contains(&self, address: IpAddr) -> bool {
         self.networks.values().any(|known| known.info.contains(address))
     }

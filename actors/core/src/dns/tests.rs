@@ -20,7 +20,8 @@ fn v6(network: u8, host: u8) -> IpAddr {
     Ipv6Addr::new(0xfd00, network.into(), 0, 0, 0, 0, 0, host.into()).into()
 }
 
-/// Network 1 is `Front`, which has both families, 2 is `back`, 3 is `back.end`; further ones are `n4` and so on.
+/// Builds a test network: 1 is the dual-stack `Front`, 2 is `back`, 3 is `back.end`, then `n4` and
+/// so on.
 fn network(number: u8) -> Arc<NetworkInfo> {
     let name = match number {
         1 => "Front".into(),
@@ -41,7 +42,7 @@ fn both(network: u8, host: u8) -> Vec<IpAddr> {
     if network == 1 { vec![v4(network, host), v6(network, host)] } else { vec![v4(network, host)] }
 }
 
-/// A task with this host number in each of the networks.
+/// Builds a task whose address has the host part `id` in each network.
 fn task(id: u8, slot: Slot, networks: &[u8]) -> Backend {
     let addresses = networks.iter().map(|network| (network_id(*network), both(*network, id))).collect();
     Backend {
@@ -53,9 +54,10 @@ fn task(id: u8, slot: Slot, networks: &[u8]) -> Backend {
     }
 }
 
-/// Networks with the host number of the virtual address there; 0 for none.
+/// Builds a service route. `networks` holds (network, host part of the virtual IP) pairs, with 0
+/// for no virtual IP.
 fn route(id: u8, name: &str, networks: &[(u8, u8)], aliases: &[&str]) -> Route {
-    let place = |(number, host): &(u8, u8)| RouteNetwork {
+    let entry = |(number, host): &(u8, u8)| RouteNetwork {
         network: network(*number),
         aliases: aliases.iter().map(|alias| (*alias).to_owned()).collect(),
         addresses: if *host == 0 { Vec::new() } else { both(*number, *host) },
@@ -66,7 +68,7 @@ fn route(id: u8, name: &str, networks: &[(u8, u8)], aliases: &[&str]) -> Route {
         ports: Vec::new(),
         options: Options::default(),
         backends: Backends::default(),
-        networks: networks.iter().map(place).collect(),
+        networks: networks.iter().map(entry).collect(),
         others: Backends::default(),
     }
 }
@@ -76,8 +78,8 @@ fn table(routes: impl IntoIterator<Item = Route>) -> NameTable {
     NameTable::new(&routes.collect::<BTreeMap<_, _>>())
 }
 
-/// `Web` has virtual addresses in both networks, `db` and `cache` are found by their tasks and share an alias, `agent` is global,
-/// `idle` has nobody.
+/// Builds the example table. `Web` has virtual IPs in two networks, `db` and `cache` have none and
+/// share an alias, `agent` is global, and `idle` has no healthy tasks.
 fn example() -> NameTable {
     let port = |name: &str, target_port, protocol| PortConfig {
         name: name.into(),
@@ -110,12 +112,12 @@ fn addresses<const N: usize>(hosts: [(u8, u8); N]) -> Answer {
     Answer::Addresses(hosts.map(|(network, host)| v4(network, host)).to_vec())
 }
 
-fn ask(networks: &[u8], name: &str, kind: QueryKind) -> Answer {
+fn query(networks: &[u8], name: &str, kind: QueryKind) -> Answer {
     example().answer(&scope(networks), name, kind, 0)
 }
 
 fn a(networks: &[u8], name: &str) -> Answer {
-    ask(networks, name, QueryKind::A)
+    query(networks, name, QueryKind::A)
 }
 
 fn id(number: u128) -> String {
@@ -123,29 +125,29 @@ fn id(number: u128) -> String {
 }
 
 #[test]
-fn a_service_is_its_virtual_address_in_the_shared_networks() {
+fn service_resolves_to_vip_in_shared_network() {
     assert_eq!(a(&[1], "web"), addresses([(1, 10)]));
     assert_eq!(a(&[2], "WEB."), addresses([(2, 10)]));
     assert_eq!(a(&[1, 2], "wEb"), addresses([(1, 10)]));
-    assert_eq!(ask(&[1], "web", QueryKind::Aaaa), Answer::Addresses(vec![v6(1, 10)]));
-    assert_eq!(ask(&[1], "web", QueryKind::Any), Answer::Addresses(both(1, 10)));
+    assert_eq!(query(&[1], "web", QueryKind::Aaaa), Answer::Addresses(vec![v6(1, 10)]));
+    assert_eq!(query(&[1], "web", QueryKind::Any), Answer::Addresses(both(1, 10)));
 }
 
 #[test]
-fn a_service_without_a_virtual_address_is_its_tasks() {
+fn service_without_vip_resolves_to_tasks() {
     assert_eq!(a(&[2], "db"), addresses([(2, 31), (2, 32)]));
     assert_eq!(example().answer(&scope(&[2]), "db", QueryKind::A, 1), addresses([(2, 32), (2, 31)]));
 }
 
 #[test]
-fn a_service_that_nobody_answers_for_has_no_address_and_yet_is_there() {
+fn service_without_healthy_tasks_gives_empty_answer() {
     for name in ["idle", "tasks.idle", "idle.front", "idle.1"] {
         assert_eq!(a(&[1], name), Answer::Empty, "{name}");
     }
 }
 
 #[test]
-fn a_name_without_an_address_of_the_family_or_without_the_kind_is_there() {
+fn missing_record_type_gives_empty_answer() {
     for (name, kind) in [
         ("web", QueryKind::Aaaa),
         ("tasks.db", QueryKind::Aaaa),
@@ -155,12 +157,12 @@ fn a_name_without_an_address_of_the_family_or_without_the_kind_is_there() {
         ("_http._tcp.web", QueryKind::A),
         ("21.0.2.10.in-addr.arpa", QueryKind::A),
     ] {
-        assert_eq!(ask(&[2], name, kind), Answer::Empty, "{name} {kind:?}");
+        assert_eq!(query(&[2], name, kind), Answer::Empty, "{name} {kind:?}");
     }
 }
 
 #[test]
-fn a_services_tasks_are_those_that_take_traffic_by_turns() {
+fn tasks_name_rotates_through_healthy_tasks() {
     let table = example();
     let tasks = |turn| table.answer(&scope(&[1]), "tasks.web", QueryKind::A, turn);
     assert_eq!(tasks(0), addresses([(1, 21), (1, 22)]));
@@ -170,18 +172,18 @@ fn a_services_tasks_are_those_that_take_traffic_by_turns() {
 }
 
 #[test]
-fn a_name_may_end_with_its_network() {
+fn names_accept_network_suffix() {
     assert_eq!(a(&[1, 2], "web.front"), addresses([(1, 10)]));
     assert_eq!(a(&[1, 2], "web.BACK."), addresses([(2, 10)]));
     assert_eq!(a(&[1, 2], "tasks.web.back"), addresses([(2, 21), (2, 22)]));
     assert_eq!(a(&[1, 2], "web.1.back"), addresses([(2, 21)]));
     assert_eq!(a(&[3], "agent.back.end"), addresses([(3, 10)]));
-    assert_eq!(a(&[1], "web.back"), Answer::NotOurs);
-    assert_eq!(a(&[1, 2], "db.front"), Answer::NotOurs);
+    assert_eq!(a(&[1], "web.back"), Answer::NotClusterName);
+    assert_eq!(a(&[1, 2], "db.front"), Answer::NotClusterName);
 }
 
 #[test]
-fn a_task_has_names() {
+fn task_names_resolve() {
     assert_eq!(a(&[1], "web.1"), addresses([(1, 21)]));
     assert_eq!(a(&[1, 2], "web.2"), addresses([(1, 22)]));
     assert_eq!(a(&[1], &format!("web.2.{}", id(22))), addresses([(1, 22)]));
@@ -189,57 +191,57 @@ fn a_task_has_names() {
     let node = NodeId::from_u128(7);
     assert_eq!(a(&[3], &format!("agent.{node}")), addresses([(3, 51)]));
     assert_eq!(a(&[3], &format!("agent.{node}.{}", id(51))), addresses([(3, 51)]));
-    // They start, or end.
+    // These tasks are starting or stopping.
     assert_eq!(a(&[1], "web.3"), Answer::Empty);
     assert_eq!(a(&[1], &format!("web.2.{}", id(23))), Answer::Empty);
     for name in
         ["web.4", "web.01", "web.+1", "www.1", &format!("web.1.{}", id(22)), &format!("web.{}", id(21))]
     {
-        assert_eq!(a(&[1], name), Answer::NotOurs, "{name}");
+        assert_eq!(a(&[1], name), Answer::NotClusterName, "{name}");
     }
 }
 
 #[test]
-fn an_alias_is_all_who_have_it() {
+fn alias_resolves_to_all_its_owners() {
     assert_eq!(a(&[1], "www"), addresses([(1, 10)]));
     assert_eq!(a(&[2], "web.example.com"), addresses([(2, 10)]));
     assert_eq!(a(&[2], "data"), addresses([(2, 31), (2, 32), (2, 41)]));
     assert_eq!(a(&[2], "tasks.data.back"), addresses([(2, 31), (2, 32), (2, 41)]));
-    assert_eq!(a(&[1], "data"), Answer::NotOurs);
+    assert_eq!(a(&[1], "data"), Answer::NotClusterName);
 }
 
 #[test]
-fn ports_are_found_by_name_and_number() {
-    let place = |task: u8, slot: u8, port, networks: &[u8], suffix: &str| Place {
+fn srv_lookup_by_port_name_and_number() {
+    let entry = |task: u8, slot: u8, port, networks: &[u8], suffix: &str| SrvTarget {
         port,
         target: format!("Web.{slot}.{}{suffix}", id(task.into())),
         addresses: networks.iter().flat_map(|network| both(*network, task)).collect(),
     };
-    let srv = |networks: &[u8], name: &str| ask(networks, name, QueryKind::Srv);
+    let srv = |networks: &[u8], name: &str| query(networks, name, QueryKind::Srv);
     let both_tasks = |port, networks: &[u8], suffix| {
-        Answer::Places(vec![place(21, 1, port, networks, suffix), place(22, 2, port, networks, suffix)])
+        Answer::SrvTargets(vec![entry(21, 1, port, networks, suffix), entry(22, 2, port, networks, suffix)])
     };
     assert_eq!(srv(&[1], "_http._tcp.web"), both_tasks(80, &[1], ""));
     assert_eq!(srv(&[1, 2], "_80._TCP.web."), both_tasks(80, &[1, 2], ""));
     assert_eq!(srv(&[2], "_53._udp.tasks.web"), both_tasks(53, &[2], ""));
     assert_eq!(srv(&[1, 2], "_http._tcp.www.back"), both_tasks(80, &[2], ".back"));
-    assert_eq!(srv(&[1], "_http._tcp.web.2"), Answer::Places(vec![place(22, 2, 80, &[1], "")]));
+    assert_eq!(srv(&[1], "_http._tcp.web.2"), Answer::SrvTargets(vec![entry(22, 2, 80, &[1], "")]));
     let turned = example().answer(&scope(&[1]), "_http._tcp.web", QueryKind::Srv, 1);
-    assert_eq!(turned, Answer::Places(vec![place(22, 2, 80, &[1], ""), place(21, 1, 80, &[1], "")]));
-    // The targets in an answer resolve.
-    let Answer::Places(places) = srv(&[1, 2], "_http._tcp.web.back") else { panic!("no places") };
-    for place in places {
-        assert_eq!(a(&[1, 2], &place.target), Answer::Addresses(place.addresses));
+    assert_eq!(turned, Answer::SrvTargets(vec![entry(22, 2, 80, &[1], ""), entry(21, 1, 80, &[1], "")]));
+    // The targets of the SRV records resolve to the same addresses.
+    let Answer::SrvTargets(entries) = srv(&[1, 2], "_http._tcp.web.back") else { panic!("no places") };
+    for entry in entries {
+        assert_eq!(a(&[1, 2], &entry.target), Answer::Addresses(entry.addresses));
     }
-    // Whether a container listens there is for it to say: exposed, published on hosts or not at all.
+    // Any numeric port resolves, whether or not it is exposed or published.
     assert_eq!(srv(&[1], "_81._tcp.web"), both_tasks(81, &[1], ""));
     assert_eq!(srv(&[1], "_80._sctp.web"), both_tasks(80, &[1], ""));
-    let db = |slot: u8| Place {
+    let db = |slot: u8| SrvTarget {
         port: 5432,
         target: format!("db.{slot}.{}", id(30 + u128::from(slot))),
         addresses: both(2, 30 + slot),
     };
-    assert_eq!(srv(&[2], "_5432._tcp.db"), Answer::Places(vec![db(1), db(2)]));
+    assert_eq!(srv(&[2], "_5432._tcp.db"), Answer::SrvTargets(vec![db(1), db(2)]));
     assert_eq!(srv(&[1], "_80._tcp.idle"), Answer::Empty, "nobody takes its traffic");
     for name in
         ["_http._udp.web", "_._tcp.web", "_0._tcp.web", "_080._tcp.web", "_+80._tcp.web", "_65536._tcp.web"]
@@ -247,13 +249,13 @@ fn ports_are_found_by_name_and_number() {
         assert_eq!(srv(&[1], name), Answer::NoSuchName, "{name}");
     }
     for name in ["_http._tcp.nobody", "_http._quic.web", "_http.web", "_http._tcp.db"] {
-        assert_eq!(srv(&[1], name), Answer::NotOurs, "{name}");
+        assert_eq!(srv(&[1], name), Answer::NotClusterName, "{name}");
     }
 }
 
 #[test]
-fn an_address_has_the_name_of_who_has_it() {
-    let ptr = |networks: &[u8], name: &str| ask(networks, name, QueryKind::Ptr);
+fn reverse_lookup_returns_owner_name() {
+    let ptr = |networks: &[u8], name: &str| query(networks, name, QueryKind::Ptr);
     let names = |name: String| Answer::Names(vec![name]);
     assert_eq!(ptr(&[1], "10.0.1.10.in-addr.arpa."), names("Web.Front".into()));
     assert_eq!(ptr(&[2], "31.0.2.10.IN-ADDR.ARPA"), names(format!("db.1.{}.back", id(31))));
@@ -262,7 +264,7 @@ fn an_address_has_the_name_of_who_has_it() {
     assert_eq!(ptr(&[3], "51.0.3.10.in-addr.arpa"), names(format!("agent.{node}.{}.back.end", id(51))));
     let six = "a.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.1.0.0.0.0.0.d.f.ip6.arpa";
     assert_eq!(ptr(&[1], six), names("Web.Front".into()));
-    // Nobody's, or of a network that is not seen.
+    // An unassigned address, and an address in a network that is out of scope.
     assert_eq!(ptr(&[1], "99.0.1.10.in-addr.arpa"), Answer::NoSuchName);
     assert_eq!(ptr(&[1], "31.0.2.10.in-addr.arpa"), Answer::NoSuchName);
     for name in [
@@ -275,41 +277,42 @@ fn an_address_has_the_name_of_who_has_it() {
         "in-addr.arpa",
         ".ip6.arpa",
     ] {
-        assert_eq!(ptr(&[1], name), Answer::NotOurs, "{name}");
+        assert_eq!(ptr(&[1], name), Answer::NotClusterName, "{name}");
     }
 }
 
 #[test]
-fn what_is_in_other_networks_or_nowhere_is_not_ours() {
+fn unknown_and_out_of_scope_names_are_not_resolved() {
     for name in
         ["db", "tasks.db", "db.1", "db.back", "example.com", "web.com", "tasks", "", ".", "front", "..", "é"]
     {
-        assert_eq!(a(&[1], name), Answer::NotOurs, "{name}");
+        assert_eq!(a(&[1], name), Answer::NotClusterName, "{name}");
     }
-    assert_eq!(a(&[1], &"web.".repeat(100)), Answer::NotOurs);
+    assert_eq!(a(&[1], &"web.".repeat(100)), Answer::NotClusterName);
 }
 
 #[test]
-fn a_program_outside_sees_all_networks() {
-    let ask = |name: &str| example().answer(&Scope::All, name, QueryKind::A, 0);
-    assert_eq!(ask("web"), addresses([(1, 10), (2, 10)]));
-    assert_eq!(ask("web.back"), addresses([(2, 10)]));
-    assert_eq!(ask("agent"), addresses([(3, 10)]));
-    assert_eq!(ask("example.com"), Answer::NotOurs);
+fn external_client_sees_all_networks() {
+    let query = |name: &str| example().answer(&Scope::All, name, QueryKind::A, 0);
+    assert_eq!(query("web"), addresses([(1, 10), (2, 10)]));
+    assert_eq!(query("web.back"), addresses([(2, 10)]));
+    assert_eq!(query("agent"), addresses([(3, 10)]));
+    assert_eq!(query("example.com"), Answer::NotClusterName);
 }
 
 #[test]
-fn a_container_sees_the_networks_of_its_task_and_the_one_that_it_asks_in() {
+fn scope_includes_task_networks_and_gateway_network() {
     let table = example();
     assert_eq!(table.scope(v4(1, 21), network_id(1)), scope(&[1, 2]));
-    // One that starts too; nobody's container; a virtual address; an address that it cannot have there.
+    // In order: a starting task, an unknown address, a virtual IP, and an address from another
+    // network.
     assert_eq!(table.scope(v4(1, 24), network_id(1)), scope(&[1, 2]));
     assert_eq!(table.scope(v4(1, 99), network_id(1)), scope(&[1]));
     assert_eq!(table.scope(v4(1, 10), network_id(1)), scope(&[1]));
     assert_eq!(table.scope(v4(2, 21), network_id(9)), scope(&[9]));
 }
 
-/// A few services that come, change and go, with few names, so that they meet.
+/// Generates routes from a small set of IDs and names, so that they often collide.
 fn any_route() -> impl Strategy<Value = Route> {
     let name = prop::sample::select(vec!["a", "B", "c", "tasks", "n4", "1"]);
     let alias = prop::sample::select(vec!["a", "b", "x.y", "Z", "n5", "a.1"]);
@@ -403,11 +406,11 @@ fn any_scope() -> impl Strategy<Value = Scope> {
     ]
 }
 
-/// Addresses of who takes traffic, in networks that are seen, and virtual addresses there.
+/// Returns the virtual IPs and healthy task addresses in `scope`.
 fn visible(routes: &BTreeMap<RouteOwner, Arc<Route>>, scope: &Scope) -> BTreeSet<IpAddr> {
     let seen = |route: &Route| {
         let tasks = route.backends.iter().flat_map(|task| task.addresses.clone());
-        let virt = route.networks.iter().map(|place| (place.network.id, place.addresses.clone()));
+        let virt = route.networks.iter().map(|entry| (entry.network.id, entry.addresses.clone()));
         let all = tasks.chain(virt).filter(|(network, _)| scope.has(*network));
         all.flat_map(|(_, addresses)| addresses).collect::<Vec<_>>()
     };
@@ -415,9 +418,9 @@ fn visible(routes: &BTreeMap<RouteOwner, Arc<Route>>, scope: &Scope) -> BTreeSet
 }
 
 proptest! {
-    /// A table that follows changes is the one that is made anew, and what was copied before stays as it was.
+    /// An incrementally updated table equals a rebuilt one, and earlier clones are unaffected.
     #[test]
-    fn a_table_that_follows_is_as_one_made_anew(changes in prop::collection::vec(any_change(), 1..30)) {
+    fn incremental_updates_match_rebuilt_table(changes in prop::collection::vec(any_change(), 1..30)) {
         let (mut routes, mut followed) = (BTreeMap::new(), NameTable::default());
         for (id, after) in changes {
             let (id, after) = (RouteOwner::Service(ServiceId::from_u128(id.into())), after.map(Arc::new));
@@ -434,10 +437,10 @@ proptest! {
         prop_assert_eq!(followed, NameTable::default());
     }
 
-    /// An answer has nothing that must not be seen or takes no traffic; a family is asked for and got; turns and the way a name is
-    /// written change nothing but the order.
+    /// Answers contain only visible, healthy addresses of the requested family. `turn` affects only
+    /// the order, and case and a trailing dot have no effect.
     #[test]
-    fn answers_keep_to_what_is_seen(
+    fn answers_contain_only_visible_healthy_addresses(
         routes in prop::collection::vec(any_route(), 0..6),
         asked in prop::collection::vec((any_scope(), any_name(), any_kind(), any::<u64>()), 1..40),
     ) {
@@ -463,21 +466,22 @@ proptest! {
                     };
                     prop_assert_eq!(set, other.iter().collect());
                 }
-                Answer::Places(places) => {
-                    prop_assert!(matches!(kind, QueryKind::Srv | QueryKind::Any) && !places.is_empty());
-                    for place in places {
-                        let addresses = place.addresses.clone();
+                Answer::SrvTargets(entries) => {
+                    prop_assert!(matches!(kind, QueryKind::Srv | QueryKind::Any) && !entries.is_empty());
+                    for entry in entries {
+                        let addresses = entry.addresses.clone();
                         prop_assert!(addresses.iter().all(|address| visible.contains(address)));
-                        // The target's own name leads to the same addresses, unless another name hides it.
-                        let found = table.answer(&scope, &place.target, QueryKind::Any, 0);
-                        prop_assert!(found != Answer::NotOurs, "{} names {}", name, place.target);
+                        // The SRV target also resolves, though a name collision may change its
+                        // addresses.
+                        let found = table.answer(&scope, &entry.target, QueryKind::Any, 0);
+                        prop_assert!(found != Answer::NotClusterName, "{} names {}", name, entry.target);
                     }
                 }
                 Answer::Names(names) => {
                     prop_assert!(matches!(kind, QueryKind::Ptr | QueryKind::Any) && !names.is_empty());
                 }
-                // A name is there or not, whatever is asked of it.
-                Answer::NotOurs | Answer::NoSuchName => {
+                // Whether a name exists does not depend on the query type.
+                Answer::NotClusterName | Answer::NoSuchName => {
                     let other = table.answer(&scope, &name, QueryKind::Other, turn);
                     prop_assert_eq!(&other, &answer);
                 }
@@ -493,31 +497,31 @@ proptest! {
         }
     }
 
-    /// Every service is found under its name by who shares a network, and by nobody else.
+    /// A service resolves for clients that share a network with it, and for no others.
     #[test]
-    fn a_service_is_found_by_who_shares_a_network(
+    fn service_resolves_only_in_shared_networks(
         routes in prop::collection::vec(any_route(), 0..6),
         scope in any_scope(),
     ) {
         let routes: BTreeMap<_, _> = routes.into_iter().map(|route| (route.owner, Arc::new(route))).collect();
         let table = NameTable::new(&routes);
         for route in routes.values() {
-            let shared: Vec<_> = route.networks.iter().filter(|place| scope.has(place.network.id)).collect();
-            for place in &shared {
-                for name in std::iter::once(&route.name).chain(&place.aliases) {
-                    let full_name = format!("tasks.{name}.{}", place.network.name);
-                    for name in [name, &format!("tasks.{name}"), &format!("{name}.{}", place.network.name), &full_name] {
-                        prop_assert!(table.answer(&scope, name, QueryKind::A, 0) != Answer::NotOurs, "{}", name);
+            let shared: Vec<_> = route.networks.iter().filter(|entry| scope.has(entry.network.id)).collect();
+            for entry in &shared {
+                for name in std::iter::once(&route.name).chain(&entry.aliases) {
+                    let full_name = format!("tasks.{name}.{}", entry.network.name);
+                    for name in [name, &format!("tasks.{name}"), &format!("{name}.{}", entry.network.name), &full_name] {
+                        prop_assert!(table.answer(&scope, name, QueryKind::A, 0) != Answer::NotClusterName, "{}", name);
                     }
                 }
-                let takes = |task: &&Arc<Backend>| task.addresses.iter().any(|(id, _)| *id == place.network.id);
+                let takes = |task: &&Arc<Backend>| task.addresses.iter().any(|(id, _)| *id == entry.network.id);
                 for task in route.backends.iter().filter(takes) {
-                    let full_name = format!("tasks.{}.{}", route.name, place.network.name);
-                    let Answer::Addresses(found) = table.answer(&Scope::one(place.network.id), &full_name, QueryKind::Any, 0) else {
-                        // Another service is called so, and hides it.
+                    let full_name = format!("tasks.{}.{}", route.name, entry.network.name);
+                    let Answer::Addresses(found) = table.answer(&Scope::one(entry.network.id), &full_name, QueryKind::Any, 0) else {
+                        // Another service's name shadows this one.
                         continue;
                     };
-                    let own = task.addresses.iter().filter(|(id, _)| *id == place.network.id);
+                    let own = task.addresses.iter().filter(|(id, _)| *id == entry.network.id);
                     let hidden = routes.values().any(|route| route.name == "tasks" || route.name == "1");
                     for address in own.flat_map(|(_, addresses)| addresses) {
                         prop_assert!(hidden || found.contains(address), "{}", full_name);
@@ -525,41 +529,61 @@ proptest! {
                 }
             }
             let elsewhere = Scope::Networks(BTreeSet::new());
-            prop_assert_eq!(table.answer(&elsewhere, &route.name, QueryKind::A, 0), Answer::NotOurs);
+            prop_assert_eq!(table.answer(&elsewhere, &route.name, QueryKind::A, 0), Answer::NotClusterName);
         }
     }
 }
 
-/// A standalone container, in these networks.
+/// Builds the route of a standalone container attached to `networks`.
 fn attached(id: u8, name: &str, networks: &[u8], aliases: &[&str]) -> Route {
-    let places: Vec<(u8, u8)> = networks.iter().map(|network| (*network, 0)).collect();
+    let entries: Vec<(u8, u8)> = networks.iter().map(|network| (*network, 0)).collect();
     Route {
         backends: vec![task(id, Slot::Replica(1), networks)].into(),
         owner: RouteOwner::Container(AttachmentId::from_u128(id.into())),
-        ..route(id, name, &places, aliases)
+        ..route(id, name, &entries, aliases)
     }
 }
 
 #[test]
-fn a_standalone_container_is_found_by_its_name_and_aliases_alone() {
+fn internal_gateway_forwards_only_for_standalone_containers_with_a_regular_network() {
+    let internal = Arc::new(NetworkInfo { internal: true, ..(*network(2)).clone() });
+    let in_both = attached(73, "task", &[2, 1], &[]);
+    let task = Route { owner: RouteOwner::Service(ServiceId::from_u128(73)), ..in_both };
+    let routes = [attached(71, "inside", &[2], &[]), attached(72, "both", &[2, 1], &[]), task];
+    let table = table(routes.map(|mut route| {
+        route.networks[0].network = Arc::clone(&internal);
+        route
+    }));
+    assert_eq!(
+        [71, 72, 73, 74].map(|host| table.may_forward(v4(2, host), &internal)),
+        [false, true, false, false]
+    );
+    assert!(table.may_forward(v4(1, 73), &network(1)));
+}
+
+#[test]
+fn standalone_container_resolves_only_by_name_and_alias() {
     let table = table([attached(71, "Box", &[1, 2], &["crate"])]);
     let a = |name: &str| table.answer(&scope(&[2]), name, QueryKind::A, 0);
     assert_eq!(a("box"), addresses([(2, 71)]));
     assert_eq!(a("crate"), addresses([(2, 71)]));
     assert_eq!(a("box.back"), addresses([(2, 71)]));
-    assert_eq!(a("tasks.box"), Answer::NotOurs);
-    assert_eq!(a("box.1"), Answer::NotOurs);
-    assert_eq!(table.answer(&scope(&[3]), "box", QueryKind::A, 0), Answer::NotOurs);
-    let place = Place { port: 80, target: "Box".into(), addresses: both(2, 71) };
-    assert_eq!(table.answer(&scope(&[2]), "_80._tcp.crate", QueryKind::Srv, 0), Answer::Places(vec![place]));
+    assert_eq!(a("tasks.box"), Answer::NotClusterName);
+    assert_eq!(a("box.1"), Answer::NotClusterName);
+    assert_eq!(table.answer(&scope(&[3]), "box", QueryKind::A, 0), Answer::NotClusterName);
+    let entry = SrvTarget { port: 80, target: "Box".into(), addresses: both(2, 71) };
+    assert_eq!(
+        table.answer(&scope(&[2]), "_80._tcp.crate", QueryKind::Srv, 0),
+        Answer::SrvTargets(vec![entry])
+    );
     let named = table.answer(&scope(&[2]), "71.0.2.10.in-addr.arpa", QueryKind::Ptr, 0);
     assert_eq!(named, Answer::Names(vec!["Box.back".into()]));
-    // It sees names in all networks that it is in.
+    // The container can resolve names in all of its networks.
     assert_eq!(table.scope(v4(2, 71), network_id(2)), scope(&[1, 2]));
 }
 
 #[test]
-fn a_container_that_is_named_like_a_service_takes_nothing_from_it() {
+fn service_takes_precedence_over_container_with_same_name() {
     let mut web = route(1, "web", &[(2, 10)], &[]);
     web.backends = vec![task(21, Slot::Replica(1), &[2])].into();
     let table = table([web, attached(71, "web", &[1, 2], &[]), attached(72, "other", &[2], &["web"])]);

@@ -1,73 +1,81 @@
-//! Tasks whose memory grows until they die get a successor before that.
+//! Replaces tasks that leak memory before they are OOM-killed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rand::RngCore;
 
-use super::HealOptions;
 use crate::failure_policy::{overlap_conflict, starts_first};
-use crate::figures::{Board, Figure};
-use crate::model::{Author, Change, Note, Rule, Service, ServiceId, Task, TaskId, TaskState, Timestamp};
+use crate::metrics::{Metric, MetricsCache};
+use crate::model::{
+    AuditEntry, Author, Change, Rule, Service, ServiceId, Task, TaskId, TaskState, Timestamp,
+};
 use crate::orchestrator::reason::StopReason;
 use crate::plan::{Action, Step};
 use crate::storage::{Storage, has_one_writer};
 use crate::store::{Expect, NewTask, ObjectId, State, Write};
-use crate::trends::readable;
+use crate::units;
 
-/// A task is replaced once its memory has been as full for so long, or sooner if it would not last so long.
-const FULL_FOR: Duration = Duration::from_mins(5);
-/// What grows for less is no leak, but a peak.
-const GROWS_FOR: Duration = Duration::from_secs(10);
-/// Of its limit: a task that was found full leaks if it grows by so much.
+/// Time above the memory threshold after which a task is replaced. It is replaced sooner if it
+/// would reach its limit within this time.
+const ABOVE_THRESHOLD_MIN: Duration = Duration::from_mins(5);
+/// Minimum duration of growth that counts as a leak rather than a spike.
+const GROWTH_DURATION_MIN: Duration = Duration::from_secs(10);
+/// Minimum growth, as a fraction of the limit, that counts as a leak in a task first seen above the
+/// threshold.
 const GROWTH_MIN: f64 = 0.005;
-/// Between two replacements of a service, unless a task would die meanwhile.
-const REST: Duration = Duration::from_mins(5);
-/// A successor that is full sooner after its start has hardly helped.
+/// Cooldown between replacements in a service. A shorter one applies if a task is about to be
+/// OOM-killed.
+const COOLDOWN: Duration = Duration::from_mins(5);
+/// Minimum age at which a task must cross the memory threshold for a replacement to be worthwhile.
+/// Younger tasks are replaced only if they are about to be OOM-killed.
 const AGE_MIN: Duration = Duration::from_mins(30);
-/// Such young tasks are replaced until there were so many replacements since a person changed the service.
+/// Maximum number of replacements since a user last changed the service, after which tasks younger
+/// than `AGE_MIN` are no longer replaced.
 const TRIES_MAX: usize = 3;
 
-/// A task that is above its share of the limit.
+/// State of a task whose memory usage is above the threshold.
 #[derive(Debug, Clone, Copy)]
-struct Full {
+struct HighUsage {
     since: Timestamp,
-    /// Whether it was seen with less just before. If not, as by a new leader, it may always have been full.
-    had_room: bool,
-    /// Parts of its limit: then, and now.
+    /// Whether the previous sample was below the threshold. If not, as after a leader change, the
+    /// task may always have been above it.
+    was_below_threshold: bool,
+    /// Usage when first seen above the threshold. This and `used` are fractions of the limit.
     first: f64,
     used: f64,
-    /// When it last had more than ever before, and how much.
+    /// Time and value of the highest usage.
     peak: (Timestamp, f64),
 }
 
-impl Full {
+impl HighUsage {
     fn has_grown(&self) -> bool {
-        self.had_room || self.used - self.first >= GROWTH_MIN
+        self.was_below_threshold || self.used - self.first >= GROWTH_MIN
     }
 
-    /// Whether it still grows, so fast that it is about to be killed.
-    fn is_dying(&self, now: Timestamp) -> bool {
+    /// Returns whether usage is still growing fast enough to reach the limit within `ABOVE_THRESHOLD_MIN`.
+    fn is_near_oom(&self, now: Timestamp) -> bool {
         let grew_for = self.peak.0.since(self.since);
-        let grows = grew_for >= GROWS_FOR && now.since(self.peak.0) < GROWS_FOR;
-        grows && self.used + (self.used - self.first) * FULL_FOR.div_duration_f64(grew_for) > 1.0
+        let grows = grew_for >= GROWTH_DURATION_MIN && now.since(self.peak.0) < GROWTH_DURATION_MIN;
+        grows && self.used + (self.used - self.first) * ABOVE_THRESHOLD_MIN.div_duration_f64(grew_for) > 1.0
     }
 }
 
-/// Tasks that were measured last time, and how those are that are full.
+/// Tasks measured in the previous evaluation. The value is `Some` for those above the memory
+/// threshold.
 #[derive(Debug, Default)]
-pub(super) struct FullTasks(BTreeMap<TaskId, Option<Full>>);
+pub(super) struct HighUsageTasks(BTreeMap<TaskId, Option<HighUsage>>);
 
-impl FullTasks {
+impl HighUsageTasks {
     pub(super) fn decide(
         &mut self,
         state: &State,
-        board: &Board,
+        cache: &MetricsCache,
         now: Timestamp,
         rng: &mut dyn RngCore,
     ) -> Vec<Action> {
         let healed = state.services().filter_map(|service| {
-            let memory = HealOptions::of(&service.spec).ok()?.memory?;
+            let memory = service.spec.settings().heal_memory()?;
             Some((service.id, (&**service, memory)))
         });
         let healed: BTreeMap<ServiceId, (&Service, f64)> = healed.collect();
@@ -76,14 +84,14 @@ impl FullTasks {
             return Vec::new();
         }
         let before = std::mem::take(&mut self.0);
-        let mut due: BTreeMap<ServiceId, Vec<(Full, &Task)>> = BTreeMap::new();
-        for (task, _, sample) in board.tasks(state) {
+        let mut due: BTreeMap<ServiceId, Vec<(HighUsage, &Task)>> = BTreeMap::new();
+        for (task, _, sample) in cache.tasks(state) {
             let Some((_, share)) = healed.get(&task.service_id) else { continue };
             let limit = task.spec.resources.limits.memory_bytes as f64;
-            let Some(used) = sample.get(Figure::Memory).map(|bytes| f64::from(bytes) / limit) else {
+            let Some(used) = sample.get(Metric::Memory).map(|bytes| f64::from(bytes) / limit) else {
                 continue;
             };
-            if limit == 0.0 || !task.is_live() || !task.runs_well() {
+            if limit == 0.0 || !task.is_live() || !task.is_running_healthy() {
                 continue;
             }
             if used < *share {
@@ -91,24 +99,24 @@ impl FullTasks {
                 continue;
             }
             let known = before.get(&task.id);
-            // A clock that was set back begins anew.
+            // Start over if the clock went backwards.
             let full = match known.and_then(Option::as_ref).filter(|full| full.peak.0 <= now) {
-                Some(full) if used > full.peak.1 => Full { used, peak: (now, used), ..*full },
-                Some(full) => Full { used, ..*full },
-                None => Full {
+                Some(full) if used > full.peak.1 => HighUsage { used, peak: (now, used), ..*full },
+                Some(full) => HighUsage { used, ..*full },
+                None => HighUsage {
                     since: now,
-                    had_room: matches!(known, Some(None)),
+                    was_below_threshold: matches!(known, Some(None)),
                     first: used,
                     used,
                     peak: (now, used),
                 },
             };
             self.0.insert(task.id, Some(full));
-            if full.is_dying(now) || full.has_grown() && now.since(full.since) >= FULL_FOR {
+            if full.is_near_oom(now) || full.has_grown() && now.since(full.since) >= ABOVE_THRESHOLD_MIN {
                 due.entry(task.service_id).or_default().push((full, task));
             }
         }
-        let fullest = |(id, mut tasks): (ServiceId, Vec<(Full, &Task)>)| {
+        let fullest = |(id, mut tasks): (ServiceId, Vec<(HighUsage, &Task)>)| {
             let service =
                 healed.get(&id).map(|(service, _)| *service).filter(|one| is_settled(state, one))?;
             tasks.sort_by(|a, b| b.0.used.total_cmp(&a.0.used));
@@ -118,43 +126,45 @@ impl FullTasks {
     }
 }
 
-/// Whether no update and no other replacement is under way.
+/// Returns whether the service has no update or replacement in progress.
 fn is_settled(state: &State, service: &Service) -> bool {
     let mut live = state.tasks_of_service(service.id).filter(|task| task.is_live());
     service.update.as_ref().is_none_or(|update| update.state.is_completed())
-        && live.all(|task| task.runs_well() && state.successor(task.id).is_none())
+        && live.all(|task| task.is_running_healthy() && state.replacement_task(task.id).is_none())
 }
 
 fn replace(
     state: &State,
     service: &Service,
     task: &Task,
-    full: &Full,
+    full: &HighUsage,
     now: Timestamp,
     rng: &mut dyn RngCore,
 ) -> Option<Action> {
     let object = ObjectId::Service(service.id);
     let changes = || state.changes(object).iter().rev();
-    let is_own = |change: &&Change| change.note.by == Author::Rule(Rule::Memory);
-    let rest = if full.is_dying(now) { GROWS_FOR } else { REST };
-    if changes().find(is_own).is_some_and(|change| change.at.waits(rest, now).is_some()) {
+    let is_own = |change: &&Change| change.audit_entry.by == Author::Rule(Rule::Memory);
+    let rest = if full.is_near_oom(now) { GROWTH_DURATION_MIN } else { COOLDOWN };
+    if changes().find(is_own).is_some_and(|change| change.at.pending_until(rest, now).is_some()) {
         return None;
     }
     let age = full.since.since(task.meta.created_at);
-    let mut what = format!(
-        "{} gets a successor: its memory is nearly full, {} after its start",
+    let mut description = format!(
+        "{} is being replaced: its memory is nearly full {} after it started",
         task.slot_name(),
-        readable::time(age)
+        units::format_duration(age)
     );
     if age < AGE_MIN {
-        let unattended = changes().take_while(|change| !matches!(change.note.by, Author::Client { .. }));
+        let unattended =
+            changes().take_while(|change| !matches!(change.audit_entry.by, Author::Client { .. }));
         let tries = unattended.filter(is_own).count();
-        // One that is full from its start and stays so does not leak: it needs as much.
-        if !full.is_dying(now) || tries >= TRIES_MAX {
+        // High but steady usage from the start is not a leak. The task needs that much memory.
+        if !full.is_near_oom(now) || tries >= TRIES_MAX {
             return None;
         }
         if tries + 1 == TRIES_MAX {
-            what += ". That hardly helps, and is done no more until the service is changed: mend the leak, or raise the limit";
+            description += ". Replacing the task did not help, so replacements stop until the service is updated: fix \
+                 the leak, or raise the limit";
         }
     }
     let is_only_writer =
@@ -162,7 +172,8 @@ fn replace(
     let stops_first =
         overlap_conflict(&service.spec).is_some() || is_only_writer && !starts_first(&service.spec);
     if stops_first && !task.node_id.and_then(|id| state.node(id)).is_some_and(|node| node.is_schedulable()) {
-        // The successor may be unable to start anywhere else.
+        // Do not stop the task if its node accepts no new tasks: the replacement may be unable to
+        // start on any other node.
         return None;
     }
     let new = NewTask {
@@ -175,14 +186,14 @@ fn replace(
         attempts: 0,
         message: "pending task scheduling".into(),
     };
-    let note = Note { by: Author::Rule(Rule::Memory), what: what.clone() };
+    let audit_entry = AuditEntry { by: Author::Rule(Rule::Memory), description: description.clone() };
     let expects = vec![
         Expect::SpecVersion(object, service.meta.spec_version),
         Expect::Revision(ObjectId::Task(task.id), task.meta.revision),
     ];
-    let mut writes = vec![Write::Succeed(task.id, new), Write::Note(object, Box::new(note))];
+    let mut writes = vec![Write::TaskReplace(task.id, new), Write::AuditEntry(object, Box::new(audit_entry))];
     if stops_first {
         writes.extend(StopReason::MemoryFull.stop(state, task.id, now));
     }
-    Some(Action { step: Step { expects, writes }, told: what })
+    Some(Action { step: Step { expects, writes }, log_message: description })
 }

@@ -1,53 +1,55 @@
-//! What the cluster mends by itself, where people switch that on: by labels of services and nodes.
+//! Self-healing rules, enabled by `shoal.heal.*` labels on services and nodes.
 //!
-//! - *Memory*: a task that is about to reach its limit gets a successor, which runs before the task ends.
-//! - *Errors*: a release that fails more often than the one before it is rolled back.
-//! - *Disks*: a node whose disk is nearly full takes no new tasks until there is room again.
+//! - *Memory*: a task that is about to reach its limit is replaced, normally by starting the new
+//!   task first.
+//! - *Errors*: a revision with a much higher error rate than the previous one is rolled back.
+//! - *Disk*: a node whose disk is nearly full gets no new tasks until space is freed.
 //!
-//! Each action is written down with its reason, has a rest after it, and is not repeated where it did not help. Nothing is done on figures that
-//! are missing, nor against an update or a person.
+//! Each action is recorded in the audit log with its reason, is followed by a cooldown, and is not
+//! repeated if it did not help. No rule acts on missing metrics or overrides an update or a user.
 
-mod call;
 mod disk;
 mod errors;
 mod memory;
-mod options;
 #[cfg(test)]
 mod tests;
+mod webhook;
 
 use std::collections::BTreeMap;
 
 use rand::RngCore;
 
-use crate::figures::Board;
+use crate::metrics::MetricsCache;
 use crate::model::{ServiceId, Timestamp};
 use crate::plan::Action;
 use crate::store::State;
 
-pub use call::{Message, News};
 pub use disk::is_paused_for_disk;
-pub use errors::{AnswerCounts, BEFORE, Comparison, watched};
-pub use options::{DISK_LABEL, HEAL_LABELS, HealOptions, disk_limit};
+pub use errors::{COMPARISON_WINDOW, Comparison, ResponseCounts, watched};
+pub use webhook::{Message, WebhookNotifier};
 
-/// Remembers since when something is wrong. It begins with a leader's term.
+/// Evaluates the self-healing rules and holds their state. Created for each leader term.
 #[derive(Debug, Default)]
 pub struct Healer {
-    memory: memory::FullTasks,
+    memory: memory::HighUsageTasks,
+    responses: errors::NodeCounts,
 }
 
 impl Healer {
-    /// What is to be done by the newest figures. `answers` has what clients got of the services that are [`watched`], as far as it is known.
+    /// Returns the actions to take for the latest metrics. `responses` holds the available response
+    /// counts of the [`watched`] services.
     pub fn decide(
         &mut self,
         state: &State,
-        board: &Board,
-        answers: &BTreeMap<ServiceId, Comparison>,
+        cache: &MetricsCache,
+        responses: &BTreeMap<ServiceId, Comparison>,
         now: Timestamp,
         rng: &mut dyn RngCore,
     ) -> Vec<Action> {
-        let mut actions = self.memory.decide(state, board, now, rng);
-        actions.extend(errors::decide(state, answers, now));
-        actions.extend(disk::decide(state, board));
+        let mut actions = self.memory.decide(state, cache, now, rng);
+        self.responses.record(state, cache, now);
+        actions.extend(errors::decide(state, &self.responses, responses, now));
+        actions.extend(disk::decide(state, cache));
         actions
     }
 }

@@ -6,10 +6,11 @@ use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
 
 use super::*;
-use crate::figures::{Figure, NodeFigures, Sample};
+use crate::labels::{HEAL_DISK, ServiceSettings};
+use crate::metrics::{Metric, NodeMetrics, Sample};
 use crate::model::{
-    Availability, EndpointSpec, Node, NodeId, Note, PortConfig, Service, ServiceMode, ServiceSpec, Slot,
-    Task, TaskId, TaskSpec, TaskState, TaskStatus, UpdateState,
+    AuditEntry, Availability, EndpointSpec, Node, NodeId, PortConfig, Service, ServiceMode, ServiceSpec,
+    Slot, Task, TaskId, TaskSpec, TaskState, TaskStatus, UpdateState,
 };
 use crate::orchestrator::Orchestrator;
 use crate::plan::Step;
@@ -63,7 +64,7 @@ impl Cluster {
         cluster.write(vec![
             Write::NodeCreate(Box::new(node)),
             Write::ServiceCreate(Box::new(service)),
-            Write::Note(ObjectId::Service(WEB), Box::new(Note::of_cluster("created"))),
+            Write::AuditEntry(ObjectId::Service(WEB), Box::new(AuditEntry::by_cluster("created"))),
         ]);
         let spec_version = cluster.state.applied();
         cluster.write(vec![Write::TaskCreate(Arc::new(Task {
@@ -80,25 +81,31 @@ impl Cluster {
         self.state.apply(index, 1, Command { at: self.now, writes, ..Command::default() }).unwrap();
     }
 
-    /// Look at these figures every 3 s for so long, and do what is decided. Returns what that was.
+    /// Reports these metrics every 3 s for `time` and applies the healer's actions. Returns their
+    /// descriptions.
     fn run(&mut self, time: Duration, disk: f32, memory: impl Fn(TaskId) -> f32) -> Vec<String> {
         let end = self.now.plus(time);
-        let mut told = Vec::new();
+        let mut log_message = Vec::new();
         while self.now < end {
             self.now = self.now.plus(Duration::from_secs(3));
-            let mut board = Board::default();
-            let of = |task: &Arc<Task>| (task.id, Sample::default().with(Figure::Memory, memory(task.id)));
+            let mut cache = MetricsCache::default();
+            let of = |task: &Arc<Task>| (task.id, Sample::default().with(Metric::Memory, memory(task.id)));
             let tasks = self.state.tasks().map(of).collect();
-            let node = Sample::default().with(Figure::Disk, disk);
-            board.take(NODE, NodeFigures { node, tasks, ..NodeFigures::default() }, self.now);
-            self.act(&board, &BTreeMap::new(), &mut told);
+            let node = Sample::default().with(Metric::Disk, disk);
+            cache.take(NODE, NodeMetrics { node, tasks, ..NodeMetrics::default() }, self.now);
+            self.act(&cache, &BTreeMap::new(), &mut log_message);
         }
-        told
+        log_message
     }
 
-    fn act(&mut self, board: &Board, answers: &BTreeMap<ServiceId, Comparison>, told: &mut Vec<String>) {
-        for action in self.healer.decide(&self.state, board, answers, self.now, &mut self.rng) {
-            told.push(action.told);
+    fn act(
+        &mut self,
+        cache: &MetricsCache,
+        responses: &BTreeMap<ServiceId, Comparison>,
+        log_message: &mut Vec<String>,
+    ) {
+        for action in self.healer.decide(&self.state, cache, responses, self.now, &mut self.rng) {
+            log_message.push(action.log_message);
             let Step { expects, writes } = action.step;
             let command = Command { at: self.now, expects, writes, ..Command::default() };
             self.state.apply(self.state.applied() + 1, 1, command).unwrap();
@@ -106,32 +113,60 @@ impl Cluster {
     }
 
     fn compare(&mut self, before: (f64, f64), since: (f64, f64)) -> Vec<String> {
-        let counts = |(answers, errors)| AnswerCounts { answers, errors };
-        let comparison = Comparison { before: counts(before), since: counts(since) };
-        let answers = watched(&self.state, self.now).map(|(service, ..)| (service.id, comparison)).collect();
-        let mut told = Vec::new();
-        self.act(&Board::default(), &answers, &mut told);
-        told
+        self.compare_nodes(before, &[since])
     }
 
-    fn release(&mut self, labels: &[(&str, &str)], image: &str) {
-        let note = Note::of_cluster("released");
+    /// Runs one task of the current revision on a separate worker for each entry of `nodes`. Each
+    /// entry holds the (responses, errors) that its worker reports.
+    fn compare_nodes(&mut self, before: (f64, f64), nodes: &[(f64, f64)]) -> Vec<String> {
+        self.healer = Healer::default();
+        self.write(self.state.tasks().map(|task| Write::TaskRemove(task.id)).collect());
+        let service = Arc::clone(self.state.service(WEB).unwrap());
+        let mut cache = MetricsCache::default();
+        for (number, (responses, errors)) in (1u64..).zip(nodes) {
+            let (id, node) = (TaskId::from_u128(number.into()), NodeId::from_u128(number.into()));
+            if self.state.node(node).is_none() {
+                self.write(vec![Write::NodeCreate(Box::new(Node { id: node, ..Node::default() }))]);
+            }
+            let task = Task::new(id, WEB, "web", Slot::Replica(number), Arc::clone(&service.spec.task));
+            let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
+            let task = Task { node_id: Some(node), status, spec_version: service.task_spec_version, ..task };
+            self.write(vec![Write::TaskCreate(Arc::new(task))]);
+            let sample = Sample::default().with(Metric::Responses, *responses as f32);
+            let tasks = vec![(id, sample.with(Metric::Errors, *errors as f32))];
+            cache.take(node, NodeMetrics { tasks, ..NodeMetrics::default() }, self.now);
+        }
+        let since = nodes.iter().fold((0.0, 0.0), |sum, node| (sum.0 + node.0, sum.1 + node.1));
+        let counts = |(responses, errors)| ResponseCounts { responses, errors };
+        let comparison = Comparison { before: counts(before), since: counts(since) };
+        let responses =
+            watched(&self.state, self.now).map(|(service, ..)| (service.id, comparison)).collect();
+        let mut log_message = Vec::new();
+        self.act(&cache, &responses, &mut log_message);
+        log_message
+    }
+
+    fn deploy_revision(&mut self, labels: &[(&str, &str)], image: &str) {
+        let audit_entry = AuditEntry::by_cluster("released");
         self.write(vec![
             Write::ServiceSpec(WEB, spec(labels, image)),
-            Write::Note(ObjectId::Service(WEB), Box::new(note)),
+            Write::AuditEntry(ObjectId::Service(WEB), Box::new(audit_entry)),
         ]);
     }
 }
 
 #[test]
-fn a_task_that_fills_its_memory_ends_once_its_successor_runs() {
+fn leaking_task_stops_once_replacement_runs() {
     let mut cluster = Cluster::new(&[("shoal.heal.memory", "90%")]);
     let leaks = |task: TaskId| if task == TASK { 950.0 } else { 100.0 };
     assert_eq!(cluster.run(HOUR, 0.0, |_| 100.0), [] as [String; 0]);
-    let told = cluster.run(HOUR, 0.0, leaks);
-    assert_eq!(told.len(), 1, "{told:?}");
-    assert!(told[0].starts_with("web.1 gets a successor: its memory is nearly full"), "{told:?}");
-    let successor = cluster.state.successor(TASK).unwrap().id;
+    let log_message = cluster.run(HOUR, 0.0, leaks);
+    assert_eq!(log_message.len(), 1, "{log_message:?}");
+    assert!(
+        log_message[0].starts_with("web.1 is being replaced: its memory is nearly full"),
+        "{log_message:?}"
+    );
+    let replacement_task = cluster.state.replacement_task(TASK).unwrap().id;
     let decide = |cluster: &mut Cluster| {
         let mut orchestrator = Orchestrator::new(&cluster.state, Timestamp(0));
         let plan = orchestrator.decide(&cluster.state, cluster.now, &mut cluster.rng);
@@ -143,17 +178,17 @@ fn a_task_that_fills_its_memory_ends_once_its_successor_runs() {
     assert_eq!(decide(&mut cluster), TaskState::Running, "the successor does not run yet");
     let status = |state| TaskStatus { state, ..TaskStatus::default() };
     let mut other = cluster.state.clone();
-    cluster.write(vec![Write::TaskStatus(successor, status(TaskState::Running))]);
+    cluster.write(vec![Write::TaskStatus(replacement_task, status(TaskState::Running))]);
     assert_eq!(decide(&mut cluster), TaskState::Shutdown);
-    // Another one fails: the old task is all there is, and stays.
+    // If the replacement fails instead, the old task keeps running.
     std::mem::swap(&mut cluster.state, &mut other);
-    cluster.write(vec![Write::TaskStatus(successor, status(TaskState::Failed))]);
+    cluster.write(vec![Write::TaskStatus(replacement_task, status(TaskState::Failed))]);
     assert_eq!(decide(&mut cluster), TaskState::Running);
-    assert!(cluster.state.successor(TASK).is_none());
+    assert!(cluster.state.replacement_task(TASK).is_none());
 }
 
 #[test]
-fn a_task_that_is_full_from_its_start_is_left_alone_however_old_it_gets() {
+fn steady_high_memory_is_not_a_leak() {
     let mut cluster = Cluster::new(&[("shoal.heal.memory", "90%")]);
     assert_eq!(cluster.run(HOUR * 3, 0.0, |_| 950.0), [] as [String; 0]);
     cluster.healer = Healer::default();
@@ -162,31 +197,35 @@ fn a_task_that_is_full_from_its_start_is_left_alone_however_old_it_gets() {
 }
 
 #[test]
-fn a_fast_leak_is_replaced_before_it_dies_until_that_is_seen_not_to_help() {
+fn fast_leak_is_replaced_until_retry_limit() {
     let mut cluster = Cluster::new(&[("shoal.heal.memory", "80%")]);
-    // Full within 100 s.
+    // Each task would reach its limit within 100 s.
     let life = |cluster: &mut Cluster| {
         let old = cluster.state.tasks().next().unwrap().id;
         let mut steps = (0..LIMIT).step_by(30);
-        let told = steps.find_map(|used| cluster.run(Duration::from_secs(3), 0.0, |_| used as f32).pop())?;
-        let next = Task::clone(cluster.state.successor(old).unwrap());
+        let log_message =
+            steps.find_map(|used| cluster.run(Duration::from_secs(3), 0.0, |_| used as f32).pop())?;
+        let next = Task::clone(cluster.state.replacement_task(old).unwrap());
         let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
         cluster.write(vec![Write::TaskRemove(old), Write::TaskRemove(next.id)]);
         cluster.write(vec![Write::TaskCreate(Arc::new(Task { node_id: Some(NODE), status, ..next }))]);
-        Some(told.contains("done no more"))
+        Some(log_message.contains("replacements stop"))
     };
     assert_eq!([(); 5].map(|()| life(&mut cluster)), [Some(false), Some(false), Some(true), None, None]);
     let by = crate::model::Author::Client { name: "eva".into(), node: "h1".into() };
-    cluster.write(vec![Write::Note(ObjectId::Service(WEB), Box::new(Note { by, what: "Limits".into() }))]);
+    cluster.write(vec![Write::AuditEntry(
+        ObjectId::Service(WEB),
+        Box::new(AuditEntry { by, description: "Limits".into() }),
+    )]);
     assert_eq!(life(&mut cluster), Some(false));
 }
 
 #[test]
-fn a_bad_release_is_rolled_back_though_it_was_scaled_or_deployed_again() {
+fn bad_revision_rolls_back_after_scaling_or_redeploy() {
     let labels = [("shoal.heal.errors", "2x")];
     let mut cluster = Cluster::new(&labels);
-    cluster.release(&labels, "web:2");
-    cluster.release(&labels, "web:2");
+    cluster.deploy_revision(&labels, "web:2");
+    cluster.deploy_revision(&labels, "web:2");
     let labels = [labels[0], ("team", "later")];
     let scaled =
         |image, replicas| ServiceSpec { mode: ServiceMode::Replicated { replicas }, ..spec(&labels, image) };
@@ -198,7 +237,7 @@ fn a_bad_release_is_rolled_back_though_it_was_scaled_or_deployed_again() {
 }
 
 #[test]
-fn memory_that_is_full_for_a_moment_only_or_not_known_replaces_nothing() {
+fn brief_or_unknown_memory_usage_replaces_nothing() {
     let mut cluster = Cluster::new(&[("shoal.heal.memory", "90%")]);
     cluster.now = cluster.now.plus(HOUR);
     for _ in 0..10 {
@@ -210,14 +249,14 @@ fn memory_that_is_full_for_a_moment_only_or_not_known_replaces_nothing() {
 }
 
 #[test]
-fn a_release_with_many_more_errors_is_rolled_back_once() {
+fn high_error_rate_triggers_one_rollback() {
     let labels = [("shoal.heal.errors", "2x")];
     let mut cluster = Cluster::new(&labels);
     assert!(cluster.compare((1e5, 0.0), (1e5, 1e5)).is_empty(), "there is no release before the first");
-    cluster.release(&labels, "web:2");
+    cluster.deploy_revision(&labels, "web:2");
     for (before, since) in [
         ((1e5, 1e3), (1e5, 1.9e3)),
-        // None of these says enough.
+        // Too few responses or errors to justify a rollback.
         ((100.0, 0.0), (1e5, 1e5)),
         ((1e5, 0.0), (100.0, 100.0)),
         ((1e5, 0.0), (1e5, 19.0)),
@@ -225,12 +264,11 @@ fn a_release_with_many_more_errors_is_rolled_back_once() {
     ] {
         assert!(cluster.compare(before, since).is_empty(), "{before:?} {since:?}");
     }
-    let told = cluster.compare((1e5, 1e3), (1e5, 5e3));
+    let log_message = cluster.compare((1e5, 1e3), (1e5, 5e3));
     assert_eq!(
-        told,
-        [
-            "web: rollback started because 5 % of the answers were errors, and 1 % before it: Image web:2 -> web:1"
-        ]
+        log_message,
+        ["web: rollback started because 5% of responses were errors, compared with 1% before \
+             the update: Image web:2 -> web:1"]
     );
     let web = cluster.state.service(WEB).unwrap();
     assert_eq!(web.spec.task.container.image, "web:1");
@@ -239,30 +277,59 @@ fn a_release_with_many_more_errors_is_rolled_back_once() {
 }
 
 #[test]
-fn an_old_release_is_judged_no_more() {
+fn errors_of_one_worker_need_confirmation_from_another_node() {
     let labels = [("shoal.heal.errors", "2x")];
     let mut cluster = Cluster::new(&labels);
-    cluster.release(&labels, "web:2");
-    cluster.now = cluster.now.plus(BEFORE);
+    cluster.deploy_revision(&labels, "web:2");
+    for nodes in [[(1e3, 0.0), (1e17, 1e17)], [(0.0, 0.0), (1e3, 1e3)], [(1e4, 190.0), (100.0, 100.0)]] {
+        assert_eq!(cluster.compare_nodes((1e5, 0.0), &nodes), [""; 0], "{nodes:?}");
+    }
+    let updating = crate::model::UpdateStatus::new(UpdateState::Updating, cluster.now);
+    cluster.write(vec![Write::ServiceUpdate(WEB, Some(updating))]);
+    assert_eq!(cluster.compare((1e5, 0.0), (1e3, 1e3)), [""; 0], "the first task of a rolling update");
+    assert_eq!(cluster.compare_nodes((1e5, 0.0), &[(1e3, 100.0), (1e3, 50.0)]).len(), 1);
+}
+
+#[test]
+fn automatic_rollback_does_not_count_as_manual_scaling() {
+    let labels = [("shoal.heal.errors", "2x"), ("shoal.scale", "1..9"), ("shoal.scale.requests", "10")];
+    let mut cluster = Cluster::new(&labels);
+    let (mode, deployed_at) = (ServiceMode::Replicated { replicas: 4 }, cluster.now);
+    cluster.write(vec![
+        Write::ServiceSpec(WEB, ServiceSpec { mode: mode.clone(), ..spec(&labels, "web:2") }),
+        Write::AuditEntry(ObjectId::Service(WEB), Box::new(AuditEntry::by_cluster("released"))),
+    ]);
+    cluster.now = cluster.now.plus(Duration::from_mins(10));
+    assert_eq!(cluster.compare((1e5, 0.0), (1e5, 1e4)).len(), 1);
+    assert_eq!(cluster.state.manually_scaled_at(WEB), Some(deployed_at));
+    assert_eq!(cluster.state.service(WEB).unwrap().spec.mode, mode);
+}
+
+#[test]
+fn revision_is_not_rolled_back_after_observation_window() {
+    let labels = [("shoal.heal.errors", "2x")];
+    let mut cluster = Cluster::new(&labels);
+    cluster.deploy_revision(&labels, "web:2");
+    cluster.now = cluster.now.plus(COMPARISON_WINDOW);
     assert!(cluster.compare((1e5, 0.0), (1e5, 1e5)).is_empty());
 }
 
 #[test]
-fn a_node_with_a_full_disk_rests_until_there_is_room_and_a_person_counts_more() {
+fn full_disk_pauses_node_unless_user_overrides() {
     let mut cluster = Cluster::new(&[]);
     let minute = Duration::from_mins(1);
     let label = |cluster: &mut Cluster, availability: Option<Availability>, label: Option<&str>| {
         let mut spec = cluster.state.node(NODE).unwrap().spec.clone();
         spec.availability = availability.unwrap_or(spec.availability);
         match label {
-            Some(limit) => drop(spec.labels.insert(DISK_LABEL.into(), limit.into())),
-            None => drop(spec.labels.remove(DISK_LABEL)),
+            Some(limit) => drop(spec.labels.insert(HEAL_DISK.key.into(), limit.into())),
+            None => drop(spec.labels.remove(HEAL_DISK.key)),
         }
         cluster.write(vec![Write::NodeSpec(NODE, spec)]);
     };
     let availability = |cluster: &Cluster| cluster.state.node(NODE).unwrap().spec.availability;
     label(&mut cluster, None, Some("90%"));
-    assert_eq!(cluster.run(minute, 0.95, |_| 0.0), [" takes no new tasks: its disk is 95 % full"]);
+    assert_eq!(cluster.run(minute, 0.95, |_| 0.0), [" accepts no new tasks: its disk is 95% full"]);
     assert_eq!(availability(&cluster), Availability::Pause);
     assert!(cluster.run(minute, 0.87, |_| 0.0).is_empty(), "it would be full again soon");
     assert_eq!(cluster.run(minute, 0.8, |_| 0.0).len(), 1);
@@ -277,25 +344,25 @@ fn a_node_with_a_full_disk_rests_until_there_is_room_and_a_person_counts_more() 
 }
 
 #[test]
-fn labels_that_do_not_fit_are_refused_by_name() {
-    let refused = |label: &str, text: &str, change: fn(&mut ServiceSpec)| {
+fn invalid_heal_labels_are_rejected() {
+    let rejected = |label: &str, text: &str, change: fn(&mut ServiceSpec)| {
         let mut spec = spec(&[(label, text)], "web");
         change(&mut spec);
-        HealOptions::of(&spec).unwrap_err().to_string()
+        ServiceSettings::parse(&spec).unwrap_err().to_string()
     };
     let same: fn(&mut ServiceSpec) = |_| ();
     let unlimited: fn(&mut ServiceSpec) = |spec| spec.task = Arc::default();
     let unpublished: fn(&mut ServiceSpec) = |spec| spec.endpoint = EndpointSpec::default();
-    for (label, text, change, told) in [
+    for (label, text, change, log_message) in [
         ("shoal.heal.memory", "5%", same, "50% to 99%"),
         ("shoal.heal.memory", "95%", unlimited, "--limit-memory"),
         ("shoal.heal.errors", "1x", same, "1.5x to 100x"),
-        ("shoal.heal.errors", "2x", unpublished, "mode ingress"),
-        ("shoal.heal.call", "ftp://x", same, "http://"),
-        ("shoal.heal.disk", "90%", same, "belongs to a node"),
-        ("shoal.heal.cpu", "90%", same, "memory, errors and call"),
+        ("shoal.heal.errors", "2x", unpublished, "ingress mode"),
+        ("shoal.heal.webhook", "ftp://x", same, "http://"),
+        ("shoal.heal.disk", "90%", same, "only supported on nodes"),
+        ("shoal.heal.cpu", "90%", same, "shoal.heal.errors, shoal.heal.webhook"),
     ] {
-        let error = refused(label, text, change);
-        assert!(error.starts_with(label) && error.contains(told), "{error}");
+        let error = rejected(label, text, change);
+        assert!(error.starts_with(label) && error.contains(log_message), "{error}");
     }
 }

@@ -1,56 +1,59 @@
-//! The leader's failure detector. Pure: heartbeats and peer reports go in with their times, verdicts come out.
+//! The leader's failure detector. Computes node verdicts from timestamped heartbeats and peer probe
+//! results.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{NodeId, Timestamp};
-use crate::planted::{Bug, is_planted};
 use crate::time_scale::TimeScale;
 
-/// A node that announced its stop has so long to be back before its tasks are replaced.
+/// Time that a node has to return after announcing a shutdown, before it is declared down.
 pub const RESTART_MAX: Duration = Duration::from_secs(10);
 
 /// Timeouts of the failure detector.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DetectorConfig {
-    /// A session without a message for so long is silent: the node is down unless others find it.
+    /// Time without a message after which a node is declared down, unless peers can reach it.
     pub silence: Duration,
-    /// A node that the leader has not heard for so long, but others do, is called unreachable.
+    /// Time without a message after which a node that peers can reach is declared unreachable.
     pub unreachable: Duration,
-    /// A silent node is down after so long though not all have answered who were asked about it.
-    pub unanswered: Duration,
-    /// A new leader waits so long for a node's session.
+    /// Time without a message after which a node is declared down even if probe results are
+    /// outstanding.
+    pub no_response_timeout: Duration,
+    /// Extra time for a node to open a session with a new leader.
     pub grace: Duration,
-    /// A node that has just joined has so long to open its first session.
+    /// Extra time for a newly joined node to open its first session.
     pub newly_joined: Duration,
-    /// A session without a message for so long is overdue: others are asked about the node. If all are at once, the leader may be cut
-    /// off.
+    /// Time without a message after which a node is suspected and peers probe it. If all nodes are
+    /// overdue at once, the leader may be isolated.
     pub overdue: Duration,
-    /// Time for a node's answer to others, which ask it for the leader.
-    pub answer: Duration,
-    /// A leader that hears no node at all takes itself for cut off, for so long at least.
+    /// Timeout for a peer's probe of a suspected node.
+    pub probe_timeout: Duration,
+    /// Time that a leader waits before declaring nodes down while it reaches no other node.
     pub alone: Duration,
-    /// A node that announced its stop has so long to be back before its tasks are replaced: its containers run on meanwhile.
+    /// Time that a node has to return after announcing a shutdown. Its containers keep running
+    /// meanwhile.
     pub restart: Duration,
-    /// A timer that fires later than this by so much was starved.
+    /// Minimum delay of a timer tick at which the leader is considered starved of CPU time.
     pub starved: Duration,
 }
 
 impl DetectorConfig {
-    /// Fitting to the time between two heartbeats.
+    /// Derives the timeouts from the heartbeat period.
     #[must_use]
     pub fn for_heartbeat(period: Duration, time_scale: TimeScale) -> Self {
-        // The period is a user's number: it may be as long as a number can be.
+        // The period is user-configured and may be arbitrarily large, so saturate.
         let silence = period.saturating_mul(3).max(time_scale.of(Duration::from_millis(500)));
         Self {
             silence,
             unreachable: silence.saturating_mul(2),
-            unanswered: silence.saturating_add(silence / 2),
+            no_response_timeout: silence.saturating_add(silence / 2),
             grace: silence.saturating_mul(2),
             newly_joined: time_scale.of(Duration::from_secs(10)),
             overdue: silence / 2,
-            answer: silence / 5 * 2,
+            probe_timeout: silence / 5 * 2,
             alone: time_scale.of(Duration::from_secs(10)),
             restart: time_scale.of(RESTART_MAX),
             starved: time_scale.of(Duration::from_millis(250)),
@@ -58,83 +61,89 @@ impl DetectorConfig {
     }
 }
 
-/// What other nodes say of one that the leader does not hear.
+/// Results of the indirect probes of a suspected node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PeerReport {
-    /// Nodes that were asked whether it answers them.
+    /// Number of peers asked to probe the node.
     pub asked: u32,
-    /// Those that have not said yet.
+    /// Number of peers that have not reported yet.
     pub open: u32,
-    /// Those that it answered.
-    pub hearing: u32,
+    /// Number of peers that reached the node.
+    pub reached_by: u32,
 }
 
-/// What the leader concludes from it.
+/// The detector's verdict on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     Up,
-    /// Not heard here, but by others, or about to be back: its tasks stay.
+    /// The leader has lost contact, but peers reach the node or it is restarting. Its tasks are
+    /// kept.
     Unreachable,
-    /// Heard by nobody.
+    /// Neither the leader nor its peers can reach the node.
     Down,
 }
 
 #[derive(Debug, Clone)]
-struct Watched {
-    last_heard: Timestamp,
-    /// Extra time for a node to open its session; zero once it is open.
+struct MonitoredNode {
+    last_seen: Timestamp,
+    /// Extra time for the node to open its session. Zero once it is open.
     grace: Duration,
     peer_report: PeerReport,
-    /// It said that it stops, and has no new session yet.
+    /// The node announced a shutdown and has not opened a new session yet.
     stopped: bool,
-    /// Declared down, and not heard since.
+    /// The node was declared down and has sent nothing since.
     down: bool,
 }
 
-/// Why the detector says so, and the one wording of it for people.
+/// The reason for a verdict. `Display` gives the user-facing text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VerdictReason {
     Heard,
-    /// Its tasks stay for so long.
+    /// The node announced a shutdown. Its tasks are kept for this duration.
     Stopped(Duration),
-    /// It was down, and has opened no session since.
-    NotBack,
-    /// Its session is silent for so long, and this is what others say.
+    /// The node was declared down and has not opened a session since.
+    NotReconnected,
+    /// The session has been silent for this duration, with these probe results.
     Silent(Duration, PeerReport),
 }
 
 impl fmt::Display for VerdictReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Heard => f.write_str("its session is alive"),
-            Self::Stopped(time) => write!(f, "it was stopped: its tasks stay if it is back within {time:?}"),
-            Self::NotBack => f.write_str("it has not been back since it fell silent"),
-            Self::Silent(silence, PeerReport { asked, hearing, .. }) => {
+            Self::Heard => f.write_str("session is active"),
+            Self::Stopped(time) => {
+                write!(f, "node was stopped: its tasks are kept if it returns within {time:?}")
+            }
+            Self::NotReconnected => f.write_str("node has not reconnected since its heartbeats stopped"),
+            Self::Silent(silence, PeerReport { asked, reached_by, .. }) => {
                 write!(f, "no heartbeat for {} ms, ", silence.as_millis())?;
-                match (hearing, asked) {
-                    (_, 0) => f.write_str("and nobody else can be asked"),
-                    (0, asked) => write!(f, "nor does it answer any of {asked} nodes"),
-                    (hearing, asked) => write!(f, "but it answers {hearing} of {asked} nodes"),
+                match (reached_by, asked) {
+                    (_, 0) => f.write_str("and no other node is available to probe it"),
+                    (0, asked) => write!(f, "and unreachable from all {asked} probing nodes"),
+                    (reached_by, asked) => {
+                        write!(f, "but reachable from {reached_by} of {asked} probing nodes")
+                    }
                 }
             }
         }
     }
 }
 
-/// Watches all nodes while this manager leads, itself among them: its own session is one like the others.
+/// Monitors all nodes for the leader, including the leader's own session.
 #[derive(Debug, Clone)]
 pub struct Detector {
     config: DetectorConfig,
-    nodes: BTreeMap<NodeId, Watched>,
+    nodes: BTreeMap<NodeId, MonitoredNode>,
     ticked: Timestamp,
-    /// When the leader last heard nobody at all, or no majority of the managers: silence until then proves nothing.
+    /// When the leader was last isolated or without a manager majority. Silence before then does
+    /// not count.
     isolated: Timestamp,
-    /// Whether the leader hears a majority of the managers.
+    /// Whether the leader is in contact with a majority of the managers.
     majority: bool,
 }
 
 impl Detector {
-    /// A detector that watches nobody yet.
+    /// Creates a detector that monitors no nodes yet.
     #[must_use]
     pub fn new(config: DetectorConfig) -> Self {
         Self {
@@ -146,26 +155,27 @@ impl Detector {
         }
     }
 
-    /// Fit all timeouts to this time between two heartbeats.
+    /// Recomputes all timeouts for a new heartbeat period.
     pub fn set_heartbeat(&mut self, period: Duration, time_scale: TimeScale) {
         self.config = DetectorConfig::for_heartbeat(period, time_scale);
     }
 
-    /// A node should open its session: it has a new leader's grace to do so. Returns whether it was not watched before.
+    /// Starts monitoring a node, with a new leader's grace period to open its session. Returns
+    /// `false` if it was already monitored.
     pub fn expect(&mut self, node: NodeId, now: Timestamp) -> bool {
         let before = self.nodes.len();
         self.watch(node, now, self.config.grace);
         self.nodes.len() > before
     }
 
-    /// A node has joined, and should open its first session soon.
+    /// Starts monitoring a newly joined node that has yet to open its first session.
     pub fn expect_newly_joined(&mut self, node: NodeId, now: Timestamp) {
         self.watch(node, now, self.config.newly_joined);
     }
 
-    fn watch(&mut self, node: NodeId, now: Timestamp, grace: Duration) -> &mut Watched {
-        self.nodes.entry(node).or_insert_with(|| Watched {
-            last_heard: now,
+    fn watch(&mut self, node: NodeId, now: Timestamp, grace: Duration) -> &mut MonitoredNode {
+        self.nodes.entry(node).or_insert_with(|| MonitoredNode {
+            last_seen: now,
             grace,
             peer_report: PeerReport::default(),
             stopped: false,
@@ -173,42 +183,43 @@ impl Detector {
         })
     }
 
-    /// A message came in the node's session. That refutes every suspicion.
-    pub fn heard(&mut self, node: NodeId, now: Timestamp) {
+    /// Records a message from the node, which clears any suspicion.
+    pub fn record_message(&mut self, node: NodeId, now: Timestamp) {
         let watched = self.watch(node, now, Duration::ZERO);
-        watched.last_heard = watched.last_heard.max(now);
+        watched.last_seen = watched.last_seen.max(now);
         watched.grace = Duration::ZERO;
         watched.down = false;
     }
 
-    /// A node has opened a session: if it was stopped, it is back.
+    /// Records that a node opened a session, which ends an announced shutdown.
     pub fn opened(&mut self, node: NodeId, now: Timestamp) {
-        self.heard(node, now);
+        self.record_message(node, now);
         self.watch(node, now, Duration::ZERO).stopped = false;
     }
 
-    /// A node stops, and its containers run on. Its heartbeats go on for a moment.
+    /// Records that a node announced a shutdown. Its containers keep running, and a few more
+    /// heartbeats may arrive.
     pub fn stops(&mut self, node: NodeId) {
         if let Some(watched) = self.nodes.get_mut(&node) {
             watched.stopped = true;
         }
     }
 
-    /// Whether the node's session is open and not overdue.
+    /// Returns whether the node's session is open and not overdue.
     #[must_use]
-    pub fn hears(&self, node: NodeId, now: Timestamp) -> bool {
+    pub fn is_responsive(&self, node: NodeId, now: Timestamp) -> bool {
         let watched = self.nodes.get(&node);
-        watched.is_some_and(|w| w.grace.is_zero() && now.since(w.last_heard) < self.config.overdue)
+        watched.is_some_and(|w| w.grace.is_zero() && now.since(w.last_seen) < self.config.overdue)
     }
 
-    /// The nodes that others are to be asked about.
-    pub fn in_doubt(&self, now: Timestamp) -> impl Iterator<Item = NodeId> {
-        let is_overdue = move |watched: &Watched| now.since(watched.last_heard) >= self.config.overdue;
+    /// Returns the suspected nodes, which peers should probe.
+    pub fn suspected(&self, now: Timestamp) -> impl Iterator<Item = NodeId> {
+        let is_overdue = move |watched: &MonitoredNode| now.since(watched.last_seen) >= self.config.overdue;
         let watched = self.nodes.iter().filter(move |(_, watched)| !watched.down && is_overdue(watched));
         watched.map(|(node, _)| *node)
     }
 
-    /// What others say of a node now.
+    /// Updates the probe results for a node.
     pub fn peer_report(&mut self, node: NodeId, peer_report: PeerReport) {
         if let Some(watched) = self.nodes.get_mut(&node) {
             watched.peer_report = peer_report;
@@ -220,7 +231,7 @@ impl Detector {
         &self.config
     }
 
-    /// The node is no member any more.
+    /// Stops monitoring a removed node.
     pub fn forget(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
@@ -229,48 +240,52 @@ impl Detector {
         self.nodes.keys().copied()
     }
 
-    /// The leader's timer fired, `late` after it should have. A starved leader has read no messages: that time does not count as silence.
-    /// If the clock was set back, the times of the last messages move back too, or else no node would be silent until the clock has
-    /// caught up.
+    /// Handles a timer tick that fired `late` after it was due.
+    ///
+    /// A starved leader has read no messages, so that time does not count as silence. If the clock
+    /// went backwards, message times are shifted too. Otherwise no failure would be detected until
+    /// the clock caught up.
     pub fn on_tick(&mut self, now: Timestamp, late: Duration) {
         let back = self.ticked.since(now);
         self.ticked = now;
         self.isolated = self.isolated.min(now);
         for watched in self.nodes.values_mut() {
-            if !back.is_zero() && !is_planted(Bug::ClockBackNotSeen) {
+            if !back.is_zero() && !is_injected(Bug::ClockBackNotSeen) {
                 let back = u64::try_from(back.as_millis()).unwrap_or(u64::MAX);
-                watched.last_heard = Timestamp(watched.last_heard.0.saturating_sub(back)).min(now);
+                watched.last_seen = Timestamp(watched.last_seen.0.saturating_sub(back)).min(now);
             }
             if late >= self.config.starved {
-                watched.last_heard = watched.last_heard.plus(late).min(now);
+                watched.last_seen = watched.last_seen.plus(late).min(now);
             }
         }
     }
 
-    /// Whether the leader hears a majority of the managers now. While it does not, it has no verdict about anybody: what it
-    /// proposed then would be committed once it hears them again, and by then might not be true any more. Nodes that were silent
-    /// meanwhile get their time anew: only the leader may have been cut off.
-    pub fn set_majority(&mut self, is_heard: bool) {
-        self.majority = is_heard;
+    /// Sets whether the leader is in contact with a majority of the managers.
+    ///
+    /// Without a majority there are no verdicts, because they would be committed only later and
+    /// might be outdated by then. The timeouts of silent nodes restart once the majority is back,
+    /// since the leader may have been the isolated one.
+    pub fn set_majority(&mut self, is_in_contact: bool) {
+        self.majority = is_in_contact;
     }
 
-    /// When a verdict may change though nothing is heard.
+    /// Returns the next time at which a verdict may change without new messages.
     #[must_use]
     pub fn next_deadline(&self, now: Timestamp) -> Option<Timestamp> {
-        let DetectorConfig { silence, unreachable, unanswered, alone, restart, .. } = self.config;
+        let DetectorConfig { silence, unreachable, no_response_timeout, alone, restart, .. } = self.config;
         let since_isolated = [self.isolated.plus(silence), self.isolated.plus(unreachable)];
         self.nodes
             .values()
             .filter(|watched| !watched.down)
             .flat_map(|w| {
-                let graced = w.last_heard.plus(w.grace);
+                let grace_end = w.last_seen.plus(w.grace);
                 [
-                    w.last_heard.plus(silence),
-                    w.last_heard.plus(restart),
-                    graced.plus(silence),
-                    graced.plus(unanswered),
-                    graced.plus(unreachable),
-                    graced.plus(alone),
+                    w.last_seen.plus(silence),
+                    w.last_seen.plus(restart),
+                    grace_end.plus(silence),
+                    grace_end.plus(no_response_timeout),
+                    grace_end.plus(unreachable),
+                    grace_end.plus(alone),
                 ]
             })
             .chain(since_isolated)
@@ -278,7 +293,7 @@ impl Detector {
             .min()
     }
 
-    /// A verdict with its reason for every node about which there is one. The others are waited for.
+    /// Returns the verdict and reason for each node. Nodes that are still undecided are omitted.
     pub fn decide(&mut self, now: Timestamp) -> Vec<(NodeId, Verdict, VerdictReason)> {
         if !self.majority {
             self.isolated = now;
@@ -292,79 +307,81 @@ impl Detector {
         self.nodes
             .iter_mut()
             .filter_map(|(id, watched)| {
-                let (verdict, reason) = watched.judge(config, is_isolated, isolated, now)?;
+                let (verdict, reason) = watched.evaluate(config, is_isolated, isolated, now)?;
                 watched.down = verdict == Verdict::Down;
                 Some((*id, verdict, reason))
             })
             .collect()
     }
 
-    /// Whether the leader hears nobody but itself. Nodes that are down already prove nothing about the leader. With only one other
-    /// node, its failure looks like the leader's isolation, and is likelier.
+    /// Returns whether the leader has lost contact with all other nodes, ignoring those that are
+    /// already down. With only one other node, returns `false`, because that node's failure is more
+    /// likely.
     ///
-    /// When the leader is cut off, the nodes fall silent one after the other within a heartbeat's time. The first is not declared down,
-    /// because a session counts as overdue well before it counts as silent.
+    /// When the leader is cut off, nodes go silent one by one within a heartbeat period. All
+    /// sessions pass the `overdue` timeout before the first reaches the `silence` timeout, so
+    /// isolation is detected before any node is declared down.
     fn is_isolated(&self, now: Timestamp) -> bool {
         let watched = || self.nodes.values().filter(|watched| !watched.down);
-        let is_heard = |watched: &&Watched| now.since(watched.last_heard) < self.config.overdue;
-        // One of the watched is the leader itself, which it always hears.
-        watched().count() > 2 && watched().filter(is_heard).count() < 2
+        let is_in_contact = |watched: &&MonitoredNode| now.since(watched.last_seen) < self.config.overdue;
+        // The monitored nodes include the leader, whose own session is always alive.
+        watched().count() > 2 && watched().filter(is_in_contact).count() < 2
     }
 }
 
-impl Watched {
-    fn judge(
+impl MonitoredNode {
+    fn evaluate(
         &self,
         config: &DetectorConfig,
         is_isolated: bool,
         isolated: Timestamp,
         now: Timestamp,
     ) -> Option<(Verdict, VerdictReason)> {
-        let silence = now.since(self.last_heard);
+        let silence = now.since(self.last_seen);
         if silence < config.silence {
             return self.grace.is_zero().then_some((Verdict::Up, VerdictReason::Heard));
         }
         if self.down {
-            // Only its own session brings it back: by what others say it could flap.
-            return Some((Verdict::Down, VerdictReason::NotBack));
+            // Only the node's own session brings it back. Relying on probes could make it flap.
+            return Some((Verdict::Down, VerdictReason::NotReconnected));
         }
         if self.stopped && silence < config.restart {
             return Some((Verdict::Unreachable, VerdictReason::Stopped(config.restart)));
         }
         let report = self.peer_report;
-        // The grace is for nodes that are still connecting, not for those that answer nobody.
-        let given_up = report.asked > 0 && report.open == 0 && report.hearing == 0;
+        // The grace period is for nodes that are still connecting, so skip it if all probes failed.
+        let given_up = report.asked > 0 && report.open == 0 && report.reached_by == 0;
         let silence = if given_up { silence } else { silence.saturating_sub(self.grace) };
         if silence < config.silence {
             return None;
         }
         let reason = VerdictReason::Silent(silence, report);
-        if report.hearing > 0 && !is_planted(Bug::OneWitness) {
+        if report.reached_by > 0 && !is_injected(Bug::OneWitness) {
             return (silence >= config.unreachable).then_some((Verdict::Unreachable, reason));
         }
         let since_isolated = silence.min(now.since(isolated));
-        let patient = if is_isolated {
+        let extended_timeout = if is_isolated {
             silence >= config.alone
-        } else if report.open > 0 && !is_planted(Bug::OneWitness) {
-            // Who was asked is busy, or cut off as well.
-            since_isolated >= config.unanswered
+        } else if report.open > 0 && !is_injected(Bug::OneWitness) {
+            // The probing peers may be busy or cut off as well.
+            since_isolated >= config.no_response_timeout
         } else {
             since_isolated >= config.silence
         };
-        patient.then_some((Verdict::Down, reason))
+        extended_timeout.then_some((Verdict::Down, reason))
     }
 }
 
-/// One of each, for the file that holds the wording.
+/// Returns an example of each reason text, for the wording test.
 #[cfg(test)]
 pub(crate) fn examples() -> Vec<String> {
-    let silent = |hearing, asked| {
-        VerdictReason::Silent(Duration::from_millis(510), PeerReport { asked, open: 0, hearing })
+    let silent = |reached_by, asked| {
+        VerdictReason::Silent(Duration::from_millis(510), PeerReport { asked, open: 0, reached_by })
     };
     [
         VerdictReason::Heard,
         VerdictReason::Stopped(Duration::from_secs(10)),
-        VerdictReason::NotBack,
+        VerdictReason::NotReconnected,
         silent(1, 3),
         silent(0, 3),
         silent(0, 0),

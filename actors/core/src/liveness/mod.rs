@@ -1,10 +1,15 @@
-//! Which nodes are down. A node that the leader does not hear in its session is sought by others, which the leader asks; only if none of
-//! them finds it is it down.
+//! Failure detection. When a node's session goes silent, the leader asks peers to probe it, and
+//! declares it down only if none can reach it.
 //!
-//! The leader declares nothing that it cannot know: while it hears nobody at all, or no majority of the managers, it is probably cut off
-//! itself (other managers, if there are any, then elect a new leader), after a starved timer it has read no messages, and a new leader
-//! gives every node time to connect. With one other node only, that node's failure and the leader's own isolation look alike; the failure
-//! is assumed.
+//! The leader withholds verdicts when its own view is unreliable:
+//!
+//! - It reaches no other node or no majority of the managers, so it is probably isolated itself.
+//!   The other managers, if any, then elect a new leader.
+//! - Its timer was starved, so it has read no messages.
+//! - It was just elected, so nodes need time to connect.
+//!
+//! With only one other node, that node's failure is indistinguishable from the leader's isolation,
+//! and failure is assumed.
 
 pub(crate) mod failure_detector;
 mod probes;

@@ -1,5 +1,5 @@
-//! Questions to other nodes about one that the leader does not hear, as SWIM's indirect probes. Decides whom to ask and when, and
-//! what the answers say together.
+//! SWIM-style indirect probes of suspected nodes. Selects the probing peers and aggregates their
+//! results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,44 +7,44 @@ use std::time::Duration;
 use super::PeerReport;
 use crate::model::{NodeId, Timestamp};
 
-/// Nodes that are asked about one at once.
-const ASKED_MAX: usize = 4;
+/// Maximum number of peers that probe a node in one round.
+const PROBERS_MAX: usize = 4;
 
-/// A question to some nodes: does this one answer you?
+/// A request for several peers to probe a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Probe {
-    /// Names the question.
+    /// Identifies the probe round.
     pub number: u64,
-    /// About whom it is.
+    /// The node to probe.
     pub node: NodeId,
-    /// Whom to ask.
+    /// The peers that should probe it.
     pub ask: Vec<NodeId>,
 }
 
-/// The newest question about a node.
+/// The latest probe round for a node.
 #[derive(Debug, Clone)]
 struct Round {
     number: u64,
     at: Timestamp,
-    /// Those that have not answered yet.
+    /// Peers that have not reported yet.
     open: BTreeSet<NodeId>,
     asked: u32,
-    hearing: u32,
-    /// Whether somebody heard it when the question before was asked. Then it counts as heard this time, too: a busy node that others
-    /// hear may answer nobody once.
-    heard_before: bool,
+    reached_by: u32,
+    /// Whether a peer reached the node in the previous round. If so, it counts as reached in this
+    /// round too, because a busy node may miss one round.
+    reached_before: bool,
 }
 
 impl Round {
     fn report(&self) -> PeerReport {
         let asked = self.asked;
         let open = u32::try_from(self.open.len()).unwrap_or(u32::MAX);
-        let hearing = if self.heard_before { self.hearing.max(1) } else { self.hearing };
-        PeerReport { asked, open, hearing }
+        let reached_by = if self.reached_before { self.reached_by.max(1) } else { self.reached_by };
+        PeerReport { asked, open, reached_by }
     }
 }
 
-/// All questions of one leader.
+/// The probe rounds of one leader.
 #[derive(Debug, Clone, Default)]
 pub struct Probes {
     last: u64,
@@ -58,7 +58,8 @@ impl Probes {
         self.last
     }
 
-    /// The next question about a node, if it is time for one. Each asks other nodes, so that one that cannot answer matters once.
+    /// Starts a probe round for `node` unless one began less than `every` ago. Rounds rotate
+    /// through `peers`, so an unresponsive peer does not affect every round.
     pub fn ask(
         &mut self,
         node: NodeId,
@@ -70,37 +71,37 @@ impl Probes {
         if before.is_some_and(|round| now.since(round.at) < every && round.at <= now) {
             return None;
         }
-        let heard_before = before.is_some_and(|round| round.hearing > 0);
+        let reached_before = before.is_some_and(|round| round.reached_by > 0);
         self.last += 1;
         let others = peers.iter().copied().filter(|peer| *peer != node);
         let count = others.clone().count();
-        let first = usize::try_from(self.last).unwrap_or_default() * ASKED_MAX % count.max(1);
-        let open: BTreeSet<NodeId> = others.cycle().skip(first).take(count.min(ASKED_MAX)).collect();
+        let first = usize::try_from(self.last).unwrap_or_default() * PROBERS_MAX % count.max(1);
+        let open: BTreeSet<NodeId> = others.cycle().skip(first).take(count.min(PROBERS_MAX)).collect();
         let ask: Vec<NodeId> = open.iter().copied().collect();
         let asked = u32::try_from(ask.len()).unwrap_or(u32::MAX);
-        let round = Round { number: self.last, at: now, open, asked, hearing: 0, heard_before };
+        let round = Round { number: self.last, at: now, open, asked, reached_by: 0, reached_before };
         self.rounds.insert(node, round);
         Some(Probe { number: self.last, node, ask })
     }
 
-    /// A node answers a question. Counts once, and only for the newest.
-    pub fn answered(&mut self, from: NodeId, number: u64, node: NodeId, hears: bool) {
+    /// Records a peer's probe result. Duplicates and results of earlier rounds are ignored.
+    pub fn record_response(&mut self, from: NodeId, number: u64, node: NodeId, is_responsive: bool) {
         let round = self.rounds.get_mut(&node).filter(|round| round.number == number);
         if let Some(round) = round.filter(|round| round.open.contains(&from)) {
             round.open.remove(&from);
-            round.hearing += u32::from(hears);
+            round.reached_by += u32::from(is_responsive);
         }
     }
 
-    /// What is known of a node that was asked about.
+    /// Returns the results of the latest round for `node`.
     #[must_use]
     pub fn report(&self, node: NodeId) -> PeerReport {
         self.rounds.get(&node).map_or_else(PeerReport::default, Round::report)
     }
 
-    /// Forget what was asked about nodes that are not in doubt any more.
-    pub fn keep(&mut self, in_doubt: &BTreeSet<NodeId>) {
-        self.rounds.retain(|node, _| in_doubt.contains(node));
+    /// Drops the rounds of nodes that are no longer suspected.
+    pub fn keep(&mut self, suspected: &BTreeSet<NodeId>) {
+        self.rounds.retain(|node, _| suspected.contains(node));
     }
 }
 
@@ -116,52 +117,52 @@ mod tests {
     }
 
     fn report(probes: &Probes) -> (u32, u32, u32) {
-        let PeerReport { asked, open, hearing } = probes.report(NODE);
-        (asked, open, hearing)
+        let PeerReport { asked, open, reached_by } = probes.report(NODE);
+        (asked, open, reached_by)
     }
 
     #[test]
-    fn each_round_asks_others_and_never_the_silent_node_itself() {
+    fn rounds_rotate_peers_and_exclude_target() {
         let (mut probes, all) = (Probes::default(), peers(1..=9));
         let mut ask = |ms| probes.ask(NODE, &all, EVERY, Timestamp(ms)).map(|probe| probe.ask);
         let (first, second) = (ask(1_000).unwrap(), ask(1_500).unwrap());
-        assert_eq!((first.len(), ask(1_999)), (ASKED_MAX, None));
+        assert_eq!((first.len(), ask(1_999)), (PROBERS_MAX, None));
         let both: BTreeSet<_> = first.into_iter().chain(second).collect();
         assert_eq!(both, peers([1, 3, 4, 5, 6, 7, 8, 9]));
         assert!(ask(10).is_some(), "the clock was set back");
-        let nobody = Probes::default().ask(NODE, &peers([2]), EVERY, Timestamp(0)).unwrap();
-        assert_eq!(nobody.ask, []);
+        let unknown = Probes::default().ask(NODE, &peers([2]), EVERY, Timestamp(0)).unwrap();
+        assert_eq!(unknown.ask, []);
     }
 
     #[test]
-    fn an_answer_counts_once_and_for_its_own_question_alone() {
+    fn duplicate_and_unrequested_results_are_ignored() {
         let mut probes = Probes::default();
         let [one, two, other] = [1, 3, 9].map(NodeId::from_u128);
         let probe = probes.ask(NODE, &peers([1, 3]), EVERY, Timestamp(0)).unwrap();
         assert_eq!(report(&probes), (2, 2, 0));
-        probes.answered(one, probe.number, NODE, true);
-        probes.answered(one, probe.number, NODE, true);
-        probes.answered(other, probe.number, NODE, true);
-        probes.answered(two, probe.number + 1, NODE, true);
+        probes.record_response(one, probe.number, NODE, true);
+        probes.record_response(one, probe.number, NODE, true);
+        probes.record_response(other, probe.number, NODE, true);
+        probes.record_response(two, probe.number + 1, NODE, true);
         assert_eq!(report(&probes), (2, 1, 1));
-        probes.answered(two, probe.number, NODE, false);
+        probes.record_response(two, probe.number, NODE, false);
         assert_eq!(report(&probes), (2, 0, 1));
     }
 
     #[test]
-    fn who_was_heard_may_answer_nobody_once() {
+    fn reached_node_may_miss_one_round() {
         let (mut probes, one) = (Probes::default(), NodeId::from_u128(1));
         let ask =
             |probes: &mut Probes, ms| probes.ask(NODE, &peers([1]), EVERY, Timestamp(ms)).unwrap().number;
         let first = ask(&mut probes, 0);
-        probes.answered(one, first, NODE, true);
+        probes.record_response(one, first, NODE, true);
         let second = ask(&mut probes, 500);
         assert_eq!(report(&probes), (1, 1, 1));
-        probes.answered(one, second, NODE, false);
+        probes.record_response(one, second, NODE, false);
         assert_eq!(report(&probes), (1, 0, 1));
         let third = ask(&mut probes, 1_000);
         assert_eq!(report(&probes), (1, 1, 0));
-        probes.answered(one, third, NODE, false);
+        probes.record_response(one, third, NODE, false);
         assert_eq!(report(&probes), (1, 0, 0));
         probes.keep(&peers([1]));
         assert_eq!(report(&probes), (0, 0, 0));

@@ -1,4 +1,4 @@
-//! Stories and properties of the detector.
+//! Scenario and property tests of the failure detector.
 
 mod network;
 
@@ -17,25 +17,25 @@ fn at(ms: u64) -> Timestamp {
     Timestamp(1_000_000 + ms)
 }
 
-/// A leader that hears itself and two others, up to time zero.
+/// Returns a detector that received heartbeats from the leader and two other nodes at time zero.
 fn detector() -> Detector {
     let mut detector =
-        Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::USUAL));
+        Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::DEFAULT));
     for id in 1..=3 {
-        detector.heard(NodeId::from_u128(id), at(0));
+        detector.record_message(NodeId::from_u128(id), at(0));
     }
     detector
 }
 
-fn others_live(detector: &mut Detector, ms: u64) {
+fn heartbeat_others(detector: &mut Detector, ms: u64) {
     for id in [ME, NodeId::from_u128(3)] {
-        detector.heard(id, at(ms));
+        detector.record_message(id, at(ms));
     }
 }
 
-/// What so many nodes say that were asked, and so many that it answered.
-fn said(asked: u32, hearing: u32) -> PeerReport {
-    PeerReport { asked, open: 0, hearing }
+/// Returns a completed probe round in which `reached_by` of `asked` peers reached the node.
+fn probe_round(asked: u32, reached_by: u32) -> PeerReport {
+    PeerReport { asked, open: 0, reached_by }
 }
 
 fn verdict(detector: &mut Detector, ms: u64) -> Option<Verdict> {
@@ -43,38 +43,38 @@ fn verdict(detector: &mut Detector, ms: u64) -> Option<Verdict> {
 }
 
 #[test]
-fn a_node_heard_by_nobody_is_down_within_two_seconds() {
+fn silent_node_with_failed_probes_is_down() {
     let mut detector = detector();
-    others_live(&mut detector, 1_500);
-    assert_eq!(detector.in_doubt(at(449)).count(), 0);
-    assert_eq!(detector.in_doubt(at(450)).collect::<Vec<_>>(), [NODE]);
-    detector.peer_report(NODE, said(1, 0));
+    heartbeat_others(&mut detector, 1_500);
+    assert_eq!(detector.suspected(at(449)).count(), 0);
+    assert_eq!(detector.suspected(at(450)).collect::<Vec<_>>(), [NODE]);
+    detector.peer_report(NODE, probe_round(1, 0));
     assert_eq!(verdict(&mut detector, 800), Some(Verdict::Up));
     assert_eq!(verdict(&mut detector, 1_000), Some(Verdict::Down));
-    assert_eq!(detector.in_doubt(at(1_500)).count(), 0, "nobody need ask any more");
+    assert_eq!(detector.suspected(at(1_500)).count(), 0, "no probe is needed any more");
 }
 
 #[test]
-fn a_node_that_announced_its_stop_has_ten_seconds_to_be_back() {
+fn announced_shutdown_gets_ten_second_grace() {
     let mut detector = detector();
     detector.stops(NODE);
-    detector.heard(NODE, at(0));
-    detector.peer_report(NODE, said(1, 0));
+    detector.record_message(NODE, at(0));
+    detector.peer_report(NODE, probe_round(1, 0));
     for (ms, wanted) in [(800, Verdict::Up), (1_000, Verdict::Unreachable), (9_999, Verdict::Unreachable)] {
-        others_live(&mut detector, ms);
+        heartbeat_others(&mut detector, ms);
         assert_eq!(verdict(&mut detector, ms), Some(wanted), "after {ms} ms");
     }
     assert_eq!(detector.next_deadline(at(9_999)), Some(at(10_000)));
-    others_live(&mut detector, 10_000);
+    heartbeat_others(&mut detector, 10_000);
     assert_eq!(verdict(&mut detector, 10_000), Some(Verdict::Down));
     detector.opened(NODE, at(10_100));
     assert_eq!(verdict(&mut detector, 10_100), Some(Verdict::Up));
-    others_live(&mut detector, 11_100);
+    heartbeat_others(&mut detector, 11_100);
     assert_eq!(verdict(&mut detector, 11_100), Some(Verdict::Down), "it announced nothing since");
 }
 
 #[test]
-fn a_heartbeat_as_long_as_a_number_can_say_leaves_everybody_up() {
+fn maximum_heartbeat_period_does_not_overflow() {
     let mut detector = detector();
     detector.set_heartbeat(Duration::MAX, TimeScale::SLOWEST);
     assert_eq!(verdict(&mut detector, 1_000_000), Some(Verdict::Up));
@@ -82,57 +82,59 @@ fn a_heartbeat_as_long_as_a_number_can_say_leaves_everybody_up() {
 }
 
 #[test]
-fn a_node_that_others_hear_is_only_unreachable() {
+fn node_reached_by_peers_is_unreachable_not_down() {
     let mut detector = detector();
-    for (peer_report, ms) in [(said(3, 1), 5_000), (PeerReport { asked: 3, open: 1, hearing: 2 }, 60_000)] {
-        others_live(&mut detector, ms);
+    for (peer_report, ms) in
+        [(probe_round(3, 1), 5_000), (PeerReport { asked: 3, open: 1, reached_by: 2 }, 60_000)]
+    {
+        heartbeat_others(&mut detector, ms);
         detector.peer_report(NODE, peer_report);
         assert_eq!(verdict(&mut detector, ms), Some(Verdict::Unreachable));
     }
 }
 
 #[test]
-fn a_new_leader_waits_for_a_node_about_which_nobody_can_be_asked_and_then_no_longer() {
+fn unprobed_node_is_down_after_new_leader_grace() {
     let mut detector =
-        Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::USUAL));
+        Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::DEFAULT));
     for id in 1..=3 {
         detector.expect(NodeId::from_u128(id), at(0));
     }
     for (ms, expected) in [(1_000, None), (2_000, None), (2_800, Some(Verdict::Down))] {
-        others_live(&mut detector, ms);
+        heartbeat_others(&mut detector, ms);
         assert_eq!(verdict(&mut detector, ms), expected, "after {ms} ms");
     }
 }
 
 #[test]
-fn answers_are_waited_for_half_as_long_again() {
+fn outstanding_probes_extend_timeout_by_half() {
     let mut detector = detector();
-    detector.peer_report(NODE, PeerReport { asked: 3, open: 1, hearing: 0 });
+    detector.peer_report(NODE, PeerReport { asked: 3, open: 1, reached_by: 0 });
     for (ms, expected) in [(1_000, None), (1_349, None), (1_350, Some(Verdict::Down))] {
-        others_live(&mut detector, ms);
+        heartbeat_others(&mut detector, ms);
         assert_eq!(verdict(&mut detector, ms), expected, "after {ms} ms");
     }
 }
 
 #[test]
-fn a_silent_node_that_others_find_is_not_called_unreachable_at_once() {
+fn unreachable_verdict_waits_for_its_longer_timeout() {
     let mut detector = detector();
-    others_live(&mut detector, 1_000);
-    detector.peer_report(NODE, said(1, 1));
+    heartbeat_others(&mut detector, 1_000);
+    detector.peer_report(NODE, probe_round(1, 1));
     assert_eq!(verdict(&mut detector, 1_000), None);
 }
 
 #[test]
-fn a_leader_that_hears_nobody_declares_nobody_dead_for_a_while() {
+fn isolated_leader_delays_down_verdicts() {
     let mut detector = detector();
-    detector.heard(ME, at(5_000));
+    detector.record_message(ME, at(5_000));
     assert_eq!(verdict(&mut detector, 5_000), None);
-    detector.heard(ME, at(11_000));
+    detector.record_message(ME, at(11_000));
     assert_eq!(verdict(&mut detector, 11_000), Some(Verdict::Down));
 }
 
 #[test]
-fn a_leader_without_a_majority_has_no_verdict_and_gives_all_their_time_anew_after() {
+fn lost_majority_suspends_verdicts_and_resets_timeouts() {
     let mut detector = detector();
     for (ms, majority, expected) in [
         (900, false, None),
@@ -140,131 +142,131 @@ fn a_leader_without_a_majority_has_no_verdict_and_gives_all_their_time_anew_afte
         (1_300, true, None),
         (1_899, true, None),
         (1_900, true, Some(Verdict::Down)),
-        // Nor does it repeat one.
+        // Without a majority, even an earlier verdict is not returned.
         (2_000, false, None),
         (2_050, true, Some(Verdict::Down)),
     ] {
         detector.set_majority(majority);
-        others_live(&mut detector, ms);
+        heartbeat_others(&mut detector, ms);
         assert_eq!(verdict(&mut detector, ms), expected, "after {ms} ms");
     }
 }
 
 #[test]
-fn a_session_is_heard_until_it_is_overdue() {
+fn session_counts_as_live_until_overdue() {
     let mut detector = detector();
     let newcomer = NodeId::from_u128(9);
-    assert!(detector.hears(NODE, at(449)) && !detector.hears(NODE, at(450)));
+    assert!(detector.is_responsive(NODE, at(449)) && !detector.is_responsive(NODE, at(450)));
     detector.expect(newcomer, at(0));
-    assert!(!detector.hears(newcomer, at(0)), "it is only expected");
-    detector.heard(newcomer, at(500));
-    assert!(detector.hears(newcomer, at(600)));
+    assert!(!detector.is_responsive(newcomer, at(0)), "it is only expected");
+    detector.record_message(newcomer, at(500));
+    assert!(detector.is_responsive(newcomer, at(600)));
 }
 
 #[test]
-fn of_two_nodes_the_other_is_down_when_silent() {
+fn silent_peer_in_two_node_cluster_is_down() {
     let mut detector =
-        Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::USUAL));
-    detector.heard(ME, at(0));
-    detector.heard(NODE, at(0));
-    detector.heard(ME, at(1_500));
+        Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::DEFAULT));
+    detector.record_message(ME, at(0));
+    detector.record_message(NODE, at(0));
+    detector.record_message(ME, at(1_500));
     assert_eq!(verdict(&mut detector, 1_500), Some(Verdict::Down));
 }
 
 #[test]
-fn a_starved_leader_kills_nobody() {
+fn starved_leader_keeps_nodes_up() {
     let mut detector = detector();
-    // Nothing was read for three seconds; the timer fires that late.
+    // The leader read no messages for three seconds, and its timer fires that much late.
     detector.on_tick(at(3_100), Duration::from_secs(3));
     assert_eq!(verdict(&mut detector, 3_100), Some(Verdict::Up));
 }
 
 #[test]
-fn a_new_leader_waits_for_sessions() {
+fn new_leader_gives_nodes_grace_period_to_connect() {
     let mut detector =
-        Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::USUAL));
-    detector.heard(ME, at(2_000));
+        Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::DEFAULT));
+    detector.record_message(ME, at(2_000));
     assert!(detector.expect(NODE, at(0)));
     assert!(!detector.expect(NODE, at(1_000)), "it is watched, and since then");
     assert_eq!(verdict(&mut detector, 1_500), None);
     assert_eq!(verdict(&mut detector, 2_800), Some(Verdict::Down));
-    detector.heard(NODE, at(2_900));
+    detector.record_message(NODE, at(2_900));
     assert_eq!(verdict(&mut detector, 2_900), Some(Verdict::Up));
 }
 
 #[test]
-fn a_new_leader_has_no_patience_for_whom_all_peers_gave_up() {
+fn grace_period_ends_once_all_probes_fail() {
     let mut detector =
-        Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::USUAL));
+        Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::DEFAULT));
     for id in 1..=3 {
         detector.expect(NodeId::from_u128(id), at(0));
     }
-    others_live(&mut detector, 900);
-    detector.peer_report(NODE, said(1, 1));
+    heartbeat_others(&mut detector, 900);
+    detector.peer_report(NODE, probe_round(1, 1));
     assert_eq!(verdict(&mut detector, 1_000), None);
-    detector.peer_report(NODE, said(1, 0));
+    detector.peer_report(NODE, probe_round(1, 0));
     assert_eq!(verdict(&mut detector, 1_000), Some(Verdict::Down));
 }
 
 #[test]
-fn nodes_that_are_down_already_do_not_make_the_leader_doubt_itself() {
+fn down_nodes_do_not_count_toward_isolation() {
     let mut detector = detector();
-    others_live(&mut detector, 1_000);
+    heartbeat_others(&mut detector, 1_000);
     assert_eq!(verdict(&mut detector, 1_000), Some(Verdict::Down));
-    // The last other node goes too.
-    detector.heard(ME, at(2_100));
+    // The last remaining peer fails too.
+    detector.record_message(ME, at(2_100));
     let last = detector.decide(at(2_100)).into_iter().find(|(id, _, _)| *id == NodeId::from_u128(3));
     assert_eq!(last.map(|(_, verdict, _)| verdict), Some(Verdict::Down));
 }
 
 #[test]
-fn a_node_that_is_down_comes_back_by_its_own_session_only() {
+fn down_node_recovers_only_through_its_session() {
     let mut detector = detector();
-    others_live(&mut detector, 1_000);
+    heartbeat_others(&mut detector, 1_000);
     assert_eq!(verdict(&mut detector, 1_000), Some(Verdict::Down));
-    detector.peer_report(NODE, said(1, 1));
+    detector.peer_report(NODE, probe_round(1, 1));
     assert_eq!(verdict(&mut detector, 1_100), Some(Verdict::Down));
-    detector.heard(NODE, at(1_200));
+    detector.record_message(NODE, at(1_200));
     assert_eq!(verdict(&mut detector, 1_200), Some(Verdict::Up));
 }
 
 #[test]
-fn a_clock_that_is_set_back_does_not_keep_the_dead_alive() {
+fn failure_is_detected_after_clock_goes_backwards() {
     let mut detector = detector();
     detector.on_tick(at(0), Duration::ZERO);
     let back = Timestamp(at(0).0 - 60_000);
     detector.on_tick(back, Duration::ZERO);
     let later = back.plus(Duration::from_millis(1_000));
-    detector.heard(ME, later);
-    detector.heard(NodeId::from_u128(3), later);
+    detector.record_message(ME, later);
+    detector.record_message(NodeId::from_u128(3), later);
     let verdicts = detector.decide(later);
     assert!(verdicts.iter().any(|(id, verdict, _)| (*id, *verdict) == (NODE, Verdict::Down)));
 }
 
 #[test]
-fn the_next_deadline_is_when_the_first_silence_is_full() {
+fn next_deadline_is_earliest_silence_timeout() {
     let mut detector = detector();
-    detector.heard(ME, at(200));
+    detector.record_message(ME, at(200));
     assert_eq!(detector.next_deadline(at(300)), Some(at(900)));
     assert_eq!(detector.next_deadline(at(900)), Some(at(1_100)));
 }
 
 #[test]
-fn a_new_leader_does_not_wait_for_a_node_that_all_call_dead() {
+fn new_leader_skips_grace_when_probes_fail() {
     let mut detector =
-        Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::USUAL));
+        Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::DEFAULT));
     detector.expect(NODE, at(0));
     detector.expect(NodeId::from_u128(3), at(0));
-    others_live(&mut detector, 950);
-    detector.peer_report(NODE, said(1, 0));
+    heartbeat_others(&mut detector, 950);
+    detector.peer_report(NODE, probe_round(1, 0));
     assert_eq!(verdict(&mut detector, 950), Some(Verdict::Down));
 }
 
 proptest! {
-    /// Heartbeats every 300 ms; each is lost with 20 % and then repeated by QUIC some 100–400 ms later, each time
-    /// anew with 20 %.
+    /// Heartbeats are sent every 300 ms. Each attempt has a 20% chance of being lost, in which case
+    /// QUIC retransmits it up to 400 ms later.
     #[test]
-    fn twenty_percent_loss_kills_nobody(delays in prop::collection::vec((0u32..5, 0u32..5, 0u32..5, 0u64..300), 200)) {
+    fn twenty_percent_loss_never_marks_node_down(delays in prop::collection::vec((0u32..5, 0u32..5, 0u32..5, 0u64..300), 200)) {
         let mut detector = detector();
         let (mut arrivals, mut now) = (Vec::new(), 0);
         for (first, second, third, extra) in delays {
@@ -272,32 +274,32 @@ proptest! {
             let lost = [first, second, third].iter().take_while(|draw| **draw == 0).count() as u64;
             arrivals.push(now + lost * 300 + extra.min(lost * 100));
         }
-        // A stream delivers in order.
+        // The stream delivers heartbeats in order.
         for at in 1..arrivals.len() {
             arrivals[at] = arrivals[at].max(arrivals[at - 1]);
         }
         let mut next = 0;
         for ms in (0..now).step_by(100) {
             while next < arrivals.len() && arrivals[next] <= ms {
-                detector.heard(NODE, at(arrivals[next]));
+                detector.record_message(NODE, at(arrivals[next]));
                 next += 1;
             }
-            others_live(&mut detector, ms);
-            // Alive in truth, so others find it.
-            detector.peer_report(NODE, said(1, 1));
+            heartbeat_others(&mut detector, ms);
+            // The node is alive, so peers can reach it.
+            detector.peer_report(NODE, probe_round(1, 1));
             prop_assert_ne!(verdict(&mut detector, ms), Some(Verdict::Down));
         }
     }
 
     #[test]
-    fn nobody_is_down_whom_anybody_hears(heard in 0u64..10_000, now in 0u64..20_000, hearing in 0u32..3) {
+    fn silent_node_is_down_only_if_no_peer_reaches_it(record_message in 0u64..10_000, now in 0u64..20_000, reached_by in 0u32..3) {
         let mut detector = detector();
-        detector.heard(NODE, at(heard));
-        others_live(&mut detector, now);
-        detector.peer_report(NODE, said(3, hearing));
-        if hearing > 0 {
+        detector.record_message(NODE, at(record_message));
+        heartbeat_others(&mut detector, now);
+        detector.peer_report(NODE, probe_round(3, reached_by));
+        if reached_by > 0 {
             prop_assert_ne!(verdict(&mut detector, now), Some(Verdict::Down));
-        } else if now > heard + 1_000 {
+        } else if now > record_message + 1_000 {
             prop_assert_eq!(verdict(&mut detector, now), Some(Verdict::Down));
         }
     }

@@ -1,4 +1,4 @@
-//! The tasks of a route.
+//! The backend tasks of a route.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,41 +9,41 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::model::{NetworkId, NodeId, Slot, TaskId};
 
-/// A task that takes traffic.
+/// A task that a route can send traffic to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backend {
     pub task: TaskId,
     pub node: NodeId,
-    /// The node's address for other nodes, `ip:port`.
+    /// Advertised address of the task's node, as `ip:port`.
     pub addr: String,
     pub slot: Slot,
-    /// Its addresses in its networks.
+    /// The task's IP addresses in each of its networks.
     pub addresses: Vec<(NetworkId, Vec<IpAddr>)>,
 }
 
 impl Backend {
-    /// Bytes that it takes in a message, roughly.
+    /// Returns the approximate encoded size in bytes.
     pub(super) fn bytes(&self) -> usize {
-        let places = self.addresses.iter().map(|(_, addresses)| 24 + addresses.len() * 18);
-        64 + self.addr.len() + places.sum::<usize>()
+        let endpoints = self.addresses.iter().map(|(_, addresses)| 24 + addresses.len() * 18);
+        64 + self.addr.len() + endpoints.sum::<usize>()
     }
 
-    /// Its addresses, each with its network.
-    pub fn places(&self) -> impl Iterator<Item = (NetworkId, IpAddr)> {
+    /// Returns the task's addresses, each paired with its network.
+    pub fn endpoints(&self) -> impl Iterator<Item = (NetworkId, IpAddr)> {
         self.addresses.iter().flat_map(|(network, all)| all.iter().map(|address| (*network, *address)))
     }
 }
 
-/// Tasks by id. A copy shares all that is not changed later, so that a change costs what it changes.
+/// Backends by task ID. Clones share unchanged entries, so updates and diffs are cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Backends(OrdMap<TaskId, Arc<Backend>>);
 
 /// A task that was added, removed or changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackendChange<'a> {
-    /// None if it is new.
+    /// `None` if the task was added.
     pub before: Option<&'a Arc<Backend>>,
-    /// None if it is gone.
+    /// `None` if the task was removed.
     pub after: Option<&'a Arc<Backend>>,
 }
 
@@ -58,7 +58,7 @@ impl Backends {
         self.0.is_empty()
     }
 
-    /// In the order of their ids.
+    /// Iterates over the backends in task ID order.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Backend>> {
         self.0.values()
     }
@@ -76,7 +76,7 @@ impl Backends {
         self.0.remove(&task);
     }
 
-    /// What differs between the two.
+    /// Returns the differences between two sets. `None` counts as empty.
     pub(super) fn changes<'a>(before: Option<&'a Self>, after: Option<&'a Self>) -> Vec<BackendChange<'a>> {
         let (Some(old), Some(new)) = (before, after) else {
             let gone = before.into_iter().flat_map(Self::iter);
@@ -110,7 +110,7 @@ impl From<Vec<Backend>> for Backends {
     }
 }
 
-/// As a list.
+/// Serializes as a list.
 impl Serialize for Backends {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.0.values().map(|backend| &**backend).collect::<Vec<_>>())

@@ -1,40 +1,63 @@
-//! Which backend a connection is given to.
+//! Load balancing: selects the backend for a connection.
 
-use super::{Backend, Backends};
-use crate::model::NodeId;
+use super::{Backend, Balance, Route};
+use crate::model::{NodeId, TaskId};
 
-/// How busy a backend is, as seen by the node that chooses.
+/// A backend's load, as seen by the local node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Connections of this node that it has open.
+    /// Open connections from this node to the backend.
     pub open: u32,
-    /// Whether a connection to it failed lately.
+    /// Whether a connection to the backend failed recently.
     pub failed: bool,
-    /// Whether it was tried for this very connection already.
+    /// Whether the backend was already tried for the current connection.
     pub tried: bool,
 }
 
-/// The backend with the fewest connections; among those the node's own, among the rest by turns. Those that failed lately
-/// come last, those that were tried already not at all.
-#[must_use]
-pub fn choose(
-    backends: &Backends,
-    load: impl Fn(&Backend) -> Load,
-    here: NodeId,
-    turn: usize,
-) -> Option<&Backend> {
-    let count = backends.len();
-    let rated = backends.iter().enumerate().filter_map(|(at, backend)| {
-        let load = load(backend);
-        let distance = (at + count - turn % count) % count;
-        (!load.tried).then_some(((load.failed, load.open, backend.node != here, distance), backend))
-    });
-    rated.min_by_key(|(rate, _)| *rate).map(|(_, backend)| &**backend)
+/// Why a connection needs a backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SelectionCause {
+    /// A new connection. Holds the number of earlier connections to the port.
+    New(usize),
+    /// A keep-alive connection that moves away from this task between two requests.
+    MovingFrom(TaskId),
 }
 
-/// Whether a kept connection should leave a backend that has `open` of them, itself included, for another one. With a difference of one the two
-/// would only change places.
+/// Selects a backend on node `here` according to the route's [`Balance`]. Backends that failed
+/// recently come last, and those that were already tried are skipped.
 #[must_use]
-pub fn is_relieved_by(open: u32, other: Load) -> bool {
+pub fn choose(
+    route: &Route,
+    load: impl Fn(&Backend) -> Load,
+    here: NodeId,
+    turn: SelectionCause,
+) -> Option<&Backend> {
+    let balance = route.options.balance;
+    let counts_load = match turn {
+        SelectionCause::New(_) => balance == Balance::LeastConnections,
+        SelectionCause::MovingFrom(_) => balance != Balance::PerRequest,
+    };
+    let ranked = route.backends.iter().filter_map(|backend| {
+        let load = load(backend);
+        let is_remote = balance == Balance::Local && backend.node != here;
+        let rank = (load.failed, is_remote, if counts_load { load.open } else { 0 });
+        (!load.tried).then_some((rank, &**backend))
+    });
+    let mut best: Vec<_> = ranked.collect();
+    let lowest = best.iter().map(|(rank, _)| *rank).min()?;
+    best.retain(|(rank, _)| *rank == lowest);
+    let at = match turn {
+        SelectionCause::New(count) => count,
+        // Continue after the current task instead of using the port's connection counter, which a
+        // client that disconnects after one request would advance twice.
+        SelectionCause::MovingFrom(task) => best.partition_point(|(_, backend)| backend.task <= task),
+    };
+    Some(best[at % best.len()].1)
+}
+
+/// Returns whether a keep-alive connection should move to `other` from a backend with `open`
+/// connections, itself included. With a difference of one, moving would only swap the loads.
+#[must_use]
+pub fn should_move_to(open: u32, other: Load) -> bool {
     !other.failed && open.saturating_sub(other.open) >= 2
 }

@@ -13,8 +13,9 @@ pub struct Exclusions {
     pub nodes: BTreeSet<NodeId>,
     /// Stopped tasks, each with the reporting node. A report counts only for that node's own tasks.
     pub tasks: BTreeSet<(NodeId, TaskId)>,
-    /// Leaves a route unchanged if it would lose all backends. While a leader considers their nodes
-    /// alive, as during a daemon restart, clients should wait instead of being rejected.
+    /// Whether to leave a route unchanged if it would lose all backends. While a leader considers
+    /// their nodes alive, as during a daemon restart, clients should wait instead of being
+    /// rejected.
     pub keep_last: bool,
 }
 
@@ -35,7 +36,8 @@ impl Exclusions {
         if self.keep_last && excluded.len() == route.backends.len() { Vec::new() } else { excluded }
     }
 
-    /// Excluded tasks keep their addresses, so open connections survive a short interruption.
+    /// Moves excluded backends to `others`. They keep their addresses, so open connections survive
+    /// a short interruption.
     fn apply(&self, route: &Arc<Route>) -> Arc<Route> {
         let mut filtered = Arc::clone(route);
         for backend in self.backends(route) {
@@ -58,7 +60,7 @@ impl LocalRoutes {
     /// Applies an update from the leader and returns the update for the data plane.
     pub fn update(&mut self, update: Routes) -> Routes {
         let (mut changed, mut removed) = (Vec::new(), Vec::new());
-        for change in update.take_into(&mut self.routes) {
+        for change in update.apply_to(&mut self.routes) {
             match change.after {
                 Some(route) => changed.push(self.exclusions.apply(&route)),
                 None => removed.extend(change.before.map(|route| route.owner)),
@@ -84,12 +86,12 @@ impl LocalRoutes {
         &self.exclusions
     }
 
-    /// The routes as the leader sent them.
+    /// Returns the routes as the leader sent them.
     pub fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
         self.routes.values()
     }
 
-    /// The nodes that have backends, excluded or not, with their addresses.
+    /// Returns the nodes that have backends, excluded or not, with their addresses.
     #[must_use]
     pub fn nodes(&self) -> BTreeMap<NodeId, &str> {
         let backends = self.routes().flat_map(|route| route.backends.iter());
@@ -108,7 +110,7 @@ mod tests {
 
     const OWNER: RouteOwner = RouteOwner::Service(ServiceId::from_u128(1));
 
-    /// Task `n` runs on node `n % 4`.
+    /// Builds a route in which task `n` runs on node `n % 4`.
     fn route(tasks: impl IntoIterator<Item = u128>) -> Arc<Route> {
         let backend = |task| Backend {
             task: TaskId::from_u128(task),
@@ -153,11 +155,11 @@ mod tests {
                 let after = (!tasks.is_empty()).then(|| route(tasks.iter().copied()));
                 let change = RouteChange { before: std::mem::replace(&mut before, after.clone()), after };
                 for update in Routes::of(&[change]) {
-                    local.update(update).take_into(&mut served);
+                    local.update(update).apply_to(&mut served);
                 }
                 let nodes = down.iter().copied().map(NodeId::from_u128).collect();
                 if let Some(update) = local.exclude(Exclusions { nodes, keep_last, tasks: BTreeSet::new() }) {
-                    update.take_into(&mut served);
+                    update.apply_to(&mut served);
                 }
                 let (dead, live): (Vec<u128>, Vec<u128>) = tasks.iter().partition(|task| down.contains(&(*task % 4)));
                 let expected = if keep_last && live.is_empty() { (dead, live) } else { (live, dead) };

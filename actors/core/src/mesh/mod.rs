@@ -1,10 +1,11 @@
-//! Where the traffic of published ports goes: which tasks may take it, and which of them a connection is given to.
+//! Routing mesh logic: which tasks receive the traffic of published ports, and how connections are
+//! balanced among them.
 
 mod backends;
+mod bind_addresses;
 mod choose;
 mod local_routes;
 mod peer_monitor;
-mod places;
 mod route_changes;
 mod route_table;
 mod routes;
@@ -12,11 +13,14 @@ mod routes;
 mod tests;
 
 pub use backends::{Backend, BackendChange, Backends};
-pub use choose::{Load, choose, is_relieved_by};
+pub use bind_addresses::{
+    addresses_to_bind, apply_bind_address_labels, bind_address, bind_addresses_overlap, format_bind_address,
+};
+pub use choose::{Load, SelectionCause, choose, should_move_to};
 pub use local_routes::{Exclusions, LocalRoutes};
 pub use peer_monitor::{PROBE_ROUND, PeerMonitor};
-pub use places::{PLACE_LABEL, at_host, may_meet, place, place_text, read_places};
 pub use route_changes::{RouteChange, RoutePatch, Routes};
 pub use route_table::{DirtyRoutes, RouteTable};
-pub(crate) use routes::seconds;
-pub use routes::{Options, OptionsError, Route, RouteNetwork, RouteOwner, has_traffic, takes_traffic};
+pub use routes::{
+    Balance, Options, Route, RouteNetwork, RouteOwner, is_eligible_for_traffic, receives_traffic,
+};

@@ -16,15 +16,16 @@ use crate::model::{NodeId, TaskId};
 /// Time between two calls of [`PeerMonitor::round`].
 pub const PROBE_ROUND: Duration = Duration::from_millis(250);
 /// Rounds between two probes of a peer.
-const PROBE_EVERY: u64 = 2;
+const PROBE_INTERVAL_ROUNDS: u64 = 2;
 /// Rounds without a response after which a peer is unreachable.
 const UNREACHABLE_AFTER: u64 = 4;
 /// Rounds without a response after which a peer is probed only every [`BACKOFF`] rounds.
 const BACKOFF_AFTER: u64 = 120;
 const BACKOFF: u64 = 8;
-/// Rounds for which a response refutes suspicions. This limits the probes that false gossip causes.
+/// Rounds for which gossip about a peer is ignored after it responds. Limits the probes that false
+/// gossip causes.
 const REFUTED_FOR: u64 = 40;
-/// Peers that are probed continuously without a leader. Gossip covers the rest.
+/// Maximum number of peers probed continuously while there is no leader. Gossip covers the rest.
 const MONITORED_MAX: usize = 32;
 /// Maximum concurrent probes, counted separately for reachable and unreachable peers.
 const IN_FLIGHT_MAX: usize = 64;
@@ -50,7 +51,7 @@ impl Peer {
         self.silent_for(round) >= UNREACHABLE_AFTER
     }
 
-    fn is_in_doubt(&self) -> bool {
+    fn is_suspected(&self) -> bool {
         self.suspected || self.silent_since.is_some()
     }
 }
@@ -87,7 +88,7 @@ impl PeerMonitor {
         }
     }
 
-    /// Schedules a probe after one of this node's own connections has failed or stalled.
+    /// Schedules a probe of `node` after a connection to it has failed or stalled.
     pub fn connection_failed(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.suspected = true;
@@ -109,7 +110,7 @@ impl PeerMonitor {
             }
             if peer.in_flight {
                 in_flight[usize::from(peer.is_unreachable(round))] += 1;
-            } else if peer.next_probe <= round && (peer.is_in_doubt() || monitored.contains(node)) {
+            } else if peer.next_probe <= round && (peer.is_suspected() || monitored.contains(node)) {
                 due.push((*node, peer));
             }
         }
@@ -121,15 +122,16 @@ impl PeerMonitor {
                 *in_flight += 1;
                 peer.in_flight = true;
                 peer.silent_since.get_or_insert(round);
-                peer.next_probe =
-                    round + if peer.silent_for(round) < BACKOFF_AFTER { PROBE_EVERY } else { BACKOFF };
+                peer.next_probe = round
+                    + if peer.silent_for(round) < BACKOFF_AFTER { PROBE_INTERVAL_ROUNDS } else { BACKOFF };
                 probes.push((node, peer.addr.clone()));
             }
         }
         probes
     }
 
-    /// Each node monitors a different pseudo-random subset, so gossip needs only a few hops.
+    /// Returns the peers to probe continuously. Each node monitors a different pseudo-random
+    /// subset, so gossip needs only a few hops.
     fn monitored(&self) -> Vec<NodeId> {
         const MIXER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
         if self.has_leader {
@@ -160,14 +162,14 @@ impl PeerMonitor {
         }
     }
 
-    /// Whether nothing needs probing, so the next round may start late.
+    /// Returns whether nothing needs probing, so the next round may start late.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.peers.values().all(|peer| self.has_leader && !peer.is_in_doubt())
+        self.peers.values().all(|peer| self.has_leader && !peer.is_suspected())
     }
 
-    /// The backends to avoid, given this node's own stopped tasks. Stopped tasks count only while
-    /// no leader can remove them.
+    /// Returns the backends to avoid, given this node's own stopped tasks. Stopped tasks count only
+    /// while there is no leader to remove them from the routes.
     #[must_use]
     pub fn exclusions(&self, stopped_here: &[TaskId]) -> Exclusions {
         let unreachable = self.peers.iter().filter(|(_, peer)| peer.is_unreachable(self.round));

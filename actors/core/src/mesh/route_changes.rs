@@ -1,4 +1,4 @@
-//! Routes on their way from the leader to the nodes, and what they change there.
+//! Route update messages from the leader, and how nodes apply them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,26 +9,27 @@ use super::backends::{Backend, BackendChange, Backends};
 use super::{Options, Route, RouteOwner};
 use crate::model::{NodeId, TaskId};
 
-/// Bytes of a message from which on no further route or patch joins it. One has some megabytes at most.
+/// Target message size in bytes. No more routes or patches are added once it is reached, but the
+/// last route can exceed it by a few megabytes.
 const MESSAGE_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Routes {
-    /// All of them.
+    /// Replaces all routes.
     Complete(Vec<Arc<Route>>),
-    /// What changed since.
+    /// Adds, replaces or removes whole routes.
     Changed {
-        /// New and changed ones.
+        /// New and changed routes.
         changed: Vec<Arc<Route>>,
-        /// Who has none any more.
+        /// Owners whose route was removed.
         removed: Vec<RouteOwner>,
     },
-    /// What changed of the tasks of some.
+    /// Changes only the tasks of existing routes.
     Patched(Vec<RoutePatch>),
 }
 
 impl Routes {
-    /// All routes, for a node that knows none: in messages of bounded size, and one at least.
+    /// Splits the full route set into one or more messages of bounded size.
     pub(super) fn complete(routes: impl Iterator<Item = Arc<Route>>) -> Vec<Self> {
         let mut messages = cut(routes, |route| route.bytes()).into_iter();
         let first = Self::Complete(messages.next().unwrap_or_default());
@@ -36,7 +37,7 @@ impl Routes {
         std::iter::once(first).chain(rest).collect()
     }
 
-    /// These changes, in messages of bounded size.
+    /// Encodes route changes as messages of bounded size.
     pub(super) fn of(changes: &[RouteChange]) -> Vec<Self> {
         let (mut changed, mut removed, mut patches) = (Vec::new(), Vec::new(), Vec::new());
         for change in changes {
@@ -61,8 +62,8 @@ impl Routes {
         messages
     }
 
-    /// Take them in. Returns each route that they name or remove, as it was and as it is.
-    pub fn take_into(self, known: &mut BTreeMap<RouteOwner, Arc<Route>>) -> Vec<RouteChange> {
+    /// Applies this message to `known`. Returns the old and new value of each affected route.
+    pub fn apply_to(self, known: &mut BTreeMap<RouteOwner, Arc<Route>>) -> Vec<RouteChange> {
         let (changed, removed) = match self {
             Self::Complete(routes) => {
                 let named: BTreeSet<RouteOwner> = routes.iter().map(|route| route.owner).collect();
@@ -85,7 +86,7 @@ impl Routes {
     }
 }
 
-/// Share them out among messages of bounded size, one at least.
+/// Splits items into groups of about `MESSAGE_BYTES`. Returns at least one group.
 fn cut<T>(all: impl IntoIterator<Item = T>, bytes_of: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     let (mut messages, mut open, mut bytes) = (Vec::new(), Vec::new(), 0);
     for one in all {
@@ -100,21 +101,22 @@ fn cut<T>(all: impl IntoIterator<Item = T>, bytes_of: impl Fn(&T) -> usize) -> V
     messages
 }
 
-/// What changed of a route's tasks, where that is much less than the route: a service with thousands of tasks is not sent whole for each
-/// of them.
+/// The task changes of one route. Avoids resending a route with thousands of tasks whenever one of
+/// them changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoutePatch {
     owner: RouteOwner,
-    /// Tasks that are new or changed, and whether they take traffic.
+    /// New or changed tasks, each with whether it receives traffic.
     changed: Vec<(Arc<Backend>, bool)>,
-    /// Tasks that it has no more.
+    /// Tasks that left the route.
     removed: Vec<TaskId>,
 }
 
 impl RoutePatch {
-    /// None where the route itself is better sent.
+    /// Computes the patch from `before` to `after`. Returns `None` if the whole route should be
+    /// sent instead.
     fn between(before: &Route, after: &Route) -> Option<Self> {
-        if !before.differs_in_tasks_alone(after) {
+        if !before.differs_only_in_tasks(after) {
             return None;
         }
         let (mut changed, mut removed) = (BTreeMap::new(), BTreeSet::new());
@@ -155,32 +157,32 @@ impl RoutePatch {
     }
 }
 
-/// A route as it was and as it is.
+/// The old and new value of a route.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RouteChange {
-    /// None if it is new.
+    /// `None` if the route was added.
     pub before: Option<Arc<Route>>,
-    /// None if it is gone.
+    /// `None` if the route was removed.
     pub after: Option<Arc<Route>>,
 }
 
 impl RouteChange {
-    /// Whether it is of a task's host name, and so of no concern but for names.
+    /// Returns whether this is a task's hostname route, which matters only for DNS.
     #[must_use]
-    pub fn is_of_hostname(&self) -> bool {
+    pub fn is_hostname_route(&self) -> bool {
         let route = self.after.as_ref().or(self.before.as_ref());
         route.is_some_and(|route| matches!(route.owner, RouteOwner::Hostname(_)))
     }
 
-    /// Whether it changes more than tasks.
+    /// Returns whether anything other than the route's tasks changed.
     pub(super) fn changes_more_than_tasks(&self) -> bool {
         match (&self.before, &self.after) {
-            (Some(before), Some(after)) => !before.differs_in_tasks_alone(after),
+            (Some(before), Some(after)) => !before.differs_only_in_tasks(after),
             (before, after) => before.is_some() || after.is_some(),
         }
     }
 
-    /// What changed of the tasks that take traffic.
+    /// Returns the changes to the tasks that receive traffic.
     #[must_use]
     pub fn backends(&self) -> Vec<BackendChange<'_>> {
         Backends::changes(
@@ -189,7 +191,8 @@ impl RouteChange {
         )
     }
 
-    /// What changed of all tasks that have addresses. One that begins or ends to take traffic is gone and new.
+    /// Returns the changes to all tasks of the route. A task that starts or stops receiving traffic
+    /// appears as both removed and added.
     #[must_use]
     pub fn tasks(&self) -> Vec<BackendChange<'_>> {
         let others = Backends::changes(
@@ -199,7 +202,7 @@ impl RouteChange {
         self.backends().into_iter().chain(others).collect()
     }
 
-    /// How traffic of a node's tasks is treated from now on, where that may be different.
+    /// Returns the new traffic options of each backend on `node` whose options may have changed.
     pub fn options_on(&self, node: NodeId) -> impl Iterator<Item = (TaskId, Options)> {
         let is_same =
             |after: &Arc<Route>| self.before.as_ref().is_some_and(|before| before.options == after.options);

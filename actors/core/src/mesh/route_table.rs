@@ -1,4 +1,4 @@
-//! The leader's routes, kept up to date by the changes of the state.
+//! The leader's route table, updated incrementally from state changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,14 +9,14 @@ use crate::dirty_set::DirtySet;
 use crate::model::TaskId;
 use crate::store::{EventKind, ObjectId, State};
 
-/// Whose route may be different, and which of its tasks.
+/// Routes that may have changed, each with its possibly changed tasks.
 pub type DirtyRoutes = BTreeMap<RouteOwner, DirtySet>;
 
 /// The routes of all services and standalone containers.
 #[derive(Debug, Clone, Default)]
 pub struct RouteTable {
     routes: BTreeMap<RouteOwner, Arc<Route>>,
-    /// Whose task each one in the routes is: the state no longer knows that of a removed task.
+    /// The route owner of each task. Needed because deleted tasks are no longer in the state.
     owners: BTreeMap<TaskId, RouteOwner>,
 }
 
@@ -29,7 +29,7 @@ impl RouteTable {
         table
     }
 
-    /// Whatever may have a route, or has one here.
+    /// Returns a dirty set that covers every existing or potential route.
     #[must_use]
     pub fn all(&self, state: &State) -> DirtyRoutes {
         let services = state.services().map(|service| RouteOwner::Service(service.id));
@@ -40,18 +40,18 @@ impl RouteTable {
         owners.map(|owner| (owner, DirtySet::All)).collect()
     }
 
-    /// All routes, for a node that knows none: in messages of bounded size, and one at least.
+    /// Returns all routes for a new session, as one or more messages of bounded size.
     #[must_use]
     pub fn complete(&self) -> Vec<Routes> {
         Routes::complete(self.routes.values().cloned())
     }
 
-    /// The routes, by owner.
+    /// Iterates over the routes, ordered by owner.
     pub fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
         self.routes.values()
     }
 
-    /// Find the routes that a change of this object may change.
+    /// Adds the routes that an event on `object` may affect to `dirty`.
     pub fn touch(&self, state: &State, object: ObjectId, kind: EventKind, dirty: &mut DirtyRoutes) {
         let mut touch_task = |owner: RouteOwner, task: TaskId| {
             if self.routes.contains_key(&owner) {
@@ -62,7 +62,8 @@ impl RouteTable {
             ObjectId::Service(id) => {
                 dirty.insert(RouteOwner::Service(id), DirtySet::All);
                 if kind == EventKind::StatusChanged && state.rollout(id).is_some() {
-                    // Traffic may have changed over to another release, and host names lead where it goes.
+                    // Traffic may have switched to another revision, and hostname routes must
+                    // follow.
                     let named = state.tasks_of_service(id).filter(|task| has_hostname(task));
                     dirty.extend(named.map(|task| (RouteOwner::Hostname(task.id), DirtySet::All)));
                 }
@@ -89,24 +90,25 @@ impl RouteTable {
             ObjectId::Node(id) if !self.routes.is_empty() => {
                 for task in state.tasks_of_node(id) {
                     touch_task(RouteOwner::Service(task.service_id), task.id);
-                    touch_task(RouteOwner::Hostname(task.id), task.id);
                 }
                 for attachment in state.attachments_of_node(id) {
                     touch_task(RouteOwner::Container(attachment.id), attachment.id.as_task());
                 }
+                let named = state.tasks_of_node(id).filter(|task| has_hostname(task));
+                dirty.extend(named.map(|task| (RouteOwner::Hostname(task.id), DirtySet::All)));
             }
             ObjectId::Node(_) | ObjectId::Cluster | ObjectId::Network(_) | ObjectId::Content(_) => {}
         }
     }
 
-    /// Make these routes anew, or what may be different of them. Returns what changed, in messages of bounded size.
+    /// Recomputes the dirty routes. Returns the changes as messages of bounded size.
     pub fn renew(&mut self, state: &State, dirty: &DirtyRoutes) -> Vec<Routes> {
-        let changes = dirty.iter().filter_map(|(owner, tasks)| self.renew_one(state, *owner, tasks));
+        let changes = dirty.iter().filter_map(|(owner, tasks)| self.recompute_route(state, *owner, tasks));
         Routes::of(&changes.collect::<Vec<_>>())
     }
 
-    /// Put the route as it is now into the table. None if it is as it was.
-    fn renew_one(&mut self, state: &State, owner: RouteOwner, dirty: &DirtySet) -> Option<RouteChange> {
+    /// Recomputes and stores one route. Returns `None` if it is unchanged.
+    fn recompute_route(&mut self, state: &State, owner: RouteOwner, dirty: &DirtySet) -> Option<RouteChange> {
         let before = self.routes.get(&owner).cloned();
         let after = match (&before, dirty, owner) {
             (Some(before), DirtySet::Some(tasks), RouteOwner::Service(_)) => {
@@ -114,7 +116,7 @@ impl RouteTable {
                 tasks.iter().for_each(|task| route.set_task(state, *task));
                 Some(route)
             }
-            _ => Route::of_owner(state, owner),
+            _ => Route::for_owner(state, owner),
         };
         let after = after.map(Arc::new);
         let change = RouteChange { before, after };
@@ -122,8 +124,8 @@ impl RouteTable {
         if tasks.is_empty() && !change.changes_more_than_tasks() {
             return None;
         }
-        // The task of a host name is its service's.
-        if !change.is_of_hostname() {
+        // Skip hostname routes: their task is registered under its service's route.
+        if !change.is_hostname_route() {
             for gone in tasks.iter().filter(|task| task.after.is_none()).filter_map(|task| task.before) {
                 self.owners.remove(&gone.task);
             }

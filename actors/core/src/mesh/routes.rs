@@ -1,4 +1,5 @@
-//! Routes: what every node has to know of a service to take its traffic, made from the state alone.
+//! Routes: the data that every node needs to forward a service's traffic, derived only from the
+//! cluster state.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,163 +9,165 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::backends::{Backend, Backends};
+use crate::attach::allows_domain_aliases;
+use crate::injected_bugs::{Bug, is_injected};
+use crate::labels::DRAIN;
 use crate::model::{
-    Attachment, AttachmentId, NetworkInfo, Node, NodeState, PortConfig, PortMode, Service, ServiceId,
-    ServiceNetwork, Slot, Task, TaskId, TaskNetwork, TaskState,
+    Attachment, AttachmentId, NetworkInfo, Node, NodeState, PortConfig, PortMode, RolloutStage, Service,
+    ServiceId, ServiceNetwork, Slot, Task, TaskId, TaskNetwork, TaskState,
 };
-use crate::planted::{Bug, is_planted};
 use crate::store::State;
-use crate::task::{Expansion, NodeFacts};
+use crate::task::{Expansion, NodeAttributes};
 
-/// Label of a service: how long its connections may go on once a task shall stop.
-const DRAIN_LABEL: &str = "shoal.drain";
-/// Label of a service: whether its tasks get the client's address in a PROXY header.
-const PROXY_LABEL: &str = "shoal.proxy-protocol";
-const DRAIN_DEFAULT: Duration = Duration::from_secs(60);
 const DRAIN_DIRECT_DEFAULT: Duration = Duration::from_secs(10);
-const DRAIN_MAX: Duration = Duration::from_secs(3600);
+/// Bit of [`EncodedOptions::flags`] that marks a drain timeout as explicit although it equals the
+/// default.
+const EXPLICIT_DRAIN: u32 = 1 << 8;
 
-/// A service's place in a network, as every node knows it.
+/// A route's membership in a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteNetwork {
     pub network: Arc<NetworkInfo>,
-    /// Further names of the service there.
+    /// Additional DNS names in this network.
     pub aliases: Vec<String>,
-    /// Its virtual addresses there; none where it is found by its tasks' addresses.
+    /// Virtual IPs in this network. Empty if the name resolves directly to task addresses.
     pub addresses: Vec<IpAddr>,
 }
 
-/// How a service's traffic is treated, as its labels say.
+/// How published ports distribute traffic over tasks. The discriminants are part of the wire
+/// format.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Balance {
+    /// Each new connection goes to the next task.
+    #[default]
+    RoundRobin = 0,
+    /// Round robin, with HTTP/1 keep-alive connections also moving to the next task after each
+    /// response.
+    PerRequest = 1,
+    /// The task with the fewest connections from the entry node.
+    LeastConnections = 2,
+    /// Round robin over the tasks on the entry node, as long as any of them accepts connections.
+    Local = 3,
+}
+
+impl Balance {
+    pub(crate) const NAMES: [(&str, Self); 4] = [
+        ("round-robin", Self::RoundRobin),
+        ("per-request", Self::PerRequest),
+        ("least-connections", Self::LeastConnections),
+        ("local", Self::Local),
+    ];
+}
+
+/// A service's traffic settings, parsed from its labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "EncodedOptions", into = "EncodedOptions")]
 pub struct Options {
-    /// How long open connections may go on once their task shall stop.
+    /// How long open connections may continue when their task is stopped.
     pub drain: Duration,
+    /// Whether `drain` comes from a label rather than from the default.
+    pub is_drain_set: bool,
     /// Whether each connection begins with a PROXY protocol v2 header.
     pub proxy_header: bool,
+    pub balance: Balance,
+}
+
+/// The wire layout of version 0.1. All nodes receive the same bytes, so newer options are stored in
+/// the unused nanoseconds of `drain`, which old nodes can still decode.
+#[derive(Serialize, Deserialize)]
+struct EncodedOptions {
+    drain_seconds: u64,
+    /// The [`Balance`], combined with [`EXPLICIT_DRAIN`].
+    flags: u32,
+    proxy_header: bool,
+}
+
+impl From<Options> for EncodedOptions {
+    fn from(Options { drain, is_drain_set, proxy_header, balance }: Options) -> Self {
+        let explicit = if is_drain_set && drain == DRAIN.default_value() { EXPLICIT_DRAIN } else { 0 };
+        Self { drain_seconds: drain.as_secs(), flags: balance as u32 | explicit, proxy_header }
+    }
+}
+
+impl From<EncodedOptions> for Options {
+    fn from(EncodedOptions { drain_seconds, flags, proxy_header }: EncodedOptions) -> Self {
+        let drain = Duration::from_secs(drain_seconds);
+        let mut modes = Balance::NAMES.into_iter().map(|(_, mode)| mode);
+        Self {
+            drain,
+            is_drain_set: flags & EXPLICIT_DRAIN != 0 || drain != DRAIN.default_value(),
+            proxy_header,
+            balance: modes.find(|mode| *mode as u32 == flags & !EXPLICIT_DRAIN).unwrap_or_default(),
+        }
+    }
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { drain: DRAIN_DEFAULT, proxy_header: false }
-    }
-}
-
-/// A label has a value that is not supported.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{label}: {problem}")]
-pub struct OptionsError {
-    pub label: String,
-    /// What is wrong, and what is wanted.
-    pub problem: String,
-}
-
-impl OptionsError {
-    pub fn new(label: &str, problem: impl Into<String>) -> Self {
-        Self { label: label.to_owned(), problem: problem.into() }
+        Self {
+            drain: DRAIN.default_value(),
+            is_drain_set: false,
+            proxy_header: false,
+            balance: Balance::default(),
+        }
     }
 }
 
 impl Options {
-    /// How long connections from task to task may go on once their task shall stop: nobody can tell an idle one from one in use, so the
-    /// default is shorter than for clients.
+    /// Returns the drain timeout for direct task-to-task connections. Its default is shorter than
+    /// for clients, because idle connections cannot be distinguished from active ones.
     #[must_use]
     pub fn drain_direct(&self) -> Duration {
-        if self.drain == DRAIN_DEFAULT { DRAIN_DIRECT_DEFAULT } else { self.drain }
-    }
-
-    /// Of a service. What does not read was refused when it came; older clusters may hold some.
-    #[must_use]
-    pub fn of(service: &Service) -> Self {
-        Self::of_labels(&service.spec.labels).unwrap_or_default()
-    }
-
-    /// Read the labels of a service.
-    ///
-    /// # Errors
-    /// The label that cannot be read, and what is wanted.
-    pub fn of_labels(labels: &BTreeMap<String, String>) -> Result<Self, OptionsError> {
-        let mut options = Self::default();
-        if let Some(text) = labels.get(DRAIN_LABEL) {
-            let problem = || format!("{text:?} is no time: seconds up to 3600 are wanted, such as 45s");
-            let wrong = || OptionsError::new(DRAIN_LABEL, problem());
-            options.drain = seconds(text).filter(|time| *time <= DRAIN_MAX).ok_or_else(wrong)?;
-        }
-        if let Some(text) = labels.get(PROXY_LABEL) {
-            options.proxy_header = match text.as_str() {
-                "v2" => true,
-                "" | "off" => false,
-                other => {
-                    let problem = format!("{other:?} is unknown: v2 or off is wanted");
-                    return Err(OptionsError::new(PROXY_LABEL, problem));
-                }
-            };
-        }
-        Ok(options)
+        if self.is_drain_set { self.drain } else { DRAIN_DIRECT_DEFAULT }
     }
 }
 
-/// `45s`, `45`, or with larger units first: `1h30m`.
-pub(crate) fn seconds(text: &str) -> Option<Duration> {
-    let mut total = 0u64;
-    let mut rest = text;
-    for (unit, length) in [('h', 3600), ('m', 60), ('s', 1)] {
-        let Some((count, behind)) = rest.split_once(unit) else { continue };
-        total = total.checked_add(whole(count)?.checked_mul(length)?)?;
-        rest = behind;
-        if rest.is_empty() {
-            return Some(Duration::from_secs(total));
-        }
-    }
-    (rest.len() == text.len()).then(|| whole(rest)).flatten().map(Duration::from_secs)
-}
-
-fn whole(digits: &str) -> Option<u64> {
-    digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok()).flatten()
-}
-
-/// Whose route it is.
+/// The object that a route belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum RouteOwner {
-    /// A service with ports on the mesh or a place in a network.
+    /// A service with ingress ports or network attachments.
     Service(ServiceId),
-    /// A standalone container: it has one backend, no ports, and no names of tasks.
+    /// A standalone container. Its route has one backend, no ports and no task names.
     Container(AttachmentId),
-    /// The host name of one task, which is a name in its networks and nothing else: its traffic and addresses are its service's.
+    /// A task's hostname. The route only adds a DNS name, and the service's route handles the
+    /// task's traffic and addresses.
     Hostname(TaskId),
 }
 
-/// What every node knows of whoever takes traffic.
+/// The ports, networks and backends of a service or container, as sent to every node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
     pub owner: RouteOwner,
     pub name: String,
-    /// Its ports on the mesh.
+    /// Ports published in ingress mode.
     pub ports: Vec<PortConfig>,
     pub options: Options,
-    /// Tasks that take its traffic now.
+    /// Tasks that currently receive traffic.
     pub backends: Backends,
     pub networks: Vec<RouteNetwork>,
-    /// Tasks that have addresses and take no traffic of it: they start, or come to their end.
+    /// Tasks that have addresses but receive no traffic, such as starting or stopping ones.
     pub others: Backends,
 }
 
-/// Whether the task may be given traffic: it runs, is healthy where that is checked, shall go on, and its node is there.
+/// Returns whether the task is eligible for traffic: it is running, not unhealthy, meant to keep
+/// running, and its node is not down.
 #[must_use]
-pub fn takes_traffic(task: &Task, node: &Node) -> bool {
-    let early = task.status.state >= TaskState::Assigned && is_planted(Bug::TrafficTooEarly);
+pub fn is_eligible_for_traffic(task: &Task, node: &Node) -> bool {
+    let early = task.status.state >= TaskState::Assigned && is_injected(Bug::TrafficTooEarly);
     let runs = task.status.state == TaskState::Running || early && !task.status.state.is_terminal();
     runs && !task.is_unhealthy() && task.desired == TaskState::Running && node.status.state != NodeState::Down
 }
 
-/// Whether the task is given traffic now: it may be, and no other release of its service has all of it.
+/// Returns whether the task currently receives traffic: it passes `is_eligible_for_traffic` and does not
+/// belong to the inactive revision of a blue-green rollout.
 #[must_use]
-pub fn has_traffic(state: &State, task: &Task, node: &Node) -> bool {
+pub fn receives_traffic(state: &State, task: &Task, node: &Node) -> bool {
     let is_withheld = state.rollout(task.service_id).is_some_and(|rollout| rollout.withholds(task));
-    takes_traffic(task, node) && !is_withheld
+    is_eligible_for_traffic(task, node) && !is_withheld
 }
 
 impl Route {
-    /// The route of a service; none if it has neither a port on the mesh nor a network.
+    /// Builds a service's route. Returns `None` if it has no ingress ports and no networks.
     #[must_use]
     pub fn of(state: &State, service: &Service) -> Option<Self> {
         let on_mesh = service.spec.endpoint.ports_in(PortMode::Ingress);
@@ -177,25 +180,34 @@ impl Route {
             owner: RouteOwner::Service(service.id),
             name: service.spec.name.clone(),
             ports,
-            options: Options::of(service),
+            options: service.spec.settings().traffic(),
             backends: Backends::default(),
             networks,
             others: Backends::default(),
         };
+        if state
+            .rollout(service.id)
+            .is_some_and(|rollout| matches!(rollout.stage, RolloutStage::Canary { .. }))
+        {
+            // Balance per request, so that keep-alive clients reach the canary. Otherwise it could
+            // be promoted without having served a request.
+            route.options.balance = Balance::PerRequest;
+        }
         for task in state.tasks_of_service(service.id) {
             route.set_task(state, task.id);
         }
         Some(route)
     }
 
-    /// Take a task of its service in as it is now.
+    /// Updates the route with the current state of one of its service's tasks.
     pub(super) fn set_task(&mut self, state: &State, id: TaskId) {
         let task = state.task(id).filter(|task| RouteOwner::Service(task.service_id) == self.owner);
         let here = task.and_then(|task| Some((task, state.node(task.node_id?)?)));
-        let takes = here.is_some_and(|(task, node)| has_traffic(state, task, node));
+        let takes = here.is_some_and(|(task, node)| receives_traffic(state, task, node));
         let has_address = here.is_some_and(|(task, _)| !task.networks.is_empty() && task.occupies_node());
-        for (is_there, backends) in [(takes, &mut self.backends), (!takes && has_address, &mut self.others)] {
-            match here.filter(|_| is_there) {
+        for (is_listed, backends) in [(takes, &mut self.backends), (!takes && has_address, &mut self.others)]
+        {
+            match here.filter(|_| is_listed) {
                 Some((task, node)) => {
                     let backend = backend(task.id, node, task.slot, &task.networks);
                     if backends.get(id).is_none_or(|known| **known != backend) {
@@ -207,22 +219,25 @@ impl Route {
         }
     }
 
-    /// The route of a standalone container; none until it is made.
+    /// Builds a standalone container's route. Returns `None` until the container is created.
     #[must_use]
-    pub fn of_attachment(state: &State, attachment: &Attachment) -> Option<Self> {
+    pub fn from_attachment(state: &State, attachment: &Attachment) -> Option<Self> {
         let node = state.node(attachment.node).filter(|_| !attachment.container.is_empty())?;
-        let network = |place: &TaskNetwork| RouteNetwork {
-            network: Arc::clone(&place.network),
-            aliases: place.aliases.iter().cloned().chain([attachment.short_id().to_owned()]).collect(),
+        // The node reports the container ID and is untrusted. An ID with a dot could spoof
+        // `tasks.db` or a public domain.
+        let short_id = Some(attachment.short_id()).filter(|id| !id.contains('.'));
+        let network = |membership: &TaskNetwork| RouteNetwork {
+            network: Arc::clone(&membership.network),
+            aliases: membership.aliases.iter().cloned().chain(short_id.map(str::to_owned)).collect(),
             addresses: Vec::new(),
         };
         let it = backend(attachment.id.as_task(), node, Slot::Replica(1), &attachment.networks);
-        let is_there = node.status.state != NodeState::Down;
-        let (backends, others) = if is_there { (vec![it], Vec::new()) } else { (Vec::new(), vec![it]) };
+        let is_listed = node.status.state != NodeState::Down;
+        let (backends, others) = if is_listed { (vec![it], Vec::new()) } else { (Vec::new(), vec![it]) };
         let (backends, others) = (backends.into(), others.into());
         Some(Self {
             owner: RouteOwner::Container(attachment.id),
-            // Anybody who runs containers could answer for a name of the world's in the network.
+            // A name with a dot would let any user who can run containers spoof a public domain.
             name: if attachment.name.contains('.') { String::new() } else { attachment.name.clone() },
             ports: Vec::new(),
             options: Options::default(),
@@ -232,117 +247,134 @@ impl Route {
         })
     }
 
-    /// The route of a task's host name; none if it has none yet, or is in no network.
+    /// Builds the route for a task's hostname. Returns `None` if the task has no hostname yet or no
+    /// network.
     #[must_use]
-    pub fn of_hostname(state: &State, id: TaskId) -> Option<Self> {
+    pub fn for_hostname(state: &State, id: TaskId) -> Option<Self> {
         let task = state.task(id).filter(|task| has_hostname(task) && task.occupies_node())?;
         let node = state.node(task.node_id?)?;
         let description = node.description.as_ref()?;
         let labels = state.service(task.service_id).map(|service| &service.spec.labels);
-        let (facts, none) = (NodeFacts::of(node.id, description), BTreeMap::new());
+        let (facts, none) = (NodeAttributes::of(node.id, description), BTreeMap::new());
         let expansion = Expansion::new(task, &facts, labels.unwrap_or(&none));
         let name = match task.spec.container.hostname.as_str() {
             "" => default_hostname(task)?.to_owned(),
-            hostname => expansion.expand(hostname).ok()?,
+            _ => expansion.hostname().ok()?,
         };
-        let network = |place: &TaskNetwork| RouteNetwork {
-            network: Arc::clone(&place.network),
+        // A worker chooses its own hostname, so a template that includes it could spoof `tasks.db`
+        // or a public domain.
+        let is_restricted = name.contains('.') && task.spec.container.hostname.contains(".Node");
+        let is_published = |membership: &&TaskNetwork| {
+            !is_restricted
+                || state.network(membership.network.id).is_some_and(|it| allows_domain_aliases(&it.spec))
+        };
+        let memberships: Vec<TaskNetwork> = task.networks.iter().filter(is_published).cloned().collect();
+        if memberships.is_empty() {
+            return None;
+        }
+        let network = |membership: &TaskNetwork| RouteNetwork {
+            network: Arc::clone(&membership.network),
             aliases: Vec::new(),
             addresses: Vec::new(),
         };
-        let it = vec![backend(id, node, task.slot, &task.networks)];
+        let it = vec![backend(id, node, task.slot, &memberships)];
         let (backends, others) =
-            if has_traffic(state, task, node) { (it, Vec::new()) } else { (Vec::new(), it) };
+            if receives_traffic(state, task, node) { (it, Vec::new()) } else { (Vec::new(), it) };
         Some(Self {
             owner: RouteOwner::Hostname(id),
             name,
             ports: Vec::new(),
             options: Options::default(),
             backends: backends.into(),
-            networks: task.networks.iter().map(network).collect(),
+            networks: memberships.iter().map(network).collect(),
             others: others.into(),
         })
     }
 
-    /// Whether it is one container's, and not a service's: it has no names of tasks, and gives way to services.
+    /// Returns whether the route belongs to a single container. Such routes have no task names, and
+    /// services take precedence over them in DNS.
     #[must_use]
     pub const fn is_container(&self) -> bool {
         !matches!(self.owner, RouteOwner::Service(_))
     }
 
-    pub(super) fn of_owner(state: &State, owner: RouteOwner) -> Option<Self> {
+    pub(super) fn for_owner(state: &State, owner: RouteOwner) -> Option<Self> {
         match owner {
             RouteOwner::Service(id) => Self::of(state, state.service(id)?),
-            RouteOwner::Container(id) => Self::of_attachment(state, state.attachment(id)?),
-            RouteOwner::Hostname(id) => Self::of_hostname(state, id),
+            RouteOwner::Container(id) => Self::from_attachment(state, state.attachment(id)?),
+            RouteOwner::Hostname(id) => Self::for_hostname(state, id),
         }
     }
 
-    /// Whether all but its tasks is the same.
-    pub(super) fn differs_in_tasks_alone(&self, other: &Self) -> bool {
+    /// Returns whether both routes are equal apart from their tasks.
+    pub(super) fn differs_only_in_tasks(&self, other: &Self) -> bool {
         (&self.name, &self.ports, &self.options, &self.networks)
             == (&other.name, &other.ports, &other.options, &other.networks)
     }
 
-    /// Bytes that it takes in a message, roughly.
+    /// Returns the approximate encoded size in bytes.
     pub(super) fn bytes(&self) -> usize {
         const FIXED: usize = 64;
         let ports = self.ports.iter().map(|port| FIXED + port.name.len() + port.at.len() * 18);
-        let networks = self.networks.iter().map(|place| {
-            let aliases = place.aliases.iter().map(|alias| alias.len() + 8).sum::<usize>();
+        let networks = self.networks.iter().map(|membership| {
+            let aliases = membership.aliases.iter().map(|alias| alias.len() + 8).sum::<usize>();
             FIXED
-                + place.network.name.len()
+                + membership.network.name.len()
                 + aliases
-                + (place.addresses.len() + place.network.pools.len() * 3) * 18
+                + (membership.addresses.len() + membership.network.pools.len() * 3) * 18
         });
         let tasks = self.tasks().map(|backend| backend.bytes());
         FIXED + self.name.len() + ports.chain(networks).chain(tasks).sum::<usize>()
     }
 
-    /// One of [`Route::tasks`].
+    /// Looks up one of the [`Route::tasks`] by ID.
     #[must_use]
     pub fn task(&self, id: TaskId) -> Option<&Arc<Backend>> {
         self.backends.get(id).or_else(|| self.others.get(id))
     }
 
-    /// Its tasks that have addresses, whether they take traffic or not.
+    /// Iterates over all tasks of the route, whether or not they receive traffic.
     pub fn tasks(&self) -> impl Iterator<Item = &Arc<Backend>> {
         self.backends.iter().chain(self.others.iter())
     }
 }
 
-/// Characters of a container's id that engines make its host name of, unless one is chosen.
+/// Length of the container ID prefix that engines use as the default hostname.
 const HOSTNAME_CHARS: usize = 12;
 
 fn default_hostname(task: &Task) -> Option<&str> {
     task.status.container.as_ref()?.container_id.get(..HOSTNAME_CHARS)
 }
 
-/// Whether a task is known by a host name in its networks: programs that register themselves elsewhere do so by that.
+/// Returns whether a task's hostname should resolve in its networks. Programs often register
+/// themselves with other services under that name.
 pub(super) fn has_hostname(task: &Task) -> bool {
     !task.networks.is_empty()
         && (!task.spec.container.hostname.is_empty() || default_hostname(task).is_some())
 }
 
-fn backend(task: TaskId, node: &Node, slot: Slot, places: &[TaskNetwork]) -> Backend {
+fn backend(task: TaskId, node: &Node, slot: Slot, memberships: &[TaskNetwork]) -> Backend {
     Backend {
         task,
         node: node.id,
         addr: node.description.as_ref().map(|d| d.addr.clone()).unwrap_or_default(),
         slot,
-        addresses: places.iter().map(|place| (place.network.id, place.addresses.clone())).collect(),
+        addresses: memberships
+            .iter()
+            .map(|membership| (membership.network.id, membership.addresses.clone()))
+            .collect(),
     }
 }
 
 fn networks(state: &State, service: &Service) -> Vec<RouteNetwork> {
-    let place = |place: &ServiceNetwork| {
+    let membership = |membership: &ServiceNetwork| {
         let wanted =
-            service.spec.task.networks.iter().filter(|attachment| attachment.network == place.network);
+            service.spec.task.networks.iter().filter(|attachment| attachment.network == membership.network);
         Some(RouteNetwork {
-            network: Arc::new(state.network(place.network)?.info()),
+            network: Arc::new(state.network(membership.network)?.info()),
             aliases: wanted.flat_map(|attachment| attachment.aliases.iter().cloned()).collect(),
-            addresses: place.addresses.clone(),
+            addresses: membership.addresses.clone(),
         })
     };
-    service.networks.iter().filter_map(place).collect()
+    service.networks.iter().filter_map(membership).collect()
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
+use crate::labels::{BALANCE, ServiceSettings};
 use crate::model::*;
 use crate::store::tests as store;
 use crate::store::{Command, State, Write};
@@ -36,7 +37,7 @@ fn task(id: u128, service: u128, node: u128, state: TaskState) -> Task {
     Task { node_id: Some(NodeId::from_u128(node)), status, ..(*store::task(id, service)).clone() }
 }
 
-/// A state, and a table that follows it by its events alone.
+/// A state and a route table that is updated only from its events.
 struct Followed {
     state: State,
     table: RouteTable,
@@ -72,7 +73,7 @@ impl Followed {
 }
 
 #[test]
-fn a_task_takes_traffic_from_when_it_runs_until_it_shall_stop() {
+fn task_receives_traffic_from_running_until_shutdown() {
     let mut followed = Followed::new();
     followed.write(vec![Write::ServiceCreate(Box::new(service(1, 80)))]);
     let id = TaskId::from_u128(7);
@@ -86,14 +87,14 @@ fn a_task_takes_traffic_from_when_it_runs_until_it_shall_stop() {
     assert!(followed.write(vec![status(TaskState::Shutdown)]).is_empty());
 }
 
-/// Two releases, of which the old one's tasks are those of this version and before.
+/// Returns a write that sets a rollout whose old revision covers spec versions up to `last`.
 fn rollout(service: u128, last: u64, stage: RolloutStage) -> Write {
-    let rollout = Rollout { old_from: 0, old_until: last + 1, release: last + 1, stage };
+    let rollout = Rollout { old_from: 0, old_until: last + 1, revision: last + 1, stage };
     Write::Rollout(ServiceId::from_u128(service), Some(rollout))
 }
 
 #[test]
-fn traffic_changes_over_from_one_release_to_the_other_with_one_message() {
+fn blue_green_switch_is_sent_in_one_route_update() {
     let mut followed = Followed::new();
     let of_version = |id, spec_version| {
         Write::TaskCreate(Task { spec_version, ..task(id, 1, 1, TaskState::Running) }.into())
@@ -115,7 +116,7 @@ fn traffic_changes_over_from_one_release_to_the_other_with_one_message() {
 }
 
 #[test]
-fn an_unhealthy_task_takes_no_traffic_though_it_has_not_ended() {
+fn unhealthy_running_task_receives_no_traffic() {
     let mut followed = Followed::new();
     followed.write(vec![
         Write::ServiceCreate(Box::new(service(1, 80))),
@@ -130,7 +131,7 @@ fn an_unhealthy_task_takes_no_traffic_though_it_has_not_ended() {
 }
 
 #[test]
-fn a_lost_nodes_tasks_take_no_traffic_and_a_service_that_goes_takes_its_route_along() {
+fn node_loss_removes_backends_and_service_removal_removes_route() {
     let mut followed = Followed::new();
     followed.write(vec![
         Write::ServiceCreate(Box::new(service(1, 80))),
@@ -164,7 +165,7 @@ fn running_task_leaves_routes_while_its_node_is_down() {
 }
 
 #[test]
-fn services_without_a_port_on_the_mesh_cost_nothing() {
+fn services_without_ingress_ports_have_no_route() {
     let mut followed = Followed::new();
     let mut hosts = service(1, 80);
     hosts.spec.endpoint.ports[0].mode = PortMode::Host;
@@ -174,30 +175,58 @@ fn services_without_a_port_on_the_mesh_cost_nothing() {
 }
 
 #[test]
-fn the_least_loaded_is_chosen_and_ones_own_among_equals() {
-    let backends = vec![backend(1, 1), backend(2, 2), backend(3, 3)].into();
-    let chosen = |loads: [Load; 3], here: u128, turn| {
-        let at = |backend: &Backend| loads[backend.task.as_u128() as usize - 1];
-        choose(&backends, at, NodeId::from_u128(here), turn).map(|backend| backend.task.as_u128())
+fn backends_are_chosen_by_the_balance_option() {
+    let mut followed = Followed::new();
+    followed.write(vec![Write::ServiceCreate(Box::new(service(1, 80)))]);
+    let empty = Route::clone(followed.table.routes().next().unwrap());
+    assert_eq!(choose(&empty, |_| Load::default(), NodeId::from_u128(1), SelectionCause::New(5)), None);
+    let chosen = |balance, loads: [Load; 3], turn| {
+        let backends = vec![backend(1, 1), backend(2, 2), backend(3, 3)].into();
+        let route = Route { backends, options: Options { balance, ..Options::default() }, ..empty.clone() };
+        let load = |backend: &Backend| loads[backend.task.as_u128() as usize - 1];
+        choose(&route, load, NodeId::from_u128(2), turn).map_or(0, |backend| backend.task.as_u128())
     };
+    let round_robin =
+        |balance, loads| [0, 1, 2, 3].map(|count| chosen(balance, loads, SelectionCause::New(count)));
     let open = |open| Load { open, ..Load::default() };
-    let failed = Load { failed: true, ..Load::default() };
-    let tried = Load { tried: true, ..Load::default() };
-    assert_eq!(chosen([open(1), open(1), open(1)], 2, 0), Some(2));
-    assert_eq!(chosen([open(0), open(1), open(1)], 2, 0), Some(1));
-    // Nobody of here: by turns.
-    let turns: Vec<_> = (0..4).map(|turn| chosen([open(0); 3], 9, turn)).collect();
-    assert_eq!(turns, [Some(1), Some(2), Some(3), Some(1)]);
-    assert_eq!(chosen([failed, open(9), failed], 1, 0), Some(2));
-    assert_eq!(chosen([failed, tried, tried], 2, 0), Some(1));
-    assert_eq!(chosen([tried; 3], 1, 0), None);
-    assert_eq!(choose(&Backends::default(), |_| Load::default(), NodeId::from_u128(1), 5), None);
+    let (failed, tried) = (Load { failed: true, ..open(0) }, Load { tried: true, ..open(0) });
+    let uneven = [open(0), open(9), open(0)];
+    assert_eq!(round_robin(Balance::RoundRobin, uneven), [1, 2, 3, 1]);
+    assert_eq!(round_robin(Balance::RoundRobin, [failed, open(9), open(0)]), [2, 3, 2, 3]);
+    assert_eq!(round_robin(Balance::RoundRobin, [failed, tried, tried]), [1; 4]);
+    assert_eq!(round_robin(Balance::RoundRobin, [tried; 3]), [0; 4]);
+    assert_eq!(round_robin(Balance::LeastConnections, uneven), [1, 3, 1, 3]);
+    assert_eq!(round_robin(Balance::Local, uneven), [2; 4]);
+    assert_eq!(round_robin(Balance::Local, [open(0), failed, open(0)]), [1, 3, 1, 3]);
+    let after = |balance| {
+        [1, 2, 3].map(|task| chosen(balance, uneven, SelectionCause::MovingFrom(TaskId::from_u128(task))))
+    };
+    assert_eq!((after(Balance::PerRequest), after(Balance::RoundRobin)), ([2, 3, 1], [3, 3, 1]));
 }
 
 #[test]
-fn labels_say_how_traffic_is_treated() {
-    let read = |key: &str, value: &str| Options::of_labels(&BTreeMap::from([(key.into(), value.into())]));
-    assert_eq!(Options::of_labels(&BTreeMap::new()), Ok(Options::default()));
+fn canary_overrides_the_balance_option_until_it_is_promoted() {
+    let (mut followed, mut web) = (Followed::new(), service(1, 80));
+    web.spec.labels.insert(BALANCE.key.into(), "local".into());
+    for (write, expected) in [
+        (Write::ServiceCreate(Box::new(web)), Balance::Local),
+        (rollout(1, 1, RolloutStage::Canary { promoted: 0 }), Balance::PerRequest),
+        (rollout(1, 1, RolloutStage::Promoted), Balance::Local),
+    ] {
+        followed.write(vec![write]);
+        assert_eq!(followed.table.routes().next().unwrap().options.balance, expected);
+    }
+    assert!(BALANCE.parse("random").is_err());
+}
+
+#[test]
+fn traffic_labels_are_parsed_and_validated() {
+    let read = |key: &str, value: &str| {
+        let spec =
+            ServiceSpec { labels: BTreeMap::from([(key.into(), value.into())]), ..service(1, 80).spec };
+        ServiceSettings::parse(&spec).map(ServiceSettings::traffic)
+    };
+    assert_eq!(service(1, 80).spec.settings().traffic(), Options::default());
     assert_eq!(read("shoal.drain", "5s").map(|o| o.drain), Ok(Duration::from_secs(5)));
     assert_eq!(read("shoal.drain", "1m30s").map(|o| o.drain), Ok(Duration::from_secs(90)));
     assert_eq!(read("shoal.drain", "1h").map(|o| o.drain), Ok(Duration::from_secs(3600)));
@@ -213,12 +242,12 @@ fn labels_say_how_traffic_is_treated() {
         ("shoal.proxy-protocol", "v1"),
     ] {
         let error = read(key, value).unwrap_err().to_string();
-        assert!(error.starts_with(key) && error.contains("wanted"), "{error}");
+        assert!(error.starts_with(key) && error.contains("expected"), "{error}");
     }
 }
 
 #[test]
-fn a_standalone_container_has_a_route_from_when_it_is_made_until_it_leaves() {
+fn standalone_container_route_follows_its_lifecycle() {
     let mut followed = Followed::new();
     let (id, node) = (AttachmentId::from_u128(77), NodeId::from_u128(1));
     assert_eq!(followed.write(vec![enter(77, 1)]), []);
@@ -239,13 +268,13 @@ fn a_standalone_container_has_a_route_from_when_it_is_made_until_it_leaves() {
 }
 
 #[test]
-fn a_change_of_a_task_costs_no_more_however_many_its_service_has() {
+fn task_change_in_large_service_sends_small_patch() {
     let mut followed = Followed::new();
     followed.write(vec![Write::ServiceCreate(Box::new(service(1, 80)))]);
     let tasks = (1..=5_000).map(|id| Write::TaskCreate(task(id, 1, 1 + id % 2, TaskState::Running).into()));
     let (mut known, mut length) = (BTreeMap::new(), Vec::new());
     for routes in followed.write(tasks.collect()) {
-        routes.take_into(&mut known);
+        routes.apply_to(&mut known);
     }
     for write in [
         Write::TaskDesired(TaskId::from_u128(7), TaskState::Shutdown),
@@ -253,7 +282,7 @@ fn a_change_of_a_task_costs_no_more_however_many_its_service_has() {
     ] {
         for routes in followed.write(vec![write]) {
             length.push(format!("{routes:?}").len());
-            let changes = routes.take_into(&mut known);
+            let changes = routes.apply_to(&mut known);
             assert_eq!(changes.len(), 1);
         }
         assert_eq!(vec![Routes::Complete(known.values().cloned().collect())], followed.table.complete());
@@ -262,7 +291,7 @@ fn a_change_of_a_task_costs_no_more_however_many_its_service_has() {
 }
 
 #[test]
-fn routes_are_sent_in_messages_that_fit_a_frame() {
+fn large_route_sets_are_split_into_several_messages() {
     let mut followed = Followed::new();
     let attachment = |id: u128| NetworkAttachment {
         network: NetworkId::from_u128(5),
@@ -277,12 +306,12 @@ fn routes_are_sent_in_messages_that_fit_a_frame() {
     let messages = followed.write(services);
     assert_eq!((messages.len(), followed.table.complete().len()), (3, 3));
     let mut known = BTreeMap::new();
-    messages.into_iter().for_each(|routes| drop(routes.take_into(&mut known)));
+    messages.into_iter().for_each(|routes| drop(routes.apply_to(&mut known)));
     assert_eq!(known.len(), 600);
 }
 
 #[test]
-fn a_host_name_leads_to_its_task_while_that_takes_traffic() {
+fn task_hostname_resolves_while_task_receives_traffic() {
     use crate::dns::{Answer, NameTable, QueryKind, Scope};
     let mut followed = Followed::new();
     let mut service = service(1, 0);
@@ -323,12 +352,17 @@ fn a_host_name_leads_to_its_task_while_that_takes_traffic() {
     }
     let renamed = NodeDescription { hostname: "h2".into(), ..NodeDescription::default() };
     followed.write(vec![Write::NodeDescription(node, renamed)]);
-    assert_eq!(answer(&followed), Answer::NotOurs);
+    assert_eq!(answer(&followed), Answer::NotClusterName);
+    for (hostname, routes) in [("example.com", 1), ("h2", 2)] {
+        let renamed = NodeDescription { hostname: hostname.into(), ..NodeDescription::default() };
+        followed.write(vec![Write::NodeDescription(node, renamed)]);
+        assert_eq!(followed.table.routes().count(), routes, "{hostname}");
+    }
     followed.write(vec![status(TaskState::Complete)]);
     assert_eq!(followed.table.routes().count(), 1);
 }
 
-/// A container of a node enters the network.
+/// Returns a write that attaches a container on `node` to the test network.
 fn enter(id: u128, node: u128) -> Write {
     let attachment = NetworkAttachment { network: NetworkId::from_u128(5), aliases: vec!["alias".into()] };
     Write::Attach {
@@ -338,11 +372,11 @@ fn enter(id: u128, node: u128) -> Write {
     }
 }
 
-/// The same whose ports are at these addresses alone, if at any.
+/// Like `service`, with the ports bound to `at`, or to all addresses if it is empty.
 fn service_at(id: u128, port: u16, at: &str) -> Service {
     let mut service = service(id, port);
     for port in &mut service.spec.endpoint.ports {
-        port.at = place(at).into_iter().collect();
+        port.at = bind_address(at).into_iter().collect();
     }
     service
 }
@@ -386,27 +420,28 @@ fn any_write() -> impl Strategy<Value = Write> {
 }
 
 proptest! {
-    /// A table that follows the changes is the one that is made anew; a node that applies the messages has the same.
+    /// An incrementally updated table equals a rebuilt one, and so does a node's copy built from
+    /// the messages.
     #[test]
-    fn a_table_that_follows_is_as_one_made_anew(writes in prop::collection::vec(any_write(), 1..60)) {
+    fn incremental_routes_match_rebuilt_table(writes in prop::collection::vec(any_write(), 1..60)) {
         let mut followed = Followed::new();
         let mut received: BTreeMap<RouteOwner, std::sync::Arc<Route>> = BTreeMap::new();
         for write in writes {
             for routes in followed.write(vec![write]) {
-                routes.take_into(&mut received);
+                routes.apply_to(&mut received);
             }
-            let anew = RouteTable::new(&followed.state);
-            prop_assert_eq!(followed.table.complete(), anew.complete());
-            prop_assert_eq!(vec![Routes::Complete(received.values().cloned().collect())], anew.complete());
+            let rebuilt = RouteTable::new(&followed.state);
+            prop_assert_eq!(followed.table.complete(), rebuilt.complete());
+            prop_assert_eq!(vec![Routes::Complete(received.values().cloned().collect())], rebuilt.complete());
             let broken = crate::check::check(&followed.state);
-            prop_assert!(!broken.iter().any(|v| matches!(v, crate::check::Violation::PortTwice { .. })), "{:?}", broken);
+            prop_assert!(!broken.iter().any(|v| matches!(v, crate::check::Violation::DuplicatePort { .. })), "{:?}", broken);
         }
     }
 }
 
 #[test]
-fn a_kept_connection_moves_only_where_that_evens_backends_out() {
+fn keep_alive_connection_moves_only_to_even_out_load() {
     let with = |open| Load { open, ..Load::default() };
-    assert_eq!([0, 2, 3, 4, 9].map(|open| is_relieved_by(4, with(open))), [true, true, false, false, false]);
-    assert!(!is_relieved_by(4, Load { failed: true, ..with(0) }));
+    assert_eq!([0, 2, 3, 4, 9].map(|open| should_move_to(4, with(open))), [true, true, false, false, false]);
+    assert!(!should_move_to(4, Load { failed: true, ..with(0) }));
 }

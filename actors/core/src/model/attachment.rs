@@ -1,34 +1,34 @@
-//! A standalone container, in networks that span nodes.
+//! Attachments of standalone containers to overlay networks.
 
 use serde::{Deserialize, Serialize};
 
 use super::{AttachmentId, Meta, NodeId, TaskId, TaskNetwork};
 
-/// Characters of a container's id that engines take for a name, too.
+/// Length of the short container ID, which engines also accept as a name.
 const SHORT_ID_LEN: usize = 12;
 
-/// A container that a user made on a node, and its places in networks that span nodes.
+/// A user-created container and its memberships in overlay networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
     pub meta: Meta,
     pub id: AttachmentId,
-    /// Whose engine has the container.
+    /// The node that runs the container.
     pub node: NodeId,
-    /// The container's id there; empty until it is made.
+    /// Container ID. Empty until the container is created.
     pub container: String,
     pub name: String,
-    /// Its places, one at least.
+    /// The container's networks. Never empty.
     pub networks: Vec<TaskNetwork>,
 }
 
 impl Attachment {
-    /// The beginning of the container's id, by which it is known, too.
+    /// Returns the short container ID, which is also a DNS name.
     #[must_use]
     pub fn short_id(&self) -> &str {
         self.container.get(..SHORT_ID_LEN).unwrap_or(&self.container)
     }
 
-    /// The name to show: its own, or else its id.
+    /// Returns the display name: the container's name, or else the attachment ID.
     #[must_use]
     pub fn title(&self) -> String {
         if self.name.is_empty() { self.id.to_string() } else { self.name.clone() }
@@ -36,7 +36,7 @@ impl Attachment {
 }
 
 impl AttachmentId {
-    /// Its id where owners of addresses are named by task ids.
+    /// Converts to a task ID, for tables that identify address owners by task ID.
     #[must_use]
     pub const fn as_task(self) -> TaskId {
         TaskId::from_u128(self.as_u128())

@@ -1,4 +1,4 @@
-//! Tasks as they are stored and sent: each specification once, however many tasks run it.
+//! Storage and wire format for lists of tasks, in which each shared spec appears only once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ pub struct TaskBundle {
     tasks: Vec<Record>,
 }
 
-/// A task; `spec` is its specification's place in the bundle.
+/// A serialized task. `spec` is an index into the bundle's specs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
     meta: Meta,
@@ -36,28 +36,28 @@ struct Record {
     status: TaskStatus,
 }
 
-/// A bundle whose tasks name specifications that it does not have.
+/// Error returned when a task refers to a spec that is missing from its bundle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("task {0} names a specification that is not there")]
+#[error("task {0} refers to a missing spec")]
 pub struct BundleError(pub TaskId);
 
-/// Puts tasks into a bundle one by one.
+/// Builds a `TaskBundle` incrementally.
 #[derive(Debug, Default)]
-pub struct Bundling {
+pub struct BundleBuilder {
     bundle: TaskBundle,
-    /// Where each specification is, by its address: tasks of a service's version share theirs.
-    places: BTreeMap<usize, u32>,
+    /// Maps each spec's pointer address to its index. Tasks of one revision share the same `Arc`.
+    positions: BTreeMap<usize, u32>,
 }
 
 fn address(spec: &Arc<TaskSpec>) -> usize {
     Arc::as_ptr(spec).addr()
 }
 
-impl Bundling {
-    /// Whether the specification is there already.
+impl BundleBuilder {
+    /// Returns whether the bundle already contains `spec`.
     #[must_use]
     pub fn has(&self, spec: &Arc<TaskSpec>) -> bool {
-        self.places.contains_key(&address(spec))
+        self.positions.contains_key(&address(spec))
     }
 
     pub fn add(&mut self, task: &Task) {
@@ -79,7 +79,7 @@ impl Bundling {
             status,
         } = task;
         let specs = &mut self.bundle.specs;
-        let spec = *self.places.entry(address(spec)).or_insert_with(|| {
+        let spec = *self.positions.entry(address(spec)).or_insert_with(|| {
             specs.push(Arc::clone(spec));
             u32::try_from(specs.len() - 1).unwrap_or(u32::MAX)
         });
@@ -110,24 +110,33 @@ impl Bundling {
 
 impl<'a> FromIterator<&'a Arc<Task>> for TaskBundle {
     fn from_iter<I: IntoIterator<Item = &'a Arc<Task>>>(tasks: I) -> Self {
-        let mut bundling = Bundling::default();
-        tasks.into_iter().for_each(|task| bundling.add(task));
-        bundling.finish()
+        let mut builder = BundleBuilder::default();
+        tasks.into_iter().for_each(|task| builder.add(task));
+        builder.finish()
     }
 }
 
 impl TaskBundle {
-    /// Take a service's own specification in the place of one that is equal, so that both share it.
+    /// Replaces each spec with its service's `Arc` if they are equal, so that both share one
+    /// allocation.
     pub fn share<'a>(&mut self, spec_of: impl Fn(ServiceId) -> Option<&'a Arc<TaskSpec>>) {
-        let mut looked_at = vec![false; self.specs.len()];
+        let mut visited = vec![false; self.specs.len()];
         for task in &self.tasks {
-            let place = task.spec as usize;
-            let Some(looked_at) = looked_at.get_mut(place).filter(|looked_at| !**looked_at) else { continue };
-            *looked_at = true;
-            if let Some(spec) = spec_of(task.service_id).filter(|spec| **spec == self.specs[place]) {
-                self.specs[place] = Arc::clone(spec);
+            let position = task.spec as usize;
+            let Some(visited) = visited.get_mut(position).filter(|visited| !**visited) else { continue };
+            *visited = true;
+            if let Some(spec) = spec_of(task.service_id).filter(|spec| **spec == self.specs[position]) {
+                self.specs[position] = Arc::clone(spec);
             }
         }
+    }
+
+    /// Strips the notations (records of how the client wrote each spec) before the bundle is sent
+    /// to nodes, which do not need them and may be too old to decode them.
+    #[must_use]
+    pub fn without_notations(mut self) -> Self {
+        self.specs.iter_mut().for_each(TaskSpec::remove_notation);
+        self
     }
 
     #[must_use]
@@ -140,10 +149,10 @@ impl TaskBundle {
         self.tasks.is_empty()
     }
 
-    /// The tasks, which share their specifications.
+    /// Unpacks the tasks, which share their specs.
     ///
     /// # Errors
-    /// If one of them names a specification that is not there.
+    /// Returns an error if a task refers to a missing spec.
     pub fn open(self) -> Result<Vec<Task>, BundleError> {
         let Self { specs, tasks } = self;
         let open = |record: Record| {

@@ -1,53 +1,54 @@
-//! What was done to the objects of a cluster, for people who look back.
+//! The audit log: a history of changes to cluster objects.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use super::Timestamp;
+use crate::labels::{HEAL_DISK, HEAL_ERRORS, HEAL_MEMORY};
 
-/// The newest changes of one object that are remembered.
+/// Maximum number of audit entries per object.
 pub const CHANGES_MAX: usize = 20;
-/// The same for what was removed, and whatever else concerns the whole cluster.
+/// Maximum number of entries in the cluster-wide audit log, which also covers removed objects.
 pub const CLUSTER_CHANGES_MAX: usize = 300;
-/// Bytes of what is told of one change.
-pub const NOTE_BYTES_MAX: usize = 400;
+/// Maximum length of an entry's description, in bytes.
+pub const AUDIT_ENTRY_BYTES_MAX: usize = 400;
 
-/// What the cluster mends by itself, where a label asks for it.
+/// A self-healing rule, enabled by a label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rule {
-    /// Tasks that fill their memory are replaced.
+    /// Replaces tasks that are about to reach their memory limit.
     Memory,
-    /// Releases with more errors are rolled back.
+    /// Rolls back revisions that increase the error rate.
     Errors,
-    /// Nodes with full disks take no tasks.
+    /// Pauses nodes whose disk is nearly full.
     Disk,
 }
 
 impl Rule {
-    /// The label that switches it on.
+    /// Returns the label that enables the rule.
     #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
-            Self::Memory => "shoal.heal.memory",
-            Self::Errors => "shoal.heal.errors",
-            Self::Disk => "shoal.heal.disk",
+            Self::Memory => HEAL_MEMORY.key,
+            Self::Errors => HEAL_ERRORS.key,
+            Self::Disk => HEAL_DISK.key,
         }
     }
 }
 
-/// Who made a change.
+/// The origin of a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Author {
-    /// The cluster itself: by load, by a rule, or after a failure.
+    /// The cluster itself, for example when autoscaling or after a failure.
     Cluster,
-    /// A rule that somebody switched on.
+    /// A self-healing rule.
     Rule(Rule),
     /// A client of the API.
     Client {
-        /// A user of the node's host, or the name in a client certificate.
+        /// The user name on the node's host, or the name in the client certificate.
         name: String,
-        /// The node that was asked.
+        /// The node that received the request.
         node: String,
     },
 }
@@ -62,19 +63,19 @@ impl fmt::Display for Author {
     }
 }
 
-/// What is told of a change, by whoever makes it.
+/// The author and description of a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Note {
+pub struct AuditEntry {
     pub by: Author,
-    /// For people: what differs, or why it was done.
-    pub what: String,
+    /// Human-readable description of the change or its reason.
+    pub description: String,
 }
 
-impl Note {
-    /// A note of the cluster itself.
+impl AuditEntry {
+    /// Creates an entry authored by the cluster itself.
     #[must_use]
-    pub fn of_cluster(what: impl Into<String>) -> Self {
-        Self { by: Author::Cluster, what: what.into() }
+    pub fn by_cluster(description: impl Into<String>) -> Self {
+        Self { by: Author::Cluster, description: description.into() }
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -82,14 +83,14 @@ impl Note {
             Author::Cluster | Author::Rule(_) => 0,
             Author::Client { name, node } => name.len() + node.len(),
         };
-        author + self.what.len()
+        author + self.description.len()
     }
 
-    /// Cut to what is remembered.
+    /// Truncates all texts to their storage limits.
     #[must_use]
     pub fn cut(mut self) -> Self {
         let most = |text: &mut String, bytes| text.truncate(text.floor_char_boundary(bytes));
-        most(&mut self.what, NOTE_BYTES_MAX);
+        most(&mut self.description, AUDIT_ENTRY_BYTES_MAX);
         if let Author::Client { name, node } = &mut self.by {
             most(name, 64);
             most(node, 64);
@@ -98,22 +99,23 @@ impl Note {
     }
 }
 
-/// A change that was made.
+/// An entry in the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     pub at: Timestamp,
-    /// Index of the command that made it: the version that its object then had.
+    /// Raft index of the command that made the change.
     pub version: u64,
-    pub note: Note,
-    /// The release of a service that began with it, counted from 1. None if its tasks stayed what they were.
-    pub release: Option<u32>,
+    pub audit_entry: AuditEntry,
+    /// Number of the service revision that this change created, starting at 1. `None` if the task
+    /// spec did not change.
+    pub revision: Option<u32>,
 }
 
 impl Change {
-    /// Changes of one kind push each other out of a log before they do others.
+    /// Returns the entry's eviction category. A full log evicts from its largest category.
     const fn kind(&self) -> usize {
-        match self.note.by {
-            _ if self.release.is_some() => 0,
+        match self.audit_entry.by {
+            _ if self.revision.is_some() => 0,
             Author::Client { .. } => 1,
             Author::Rule(_) => 2,
             Author::Cluster => 3,
@@ -121,35 +123,45 @@ impl Change {
     }
 }
 
-/// What was done to one object.
+/// The audit log of one object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeLog {
-    /// The newest, oldest first.
+    /// The most recent entries, oldest first.
     pub changes: Vec<Change>,
-    /// Releases of a service so far.
-    pub releases: u32,
+    /// Number of revisions the service has had.
+    pub rollouts: u32,
 }
 
 impl ChangeLog {
-    /// Take over what was done to something that has this name, and is gone.
+    /// Merges in the log of a removed object, prefixing each entry with `name`. Keeps the newest
+    /// `most` entries.
     pub(crate) fn inherit(&mut self, of: &Self, name: &str, most: usize) {
         self.changes.extend(of.changes.iter().cloned().map(|mut change| {
-            change.note.what = format!("{name}: {}", change.note.what);
-            Change { note: change.note.cut(), ..change }
+            change.audit_entry.description = format!("{name}: {}", change.audit_entry.description);
+            Change { audit_entry: change.audit_entry.cut(), ..change }
         }));
         self.changes.sort_by_key(|change| change.version);
         self.changes.drain(..self.changes.len().saturating_sub(most));
     }
 
-    /// Add a change, and beyond so many forget the oldest of the kind that has most: a service that is scaled all day keeps its releases, and
-    /// what people and rules did. One command begins one release at most.
-    pub(crate) fn add(&mut self, at: Timestamp, version: u64, note: Note, begins_release: bool, most: usize) {
+    /// Adds an entry. One command starts at most one revision.
+    ///
+    /// If the log exceeds `most` entries, evicts the oldest entry of the largest category, so that
+    /// frequent autoscaling does not push out revisions or the actions of users and rules.
+    pub(crate) fn add(
+        &mut self,
+        at: Timestamp,
+        version: u64,
+        audit_entry: AuditEntry,
+        starts_revision: bool,
+        most: usize,
+    ) {
         let is_first = self.changes.last().is_none_or(|last| last.version != version);
-        let release = (begins_release && is_first).then(|| {
-            self.releases = self.releases.saturating_add(1);
-            self.releases
+        let revision = (starts_revision && is_first).then(|| {
+            self.rollouts = self.rollouts.saturating_add(1);
+            self.rollouts
         });
-        self.changes.push(Change { at, version, note: note.cut(), release });
+        self.changes.push(Change { at, version, audit_entry: audit_entry.cut(), revision });
         while self.changes.len() > most {
             let mut counts = [0usize; 4];
             self.changes.iter().for_each(|change| counts[change.kind()] += 1);
@@ -165,26 +177,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_day_of_scaling_pushes_out_no_release_and_nothing_that_people_did() {
+    fn frequent_scaling_does_not_evict_revisions_or_user_changes() {
         let mut log = ChangeLog::default();
-        let eva = Note { by: Author::Client { name: "eva".into(), node: "h1".into() }, what: String::new() };
+        let eva = AuditEntry {
+            by: Author::Client { name: "eva".into(), node: "h1".into() },
+            description: String::new(),
+        };
         for version in 1..=500 {
-            let note = if version <= 6 { eva.clone() } else { Note::of_cluster("Replicas") };
-            log.add(Timestamp(version), version, note, version <= 4, CHANGES_MAX);
+            let audit_entry = if version <= 6 { eva.clone() } else { AuditEntry::by_cluster("Replicas") };
+            log.add(Timestamp(version), version, audit_entry, version <= 4, CHANGES_MAX);
         }
         assert!(log.changes.iter().map(|change| change.version).eq((1..=6).chain(487..=500)));
     }
 
     #[test]
-    fn releases_are_counted_though_old_ones_are_forgotten() {
+    fn revision_count_survives_eviction() {
         let mut log = ChangeLog::default();
-        let note = || Note::of_cluster("é".repeat(NOTE_BYTES_MAX));
+        let audit_entry = || AuditEntry::by_cluster("é".repeat(AUDIT_ENTRY_BYTES_MAX));
         for version in 1..=10 {
-            log.add(Timestamp(version), version, note(), version % 2 == 1, 3);
-            log.add(Timestamp(version), version, note(), true, 3);
+            log.add(Timestamp(version), version, audit_entry(), version % 2 == 1, 3);
+            log.add(Timestamp(version), version, audit_entry(), true, 3);
         }
-        let releases: Vec<_> = log.changes.iter().map(|change| (change.version, change.release)).collect();
-        assert_eq!((log.releases, &releases[..]), (5, &[(9, Some(5)), (10, None), (10, None)][..]));
-        assert!(log.changes[0].note.what.len() <= NOTE_BYTES_MAX);
+        let rollouts: Vec<_> = log.changes.iter().map(|change| (change.version, change.revision)).collect();
+        assert_eq!((log.rollouts, &rollouts[..]), (5, &[(9, Some(5)), (10, None), (10, None)][..]));
+        assert!(log.changes[0].audit_entry.description.len() <= AUDIT_ENTRY_BYTES_MAX);
     }
 }

@@ -1,4 +1,4 @@
-//! The cluster itself: its settings, its certificate authority and its join tokens.
+//! The cluster object: its settings, CA and join tokens.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{AddressPools, ClusterId, Meta};
 
-/// Bytes that must not be shown: `Debug` hides them.
+/// Sensitive bytes, redacted in `Debug` output.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret(pub Vec<u8>);
 
@@ -18,40 +18,40 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// How raft keeps its log.
+/// Raft log and snapshot settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftSpec {
-    /// Entries between two snapshots.
+    /// Number of log entries between snapshots.
     pub snapshot_interval: u64,
-    /// Entries kept behind a snapshot for slow followers.
+    /// Number of log entries kept after a snapshot so that slow followers can catch up.
     pub log_entries_for_slow_followers: u64,
     pub keep_old_snapshots: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DispatcherSpec {
-    /// Time between two heartbeats of a session.
+    /// Interval between a node's heartbeats.
     pub heartbeat_period: Duration,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaSpec {
-    /// Life of a node's certificate.
+    /// Validity period of node certificates.
     pub node_cert_expiry: Duration,
 }
 
-/// Settings of the cluster that its users may change.
+/// User-configurable cluster settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSpec {
     /// Always `default`, as with Docker.
     pub name: String,
     pub labels: BTreeMap<String, String>,
-    /// Ended tasks kept for each slot.
+    /// Number of terminated tasks kept per slot.
     pub task_history_limit: u64,
     pub raft: RaftSpec,
     pub dispatcher: DispatcherSpec,
     pub ca: CaSpec,
-    /// Where networks get their ranges from if the user names none.
+    /// Default address pools for networks created without a subnet.
     pub address_pools: AddressPools,
 }
 
@@ -76,13 +76,13 @@ impl Default for ClusterSpec {
 /// The root certificate and its key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RootCa {
-    /// DER of the self-signed root certificate.
+    /// Self-signed root certificate in DER format.
     pub cert_der: Vec<u8>,
-    /// PKCS#8 DER of its key.
+    /// Private key in PKCS#8 DER format.
     pub key_der: Secret,
 }
 
-/// The secrets that let a node join, by role.
+/// Secret tokens for joining the cluster, one per role.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinTokens {
     pub worker: String,

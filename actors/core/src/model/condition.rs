@@ -9,7 +9,8 @@ use std::fmt;
 use super::{NodeState, NodeStatus, Timestamp};
 
 const SEPARATOR: &str = "; ";
-/// The message of a node that has not returned since a cold start. It must never change.
+/// Status message of a node that has not returned since a cold start. It is stored and parsed, so
+/// it must never change.
 const COLD_START: &str = "not connected since the cluster restarted";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,7 +23,7 @@ pub enum NodeCondition {
 impl NodeCondition {
     pub const ALL: [Self; 3] = [Self::EngineDown, Self::EngineHung, Self::Unreachable];
 
-    /// The name in the API, in metrics and in the stored status. It must never change.
+    /// Returns the name used in the API, metrics and the stored status. It must never change.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -82,31 +83,31 @@ impl NodeStatus {
         Self { state, message: items.join(SEPARATOR), since }
     }
 
-    /// The last known conditions. They are kept while the node is down.
+    /// Returns the last known conditions. They are kept while the node is down.
     #[must_use]
     pub fn conditions(&self) -> BTreeSet<NodeCondition> {
         self.message.split(SEPARATOR).filter_map(NodeCondition::parse).collect()
     }
 
-    /// The status of a node that has not connected to the first leader after a cold start.
+    /// Creates the status of a node that has not connected to the first leader after a cold start.
     #[must_use]
     pub fn missing_after_cold_start(conditions: &BTreeSet<NodeCondition>, since: Timestamp) -> Self {
         Self::with_conditions(NodeState::Down, COLD_START, conditions, since)
     }
 
-    /// Whether the node's tasks get the grace period of a cold start.
+    /// Returns whether the node's tasks get the grace period of a cold start.
     #[must_use]
     pub fn is_missing_after_cold_start(&self) -> bool {
         self.state == NodeState::Down && self.message.starts_with(COLD_START)
     }
 
-    /// Whether the node sends heartbeats, and only its conditions keep it from being ready.
+    /// Returns whether the node sends heartbeats and only its conditions keep it from being ready.
     #[must_use]
     pub fn is_degraded(&self) -> bool {
         self.state == NodeState::Disconnected && NodeCondition::parse(&self.message).is_some()
     }
 
-    /// Whether the node sends heartbeats, with or without conditions.
+    /// Returns whether the node sends heartbeats, with or without conditions.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.state == NodeState::Ready || self.is_degraded()
@@ -122,7 +123,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn conditions_round_trip_through_the_message(
+        fn conditions_round_trip_through_node_status_text(
             conditions in subsequence(NodeCondition::ALL.to_vec(), 0..=3),
             silent: bool,
         ) {

@@ -1,4 +1,5 @@
-//! Constraints: `node.labels.zone == a`. Joined by AND.
+//! Placement constraints such as `node.labels.zone == a`. A node must satisfy all of a task's
+//! constraints.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Node;
 
-/// The attribute of a node that a constraint looks at.
+/// The node attribute that a constraint tests.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Attribute {
     /// `node.id`
@@ -32,24 +33,24 @@ pub enum Attribute {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Constraint {
     pub attribute: Attribute,
-    /// Whether the value shall be equal, or unequal.
+    /// `true` for `==` and `false` for `!=`.
     pub equal: bool,
     pub value: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConstraintError {
-    /// A label's name holds what no label's name may.
-    #[error("constraint {0:?}: letters, digits and . _ - / are wanted in the name of a label")]
+    /// The label name contains invalid characters.
+    #[error("invalid constraint {0:?}: a label name may contain only letters, digits and . _ - /")]
     LabelName(String),
-    #[error("constraint {0:?} has no operator: write KEY==VALUE or KEY!=VALUE")]
+    #[error("invalid constraint {0:?}: expected KEY==VALUE or KEY!=VALUE")]
     NoOperator(String),
     #[error(
-        "constraint key {0:?} is unknown: node.id, node.hostname, node.role, node.ip, \
-         node.platform.os, node.platform.arch, node.labels.KEY and engine.labels.KEY are there"
+        "unknown constraint key {0:?}: expected node.id, node.hostname, node.role, node.ip, \
+         node.platform.os, node.platform.arch, node.labels.KEY or engine.labels.KEY"
     )]
     UnknownKey(String),
-    #[error("constraint {key} has the value {value:?}: {wanted}")]
+    #[error("invalid value {value:?} for constraint {key}: {wanted}")]
     BadValue { key: String, value: String, wanted: &'static str },
 }
 
@@ -119,14 +120,14 @@ impl FromStr for Constraint {
         let bad =
             |wanted| ConstraintError::BadValue { key: attribute.to_string(), value: value.clone(), wanted };
         if value.is_empty() {
-            return Err(bad("a value is wanted"));
+            return Err(bad("expected a non-empty value"));
         }
         match attribute {
             Attribute::Ip if parse_network(&value).is_none() => {
-                Err(bad("an address or a network such as 10.0.0.0/8 is wanted"))
+                Err(bad("expected an IP address or a subnet such as 10.0.0.0/8"))
             }
             Attribute::Role if !matches!(value.to_ascii_lowercase().as_str(), "manager" | "worker") => {
-                Err(bad("manager or worker is wanted"))
+                Err(bad("expected manager or worker"))
             }
             _ => Ok(Self { attribute, equal, value }),
         }
@@ -145,6 +146,18 @@ impl Constraint {
         self.holds(node) == self.equal
     }
 
+    /// Returns whether both constraints require different values of the same attribute.
+    #[must_use]
+    pub fn contradicts(&self, other: &Self) -> bool {
+        // Networks can overlap, and an architecture has several names.
+        let has_one_value = !matches!(self.attribute, Attribute::Ip | Attribute::PlatformArch);
+        has_one_value
+            && self.attribute == other.attribute
+            && self.equal
+            && other.equal
+            && !self.value.eq_ignore_ascii_case(&other.value)
+    }
+
     fn holds(&self, node: &Node) -> bool {
         let same = |actual: &str| actual.eq_ignore_ascii_case(&self.value);
         let description = node.description.as_ref();
@@ -159,7 +172,7 @@ impl Constraint {
             }
             Attribute::PlatformOs => description.is_some_and(|d| same(&d.platform.os)),
             Attribute::PlatformArch => description.is_some_and(|d| {
-                same(normal_arch(&d.platform.architecture)) || same(&d.platform.architecture)
+                same(normalize_arch(&d.platform.architecture)) || same(&d.platform.architecture)
             }),
             Attribute::NodeLabel(key) => node.spec.labels.get(key).is_some_and(|v| same(v)),
             Attribute::EngineLabel(key) => {
@@ -169,9 +182,9 @@ impl Constraint {
     }
 }
 
-/// The Go name of an architecture, as image platforms use it.
+/// Returns the Go name of a CPU architecture, as used in image platforms.
 #[must_use]
-pub fn normal_arch(arch: &str) -> &str {
+pub fn normalize_arch(arch: &str) -> &str {
     match arch {
         "x86_64" | "x86-64" => "amd64",
         "aarch64" => "arm64",
@@ -225,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn every_attribute_of_swarm_is_matched() {
+    fn all_swarm_attributes_are_supported() {
         for (text, fits) in [
             ("node.id==0000000000000000000000007", true),
             ("node.hostname == h1", true),
@@ -249,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_constraints_are_refused_by_name() {
+    fn malformed_constraints_are_rejected() {
         for text in [
             "node.role",
             "node.rolle==manager",
@@ -268,12 +281,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parsing_never_panics(text: String) {
+        fn join_token_parsing_never_panics(text: String) {
             let _ = text.parse::<Constraint>();
         }
 
         #[test]
-        fn a_constraint_reads_back_as_written(key in "[a-z]{1,9}", value in "[a-z0-9]{1,9}", equal: bool) {
+        fn constraint_round_trips_through_text(key in "[a-z]{1,9}", value in "[a-z0-9]{1,9}", equal: bool) {
             let constraint = Constraint { attribute: Attribute::NodeLabel(key), equal, value };
             prop_assert_eq!(constraint.to_string().parse::<Constraint>(), Ok(constraint));
         }

@@ -1,4 +1,4 @@
-//! Secrets and configs: content that tasks are given as files.
+//! Secrets and configs, which are mounted into tasks as files.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,13 +6,14 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::{ContentId, Meta, Secret};
+use crate::labels::ROTATED_BY;
 
-/// What content is, as users see it. Each kind has names of its own.
+/// Distinguishes secrets from configs. Each kind has its own namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ContentKind {
-    /// Nobody but the tasks that are given it reads it.
+    /// Readable only by the tasks that use it.
     Secret,
-    /// Whoever may ask the API reads it, too.
+    /// Also readable through the API.
     Config,
 }
 
@@ -26,7 +27,7 @@ impl fmt::Display for ContentKind {
 }
 
 impl ContentKind {
-    /// Bytes that it may have, as in Swarm.
+    /// Returns the maximum data size in bytes, as in Swarm.
     #[must_use]
     pub const fn bytes_max(self) -> usize {
         match self {
@@ -39,17 +40,32 @@ impl ContentKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContentSpec {
     pub kind: ContentKind,
-    /// Unique among those of its kind, whatever the case.
+    /// Unique per kind, ignoring case.
     pub name: String,
     pub labels: BTreeMap<String, String>,
-    /// Whether each task gets it with what is its own filled in.
+    /// Whether the data is a template that is expanded for each task.
     pub is_template: bool,
-    /// Never changes: tasks rely on it.
+    /// Immutable, because tasks depend on it.
     pub data: Secret,
 }
 
 impl ContentSpec {
-    /// By which it is found: the kind, and the name in small letters.
+    /// Returns the base name and the version number, which starts at 1.
+    #[must_use]
+    pub fn version(&self) -> (&str, u64) {
+        let parts = self.name.rsplit_once('.').filter(|_| self.labels.contains_key(ROTATED_BY.key));
+        let version = parts.and_then(|(base, number)| Some((base, number.parse().ok()?)));
+        version.filter(|(_, number)| *number > 1).unwrap_or((&self.name, 1))
+    }
+
+    /// Returns whether this version was created by a user's rotation rather than by a stack
+    /// deployment.
+    #[must_use]
+    pub fn is_manual_rotation(&self) -> bool {
+        self.labels.get(ROTATED_BY.key).is_some_and(|by| by == "update")
+    }
+
+    /// Returns the lookup key: the kind and the lowercase name.
     pub(crate) fn key(&self) -> (ContentKind, String) {
         (self.kind, self.name.to_ascii_lowercase())
     }

@@ -1,34 +1,30 @@
-//! What a container may have of its host beyond Docker's specification of services: labels of the container ask for it, since Docker's own
-//! clients would drop fields that they do not know. What gives power over the host has to be allowed by the cluster first.
+//! Host access that Docker's service spec cannot express, such as privileged mode and devices.
+//!
+//! It is requested through container labels, because Docker clients drop unknown fields. Options
+//! that give control over the host must first be allowed for the cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use super::limits::{MEMORY_BYTES_MAX, PLACEMENTS_MAX};
+use super::TaskSpec;
+use crate::labels::{ALLOW, DEVICES, GPUS, IPC, LabelError, PID, PRIVILEGED, SHM_SIZE, SOCKET};
 
-/// How all of these labels begin.
-pub const LABEL_PREFIX: &str = "shoal.";
-/// Label of the cluster: what may be asked for, by the names of [`HostAccess::powers`], with commas between.
-pub const ALLOW_LABEL: &str = "shoal.allow";
-const PRIVILEGED: &str = "shoal.privileged";
-const DEVICES: &str = "shoal.devices";
-const GPUS: &str = "shoal.gpus";
-const SHM_SIZE: &str = "shoal.shm-size";
-const IPC: &str = "shoal.ipc";
-const PID: &str = "shoal.pid";
-const SOCKET: &str = "shoal.socket";
+/// Permission for scaling and webhook URLs to reach loopback and link-local addresses.
+pub const LOCAL_URLS: &str = "local-urls";
+/// The values that [`ALLOW`] accepts.
+pub const PERMISSIONS: [&str; 7] = ["privileged", "devices", "gpus", "ipc", "pid", LOCAL_URLS, "all"];
 
-/// A device of the host.
+/// A host device to expose in a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Device {
-    /// Its path on the host.
+    /// Path on the host.
     pub host: String,
-    /// Its path in the container.
+    /// Path in the container.
     pub container: String,
-    /// Of `rwm`.
+    /// Cgroup permissions: any of `r` (read), `w` (write) and `m` (mknod).
     pub permissions: String,
 }
 
-/// Which graphics processors a container gets.
+/// The GPUs to assign to a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Gpus {
     All,
@@ -37,192 +33,151 @@ pub enum Gpus {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostAccess {
-    /// Whether nothing is kept from it.
+    /// Whether the container runs in privileged mode.
     pub privileged: bool,
     pub devices: Vec<Device>,
     pub gpus: Option<Gpus>,
-    /// Bytes of its shared memory; 0 for the engine's default.
+    /// Size of `/dev/shm` in bytes, or 0 for the engine's default.
     pub shm_size_bytes: u64,
-    /// Whether it shares the host's shared memory and semaphores.
+    /// Whether the container shares the host's IPC namespace.
     pub host_ipc: bool,
-    /// Whether it sees the host's processes.
+    /// Whether the container shares the host's PID namespace.
     pub host_pid: bool,
-    /// Whether a mount of the engine's socket is meant as such, and not as the cluster's.
+    /// Whether a bind mount of the Docker socket reaches the engine itself instead of the cluster's
+    /// API.
     pub engine_socket: bool,
 }
 
-/// A label that does not read.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{label}: {problem}")]
-pub struct HostAccessError {
-    pub label: String,
-    /// What is wrong, and what is wanted.
-    pub problem: String,
-}
-
 impl HostAccess {
-    /// Read the labels of a container. Others are left alone.
+    /// Parses a container's host access labels, ignoring all others.
     ///
     /// # Errors
-    /// The label that does not read, and what is wanted.
-    pub fn of_labels(labels: &BTreeMap<String, String>) -> Result<Self, HostAccessError> {
-        let word = |label: &str, words: &[(&str, bool)]| {
-            let Some(text) = labels.get(label) else { return Ok(false) };
-            let found = words.iter().find(|(word, _)| word == text).map(|(_, meaning)| *meaning);
-            found.ok_or_else(|| {
-                let known: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-                wrong(label, format!("{text:?} is unknown: {} is wanted", known.join(" or ")))
-            })
-        };
-        let devices =
-            labels.get(DEVICES).map(|text| text.split(',').map(device).collect::<Result<Vec<_>, _>>());
-        let devices = devices.transpose()?.unwrap_or_default();
-        if devices.len() > PLACEMENTS_MAX {
-            return Err(wrong(
-                DEVICES,
-                format!("{} are too many: {PLACEMENTS_MAX} at most are taken", devices.len()),
-            ));
-        }
-        let gpus = match labels.get(GPUS).map(String::as_str) {
-            None => None,
-            Some("all") => Some(Gpus::All),
-            Some(text) => {
-                let count = text.parse().ok().filter(|count| *count > 0);
-                let problem = || wrong(GPUS, format!("{text:?} is neither a number nor all"));
-                Some(Gpus::Count(count.ok_or_else(problem)?))
-            }
-        };
-        let shm_size_bytes = match labels.get(SHM_SIZE) {
-            None => 0,
-            Some(text) => bytes(text)
-                .ok_or_else(|| wrong(SHM_SIZE, format!("{text:?} is no size: such as 64m is wanted")))?,
-        };
+    /// Returns an error naming the invalid label.
+    pub fn from_labels(labels: &BTreeMap<String, String>) -> Result<Self, LabelError> {
         Ok(Self {
-            privileged: word(PRIVILEGED, &[("true", true), ("false", false)])?,
-            devices,
-            gpus,
-            shm_size_bytes,
-            host_ipc: word(IPC, &[("host", true), ("private", false)])?,
-            host_pid: word(PID, &[("host", true), ("private", false)])?,
-            engine_socket: word(SOCKET, &[("engine", true), ("cluster", false)])?,
+            privileged: PRIVILEGED.get_or_default(labels)?,
+            devices: DEVICES.get(labels)?.unwrap_or_default(),
+            gpus: GPUS.get(labels)?,
+            shm_size_bytes: SHM_SIZE.get(labels)?.unwrap_or_default(),
+            host_ipc: IPC.get_or_default(labels)?,
+            host_pid: PID.get_or_default(labels)?,
+            engine_socket: SOCKET.get_or_default(labels)?,
         })
     }
 
-    /// What of it gives power over the host.
+    /// Returns the names of the requested options that need the cluster's permission.
     #[must_use]
-    pub fn powers(&self) -> Vec<&'static str> {
-        let asked = [
+    pub fn required_permissions(&self) -> Vec<&'static str> {
+        let requested = [
             ("privileged", self.privileged),
             ("devices", !self.devices.is_empty()),
             ("gpus", self.gpus.is_some()),
             ("ipc", self.host_ipc),
             ("pid", self.host_pid),
         ];
-        asked.into_iter().filter_map(|(name, asked)| asked.then_some(name)).collect()
+        requested.into_iter().filter_map(|(name, requested)| requested.then_some(name)).collect()
     }
+}
 
-    /// The first power that a cluster with these labels does not allow.
+/// A service needs a permission that the cluster does not grant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the cluster does not allow {0}: add it to the list with `shoal swarm update --allow {0}`")]
+pub struct NotAllowed(pub &'static str);
+
+/// The permissions that a cluster grants to services. The default grants none.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Permissions<'a>(&'a str);
+
+impl<'a> Permissions<'a> {
+    /// Reads [`ALLOW`] from the labels of a cluster.
     #[must_use]
-    pub fn forbidden_by(&self, cluster: &BTreeMap<String, String>) -> Option<&'static str> {
-        let allowed: BTreeSet<&str> =
-            cluster.get(ALLOW_LABEL).into_iter().flat_map(|text| text.split(',')).map(str::trim).collect();
-        self.powers().into_iter().find(|power| !allowed.contains(power) && !allowed.contains("all"))
+    pub fn from_labels(labels: &'a BTreeMap<String, String>) -> Self {
+        Self(labels.get(ALLOW.key).map_or("", String::as_str))
     }
-}
 
-fn wrong(label: &str, problem: String) -> HostAccessError {
-    HostAccessError { label: label.to_owned(), problem }
-}
-
-/// `/dev/fuse`, `/dev/sda:/dev/xvda` or `/dev/sda:/dev/xvda:rw`.
-fn device(text: &str) -> Result<Device, HostAccessError> {
-    let mut parts = text.trim().split(':');
-    let host = parts.next().unwrap_or_default();
-    let container = parts.next().unwrap_or(host);
-    let permissions = parts.next().unwrap_or("rwm");
-    let is_path = |path: &str| path.starts_with('/') && !path.contains('\0');
-    let are_known = !permissions.is_empty() && permissions.chars().all(|one| "rwm".contains(one));
-    if !is_path(host) || !is_path(container) || !are_known || parts.next().is_some() {
-        return Err(wrong(
-            DEVICES,
-            format!("{text:?} is no device: such as /dev/fuse or /dev/sda:/dev/xvda:rw is wanted"),
-        ));
+    fn values(self) -> impl Iterator<Item = &'a str> {
+        self.0.split(',').map(str::trim).filter(|word| !word.is_empty())
     }
-    Ok(Device { host: host.to_owned(), container: container.to_owned(), permissions: permissions.to_owned() })
-}
 
-/// `64m` and the like, as Docker's clients write sizes.
-fn bytes(text: &str) -> Option<u64> {
-    let lower = text.to_ascii_lowercase();
-    let number = lower.trim_end_matches('b');
-    let (digits, shift) = match number.chars().last()? {
-        'k' => (&number[..number.len() - 1], 10),
-        'm' => (&number[..number.len() - 1], 20),
-        'g' => (&number[..number.len() - 1], 30),
-        _ => (number, 0),
-    };
-    let bytes = digits.parse::<u64>().ok()?.checked_mul(1 << shift)?;
-    (bytes > 0 && bytes <= MEMORY_BYTES_MAX).then_some(bytes)
+    #[must_use]
+    pub fn allows(self, permission: &str) -> bool {
+        self.values().any(|word| word == permission || word == "all")
+    }
+
+    /// Checks the host access of a task. Invalid labels pass, because no runtime starts such a
+    /// task.
+    ///
+    /// # Errors
+    /// Returns the first missing permission.
+    pub fn check(self, task: &TaskSpec) -> Result<(), NotAllowed> {
+        let needed =
+            HostAccess::from_labels(&task.container.labels).unwrap_or_default().required_permissions();
+        needed
+            .into_iter()
+            .find(|permission| !self.allows(permission))
+            .map_or(Ok(()), |permission| Err(NotAllowed(permission)))
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
+    use crate::labels::{ALLOW, DEVICES, GPUS, IPC, LabelError, PID, PRIVILEGED, SHM_SIZE, SOCKET};
 
-    fn read(pairs: &[(&str, &str)]) -> Result<HostAccess, HostAccessError> {
+    fn read(pairs: &[(&str, &str)]) -> Result<HostAccess, LabelError> {
         let labels = pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
-        HostAccess::of_labels(&labels.collect())
+        HostAccess::from_labels(&labels.collect())
     }
 
     #[test]
-    fn labels_say_what_is_wanted_and_the_cluster_what_may_be() {
+    fn host_access_labels_are_parsed() {
         let all = read(&[
-            (PRIVILEGED, "true"),
-            (DEVICES, "/dev/fuse,/dev/sda:/dev/xvda:r"),
-            (GPUS, "2"),
-            (SHM_SIZE, "64m"),
-            (IPC, "host"),
-            (PID, "private"),
+            (PRIVILEGED.key, "true"),
+            (DEVICES.key, "/dev/fuse,/dev/sda:/dev/xvda:r"),
+            (GPUS.key, "2"),
+            (SHM_SIZE.key, "64m"),
+            (IPC.key, "host"),
+            (PID.key, "private"),
             ("other", "x"),
         ]);
         let all = all.unwrap();
         assert_eq!((all.devices.len(), all.devices[1].permissions.as_str()), (2, "r"));
         assert_eq!((all.gpus.clone(), all.shm_size_bytes), (Some(Gpus::Count(2)), 64 << 20));
-        assert_eq!(all.powers(), ["privileged", "devices", "gpus", "ipc"]);
-        let cluster = |text: &str| BTreeMap::from([(ALLOW_LABEL.to_owned(), text.to_owned())]);
-        assert_eq!(all.forbidden_by(&BTreeMap::new()), Some("privileged"));
-        assert_eq!(all.forbidden_by(&cluster("privileged, devices,gpus")), Some("ipc"));
-        assert_eq!(all.forbidden_by(&cluster("all")), None);
-        assert_eq!(read(&[(SHM_SIZE, "1g")]).unwrap().forbidden_by(&BTreeMap::new()), None);
+        assert_eq!(all.required_permissions(), ["privileged", "devices", "gpus", "ipc"]);
     }
 
     #[test]
-    fn what_does_not_read_is_refused_by_its_label() {
+    fn each_host_access_option_needs_cluster_permission() {
+        let mut task = TaskSpec::default();
+        task.container.labels.insert(SHM_SIZE.key.into(), "1g".into());
+        assert_eq!(Permissions::default().check(&task), Ok(()));
+        task.container
+            .labels
+            .extend([(PRIVILEGED.key.into(), "true".into()), (IPC.key.into(), "host".into())]);
+        assert_eq!(Permissions::default().check(&task), Err(NotAllowed("privileged")));
+        assert_eq!(Permissions("gpus, privileged").check(&task), Err(NotAllowed("ipc")));
+        assert_eq!(Permissions("all").check(&task), Ok(()));
+        assert_eq!(ALLOW.parse(""), Ok(()));
+        assert!(ALLOW.parse("pid,gpu").unwrap_err().problem.contains("\"gpu\""));
+    }
+
+    #[test]
+    fn invalid_host_access_labels_are_rejected() {
         for (label, text) in [
-            (PRIVILEGED, "yes"),
-            (DEVICES, "fuse"),
-            (DEVICES, "/dev/a:/dev/b:x"),
-            (DEVICES, ""),
-            (GPUS, "0"),
-            (GPUS, "some"),
-            (SHM_SIZE, "0"),
-            (SHM_SIZE, "99999999999g"),
-            (IPC, "x"),
-            (PID, ""),
-            (SOCKET, "other"),
+            (PRIVILEGED.key, "yes"),
+            (DEVICES.key, "fuse"),
+            (DEVICES.key, "/dev/a:/dev/b:x"),
+            (DEVICES.key, ""),
+            (GPUS.key, "0"),
+            (GPUS.key, "some"),
+            (SHM_SIZE.key, "0"),
+            (SHM_SIZE.key, "99999999999g"),
+            (IPC.key, "x"),
+            (PID.key, ""),
+            (SOCKET.key, "other"),
         ] {
             let error = read(&[(label, text)]).unwrap_err();
             assert_eq!(error.label, label, "{text}");
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn no_text_panics(text: String) {
-            let _ = bytes(&text);
-            let _ = device(&text);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Identifiers: 128 random bits, written as 25 characters of base 36. A type each, so that a
-//! task's id never passes as a node's.
+//! Object IDs: 128 random bits, formatted as 25 base-36 characters. Each kind of object has its own
+//! type, so IDs cannot be mixed up.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,13 +7,13 @@ use std::str::FromStr;
 use rand::RngCore;
 use serde::{Deserialize, Serialize};
 
-/// Length of every identifier as text.
+/// Length of an ID in text form.
 pub const ID_LEN: usize = 25;
 const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 
-/// The text is not an identifier: 25 characters of `0-9a-z` below 2^128.
+/// Error returned when text is not 25 characters of `0-9a-z` with a value below 2^128.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not an identifier: 25 characters of 0-9 and a-z are wanted")]
+#[error("invalid ID {0:?}: expected 25 characters from 0-9 and a-z")]
 pub struct ParseIdError(pub String);
 
 fn parse(text: &str) -> Result<u128, ParseIdError> {
@@ -35,12 +35,13 @@ const TWELVE_DIGITS: u128 = 36_u128.pow(12);
 
 fn write(mut value: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let mut text = [b'0'; ID_LEN];
-    // Lists have many of them, and to divide 128 bits is slow: twelve digits fit into 64.
+    // Listings format many IDs and 128-bit division is slow, so convert 12 digits at a time in a
+    // `u64`.
     for part in text.rchunks_mut(12) {
         let mut rest = (value % TWELVE_DIGITS) as u64;
         value /= TWELVE_DIGITS;
-        for place in part.iter_mut().rev() {
-            *place = DIGITS[(rest % 36) as usize];
+        for digit in part.iter_mut().rev() {
+            *digit = DIGITS[(rest % 36) as usize];
             rest /= 36;
         }
     }
@@ -54,13 +55,13 @@ macro_rules! id {
         pub struct $name(u128);
 
         impl $name {
-            /// A fresh identifier from the caller's generator.
+            /// Generates a random ID.
             pub fn random(rng: &mut dyn RngCore) -> Self {
                 let mut bytes = [0; 16];
                 rng.fill_bytes(&mut bytes);
                 Self(u128::from_le_bytes(bytes))
             }
-            /// The identifier with this value; for tests and decoders.
+            /// Creates an ID from its raw value. Meant for tests and decoders.
             pub const fn from_u128(value: u128) -> Self {
                 Self(value)
             }
@@ -91,20 +92,20 @@ macro_rules! id {
 }
 
 id! {
-    /// Names a cluster; the organisation in every certificate.
+    /// Identifies a cluster. Used as the organization in every certificate.
     ClusterId,
-    /// Names a node; the common name in its certificate and its raft id.
+    /// Identifies a node. Used as its certificate's common name and as its Raft ID.
     NodeId,
     ServiceId,
     TaskId,
     NetworkId,
-    /// Names a standalone container in networks that span nodes.
+    /// Identifies a standalone container's attachment to overlay networks.
     AttachmentId,
-    /// Names a secret or a config.
+    /// Identifies a secret or config.
     ContentId,
 }
 
-/// A small number as a node's id: storage suites number their nodes.
+/// Converts a small number to a node ID, for storage test suites that number their nodes.
 impl From<u64> for NodeId {
     fn from(value: u64) -> Self {
         Self(value.into())
@@ -119,21 +120,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_id_reads_back_as_written(value: u128) {
+        fn id_round_trips_through_text(value: u128) {
             let id = TaskId::from_u128(value);
             prop_assert_eq!(id.to_string().len(), ID_LEN);
             prop_assert_eq!(id.to_string().parse::<TaskId>(), Ok(id));
         }
 
         #[test]
-        fn ids_sort_as_their_text(a: u128, b: u128) {
+        fn id_order_matches_text_order(a: u128, b: u128) {
             let (a, b) = (NodeId::from_u128(a), NodeId::from_u128(b));
             prop_assert_eq!(a.cmp(&b), a.to_string().cmp(&b.to_string()));
         }
     }
 
     #[test]
-    fn what_is_not_an_id_is_refused() {
+    fn malformed_ids_are_rejected() {
         for text in
             ["", "abc", "zzzzzzzzzzzzzzzzzzzzzzzzz", "A000000000000000000000000", "é00000000000000000000000"]
         {

@@ -1,4 +1,4 @@
-//! The data model: what a cluster consists of. Data, and what follows from one object alone.
+//! The cluster's data model: plain data types, and logic that depends on only one object.
 
 mod attachment;
 mod bundle;
@@ -7,8 +7,12 @@ mod cluster;
 mod content;
 mod host_access;
 mod ids;
+mod image;
+mod local_address;
 mod network;
 mod node;
+mod node_keys;
+mod notation;
 mod options;
 mod pools;
 mod preemption;
@@ -30,15 +34,19 @@ pub mod constraint;
 pub mod limits;
 
 pub use attachment::Attachment;
-pub use bundle::{BundleError, Bundling, TaskBundle};
-pub use change::{Author, CHANGES_MAX, CLUSTER_CHANGES_MAX, Change, ChangeLog, NOTE_BYTES_MAX, Note, Rule};
+pub use bundle::{BundleBuilder, BundleError, TaskBundle};
+pub use change::{
+    AUDIT_ENTRY_BYTES_MAX, AuditEntry, Author, CHANGES_MAX, CLUSTER_CHANGES_MAX, Change, ChangeLog, Rule,
+};
 pub use cluster::{CaSpec, Cluster, ClusterSpec, DispatcherSpec, JoinTokens, RaftSpec, RootCa, Secret};
 pub use condition::NodeCondition;
 pub use content::{Content, ContentKind, ContentSpec};
-pub use host_access::{ALLOW_LABEL, Device, Gpus, HostAccess, HostAccessError, LABEL_PREFIX};
+pub use host_access::{Device, Gpus, HostAccess, LOCAL_URLS, NotAllowed, PERMISSIONS, Permissions};
 pub use ids::{
     AttachmentId, ClusterId, ContentId, ID_LEN, NetworkId, NodeId, ParseIdError, ServiceId, TaskId,
 };
+pub use image::{Digest, EngineImage, ParseDigestError, ResolvedImage};
+pub use local_address::{is_local, is_local_host};
 pub use network::{
     BRIDGE_PREFIX, Network, NetworkAttachment, NetworkInfo, NetworkSpec, Pool, ServiceNetwork, TUNNEL_DEVICE,
     TaskNetwork,
@@ -47,14 +55,16 @@ pub use node::{
     Availability, EngineInfo, ManagerStatus, Node, NodeDescription, NodeSpec, NodeState, NodeStatus,
     Platform, Role,
 };
+pub use node_keys::{KeyDigest, NodeKeys};
+pub use notation::{FieldOverride, Notation};
 pub use options::{ContainerOptions, EngineNetwork, Grant, MountOptions, SeLinux, Seccomp};
 pub use pools::{AddressPools, PoolsError};
 pub use preemption::Preemption;
 pub use resources::{ResourceRequirements, Resources};
-pub use rollout::{ReleaseRole, Rollout, RolloutStage};
+pub use rollout::{Rollout, RolloutRole, RolloutStage};
 pub use root_rotation::{FormerRoot, NextRoot, NodeTrust, RootDigest, RootRotation, RotationStage};
 pub use scale::ScaleStatus;
-pub use schedule::{RUNS_MAX, SCHEDULE_LABEL, ScheduleStatus, ScheduledRun, SkipReason, SkippedRuns};
+pub use schedule::{RUNS_MAX, ScheduleStatus, ScheduledRun, SkipReason, SkippedRuns};
 pub use service::{
     ContainerSpec, EndpointMode, EndpointSpec, FailureAction, HOST_GATEWAY, HealthConfig, LogDriver, Mount,
     MountKind, Placement, PortConfig, PortMode, Preference, Protocol, RegistryAuth, RestartCondition,
@@ -69,15 +79,15 @@ pub use volume::{PinChange, Volume, VolumeCopy, VolumePin, VolumeScope};
 
 use serde::{Deserialize, Serialize};
 
-/// What every stored object carries beside its content. Set by `apply` alone.
+/// Metadata of every stored object. Set only by `apply`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
-    /// Raft index of the last change of the specification: what users rely on when they update.
+    /// Raft index of the last spec change. Clients use it for optimistic concurrency control.
     pub spec_version: u64,
     /// Raft index of the last change of any kind.
     pub revision: u64,
-    /// When it was created, by the proposer's clock.
+    /// Creation time, by the proposer's clock.
     pub created_at: Timestamp,
-    /// When it was last changed, by the proposer's clock.
+    /// Time of the last change, by the proposer's clock.
     pub updated_at: Timestamp,
 }

@@ -1,4 +1,4 @@
-//! A network that spans nodes, and a task's place in it.
+//! Overlay networks and the attachments of services and tasks to them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,36 +9,38 @@ use serde::{Deserialize, Serialize};
 
 use super::{Meta, NetworkId};
 
-/// How the names of networks' bridges begin; an interface's name has 15 characters at most.
+/// Prefix of bridge interface names, which are limited to 15 characters.
 pub const BRIDGE_PREFIX: &str = "shl-";
 /// The TUN device that carries overlay traffic to and from other nodes.
 pub const TUNNEL_DEVICE: &str = "shoal0";
 
-/// A range of addresses of a network.
+/// An address pool of a network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
     pub subnet: IpNet,
-    /// The address that every node has in it: its containers' gateway and name server.
+    /// The address that every node uses in this subnet, as gateway and DNS server for its
+    /// containers.
     pub gateway: IpAddr,
-    /// The part of it that addresses are allocated from; all of it if none.
+    /// The sub-range to allocate addresses from. `None` means the whole subnet.
     pub range: Option<IpNet>,
 }
 
-/// What is asked of a network.
+/// The user-defined configuration of a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSpec {
     /// Name, unique among networks.
     pub name: String,
     pub labels: BTreeMap<String, String>,
-    /// Options of the driver, as the user gave them.
+    /// Driver options, as the user specified them.
     pub options: BTreeMap<String, String>,
-    /// Whether its tasks reach nothing outside of it.
+    /// Whether the network is isolated from external networks.
     pub internal: bool,
     /// Whether standalone containers may be attached.
     pub attachable: bool,
-    /// Whether it has IPv6 addresses too.
+    /// Whether IPv6 is enabled in addition to IPv4.
     pub ipv6: bool,
-    /// Its ranges, one of a family at most. What is missing is chosen once and for all when it is created.
+    /// At most one pool per address family. Missing pools are allocated at creation and never
+    /// change.
     pub pools: Vec<Pool>,
 }
 
@@ -46,18 +48,19 @@ pub struct NetworkSpec {
 pub struct Network {
     pub meta: Meta,
     pub id: NetworkId,
-    /// What is asked of it, with the ranges that it was given.
+    /// The spec, including the allocated pools.
     pub spec: NetworkSpec,
-    /// Where in each range the next free address is looked for, so that a released one is reused as late as possible.
+    /// Next allocation position in each pool, so that released addresses are reused as late as
+    /// possible.
     pub cursors: Vec<u128>,
 }
 
-/// What a node has to know of a network.
+/// The network data that nodes need.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkInfo {
     pub id: NetworkId,
     pub name: Arc<str>,
-    /// Whether its tasks reach nothing outside of it.
+    /// Whether the network is isolated from external networks.
     pub internal: bool,
     /// Whether standalone containers may be attached.
     pub attachable: bool,
@@ -65,7 +68,7 @@ pub struct NetworkInfo {
 }
 
 impl Network {
-    /// What nodes are sent of it.
+    /// Returns the data that is sent to nodes.
     #[must_use]
     pub fn info(&self) -> NetworkInfo {
         NetworkInfo {
@@ -79,48 +82,49 @@ impl Network {
 }
 
 impl NetworkInfo {
-    /// The name of its bridge on every node that has one.
+    /// Returns the name of the network's bridge, which is the same on every node.
     #[must_use]
     pub fn bridge(&self) -> String {
         let id = self.id.to_string();
         format!("{BRIDGE_PREFIX}{}", &id[id.len().saturating_sub(11)..])
     }
 
-    /// Whether it has addresses of IPv6.
+    /// Returns whether the network has an IPv6 subnet.
     #[must_use]
     pub fn has_ipv6(&self) -> bool {
         self.pools.iter().any(|pool| pool.subnet.addr().is_ipv6())
     }
 
-    /// Whether the address lies in it.
+    /// Returns whether `address` is in one of the network's subnets.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         self.pools.iter().any(|pool| pool.subnet.contains(&address))
     }
 }
 
-/// A request to be in a network.
+/// A request to attach to a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkAttachment {
     pub network: NetworkId,
-    /// Further names there, beside the service's.
+    /// DNS names in this network in addition to the service name.
     pub aliases: Vec<String>,
 }
 
-/// A task's place in a network.
+/// A task's attachment to a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskNetwork {
     pub network: Arc<NetworkInfo>,
-    /// Further names there, beside the service's.
+    /// DNS names in this network in addition to the service name.
     pub aliases: Vec<String>,
-    /// Its addresses, one of each family.
+    /// The task's addresses, one per address family.
     pub addresses: Vec<IpAddr>,
 }
 
-/// A service's place in a network.
+/// A service's attachment to a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceNetwork {
     pub network: NetworkId,
-    /// Its virtual addresses, one of each family; none where it is found by its tasks' addresses.
+    /// Virtual IPs, one per address family. Empty if the service name resolves directly to task
+    /// addresses.
     pub addresses: Vec<IpAddr>,
 }

@@ -1,4 +1,4 @@
-//! A node: one host that runs the daemon.
+//! Nodes: the hosts that run the Shoal daemon.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +12,7 @@ pub enum Role {
     /// Runs tasks.
     #[default]
     Worker,
-    /// Runs tasks, votes in raft, answers the cluster's API.
+    /// Runs tasks, votes in Raft and serves the cluster API.
     Manager,
 }
 
@@ -25,76 +25,79 @@ impl fmt::Display for Role {
     }
 }
 
-/// Which tasks the user lets a node take.
+/// The user-controlled scheduling availability of a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Availability {
-    /// Takes new tasks.
+    /// Accepts new tasks.
     #[default]
     Active,
-    /// Keeps its tasks, takes no new ones.
+    /// Keeps its tasks but accepts no new ones.
     Pause,
-    /// Gives its tasks away.
+    /// Moves its tasks to other nodes.
     Drain,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeState {
-    /// Not heard of yet since it joined or since the leader changed.
+    /// The node's status has not been determined yet, as right after it joins.
     #[default]
     Unknown,
-    /// Nobody hears it.
+    /// Neither the leader nor its peers can reach the node.
     Down,
-    /// Its session is alive, and it can run tasks and receive traffic.
+    /// The node's session is alive, and it can run tasks and receive traffic.
     Ready,
-    /// It is cut off from the leader, or has a [condition](super::NodeCondition). Its tasks stay.
+    /// The node is cut off from the leader or has a [condition](super::NodeCondition). Its tasks
+    /// are kept.
     Disconnected,
 }
 
-/// What the user configures of a node.
+/// User-configurable node settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeSpec {
-    /// A name given by the user; the host name serves where there is none.
+    /// User-assigned name. The hostname is used if there is none.
     pub name: Option<String>,
     pub labels: BTreeMap<String, String>,
-    /// The role it shall have.
+    /// The desired role.
     pub role: Role,
     pub availability: Availability,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Platform {
-    /// `linux` …
+    /// Operating system, such as `linux`.
     pub os: String,
-    /// `x86_64`, `aarch64` …
+    /// CPU architecture, such as `x86_64` or `aarch64`.
     pub architecture: String,
 }
 
-/// What runs the containers of a node.
+/// Information about a node's container engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineInfo {
-    /// The engine's version; `process` for the embedded runtime.
+    /// Engine version, or `process` for the built-in process runtime.
     pub version: String,
-    /// Labels of the engine, for `engine.labels.*`.
+    /// Engine labels, matched by `engine.labels.*` constraints.
     pub labels: BTreeMap<String, String>,
-    /// Plugins as kind and name.
+    /// Plugins as (type, name) pairs.
     pub plugins: Vec<(String, String)>,
 }
 
-/// What a node reports of itself.
+/// The properties that a node reports about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeDescription {
     pub hostname: String,
     pub platform: Platform,
-    /// What it has in all.
+    /// The node's total resources.
     pub resources: Resources,
     pub engine: EngineInfo,
-    /// Address (`ip:port`) at which the other nodes reach it.
+    /// Advertised address (`ip:port`) at which other nodes reach this node.
     pub addr: String,
 }
 
 impl NodeDescription {
-    /// What is known of the node after this report. A node whose engine does not answer knows its name and address, but neither what it
-    /// has nor what it can do: that stays as it was.
+    /// Merges this report with the `known` description.
+    ///
+    /// A node whose engine is unresponsive can report only its hostname and address, so the known
+    /// platform, resources and engine are kept.
     #[must_use]
     pub fn after(self, known: Option<&Self>) -> Self {
         match known.filter(|known| self.engine.version.is_empty() && !known.engine.version.is_empty()) {
@@ -109,7 +112,7 @@ impl NodeDescription {
     }
 }
 
-/// What the managers know of a node's life.
+/// A node's status, as determined by the leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
     pub state: NodeState,
@@ -117,10 +120,10 @@ pub struct NodeStatus {
     pub since: Timestamp,
 }
 
-/// What makes a node a manager: its place among raft's voters.
+/// Manager-specific state of a node that is a Raft voter.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManagerStatus {
-    /// Address (`ip:port`) of its endpoint.
+    /// Address of the manager's endpoint, as `ip:port`.
     pub addr: String,
 }
 
@@ -128,32 +131,32 @@ pub struct ManagerStatus {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     pub meta: Meta,
-    /// Its name in certificates and raft.
+    /// Also identifies the node in certificates and Raft.
     pub id: NodeId,
     pub spec: NodeSpec,
-    /// None before its first session.
+    /// `None` before the node's first session.
     pub description: Option<NodeDescription>,
     pub status: NodeStatus,
-    /// The role its certificate carries; follows `spec.role`.
+    /// The role in the node's certificate. Converges to `spec.role`.
     pub role: Role,
-    /// Set while it is a voter in raft.
+    /// Set while the node is a Raft voter.
     pub manager: Option<ManagerStatus>,
 }
 
 impl Node {
-    /// The user's name for it, or the host's, or nothing.
+    /// Returns the user-assigned name, or else the hostname, which may be empty.
     #[must_use]
     pub fn name(&self) -> &str {
         self.spec.name.as_deref().unwrap_or_else(|| self.hostname())
     }
 
-    /// The host's name, empty before the first session.
+    /// Returns the hostname, or an empty string before the first session.
     #[must_use]
     pub fn hostname(&self) -> &str {
         self.description.as_ref().map_or("", |d| d.hostname.as_str())
     }
 
-    /// Whether new tasks may be placed on it.
+    /// Returns whether new tasks may be placed on the node.
     #[must_use]
     pub fn is_schedulable(&self) -> bool {
         self.status.state == NodeState::Ready && self.spec.availability == Availability::Active
@@ -165,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_without_its_engine_takes_nothing_back() {
+    fn report_without_engine_keeps_known_resources() {
         let resources = Resources { nano_cpus: 4, ..Resources::default() };
         let engine = EngineInfo { version: "1".into(), ..EngineInfo::default() };
         let known = NodeDescription { resources, engine, addr: "a".into(), ..NodeDescription::default() };

@@ -1,33 +1,34 @@
-//! What a container may have beyond what the first version of the state holds.
+//! Container options that were added after the first version of the state format.
 //!
-//! Stored where that version has the credentials of a registry: what has nothing else is written as it always was.
+//! They are stored in the field that originally held the registry credentials. A spec that uses
+//! none of them keeps its original encoding.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ContentId, ContentKind, RegistryAuth};
+use super::{ContentId, ContentKind, Notation, RegistryAuth, ResolvedImage};
 
-/// A secret or a config that each task of a service is given as a file.
+/// A reference to a secret or config that is mounted as a file in each task of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     pub kind: ContentKind,
     pub content: ContentId,
-    /// The secret's or config's name, as it was when it was granted.
+    /// Name of the secret or config at the time it was added.
     pub name: String,
-    /// The file's name; an absolute one is used as it is.
+    /// File name or absolute path in the container.
     pub target: String,
-    /// The file's owner.
+    /// User ID of the file's owner.
     pub uid: u32,
-    /// The file's group.
+    /// Group ID of the file.
     pub gid: u32,
-    /// The file's permissions.
+    /// File permission bits.
     pub mode: u32,
 }
 
 impl Grant {
-    /// Where the file is in the container.
+    /// Returns the file's absolute path in the container.
     #[must_use]
     pub fn path(&self) -> String {
         match self.kind {
@@ -38,42 +39,42 @@ impl Grant {
     }
 }
 
-/// Which system calls a container may make.
+/// A container's seccomp profile.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Seccomp {
-    /// All.
+    /// Allows all system calls.
     Unconfined,
-    /// As this profile says, in the engine's JSON.
+    /// A custom profile in the engine's JSON format.
     Custom(String),
 }
 
-/// A container's SELinux context; empty parts are the engine's choice.
+/// A container's SELinux context. The engine chooses values for empty fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeLinux {
-    /// Whether it has none at all.
+    /// Whether SELinux labeling is disabled.
     pub disable: bool,
     pub user: String,
     pub role: String,
-    /// The type, a word that Rust keeps for itself.
+    /// The SELinux type (`type` is a Rust keyword).
     pub kind: String,
     pub level: String,
 }
 
-/// One of the networks that every engine has, in place of the cluster's.
+/// One of the engine's predefined networks, used instead of cluster networks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EngineNetwork {
-    /// The host's own interfaces and ports.
+    /// The host's network namespace.
     Host,
-    /// The engine's default one, which ends at the host.
+    /// The engine's default bridge, which is local to the host.
     Bridge,
-    /// None but the loopback.
+    /// Loopback only.
     None,
 }
 
 impl EngineNetwork {
     pub const ALL: [Self; 3] = [Self::Host, Self::Bridge, Self::None];
 
-    /// Its name, which is also its id for clients.
+    /// Returns the network's name, which clients also use as its ID.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -89,61 +90,69 @@ impl EngineNetwork {
     }
 }
 
-/// What a mount may have beside the settings of [`super::Mount`].
+/// Mount settings in addition to those of [`super::Mount`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountOptions {
-    /// As the client sent it: on Linux it changes nothing.
+    /// Stored as the client sent it. Has no effect on Linux.
     pub consistency: String,
-    /// Of a bind: leave out what is mounted beneath the source.
+    /// Bind mounts: excludes submounts of the source.
     pub non_recursive: bool,
-    /// Of a bind: make the source if it is not there.
+    /// Bind mounts: creates the source path if it does not exist.
     pub create_source: bool,
-    /// Of a read-only bind: what is mounted beneath the source stays writable.
+    /// Read-only bind mounts: leaves submounts writable.
     pub read_only_non_recursive: bool,
-    /// Of a read-only bind: fail where what is mounted beneath the source cannot be made read-only.
+    /// Read-only bind mounts: fails if submounts cannot be made read-only.
     pub read_only_force_recursive: bool,
-    /// Of a volume: the folder of it that is mounted; all of it if empty.
+    /// Volumes: the subdirectory to mount, or empty for the whole volume.
     pub subpath: String,
-    /// Of a tmpfs: options of the kernel, each a name and perhaps a value.
+    /// Tmpfs mounts: kernel mount options, each a name and an optional value.
     pub tmpfs: Vec<Vec<String>>,
 }
 
-/// What a container may have beyond what the first version of the state holds.
+/// Container options that were added after the first version of the state format.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Stored", into = "Stored")]
 pub struct ContainerOptions {
     pub registry_auth: Option<RegistryAuth>,
-    /// Secrets and configs that it is given.
+    /// Secrets and configs mounted into the container.
     pub grants: Vec<Grant>,
-    /// How likely the kernel is to end it when memory runs out, from -1000 to 1000.
+    /// OOM killer score adjustment, from -1000 to 1000.
     pub oom_score_adj: i32,
-    /// Between two health checks until the first success; zero means as often as later.
+    /// Health check interval until the first success. Zero means the regular interval.
     pub start_interval: Duration,
     pub engine_network: Option<EngineNetwork>,
-    /// The engine's own profile if none.
+    /// `None` uses the engine's default profile.
     pub seccomp: Option<Seccomp>,
-    /// Whether AppArmor leaves it alone.
+    /// Whether AppArmor confinement is disabled.
     pub is_apparmor_off: bool,
     pub selinux: Option<SeLinux>,
-    /// Whether its processes can never gain privileges, by a set-user-id program for example.
+    /// Whether processes are prevented from gaining privileges, for example through setuid
+    /// binaries.
     pub no_new_privileges: bool,
-    /// By the path in the container.
+    /// Additional mount options, keyed by target path.
     pub mounts: BTreeMap<String, MountOptions>,
-    /// Whether the client named the window of the restart policy: some compare what they sent with what they get.
-    pub names_restart_window: bool,
-    /// At-most-one execution: the node stops the task this long after its last lease renewal. Set by
-    /// `apply` from the service's labels.
+    /// Whether the client set the restart policy's window explicitly. Some clients compare the spec
+    /// they sent with the one they read back.
+    pub has_explicit_restart_window: bool,
+    /// Lease for at-most-one execution: the node stops the task this long after the last renewal.
+    /// Set by `apply` from the service's labels.
     pub lease: Option<Duration>,
+    /// The resolved image, recorded by the manager that accepted the revision. `None` if the image
+    /// name contains a digest, or if the revision predates image resolution.
+    pub image: Option<ResolvedImage>,
+    /// How the client wrote the whole service spec. Stored here so that a rollback restores it.
+    pub notation: Notation,
 }
 
 impl ContainerOptions {
-    /// What of it a container shows: credentials only matter while an image is pulled.
-    pub(crate) fn of_runtime(&self) -> Self {
-        Self { registry_auth: None, names_restart_window: false, ..self.clone() }
+    /// Returns only the options that affect a running container. Credentials, for example, matter
+    /// only during the pull.
+    pub(crate) fn runtime_options(&self) -> Self {
+        Self { registry_auth: None, image: None, has_explicit_restart_window: false, ..self.clone() }
     }
 }
 
-/// One option as it is stored. Variants are only ever appended.
+/// The stored form of one option. New variants must be appended.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 enum Setting {
     Grant(Grant),
@@ -155,11 +164,14 @@ enum Setting {
     SeLinux(SeLinux),
     NoNewPrivileges,
     Mount(String, MountOptions),
-    NamesRestartWindow,
+    ExplicitRestartWindow,
     Lease(Duration),
+    Image(ResolvedImage),
+    Notation(Notation),
 }
 
-/// The first two are what an `Option` of credentials was written as.
+/// The stored form of the options. The first two variants encode like the original
+/// `Option<RegistryAuth>`.
 #[derive(Clone, Serialize, Deserialize)]
 enum Stored {
     Nothing,
@@ -180,8 +192,10 @@ impl From<ContainerOptions> for Stored {
             selinux,
             no_new_privileges,
             mounts,
-            names_restart_window,
+            has_explicit_restart_window,
             lease,
+            image,
+            notation,
         } = options;
         let mut settings: Vec<Setting> = grants.into_iter().map(Setting::Grant).collect();
         settings.extend((oom_score_adj != 0).then_some(Setting::OomScoreAdj(oom_score_adj)));
@@ -192,8 +206,10 @@ impl From<ContainerOptions> for Stored {
         settings.extend(selinux.map(Setting::SeLinux));
         settings.extend(no_new_privileges.then_some(Setting::NoNewPrivileges));
         settings.extend(mounts.into_iter().map(|(target, options)| Setting::Mount(target, options)));
-        settings.extend(names_restart_window.then_some(Setting::NamesRestartWindow));
+        settings.extend(has_explicit_restart_window.then_some(Setting::ExplicitRestartWindow));
         settings.extend(lease.map(Setting::Lease));
+        settings.extend(image.map(Setting::Image));
+        settings.extend((!notation.is_empty()).then_some(Setting::Notation(notation)));
         match auth {
             auth if !settings.is_empty() => Self::More { auth, settings },
             Some(auth) => Self::Auth(auth),
@@ -221,8 +237,10 @@ impl From<Stored> for ContainerOptions {
                 Setting::SeLinux(context) => options.selinux = Some(context),
                 Setting::NoNewPrivileges => options.no_new_privileges = true,
                 Setting::Mount(target, mount) => drop(options.mounts.insert(target, mount)),
-                Setting::NamesRestartWindow => options.names_restart_window = true,
+                Setting::ExplicitRestartWindow => options.has_explicit_restart_window = true,
                 Setting::Lease(lease) => options.lease = Some(lease),
+                Setting::Image(image) => options.image = Some(image),
+                Setting::Notation(notation) => options.notation = notation,
             }
         }
         options
@@ -234,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_where_its_kind_has_it_unless_its_name_says_more() {
+    fn relative_secret_and_config_targets_use_default_directories() {
         let path = |kind, target: &str| {
             let content = ContentId::from_u128(1);
             let (name, target) = ("key".to_owned(), target.to_owned());
@@ -246,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn engine_networks_are_found_by_their_names() {
+    fn engine_networks_are_found_by_name() {
         for network in EngineNetwork::ALL {
             assert_eq!(EngineNetwork::named(network.name()), Some(network));
         }

@@ -1,4 +1,4 @@
-//! The pools that networks get their ranges from if the user names none.
+//! Default address pools, from which networks without an explicit subnet are allocated.
 
 use std::net::Ipv4Addr;
 
@@ -7,22 +7,22 @@ use serde::{Deserialize, Serialize};
 
 /// The default pool.
 const POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 128, 0, 0), 9);
-/// The length of a range's prefix then: 4,093 addresses for tasks and services.
+/// Default subnet prefix length for the default pool. Gives 4,093 addresses for tasks and services.
 const SIZE: u8 = 20;
-/// The length of prefix where pools are named and no length: Docker's.
-const SIZE_OF_NAMED: u8 = 24;
-/// Smaller ranges have no room for a gateway, a service and a task.
+/// Default subnet prefix length for user-specified pools, as in Docker.
+const CUSTOM_POOL_SUBNET_SIZE: u8 = 24;
+/// Longest subnet prefix. Smaller subnets cannot hold a gateway, a service and a task.
 const SIZE_MAX: u8 = 29;
-/// Larger ones are typing errors: they would take addresses that hosts need.
+/// Shortest pool prefix. Larger pools are probably typos and would take addresses that hosts need.
 const PREFIX_MIN: u8 = 8;
 const POOLS_MAX: usize = 16;
 
-/// Addresses that ranges are cut from, and how large the ranges are.
+/// The pools that subnets are allocated from, and the size of those subnets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressPools {
-    /// In the order in which they are used.
+    /// Pools in order of use.
     pub pools: Vec<Ipv4Net>,
-    /// The length of a range's prefix.
+    /// Prefix length of each subnet.
     pub size: u8,
 }
 
@@ -32,37 +32,42 @@ impl Default for AddressPools {
     }
 }
 
-/// Why pools are refused.
+/// Error returned for an invalid address pool configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PoolsError {
     #[error("{0}")]
     Pool(String),
-    /// The length of the ranges' prefix is wrong.
+    /// The subnet prefix length is invalid.
     #[error("{0}")]
     Size(String),
 }
 
 impl AddressPools {
-    /// As the user wants them: no pool is the usual one, no length the usual one of the pools.
+    /// Parses pools and a subnet prefix length, using defaults for whichever is omitted.
     ///
     /// # Errors
-    /// What is wrong, and with which of the two.
+    /// Returns an error if a pool or the prefix length is invalid.
     pub fn new(texts: &[String], size: Option<i64>) -> Result<Self, PoolsError> {
-        let usual = if texts.is_empty() { SIZE } else { SIZE_OF_NAMED };
+        let usual = if texts.is_empty() { SIZE } else { CUSTOM_POOL_SUBNET_SIZE };
         let size = size.map_or(Ok(usual), |size| {
             u8::try_from(size).ok().filter(|size| (1..=SIZE_MAX).contains(size)).ok_or(size)
         });
         let size = size.map_err(|size| {
-            PoolsError::Size(format!("{size} is no length of a range's prefix: 1 to {SIZE_MAX} is wanted"))
+            PoolsError::Size(format!("invalid subnet prefix length {size}: expected 1 to {SIZE_MAX}"))
         })?;
         if texts.len() > POOLS_MAX {
-            return Err(PoolsError::Pool(format!("{} pools are named: {POOLS_MAX} at most", texts.len())));
+            return Err(PoolsError::Pool(format!(
+                "too many address pools ({}): expected at most {POOLS_MAX}",
+                texts.len()
+            )));
         }
         let mut pools: Vec<Ipv4Net> = Vec::with_capacity(texts.len().max(1));
         for text in texts {
             let pool = Self::pool(text).map_err(PoolsError::Pool)?;
             if let Some(other) = pools.iter().find(|other| other.contains(&pool) || pool.contains(*other)) {
-                return Err(PoolsError::Pool(format!("{pool} and {other} overlap: name each address once")));
+                return Err(PoolsError::Pool(format!(
+                    "address pools {pool} and {other} overlap: specify each address only once"
+                )));
             }
             pools.push(pool);
         }
@@ -71,7 +76,8 @@ impl AddressPools {
         }
         if let Some(pool) = pools.iter().find(|pool| pool.prefix_len() > size) {
             return Err(PoolsError::Size(format!(
-                "{size}: no range of /{size} fits into {pool}: a longer prefix is wanted"
+                "invalid subnet prefix length {size}: a /{size} subnet does not fit into {pool}, \
+                 use a longer prefix"
             )));
         }
         Ok(Self { pools, size })
@@ -82,18 +88,28 @@ impl AddressPools {
             Ok(IpNet::V4(pool)) => pool.trunc(),
             Ok(IpNet::V6(_)) => {
                 return Err(format!(
-                    "{text:?} is of IPv6: those ranges come from the cluster's own fd00::/8, name IPv4 alone"
+                    "invalid address pool {text:?}: expected IPv4, because IPv6 subnets are \
+                     allocated from the cluster's own range in fd00::/8"
                 ));
             }
-            Err(_) => return Err(format!("{text:?} is no range: such as 10.64.0.0/10 is wanted")),
+            Err(_) => {
+                return Err(format!("invalid address pool {text:?}: expected a subnet such as 10.64.0.0/10"));
+            }
         };
         if pool.prefix_len() < PREFIX_MIN {
-            return Err(format!("{pool} is too large: /{PREFIX_MIN} at most, such as 10.0.0.0/8"));
+            return Err(format!(
+                "address pool {pool} is too large: expected /{PREFIX_MIN} or smaller, such as \
+                 10.0.0.0/8"
+            ));
         }
         let first = pool.network();
-        let is_fit =
+        let is_valid =
             !first.is_loopback() && !first.is_multicast() && !first.is_link_local() && first.octets()[0] != 0;
-        if is_fit { Ok(pool) } else { Err(format!("{pool} is no range for containers")) }
+        if is_valid {
+            Ok(pool)
+        } else {
+            Err(format!("address pool {pool} is reserved and cannot be used for containers"))
+        }
     }
 }
 
@@ -108,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn pools_have_a_size_of_their_own_if_named() {
+    fn custom_pools_use_docker_default_subnet_size() {
         assert_eq!(new(&[], None), Ok(AddressPools::default()));
         assert_eq!(new(&[], Some(22)).unwrap().size, 22);
         let named = new(&["10.20.0.7/16", "172.16.0.0/12"], None).unwrap();
@@ -116,15 +132,15 @@ mod tests {
     }
 
     #[test]
-    fn pools_that_make_no_sense_are_refused_by_what_is_wrong() {
+    fn invalid_pools_and_sizes_are_rejected() {
         for (pools, size, expected) in [
-            (&["10.0.0.0"][..], None, "is no range"),
-            (&["fd00::/8"], None, "is of IPv6"),
-            (&["127.0.0.0/8"], None, "is no range for containers"),
-            (&["224.0.0.0/8"], None, "is no range for containers"),
+            (&["10.0.0.0"][..], None, "expected a subnet"),
+            (&["fd00::/8"], None, "expected IPv4"),
+            (&["127.0.0.0/8"], None, "cannot be used for containers"),
+            (&["224.0.0.0/8"], None, "cannot be used for containers"),
             (&["0.0.0.0/0"], None, "is too large"),
             (&["10.0.0.0/8", "10.1.0.0/16"], None, "overlap"),
-            (&["10.1.0.0/16"; 17], None, "16 at most"),
+            (&["10.1.0.0/16"; 17], None, "at most 16"),
         ] {
             assert!(
                 matches!(new(pools, size), Err(PoolsError::Pool(why)) if why.contains(expected)),
@@ -147,7 +163,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn reading_pools_never_panics(pools in prop::collection::vec(".*", 0..4), size in prop::option::of(any::<i64>())) {
+        fn pool_parsing_never_panics(pools in prop::collection::vec(".*", 0..4), size in prop::option::of(any::<i64>())) {
             let _ = AddressPools::new(&pools, size);
         }
     }

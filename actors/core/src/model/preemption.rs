@@ -1,19 +1,21 @@
-//! Room that tasks of lower priority make for another.
+//! Preemption: stopping lower-priority tasks to free capacity for another task.
 
 use serde::{Deserialize, Serialize};
 
 use super::{NodeId, TaskId};
 
-/// That a slot was given the place of others. It is remembered as long as its service has this specification: a task that takes others'
-/// places and then fails again and again does not do so each time.
+/// Records that other tasks were preempted for a slot.
+///
+/// It is kept as long as the service's spec is unchanged, so that a crash-looping task does not
+/// preempt again on every restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Preemption {
-    /// The task that it was done for.
+    /// The task for which capacity was freed.
     pub task: TaskId,
-    /// The version of the task's specification.
+    /// The task's spec version.
     pub spec_version: u64,
-    /// Where the room is.
+    /// The node on which capacity was freed.
     pub node: NodeId,
-    /// Whether the task still waits for it.
+    /// Whether the task is still waiting for that capacity.
     pub is_open: bool,
 }

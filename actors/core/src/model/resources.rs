@@ -1,24 +1,23 @@
-//! Amounts of processor, memory and processes.
+//! CPU, memory and process resources.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// An amount of each resource; zero where none is given.
+/// A set of resource amounts. Zero means unspecified.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resources {
-    /// Billionths of a processor.
+    /// CPU in units of 10^-9 cores.
     pub nano_cpus: u64,
-    /// Bytes of memory.
     pub memory_bytes: u64,
-    /// Processes at most; a limit only, never reserved.
+    /// Maximum number of processes. Used only in limits, never reserved.
     pub pids: u64,
     /// User-defined countable resources by kind.
     pub generic: BTreeMap<String, u64>,
 }
 
 impl Resources {
-    /// Whether each amount of `wanted` (but pids) is there.
+    /// Returns whether these resources cover `wanted`, ignoring `pids`.
     #[must_use]
     pub fn covers(&self, wanted: &Self) -> bool {
         self.nano_cpus >= wanted.nano_cpus
@@ -30,10 +29,11 @@ impl Resources {
     }
 }
 
-/// What a task may use at most, and what is kept free for it.
+/// A task's resource limits and reservations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceRequirements {
     pub limits: Resources,
-    /// Placed only where this much is unreserved.
+    /// Reserved resources. The task is placed only on a node with at least this much unreserved
+    /// capacity.
     pub reservations: Resources,
 }

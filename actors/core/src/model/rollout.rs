@@ -1,56 +1,57 @@
-//! A release whose tasks run beside those of the one before: which are whose, and who takes the traffic.
+//! State of canary and blue-green rollouts, in which two revisions of a service run side by side.
 
 use serde::{Deserialize, Serialize};
 
 use super::{Task, Timestamp};
 
-/// How far a new release is beside the old one.
+/// The progress of a canary or blue-green rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RolloutStage {
-    /// New tasks come in steps, and take traffic as the old ones do.
+    /// New tasks are added in steps and share traffic with the old ones.
     Canary {
-        /// Steps that are done with.
+        /// Number of canary steps that have been promoted.
         promoted: u32,
     },
-    /// All steps are done with: what is left is replaced as in any update.
+    /// All canary steps are complete. The remaining tasks are replaced by a normal rolling update.
     Promoted,
-    /// All new tasks come, and the old ones have the traffic.
+    /// The new tasks are being started while the old ones receive all traffic.
     BlueLive {
-        /// Whether the traffic may change over as soon as the new tasks run.
+        /// Whether traffic may switch as soon as the new tasks are running.
         promoted: bool,
     },
-    /// The new tasks have the traffic, and the old ones stay for a while, so that it can go back at once.
+    /// The new tasks receive all traffic. The old ones are kept for a while to allow an instant
+    /// rollback.
     GreenLive {
-        /// When it changed over.
+        /// When traffic was switched.
         since: Timestamp,
     },
 }
 
-/// Two releases of a service, side by side.
+/// A rollout in which two revisions of a service run side by side.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// The first version of the service's specification that the old release's tasks were made from.
+    /// First spec version of the old revision (inclusive).
     pub old_from: u64,
-    /// The first version after those.
+    /// End of the old revision's spec versions (exclusive).
     pub old_until: u64,
-    /// The [`Service::task_spec_version`](super::Service::task_spec_version) of the new release.
-    pub release: u64,
+    /// The [`Service::task_spec_version`](super::Service::task_spec_version) of the new revision.
+    pub revision: u64,
     pub stage: RolloutStage,
 }
 
-/// What a task is to its service while two releases run.
+/// A task's role during a rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReleaseRole {
-    /// Of the old release, beside canaries.
+pub enum RolloutRole {
+    /// The old revision in a canary rollout.
     Stable,
     Canary,
-    /// Of the old release, which gives its traffic away at once.
+    /// The old revision in a blue-green rollout.
     Blue,
-    /// Of the new release, which takes it at once.
+    /// The new revision in a blue-green rollout.
     Green,
 }
 
-impl ReleaseRole {
+impl RolloutRole {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -63,19 +64,21 @@ impl ReleaseRole {
 }
 
 impl Rollout {
-    /// Whether the task is of the old release.
+    /// Returns whether the task belongs to the old revision.
     #[must_use]
     pub const fn is_old(&self, task: &Task) -> bool {
         self.old_from <= task.spec_version && task.spec_version < self.old_until
     }
 
-    /// Whether the old release has to go on as it is: nobody has decided yet that the new one takes its place.
+    /// Returns whether the old revision must keep running because the new one has not taken over
+    /// yet.
     #[must_use]
     pub const fn keeps_old(&self) -> bool {
         matches!(self.stage, RolloutStage::Canary { .. } | RolloutStage::BlueLive { .. })
     }
 
-    /// Whether the task takes no traffic though it runs.
+    /// Returns whether the task gets no traffic because it belongs to the inactive revision of a
+    /// blue-green rollout.
     #[must_use]
     pub const fn withholds(&self, task: &Task) -> bool {
         match self.stage {
@@ -85,15 +88,15 @@ impl Rollout {
         }
     }
 
-    /// None once it is decided that the new release takes the old one's place task by task.
+    /// Returns the task's role, or `None` once the canary is fully promoted.
     #[must_use]
-    pub const fn role_of(&self, task: &Task) -> Option<ReleaseRole> {
+    pub const fn role_of(&self, task: &Task) -> Option<RolloutRole> {
         Some(match (self.stage, self.is_old(task)) {
             (RolloutStage::Promoted, _) => return None,
-            (RolloutStage::Canary { .. }, true) => ReleaseRole::Stable,
-            (RolloutStage::Canary { .. }, false) => ReleaseRole::Canary,
-            (RolloutStage::BlueLive { .. } | RolloutStage::GreenLive { .. }, true) => ReleaseRole::Blue,
-            (RolloutStage::BlueLive { .. } | RolloutStage::GreenLive { .. }, false) => ReleaseRole::Green,
+            (RolloutStage::Canary { .. }, true) => RolloutRole::Stable,
+            (RolloutStage::Canary { .. }, false) => RolloutRole::Canary,
+            (RolloutStage::BlueLive { .. } | RolloutStage::GreenLive { .. }, true) => RolloutRole::Blue,
+            (RolloutStage::BlueLive { .. } | RolloutStage::GreenLive { .. }, false) => RolloutRole::Green,
         })
     }
 }

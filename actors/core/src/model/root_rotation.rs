@@ -1,4 +1,4 @@
-//! The change of the cluster's root certificate, and what nodes have of it.
+//! State of a root CA rotation, for the cluster and for each node.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,69 +7,70 @@ use super::{JoinTokens, RootCa, Timestamp};
 /// SHA-256 of a root certificate.
 pub type RootDigest = [u8; 32];
 
-/// By what a node proves itself, and by what it verifies others.
+/// A node's certificate issuer and trusted roots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeTrust {
-    /// The root that issued its certificate.
+    /// The root that issued the node's certificate.
     pub issuer: RootDigest,
-    /// The roots that it trusts, the cluster's present one first.
+    /// The roots that the node trusts, with the cluster's current root first.
     pub roots: Vec<RootDigest>,
 }
 
 impl NodeTrust {
-    /// That of a node which knows one root alone.
+    /// Returns the trust state of a node whose certificate was issued by `root` and that trusts
+    /// only `root`.
     #[must_use]
     pub fn of(root: RootDigest) -> Self {
         Self { issuer: root, roots: vec![root] }
     }
 }
 
-/// The root that takes the place of the present one.
+/// The root CA that will replace the current one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NextRoot {
     pub digest: RootDigest,
     pub ca: RootCa,
-    /// Its name and key in a certificate that the present root has signed, DER: by it nodes that trust the present root alone verify nodes
-    /// that have a certificate of this one already.
+    /// This root cross-signed by the current root, in DER format. Lets nodes that trust only the
+    /// current root verify certificates issued by this one.
     pub cross_signed: Vec<u8>,
-    /// The join tokens from then on, which pin this root.
+    /// Join tokens that pin this root. They take effect when it becomes the current root.
     pub tokens: JoinTokens,
 }
 
-/// A root that some node may still trust, or have its certificate of.
+/// A previous root that some nodes may still trust or have a certificate from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerRoot {
     pub digest: RootDigest,
-    /// The certificate, DER.
+    /// The root certificate in DER format.
     pub cert_der: Vec<u8>,
 }
 
-/// The newest rotation of the cluster's root. It is kept when it is over.
+/// The most recent root CA rotation. It is kept after it completes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RootRotation {
-    /// The root that every node trusts.
+    /// The current root, which every node trusts.
     pub present: RootDigest,
-    /// Becomes the present one once every node has a certificate of it.
+    /// Becomes the current root once every node has a certificate from it.
     pub next: Option<NextRoot>,
-    /// Earlier roots, and those whose rotation was broken off, the last one last. Empty once no node has anything of them.
+    /// Previous roots and those of aborted rotations, oldest first. Cleared once no node uses them.
     pub former: Vec<FormerRoot>,
-    pub began: Timestamp,
-    /// Docker's `ForceRotate` as given last: another number asks for another root.
+    pub started_at: Timestamp,
+    /// The last value of Docker's `ForceRotate`. A different value requests a new root.
     pub forced: u64,
 }
 
-/// How far a rotation is.
+/// The progress of a CA rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RotationStage {
-    /// Nodes get certificates of the next root, and trust both.
-    Moving,
-    /// All nodes have certificates of the present root, and forget the others.
-    Forgetting,
-    Over,
+    /// Nodes are getting certificates from the next root, and trust both roots.
+    Reissuing,
+    /// All nodes have certificates from the current root and are dropping the former roots.
+    DroppingOldRoots,
+    Finished,
 }
 
 impl RootRotation {
-    /// What every node shall have now.
+    /// Returns the trust state that every node should have at this stage.
     #[must_use]
     pub fn wanted(&self) -> NodeTrust {
         match &self.next {
@@ -81,9 +82,9 @@ impl RootRotation {
     #[must_use]
     pub fn stage(&self) -> RotationStage {
         match &self.next {
-            Some(_) => RotationStage::Moving,
-            None if !self.former.is_empty() => RotationStage::Forgetting,
-            None => RotationStage::Over,
+            Some(_) => RotationStage::Reissuing,
+            None if !self.former.is_empty() => RotationStage::DroppingOldRoots,
+            None => RotationStage::Finished,
         }
     }
 }

@@ -1,16 +1,16 @@
-//! What a service was scaled to by its load.
+//! The record of a service's last autoscaling event.
 
 use serde::{Deserialize, Serialize};
 
 use super::Timestamp;
 
-/// The newest change of a service's replicas that its load asked for.
+/// The most recent replica change made by the autoscaler.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScaleStatus {
     pub at: Timestamp,
-    /// Replicas before and after.
+    /// Replica count before the change.
     pub from: u64,
     pub to: u64,
-    /// For people.
+    /// Human-readable reason.
     pub why: String,
 }

@@ -1,118 +1,118 @@
-//! How far the schedule of a job is: what every leader has to know so that no run is begun twice or left out unsaid.
+//! Replicated state of a cron job's schedule. It ensures that no leader starts a run twice or skips
+//! one without recording it.
 
 use serde::{Deserialize, Serialize};
 
 use super::Timestamp;
 
-/// Label of a job: when it runs.
-pub const SCHEDULE_LABEL: &str = "shoal.schedule";
-/// Runs of one schedule at the same time at most.
+/// Maximum number of concurrent runs per schedule.
 pub const RUNS_MAX: usize = 16;
-/// Groups of runs that were left out, kept at most.
+/// Maximum number of skipped-run groups kept.
 const SKIPS_MAX: usize = 8;
 
 /// One run of a scheduled job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduledRun {
-    /// Its tasks have specification versions from this one on. 0 until it is applied, which begins the run.
+    /// First spec version of the run's tasks. A new run is proposed with 0, which `apply` replaces
+    /// with the actual version.
     pub first: u64,
-    /// The last such version.
+    /// Last spec version of the run's tasks (inclusive).
     pub last: u64,
-    /// When the schedule, or a user, wanted it.
+    /// When the run was scheduled or manually requested.
     pub due: Timestamp,
-    /// When it began, by the leader's clock.
-    pub began: Timestamp,
-    /// Whether each of its slots was done, or was given up.
+    /// When the run started, by the leader's clock.
+    pub started_at: Timestamp,
+    /// Whether every slot has completed or failed permanently.
     pub is_over: bool,
 }
 
 impl ScheduledRun {
-    /// Whether a task of this specification version is one of the run's.
+    /// Returns whether tasks with this spec version belong to the run.
     #[must_use]
     pub const fn has(&self, spec_version: u64) -> bool {
         self.first <= spec_version && spec_version <= self.last
     }
 }
 
-/// Why a run was left out.
+/// Reason for skipping a scheduled run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SkipReason {
-    /// There was a later one by the time that a manager could begin it.
+    /// A later run was already due by the time a manager could start this one.
     Missed,
-    /// It was later than the schedule allows.
+    /// The run would have started later than the schedule allows.
     Late,
-    /// The one before was not over, and the schedule forbids two at once.
+    /// The previous run was still active, and the schedule forbids overlap.
     Busy,
-    /// As many as are allowed at all were not over.
+    /// The maximum number of concurrent runs was reached.
     TooMany,
-    /// It had begun, but no node had taken a task of it when the next one took its place.
+    /// The run had started, but the next one replaced it before any node accepted one of its tasks.
     Replaced,
 }
 
 impl SkipReason {
-    /// For people: `3 runs …`.
+    /// Returns a human-readable description.
     #[must_use]
     pub const fn text(self) -> &'static str {
         match self {
-            Self::Missed => "no manager could begin it before the next one was due",
-            Self::Late => "it would have begun later than the schedule allows",
-            Self::Busy => "the one before was not over",
-            Self::TooMany => "too many runs were not over",
-            Self::Replaced => "the next one took its place before a node took a task of it",
+            Self::Missed => "no manager could start it before the next run was due",
+            Self::Late => "it would have started later than the schedule allows",
+            Self::Busy => "the previous run had not finished",
+            Self::TooMany => "too many runs had not finished",
+            Self::Replaced => "the next run replaced it before any of its tasks was assigned",
         }
     }
 }
 
-/// Runs that were left out one after the other, for one reason.
+/// Consecutive runs that were skipped for the same reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SkippedRuns {
     pub why: SkipReason,
     pub count: u64,
-    /// When the newest of them was due.
+    /// When the most recent of these runs was due.
     pub due: Timestamp,
 }
 
-/// How far the schedule of a service is.
+/// The state of a service's schedule.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleStatus {
-    /// Raft index of its last change. Set by `apply` alone.
+    /// Raft index of the last change. Set only by `apply`.
     pub revision: u64,
-    /// The schedule that it belongs to: another one begins anew.
+    /// The schedule expression that this status belongs to. A different one resets the status.
     pub schedule: String,
-    /// Every time up to this one was decided on.
+    /// All due times up to this one have been processed.
     pub decided: Timestamp,
-    /// The counter of forced updates that was answered last: a forced update is a run that a user wants.
+    /// The last handled value of the force-update counter. A forced update triggers a manual run.
     pub forced: u64,
-    /// How many runs its schedule has begun.
-    pub begun: u64,
-    /// How many it has not begun.
-    pub left_out: u64,
-    /// The newest run, and earlier ones that are not over; oldest first.
+    /// Number of runs that the schedule has started.
+    pub started: u64,
+    /// Number of runs that the schedule has skipped.
+    pub skipped_count: u64,
+    /// The latest run and any earlier runs that are still active, oldest first.
     pub runs: Vec<ScheduledRun>,
-    /// The newest that were left out, oldest first.
+    /// Recently skipped runs, oldest first.
     pub skipped: Vec<SkippedRuns>,
 }
 
 impl ScheduleStatus {
-    /// The run that a task of this specification version belongs to, if that is remembered.
+    /// Returns the run that tasks with this spec version belong to, if it is still recorded.
     #[must_use]
     pub fn run_of(&self, spec_version: u64) -> Option<&ScheduledRun> {
         self.runs.iter().find(|run| run.has(spec_version))
     }
 
-    /// Runs that are not over.
+    /// Returns the runs that have not finished.
     pub fn active(&self) -> impl Iterator<Item = &ScheduledRun> {
         self.runs.iter().filter(|run| !run.is_over)
     }
 
-    /// Remember that runs were not begun.
+    /// Records and counts runs that were not started.
     pub fn skip(&mut self, why: SkipReason, count: u64, due: Timestamp) {
-        self.left_out = self.left_out.saturating_add(count);
-        self.tell(why, count, due);
+        self.skipped_count = self.skipped_count.saturating_add(count);
+        self.add_to_skip_history(why, count, due);
     }
 
-    /// Remember for people that runs did nothing.
-    pub fn tell(&mut self, why: SkipReason, count: u64, due: Timestamp) {
+    /// Adds runs to the user-visible skip history without counting them in `skipped_count`.
+    pub fn add_to_skip_history(&mut self, why: SkipReason, count: u64, due: Timestamp) {
         match self.skipped.last_mut() {
             Some(last) if last.why == why => {
                 last.count = last.count.saturating_add(count);
@@ -124,7 +124,7 @@ impl ScheduleStatus {
         self.skipped.drain(..surplus);
     }
 
-    /// Bytes that it takes in the log at most.
+    /// Returns an upper bound for the encoded size in the Raft log.
     pub(crate) fn bytes_max(&self) -> usize {
         96 + self.schedule.len() + 48 * self.runs.len() + 24 * self.skipped.len()
     }

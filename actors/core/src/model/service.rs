@@ -1,6 +1,6 @@
-//! A service: what shall run, how often, where and how.
+//! Services and their specs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,41 +10,42 @@ use serde::{Deserialize, Serialize};
 
 use super::constraint::Constraint;
 use super::{
-    ContainerOptions, Meta, NetworkAttachment, Platform, ResourceRequirements, Secret, ServiceId,
-    ServiceNetwork, UpdateStatus,
+    ContainerOptions, Grant, Meta, MountOptions, NetworkAttachment, Notation, Platform, ResourceRequirements,
+    Secret, ServiceId, ServiceNetwork, UpdateStatus,
 };
+use crate::labels::SCHEDULE;
 
-/// How many tasks a service has.
+/// Determines how many tasks a service runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServiceMode {
-    /// On any nodes that fit.
+    /// A fixed number of tasks on any eligible nodes.
     Replicated { replicas: u64 },
-    /// One on every node that fits.
+    /// One task on every eligible node.
     Global,
-    /// So many that run until they end, each slot once.
+    /// A job that runs each of `completions` slots to completion once.
     ReplicatedJob {
         completions: u64,
-        /// At once at most.
+        /// Maximum number of tasks running at once.
         concurrent: u64,
     },
-    /// One that runs until it ends on every node that fits, also on those that come later.
+    /// A job that runs to completion once on every eligible node, including nodes that join later.
     GlobalJob,
 }
 
 impl ServiceMode {
-    /// Whether its tasks are to end, and are not made again then.
+    /// Returns whether tasks run to completion instead of being kept running.
     #[must_use]
     pub const fn is_job(&self) -> bool {
         matches!(self, Self::ReplicatedJob { .. } | Self::GlobalJob)
     }
 
-    /// Whether each node that fits has a task.
+    /// Returns whether every eligible node gets one task.
     #[must_use]
     pub const fn is_global(&self) -> bool {
         matches!(self, Self::Global | Self::GlobalJob)
     }
 
-    /// How many slots it has; none where that follows from the nodes.
+    /// Returns the number of slots, or `None` for global modes.
     #[must_use]
     pub const fn slots(&self) -> Option<u64> {
         match self {
@@ -55,60 +56,60 @@ impl ServiceMode {
     }
 }
 
-/// What kind of thing is mounted.
+/// The type of a mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MountKind {
-    /// A path of the host.
+    /// A path on the host.
     Bind,
-    /// A volume of the engine.
+    /// A volume managed by the engine.
     Volume,
-    /// Memory.
+    /// An in-memory file system.
     Tmpfs,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
     pub kind: MountKind,
-    /// Path or volume name; empty for an anonymous volume or tmpfs.
+    /// Host path or volume name. Empty for an anonymous volume or tmpfs.
     pub source: String,
     /// Path in the container.
     pub target: String,
     pub read_only: bool,
-    /// Bind propagation (`rprivate` …), if any.
+    /// Bind propagation mode, such as `rprivate`.
     pub propagation: Option<String>,
-    /// Whether a volume starts without the image's content.
+    /// Whether to skip populating a new volume with the image's files.
     pub no_copy: bool,
     pub volume_labels: BTreeMap<String, String>,
     /// Volume driver and its options.
     pub volume_driver: Option<(String, BTreeMap<String, String>)>,
-    /// Bytes of a tmpfs; 0 for no limit.
+    /// Size of a tmpfs in bytes, or 0 for no limit.
     pub tmpfs_size_bytes: u64,
-    /// File mode of a tmpfs; 0 for the engine's default.
+    /// File mode of a tmpfs, or 0 for the engine's default.
     pub tmpfs_mode: u32,
 }
 
-/// A health check, as Docker runs it.
+/// A Docker health check. Zero and empty values are inherited from the image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthConfig {
-    /// `["CMD", …]`, `["CMD-SHELL", …]` or `["NONE"]`; empty inherits the image's.
+    /// The check to run: `["CMD", …]`, `["CMD-SHELL", …]` or `["NONE"]`.
     pub test: Vec<String>,
-    /// Between two checks; zero inherits.
+    /// Time between checks.
     pub interval: Duration,
-    /// For one check; zero inherits.
+    /// Timeout for a single check.
     pub timeout: Duration,
-    /// Before failures count; zero inherits.
+    /// Startup time during which failures are not counted.
     pub start_period: Duration,
-    /// Failures in a row that mean unhealthy; zero inherits.
+    /// Number of consecutive failures that mark the container unhealthy.
     pub retries: u64,
 }
 
-/// In place of an address in [`ContainerSpec::hosts`]: the host that the container runs on.
+/// Placeholder address in [`ContainerSpec::hosts`] that stands for the container's host.
 pub const HOST_GATEWAY: &str = "host-gateway";
 
-/// A limit of the kernel on a process.
+/// A kernel resource limit for the container's processes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ulimit {
-    /// `nofile` …
+    /// Name of the limit, such as `nofile`.
     pub name: String,
     pub soft: i64,
     pub hard: i64,
@@ -118,43 +119,49 @@ pub struct Ulimit {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegistryAuth(pub Secret);
 
+impl RegistryAuth {
+    /// Placeholder for credentials in a node's task cache. The node requests the real ones from a
+    /// manager.
+    pub const OMITTED: Self = Self(Secret(Vec::new()));
+}
+
 impl fmt::Debug for RegistryAuth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("RegistryAuth(…)")
     }
 }
 
-/// What runs in a task's container.
+/// The container configuration of a task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerSpec {
     pub image: String,
     pub labels: BTreeMap<String, String>,
-    /// Entry point in place of the image's (Docker's service API says `Command`).
+    /// Overrides the image's entrypoint (`Command` in Docker's service API).
     pub command: Vec<String>,
-    /// Arguments (Docker's service API says `Args`).
+    /// Arguments to the entrypoint (`Args` in Docker's service API).
     pub args: Vec<String>,
     pub hostname: String,
-    /// `K=V` each.
+    /// Environment variables as `KEY=VALUE`.
     pub env: Vec<String>,
     /// Working directory.
     pub dir: String,
-    /// `user[:group]`.
+    /// User to run as, in the form `user[:group]`.
     pub user: String,
     /// Supplementary groups.
     pub groups: Vec<String>,
-    /// Whether an init process is put before the command; the engine's default if none.
+    /// Whether to run an init process as PID 1. `None` uses the engine's default.
     pub init: Option<bool>,
     pub tty: bool,
-    /// Whether its standard input stays open.
+    /// Whether standard input stays open.
     pub open_stdin: bool,
-    /// Whether its root file system is read-only.
+    /// Whether the root file system is read-only.
     pub read_only: bool,
-    /// Signal that asks it to stop; the image's if empty.
+    /// Signal that stops the container. Empty uses the image's.
     pub stop_signal: String,
-    /// Time between that signal and the kill; 10 s if none.
+    /// Time between the stop signal and `SIGKILL`. Defaults to 10 s.
     pub stop_grace_period: Option<Duration>,
     pub mounts: Vec<Mount>,
-    /// Extra lines of `/etc/hosts` as `IP name…` (Docker's service format).
+    /// Extra `/etc/hosts` entries in Docker's service format, `IP name…`.
     pub hosts: Vec<String>,
     pub dns_nameservers: Vec<String>,
     pub dns_search: Vec<String>,
@@ -171,14 +178,39 @@ pub struct ContainerSpec {
 pub(crate) const STOP_GRACE_PERIOD_DEFAULT: Duration = Duration::from_secs(10);
 
 impl ContainerSpec {
-    /// Whether containers of both are alike.
+    /// Returns whether both specs produce the same container, even if clients wrote them
+    /// differently.
     #[must_use]
-    pub fn runs_as(&self, other: &Self) -> bool {
-        if self.options == other.options {
-            return self == other;
+    pub fn is_equivalent_to(&self, other: &Self) -> bool {
+        self == other || (crate::image::is_same(self, other) && self.normalized() == other.normalized())
+    }
+
+    /// Returns a canonical form without the image or any differences that do not affect a running
+    /// container.
+    fn normalized(&self) -> Self {
+        let mut spec = Self { image: String::new(), options: self.options.runtime_options(), ..self.clone() };
+        for capabilities in [&mut spec.cap_add, &mut spec.cap_drop] {
+            for name in capabilities.iter_mut() {
+                *name = name.to_ascii_uppercase().trim_start_matches("CAP_").to_owned();
+            }
+            capabilities.sort();
+            capabilities.dedup();
         }
-        self.options.of_runtime() == other.options.of_runtime()
-            && *self == Self { options: self.options.clone(), ..other.clone() }
+        // The sort is stable, because the last value of a repeated variable wins.
+        spec.env.sort_by(|a, b| a.split('=').next().cmp(&b.split('=').next()));
+        spec.ulimits.sort_by(|a, b| a.name.cmp(&b.name));
+        spec.mounts.sort_by(|a, b| a.target.cmp(&b.target));
+        for mount in &mut spec.mounts {
+            mount.source.truncate(mount.source.trim_end_matches('/').len());
+        }
+        spec.options.grants.sort_by_cached_key(Grant::path);
+        spec.options.mounts.retain(|_, options| {
+            options.consistency.clear();
+            // Ignore this option: the mount source of a running container already exists.
+            options.create_source = false;
+            *options != MountOptions::default()
+        });
+        spec
     }
 
     #[must_use]
@@ -187,24 +219,24 @@ impl ContainerSpec {
     }
 }
 
-/// When a task is started anew.
+/// When a terminated task is restarted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestartCondition {
     None,
     OnFailure,
-    /// After any end.
+    /// Restart regardless of the exit status.
     #[default]
     Any,
 }
 
-/// How a task that ended is replaced.
+/// Controls how terminated tasks are replaced.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartPolicy {
     pub condition: RestartCondition,
     pub delay: Duration,
-    /// How often at most; 0 for no bound.
+    /// Maximum number of restarts, or 0 for unlimited.
     pub max_attempts: u64,
-    /// Counted over how long; zero for ever.
+    /// Time window in which restarts are counted, or zero for unlimited.
     pub window: Duration,
 }
 
@@ -226,27 +258,27 @@ pub struct Preference {
     pub spread: String,
 }
 
-/// Where a task may and would rather run.
+/// Placement constraints and preferences of a task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// All must hold.
+    /// Placement constraints. A node must satisfy all of them.
     pub constraints: Vec<Constraint>,
-    /// In order of weight.
+    /// Spread preferences, in order of precedence.
     pub preferences: Vec<Preference>,
-    /// Tasks of the service on one node at most; 0 for no bound.
+    /// Maximum number of the service's tasks per node, or 0 for unlimited.
     pub max_replicas: u64,
-    /// Systems that the image runs on; any if empty. Empty fields match all.
+    /// Platforms that the image supports. An empty list or field matches anything.
     pub platforms: Vec<Platform>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogDriver {
-    /// `json-file` …
+    /// Driver name, such as `json-file`.
     pub name: String,
     pub options: BTreeMap<String, String>,
 }
 
-/// What each task of a service runs and needs.
+/// The template for a service's tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskSpec {
     pub container: ContainerSpec,
@@ -254,10 +286,25 @@ pub struct TaskSpec {
     pub restart: RestartPolicy,
     pub placement: Placement,
     pub log_driver: Option<LogDriver>,
-    /// The networks that it is in.
+    /// Networks to attach the task to.
     pub networks: Vec<NetworkAttachment>,
-    /// A counter that forces new tasks though nothing else changed.
+    /// Counter that is incremented to replace tasks when nothing else has changed.
     pub force_update: u64,
+}
+
+impl TaskSpec {
+    /// Returns how the client wrote the enclosing service spec.
+    #[must_use]
+    pub fn notation(&self) -> &Notation {
+        &self.container.options.notation
+    }
+
+    /// Removes the notation, which version 0.1 cannot read.
+    pub fn remove_notation(self: &mut Arc<Self>) {
+        if !self.notation().is_empty() {
+            Arc::make_mut(self).container.options.notation = Notation::default();
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -270,34 +317,35 @@ pub enum Protocol {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PortMode {
-    /// On every node, through the mesh.
+    /// Published on every node through the routing mesh.
     #[default]
     Ingress,
-    /// On the node of the task alone.
+    /// Published only on the node that runs the task.
     Host,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortConfig {
-    /// For SRV queries; may be empty.
+    /// Port name for SRV queries. May be empty.
     pub name: String,
     pub protocol: Protocol,
     /// Port in the container.
     pub target_port: u16,
-    /// Port outside. 0 leaves it open: the engine chooses (mode host), or the cluster does, once and for all (mode ingress).
+    /// Externally visible port. If 0, the engine picks one in host mode, and the cluster assigns a
+    /// permanent one in ingress mode.
     pub published_port: u16,
     pub mode: PortMode,
-    /// Where on a host: at its addresses that lie in one of these ranges. None means everywhere.
+    /// Address ranges to bind on each host. An empty list means all addresses.
     pub at: Vec<IpNet>,
 }
 
 /// How a service's name resolves.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EndpointMode {
-    /// By one virtual address.
+    /// To a virtual IP.
     #[default]
     Vip,
-    /// By the addresses of its tasks.
+    /// To the addresses of its tasks (DNS round robin).
     Dnsrr,
 }
 
@@ -308,50 +356,64 @@ pub struct EndpointSpec {
 }
 
 impl EndpointSpec {
-    /// Its ports that are published in this way.
+    /// Returns the ports that are published in `mode`.
     pub fn ports_in(&self, mode: PortMode) -> impl Iterator<Item = &PortConfig> {
         self.ports.iter().filter(move |port| port.mode == mode)
     }
 
-    /// The ports that each task takes on its node.
+    /// Gives ingress ports without a published port the numbers that they have in `current`, so
+    /// that a newly inserted port does not take one of them.
+    pub fn keep_assigned_ports(&mut self, current: &Self) {
+        let key = |port: &PortConfig| (port.protocol, port.published_port);
+        let mut taken: BTreeSet<_> = self.ports.iter().map(key).collect();
+        let is_open = |port: &&mut PortConfig| port.mode == PortMode::Ingress && port.published_port == 0;
+        for port in self.ports.iter_mut().filter(is_open) {
+            let assigned = current.ports_in(PortMode::Ingress).find(|old| {
+                old.protocol == port.protocol && old.target_port == port.target_port && taken.insert(key(old))
+            });
+            port.published_port = assigned.map_or(0, |old| old.published_port);
+        }
+    }
+
+    /// Returns the host-mode ports that each task occupies on its node.
     #[must_use]
     pub fn host_ports(&self) -> Vec<PortConfig> {
         self.ports_in(PortMode::Host).cloned().collect()
     }
 }
 
-/// What happens when an update fails.
+/// The action to take when an update fails.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailureAction {
-    /// Stop it and wait for the user.
+    /// Pauses the update until a user intervenes.
     #[default]
     Pause,
     Continue,
-    /// Go back to the previous specification.
+    /// Rolls back to the previous spec.
     Rollback,
 }
 
-/// Which comes first, the new task or the old one's end.
+/// The order in which tasks are stopped and started during an update.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpdateOrder {
-    /// Old ends, then new starts.
+    /// Stops the old task before starting the new one.
     #[default]
     StopFirst,
-    /// New runs, then old ends.
+    /// Starts the new task before stopping the old one.
     StartFirst,
 }
 
-/// How changed tasks are rolled out.
+/// Settings for a rolling update or rollback.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpdateConfig {
-    /// Slots at once; 0 for all.
+    /// Number of slots updated at once, or 0 for all.
     pub parallelism: u64,
-    /// Between two batches.
+    /// Delay between batches.
     pub delay: Duration,
     pub failure_action: FailureAction,
-    /// How long a new task is watched.
+    /// How long each new task is monitored for failure.
     pub monitor: Duration,
-    /// Millionths of the tasks that may fail (so that equality is exact).
+    /// Tolerated failure ratio in millionths. It is an integer so that comparisons are exact.
     pub max_failure_millionths: u32,
     pub order: UpdateOrder,
 }
@@ -386,26 +448,26 @@ pub struct Service {
     pub meta: Meta,
     pub id: ServiceId,
     pub spec: ServiceSpec,
-    /// What a rollback goes back to.
+    /// The spec that a rollback restores.
     pub previous_spec: Option<ServiceSpec>,
-    /// Spec version at which the task specification last changed: older tasks are outdated.
+    /// Spec version at which the task spec last changed. Older tasks may be outdated.
     pub task_spec_version: u64,
-    /// How far the last update is.
+    /// Status of the most recent update.
     pub update: Option<UpdateStatus>,
-    /// Its places in its networks. Set by `apply` alone.
+    /// Network attachments with their virtual IPs. Set only by `apply`.
     pub networks: Vec<ServiceNetwork>,
 }
 
 impl ServiceSpec {
-    /// Whether it is a job that runs by a schedule.
+    /// Returns whether this is a job with a cron schedule.
     #[must_use]
     pub fn is_scheduled(&self) -> bool {
-        self.labels.contains_key(super::schedule::SCHEDULE_LABEL)
+        self.labels.contains_key(SCHEDULE.key)
     }
 }
 
 impl Service {
-    /// One that is not in the state yet: the rest is set as it is applied.
+    /// Creates a service that is not stored yet. `apply` fills in the remaining fields.
     #[must_use]
     pub fn new(id: ServiceId, spec: ServiceSpec) -> Self {
         Self {

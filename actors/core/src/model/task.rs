@@ -1,4 +1,4 @@
-//! A task: one attempt to run one container of a service in one slot.
+//! Tasks. A task is one attempt to run a service's container in one slot.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,35 +7,36 @@ use serde::{Deserialize, Serialize};
 
 use super::{Meta, NodeId, PortConfig, Protocol, ServiceId, TaskId, TaskNetwork, TaskSpec, Timestamp};
 
-/// Where a task stands. Only moves forward; the numbers are Swarm's and leave room between.
+/// The lifecycle state of a task, which only moves forward. The numeric values match Swarm's and
+/// leave gaps for new states.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum TaskState {
     #[default]
     New = 0,
-    /// Waits for the scheduler.
+    /// Waiting for the scheduler.
     Pending = 64,
-    /// Given to a node.
+    /// Assigned to a node.
     Assigned = 192,
-    /// The node took it.
+    /// Accepted by its node.
     Accepted = 256,
-    /// Its image and container are made.
+    /// The image is being pulled and the container created.
     Preparing = 320,
-    /// Could start now.
+    /// Ready to start.
     Ready = 384,
     Starting = 448,
-    /// Runs, and is healthy where it has a health check.
+    /// Running, and healthy if it has a health check.
     Running = 512,
-    /// Ended by itself with exit code 0.
+    /// Exited on its own with code 0.
     Complete = 576,
-    /// Stopped because it was asked to.
+    /// Stopped on request.
     Shutdown = 640,
-    /// Failed after its start.
+    /// Failed after starting.
     Failed = 704,
-    /// Failed before its start.
+    /// Failed before starting.
     Rejected = 768,
-    /// To be removed; a desired state only.
+    /// Marked for deletion. Used only as a desired state.
     Remove = 800,
-    /// On a node that is lost for good.
+    /// On a node that is permanently lost.
     Orphaned = 832,
 }
 
@@ -58,13 +59,13 @@ impl TaskState {
         Self::Orphaned,
     ];
 
-    /// Whether a task in this state will never run (again).
+    /// Returns whether a task in this state will never run again.
     #[must_use]
     pub fn is_terminal(self) -> bool {
         self > Self::Running
     }
 
-    /// The name in Docker's API.
+    /// Returns the name used in Docker's API.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -86,17 +87,17 @@ impl TaskState {
     }
 }
 
-/// The place in its service that a task fills.
+/// The position that a task fills in its service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Slot {
-    /// One of the replicas, from 1.
+    /// A replica number, starting at 1.
     Replica(u64),
-    /// The copy of a global service on this node.
+    /// The instance of a global service on this node.
     Node(NodeId),
 }
 
 impl Slot {
-    /// `web.1`, or `web.<node id>` for a global service of this name.
+    /// Formats the slot name: `web.1`, or `web.<node id>` for a global service.
     #[must_use]
     pub fn of(self, service: &str) -> String {
         match self {
@@ -106,19 +107,19 @@ impl Slot {
     }
 }
 
-/// What is wrong with a task's container, or was when it ended.
+/// A problem with a task's container, either current or at the time it exited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ContainerFault {
-    /// Nothing that the runtime could tell.
+    /// The runtime detected no problem.
     #[default]
     None,
-    /// The kernel killed it for lack of memory.
+    /// The container was OOM-killed.
     OutOfMemory,
-    /// Its health check failed: it takes no more traffic, and is stopped.
+    /// The health check failed. The container gets no more traffic and is stopped.
     Unhealthy,
 }
 
-/// A port that the engine chose on the host, for one that was published without a number.
+/// A host port that the engine picked for a port published without a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ChosenPort {
     pub protocol: Protocol,
@@ -128,22 +129,23 @@ pub struct ChosenPort {
     pub published: u16,
 }
 
-/// What is known of a task's container.
+/// The status of a task's container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredContainer", into = "StoredContainer")]
 pub struct ContainerStatus {
-    /// The engine's id of the container, or the runtime's name for it.
+    /// The engine's container ID, or the runtime's name for the container.
     pub container_id: String,
-    /// Process id on its host, while it runs.
+    /// Process ID on the host while the container runs.
     pub pid: Option<u32>,
-    /// Exit code, once it has ended.
+    /// Exit code, once the container has exited.
     pub exit_code: Option<i64>,
     pub fault: ContainerFault,
-    /// Ports of its host that the engine chose.
+    /// Host ports that the engine picked.
     pub ports: Vec<ChosenPort>,
 }
 
-/// As it is stored. The first version of the state knows no ports: their place is that of the fault, whose numbers stay.
+/// The stored form of `ContainerStatus`. The first format version has no ports field, so ports go
+/// into an extra fault variant and existing variants keep their numbers.
 #[derive(Serialize, Deserialize)]
 struct StoredContainer {
     container_id: String,
@@ -190,18 +192,18 @@ impl From<StoredContainer> for ContainerStatus {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {
     pub state: TaskState,
-    /// When it got there, by the reporter's clock.
+    /// When the task entered this state, by the reporter's clock.
     pub at: Timestamp,
-    /// Why it waits, or what it does.
+    /// Describes what the task is doing or waiting for.
     pub message: String,
-    /// What went wrong; empty if nothing. Of a task whose container was not started yet: what holds it up. Of one whose
-    /// container runs: why it is being stopped.
+    /// Error text, or empty. Before the container starts, it describes what blocks the task. While
+    /// it runs, it describes why it is being stopped.
     pub error: String,
     pub container: Option<ContainerStatus>,
 }
 
 impl TaskStatus {
-    /// Whether its container was started and has not ended.
+    /// Returns whether the container has started and not yet exited.
     #[must_use]
     pub fn has_started(&self) -> bool {
         let has_process = self.container.as_ref().is_some_and(|container| container.pid.is_some());
@@ -212,52 +214,55 @@ impl TaskStatus {
         self.container.as_ref().is_some_and(|container| container.fault == fault)
     }
 
-    /// Whether something went wrong with what was started, and it has not ended yet.
+    /// Returns whether the container is still running but has failed its health check.
     #[must_use]
     pub fn is_unhealthy(&self) -> bool {
         self.has_started() && self.has(ContainerFault::Unhealthy)
     }
 }
 
-/// A task that ran for less did not last, however short the delay before it was.
-const LASTED_MIN: Duration = Duration::from_secs(1);
+/// Minimum run time for a task to count as stable, however short its restart delay was.
+const STABLE_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
     pub meta: Meta,
     pub id: TaskId,
     pub service_id: ServiceId,
-    /// Name of the service when the task was made.
+    /// The service's name when the task was created.
     pub service_name: Arc<str>,
     pub slot: Slot,
-    /// Where it runs, once it is placed.
+    /// The assigned node, once the task is scheduled.
     pub node_id: Option<NodeId>,
-    /// What it runs; shared between the tasks of a service's version.
+    /// Shared by all tasks of the same service revision.
     pub spec: Arc<TaskSpec>,
-    /// The service's spec version that it was made from.
+    /// The service's spec version that the task was created from.
     pub spec_version: u64,
-    /// Ports that it takes on its node (mode host).
+    /// Host-mode ports that the task occupies on its node.
     pub ports: Vec<PortConfig>,
-    /// Its places in its networks, once it is placed. Set by `apply` alone.
+    /// Network attachments, filled in when the task is scheduled. Set only by `apply`.
     pub networks: Vec<TaskNetwork>,
-    /// What it shall become: Ready (hold before the start), Running, Shutdown or Remove.
+    /// Desired state: `Ready` (prepare but do not start), `Running`, `Shutdown`, `Failed` (given
+    /// up) or `Remove`.
     pub desired: TaskState,
-    /// Not placed before then: its slot's last task ended by itself, and this one waits for the restart delay.
+    /// End of the restart delay, if the slot's previous task exited on its own. The task is not
+    /// scheduled earlier.
     pub start_after: Option<Timestamp>,
-    /// How many tasks of the slot ended by themselves before this one, one after the other and soon after they began: it
-    /// makes the restart delay grow. None once this one [has lasted](Self::has_lasted). The managers' own account, which nodes do not
-    /// keep.
+    /// Number of consecutive short-lived tasks before this one in the slot, which drives the
+    /// restart backoff. Reset once this task [is stable](Self::is_stable). Tracked only by
+    /// managers.
     #[serde(skip)]
     pub restarts: u32,
-    /// How many tasks of the slot ended by themselves before this one since its specification changed, however long they
-    /// lasted: what the restart policy's most attempts are compared with. As above.
+    /// Number of earlier tasks in the slot that exited on their own since the spec changed, within
+    /// the restart policy's `window` if it has one. Compared with `max_attempts`. Tracked only by
+    /// managers.
     #[serde(skip)]
     pub attempts: u32,
     pub status: TaskStatus,
 }
 
 impl Task {
-    /// A first task in this slot, which shall run and is placed nowhere yet.
+    /// Creates the first task of a slot, unscheduled and with desired state `Running`.
     #[must_use]
     pub fn new(
         id: TaskId,
@@ -285,52 +290,57 @@ impl Task {
         }
     }
 
-    /// `web.1`, or `web.<node id>` for a global service.
+    /// Returns `web.1`, or `web.<node id>` for a global service.
     #[must_use]
     pub fn slot_name(&self) -> String {
         self.slot.of(&self.service_name)
     }
 
-    /// `web.1.<task id>`: the name of its container.
+    /// Returns the container name, such as `web.1.<task id>`.
     #[must_use]
     pub fn name(&self) -> String {
         format!("{}.{}", self.slot_name(), self.id)
     }
 
-    /// Whether its container has run, with nothing new since its last change, for at least as long as it had been held back. All times are
-    /// the managers' own. What came before it ran does not count: on a slow host, or with a large image, that takes long however soon
-    /// the task ends.
+    /// Returns whether the task is stable: its container has been running, with no change to the
+    /// task, for at least its restart delay and at least `STABLE_AFTER`.
+    ///
+    /// Uses only manager timestamps. Startup time does not count, because a slow host or a large
+    /// image makes it long even for a task that crashes at once.
     #[must_use]
-    pub fn has_lasted(&self, now: Timestamp) -> bool {
+    pub fn is_stable(&self, now: Timestamp) -> bool {
         let held_back = self.start_after.map_or(Duration::ZERO, |at| at.since(self.meta.created_at));
-        self.status.has_started() && now.since(self.meta.updated_at) >= held_back.max(LASTED_MIN)
+        self.status.has_started() && now.since(self.meta.updated_at) >= held_back.max(STABLE_AFTER)
     }
 
-    /// Whether it shall run and can still do so.
+    /// Returns whether the task is meant to run and has not terminated.
     #[must_use]
     pub fn is_live(&self) -> bool {
         self.desired <= TaskState::Running && !self.status.state.is_terminal()
     }
 
-    /// Whether it was found unhealthy and has not ended yet: it gets no traffic any more, and is being stopped.
+    /// Returns whether the task is unhealthy but has not exited yet. It gets no traffic and is
+    /// being stopped.
     #[must_use]
     pub fn is_unhealthy(&self) -> bool {
         self.status.is_unhealthy()
     }
 
-    /// Whether it runs, and as it should.
+    /// Returns whether the task is running and not unhealthy.
     #[must_use]
-    pub fn runs_well(&self) -> bool {
+    pub fn is_running_healthy(&self) -> bool {
         self.status.state == TaskState::Running && !self.is_unhealthy()
     }
 
-    /// Whether it was assigned to a node that did not reject it, so its container may have started.
+    /// Returns whether the task was assigned to a node that did not reject it, so its container may
+    /// have started.
     #[must_use]
     pub fn may_have_run(&self) -> bool {
         self.status.state >= TaskState::Assigned && self.status.state != TaskState::Rejected
     }
 
-    /// Whether it holds (or may hold) resources on its node: placed and not known to have ended.
+    /// Returns whether the task may hold resources on its node: it is assigned and not known to
+    /// have terminated.
     #[must_use]
     pub fn occupies_node(&self) -> bool {
         self.node_id.is_some() && self.status.state >= TaskState::Assigned && !self.status.state.is_terminal()

@@ -1,10 +1,10 @@
-//! Points in time as data: core has no clock of its own.
+//! Timestamps as plain data, since this crate has no clock.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Milliseconds since the Unix epoch, by the clock of whoever proposed it.
+/// Milliseconds since the Unix epoch, by the clock of the node that created the value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Timestamp(pub u64);
 
@@ -19,15 +19,17 @@ impl Timestamp {
         Self(self.0.saturating_sub(u64::try_from(earlier.as_millis()).unwrap_or(u64::MAX)))
     }
 
-    /// When a wait of this length that began at this time is over, unless it is. If it seems to begin further ahead than it lasts it is
-    /// over: the clock that it was written by was wrong, or was corrected since.
+    /// Returns the end of a wait of `length` that began at `self`, or `None` if it is over.
+    ///
+    /// A start more than `length` in the future also counts as over, because the clock that
+    /// recorded it was wrong or has been corrected since.
     #[must_use]
-    pub fn waits(self, length: Duration, now: Self) -> Option<Self> {
+    pub fn pending_until(self, length: Duration, now: Self) -> Option<Self> {
         let end = self.plus(length);
         (end > now && self <= now.plus(length)).then_some(end)
     }
 
-    /// How long ago `earlier` was; zero if it lies ahead.
+    /// Returns the time elapsed since `earlier`, or zero if that is later than `self`.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
@@ -39,13 +41,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wait_ends_in_time_whichever_clock_began_it() {
-        let waits = |began: u64, now: u64| {
-            Timestamp(began).waits(Duration::from_millis(100), Timestamp(now)).map(|end| end.0)
+    fn wait_is_bounded_despite_clock_skew() {
+        let pending_until = |started_at: u64, now: u64| {
+            Timestamp(started_at).pending_until(Duration::from_millis(100), Timestamp(now)).map(|end| end.0)
         };
-        assert_eq!((waits(1_000, 1_000), waits(1_000, 1_099)), (Some(1_100), Some(1_100)));
-        assert_eq!((waits(1_000, 1_100), waits(1_000, 2_000)), (None, None));
-        // A clock that is a little ahead makes it wait a little longer, one that is far ahead not at all.
-        assert_eq!((waits(1_100, 1_000), waits(1_101, 1_000)), (Some(1_200), None));
+        assert_eq!((pending_until(1_000, 1_000), pending_until(1_000, 1_099)), (Some(1_100), Some(1_100)));
+        assert_eq!((pending_until(1_000, 1_100), pending_until(1_000, 2_000)), (None, None));
+        // A start slightly in the future extends the wait. One far in the future cancels it.
+        assert_eq!((pending_until(1_100, 1_000), pending_until(1_101, 1_000)), (Some(1_200), None));
     }
 }

@@ -1,11 +1,12 @@
-//! The key that opens the managers' folders while autolock is on.
+//! The key that unlocks the managers' data directories when autolock is enabled.
 
 use std::fmt;
 
 use rand::RngCore;
 use serde::{Deserialize, Serialize};
 
-/// 256 secret bits, the same for all managers. They are in the replicated state, and on no disk but within what they lock.
+/// A 256-bit secret shared by all managers. It is part of the replicated state, so it is on disk
+/// only inside the data that it locks.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnlockKey([u8; 32]);
 
@@ -21,20 +22,21 @@ impl UnlockKey {
         Self(bytes)
     }
 
-    /// A fresh key from the caller's generator, which must be a secure one.
+    /// Generates a new key. `rng` must be cryptographically secure.
     pub fn random(rng: &mut dyn RngCore) -> Self {
         let mut bytes = [0; 32];
         rng.fill_bytes(&mut bytes);
         Self(bytes)
     }
 
-    /// The secret itself.
+    /// Returns the raw key.
     #[must_use]
     pub const fn bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// The key after a change of the cluster's settings: while autolock stays on it stays the same, unless it is rotated.
+    /// Returns the key after a cluster update. While autolock stays enabled, the key changes only
+    /// if it is rotated.
     pub fn after_update(
         current: Option<&Self>,
         autolock: bool,
@@ -50,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_comes_with_autolock_stays_until_it_is_rotated_and_goes_with_autolock() {
+    fn key_follows_autolock_and_rotation_settings() {
         let (old, new) = (UnlockKey::new([1; 32]), UnlockKey::new([2; 32]));
         for (current, autolock, rotates, expected) in [
             (None, false, false, None),
@@ -68,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_is_not_shown() {
+    fn debug_output_hides_key() {
         assert_eq!(format!("{:?}", UnlockKey::new([7; 32])), "UnlockKey(…)");
     }
 }

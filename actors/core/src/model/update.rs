@@ -1,24 +1,26 @@
-//! How far an update of a service is, and why it went back.
+//! The status of service updates and rollbacks.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use super::{ServiceSpec, TaskId, Timestamp};
+use crate::labels::UPDATE_PROMOTE;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpdateFailure {
-    /// A new task failed, or ended before it should.
+    /// A new task failed or exited prematurely.
     TaskFailed(TaskId),
-    /// A new task finds no node.
+    /// A new task cannot be scheduled on any node.
     NoNode {
         task: TaskId,
-        /// What excludes the nodes.
+        /// The scheduler's explanation.
         why: String,
     },
-    /// A new task does not come to run.
+    /// A new task is stuck before reaching the running state.
     NoProgress { task: TaskId, why: String },
-    /// Clients get more errors than from the release before. Both are percentages of answers.
+    /// The error rate rose compared with the previous revision. Both values are percentages of
+    /// responses.
     Errors { before: u32, since: u32 },
 }
 
@@ -26,10 +28,14 @@ impl fmt::Display for UpdateFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::TaskFailed(task) => write!(f, "due to failure or early termination of task {task}"),
-            Self::NoNode { task, why } => write!(f, "because task {task} finds no node: {why}"),
-            Self::NoProgress { task, why } => write!(f, "because task {task} shows no progress: {why}"),
+            Self::NoNode { task, why } => write!(f, "because task {task} cannot be scheduled: {why}"),
+            Self::NoProgress { task, why } => write!(f, "because task {task} is not making progress: {why}"),
             Self::Errors { before, since } => {
-                write!(f, "because {since} % of the answers were errors, and {before} % before it")
+                write!(
+                    f,
+                    "because {since}% of responses were errors, compared with {before}% before the \
+                     update"
+                )
             }
         }
     }
@@ -41,28 +47,28 @@ pub enum RollbackCause {
     Failure(UpdateFailure),
 }
 
-/// What a person decides on before an update goes on.
+/// The manual promotion that an update is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Promotion {
-    /// Canaries run, and others may follow.
+    /// The canaries of a step are running, and the update can proceed.
     Step {
-        /// From 1.
+        /// Current step, starting at 1.
         step: u32,
         steps: u32,
     },
-    /// All new tasks run, and may take the traffic.
+    /// All new tasks of a blue-green rollout are running, and traffic can be switched.
     Switch,
 }
 
 impl fmt::Display for Promotion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Step { step, steps } => write!(f, "canaries of step {step} of {steps} run")?,
-            Self::Switch => f.write_str("the new tasks run beside the old ones, without traffic")?,
+            Self::Step { step, steps } => write!(f, "the canaries of step {step} of {steps} are running")?,
+            Self::Switch => {
+                f.write_str("the new tasks are running alongside the old ones, without traffic")?
+            }
         }
-        f.write_str(
-            "; `shoal service promote` or the label shoal.update.promote=next goes on, a rollback goes back",
-        )
+        write!(f, "; continue with `shoal service promote` or the label {UPDATE_PROMOTE}=next, or roll back")
     }
 }
 
@@ -71,19 +77,20 @@ pub enum UpdateState {
     Updating,
     Paused(UpdateFailure),
     Completed,
-    /// The specification before is the present one again; its tasks are still to be replaced.
+    /// The previous spec has been restored, but no tasks have been replaced yet.
     RollbackStarted(RollbackCause),
-    /// Under way, back to the specification before.
+    /// Tasks are being replaced with the previous spec.
     RollingBack(RollbackCause),
-    /// A rollback, stopped by a failure of its own.
+    /// The rollback itself failed and was paused.
     RollbackPaused(UpdateFailure),
     RollbackCompleted(RollbackCause),
-    /// All is well so far, and somebody has to say that it goes on. The old tasks are still there.
+    /// The rollout is healthy so far and waits for a user to promote it. The old tasks are still
+    /// running.
     AwaitsPromotion(Promotion),
 }
 
 impl UpdateState {
-    /// The task whose failure stopped the update or turned it back.
+    /// Returns the task whose failure paused or rolled back the update.
     #[must_use]
     pub const fn failed_task(&self) -> Option<TaskId> {
         match self {
@@ -96,25 +103,25 @@ impl UpdateState {
         }
     }
 
-    /// Whether it leads back to the specification before.
+    /// Returns whether this is one of the rollback states.
     #[must_use]
     pub const fn is_rollback(&self) -> bool {
         !matches!(self, Self::Updating | Self::Paused(_) | Self::Completed | Self::AwaitsPromotion(_))
     }
 
-    /// Whether tasks are still to be replaced.
+    /// Returns whether tasks are currently being replaced.
     #[must_use]
     pub const fn is_under_way(&self) -> bool {
         matches!(self, Self::Updating | Self::RollbackStarted(_) | Self::RollingBack(_))
     }
 
-    /// Whether a person has to say that it goes on.
+    /// Returns whether the update waits for manual promotion.
     #[must_use]
     pub const fn awaits_promotion(&self) -> bool {
         matches!(self, Self::AwaitsPromotion(_))
     }
 
-    /// Whether a failure stopped it.
+    /// Returns whether a failure paused the update or rollback.
     #[must_use]
     pub const fn is_paused(&self) -> bool {
         matches!(self, Self::Paused(_) | Self::RollbackPaused(_))
@@ -125,7 +132,8 @@ impl UpdateState {
         matches!(self, Self::Completed | Self::RollbackCompleted(_))
     }
 
-    /// Why it went back; a rollback that a failure paused tells of that failure alone.
+    /// Returns the cause of the rollback. A paused rollback keeps only its own failure, so it
+    /// returns `None`.
     #[must_use]
     pub const fn cause(&self) -> Option<&RollbackCause> {
         match self {
@@ -136,7 +144,7 @@ impl UpdateState {
         }
     }
 
-    /// What stopped it or turned it back.
+    /// Returns the failure that paused or rolled back the update.
     #[must_use]
     pub const fn failure(&self) -> Option<&UpdateFailure> {
         match self {
@@ -160,24 +168,24 @@ impl fmt::Display for UpdateState {
             Self::RollingBack(_) => "rollback in progress",
             Self::RollbackPaused(_) => "rollback paused",
             Self::RollbackCompleted(RollbackCause::User) => "rollback completed",
-            Self::RollbackCompleted(_) => "rollback completed, begun",
+            Self::RollbackCompleted(_) => "rollback completed, triggered",
             Self::AwaitsPromotion(promotion) => {
-                return write!(f, "update waits for promotion: {promotion}");
+                return write!(f, "update awaiting promotion: {promotion}");
             }
         })?;
         self.failure().map_or(Ok(()), |failure| write!(f, " {failure}"))
     }
 }
 
-/// How far an update is. Written out, it is what Docker's API calls its message.
+/// The progress of an update. Its `Display` output is the `Message` field in Docker's API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpdateStatus {
     pub state: UpdateState,
     pub started_at: Timestamp,
     pub completed_at: Option<Timestamp>,
-    /// Name of a task that the update waits for, because no node fits it.
+    /// Name of a task that blocks the update because it cannot be scheduled.
     pub unplaced: Option<String>,
-    /// Slots of which a task failed on the way. Counted at the end.
+    /// Number of slots in which a task failed during the update. Set on completion.
     pub failed_slots: u32,
 }
 
@@ -187,14 +195,15 @@ impl UpdateStatus {
         Self { state, started_at, completed_at: None, unplaced: None, failed_slots: 0 }
     }
 
-    /// What is told of a rollback that the cluster begins: the image where that changes.
+    /// Returns the audit log text for an automatic rollback, including the image change if there is
+    /// one.
     #[must_use]
-    pub fn told(&self, from: &ServiceSpec, to: &ServiceSpec) -> String {
+    pub fn log_message(&self, from: &ServiceSpec, to: &ServiceSpec) -> String {
         let (from, to) = (&from.task.container.image, &to.task.container.image);
         if from == to { self.to_string() } else { format!("{self}: Image {from} -> {to}") }
     }
 
-    /// Length of all texts, in bytes.
+    /// Returns the total length of all strings, in bytes.
     #[must_use]
     pub fn text_bytes(&self) -> usize {
         let why = match self.state.failure() {
@@ -209,12 +218,12 @@ impl fmt::Display for UpdateStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.state)?;
         if let Some(task) = &self.unplaced {
-            write!(f, ": {task} waits for a node that fits")?;
+            write!(f, ": {task} is waiting for a suitable node")?;
         }
         match self.failed_slots {
             0 => Ok(()),
-            1 => f.write_str("; a task failed on the way"),
-            more => write!(f, "; tasks of {more} slots failed on the way"),
+            1 => f.write_str("; a task failed during the rollout"),
+            more => write!(f, "; tasks in {more} slots failed during the rollout"),
         }
     }
 }

@@ -51,9 +51,9 @@ pub struct VolumePin {
     pub node: NodeId,
     /// Hostname of the node, for messages after the node has been removed.
     pub hostname: String,
-    /// The scheduler chose the node for a new volume, and the node has not reported it yet.
+    /// Whether the scheduler chose the node for a new volume that the node has not reported yet.
     pub is_provisional: bool,
-    /// The node had the volume, and has stopped reporting it.
+    /// Whether the node had the volume and has stopped reporting it.
     pub is_deleted: bool,
 }
 
@@ -71,10 +71,12 @@ pub struct Volume {
 pub struct PinChange {
     pub volume: String,
     pub service: String,
-    /// The node of the current pin. The change is rejected if this is no longer true.
+    /// The node that the volume is expected to be pinned to now. The change is rejected if the
+    /// actual pin differs.
     pub from: Option<NodeId>,
-    /// `None` removes the pin.
+    /// The node to pin the volume to, or `None` to remove the pin.
     pub to: Option<NodeId>,
-    /// Whether the scheduler chose the node freely. See [`VolumePin::is_provisional`].
+    /// Whether the volume is new, so that the scheduler could choose any node. See
+    /// [`VolumePin::is_provisional`].
     pub is_new_volume: bool,
 }

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use super::pass::{ReconcilePass, Successor};
+use super::pass::{ReconcilePass, ReplaceOptions};
 use super::reason::StopReason;
 use super::restart::{Restart, restart};
 use super::slot::{SlotTasks, slots_of};
 use crate::model::{Availability, Service, Task, TaskState, UpdateOrder};
 use crate::store::State;
 
-/// Begins to move a running task, unless too many replicas of its service are unavailable already.
-/// Returns whether it did.
+/// Starts moving a running task, unless too many replicas of its service are already moving.
+/// Returns whether the move started.
 pub(super) fn try_move(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
@@ -23,39 +23,47 @@ pub(super) fn try_move(
     let Some(left) = budget.checked_sub(1) else { return false };
     *budget = left;
     if service.spec.update.as_ref().is_some_and(|config| config.order == UpdateOrder::StartFirst) {
-        pass.precede(service, slot, task, why);
+        pass.replace_start_first(service, slot, task, why);
     } else {
-        pass.replace(service, slot, task, Successor { contended: true, ..Successor::default() }, why);
+        pass.replace(
+            service,
+            slot,
+            task,
+            ReplaceOptions { contended: true, ..ReplaceOptions::default() },
+            why,
+        );
     }
     true
 }
 
-/// The update parallelism, less the slots that are still moving.
+/// Returns how many more tasks may start moving: the update parallelism minus the number of slots
+/// that are still moving.
 fn budget(state: &State, service: &Service) -> u64 {
     let parallelism = service.spec.update.as_ref().map_or(1, |config| config.parallelism);
     if parallelism == 0 {
         return u64::MAX;
     }
     let starting = slots_of(state, service.id).into_values().filter(|slot| {
-        slot.tasks.iter().any(|task| is_drained_away(state, task)) && is_starting(service, slot)
+        slot.tasks.iter().any(|task| is_evicted_by_drain(state, task)) && is_starting(service, slot)
     });
     parallelism.saturating_sub(starting.count() as u64)
 }
 
-/// Whether the current drain of its node has stopped the task, or is about to.
-pub(super) fn is_drained_away(state: &State, task: &Task) -> bool {
+/// Returns whether the current drain of the task's node has stopped the task or is about to.
+pub(super) fn is_evicted_by_drain(state: &State, task: &Task) -> bool {
     let node = task.node_id.and_then(|id| state.node(id));
     node.filter(|node| node.spec.availability == Availability::Drain).is_some_and(|node| {
-        let is_recent = task.meta.updated_at >= state.drain_began(node);
+        let is_recent = task.meta.updated_at >= state.drain_started_at(node);
         task.occupies_node() || task.status.state == TaskState::Shutdown && is_recent
     })
 }
 
-/// A task that no node can take does not count. As in Swarm, a drain ends even without capacity.
+/// Returns whether the slot's replacement is still starting. An unschedulable task does not count,
+/// so a drain finishes even without capacity, as in Swarm.
 fn is_starting(service: &Service, slot: &SlotTasks<'_>) -> bool {
     slot.holders().any(|task| match task.status.state {
         TaskState::Pending if task.desired == TaskState::Running => task.status.error.is_empty(),
         state if state.is_terminal() => restart(service, &slot.tasks, task) != Restart::Never,
-        _ => !task.runs_well(),
+        _ => !task.is_running_healthy(),
     })
 }

@@ -1,4 +1,5 @@
-//! Which nodes a global service runs on: every one that is ready, active and meets its placement.
+//! Slots of a global service: one on every node that is ready, active and meets the placement
+//! rules.
 
 use std::collections::BTreeMap;
 
@@ -6,12 +7,11 @@ use super::reason::{NodeReason, StopReason};
 use crate::model::{Availability, Node, NodeState, Service, Slot};
 use crate::store::State;
 
-use super::node_impact::unmet_placement;
-use super::reconcile::DesiredSlot;
-use super::slot::SlotTasks;
+use super::placement::unmet_placement;
+use super::slot::{DesiredSlot, SlotTasks};
 
-/// What shall become of the slots, and those to be filled anew.
-pub(super) fn divide(
+/// Returns the desired state of each existing slot, and the slots that need a new task.
+pub(super) fn partition_slots(
     state: &State,
     service: &Service,
     slots: &BTreeMap<Slot, SlotTasks<'_>>,
@@ -20,11 +20,11 @@ pub(super) fn divide(
     let mut fill = Vec::new();
     for slot in slots.keys() {
         let slot_state = match slot {
-            // The service was a replicated one: its mode cannot change, but its tasks would be strays.
+            // A service's mode cannot change, so any replica slots are strays.
             Slot::Replica(_) => DesiredSlot::Remove,
             Slot::Node(id) => match state.node(*id) {
                 None => DesiredSlot::Remove,
-                Some(node) => match unwanted(service, node) {
+                Some(node) => match exclusion_reason(service, node) {
                     Some(why) => DesiredSlot::Stop(why),
                     None if node.status.state == NodeState::Down => DesiredSlot::Suspend,
                     None => DesiredSlot::Keep,
@@ -35,18 +35,19 @@ pub(super) fn divide(
     }
     for node in state.nodes().filter(|node| node.is_schedulable()) {
         let slot = Slot::Node(node.id);
-        if !slots.get(&slot).is_some_and(SlotTasks::is_held) && unwanted(service, node).is_none() {
+        if !slots.get(&slot).is_some_and(SlotTasks::is_held) && exclusion_reason(service, node).is_none() {
             fill.push(slot);
         }
     }
     (desired, fill)
 }
 
-/// Why the node shall not have a task of the service, if so. A paused or unreachable node keeps the one it has.
-pub(super) fn unwanted(service: &Service, node: &Node) -> Option<StopReason> {
-    let because = |reason| StopReason::Node(node.name().to_owned(), reason);
+/// Returns the reason, if any, why `node` must not run a task of the service. A paused or
+/// unreachable node keeps its task.
+pub(super) fn exclusion_reason(service: &Service, node: &Node) -> Option<StopReason> {
+    let node_reason = |reason| StopReason::Node(node.name().to_owned(), reason);
     if node.spec.availability == Availability::Drain {
-        return Some(because(NodeReason::Drained));
+        return Some(node_reason(NodeReason::Drained));
     }
-    unmet_placement(node, &service.spec.task.placement).map(|unmet| because(NodeReason::Unmet(unmet)))
+    unmet_placement(node, &service.spec.task.placement).map(|unmet| node_reason(NodeReason::Unmet(unmet)))
 }

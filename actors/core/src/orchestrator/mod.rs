@@ -1,34 +1,35 @@
-//! Reconciling: what the user asks for against what there is, service by service and slot by slot.
+//! The orchestrator: reconciles each service's tasks with its spec, slot by slot.
 //!
-//! Every decision on a service is a function of the state and the time alone (`reconcile`): what it has to
-//! know about the past (attempts to restart, progress of an update) it counts from the tasks that the state
-//! keeps. The [`Orchestrator`] only remembers which services have to be looked at, and when, so that a new
-//! leader begins with `new(&state)` and decides as the old one would have.
+//! Every decision depends only on the state and the time (`reconcile`). History such as restart
+//! attempts and update progress is derived from the stored tasks. The [`Orchestrator`] only tracks
+//! which services need reconciling and when, so a new leader can start from the state and make the
+//! same decisions as the old one.
 
 mod drain;
 mod global;
-mod job_options;
+mod job_run;
 mod jobs;
 mod node_impact;
 mod node_loss;
 mod outdated;
 mod pass;
+mod placement;
 mod promotion;
 pub(crate) mod reason;
 mod rebalance;
 mod reconcile;
-mod release_settings;
 mod replicated;
 mod restart;
 mod rolling_update;
 mod rollout;
 mod schedule;
 mod slot;
+mod slot_actions;
 mod task_reaper;
+mod volume_pins;
 
 #[cfg(test)]
 mod tests;
-mod volume_pins;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,57 +37,56 @@ use std::time::Duration;
 
 use rand::RngCore;
 
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{Node, NodeId, ServiceId, Task, TaskId, TaskState, Timestamp};
 use crate::plan::Plan;
-use crate::planted::{Bug, is_planted};
 use crate::store::{Event, EventKind, ObjectId, State};
 
-pub(crate) use job_options::COUNTED_MAX;
-pub use job_options::{JobOptions, Overlap, Schedule};
 pub use node_loss::hold_reason;
-pub use outdated::{has_newest_spec, outdated};
+pub(crate) use outdated::needs_new_containers;
+pub use outdated::{has_latest_spec, has_outdated_spec, outdated};
 pub use pass::STOP_LIMIT;
-use pass::{ReconcilePass, Times};
+use pass::{PassTimes, ReconcilePass};
 pub use promotion::{Promote, PromoteError, promote};
 use reason::StopReason;
-pub use rebalance::rebalances;
-pub use release_settings::{PROMOTE_LABEL, RELEASE_LABELS, ReleaseSettings};
-pub use rolling_update::progress_deadline;
+use task_reaper::history_limit;
 
-/// Steps after which a plan is closed; what is left waits for the next one.
+/// Number of steps after which no more services are added to a plan. The remaining services wait
+/// for the next plan.
 const STEPS_PER_PLAN: usize = 256;
-/// A plan that got lost is made again after this long.
+/// Delay before replanning, in case a plan was lost.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Keeps services as they shall be. Knows which of them have to be looked at; everything else is in the state.
+/// Reconciles services. It tracks which services need attention, and reads everything else from the
+/// state.
 ///
-/// The shell proposes all steps of a plan and waits until each is committed or refused before it calls
-/// [`Orchestrator::decide`] again: a decision on a state that lacks the previous plan's writes would create the same tasks twice. (Should
-/// that happen all the same, after a lost answer, the extra task of the slot is shut down again.)
+/// The caller must wait until every step of a plan is committed or rejected before calling
+/// [`Orchestrator::decide`] again. Otherwise the same tasks would be created twice. If that still
+/// happens after a lost response, the slot's extra task is shut down.
 #[derive(Debug, Clone, Default)]
 pub struct Orchestrator {
     services: BTreeSet<ServiceId>,
     /// When this leader's term began, by its clock.
     since: Timestamp,
-    /// Nodes whose reservations have to be added up again.
+    /// Nodes whose reservations must be rechecked.
     nodes: BTreeSet<NodeId>,
-    /// Nodes as they were when they were last looked at.
+    /// The last seen version of each node.
     known: BTreeMap<NodeId, Arc<Node>>,
     globals: BTreeSet<ServiceId>,
-    /// Services whose tasks' progress has to be looked at also outside of updates.
+    /// Services that need reconciling on task progress even outside of an update.
     watched: BTreeSet<ServiceId>,
     history_limit: u64,
     records_volumes: bool,
-    /// When a task last moved to where there are fewer.
+    /// When each service last started a rebalancing move.
     moves: BTreeMap<ServiceId, Timestamp>,
-    wake_of: BTreeMap<ServiceId, Timestamp>,
+    wake_times: BTreeMap<ServiceId, Timestamp>,
     wakes: BTreeSet<(Timestamp, ServiceId)>,
-    /// The services before it had their turn in the last plan, which was full.
+    /// The service to start with if the previous plan was full.
     resume_at: Option<ServiceId>,
 }
 
 impl Orchestrator {
-    /// Begin from a state, in a term that began at that time: everything is looked at once.
+    /// Creates an orchestrator for a term that began at `since`. All services start out dirty.
     #[must_use]
     pub fn new(state: &State, since: Timestamp) -> Self {
         let is_global =
@@ -105,7 +105,8 @@ impl Orchestrator {
         }
     }
 
-    /// Record which services and nodes a change may concern. `state` is the state after it.
+    /// Marks the services and nodes that `event` may affect as dirty. `state` already includes the
+    /// event.
     pub fn observe(&mut self, state: &State, event: &Event) {
         if !self.records_volumes && state.records_volumes() {
             self.records_volumes = true;
@@ -127,7 +128,8 @@ impl Orchestrator {
                     _ => self.globals.remove(&id),
                 };
             }
-            // Only this orchestrator removes tasks, and it looks again at what it has changed anyway.
+            // Deleted tasks are ignored: only the orchestrator deletes them, and it rechecks its
+            // own changes.
             ObjectId::Task(id) => {
                 if let Some(task) = state.task(id)
                     && (event.kind == EventKind::Created
@@ -153,13 +155,14 @@ impl Orchestrator {
         }
         self.nodes.insert(id);
         self.services.extend(state.tasks_of_node(id).map(|task| task.service_id));
-        if !is_planted(Bug::GlobalMissesNodes) {
+        if !is_injected(Bug::GlobalMissesNodes) {
             self.services.extend(self.globals.iter().copied());
         }
     }
 
-    /// What is to be done now. Services that needed something are looked at again in the next call, so that
-    /// a plan that is refused or lost is made anew; on a state in which all is done the plan is empty.
+    /// Reconciles the dirty services and returns a plan, which is empty if there is nothing to do.
+    ///
+    /// Services that produced steps stay dirty, so a rejected or lost plan is made again.
     pub fn decide(&mut self, state: &State, now: Timestamp, rng: &mut dyn RngCore) -> Plan {
         self.take_due(now);
         let evicted = self.evict(state);
@@ -170,7 +173,7 @@ impl Orchestrator {
                 plan.wake(now);
                 break;
             }
-            let mut pass = ReconcilePass::new(state, Times { since: self.since, now }, rng, &evicted);
+            let mut pass = ReconcilePass::new(state, PassTimes { since: self.since, now }, rng, &evicted);
             pass.moved_at = self.moves.remove(&id);
             reconcile::reconcile(&mut pass, id);
             self.moves.extend(pass.moved_at.map(|at| (id, at)));
@@ -195,13 +198,13 @@ impl Orchestrator {
         plan
     }
 
-    /// The services to look at, beginning where the last plan was full.
+    /// Returns the dirty services, starting with the first that did not fit into the previous plan.
     fn turn(&mut self) -> Vec<ServiceId> {
         let from = self.resume_at.take().unwrap_or_default();
         self.services.range(from..).chain(self.services.range(..from)).copied().collect()
     }
 
-    /// When one of the services that count has to be looked at again.
+    /// Returns the earliest wake-up time among the services selected by `counts`.
     pub(crate) fn next_wake(&self, counts: impl Fn(ServiceId) -> bool) -> Option<Timestamp> {
         self.wakes.iter().find(|(_, id)| counts(*id)).map(|(at, _)| *at)
     }
@@ -216,16 +219,16 @@ impl Orchestrator {
     }
 
     fn set_wake(&mut self, id: ServiceId, at: Option<Timestamp>) {
-        if let Some(old) = self.wake_of.remove(&id) {
+        if let Some(old) = self.wake_times.remove(&id) {
             self.wakes.remove(&(old, id));
         }
         if let Some(at) = at {
-            self.wake_of.insert(id, at);
+            self.wake_times.insert(id, at);
             self.wakes.insert((at, id));
         }
     }
 
-    /// Tasks that their nodes can no longer hold; their services are looked at.
+    /// Returns the tasks that exceed their nodes' resources, and marks their services dirty.
     fn evict(&mut self, state: &State) -> BTreeMap<TaskId, StopReason> {
         let mut evicted = BTreeMap::new();
         self.nodes.retain(|id| {
@@ -238,11 +241,8 @@ impl Orchestrator {
     }
 }
 
-fn history_limit(state: &State) -> u64 {
-    state.cluster().map_or(5, |cluster| cluster.spec.task_history_limit)
-}
-
-/// Whether a task's change can call for a decision. Progress towards running does only during an update.
+/// Returns whether a task change may require reconciliation. Progress toward running matters only
+/// during an update.
 fn matters(state: &State, task: &Task) -> bool {
     task.status.state.is_terminal()
         || task.desired > TaskState::Running

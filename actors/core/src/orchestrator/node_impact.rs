@@ -1,39 +1,38 @@
-//! What a node means for the tasks on it: they stay, they are lost with it, or they have to leave it.
+//! Decides how a node's state affects its tasks: whether they stay, are lost or must move.
 
 use std::collections::BTreeMap;
 
-use super::node_loss::is_unreachable;
+use super::node_loss::{is_lost, is_unreachable};
 use super::pass::ReconcilePass;
-use super::reason::{NodeReason, StopReason, Unmet};
+use super::placement::unmet_placement;
+use super::reason::{NodeReason, StopReason};
 use crate::failure_policy::drain_deadline;
-use crate::model::constraint::normal_arch;
-use crate::model::{
-    Availability, Node, NodeId, NodeState, Placement, Platform, Resources, Service, Task, TaskId,
-};
-use crate::planted::{Bug, is_planted};
+use crate::injected_bugs::{Bug, is_injected};
+use crate::model::{Availability, Node, NodeId, NodeState, Resources, Service, Task, TaskId};
 use crate::storage::pinned_volumes;
 use crate::store::State;
 
-/// What becomes of a task on its node.
+/// The effect of a node's state on one of its tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum NodeImpact {
-    /// It stays (or is not placed yet).
+    /// The task stays, or is not scheduled yet.
     Keep,
-    /// Its node is unreachable, but the task is kept for now.
+    /// The node is unreachable, but the task is kept because its failure delay has not passed or it
+    /// is never replaced.
     Wait(StopReason),
-    /// Its node has been down for too long. The task is kept until its replacement runs, in case
+    /// The node has been down for too long. The task is kept until its replacement runs, in case
     /// the node returns first.
     Overdue(StopReason),
-    /// Its node is unreachable or gone, and the task is given up.
+    /// The node is unreachable or removed, and the task is abandoned.
     Lost(StopReason),
-    /// It runs on a drained node, and moves when its turn comes.
+    /// The task runs on a drained node and moves when the drain's parallelism allows.
     Drain(StopReason),
-    /// It must leave a node that lives, now.
+    /// The task must leave a live node immediately.
     Evict(StopReason),
 }
 
 impl NodeImpact {
-    /// The reason that is recorded if the task is stopped.
+    /// Returns the reason to record if the task is stopped.
     pub(super) fn reason(&self) -> StopReason {
         match self {
             Self::Keep => StopReason::SlotTaken,
@@ -44,15 +43,15 @@ impl NodeImpact {
     }
 }
 
-/// What the state of its node means for a task that shall run. Schedules a pass for the time at
-/// which that changes.
+/// Returns how a live task is affected by its node. Schedules another pass for when that will
+/// change.
 pub(super) fn node_impact(pass: &mut ReconcilePass<'_>, service: &Service, task: &Task) -> NodeImpact {
     let Some(id) = task.node_id else { return NodeImpact::Keep };
     let Some(node) = pass.state.node(id) else { return NodeImpact::Lost(StopReason::NodeRemoved) };
-    let because = |reason| StopReason::Node(node.name().to_owned(), reason);
-    let is_serving = task.runs_well() && !service.spec.mode.is_job();
-    if is_unreachable(node, task) && !is_planted(Bug::LostNeverReplaced) {
-        let why = because(if is_lost(node) { NodeReason::Down } else { NodeReason::Disconnected });
+    let node_reason = |reason| StopReason::Node(node.name().to_owned(), reason);
+    let is_serving = task.is_running_healthy() && !service.spec.mode.is_job();
+    if is_unreachable(node, task) && !is_injected(Bug::LostNeverReplaced) {
+        let why = node_reason(if is_lost(node) { NodeReason::Down } else { NodeReason::Disconnected });
         return match pass.replacement_time(service, task, node) {
             None => NodeImpact::Wait(why),
             Some(at) if at > pass.now => {
@@ -64,30 +63,31 @@ pub(super) fn node_impact(pass: &mut ReconcilePass<'_>, service: &Service, task:
         };
     }
     if node.spec.availability == Availability::Drain
-        && !is_planted(Bug::DrainIgnored)
+        && !is_injected(Bug::DrainIgnored)
         && pinned_volumes(pass.state, service, task).is_empty()
     {
-        let deadline = drain_deadline(node).map(|time| pass.state.drain_began(node).waits(time, pass.now));
+        let deadline =
+            drain_deadline(node).map(|time| pass.state.drain_started_at(node).pending_until(time, pass.now));
         deadline.flatten().into_iter().for_each(|at| pass.wake(at));
         return match deadline {
-            _ if !is_serving => NodeImpact::Evict(because(NodeReason::Drained)),
-            Some(None) => NodeImpact::Evict(because(NodeReason::DrainDeadline)),
-            _ => NodeImpact::Drain(because(NodeReason::Drained)),
+            _ if !is_serving => NodeImpact::Evict(node_reason(NodeReason::Drained)),
+            Some(None) => NodeImpact::Evict(node_reason(NodeReason::DrainDeadline)),
+            _ => NodeImpact::Drain(node_reason(NodeReason::Drained)),
         };
     }
     if let Some(why) = pass.evicted.get(&task.id) {
         return NodeImpact::Evict(why.clone());
     }
-    // A service whose new constraints the node does not meet is updated in its own time; only a node that
-    // turned away from what the task was placed for loses it at once.
+    // New constraints are applied by a rolling update. Evict immediately only if the node also no
+    // longer meets the constraints that the task was placed with.
     match (unmet_placement(node, &service.spec.task.placement), unmet_placement(node, &task.spec.placement)) {
-        (Some(_), Some(unmet)) => NodeImpact::Evict(because(NodeReason::NoLongerMet(unmet))),
+        (Some(_), Some(unmet)) => NodeImpact::Evict(node_reason(NodeReason::NoLongerMet(unmet))),
         _ => NodeImpact::Keep,
     }
 }
 
-/// Whether an update has to leave the task alone for now: its node cannot stop it, or cannot take
-/// the successor that must run there.
+/// Returns whether an update must skip the task for now, because its node cannot stop it or cannot
+/// accept a replacement that is pinned there.
 pub(super) fn blocks_update(state: &State, service: &Service, task: &Task) -> bool {
     let node = task.node_id.and_then(|id| state.node(id)).filter(|node| !node.is_schedulable());
     node.is_some_and(|node| {
@@ -96,27 +96,7 @@ pub(super) fn blocks_update(state: &State, service: &Service, task: &Task) -> bo
     })
 }
 
-/// Why a node does not meet a placement's constraints or platforms, if it does not.
-pub(super) fn unmet_placement(node: &Node, placement: &Placement) -> Option<Unmet> {
-    if let Some(constraint) = placement.constraints.iter().find(|c| !c.matches(node)) {
-        return Some(Unmet::Constraint(constraint.clone()));
-    }
-    if placement.platforms.is_empty() {
-        return None;
-    }
-    let Some(description) = &node.description else { return Some(Unmet::UnknownPlatform) };
-    let runs = placement.platforms.iter().any(|wanted| same_platform(wanted, &description.platform));
-    let Platform { os, architecture } = description.platform.clone();
-    (!runs).then_some(Unmet::Platform { os, architecture })
-}
-
-fn same_platform(wanted: &Platform, actual: &Platform) -> bool {
-    (wanted.os.is_empty() || wanted.os.eq_ignore_ascii_case(&actual.os))
-        && (wanted.architecture.is_empty()
-            || normal_arch(&wanted.architecture) == normal_arch(&actual.architecture))
-}
-
-/// Whether a change of a node can affect its tasks.
+/// Returns whether a change to a node can affect its tasks.
 pub(super) fn differs(before: &Node, now: &Node) -> bool {
     before.status.state != now.status.state
         || (now.status.state != NodeState::Ready && before.status != now.status)
@@ -125,7 +105,7 @@ pub(super) fn differs(before: &Node, now: &Node) -> bool {
         || before.description != now.description
 }
 
-/// The tasks beyond what the node's resources hold, the newest first to go.
+/// Adds the tasks that exceed the node's resources to `evicted`. Older tasks are kept first.
 pub(super) fn overcommitted(state: &State, id: NodeId, evicted: &mut BTreeMap<TaskId, StopReason>) {
     let Some(node) = state.node(id) else { return };
     let Some(description) = &node.description else { return };
@@ -151,10 +131,4 @@ fn take(left: &mut Resources, wanted: &Resources) {
             *there = there.saturating_sub(*count);
         }
     }
-}
-
-/// Whether nobody hears the node any more.
-pub(super) fn is_lost(node: &Node) -> bool {
-    let unreachable = node.status.state == NodeState::Disconnected;
-    node.status.state == NodeState::Down || unreachable && is_planted(Bug::UnreachableCountsAsLost)
 }

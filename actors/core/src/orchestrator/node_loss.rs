@@ -2,44 +2,40 @@
 
 use std::time::Duration;
 
-use super::node_impact::is_lost;
 use super::outdated::outdated;
-use super::pass::ReconcilePass;
+use super::pass::{ReconcilePass, StopWait};
 use crate::failure_policy::{COLD_START_GRACE, FailurePolicy, fence_time};
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{Availability, Node, NodeState, Service, Task, Timestamp};
 use crate::storage::{Storage, pinned_volumes, unavailable_message};
 use crate::store::State;
 
-/// How long a successor waits for a task that may still run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum StopWait {
-    None,
-    Until(Timestamp),
-    /// Until its node reports that it has stopped, but only for a limited time.
-    Limited,
-    /// Until its node reports that it has stopped.
-    Unlimited,
+/// Returns whether the node is down.
+pub(super) fn is_lost(node: &Node) -> bool {
+    let unreachable = node.status.state == NodeState::Disconnected;
+    node.status.state == NodeState::Down || unreachable && is_injected(Bug::UnreachableCountsAsLost)
 }
 
-/// Whether the failure policy applies to a task on this node. An at-most-one task loses its lease
-/// even if only the leader cannot reach the node.
+/// Returns whether the failure policy applies to a task on this node. An at-most-one task loses its
+/// lease even if only the leader cannot reach the node.
 pub(super) fn is_unreachable(node: &Node, task: &Task) -> bool {
     is_lost(node) || task.spec.container.options.lease.is_some() && !node.status.is_connected()
 }
 
-/// The total time for which a node must be unreachable, given the delay of the task's policy.
+/// Returns how long the node must be unreachable: the longest of the policy's delay, the cold start
+/// grace period and the fencing time.
 fn total_delay(node: &Node, task: &Task, delay: Duration) -> Duration {
     let grace = node.status.is_missing_after_cold_start().then_some(COLD_START_GRACE);
     grace.into_iter().chain(fence_time(task)).fold(delay, Duration::max)
 }
 
 impl ReconcilePass<'_> {
-    /// When a task on an unreachable node is replaced. `None` means never.
+    /// Returns when a task on an unreachable node is replaced, or `None` if never.
     pub(super) fn replacement_time(&self, service: &Service, task: &Task, node: &Node) -> Option<Timestamp> {
         let FailurePolicy::ReplaceAfter(delay) = FailurePolicy::of(self.state, service, task, node) else {
             return None;
         };
-        Some(self.in_term(node.status.since).plus(total_delay(node, task, delay)))
+        Some(self.wait_start(node.status.since).plus(total_delay(node, task, delay)))
     }
 
     pub(super) fn stop_wait(&self, task: &Task) -> StopWait {
@@ -48,12 +44,13 @@ impl ReconcilePass<'_> {
         match (self.state.node(id), fence_time(task)) {
             (None, None) => StopWait::None,
             (None, Some(fence)) => {
-                until(self.in_term(self.state.removed_at(id).unwrap_or_default()).plus(fence))
+                until(self.wait_start(self.state.removed_at(id).unwrap_or_default()).plus(fence))
             }
             (Some(node), Some(_)) if node.status.is_connected() => StopWait::Unlimited,
-            (Some(node), Some(fence)) => until(self.in_term(node.status.since).plus(fence)),
+            (Some(node), Some(fence)) => until(self.wait_start(node.status.since).plus(fence)),
             (Some(node), None) if !is_lost(node) => StopWait::Limited,
-            // An update that coincides with a node failure must not shorten a writer's delay.
+            // An update that coincides with a node failure must not shorten the failure delay of a
+            // task that writes to storage.
             (Some(node), None) => {
                 let service = self.state.service(task.service_id);
                 let writer = service.filter(|service| Storage::of(task, &service.spec.labels).is_writable);
@@ -62,14 +59,15 @@ impl ReconcilePass<'_> {
                 };
                 match FailurePolicy::of(self.state, service, task, node) {
                     FailurePolicy::Keep => StopWait::Unlimited,
-                    // A pinned successor runs on the same node, unless the user has moved the pin.
+                    // A pinned replacement runs on the same node, unless the user has moved the
+                    // pin.
                     _ => self.replacement_time(service, task, node).map_or(StopWait::None, until),
                 }
             }
         }
     }
 
-    /// Whether a successor has to wait for the task.
+    /// Returns whether `task` may still be running, so that its replacement has to wait.
     pub(super) fn may_run(&self, task: &Task) -> bool {
         self.stop_wait(task) != StopWait::None
     }
@@ -95,7 +93,12 @@ pub fn hold_reason(state: &State, task: &Task) -> Option<String> {
     if node.spec.availability != Availability::Drain {
         let is_held = !node.is_schedulable() && outdated(state, service, task);
         let volume = is_held.then(|| pinned_volumes(state, service, task))?.into_iter().next()?;
-        return Some(unavailable_message(state, &volume, node.id, "takes no new tasks, so the update waits"));
+        return Some(unavailable_message(
+            state,
+            &volume,
+            node.id,
+            "accepts no new tasks, so the update is waiting",
+        ));
     }
     Some(match pinned_volumes(state, service, task).first() {
         Some(volume) => unavailable_message(state, volume, node.id, "is drained, so the task stays there"),

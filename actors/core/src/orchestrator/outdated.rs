@@ -1,48 +1,61 @@
-//! Whether a task is of an older version than its service asks for.
+//! Decides whether a task is outdated relative to its service's spec.
 
-use crate::model::{PortConfig, Service, Task, TaskSpec};
-use crate::planted::{Bug, is_planted};
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::injected_bugs::{Bug, is_injected};
+use crate::model::{NetworkAttachment, NetworkId, PortConfig, Service, Task, TaskSpec};
 use crate::store::State;
 
-use super::node_impact::unmet_placement;
+use super::placement::unmet_placement;
 
-/// Whether the task has to be replaced for the service's current specification to hold. A change of the
-/// restart policy or of the placement alone leaves tasks alone, as long as their nodes still fit.
+/// Returns whether the task must be replaced, because of a spec change or by self-healing. A change
+/// to the restart policy replaces no task, and a placement change replaces only tasks that are
+/// pending or whose node no longer qualifies.
 #[must_use]
 pub fn outdated(state: &State, service: &Service, task: &Task) -> bool {
-    if state.successor(task.id).is_some() {
-        return true;
-    }
-    if has_newest_spec(service, task) {
+    state.replacement_task(task.id).is_some() || has_outdated_spec(state, service, task)
+}
+
+/// Returns whether a change to the service's spec requires replacing the task.
+#[must_use]
+pub fn has_outdated_spec(state: &State, service: &Service, task: &Task) -> bool {
+    if has_latest_spec(service, task) {
         return false;
     }
-    if is_planted(Bug::EveryChangeReplaces) {
+    if is_injected(Bug::EveryChangeReplaces) {
         return true;
     }
     let wanted = &service.spec.task;
-    is_other_release(service, task)
+    is_other_revision(service, task)
         || (wanted.placement != task.spec.placement
             && task
                 .node_id
                 .and_then(|id| state.node(id))
                 .is_some_and(|node| unmet_placement(node, &wanted.placement).is_some()))
-        // A task that waits for a place is looked at under its own constraints, so it has to have the new.
+        // A pending task is scheduled by its own constraints, so it needs the new ones.
         || (wanted.placement != task.spec.placement && task.status.state < crate::model::TaskState::Assigned)
 }
 
-/// Whether something else runs in the task than the service asks for now, wherever it runs.
-pub(super) fn is_other_release(service: &Service, task: &Task) -> bool {
-    !has_newest_spec(service, task)
-        && (runs_differently(&service.spec.task, &task.spec) || ports_differ(service, task))
+/// Returns whether the task runs a different revision than the service specifies, ignoring
+/// placement.
+pub(super) fn is_other_revision(service: &Service, task: &Task) -> bool {
+    !has_latest_spec(service, task)
+        && (needs_new_containers(&service.spec.task, &task.spec) || ports_differ(service, task))
 }
 
-fn runs_differently(a: &TaskSpec, b: &TaskSpec) -> bool {
+/// Returns whether changing from one spec to the other requires new containers.
+pub(crate) fn needs_new_containers(a: &TaskSpec, b: &TaskSpec) -> bool {
     let TaskSpec { container, resources, restart: _, placement: _, log_driver, networks, force_update } = a;
-    !container.runs_as(&b.container)
+    !container.is_equivalent_to(&b.container)
         || *resources != b.resources
         || *log_driver != b.log_driver
-        || *networks != b.networks
+        || (*networks != b.networks && aliases_by_network(networks) != aliases_by_network(&b.networks))
         || *force_update != b.force_update
+}
+
+/// Normalizes attachments for comparison, because clients order networks and aliases differently.
+fn aliases_by_network(networks: &[NetworkAttachment]) -> BTreeMap<NetworkId, BTreeSet<&String>> {
+    networks.iter().map(|attachment| (attachment.network, attachment.aliases.iter().collect())).collect()
 }
 
 fn ports_differ(service: &Service, task: &Task) -> bool {
@@ -57,8 +70,9 @@ fn ports_differ(service: &Service, task: &Task) -> bool {
         || !wanted.iter().all(|want| task.ports.iter().any(|have| is(want, have)))
 }
 
-/// Whether the task was made since the service's task specification last changed. For a job, that is its present run.
+/// Returns whether the task was created since the service's task spec last changed. For a job, this
+/// means that it belongs to the current run.
 #[must_use]
-pub fn has_newest_spec(service: &Service, task: &Task) -> bool {
+pub fn has_latest_spec(service: &Service, task: &Task) -> bool {
     task.spec_version >= service.task_spec_version
 }

@@ -1,4 +1,5 @@
-//! One pass over one service: gathers what is to be written, why, and when the next pass is due.
+//! One reconciliation pass over a service. Collects the writes, their reasons and the next wake-up
+//! time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,55 +9,67 @@ use rand::RngCore;
 
 use super::reason::StopReason;
 use crate::batch::{Batch, WRITES_PER_STEP};
-use crate::mesh::Options;
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{PortMode, Service, Slot, Task, TaskId, TaskState, TaskStatus, Timestamp};
 use crate::plan::Plan;
-use crate::planted::{Bug, is_planted};
 use crate::store::{Expect, NewTask, ObjectId, State, Write};
 
-use super::node_loss::StopWait;
-use super::outdated::has_newest_spec;
-use super::restart::{Attempt, end_of};
+use super::outdated::has_latest_spec;
+use super::restart::{Attempt, describe_exit};
 use super::slot::SlotTasks;
 
-/// Tasks created in one pass over a service; the next pass creates more.
+/// Maximum number of tasks created per pass. The next pass creates the rest.
 pub(super) const CREATED_PER_PASS: usize = 8192;
-/// Writes of a step that relies on tasks which their nodes report on: one report refuses the whole step.
+/// Maximum writes in a step that depends on task revisions. Kept small because one concurrent
+/// status report rejects the whole step.
 const WRITES_PER_CONTENDED_STEP: usize = 32;
-/// Reasons recorded in one pass over a service: the rest would be alike.
+/// Maximum number of log messages (reasons) recorded per pass. Further ones would be repetitive.
 const REASONS_PER_PASS: usize = 64;
-/// A task that was asked to stop holds its successor back for its drain, its grace period and this long at most.
+/// How long a replacement waits for a stopping task, on top of that task's drain time and stop
+/// grace period.
 pub const STOP_LIMIT: Duration = Duration::from_secs(60);
 
-/// How long a task's traffic may go on before it is stopped.
-fn drain_of(service: &Service) -> Duration {
+/// Returns how long a task's connections may drain before it is stopped.
+fn drain_timeout(service: &Service) -> Duration {
     let published = service.spec.endpoint.ports_in(PortMode::Ingress).next().is_some();
-    if published { Options::of(service).drain } else { Duration::ZERO }
+    if published { service.spec.settings().traffic().drain } else { Duration::ZERO }
 }
 
-/// How a task is replaced.
+/// Options for replacing a task.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Successor {
-    /// If the old one ended by itself: the delay after it, and the counts that the new one takes over.
+pub(super) struct ReplaceOptions {
+    /// The restart delay and counters, if the old task exited on its own.
     pub(super) restart: Option<Attempt>,
-    /// Whether the old task is on a node that can still report on it: then a step may be refused.
+    /// Whether the old task's node may still report on it, which could cause the step to be
+    /// rejected.
     pub(super) contended: bool,
 }
 
-/// The release that new tasks are of.
+/// The revision that new tasks are created from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NewTasks {
     Newest,
-    /// That of another task.
-    Like(TaskId),
-    /// The one that a rollback leads to.
-    Former,
+    /// The same revision as this task.
+    SameAs(TaskId),
+    /// The revision that a rollback would restore.
+    Previous,
 }
 
-/// By the leader's clock.
+/// How long a replacement waits for an old task that may still be running.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StopWait {
+    None,
+    Until(Timestamp),
+    /// Until the node reports that the task has stopped, with a timeout.
+    Limited,
+    /// Until the node reports that the task has stopped, without a timeout.
+    Unlimited,
+}
+
+/// Timestamps from the leader's clock.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Times {
-    /// When its term began.
+pub(super) struct PassTimes {
+    /// Start of the leader's term.
     pub(super) since: Timestamp,
     pub(super) now: Timestamp,
 }
@@ -65,7 +78,7 @@ pub(super) struct ReconcilePass<'a> {
     pub(super) state: &'a State,
     pub(super) now: Timestamp,
     since: Timestamp,
-    /// Tasks that their nodes cannot hold any more, and why.
+    /// Tasks that no longer fit on their nodes, with the reason.
     pub(super) evicted: &'a BTreeMap<TaskId, StopReason>,
     rng: &'a mut dyn RngCore,
     created: usize,
@@ -82,19 +95,19 @@ pub(super) struct ReconcilePass<'a> {
     wake_at: Option<Timestamp>,
     /// The run of a scheduled job that new tasks belong to.
     pub(super) run: Option<u64>,
-    /// Whether something in the service waits for a task to run.
+    /// Whether the service is waiting for a task to start running.
     pub(super) awaits_running: bool,
-    /// When this leader last began to move a task of the service to another node.
+    /// When this leader last started a rebalancing move for the service.
     pub(super) moved_at: Option<Timestamp>,
     /// How many more tasks may leave drained nodes in this pass. Computed on first use.
     pub(super) drain_budget: Option<u64>,
 }
 
 impl<'a> ReconcilePass<'a> {
-    /// Begin. [`ReconcilePass::relies_on`] must follow if the service exists.
+    /// Starts a pass. If the service exists, call [`ReconcilePass::relies_on`] next.
     pub(super) fn new(
         state: &'a State,
-        times: Times,
+        times: PassTimes,
         rng: &'a mut dyn RngCore,
         evicted: &'a BTreeMap<TaskId, StopReason>,
     ) -> Self {
@@ -124,10 +137,10 @@ impl<'a> ReconcilePass<'a> {
         }
     }
 
-    /// All that is written from now on holds only for this version of the service's specification.
+    /// Makes all later writes conditional on the service's current spec version.
     pub(super) fn relies_on(&mut self, service: &Service) {
         let mut base = vec![Expect::SpecVersion(ObjectId::Service(service.id), service.meta.spec_version)];
-        if is_planted(Bug::PlanForOldVersion) {
+        if is_injected(Bug::PlanForOldVersion) {
             base.clear();
         }
         let batch = |most| Batch::new(base.clone(), most);
@@ -141,8 +154,8 @@ impl<'a> ReconcilePass<'a> {
 
     pub(super) fn finish(self) -> Plan {
         let mut plan = Plan { reasons: self.reasons, wake_at: self.wake_at, ..Plan::default() };
-        // What goes comes first, so that at no time there is more than asked for; a change of the
-        // specification comes last, as the other steps rely on the present one.
+        // Stops come first, so that the task count never exceeds the spec. Spec changes come last,
+        // because the other steps depend on the current spec version.
         let (early, late) = ([self.stops, self.lost, self.unconditional], [self.updates, self.fills]);
         for batch in early.into_iter().chain(late).chain([self.moves, self.last]) {
             plan.steps.extend(batch.finish());
@@ -150,8 +163,8 @@ impl<'a> ReconcilePass<'a> {
         plan
     }
 
-    /// Record a reason for the plan.
-    pub(super) fn because(&mut self, reason: impl FnOnce() -> String) {
+    /// Records a log message that explains a decision, unless `REASONS_PER_PASS` is reached.
+    pub(super) fn log_reason(&mut self, reason: impl FnOnce() -> String) {
         if self.reasons.len() < REASONS_PER_PASS {
             self.reasons.push(reason());
         }
@@ -161,61 +174,64 @@ impl<'a> ReconcilePass<'a> {
         self.wake_at = Some(self.wake_at.map_or(at, |known| known.min(at)));
     }
 
-    /// Whether this pass may create more tasks. The next pass goes on.
+    /// Returns whether this pass may create more tasks. If not, the next pass continues.
     pub(super) fn may_create(&self) -> bool {
         self.created < CREATED_PER_PASS
     }
 
-    /// From now on create tasks of this release.
+    /// Selects the revision for tasks that are created from now on.
     pub(super) fn create(&mut self, release: NewTasks) {
         self.release = release;
     }
 
-    /// A write that is right whatever the service has become.
-    pub(super) fn always(&mut self, write: Write) {
+    /// Adds a write that does not depend on the service's spec version.
+    pub(super) fn write_unconditionally(&mut self, write: Write) {
         self.unconditional.add(None, vec![write]);
     }
 
-    /// A task goes, as this specification of the service wants it.
+    /// Sets a task's desired state, conditional on the service's spec version.
     pub(super) fn stop(&mut self, id: TaskId, desired: TaskState) {
         self.stops.add(None, vec![Write::TaskDesired(id, desired)]);
     }
 
-    /// Writes on the service itself, in a step of their own.
-    pub(super) fn on_service(&mut self, writes: Vec<Write>) {
+    /// Adds writes to the service itself, in a step separate from task writes.
+    pub(super) fn write_service(&mut self, writes: Vec<Write>) {
         self.updates.add(None, writes);
     }
 
-    /// Writes that change the service's specification, after all that relies on the present one.
-    pub(super) fn on_specification(&mut self, writes: Vec<Write>) {
+    /// Adds writes that change the service's spec. They run after all steps that depend on the
+    /// current one.
+    pub(super) fn write_spec(&mut self, writes: Vec<Write>) {
         self.last.add(None, writes);
     }
 
     pub(super) fn shut_down(&mut self, task: &Task, why: &StopReason) {
-        self.because(|| format!("{}: task {} shuts down: {why}", task.slot_name(), task.id));
+        self.log_reason(|| format!("{}: shutting down task {}: {why}", task.slot_name(), task.id));
         self.stops.add(None, why.stop(self.state, task.id, self.now));
     }
 
-    /// Writes that hold only while the task keeps its node and its desired state.
-    pub(super) fn on_task(&mut self, task: &Task, writes: Vec<Write>) {
+    /// Adds writes that apply only if the task's node and desired state are unchanged.
+    pub(super) fn write_task(&mut self, task: &Task, writes: Vec<Write>) {
         self.moves.add(Some(Expect::SpecVersion(ObjectId::Task(task.id), task.meta.spec_version)), writes);
     }
 
-    /// The start of a wait that began at `at`. Times by another leader's clock cannot be compared, and
-    /// nodes need time to find a new leader, so the wait begins with this term at the earliest.
-    pub(super) fn in_term(&self, at: Timestamp) -> Timestamp {
+    /// Returns the effective start of a wait that began at `at`.
+    ///
+    /// Waits start no earlier than this term, because another leader's timestamps are not
+    /// comparable and nodes need time to find the new leader.
+    pub(super) fn wait_start(&self, at: Timestamp) -> Timestamp {
         if (self.since..=self.now).contains(&at) { at } else { self.since }
     }
 
-    /// The task had its time: its slot is given up. One that has no node yet ends here.
+    /// Fails a task whose slot exceeded its deadline. An unassigned task is rejected immediately.
     pub(super) fn give_up(&mut self, task: &Task, why: &StopReason) {
-        self.because(|| format!("{}: task {} is given up: {why}", task.slot_name(), task.id));
+        self.log_reason(|| format!("{}: abandoning task {}: {why}", task.slot_name(), task.id));
         let mut writes = vec![Write::TaskDesired(task.id, TaskState::Failed)];
         writes.push(if task.status.state < TaskState::Assigned {
             let status = &task.status;
             let waited = if status.error.is_empty() { &status.message } else { &status.error };
             let error = format!("{why}: {waited}");
-            let (state, message) = (TaskState::Rejected, "given up".to_owned());
+            let (state, message) = (TaskState::Rejected, "abandoned".to_owned());
             Write::TaskStatus(
                 task.id,
                 TaskStatus { state, at: self.now, message, error, ..TaskStatus::default() },
@@ -228,35 +244,40 @@ impl<'a> ReconcilePass<'a> {
         self.moves.add(Some(expect), writes);
     }
 
-    /// The task's node is gone, and the task with it.
+    /// Marks a task as orphaned because its node is gone.
     pub(super) fn orphan(&mut self, task: &Task, why: &StopReason) {
         if self.handled.insert(task.id) {
             self.unconditional.add(None, vec![orphaned(task, self.now, why)]);
         }
     }
 
-    /// A task for a slot that nothing holds. It waits for those in the slot that still stop.
+    /// Creates a task for an empty slot. It is held back while earlier tasks of the slot are still
+    /// stopping.
     pub(super) fn fill(&mut self, service: &Service, slot: Slot, tasks: &[&Arc<Task>]) {
         let held_back = tasks.iter().any(|task| self.may_run(task));
         let task = self.make(service, slot, held_back);
-        self.because(|| format!("{}: a task is missing, {} is made", slot.of(&service.spec.name), task.id));
-        let creation = vec![self.creation(task)];
-        let undecided = undecided(service, tasks);
-        let batch = if undecided.is_empty() { &mut self.fills } else { &mut self.moves };
-        batch.add(undecided, creation);
+        self.log_reason(|| {
+            format!("{}: creating task {} for an empty slot", slot.of(&service.spec.name), task.id)
+        });
+        let create_write = vec![self.create_write(task)];
+        let stopping_preconditions = stopping_preconditions(service, tasks);
+        let batch = if stopping_preconditions.is_empty() { &mut self.fills } else { &mut self.moves };
+        batch.add(stopping_preconditions, create_write);
     }
 
-    /// Put a new task in the old one's place: both or none. It is held back until the delay is over and the
-    /// old one has stopped, unless that one cannot be waited for.
+    /// Atomically stops `old` and creates its replacement (stop-first).
+    ///
+    /// The new task is held back until the restart delay has passed and the slot's earlier tasks
+    /// have stopped or are considered lost.
     pub(super) fn replace(
         &mut self,
         service: &Service,
         slot: &SlotTasks<'_>,
         old: &Arc<Task>,
-        how: Successor,
+        how: ReplaceOptions,
         why: &StopReason,
     ) {
-        let stopping = |task: &&Arc<Task>| self.may_run(task) && !is_planted(Bug::SuccessorNotHeldBack);
+        let stopping = |task: &&Arc<Task>| self.may_run(task) && !is_injected(Bug::SuccessorNotHeldBack);
         let held_back = slot.tasks.iter().any(stopping);
         let mut new = self.make(service, old.slot, held_back);
         if let Some(Attempt { delay, restarts, attempts }) = how.restart {
@@ -266,21 +287,23 @@ impl<'a> ReconcilePass<'a> {
                 new.start_after = Some(self.now.plus(delay));
                 new.message = delay_message(old, delay, restarts);
             }
-        } else if has_newest_spec(service, old) {
-            // A lost or drained node is no failure of the service.
+        } else if has_latest_spec(service, old) {
+            // The old task did not exit on its own (its node was lost or drained, for example), so
+            // the restart counters do not increase.
             (new.restarts, new.attempts) = (old.restarts, old.attempts);
         }
-        self.because(|| format!("{}: task {} replaces {}: {why}", old.slot_name(), new.id, old.id));
+        self.log_reason(|| format!("{}: task {} replaces {}: {why}", old.slot_name(), new.id, old.id));
         let mut writes = why.stop(self.state, old.id, self.now);
         let node = old.node_id.and_then(|id| self.state.node(id));
         if node.is_none() && old.occupies_node() && !self.may_run(old) {
             writes.push(orphaned(old, self.now, why));
         }
         self.handled.insert(old.id);
-        writes.push(self.creation(new));
-        let mut expects = undecided(service, &slot.tasks);
+        writes.push(self.create_write(new));
+        let mut expects = stopping_preconditions(service, &slot.tasks);
         if let Some(node) = node.filter(|_| old.spec.container.options.lease.is_some()) {
-            // A node that reconnects first gets a new lease.
+            // If the node reconnects before this step is committed, it gets a new lease, so the
+            // step must then be rejected.
             expects.push(Expect::Revision(ObjectId::Node(node.id), node.meta.revision));
         }
         expects.push(Expect::Revision(ObjectId::Task(old.id), old.meta.revision));
@@ -288,9 +311,9 @@ impl<'a> ReconcilePass<'a> {
         batch.add(expects, writes);
     }
 
-    /// Put a new task beside the old one, which stays until the new one runs. A successor that was made before goes in the same step, so
-    /// that there are never three.
-    pub(super) fn precede(
+    /// Creates a replacement while `old` keeps running (start-first). Any earlier replacement is
+    /// stopped in the same step, so the slot never has three tasks.
+    pub(super) fn replace_start_first(
         &mut self,
         service: &Service,
         slot: &SlotTasks<'_>,
@@ -298,50 +321,54 @@ impl<'a> ReconcilePass<'a> {
         why: &StopReason,
     ) {
         let new = self.make(service, old.slot, false);
-        self.because(|| format!("{}: task {} will replace {}: {why}", old.slot_name(), new.id, old.id));
+        self.log_reason(|| format!("{}: task {} will replace {}: {why}", old.slot_name(), new.id, old.id));
         let expect = Expect::Revision(ObjectId::Task(old.id), old.meta.revision);
         let others = slot.holders().filter(|other| other.id != old.id);
         let mut writes: Vec<Write> =
             others.flat_map(|other| why.stop(self.state, other.id, self.now)).collect();
-        writes.push(self.creation(new));
+        writes.push(self.create_write(new));
         self.moves.add(Some(expect), writes);
     }
 
-    /// Let a task that is held back start, once its delay is over and its predecessors have stopped.
+    /// Starts a held-back task once its restart delay has passed and its predecessors have stopped.
     pub(super) fn release(&mut self, slot: &SlotTasks<'_>, task: &Task) {
         let is_held = task.desired == TaskState::Ready && !task.status.state.is_terminal();
         if !is_held || self.handled.contains(&task.id) {
             return;
         }
-        let began = task.meta.created_at;
-        let delayed_to = task.start_after.and_then(|at| began.waits(at.since(began), self.now));
-        let drain = self.state.service(task.service_id).map_or(Duration::ZERO, |service| drain_of(service));
-        let mut blocked_to = None;
+        let started_at = task.meta.created_at;
+        let delayed_until =
+            task.start_after.and_then(|at| started_at.pending_until(at.since(started_at), self.now));
+        let drain =
+            self.state.service(task.service_id).map_or(Duration::ZERO, |service| drain_timeout(service));
+        let mut blocked_until = None;
         for other in slot.tasks.iter().filter(|other| other.desired > TaskState::Running) {
             let at = match self.stop_wait(other) {
                 StopWait::None => continue,
                 StopWait::Unlimited => return,
                 StopWait::Until(at) => at,
-                // One that waits too long does no harm, and two that run do.
-                StopWait::Limited => {
-                    self.in_term(began).plus(STOP_LIMIT).plus(drain).plus(other.spec.container.stop_grace())
-                }
+                // Err on the long side: waiting is harmless, but two running tasks are not.
+                StopWait::Limited => self
+                    .wait_start(started_at)
+                    .plus(STOP_LIMIT)
+                    .plus(drain)
+                    .plus(other.spec.container.stop_grace()),
             };
-            blocked_to = blocked_to.max(Some(at).filter(|at| *at > self.now));
+            blocked_until = blocked_until.max(Some(at).filter(|at| *at > self.now));
         }
-        match delayed_to.max(blocked_to) {
+        match delayed_until.max(blocked_until) {
             Some(at) => self.wake(at),
             None => {
-                self.because(|| format!("{}: task {} may start", task.slot_name(), task.id));
-                self.always(Write::TaskDesired(task.id, TaskState::Running));
+                self.log_reason(|| format!("{}: task {} may start", task.slot_name(), task.id));
+                self.write_unconditionally(Write::TaskDesired(task.id, TaskState::Running));
             }
         }
     }
 
-    fn creation(&self, task: NewTask) -> Write {
+    fn create_write(&self, task: NewTask) -> Write {
         match (self.release, self.run) {
-            (NewTasks::Like(other), _) => Write::TaskLike(other, task),
-            (NewTasks::Former, _) => Write::TaskOfFormer(task),
+            (NewTasks::SameAs(other), _) => Write::TaskLike(other, task),
+            (NewTasks::Previous, _) => Write::TaskOfPrevious(task),
             (NewTasks::Newest, None) => Write::TaskOfService(task),
             (NewTasks::Newest, Some(run)) => Write::TaskOfRun(task, run),
         }
@@ -362,9 +389,9 @@ impl<'a> ReconcilePass<'a> {
     }
 }
 
-/// Tasks of a job's slot that were asked to stop may end well before what is decided now is committed, and then the slot is done: nothing may
-/// be made for it.
-fn undecided(service: &Service, tasks: &[&Arc<Task>]) -> Vec<Expect> {
+/// Returns preconditions on a job slot's stopping tasks. If one completes before this plan is
+/// committed, the slot is done and must not get a new task.
+fn stopping_preconditions(service: &Service, tasks: &[&Arc<Task>]) -> Vec<Expect> {
     if !service.spec.mode.is_job() {
         return Vec::new();
     }
@@ -373,10 +400,14 @@ fn undecided(service: &Service, tasks: &[&Arc<Task>]) -> Vec<Expect> {
     tasks.iter().filter(stops).map(expect).collect()
 }
 
-/// The message of a task that waits for the restart delay.
+/// Returns the status message for a task that is waiting for its restart delay.
 fn delay_message(old: &Task, delay: Duration, restarts: u32) -> String {
     let count = if restarts > 1 { format!(", {restarts} in a row") } else { String::new() };
-    format!("starts again {} s after the last task's end{count}: {}", delay.as_secs_f64(), end_of(old))
+    format!(
+        "restarting {} s after the previous task exited{count}: {}",
+        delay.as_secs_f64(),
+        describe_exit(old)
+    )
 }
 
 fn orphaned(task: &Task, now: Timestamp, why: &StopReason) -> Write {

@@ -1,42 +1,43 @@
-//! What a person does to an update that waits: it goes on.
+//! Manual promotion of canary and blue-green rollouts.
 
 use crate::model::{Rollout, RolloutStage, Service, UpdateState, UpdateStatus};
 use crate::store::{State, Write};
 
-/// How far an update may go on.
+/// How far a promotion advances the rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Promote {
-    /// To where the next decision is wanted.
+    /// To the next step that needs promotion.
     Next,
-    /// To its end.
+    /// To completion.
     All,
 }
 
-/// Why nothing was promoted.
+/// Error returned when a rollout cannot be promoted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PromoteError {
-    #[error("no update of service {0} waits for promotion")]
-    NothingWaits(String),
-    #[error("the update of service {service} does not wait for promotion yet: {status}")]
-    NotYet {
+    #[error("service {0} has no update awaiting promotion")]
+    NothingToPromote(String),
+    #[error("the update of service {service} is not ready for promotion yet: {status}")]
+    NotReady {
         service: String,
-        /// How far it is.
+        /// The update's current status.
         status: String,
     },
 }
 
-/// Let a service's update go on. The writes hold for this version of its specification.
+/// Returns the writes that promote a service's rollout. They are valid only for its current spec
+/// version.
 ///
 /// # Errors
-/// It does not wait for that.
+/// Returns an error if the rollout is not waiting for promotion.
 pub fn promote(state: &State, service: &Service, promote: Promote) -> Result<Vec<Write>, PromoteError> {
     let name = || service.spec.name.clone();
     let rollout = state.rollout(service.id).filter(|rollout| rollout.keeps_old());
     let (Some(rollout), Some(status)) = (rollout, &service.update) else {
-        return Err(PromoteError::NothingWaits(name()));
+        return Err(PromoteError::NothingToPromote(name()));
     };
     if !status.state.awaits_promotion() {
-        return Err(PromoteError::NotYet { service: name(), status: status.to_string() });
+        return Err(PromoteError::NotReady { service: name(), status: status.to_string() });
     }
     let stage = match (rollout.stage, promote) {
         (RolloutStage::Canary { promoted }, Promote::Next) => {
@@ -47,7 +48,7 @@ pub fn promote(state: &State, service: &Service, promote: Promote) -> Result<Vec
     };
     Ok(vec![
         Write::Rollout(service.id, Some(Rollout { stage, ..rollout.clone() })),
-        // Whoever asks from now on must not read that it still waits.
+        // Update the status in the same step, so that later reads no longer show it as waiting.
         Write::ServiceUpdate(service.id, Some(UpdateStatus::new(UpdateState::Updating, status.started_at))),
     ])
 }

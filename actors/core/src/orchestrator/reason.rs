@@ -1,4 +1,4 @@
-//! Why tasks are stopped and replaced, and the one wording of it for people.
+//! Reasons for stopping or replacing tasks, and their user-facing texts.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,21 +11,21 @@ use crate::store::{State, Write};
 pub(crate) enum StopReason {
     ServiceRemoved,
     ServiceUpdated,
-    SlotUnwanted,
+    SlotNotDesired,
     SlotTaken,
-    /// The task that it was going to replace can stay after all.
+    /// The task that this one was going to replace can stay after all.
     OriginalKept,
     MemoryFull,
-    VolumeElsewhere(String),
+    VolumeOnOtherNode(String),
     Ended(TaskState),
     NodeRemoved,
     NodeLost,
     NodeDownForADay,
-    /// A later run of its schedule takes its place.
+    /// A later scheduled run replaces this one.
     RunReplaced,
-    /// It had so long.
-    DeadlinePassed(Duration),
-    /// Its node lives on, or may come back: by name.
+    /// The job slot exceeded this deadline.
+    DeadlineExceeded(Duration),
+    /// A problem with the named node, which is still a cluster member.
     Node(String, NodeReason),
 }
 
@@ -35,15 +35,15 @@ pub(crate) enum NodeReason {
     Disconnected,
     Drained,
     DrainDeadline,
-    /// It has less than its tasks reserve.
+    /// The node has fewer resources than its tasks reserve.
     LacksResources,
-    /// It never met what the service asks of a node.
+    /// The node does not meet the service's placement requirements.
     Unmet(Unmet),
-    /// It did when the task was placed.
+    /// The node met the placement requirements when the task was scheduled, but no longer does.
     NoLongerMet(Unmet),
 }
 
-/// What of a placement a node does not meet.
+/// The placement requirement that a node fails.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Unmet {
     Constraint(Constraint),
@@ -52,14 +52,18 @@ pub(crate) enum Unmet {
 }
 
 impl StopReason {
-    /// The writes that stop a task and, if all managers support it, record this reason.
+    /// Returns the writes that stop a task and, if all managers support it, record this reason.
     pub(crate) fn stop(&self, state: &State, task: TaskId, now: Timestamp) -> Vec<Write> {
         let is_routine = matches!(
             self,
-            Self::ServiceUpdated | Self::SlotUnwanted | Self::SlotTaken | Self::Ended(_) | Self::RunReplaced
+            Self::ServiceUpdated
+                | Self::SlotNotDesired
+                | Self::SlotTaken
+                | Self::Ended(_)
+                | Self::RunReplaced
         );
         let record = || Box::new(StopRecord { at: now, reason: self.to_string(), is_routine });
-        let record = state.notes_changes().then(|| Write::TaskStopped(task, record()));
+        let record = state.records_changes().then(|| Write::TaskStopped(task, record()));
         [Write::TaskDesired(task, TaskState::Shutdown)].into_iter().chain(record).collect()
     }
 }
@@ -69,18 +73,18 @@ impl fmt::Display for StopReason {
         match self {
             Self::ServiceRemoved => f.write_str("its service was removed"),
             Self::ServiceUpdated => f.write_str("its service was updated"),
-            Self::SlotUnwanted => f.write_str("its slot is not wanted any more"),
+            Self::SlotNotDesired => f.write_str("its slot is no longer needed"),
             Self::SlotTaken => f.write_str("its slot has another task"),
             Self::OriginalKept => f.write_str("the task that it was going to replace is available again"),
-            Self::VolumeElsewhere(volume) => write!(f, "volume {volume} is pinned to another node"),
+            Self::VolumeOnOtherNode(volume) => write!(f, "volume {volume} is pinned to another node"),
             Self::MemoryFull => f.write_str("its memory is nearly full"),
-            Self::Ended(state) => write!(f, "it is {}", state.as_str()),
+            Self::Ended(state) => write!(f, "its state is {}", state.as_str()),
             Self::NodeRemoved => f.write_str("its node was removed"),
             Self::NodeLost => f.write_str("its node is lost"),
             Self::NodeDownForADay => f.write_str("its node has been down for a day"),
-            Self::RunReplaced => f.write_str("the next run of its schedule takes its place"),
-            Self::DeadlinePassed(time) => {
-                write!(f, "the deadline of {} s for its slot has passed", time.as_secs())
+            Self::RunReplaced => f.write_str("the next scheduled run replaces it"),
+            Self::DeadlineExceeded(time) => {
+                write!(f, "its slot exceeded the deadline of {} s", time.as_secs())
             }
             Self::Node(name, reason) => write!(f, "its node {name} {reason}"),
         }
@@ -94,9 +98,9 @@ impl fmt::Display for NodeReason {
             Self::Disconnected => f.write_str("is disconnected, and its lease has expired"),
             Self::Drained => f.write_str("is drained"),
             Self::DrainDeadline => f.write_str("is drained, and the drain deadline has passed"),
-            Self::LacksResources => f.write_str("has no longer the resources that it reserves"),
-            Self::Unmet(unmet) => write!(f, "does not meet its placement: {unmet}"),
-            Self::NoLongerMet(unmet) => write!(f, "no longer meets its placement: {unmet}"),
+            Self::LacksResources => f.write_str("no longer has the resources that the task reserves"),
+            Self::Unmet(unmet) => write!(f, "does not meet the placement requirements: {unmet}"),
+            Self::NoLongerMet(unmet) => write!(f, "no longer meets the placement requirements: {unmet}"),
         }
     }
 }
@@ -105,13 +109,13 @@ impl fmt::Display for Unmet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Constraint(constraint) => write!(f, "constraint {constraint}"),
-            Self::UnknownPlatform => f.write_str("its platform is not known"),
+            Self::UnknownPlatform => f.write_str("unknown platform"),
             Self::Platform { os, architecture } => write!(f, "platform {os}/{architecture}"),
         }
     }
 }
 
-/// One of each, for the file that holds the wording.
+/// Returns an example of each reason text, for the wording test.
 #[cfg(test)]
 pub(crate) fn examples() -> Vec<String> {
     let constraint = || Unmet::Constraint("node.labels.zone==a".parse().unwrap());
@@ -120,17 +124,17 @@ pub(crate) fn examples() -> Vec<String> {
     [
         StopReason::ServiceRemoved,
         StopReason::ServiceUpdated,
-        StopReason::SlotUnwanted,
+        StopReason::SlotNotDesired,
         StopReason::SlotTaken,
         StopReason::OriginalKept,
         StopReason::MemoryFull,
-        StopReason::VolumeElsewhere("data".into()),
+        StopReason::VolumeOnOtherNode("data".into()),
         StopReason::Ended(TaskState::Failed),
         StopReason::NodeRemoved,
         StopReason::NodeLost,
         StopReason::NodeDownForADay,
         StopReason::RunReplaced,
-        StopReason::DeadlinePassed(Duration::from_secs(90)),
+        StopReason::DeadlineExceeded(Duration::from_secs(90)),
         node(NodeReason::Down),
         node(NodeReason::Disconnected),
         node(NodeReason::Drained),

@@ -1,10 +1,10 @@
-//! Spreads a service anew after nodes came back, where people want that: one task at a time, started elsewhere before it ends here.
+//! Opt-in rebalancing of a service after nodes return. Moves one task at a time, starting the new
+//! task before stopping the old one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::mesh::OptionsError;
-use crate::model::{NodeId, Note, Service, Slot, Task, TaskState, Timestamp};
+use crate::model::{AuditEntry, NodeId, Service, Slot, Task, TaskState, Timestamp};
 use crate::scheduler::{NodeVerdict, Scheduler};
 use crate::storage::Storage;
 use crate::store::{ObjectId, Write};
@@ -12,29 +12,16 @@ use crate::store::{ObjectId, Write};
 use super::pass::ReconcilePass;
 use super::slot::SlotTasks;
 
-/// Label of a replicated service: its tasks move to where there are fewer.
-const REBALANCE_LABEL: &str = "shoal.rebalance";
-/// After a node has come, and after each task that was made, nothing moves for so long: who comes may go again.
-const REST: Duration = Duration::from_secs(300);
-/// A task that has not come to run within this time moves nowhere.
+/// Cooldown after a node becomes ready or a task is created. A node that just returned may fail
+/// again.
+const COOLDOWN: Duration = Duration::from_secs(300);
+/// A move is abandoned if its new task is not running within this time.
 const START_MAX: Duration = Duration::from_secs(600);
 
-/// Whether tasks move to where there are fewer.
+/// Returns the effective replica count, which is `replicas + 1` during a move.
 ///
-/// # Errors
-/// The label has another value than `on` and `off`.
-pub fn rebalances(labels: &BTreeMap<String, String>) -> Result<bool, OptionsError> {
-    match labels.get(REBALANCE_LABEL).map(String::as_str) {
-        None | Some("off") => Ok(false),
-        Some("on") => Ok(true),
-        Some(other) => {
-            Err(OptionsError::new(REBALANCE_LABEL, format!("{other:?} is unknown: on or off is wanted")))
-        }
-    }
-}
-
-/// How many replicas there are to be for now: one more than `replicas` while a task moves. It starts where there are the fewest, and once it runs
-/// the service shrinks, which it does where there are the most.
+/// The extra task is scheduled on the node with the fewest replicas. Once it runs, scaling back
+/// down removes a task from the node with the most.
 pub(super) fn replicas(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
@@ -42,63 +29,69 @@ pub(super) fn replicas(
     slots: &BTreeMap<Slot, SlotTasks<'_>>,
 ) -> u64 {
     let is_settled = service.update.as_ref().is_none_or(|update| update.state.is_completed());
-    // By a preference other numbers count than those of nodes.
-    let is_wanted =
-        rebalances(&service.spec.labels) == Ok(true) && service.spec.task.placement.preferences.is_empty();
-    if !is_wanted || !is_settled || !is_movable(service) {
+    // With spread preferences, the scheduler does not balance per-node task counts, so do not
+    // rebalance.
+    let is_desired =
+        service.spec.settings().rebalances() && service.spec.task.placement.preferences.is_empty();
+    if !is_desired || !is_settled || !is_movable(service) {
         pass.moved_at = None;
         return replicas;
     }
     let held = slots.values().flat_map(SlotTasks::holders).filter(|task| !task.status.state.is_terminal());
     let live: Vec<&Task> = held.map(|task| &**task).collect();
-    if let Some(began) = pass.moved_at
+    if let Some(started_at) = pass.moved_at
         && live.len() as u64 == replicas + 1
-        && live.iter().any(|task| task.status.state < TaskState::Running && task.meta.created_at >= began)
-        && let Some(end) = began.waits(START_MAX, pass.now)
+        && live
+            .iter()
+            .any(|task| task.status.state < TaskState::Running && task.meta.created_at >= started_at)
+        && let Some(end) = started_at.pending_until(START_MAX, pass.now)
     {
         pass.wake(end);
         pass.awaits_running = true;
         return replicas + 1;
     }
-    if live.len() as u64 != replicas || !live.iter().all(|task| task.runs_well()) {
-        // Neither a task that comes to run nor a node without any of them makes this look again.
-        pass.wake(pass.now.plus(REST));
+    if live.len() as u64 != replicas || !live.iter().all(|task| task.is_running_healthy()) {
+        // Poll, because neither a task starting nor a node without tasks of this service triggers a
+        // pass.
+        pass.wake(pass.now.plus(COOLDOWN));
         return replicas;
     }
-    if let Some(end) = newest_change(pass, &live).waits(REST, pass.now) {
+    if let Some(end) = last_change_time(pass, &live).pending_until(COOLDOWN, pass.now) {
         pass.wake(end);
         return replicas;
     }
-    pass.wake(pass.now.plus(REST));
-    if !is_better_spread(pass, service, &live) {
+    pass.wake(pass.now.plus(COOLDOWN));
+    if !improves_spread(pass, service, &live) {
         return replicas;
     }
-    let what = "a task moves to where there are fewer";
-    pass.because(|| format!("{}: {what}", service.spec.name));
-    if pass.state.notes_changes() {
-        pass.on_specification(vec![Write::Note(
+    let description = "rebalancing: moving a task to a node with fewer tasks";
+    pass.log_reason(|| format!("{}: {description}", service.spec.name));
+    if pass.state.records_changes() {
+        pass.write_spec(vec![Write::AuditEntry(
             ObjectId::Service(service.id),
-            Box::new(Note::of_cluster(what)),
+            Box::new(AuditEntry::by_cluster(description)),
         )]);
     }
     pass.moved_at = Some(pass.now);
     replicas + 1
 }
 
-/// A move adds a slot and removes another, which would separate tasks from their data.
+/// Returns whether the service's tasks may be rebalanced. A move adds one slot and removes another,
+/// which rules out tasks with storage or an at-most-one lease.
 fn is_movable(service: &Service) -> bool {
     Storage::of_slot(service.id, &service.spec, Slot::Replica(1)) == Storage::default()
         && service.spec.task.container.options.lease.is_none()
 }
 
-/// When the newest task was made, a task began to move, or the newest node came.
-fn newest_change(pass: &ReconcilePass<'_>, live: &[&Task]) -> Timestamp {
+/// Returns the latest time at which a task was created, a move started or a node became ready.
+fn last_change_time(pass: &ReconcilePass<'_>, live: &[&Task]) -> Timestamp {
     let nodes = pass.state.nodes().filter(|node| node.is_schedulable()).map(|node| node.status.since);
     live.iter().map(|task| task.meta.created_at).chain(nodes).chain(pass.moved_at).max().unwrap_or_default()
 }
 
-/// Whether the fullest node would still have no fewer than the one that the scheduler gives the task.
-fn is_better_spread(pass: &ReconcilePass<'_>, service: &Service, live: &[&Task]) -> bool {
+/// Returns whether a move improves the spread: the fullest node has at least two more tasks than
+/// the emptiest eligible one.
+fn improves_spread(pass: &ReconcilePass<'_>, service: &Service, live: &[&Task]) -> bool {
     let mut counts: BTreeMap<Option<NodeId>, u32> = BTreeMap::new();
     live.iter().for_each(|task| *counts.entry(task.node_id).or_default() += 1);
     let fullest = counts.values().max().copied().unwrap_or_default();
@@ -106,8 +99,8 @@ fn is_better_spread(pass: &ReconcilePass<'_>, service: &Service, live: &[&Task])
         return false;
     }
     let verdicts = Scheduler::new(pass.state).explain(pass.state, service, pass.now);
-    // Where its tasks kept failing they would again.
-    let can_take = |node: &&NodeVerdict| node.score.as_ref().is_some_and(|score| !score.is_failing);
-    let emptiest = verdicts.iter().filter(can_take).map(|node| node.service_tasks).min();
+    // Skip nodes on which the service's tasks keep failing.
+    let is_eligible = |node: &&NodeVerdict| node.score.as_ref().is_some_and(|score| !score.is_failing);
+    let emptiest = verdicts.iter().filter(is_eligible).map(|node| node.service_tasks).min();
     emptiest.is_some_and(|emptiest| fullest >= emptiest + 2)
 }

@@ -1,5 +1,5 @@
-//! Which slots a replicated service has: the lowest free numbers when it grows; when it shrinks those go
-//! first that do not run, then those on the nodes with the most copies.
+//! Slots of a replicated service. Scaling up uses the lowest free numbers. Scaling down first
+//! removes slots that are not running, then those on the nodes with the most replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,13 +7,12 @@ use crate::model::{NodeId, Service, Slot};
 use crate::storage::Storage;
 use crate::store::State;
 
-use super::node_impact::is_lost;
+use super::node_loss::is_lost;
 use super::pass::CREATED_PER_PASS;
-use super::reconcile::DesiredSlot;
-use super::slot::SlotTasks;
+use super::slot::{DesiredSlot, SlotTasks};
 
-/// What shall become of the slots, and those to be filled anew.
-pub(super) fn divide(
+/// Returns the desired state of each existing slot, and the slots that need a new task.
+pub(super) fn partition_slots(
     state: &State,
     service: &Service,
     replicas: u64,
@@ -25,12 +24,12 @@ pub(super) fn divide(
         slots.keys().map(|slot| (*slot, DesiredSlot::Remove)).collect();
     let mut fill = Vec::new();
     if held.len() >= replicas {
-        for slot in longest_kept(state, service, &held).into_iter().take(replicas) {
+        for slot in slots_by_keep_priority(state, service, &held).into_iter().take(replicas) {
             desired.insert(slot, DesiredSlot::Keep);
         }
     } else {
         desired.extend(held.iter().map(|slot| (slot.slot, DesiredSlot::Keep)));
-        // A successor waits only for tasks of its own slot, so slots with a lease are reused first.
+        // A new task waits only for tasks of its own slot, so slots with a lease are reused first.
         let is_leased = |slot: &&SlotTasks<'_>| {
             slot.tasks.iter().any(|task| task.occupies_node() && task.spec.container.options.lease.is_some())
         };
@@ -38,7 +37,7 @@ pub(super) fn divide(
         let others = (1..).map(Slot::Replica).filter(|slot| !leased.contains(slot));
         let free = (leased.iter().copied().chain(others))
             .filter(|slot| desired.get(slot) != Some(&DesiredSlot::Keep))
-            // What is asked for may be any number; more than this is not created in one pass.
+            // The replica count may be huge, so list only as many slots as one pass can fill.
             .take((replicas - held.len()).min(CREATED_PER_PASS));
         fill.extend(free);
         for slot in &fill {
@@ -50,8 +49,8 @@ pub(super) fn divide(
     (desired, fill)
 }
 
-/// The slots, those first that are the last to go.
-fn longest_kept(state: &State, service: &Service, held: &[&SlotTasks<'_>]) -> Vec<Slot> {
+/// Returns the slots in order of preference for keeping them when scaling down.
+fn slots_by_keep_priority(state: &State, service: &Service, held: &[&SlotTasks<'_>]) -> Vec<Slot> {
     let volumes = Storage::of_slot(service.id, &service.spec, Slot::Replica(1)).volumes;
     if volumes.iter().any(|volume| volume.is_per_slot) {
         // Applications expect the volumes of the lowest slots to remain in use.

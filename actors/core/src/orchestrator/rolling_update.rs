@@ -1,39 +1,38 @@
-//! Rolling updates. How far one is, is read from the tasks: a slot takes part if it has tasks from before the
-//! change, and is done once its new task runs. So the next leader goes on where the last one stopped.
+//! Rolling updates.
 //!
-//! Whether the status on the service belongs to the present specification follows from the service's versions: writing a status moves the
-//! revision alone, a new specification moves both.
+//! Progress is derived from the tasks, so a new leader continues where the previous one stopped. A
+//! slot takes part if it has tasks from before the change, and is done once its new task runs.
+//!
+//! The service's metadata shows whether the update status belongs to the current spec: writing a
+//! status advances only `meta.revision`, while a new spec also advances `meta.spec_version`.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::reason::StopReason;
 use crate::failure_policy::overlap_conflict;
-use crate::mesh::{OptionsError, seconds};
-use crate::model::limits::DURATION_MAX;
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{
-    FailureAction, Note, PortMode, RestartCondition, RollbackCause, Service, Slot, Task, TaskState,
+    AuditEntry, FailureAction, PortMode, RestartCondition, RollbackCause, Service, Slot, Task, TaskState,
     Timestamp, UpdateConfig, UpdateFailure, UpdateOrder, UpdateState, UpdateStatus,
 };
-use crate::planted::{Bug, is_planted};
 use crate::store::{ObjectId, Write};
 
-use super::pass::{ReconcilePass, Successor};
+use super::pass::{ReconcilePass, ReplaceOptions};
 use super::slot::SlotTasks;
 
-/// How far a slot is.
+/// A slot's progress in an update.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Progress<'a> {
     pub(super) slot: &'a SlotTasks<'a>,
-    /// The live task of the present version.
+    /// The slot's live, up-to-date task.
     pub(super) current: Option<&'a Arc<Task>>,
-    /// The task that waits to be replaced, if nothing of the present version is in the slot.
+    /// The task waiting to be replaced, if the slot has no up-to-date task.
     pub(super) outdated: Option<&'a Arc<Task>>,
-    /// Whether this pass replaces the slot's task for another reason than the update.
+    /// Whether this pass replaces the slot's task for a reason other than the update.
     pub(super) replaced: bool,
-    /// Whether the update has to leave the outdated task alone for now.
+    /// Whether the update has to skip the outdated task for now.
     pub(super) is_blocked: bool,
 }
 
@@ -42,40 +41,42 @@ impl<'a> Progress<'a> {
         Self { slot, current, outdated: None, replaced: false, is_blocked: false }
     }
 
-    /// Whether the slot had a task before the change, and has found a node. One that never did holds up nothing: its task is
-    /// replaced, and goes on waiting.
-    fn takes_part(&self, service: &Service) -> bool {
+    /// Returns whether the slot had a task before the change and has ever been scheduled. A slot
+    /// that was never scheduled does not block the update: its task is replaced and stays pending.
+    fn participates(&self, service: &Service) -> bool {
         let is_old = |task: &&Arc<Task>| task.spec_version < service.task_spec_version;
-        // The task that had a node before may be forgotten by now.
+        // The earlier scheduled task may have been pruned from the history.
         let is_placed = self.current.is_some_and(|task| task.node_id.is_some());
-        self.slot.tasks.iter().any(|task| is_old(task) && (is_placed || has_found_a_node(task)))
+        self.slot.tasks.iter().any(|task| is_old(task) && (is_placed || was_scheduled(task)))
     }
 
-    /// Whether its outdated task may run and waits for its first node.
+    /// Returns whether the outdated task is meant to run but has never been scheduled.
     fn is_unplaced(&self) -> bool {
-        self.outdated.is_some_and(|task| !has_found_a_node(task) && task.desired == TaskState::Running)
+        self.outdated.is_some_and(|task| !was_scheduled(task) && task.desired == TaskState::Running)
     }
 }
 
-/// Whether a task or the one before it had a node. One that follows a task which ended has none for a moment, and its slot has been touched already.
-fn has_found_a_node(task: &Task) -> bool {
+/// Returns whether this task or a predecessor was scheduled. A restarted task briefly has no node,
+/// but its slot did have one.
+fn was_scheduled(task: &Task) -> bool {
     task.node_id.is_some() || task.attempts > 0
 }
 
-/// An update that is under way.
+/// An update in progress.
 pub(super) struct Run {
     pub(super) config: UpdateConfig,
     pub(super) started_at: Timestamp,
-    /// Of a rollback: why it began. Who reads the service later must still learn it.
+    /// The cause, if this is a rollback. It is carried along so that the final status still shows
+    /// it.
     pub(super) rollback: Option<RollbackCause>,
-    /// How long a new task may show no progress.
+    /// How long a new task may go without progress.
     deadline: Duration,
-    /// Whether it began in this pass, which has written its status already.
+    /// Whether the update started in this pass, in which case its status has already been written.
     is_new: bool,
 }
 
 impl Run {
-    /// The update that has this status, as the service's present settings want it.
+    /// Resumes the update that has this status, using the service's current settings.
     pub(super) fn of(service: &Service, status: &UpdateStatus) -> Self {
         let state = &status.state;
         let config = if state.is_rollback() { &service.spec.rollback } else { &service.spec.update };
@@ -83,21 +84,22 @@ impl Run {
             config: config.clone().unwrap_or_default(),
             started_at: status.started_at,
             rollback: state.cause().cloned(),
-            deadline: progress_deadline(&service.spec.labels).unwrap_or(PROGRESS_DEFAULT),
+            deadline: service.spec.settings().progress_deadline(),
             is_new: false,
         }
     }
 
-    pub(super) fn under_way(&self) -> UpdateState {
+    pub(super) fn in_progress(&self) -> UpdateState {
         self.rollback.clone().map_or(UpdateState::Updating, UpdateState::RollingBack)
     }
 }
 
-/// Begin, continue, pause, roll back or complete the service's update.
+/// Starts, continues, pauses, rolls back or completes the service's update.
 pub(super) fn advance(pass: &mut ReconcilePass<'_>, service: &Service, progress: &[Progress<'_>]) {
     let Some(mut run) = run(pass, service, progress) else { return };
     if pass.state.rollout(service.id).is_some() && overlap_conflict(&service.spec).is_none() {
-        // What follows its canaries comes beside the old tasks, as they did: there are never fewer than before.
+        // After a canary, the remaining tasks are also replaced start-first, so capacity never
+        // drops.
         run.config.order = UpdateOrder::StartFirst;
     }
     let stuck: Vec<&Task> = progress.iter().filter_map(|slot| stuck(pass, service, &run, slot)).collect();
@@ -106,7 +108,7 @@ pub(super) fn advance(pass: &mut ReconcilePass<'_>, service: &Service, progress:
         .filter_map(|slot| failure(service, &run, slot))
         .chain(stuck.iter().copied())
         .collect();
-    if are_too_many(failed.len(), progress.len(), &run)
+    if exceeds_failure_ratio(failed.len(), progress.len(), &run)
         && run.config.failure_action != FailureAction::Continue
     {
         let cause = cause(failed[0], stuck.first().is_some_and(|first| first.id == failed[0].id));
@@ -127,36 +129,36 @@ pub(super) fn advance(pass: &mut ReconcilePass<'_>, service: &Service, progress:
     report(pass, service, &run, &busy);
 }
 
-/// Whether more of so many tasks failed than may.
-pub(super) fn are_too_many(failed: usize, tasks: usize, run: &Run) -> bool {
+/// Returns whether `failed` out of `tasks` exceeds the tolerated failure ratio.
+pub(super) fn exceeds_failure_ratio(failed: usize, tasks: usize, run: &Run) -> bool {
     failed as u128 * 1_000_000 > u128::from(run.config.max_failure_millionths) * tasks as u128
 }
 
-/// Whether the update status was written for the service's present specification.
+/// Returns whether the update status was written for the service's current spec.
 pub(super) fn is_status_current(service: &Service) -> bool {
-    let has_begun = service.meta.revision != service.meta.spec_version;
-    let goes_back = |status: &UpdateStatus| matches!(status.state, UpdateState::RollbackStarted(_));
-    has_begun || service.update.as_ref().is_some_and(goes_back)
+    let has_started = service.meta.revision != service.meta.spec_version;
+    let rolls_back_update = |status: &UpdateStatus| matches!(status.state, UpdateState::RollbackStarted(_));
+    has_started || service.update.as_ref().is_some_and(rolls_back_update)
 }
 
-/// The update that is to be looked after, begun here if need be.
+/// Returns the update in progress, starting one if needed.
 fn run(pass: &mut ReconcilePass<'_>, service: &Service, progress: &[Progress<'_>]) -> Option<Run> {
     let outdated = progress.iter().any(|slot| slot.outdated.is_some());
-    let deadline = progress_deadline(&service.spec.labels).unwrap_or(PROGRESS_DEFAULT);
+    let deadline = service.spec.settings().progress_deadline();
     let status = service.update.as_ref();
     if let Some(status) = status {
         let state = &status.state;
-        let goes_on = is_status_current(service);
+        let should_continue = is_status_current(service);
         match state {
-            state if state.is_paused() && goes_on => return None,
-            state if state.is_under_way() && goes_on => return Some(Run::of(service, status)),
+            state if state.is_paused() && should_continue => return None,
+            state if state.is_under_way() && should_continue => return Some(Run::of(service, status)),
             state if state.is_completed() && !outdated => return None,
             _ => {}
         }
     } else if !outdated {
         return None;
     }
-    pass.because(|| format!("{}: an update begins", service.spec.name));
+    pass.log_reason(|| format!("{}: starting update", service.spec.name));
     let run = Run {
         config: service.spec.update.clone().unwrap_or_default(),
         started_at: pass.now,
@@ -164,16 +166,16 @@ fn run(pass: &mut ReconcilePass<'_>, service: &Service, progress: &[Progress<'_>
         deadline,
         is_new: true,
     };
-    write(pass, service, UpdateStatus::new(run.under_way(), run.started_at));
+    write(pass, service, UpdateStatus::new(run.in_progress(), run.started_at));
     Some(run)
 }
 
 pub(super) fn write(pass: &mut ReconcilePass<'_>, service: &Service, status: UpdateStatus) {
-    pass.on_service(vec![Write::ServiceUpdate(service.id, Some(status))]);
+    pass.write_service(vec![Write::ServiceUpdate(service.id, Some(status))]);
 }
 
-/// A task of the slot that failed since the update began. Its end is a failure also where it ends well but
-/// shall always run.
+/// Returns a task of the slot that failed since the update began. A successful exit also counts if
+/// the restart condition is `any`.
 pub(super) fn failure<'a>(service: &Service, run: &Run, slot: &Progress<'a>) -> Option<&'a Task> {
     let always = service.spec.task.restart.condition == RestartCondition::Any;
     slot.slot.tasks.iter().map(|task| task.as_ref()).find(|task| {
@@ -187,33 +189,18 @@ pub(super) fn failure<'a>(service: &Service, run: &Run, slot: &Progress<'a>) -> 
     })
 }
 
-/// Label of a service: how long a new task may show no progress on its way to run.
-const PROGRESS_LABEL: &str = "shoal.progress-deadline";
-const PROGRESS_DEFAULT: Duration = Duration::from_secs(600);
-
-/// How long a new task of the service may show no progress before an update takes it for failed.
-///
-/// # Errors
-/// The label cannot be read.
-pub fn progress_deadline(labels: &BTreeMap<String, String>) -> Result<Duration, OptionsError> {
-    let Some(text) = labels.get(PROGRESS_LABEL) else { return Ok(PROGRESS_DEFAULT) };
-    let is_fit = |time: &Duration| !time.is_zero() && *time <= DURATION_MAX;
-    let problem = || format!("{text:?} is no time: seconds are wanted, such as 300s, a year at most");
-    seconds(text).filter(is_fit).ok_or_else(|| OptionsError::new(PROGRESS_LABEL, problem()))
-}
-
-/// The slot's new task, if it has not come to run and made no progress for as long as the service allows: an update does not
-/// wait for ever, neither for a container nor for a node that fits. One that is held back for its predecessor is not late.
+/// Returns the slot's new task if it missed the progress deadline, whether it is waiting for a node
+/// or for its container. A task that is held back for its predecessor is not late.
 fn stuck<'a>(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
     run: &Run,
     slot: &Progress<'a>,
 ) -> Option<&'a Task> {
-    if slot.takes_part(service) { late(pass, service, run, slot) } else { None }
+    if slot.participates(service) { late(pass, service, run, slot) } else { None }
 }
 
-/// The same, whether there was a task in the slot before or not.
+/// Like `stuck`, but also for slots that had no task before the update.
 pub(super) fn late<'a>(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
@@ -221,10 +208,10 @@ pub(super) fn late<'a>(
     slot: &Progress<'a>,
 ) -> Option<&'a Task> {
     let task = slot.current.filter(|task| {
-        let on_its_way = task.status.state < TaskState::Running && task.desired == TaskState::Running;
-        on_its_way && task.spec_version == service.meta.spec_version
+        let is_launching = task.status.state < TaskState::Running && task.desired == TaskState::Running;
+        is_launching && task.spec_version == service.meta.spec_version
     })?;
-    match no_progress_since(slot.slot, task).waits(run.deadline, pass.now) {
+    match no_progress_since(slot.slot, task).pending_until(run.deadline, pass.now) {
         Some(end) => {
             pass.wake(end);
             None
@@ -233,8 +220,8 @@ pub(super) fn late<'a>(
     }
 }
 
-/// Since when a task has made no progress. A new reason why it waits for a node is none: such a task has waited since it was created, or
-/// since it is no longer held back.
+/// Returns when the task last made progress. A changed pending reason is not progress, so a pending
+/// task counts from its creation or from when it was no longer held back.
 fn no_progress_since(slot: &SlotTasks<'_>, task: &Task) -> Timestamp {
     if task.status.state > TaskState::Pending {
         return task.meta.updated_at;
@@ -252,10 +239,10 @@ pub(super) fn cause(task: &Task, stuck: bool) -> UpdateFailure {
     }
 }
 
-/// Whether the slot counts against the parallelism: its new task has not come to run yet, or has only since
-/// less than the delay.
+/// Returns whether the slot counts against the update's parallelism: its new task is not running
+/// yet, or has run for less than the update delay.
 fn is_busy(pass: &mut ReconcilePass<'_>, service: &Service, run: &Run, slot: &Progress<'_>) -> bool {
-    if !slot.takes_part(service) || slot.outdated.is_some() {
+    if !slot.participates(service) || slot.outdated.is_some() {
         return false;
     }
     if slot.replaced {
@@ -268,15 +255,17 @@ fn is_busy(pass: &mut ReconcilePass<'_>, service: &Service, run: &Run, slot: &Pr
     if current.status.state < TaskState::Running {
         return true;
     }
-    let rests_to = current.meta.updated_at.waits(run.config.delay, pass.now);
-    if let Some(end) = rests_to {
+    let delay_ends_at = current.meta.updated_at.pending_until(run.config.delay, pass.now);
+    if let Some(end) = delay_ends_at {
         pass.wake(end);
     }
-    rests_to.is_some()
+    delay_ends_at.is_some()
 }
 
-/// Replace as many of the waiting slots' tasks as the parallelism allows, those that do not run first. Tasks that wait for a node come
-/// last, and all at once: they serve nobody, and the update must not stand still behind those that no node can take.
+/// Replaces as many outdated tasks as the parallelism allows, starting with those that are not
+/// running.
+///
+/// Unscheduled tasks go last and all at once. They serve no traffic and must not block the update.
 fn replace_next(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
@@ -286,7 +275,7 @@ fn replace_next(
 ) {
     let parallelism = match run.config.parallelism {
         0 => usize::MAX,
-        _ if is_planted(Bug::UpdateAllAtOnce) => usize::MAX,
+        _ if is_injected(Bug::UpdateAllAtOnce) => usize::MAX,
         some => usize::try_from(some).unwrap_or(usize::MAX),
     };
     let mut free = parallelism.saturating_sub(busy);
@@ -306,33 +295,40 @@ fn replace_next(
         }
         let why = &StopReason::ServiceUpdated;
         if starts_first(service, run, old) {
-            pass.precede(service, slot.slot, old, why);
+            pass.replace_start_first(service, slot.slot, old, why);
         } else {
             let contended = old.occupies_node();
-            pass.replace(service, slot.slot, old, Successor { contended, ..Successor::default() }, why);
+            pass.replace(
+                service,
+                slot.slot,
+                old,
+                ReplaceOptions { contended, ..ReplaceOptions::default() },
+                why,
+            );
         }
     }
 }
 
-/// A new task can run beside the old one, unless both need the same port of the same node.
+/// Returns whether to start the new task before stopping the old one. That is impossible if both
+/// need the same host port on the same node.
 fn starts_first(service: &Service, run: &Run, old: &Task) -> bool {
     let same_port =
         matches!(old.slot, Slot::Node(_)) && service.spec.endpoint.ports_in(PortMode::Host).next().is_some();
     run.config.order == UpdateOrder::StartFirst && old.status.state == TaskState::Running && !same_port
 }
 
-/// Whether every new task has run for as long as it is watched.
+/// Returns whether every new task that has not failed has run for the whole monitor period.
 fn is_settled(pass: &mut ReconcilePass<'_>, service: &Service, run: &Run, progress: &[Progress<'_>]) -> bool {
-    let watched_to = progress
+    let monitored_until = progress
         .iter()
-        .filter(|slot| slot.takes_part(service) && failure(service, run, slot).is_none())
+        .filter(|slot| slot.participates(service) && failure(service, run, slot).is_none())
         .filter_map(|slot| slot.current)
-        .filter_map(|task| task.meta.updated_at.waits(run.config.monitor, pass.now))
+        .filter_map(|task| task.meta.updated_at.pending_until(run.config.monitor, pass.now))
         .max();
-    if let Some(end) = watched_to {
+    if let Some(end) = monitored_until {
         pass.wake(end);
     }
-    watched_to.is_none() && !is_planted(Bug::UpdateNeverEnds)
+    monitored_until.is_none() && !is_injected(Bug::UpdateNeverEnds)
 }
 
 pub(super) fn complete(pass: &mut ReconcilePass<'_>, service: &Service, run: &Run, failed: usize) {
@@ -342,34 +338,35 @@ pub(super) fn complete(pass: &mut ReconcilePass<'_>, service: &Service, run: &Ru
         failed_slots: u32::try_from(failed).unwrap_or(u32::MAX),
         ..UpdateStatus::new(state, run.started_at)
     };
-    pass.because(|| format!("{}: {status}", service.spec.name));
+    pass.log_reason(|| format!("{}: {status}", service.spec.name));
     write(pass, service, status);
 }
 
-/// Too many tasks failed: stop there, or go back if that is asked for and was not just done.
+/// Handles too many failures: rolls back if configured and not already rolling back, and otherwise
+/// pauses.
 pub(super) fn fail(pass: &mut ReconcilePass<'_>, service: &Service, run: &Run, cause: UpdateFailure) {
-    let goes_back = run.config.failure_action == FailureAction::Rollback && run.rollback.is_none();
-    let Some(spec) = pass.state.former_release(service).filter(|_| goes_back) else {
+    let rolls_back_update = run.config.failure_action == FailureAction::Rollback && run.rollback.is_none();
+    let Some(spec) = pass.state.previous_revision(service).filter(|_| rolls_back_update) else {
         let state = match run.rollback {
             Some(_) => UpdateState::RollbackPaused(cause),
             None => UpdateState::Paused(cause),
         };
         let status = UpdateStatus::new(state, run.started_at);
-        pass.because(|| format!("{}: {status}", service.spec.name));
+        pass.log_reason(|| format!("{}: {status}", service.spec.name));
         write(pass, service, status);
         return;
     };
     let state = UpdateState::RollbackStarted(RollbackCause::Failure(cause));
     let status = UpdateStatus::new(state, pass.now);
-    pass.because(|| format!("{}: {status}", service.spec.name));
+    pass.log_reason(|| format!("{}: {status}", service.spec.name));
     let object = ObjectId::Service(service.id);
-    let told = Note::of_cluster(status.told(&service.spec, &spec));
-    let note = pass.state.notes_changes().then(|| Write::Note(object, Box::new(told)));
+    let log_message = AuditEntry::by_cluster(status.log_message(&service.spec, &spec));
+    let audit_entry = pass.state.records_changes().then(|| Write::AuditEntry(object, Box::new(log_message)));
     let back = [Write::ServiceSpec(service.id, spec), Write::ServiceUpdate(service.id, Some(status))];
-    pass.on_specification(back.into_iter().chain(note).collect());
+    pass.write_spec(back.into_iter().chain(audit_entry).collect());
 }
 
-/// Write on the service what the update waits for.
+/// Updates the service's status with the task, if any, that the update is waiting to schedule.
 pub(super) fn report(pass: &mut ReconcilePass<'_>, service: &Service, run: &Run, busy: &[&Progress<'_>]) {
     let Some(status) = service.update.as_ref().filter(|_| !run.is_new) else { return };
     let unplaced = busy
@@ -377,7 +374,7 @@ pub(super) fn report(pass: &mut ReconcilePass<'_>, service: &Service, run: &Run,
         .filter_map(|slot| slot.current)
         .find(|task| task.status.state <= TaskState::Pending && task.desired == TaskState::Running)
         .map(|task| task.slot_name());
-    let now = UpdateStatus { unplaced, ..UpdateStatus::new(run.under_way(), run.started_at) };
+    let now = UpdateStatus { unplaced, ..UpdateStatus::new(run.in_progress(), run.started_at) };
     if now != *status {
         write(pass, service, now);
     }

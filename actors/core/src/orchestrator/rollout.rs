@@ -1,42 +1,44 @@
-//! Releases that come beside the one before: canaries, and blue-green.
+//! Canary and blue-green rollouts, in which a new revision runs alongside the old one.
 //!
-//! Each slot has two sides then, an old and a new one, and each side is kept as a slot of its own. How far it is stands in the state
-//! ([`Rollout`]), and the rest is read from the tasks:
+//! Each slot has an old and a new side, and each side is reconciled like a separate slot. The stage
+//! is stored in the state ([`Rollout`]), and everything else is derived from the tasks:
 //!
 //! ```text
-//! begin ─> Canary, step by step ──────────────> Promoted ─> what is left is replaced as in any update
-//!      └─> BlueLive: all new tasks, no traffic ─> GreenLive: the traffic is theirs ─> the old ones go
+//! start ─> Canary (step by step) ─> Promoted ─> rolling update of the remaining tasks
+//!       └> BlueLive (new tasks idle) ─> GreenLive (traffic switched) ─> old tasks stopped
 //! ```
 //!
-//! Until `Promoted` and `GreenLive` the old release is whole, and until its tasks go it can have the traffic back with one write.
+//! The old revision stays at full strength until `Promoted` or `GreenLive`. While its tasks exist,
+//! a single write can switch traffic back to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::node_impact::{NodeImpact, node_impact};
-use super::outdated::{has_newest_spec, is_other_release, outdated};
+use super::outdated::{has_latest_spec, is_other_revision, outdated};
 use super::pass::{NewTasks, ReconcilePass};
 use super::reason::StopReason;
-use super::reconcile::{DesiredSlot, settle, stays};
-use super::release_settings::{ReleaseSettings, Strategy};
 use super::rolling_update::{
-    Progress, Run, are_too_many, cause, complete, fail, failure, is_status_current, late, report, write,
+    Progress, Run, cause, complete, exceeds_failure_ratio, fail, failure, is_status_current, late, report,
+    write,
 };
-use super::slot::SlotTasks;
+use super::slot::{DesiredSlot, SlotTasks};
+use super::slot_actions::{retain_slot, settle};
+use crate::labels::{RolloutSettings, Strategy};
 use crate::model::{
     FailureAction, Promotion, Rollout, RolloutStage, Service, Slot, Task, Timestamp, UpdateState,
     UpdateStatus,
 };
 use crate::store::Write;
 
-/// The two sides of a slot.
-struct Sides<'a> {
+/// A slot's tasks, split into those of the old and the new revision.
+struct SlotRevisions<'a> {
     old: SlotTasks<'a>,
     new: SlotTasks<'a>,
 }
 
-impl<'a> Sides<'a> {
+impl<'a> SlotRevisions<'a> {
     fn of(slot: Slot, tasks: Option<&SlotTasks<'a>>, rollout: &Rollout) -> Self {
         let tasks = tasks.map(|slot| slot.tasks.as_slice()).unwrap_or_default();
         let (old, new) = tasks.iter().copied().partition(|task| rollout.is_old(task));
@@ -44,12 +46,13 @@ impl<'a> Sides<'a> {
     }
 }
 
-/// All tasks that run or are on their way.
+/// Returns all tasks that are running or starting.
 fn live<'a>(slots: &BTreeMap<Slot, SlotTasks<'a>>) -> impl Iterator<Item = &'a Arc<Task>> {
     slots.values().flat_map(|slot| &slot.tasks).copied().filter(|task| task.is_live())
 }
 
-/// Begin such a release if one is due, or bring it on. Returns whether that is all there is to do for the service's slots.
+/// Starts or advances a canary or blue-green rollout. Returns `true` if it handled the service's
+/// slots, and `false` if normal reconciliation should run.
 pub(super) fn advance(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
@@ -57,99 +60,102 @@ pub(super) fn advance(
     desired: &BTreeMap<Slot, DesiredSlot>,
     fill: &[Slot],
 ) -> bool {
-    // What does not read was refused when it came.
-    let settings = ReleaseSettings::of(&service.spec).unwrap_or_default();
+    // The API rejects invalid labels, so falling back to the defaults is safe.
+    let settings = service.spec.settings().rollout();
     let Some(rollout) = pass.state.rollout(service.id) else {
         return begin(pass, service, slots, &settings);
     };
     pass.awaits_running = true;
-    if rollout.release != service.task_spec_version {
-        follow_release(pass, service, slots, rollout);
+    if rollout.revision != service.task_spec_version {
+        handle_spec_change(pass, service, slots, rollout);
         return true;
     }
     if rollout.stage == RolloutStage::Promoted {
-        let is_left = |task: &Arc<Task>| rollout.is_old(task) && is_other_release(service, task);
+        let is_left = |task: &Arc<Task>| rollout.is_old(task) && is_other_revision(service, task);
         if !live(slots).any(is_left) {
-            pass.on_service(vec![Write::Rollout(service.id, None)]);
+            pass.write_service(vec![Write::Rollout(service.id, None)]);
         }
         return false;
     }
     let mut wanted = fill.to_vec();
     for (key, slot_state) in desired {
         let Some(slot) = slots.get(key) else { continue };
-        if stays(pass, slot, slot_state) && slot.is_held() {
+        if retain_slot(pass, slot, slot_state) && slot.is_held() {
             wanted.push(*key);
         }
     }
     wanted.sort_unstable();
-    let sides: Vec<Sides<'_>> =
-        wanted.into_iter().map(|slot| Sides::of(slot, slots.get(&slot), rollout)).collect();
+    let sides: Vec<SlotRevisions<'_>> =
+        wanted.into_iter().map(|slot| SlotRevisions::of(slot, slots.get(&slot), rollout)).collect();
     if !stop_abandoned(pass, service, &sides) {
         work(pass, service, &settings, rollout, &sides);
     }
     true
 }
 
-/// Write how far the service's releases are, with the update's status: who reads the one without the other would be misled.
+/// Writes the rollout and the update status atomically, so that readers never see one without the
+/// other.
 fn put(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
     rollout: Option<Rollout>,
     status: Option<UpdateStatus>,
 ) {
-    pass.because(|| match &rollout {
-        Some(rollout) => format!("{}: two releases run: {:?}", service.spec.name, rollout.stage),
-        None => format!("{}: one release is left", service.spec.name),
+    pass.log_reason(|| match &rollout {
+        Some(rollout) => format!("{}: two revisions are running: {:?}", service.spec.name, rollout.stage),
+        None => format!("{}: one revision remains", service.spec.name),
     });
-    pass.on_service(vec![Write::Rollout(service.id, rollout), Write::ServiceUpdate(service.id, status)]);
+    pass.write_service(vec![Write::Rollout(service.id, rollout), Write::ServiceUpdate(service.id, status)]);
 }
 
-/// Begin if the tasks are of another release than the service asks for, and it wants them to meet. Nothing is created before this is written:
-/// no new task may have traffic by mistake.
+/// Starts a rollout if all live tasks are outdated and the strategy calls for one. Returns whether
+/// it did.
+///
+/// No task is created until the rollout is committed, so that none receives traffic by mistake.
 fn begin(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
     slots: &BTreeMap<Slot, SlotTasks<'_>>,
-    settings: &ReleaseSettings,
+    settings: &RolloutSettings,
 ) -> bool {
     if settings.strategy == Strategy::Rolling {
         return false;
     }
     let status = service.update.as_ref().filter(|_| is_status_current(service));
     let back = status.filter(|status| status.state.is_under_way() && status.state.is_rollback());
-    // Where some tasks are new already, another update is under way: it ends as it began.
-    let is_due = live(slots).next().is_some() && live(slots).all(|task| is_other_release(service, task));
+    // If some tasks are already new, a rolling update is in progress and finishes as such.
+    let is_due = live(slots).next().is_some() && live(slots).all(|task| is_other_revision(service, task));
     if !is_due || status.is_some_and(|status| status.state.is_paused()) {
         return false;
     }
     let stage = match settings.strategy {
         Strategy::BlueGreen => RolloutStage::BlueLive { promoted: back.is_some() },
-        // What canaries were for is known when one goes back.
+        // A rollback needs no canaries, because the old revision is known to work.
         Strategy::Canary(_) if back.is_none() => RolloutStage::Canary { promoted: 0 },
         Strategy::Canary(_) | Strategy::Rolling => return false,
     };
-    let release = service.task_spec_version;
-    let rollout = Rollout { old_from: 0, old_until: release, release, stage };
+    let revision = service.task_spec_version;
+    let rollout = Rollout { old_from: 0, old_until: revision, revision, stage };
     let status = match back {
-        Some(status) => UpdateStatus::new(Run::of(service, status).under_way(), status.started_at),
+        Some(status) => UpdateStatus::new(Run::of(service, status).in_progress(), status.started_at),
         None => UpdateStatus::new(UpdateState::Updating, pass.now),
     };
     put(pass, service, Some(rollout), Some(status));
     true
 }
 
-/// The service asks for another release than the new one of these two: for the old one again, or for a third.
-fn follow_release(
+/// Handles a spec change during a rollout, either back to the old revision or on to a third one.
+fn handle_spec_change(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
     slots: &BTreeMap<Slot, SlotTasks<'_>>,
     rollout: &Rollout,
 ) {
-    let release = service.task_spec_version;
+    let revision = service.task_spec_version;
     let (old, new): (Vec<&Arc<Task>>, Vec<_>) = live(slots).partition(|task| rollout.is_old(task));
-    let goes_back = !old.is_empty() && old.iter().all(|task| !is_other_release(service, task));
-    let again = |stage| Some(Rollout { release, stage, ..rollout.clone() });
-    let (next, without_traffic) = match (rollout.stage, goes_back) {
+    let rolls_back_update = !old.is_empty() && old.iter().all(|task| !is_other_revision(service, task));
+    let again = |stage| Some(Rollout { revision, stage, ..rollout.clone() });
+    let (next, without_traffic) = match (rollout.stage, rolls_back_update) {
         (RolloutStage::Promoted, _) | (RolloutStage::Canary { .. }, true) => (None, Vec::new()),
         (RolloutStage::Canary { .. }, false) => (again(RolloutStage::Canary { promoted: 0 }), Vec::new()),
         (RolloutStage::BlueLive { .. }, false) => {
@@ -157,19 +163,20 @@ fn follow_release(
         }
         (RolloutStage::BlueLive { .. }, true) => (None, new),
         (RolloutStage::GreenLive { .. }, true) if rollout.old_from == 0 => {
-            let stage = if is_whole(pass, service, slots, rollout) {
+            let stage = if is_complete(pass, service, slots, rollout) {
                 RolloutStage::GreenLive { since: pass.now }
             } else {
                 RolloutStage::BlueLive { promoted: true }
             };
-            // What was the new release is the old one from now on.
-            let turned = Rollout { old_from: rollout.old_until, old_until: release, release, stage };
+            // Swap roles: the new revision becomes the old one.
+            let turned = Rollout { old_from: rollout.old_until, old_until: revision, revision, stage };
             (Some(turned), Vec::new())
         }
         (RolloutStage::GreenLive { .. }, _) => (None, old),
     };
     if !without_traffic.is_empty() {
-        // They would get some once one release is left, so they go first.
+        // Stop the tasks without traffic first, because they would receive traffic once the rollout
+        // ends.
         return without_traffic
             .into_iter()
             .for_each(|task| pass.shut_down(task, &StopReason::ServiceUpdated));
@@ -178,38 +185,39 @@ fn follow_release(
     put(pass, service, next, status);
 }
 
-/// Whether an old task runs well wherever a new one is.
-fn is_whole(
+/// Returns whether every live slot has a healthy task of the old revision.
+fn is_complete(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
     slots: &BTreeMap<Slot, SlotTasks<'_>>,
     rollout: &Rollout,
 ) -> bool {
-    let mut serves = |task: &&Arc<Task>| {
-        let stays = node_impact(pass, service, task) == NodeImpact::Keep;
-        task.is_live() && rollout.is_old(task) && task.runs_well() && stays
+    let mut is_serving = |task: &&Arc<Task>| {
+        let retain_slot = node_impact(pass, service, task) == NodeImpact::Keep;
+        task.is_live() && rollout.is_old(task) && task.is_running_healthy() && retain_slot
     };
     let mut held = slots.values().filter(|slot| slot.tasks.iter().any(|task| task.is_live()));
-    held.all(|slot| slot.tasks.iter().copied().any(|task| serves(&task)))
+    held.all(|slot| slot.tasks.iter().copied().any(|task| is_serving(&task)))
 }
 
-/// Stop the tasks of a release that another one has followed before it was promoted. Returns whether there were any.
-fn stop_abandoned(pass: &mut ReconcilePass<'_>, service: &Service, sides: &[Sides<'_>]) -> bool {
+/// Stops the tasks of a revision that was superseded before its promotion. Returns whether there
+/// were any.
+fn stop_abandoned(pass: &mut ReconcilePass<'_>, service: &Service, sides: &[SlotRevisions<'_>]) -> bool {
     let holders = sides.iter().flat_map(|sides| sides.new.holders());
     // This includes tasks that violate a changed placement, which no rolling update replaces here.
-    let is_stale = |task: &Task| !has_newest_spec(service, task) && outdated(pass.state, service, task);
+    let is_stale = |task: &Task| !has_latest_spec(service, task) && outdated(pass.state, service, task);
     let abandoned: Vec<_> = holders.filter(|task| is_stale(task)).collect();
     abandoned.iter().for_each(|task| pass.shut_down(task, &StopReason::ServiceUpdated));
     !abandoned.is_empty()
 }
 
-/// Keep both releases, and bring the new one on.
+/// Maintains both revisions and advances the rollout.
 fn work(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
-    settings: &ReleaseSettings,
+    settings: &RolloutSettings,
     rollout: &Rollout,
-    sides: &[Sides<'_>],
+    sides: &[SlotRevisions<'_>],
 ) {
     let current_status = || service.update.clone().filter(|_| is_status_current(service));
     if rollout.keeps_old() && !keep_old(pass, service, sides) {
@@ -232,23 +240,23 @@ fn work(
     let status = service.update.as_ref().filter(|_| is_status_current(service));
     let is_paused = status.is_some_and(|status| status.state.is_paused());
     if !is_paused || since.is_some() {
-        bring(pass, service, sides, wanted);
+        create_new_tasks(pass, service, sides, wanted);
     }
     if is_paused {
         return;
     }
     if let Some(since) = since {
-        let is_back = status.is_some_and(|status| status.state.is_rollback());
+        let is_rolling_back = status.is_some_and(|status| status.state.is_rollback());
         let is_over = status.is_none_or(|status| status.state.is_completed());
-        if is_back || is_over {
-            retire(pass, service, sides, since, if is_back { Duration::ZERO } else { settings.keep });
+        if is_rolling_back || is_over {
+            retire(pass, service, sides, since, if is_rolling_back { Duration::ZERO } else { settings.keep });
         }
         if is_over {
             return;
         }
     }
     let Some(status) = status.filter(|status| !status.state.is_completed()) else {
-        // Something else of the service was changed meanwhile.
+        // An unrelated spec change invalidated the status, so write a new one.
         return write(pass, service, UpdateStatus::new(UpdateState::Updating, pass.now));
     };
     let run = Run::of(service, status);
@@ -256,22 +264,22 @@ fn work(
     update.advance(pass, service, &progress);
 }
 
-/// Keep the old release whole: nobody has decided yet that its tasks may go. What ends, or loses its node, is followed by its like. Returns
-/// whether it is known what that is.
-fn keep_old(pass: &mut ReconcilePass<'_>, service: &Service, sides: &[Sides<'_>]) -> bool {
+/// Keeps the old revision at full strength by replacing its failed or lost tasks with copies.
+/// Returns `false` if the old revision's spec is no longer known.
+fn keep_old(pass: &mut ReconcilePass<'_>, service: &Service, sides: &[SlotRevisions<'_>]) -> bool {
     let any = sides.iter().find_map(|sides| sides.old.holders().next());
     let known = match (any, &service.previous_spec) {
-        (Some(any), _) => (NewTasks::Like(any.id), &any.spec),
-        (None, Some(former)) => (NewTasks::Former, &former.task),
+        (Some(any), _) => (NewTasks::SameAs(any.id), &any.spec),
+        (None, Some(former)) => (NewTasks::Previous, &former.task),
         (None, None) => return false,
     };
-    // All of its tasks count as of the newest specification.
+    // In this view of the service, no old task counts as outdated.
     let mut before = Service { task_spec_version: 0, ..service.clone() };
-    for Sides { old, .. } in sides {
+    for SlotRevisions { old, .. } in sides {
         let holder = old.holders().last();
-        let (release, spec) = holder.map_or(known, |task| (NewTasks::Like(task.id), &task.spec));
+        let (revision, spec) = holder.map_or(known, |task| (NewTasks::SameAs(task.id), &task.spec));
         before.spec.task = Arc::clone(spec);
-        pass.create(release);
+        pass.create(revision);
         if holder.is_some() {
             settle(pass, &before, old);
         } else if pass.may_create() {
@@ -282,12 +290,17 @@ fn keep_old(pass: &mut ReconcilePass<'_>, service: &Service, sides: &[Sides<'_>]
     true
 }
 
-/// Create new tasks until there are so many, first where an old one runs.
-fn bring(pass: &mut ReconcilePass<'_>, service: &Service, sides: &[Sides<'_>], wanted: usize) {
-    let mut without: Vec<&Sides<'_>> = sides.iter().filter(|sides| !sides.new.is_held()).collect();
+/// Creates new tasks until there are `wanted`, preferring slots where an old task is running.
+fn create_new_tasks(
+    pass: &mut ReconcilePass<'_>,
+    service: &Service,
+    sides: &[SlotRevisions<'_>],
+    wanted: usize,
+) {
+    let mut without: Vec<&SlotRevisions<'_>> = sides.iter().filter(|sides| !sides.new.is_held()).collect();
     let missing = wanted.saturating_sub(sides.len() - without.len());
     without.sort_by_key(|sides| !sides.old.is_running());
-    for Sides { new, .. } in without.into_iter().take(missing) {
+    for SlotRevisions { new, .. } in without.into_iter().take(missing) {
         if !pass.may_create() {
             break;
         }
@@ -295,53 +308,54 @@ fn bring(pass: &mut ReconcilePass<'_>, service: &Service, sides: &[Sides<'_>], w
     }
 }
 
-/// Let the old tasks go once they have been kept for long enough, and then the memory of them.
+/// Stops the old tasks once `keep` has elapsed, and then clears the rollout.
 fn retire(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
-    sides: &[Sides<'_>],
+    sides: &[SlotRevisions<'_>],
     since: Timestamp,
     keep: Duration,
 ) {
-    let kept_to = since.waits(keep, pass.now);
-    let mut is_any_left = false;
+    let kept_until = since.pending_until(keep, pass.now);
+    let mut has_remaining = false;
     for task in sides.iter().flat_map(|sides| sides.old.holders()) {
         let is_gone = task.status.state.is_terminal()
             || !matches!(node_impact(pass, service, task), NodeImpact::Keep | NodeImpact::Wait(_));
-        if kept_to.is_none() || is_gone {
+        if kept_until.is_none() || is_gone {
             pass.shut_down(task, &StopReason::ServiceUpdated);
         }
-        is_any_left = true;
+        has_remaining = true;
     }
-    match kept_to {
-        _ if !is_any_left => pass.on_service(vec![Write::Rollout(service.id, None)]),
+    match kept_until {
+        _ if !has_remaining => pass.write_service(vec![Write::Rollout(service.id, None)]),
         Some(end) => pass.wake(end),
         None => {}
     }
 }
 
-/// An update to a release that runs beside the one before.
+/// The update status logic of a canary or blue-green rollout.
 struct Update<'a> {
     run: Run,
-    settings: &'a ReleaseSettings,
+    settings: &'a RolloutSettings,
     rollout: &'a Rollout,
-    /// New tasks that there shall be now.
+    /// Number of new tasks required at this stage.
     wanted: usize,
-    /// Of a canary.
+    /// Total number of canary steps.
     steps: usize,
 }
 
 impl Update<'_> {
-    /// Judge the new tasks, and take the next step if it is time.
+    /// Checks the new tasks for failures and moves to the next stage when they are ready.
     fn advance(self, pass: &mut ReconcilePass<'_>, service: &Service, progress: &[Progress<'_>]) {
         let run = &self.run;
         let late: Vec<&Task> = progress.iter().filter_map(|slot| late(pass, service, run, slot)).collect();
         let failures = progress.iter().filter_map(|slot| failure(service, run, slot));
         let failed: Vec<&Task> = failures.chain(late.iter().copied()).collect();
-        // Traffic that changes over to tasks that do not run would be lost: there is no going on from there.
-        let may_go_on = run.config.failure_action == FailureAction::Continue
+        // Never continue past failures before a blue-green switch, because traffic to dead tasks
+        // would be lost.
+        let may_continue = run.config.failure_action == FailureAction::Continue
             && !matches!(self.rollout.stage, RolloutStage::BlueLive { .. });
-        if are_too_many(failed.len(), self.wanted, run) && !may_go_on {
+        if exceeds_failure_ratio(failed.len(), self.wanted, run) && !may_continue {
             let cause = cause(failed[0], late.first().is_some_and(|first| first.id == failed[0].id));
             return fail(pass, service, run, cause);
         }
@@ -371,36 +385,37 @@ impl Update<'_> {
         }
         let status = UpdateStatus::new(UpdateState::AwaitsPromotion(promotion), run.started_at);
         if service.update.as_ref() != Some(&status) {
-            pass.because(|| format!("{}: {status}", service.spec.name));
+            pass.log_reason(|| format!("{}: {status}", service.spec.name));
             write(pass, service, status);
         }
     }
 
     fn proceed(&self, pass: &mut ReconcilePass<'_>, service: &Service, stage: RolloutStage) {
-        let status = UpdateStatus::new(self.run.under_way(), self.run.started_at);
+        let status = UpdateStatus::new(self.run.in_progress(), self.run.started_at);
         put(pass, service, Some(Rollout { stage, ..self.rollout.clone() }), Some(status));
     }
 
-    /// Whether all new tasks that are wanted now have run for as long as they are watched, but for those that may fail.
+    /// Returns whether all required new tasks have run for the monitoring period, apart from
+    /// tolerated failures.
     fn is_ready(&self, pass: &mut ReconcilePass<'_>, service: &Service, progress: &[Progress<'_>]) -> bool {
         let monitor = self.run.config.monitor;
         let (watch, changed) = match self.rollout.stage {
-            // They were watched before they got the traffic, and are once more with it.
+            // Tasks were monitored before the switch, and are monitored again under traffic.
             RolloutStage::GreenLive { since } => (monitor, since),
             _ => (self.settings.watch.unwrap_or(monitor), Timestamp::default()),
         };
-        let (mut running, mut watched_to) = (0, changed.waits(watch, pass.now));
+        let (mut running, mut monitored_until) = (0, changed.pending_until(watch, pass.now));
         for slot in progress {
-            let runs = slot.current.filter(|task| task.runs_well());
+            let runs = slot.current.filter(|task| task.is_running_healthy());
             if let Some(task) = runs {
-                watched_to = watched_to.max(task.meta.updated_at.waits(watch, pass.now));
+                monitored_until = monitored_until.max(task.meta.updated_at.pending_until(watch, pass.now));
             }
             running += usize::from(runs.is_some() || failure(service, &self.run, slot).is_some());
         }
         if running < self.wanted || running < progress.len() {
             return false;
         }
-        watched_to.into_iter().for_each(|end| pass.wake(end));
-        watched_to.is_none()
+        monitored_until.into_iter().for_each(|end| pass.wake(end));
+        monitored_until.is_none()
     }
 }

@@ -1,5 +1,5 @@
-//! Jobs that run by a schedule: when a run begins, and which are left out. All that was decided is in the state, so that the next leader
-//! neither repeats a run nor forgets one.
+//! Cron jobs: decides when runs start and which are skipped. All decisions are stored in the state,
+//! so a new leader neither repeats nor loses a run.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,15 +10,16 @@ use crate::model::{
 };
 use crate::store::Write;
 
-use super::job_options::{JobOptions, Overlap, Schedule};
-use super::jobs::{self, Former};
+use super::job_run::{self, Previous};
 use super::pass::{NewTasks, ReconcilePass};
 use super::slot::SlotTasks;
+use crate::labels::{JobOptions, Overlap, Schedule};
 
-/// A decision that lies further ahead was made by a clock that was wrong.
-const CLOCKS_DIFFER: Duration = Duration::from_secs(86_400);
+/// Maximum plausible clock skew. If the schedule's `decided` time is further in the future than
+/// this, it is reset.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(86_400);
 
-/// Bring a scheduled job on: the runs that are under way, and the next one if it is due.
+/// Reconciles a scheduled job: advances its active runs and starts the next one if it is due.
 pub(super) fn follow(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
@@ -32,38 +33,43 @@ pub(super) fn follow(
         None => adopted(service, slots),
     };
     let idle = work(pass, service, options, slots, &mut status);
-    if status.schedule != schedule.text || status.decided > pass.now.plus(CLOCKS_DIFFER) {
-        // Times before a schedule was set are none of its own.
+    if status.schedule != schedule.text || status.decided > pass.now.plus(CLOCK_SKEW_MAX) {
+        // A new schedule does not catch up on times before it was set.
         status.schedule.clone_from(&schedule.text);
         status.decided = pass.now;
     }
     let reason = decide(&mut status, schedule, service.spec.task.force_update, pass.now);
     for due in idle {
         if !status.active().any(|run| run.due == due) {
-            status.tell(SkipReason::Replaced, 1, due);
+            status.add_to_skip_history(SkipReason::Replaced, 1, due);
         }
     }
     if let Some(reason) = reason {
-        pass.because(|| format!("{}: {reason}", service.spec.name));
+        pass.log_reason(|| format!("{}: {reason}", service.spec.name));
     }
     if let Some(next) = schedule.next_after(status.decided.max(pass.now)) {
         pass.wake(next);
     }
     if known != Some(&status) {
         let since = known.map_or(0, |known| known.revision);
-        pass.on_service(vec![Write::Schedule { service: service.id, since, status: Some(Box::new(status)) }]);
+        pass.write_service(vec![Write::Schedule {
+            service: service.id,
+            since,
+            status: Some(Box::new(status)),
+        }]);
     }
 }
 
-/// A job that had no schedule until now: what it is at goes on as a run.
+/// Creates the initial status for a job that just got a schedule. Any existing tasks become its
+/// first run.
 fn adopted(service: &Service, slots: &BTreeMap<Slot, SlotTasks<'_>>) -> ScheduleStatus {
     let tasks = slots.values().flat_map(|slot| &slot.tasks);
-    let began = tasks.map(|task| task.meta.created_at).min();
-    let run = began.map(|began| ScheduledRun {
+    let started_at = tasks.map(|task| task.meta.created_at).min();
+    let run = started_at.map(|started_at| ScheduledRun {
         first: service.task_spec_version,
         last: u64::MAX,
-        due: began,
-        began,
+        due: started_at,
+        started_at,
         is_over: false,
     });
     ScheduleStatus {
@@ -73,7 +79,8 @@ fn adopted(service: &Service, slots: &BTreeMap<Slot, SlotTasks<'_>>) -> Schedule
     }
 }
 
-/// Bring the runs on that are under way, and record which are over. Returns when those were due of which no node has a task yet.
+/// Advances the active runs and marks finished ones. Returns the due times of active runs that have
+/// no assigned task yet.
 fn work(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
@@ -85,7 +92,7 @@ fn work(
     let newest = status.runs.last().map(|run| run.first);
     let runs = status.runs.clone();
     for run in status.runs.iter_mut().filter(|run| !run.is_over) {
-        // Of tasks that belong to no run that is known the newest one takes care: it follows on what they leave.
+        // The newest run also handles tasks that belong to no known run, since it succeeds them.
         let is_mine = |version: u64| {
             run.has(version) || newest == Some(run.first) && !runs.iter().any(|other| other.has(version))
         };
@@ -97,13 +104,13 @@ fn work(
                 mine.insert(*key, SlotTasks { slot: *key, tasks });
             }
         }
-        // To all that judges a job, the present run is all that there is.
+        // Give the job logic a view of the service in which this run is the current one.
         let view = Service { task_spec_version: run.first, ..service.clone() };
         pass.run = Some(run.first);
-        // What was changed since concerns the next run.
+        // Spec changes made since the run started apply only to the next run.
         let first = mine.values().flat_map(|slot| &slot.tasks).find(|task| run.has(task.spec_version));
-        pass.create(first.map_or(NewTasks::Newest, |task| NewTasks::Like(task.id)));
-        run.is_over = jobs::work(pass, &view, options.deadline, Former::Keep, &mine);
+        pass.create(first.map_or(NewTasks::Newest, |task| NewTasks::SameAs(task.id)));
+        run.is_over = job_run::work(pass, &view, options.deadline, Previous::Keep, &mine);
         let is_placed = |task: &&Arc<Task>| task.status.state >= TaskState::Assigned;
         if !run.is_over && !mine.values().flat_map(|slot| &slot.tasks).any(is_placed) {
             idle.push(run.due);
@@ -115,23 +122,24 @@ fn work(
     idle
 }
 
-/// Decide on every time that has come, and return what is worth telling.
+/// Starts or skips the runs that are due. Returns a description of the decision, if there was one.
 fn decide(status: &mut ScheduleStatus, schedule: &Schedule, forced: u64, now: Timestamp) -> Option<String> {
     let active = status.active().count();
     if forced < status.forced {
-        // Back at a former specification, which asks for nothing.
+        // A rollback lowered the counter, which does not request a run.
         status.forced = forced;
     }
-    // One that a user asks for waits for others to end rather than to end them, unless later ones always do.
-    let has_room = match schedule.overlap {
+    // A manual run waits for active runs instead of replacing them, unless the overlap policy is
+    // `replace`.
+    let has_capacity = match schedule.overlap {
         Overlap::Allow => active < RUNS_MAX,
         Overlap::Forbid => active == 0,
         Overlap::Replace => true,
     };
-    if status.forced != forced && has_room {
+    if status.forced != forced && has_capacity {
         status.forced = forced;
         begin(status, now, now, schedule.overlap == Overlap::Allow);
-        return Some("a run begins, as a user asked for it".into());
+        return Some("starting a manually requested run".into());
     }
     let due = schedule.due(status.decided, now)?;
     status.decided = due.at;
@@ -150,20 +158,21 @@ fn decide(status: &mut ScheduleStatus, schedule: &Schedule, forced: u64, now: Ti
     match skip {
         Some(why) => {
             status.skip(why, 1, due.at);
-            Some(format!("a run is left out: {}", why.text()))
+            Some(format!("skipping a run: {}", why.text()))
         }
         None => {
-            status.begun += 1;
+            status.started += 1;
             begin(status, due.at, now, schedule.overlap != Overlap::Replace);
-            Some("a run begins, as its schedule says".into())
+            Some("starting a scheduled run".into())
         }
     }
 }
 
-/// A run begins; those before it go on, or their tasks make room.
+/// Records a new run. Earlier runs continue if `beside` is set, and are otherwise dropped so that
+/// their tasks stop.
 fn begin(status: &mut ScheduleStatus, due: Timestamp, now: Timestamp, beside: bool) {
     status.runs.retain(|run| beside && !run.is_over);
     let surplus = (status.runs.len() + 1).saturating_sub(RUNS_MAX);
     status.runs.drain(..surplus);
-    status.runs.push(ScheduledRun { first: 0, last: 0, due, began: now, is_over: false });
+    status.runs.push(ScheduledRun { first: 0, last: 0, due, started_at: now, is_over: false });
 }

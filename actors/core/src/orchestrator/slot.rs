@@ -1,10 +1,23 @@
-//! A slot of a service with its tasks.
+//! Groups a service's tasks by slot, and defines a slot's desired state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::reason::StopReason;
 use crate::model::{ServiceId, Slot, Task, TaskState};
 use crate::store::State;
+
+/// The desired state of a slot that has tasks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum DesiredSlot {
+    Keep,
+    /// Stop its tasks for this reason. The slot may be filled again later.
+    Stop(StopReason),
+    /// Leave it unchanged until its node returns.
+    Suspend,
+    /// Delete it, including its task history.
+    Remove,
+}
 
 /// The tasks of one slot, oldest first.
 #[derive(Debug, Clone)]
@@ -14,7 +27,8 @@ pub(super) struct SlotTasks<'a> {
 }
 
 impl<'a> SlotTasks<'a> {
-    /// Tasks that shall run, ended ones that were not replaced too: they hold the slot.
+    /// Returns the tasks that hold the slot: those meant to run, including terminated ones not yet
+    /// replaced.
     pub(super) fn holders(&self) -> impl Iterator<Item = &'a Arc<Task>> + '_ {
         self.tasks.iter().copied().filter(|task| task.desired <= TaskState::Running)
     }
@@ -23,13 +37,13 @@ impl<'a> SlotTasks<'a> {
         self.holders().next().is_some()
     }
 
-    /// Whether a task runs in it that shall.
+    /// Returns whether the slot has a running task that is meant to keep running.
     pub(super) fn is_running(&self) -> bool {
         self.holders().any(|task| task.status.state == TaskState::Running)
     }
 }
 
-/// The slots of a service that have tasks.
+/// Returns the slots of a service that have tasks.
 pub(super) fn slots_of(state: &State, id: ServiceId) -> BTreeMap<Slot, SlotTasks<'_>> {
     let mut slots = BTreeMap::new();
     for task in state.tasks_of_service(id) {

@@ -1,42 +1,48 @@
-//! Forgetting tasks: those that shall be removed, and history beyond the limit. Never one that may still run.
+//! Deletes tasks that are marked for removal or exceed the history limit. Never deletes a task that
+//! may still be running.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::reason::StopReason;
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::limits::COUNTED_PER_SLOT_MAX;
 use crate::model::{NodeState, Service, Slot, Task, TaskState};
-use crate::planted::{Bug, is_planted};
-use crate::store::Write;
+use crate::store::{State, Write};
 
-use super::drain::is_drained_away;
-use super::node_loss::StopWait;
-use super::pass::ReconcilePass;
+use super::drain::is_evicted_by_drain;
+use super::pass::{ReconcilePass, StopWait};
 use super::restart::is_attempt;
 use super::slot::SlotTasks;
 
-/// A node that has been down for so long is not waited for: its tasks count as lost.
+/// Time after which the tasks of a down node are marked as orphaned.
 const DOWN_LIMIT: Duration = Duration::from_secs(24 * 3600);
 
-/// Ended tasks that are kept of a service at most, whatever the history limit: what a slot may keep of them shrinks with the
-/// number of slots.
+/// Maximum number of terminated tasks kept per service, regardless of the history limit. It is
+/// divided among the slots.
 const ENDED_MAX: u64 = 10_000;
 
-/// Forget what can be forgotten of a service's tasks.
+/// Returns the number of replaced tasks to keep per slot.
+pub(super) fn history_limit(state: &State) -> u64 {
+    state.cluster().map_or(5, |cluster| cluster.spec.task_history_limit)
+}
+
+/// Deletes the service's tasks that are no longer needed.
 pub(super) fn reap(
     pass: &mut ReconcilePass<'_>,
     service: Option<&Service>,
     slots: &BTreeMap<Slot, SlotTasks<'_>>,
 ) {
-    let limit = super::history_limit(pass.state).min(ENDED_MAX / (slots.len() as u64).max(1));
+    let limit = history_limit(pass.state).min(ENDED_MAX / (slots.len() as u64).max(1));
     for slot in slots.values() {
         let mut ended = Vec::new();
         for task in &slot.tasks {
             if !is_over(pass, task) {
                 continue;
             }
-            // What was done or given up in a job's present run is how it is known that it was.
+            // Completed and failed tasks of a job's current run are the only record of its
+            // progress.
             let is_record = service.is_some_and(|service| service.spec.mode.is_job())
                 && (task.desired == TaskState::Failed || task.status.state == TaskState::Complete)
                 && pass.state.run_of(task).is_some();
@@ -52,7 +58,8 @@ pub(super) fn reap(
     }
 }
 
-/// Whether a task that shall not run is known not to run, now and ever. Marks lost ones as orphaned.
+/// Returns whether the task is known to have stopped for good. Marks tasks on lost nodes as
+/// orphaned.
 fn is_over(pass: &mut ReconcilePass<'_>, task: &Task) -> bool {
     if task.status.state.is_terminal() {
         return true;
@@ -60,8 +67,8 @@ fn is_over(pass: &mut ReconcilePass<'_>, task: &Task) -> bool {
     if task.desired <= TaskState::Running {
         return false;
     }
-    // Only tasks that shall run are placed, so this one never will be.
-    if task.status.state < TaskState::Assigned || is_planted(Bug::ForgottenAlive) {
+    // Only tasks that are meant to run get scheduled, so this one never will be.
+    if task.status.state < TaskState::Assigned || is_injected(Bug::LiveTaskDeleted) {
         return true;
     }
     let Some(id) = task.node_id else { return true };
@@ -86,8 +93,10 @@ fn is_over(pass: &mut ReconcilePass<'_>, task: &Task) -> bool {
     false
 }
 
-/// Forget the oldest of the replaced tasks, but for those that the restart policy still counts, and the
-/// newest predecessor of a slot under update, which marks the slot as part of it.
+/// Deletes a slot's oldest replaced tasks beyond `limit`.
+///
+/// Keeps those that the restart policy still counts, and during an update the newest old task,
+/// which marks the slot as taking part.
 fn trim(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
@@ -95,7 +104,7 @@ fn trim(
     ended: &[&Arc<Task>],
     limit: u64,
 ) {
-    let limit = if is_planted(Bug::HistoryNotTrimmed) { u64::MAX } else { limit };
+    let limit = if is_injected(Bug::HistoryNotTrimmed) { u64::MAX } else { limit };
     let keep = usize::try_from(limit).unwrap_or(usize::MAX);
     let updating = service.update.as_ref().is_some_and(|update| update.state.is_under_way());
     let predecessor = ended
@@ -103,16 +112,17 @@ fn trim(
         .rev()
         .find(|task| updating && task.spec_version < service.task_spec_version)
         .map(|task| task.id);
-    // The scheduler prefers the node of the slot's previous task.
+    // Keep the slot's previous task until the new one is scheduled: for services with mounts, the
+    // scheduler prefers its node.
     let has_mounts = !service.spec.task.container.mounts.is_empty();
     let is_unplaced = has_mounts && !slot.holders().any(|task| task.may_have_run());
     let previous = ended.iter().rfind(|task| is_unplaced && task.may_have_run()).map(|task| task.id);
-    // A drain recognizes by this task that the slot is still moving.
-    let is_moving = |task: &Task| !slot.is_running() && is_drained_away(pass.state, task);
+    // A drain needs this task to recognize that the slot is still moving.
+    let is_moving = |task: &Task| !slot.is_running() && is_evicted_by_drain(pass.state, task);
     let drained = ended.iter().rfind(|task| is_moving(task)).map(|task| task.id);
     let newest = slot.tasks.last();
     let policy = &service.spec.task.restart;
-    // Without a window each task knows how many there were before it.
+    // Without a window, each task carries its own attempt count, so no history is needed.
     let mut attempts =
         if policy.window.is_zero() { 0 } else { policy.max_attempts.min(COUNTED_PER_SLOT_MAX) };
     let mut kept = 0;
@@ -131,6 +141,6 @@ fn trim(
 }
 
 fn forget(pass: &mut ReconcilePass<'_>, task: &Task) {
-    pass.because(|| format!("{}: task {} is forgotten", task.slot_name(), task.id));
-    pass.always(Write::TaskRemove(task.id));
+    pass.log_reason(|| format!("{}: deleting the record of task {}", task.slot_name(), task.id));
+    pass.write_unconditionally(Write::TaskRemove(task.id));
 }

@@ -11,7 +11,8 @@ use crate::storage::{has_one_writer, pin_change, pinned_volumes};
 use crate::store::Write;
 
 /// Pins each volume to the node on which the service uses it, if there is exactly one. An existing
-/// pin is never moved: the task is restarted on its node instead.
+/// pin is never moved: a task on another node is shut down so that it is replaced on the pinned
+/// node.
 pub(super) fn adopt(pass: &mut ReconcilePass<'_>, service: &Service, slots: &BTreeMap<Slot, SlotTasks<'_>>) {
     let state = pass.state;
     let mut volumes = service.spec.task.container.mounts.iter().filter(|it| it.kind == MountKind::Volume);
@@ -36,10 +37,10 @@ pub(super) fn adopt(pass: &mut ReconcilePass<'_>, service: &Service, slots: &BTr
         match state.volume_pin(&volume, &service.spec.name) {
             None => {
                 let change = pin_change(state, &service.spec.name, &volume, node);
-                pass.on_task(task, vec![Write::VolumePin(Box::new(change))]);
+                pass.write_task(task, vec![Write::VolumePin(Box::new(change))]);
             }
             Some(pin) if pin.node != node && task.is_live() => {
-                pass.shut_down(task, &StopReason::VolumeElsewhere(volume));
+                pass.shut_down(task, &StopReason::VolumeOnOtherNode(volume));
             }
             Some(_) => {}
         }

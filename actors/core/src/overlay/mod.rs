@@ -1,5 +1,5 @@
-//! Networks that span nodes, as one node sees them: where each address is, which packets may pass, and who stands behind a
-//! virtual address. Made from the routes alone.
+//! One node's view of the overlay networks: the location of each address, the packet filter, and
+//! the backends of each virtual IP. Derived entirely from the routes.
 
 mod packet_filter;
 
@@ -15,43 +15,46 @@ use crate::model::{NetworkId, NodeId, TaskId};
 
 pub use packet_filter::Dropped;
 
-/// Where an address is.
+/// The network, task and node that an overlay address belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct OverlayEndpoint {
     pub network: NetworkId,
     pub task: TaskId,
     pub node: NodeId,
-    /// The node's address for other nodes, `ip:port`.
+    /// The node's advertised address, as `ip:port`.
     pub addr: String,
 }
 
-/// Who stands behind a virtual address.
+/// A virtual IP's network and backends.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Virtual {
+pub struct VirtualIp {
     pub network: NetworkId,
-    /// Addresses of the tasks that take its traffic, of its own family.
+    /// Addresses of the backend tasks, in the same address family as the virtual IP.
     pub backends: OrdSet<IpAddr>,
 }
 
-/// A container gets its stop signal at the end of its drain, and has ended so long after it.
+/// Time allowed for a container to exit after the stop signal, which is sent once its connections
+/// have been drained.
 const STOP_MAX: Duration = Duration::from_secs(30);
-/// Addresses of the past that are known at once.
-const PAST_MAX: usize = 4096;
+/// Maximum number of released addresses to retain.
+const RELEASED_MAX: usize = 4096;
 
-/// The addresses of all networks, kept up to date by changes of routes. A copy shares all that is not changed later.
+/// Addresses of all overlay networks, updated incrementally from route changes. Clones share
+/// unmodified data.
 #[derive(Debug, Clone, Default)]
 pub struct OverlayTable {
-    places: OrdMap<IpAddr, Place>,
-    virtuals: OrdMap<IpAddr, (RouteOwner, Virtual)>,
-    /// Addresses that their tasks have no more, and until when they are remembered: the container of a task that failed, or whose service
-    /// was removed, may finish what it has begun, and its peers must see its connections end.
-    past: OrdMap<IpAddr, (Place, Duration)>,
+    endpoints: OrdMap<IpAddr, OverlayEndpoint>,
+    vips: OrdMap<IpAddr, (RouteOwner, VirtualIp)>,
+    /// Released addresses and their expiry times. The container of a failed task or a removed
+    /// service may still be finishing requests, and its peers must see its connections close.
+    past: OrdMap<IpAddr, (OverlayEndpoint, Duration)>,
     now: Duration,
 }
 
 impl OverlayTable {
-    /// So much time has passed since some beginning: forget addresses that were given up long ago.
-    pub fn pass_to(&mut self, now: Duration) {
+    /// Advances the clock to `now`, measured from an arbitrary epoch, and drops released addresses
+    /// that have expired.
+    pub fn advance_to(&mut self, now: Duration) {
         self.now = self.now.max(now);
         let now = self.now;
         let over = self.past.iter().filter(|(_, (_, until))| *until <= now).map(|(address, _)| *address);
@@ -65,46 +68,48 @@ impl OverlayTable {
         let drain = change.before.as_ref().map(|route| route.options.drain).unwrap_or_default();
         let until = self.now.saturating_add(drain).saturating_add(STOP_MAX);
         for task in tasks.iter().filter_map(|task| task.before) {
-            for (_, address) in task.places() {
-                if self.places.get(&address).is_some_and(|place| place.task == task.task)
-                    && let Some(place) = self.places.remove(&address)
-                    && self.past.len() < PAST_MAX
+            for (_, address) in task.endpoints() {
+                if self.endpoints.get(&address).is_some_and(|endpoint| endpoint.task == task.task)
+                    && let Some(endpoint) = self.endpoints.remove(&address)
+                    && self.past.len() < RELEASED_MAX
                 {
-                    self.past.insert(address, (place, until));
+                    self.past.insert(address, (endpoint, until));
                 }
             }
         }
         for task in tasks.iter().filter_map(|task| task.after) {
-            for (network, address) in task.places() {
-                let place = Place { network, task: task.task, node: task.node, addr: task.addr.clone() };
-                self.places.insert(address, place);
+            for (network, address) in task.endpoints() {
+                let endpoint =
+                    OverlayEndpoint { network, task: task.task, node: task.node, addr: task.addr.clone() };
+                self.endpoints.insert(address, endpoint);
                 self.past.remove(&address);
             }
         }
-        self.follow_virtuals(change);
+        self.update_vips(change);
     }
 
-    fn follow_virtuals(&mut self, change: &RouteChange) {
+    fn update_vips(&mut self, change: &RouteChange) {
         let mut before = Vec::new();
         for address in change.before.iter().flat_map(|route| &route.networks).flat_map(|net| &net.addresses) {
-            let is_ours = |(owner, _): &(RouteOwner, Virtual)| {
+            let is_ours = |(owner, _): &(RouteOwner, VirtualIp)| {
                 change.before.as_ref().is_some_and(|route| route.owner == *owner)
             };
-            if self.virtuals.get(address).is_some_and(is_ours) {
-                before.extend(self.virtuals.remove(address).map(|(_, known)| (*address, known)));
+            if self.vips.get(address).is_some_and(is_ours) {
+                before.extend(self.vips.remove(address).map(|(_, known)| (*address, known)));
             }
         }
         let Some(after) = &change.after else { return };
         let changes = change.backends();
-        for place in &after.networks {
-            let network = place.network.id;
-            for address in &place.addresses {
+        for endpoint in &after.networks {
+            let network = endpoint.network.id;
+            for address in &endpoint.addresses {
                 let known = before.iter().find(|(was, known)| was == address && known.network == network);
                 let mut backends = known.map(|(_, known)| known.backends.clone()).unwrap_or_default();
                 let of = |task: &Arc<Backend>| {
-                    let places =
-                        task.places().filter(|(id, ip)| *id == network && ip.is_ipv4() == address.is_ipv4());
-                    places.map(|(_, ip)| ip).collect::<Vec<_>>()
+                    let endpoints = task
+                        .endpoints()
+                        .filter(|(id, ip)| *id == network && ip.is_ipv4() == address.is_ipv4());
+                    endpoints.map(|(_, ip)| ip).collect::<Vec<_>>()
                 };
                 if known.is_some() {
                     for gone in changes.iter().filter_map(|task| task.before).flat_map(of) {
@@ -114,56 +119,58 @@ impl OverlayTable {
                 } else {
                     backends.extend(after.backends.iter().flat_map(of));
                 }
-                self.virtuals.insert(*address, (after.owner, Virtual { network, backends }));
+                self.vips.insert(*address, (after.owner, VirtualIp { network, backends }));
             }
         }
     }
 
-    /// Where an address is.
+    /// Returns the location of a task address.
     #[must_use]
-    pub fn place(&self, address: IpAddr) -> Option<&Place> {
-        self.places.get(&address)
+    pub fn endpoint(&self, address: IpAddr) -> Option<&OverlayEndpoint> {
+        self.endpoints.get(&address)
     }
 
-    /// Where an address is, or was until lately.
-    fn known(&self, address: IpAddr) -> Option<&Place> {
-        self.places.get(&address).or_else(|| self.past.get(&address).map(|(place, _)| place))
+    /// Returns the location of a current or recently released address.
+    fn known(&self, address: IpAddr) -> Option<&OverlayEndpoint> {
+        self.endpoints.get(&address).or_else(|| self.past.get(&address).map(|(endpoint, _)| endpoint))
     }
 
-    pub fn virtuals(&self) -> impl Iterator<Item = (IpAddr, &Virtual)> {
-        self.virtuals.iter().map(|(address, (_, of))| (*address, of))
+    pub fn vips(&self) -> impl Iterator<Item = (IpAddr, &VirtualIp)> {
+        self.vips.iter().map(|(address, (_, of))| (*address, of))
     }
 
-    /// Whether datagrams that go to this virtual address must not be passed to this task any more.
+    /// Returns whether `to` is a virtual IP that must no longer forward datagrams to `task`.
     #[must_use]
     pub fn has_left(&self, to: IpAddr, task: IpAddr) -> bool {
-        self.virtuals.get(&to).is_some_and(|(_, of)| !of.backends.contains(&task))
+        self.vips.get(&to).is_some_and(|(_, of)| !of.backends.contains(&task))
     }
 
-    /// Whether somebody stood behind a virtual address before who does not now; one that is gone itself leads nowhere anyway.
+    /// Returns whether any virtual IP has lost a backend since `before`. Removed virtual IPs are
+    /// ignored because they no longer forward anything.
     #[must_use]
     pub fn lacks_backend_of(&self, before: &Self) -> bool {
-        let left = |(to, (_, was)): (&IpAddr, &(RouteOwner, Virtual))| {
-            let now = self.virtuals.get(to).map(|(_, now)| &now.backends);
+        let left = |(to, (_, was)): (&IpAddr, &(RouteOwner, VirtualIp))| {
+            let now = self.vips.get(to).map(|(_, now)| &now.backends);
             now.is_some_and(|now| was.backends.diff(now).any(|change| matches!(change, DiffItem::Remove(..))))
         };
-        before.virtuals.iter().any(left)
+        before.vips.iter().any(left)
     }
 
-    /// All addresses that packets may go to and come from: those of tasks, and those that were until lately.
-    pub fn reachable(&self) -> impl Iterator<Item = (IpAddr, &Place)> {
-        self.places().chain(self.past.iter().map(|(address, (place, _))| (*address, place)))
+    /// Returns all valid packet sources and destinations: current and recently released task
+    /// addresses.
+    pub fn reachable(&self) -> impl Iterator<Item = (IpAddr, &OverlayEndpoint)> {
+        self.endpoints().chain(self.past.iter().map(|(address, (endpoint, _))| (*address, endpoint)))
     }
 
-    /// Whether addresses are remembered that no task has any more.
+    /// Returns whether any released addresses are still retained.
     #[must_use]
-    pub fn has_past(&self) -> bool {
+    pub fn has_released(&self) -> bool {
         !self.past.is_empty()
     }
 
-    /// All addresses of tasks.
-    pub fn places(&self) -> impl Iterator<Item = (IpAddr, &Place)> {
-        self.places.iter().map(|(address, place)| (*address, place))
+    /// Returns all current task addresses.
+    pub fn endpoints(&self) -> impl Iterator<Item = (IpAddr, &OverlayEndpoint)> {
+        self.endpoints.iter().map(|(address, endpoint)| (*address, endpoint))
     }
 }
 
@@ -193,7 +200,7 @@ mod tests {
         }
     }
 
-    fn route(network: u128, virtuals: &[&str], backends: Vec<Backend>, others: Vec<Backend>) -> Arc<Route> {
+    fn route(network: u128, vips: &[&str], backends: Vec<Backend>, others: Vec<Backend>) -> Arc<Route> {
         let pool = Pool::new(format!("10.{network}.0.0/16").parse().unwrap(), None).unwrap();
         let info = NetworkInfo {
             id: NetworkId::from_u128(network),
@@ -211,7 +218,7 @@ mod tests {
             networks: vec![RouteNetwork {
                 network: Arc::new(info),
                 aliases: Vec::new(),
-                addresses: virtuals.iter().map(|text| ip(text)).collect(),
+                addresses: vips.iter().map(|text| ip(text)).collect(),
             }],
             others: others.into(),
         })
@@ -226,39 +233,40 @@ mod tests {
     }
 
     #[test]
-    fn packets_pass_within_a_network_and_from_their_own_sender_alone() {
+    fn filter_drops_spoofed_and_cross_network_packets() {
         let one =
             route(1, &[], vec![backend(1, HERE, 1, "10.1.0.1")], vec![backend(2, THERE, 1, "10.1.0.2")]);
         let two = route(2, &[], vec![backend(3, THERE, 2, "10.2.0.3")], vec![]);
         let table = table(&[one, two]);
-        let out = |from: &str, to: &str| table.egress(HERE, ip(from), ip(to)).map(|place| place.node);
+        let out = |from: &str, to: &str| table.egress(HERE, ip(from), ip(to)).map(|endpoint| endpoint.node);
         assert_eq!(out("10.1.0.1", "10.1.0.2"), Ok(THERE));
-        assert_eq!(out("10.1.0.1", "10.1.0.9"), Err(Dropped::Nobody));
-        assert_eq!(out("10.1.0.1", "10.2.0.3"), Err(Dropped::Crossing));
+        assert_eq!(out("10.1.0.1", "10.1.0.9"), Err(Dropped::Unassigned));
+        assert_eq!(out("10.1.0.1", "10.2.0.3"), Err(Dropped::CrossNetwork));
         assert_eq!(out("10.1.0.2", "10.1.0.2"), Err(Dropped::Spoofed));
         assert_eq!(out("192.168.0.1", "10.1.0.2"), Err(Dropped::Spoofed));
         let into = |node, from: &str, to: &str| table.ingress(HERE, node, ip(from), ip(to));
         assert_eq!(into(THERE, "10.1.0.2", "10.1.0.1"), Ok(()));
         assert_eq!(into(NodeId::from_u128(3), "10.1.0.2", "10.1.0.1"), Err(Dropped::Spoofed));
-        assert_eq!(into(THERE, "10.2.0.3", "10.1.0.1"), Err(Dropped::Crossing));
+        assert_eq!(into(THERE, "10.2.0.3", "10.1.0.1"), Err(Dropped::CrossNetwork));
         assert_eq!(into(THERE, "10.1.0.2", "10.1.0.2"), Err(Dropped::Elsewhere));
     }
 
     #[test]
-    fn a_virtual_address_leads_to_tasks_that_take_traffic() {
+    fn virtual_ip_tracks_its_backends() {
         let some = vec![backend(1, HERE, 1, "10.1.0.1"), backend(2, THERE, 1, "10.1.0.2")];
         let before = route(1, &["10.1.9.9"], some.clone(), vec![backend(3, HERE, 1, "10.1.0.3")]);
         let mut table = table(&[Arc::clone(&before)]);
         let behind = |table: &OverlayTable| -> Vec<Vec<IpAddr>> {
-            table.virtuals().map(|(_, behind)| behind.backends.iter().copied().collect()).collect()
+            table.vips().map(|(_, behind)| behind.backends.iter().copied().collect()).collect()
         };
         assert_eq!(behind(&table), [[ip("10.1.0.1"), ip("10.1.0.2")]]);
         let earlier = table.clone();
         let after = route(1, &["10.1.9.9"], vec![some[0].clone()], vec![]);
         table.follow(&RouteChange { before: Some(before), after: Some(Arc::clone(&after)) });
         assert_eq!(behind(&table), [[ip("10.1.0.1")]]);
-        assert_eq!(table.places().count(), 1);
-        // Datagrams must leave the one that left; what is no virtual address of anybody is left alone.
+        assert_eq!(table.endpoints().count(), 1);
+        // `has_left` is true only for the removed backend, and only if the destination is a virtual
+        // IP.
         let left = |to: &str, task: &str| table.has_left(ip(to), ip(task));
         assert!(
             left("10.1.9.9", "10.1.0.2") && !left("10.1.9.9", "10.1.0.1") && !left("10.1.9.8", "10.1.0.2")
@@ -269,44 +277,44 @@ mod tests {
                 && !table.lacks_backend_of(&table)
         );
         table.follow(&RouteChange { before: Some(after), after: None });
-        assert_eq!((table.virtuals().count(), table.places().count()), (0, 0));
+        assert_eq!((table.vips().count(), table.endpoints().count()), (0, 0));
     }
 
     #[test]
-    fn what_has_ended_finishes_what_it_began_unless_its_address_is_anothers() {
+    fn released_address_routes_until_expired_or_reassigned() {
         let one = route(1, &["10.1.9.9"], vec![backend(1, HERE, 1, "10.1.0.1")], vec![]);
         let two = route(2, &[], vec![backend(2, THERE, 1, "10.1.0.2")], vec![]);
         let mut both = table(&[Arc::clone(&one), Arc::clone(&two)]);
-        both.pass_to(Duration::from_secs(1_000));
+        both.advance_to(Duration::from_secs(1_000));
         both.follow(&RouteChange { before: Some(two), after: None });
-        assert!(both.places().all(|(address, _)| address == ip("10.1.0.1")), "it is no place any more");
+        assert!(both.endpoints().all(|(address, _)| address == ip("10.1.0.1")), "stale endpoint remains");
         let passes = |table: &OverlayTable| {
             (
-                table.egress(HERE, ip("10.1.0.1"), ip("10.1.0.2")).map(|place| place.node),
+                table.egress(HERE, ip("10.1.0.1"), ip("10.1.0.2")).map(|endpoint| endpoint.node),
                 table.ingress(HERE, THERE, ip("10.1.0.2"), ip("10.1.0.1")),
             )
         };
         let long = Options::default().drain + STOP_MAX;
-        both.pass_to(Duration::from_secs(1_000) + long - Duration::from_millis(1));
+        both.advance_to(Duration::from_secs(1_000) + long - Duration::from_millis(1));
         assert_eq!(passes(&both), (Ok(THERE), Ok(())));
-        // Its place on another node outweighs what was.
+        // Reassigning the address to another node overrides the retained entry.
         let mut taken = both.clone();
         let next = route(3, &[], vec![backend(3, NodeId::from_u128(3), 1, "10.1.0.2")], vec![]);
         taken.follow(&RouteChange { before: None, after: Some(next) });
         assert_eq!(passes(&taken), (Ok(NodeId::from_u128(3)), Err(Dropped::Spoofed)));
-        both.pass_to(Duration::from_secs(1_000) + long);
-        assert_eq!(passes(&both), (Err(Dropped::Nobody), Err(Dropped::Spoofed)));
-        assert!(!both.has_past() && both.reachable().all(|(_, place)| place.node == HERE));
+        both.advance_to(Duration::from_secs(1_000) + long);
+        assert_eq!(passes(&both), (Err(Dropped::Unassigned), Err(Dropped::Spoofed)));
+        assert!(!both.has_released() && both.reachable().all(|(_, endpoint)| endpoint.node == HERE));
     }
 
     #[test]
-    fn an_address_that_went_to_another_task_is_not_taken_from_it() {
+    fn removing_old_route_keeps_reassigned_address() {
         let first = route(1, &[], vec![backend(1, HERE, 1, "10.1.0.1")], vec![]);
         let mut table = table(&[Arc::clone(&first)]);
         let mut second = (*route(1, &[], vec![backend(2, THERE, 1, "10.1.0.1")], vec![])).clone();
         second.owner = RouteOwner::Service(ServiceId::from_u128(7));
         table.follow(&RouteChange { before: None, after: Some(Arc::new(second)) });
         table.follow(&RouteChange { before: Some(first), after: None });
-        assert_eq!(table.place(ip("10.1.0.1")).map(|place| place.node), Some(THERE));
+        assert_eq!(table.endpoint(ip("10.1.0.1")).map(|endpoint| endpoint.node), Some(THERE));
     }
 }

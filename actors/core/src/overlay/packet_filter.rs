@@ -1,63 +1,65 @@
-//! Which packets pass between nodes.
+//! Filters overlay packets between nodes.
 
 use std::net::IpAddr;
 
-use super::{OverlayTable, Place};
+use super::{OverlayEndpoint, OverlayTable};
 use crate::model::NodeId;
 
-/// Why a packet does not pass.
+/// The reason a packet was dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Dropped {
-    /// Nobody has the address that it goes to.
-    Nobody,
-    /// The address that it goes to is not on the node that it came to.
+    /// The destination address is not assigned.
+    Unassigned,
+    /// The destination is on the wrong node: remote for an incoming packet, or local for an
+    /// outgoing one.
     Elsewhere,
-    /// The address that it comes from is not the sender's.
+    /// The source address does not belong to the sending node.
     Spoofed,
-    /// It goes from one network to another.
-    Crossing,
+    /// The source and destination are in different networks.
+    CrossNetwork,
 }
 
 impl Dropped {
-    pub const ALL: [Self; 4] = [Self::Nobody, Self::Elsewhere, Self::Spoofed, Self::Crossing];
+    pub const ALL: [Self; 4] = [Self::Unassigned, Self::Elsewhere, Self::Spoofed, Self::CrossNetwork];
 
-    /// Its name in metrics.
+    /// Returns the label value used in metrics.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Nobody => "nobody",
+            Self::Unassigned => "nobody",
             Self::Elsewhere => "elsewhere",
             Self::Spoofed => "spoofed",
-            Self::Crossing => "crossing",
+            Self::CrossNetwork => "crossing",
         }
     }
 }
 
 impl OverlayTable {
-    /// Where a packet that a task of this node sends goes. What its own bridge carries does not come here.
+    /// Returns the destination of a packet sent by a local task. Traffic within the local bridge
+    /// does not pass through here.
     ///
     /// # Errors
-    /// Why it goes nowhere.
-    pub fn egress(&self, here: NodeId, from: IpAddr, to: IpAddr) -> Result<&Place, Dropped> {
-        let sender = self.known(from).filter(|place| place.node == here).ok_or(Dropped::Spoofed)?;
-        let place = self.known(to).ok_or(Dropped::Nobody)?;
-        if place.network != sender.network {
-            return Err(Dropped::Crossing);
+    /// Returns the reason if the packet must be dropped.
+    pub fn egress(&self, here: NodeId, from: IpAddr, to: IpAddr) -> Result<&OverlayEndpoint, Dropped> {
+        let sender = self.known(from).filter(|endpoint| endpoint.node == here).ok_or(Dropped::Spoofed)?;
+        let endpoint = self.known(to).ok_or(Dropped::Unassigned)?;
+        if endpoint.network != sender.network {
+            return Err(Dropped::CrossNetwork);
         }
-        // A task of this very node is reached by its bridge.
-        if place.node == here { Err(Dropped::Elsewhere) } else { Ok(place) }
+        // Local tasks are reached through the bridge, not the overlay.
+        if endpoint.node == here { Err(Dropped::Elsewhere) } else { Ok(endpoint) }
     }
 
-    /// Whether a packet that another node sends may be passed on to a task of this one.
+    /// Checks whether a packet from `node` may be delivered to a local task.
     ///
     /// # Errors
-    /// Why not.
+    /// Returns the reason if the packet must be dropped.
     pub fn ingress(&self, here: NodeId, node: NodeId, from: IpAddr, to: IpAddr) -> Result<(), Dropped> {
-        let sender = self.known(from).filter(|place| place.node == node).ok_or(Dropped::Spoofed)?;
-        let place = self.known(to).ok_or(Dropped::Nobody)?;
-        if place.network != sender.network {
-            return Err(Dropped::Crossing);
+        let sender = self.known(from).filter(|endpoint| endpoint.node == node).ok_or(Dropped::Spoofed)?;
+        let endpoint = self.known(to).ok_or(Dropped::Unassigned)?;
+        if endpoint.network != sender.network {
+            return Err(Dropped::CrossNetwork);
         }
-        if place.node == here { Ok(()) } else { Err(Dropped::Elsewhere) }
+        if endpoint.node == here { Ok(()) } else { Err(Dropped::Elsewhere) }
     }
 }

@@ -1,13 +1,13 @@
 //! A set of dense node indexes, one bit each.
 
-/// A growable set of small numbers.
+/// A growable bitset.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Bits {
     words: Vec<u64>,
 }
 
 impl Bits {
-    /// Make room for indexes below `len`.
+    /// Grows the set to hold indexes below `len`.
     pub(super) fn grow(&mut self, len: usize) {
         let words = len.div_ceil(64);
         if self.words.len() < words {
@@ -15,7 +15,7 @@ impl Bits {
         }
     }
 
-    /// Put `index` in or take it out.
+    /// Inserts or removes `index`.
     pub(super) fn set(&mut self, index: u32, value: bool) {
         self.grow(index as usize + 1);
         let word = &mut self.words[index as usize / 64];
@@ -36,7 +36,7 @@ impl Bits {
         self.words.iter().map(|word| word.count_ones()).sum()
     }
 
-    /// Keep only what is in `other` too.
+    /// Removes all indexes that are not in `other`.
     pub(super) fn intersect(&mut self, other: &Self) {
         for (at, word) in self.words.iter_mut().enumerate() {
             *word &= other.words.get(at).copied().unwrap_or_default();
@@ -56,7 +56,7 @@ impl Bits {
         }
     }
 
-    /// Visit all that are in, in order.
+    /// Calls `visit` for each index in ascending order.
     pub(super) fn each(&self, mut visit: impl FnMut(usize)) {
         for (at, word) in self.words.iter().enumerate() {
             let mut rest = *word;

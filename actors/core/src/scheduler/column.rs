@@ -1,10 +1,10 @@
-//! One countable resource over all nodes: what each has, what is reserved there, what is free.
+//! Per-node capacity, reserved amount and free amount of one countable resource.
 
-/// Amounts by dense node index.
+/// Amounts of one resource, by dense node index.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Column {
     capacity: Vec<u64>,
-    // Wider than the amounts: a node that shrank, or absurd specifications, must not overflow the sum.
+    // `u128` so that the sum cannot overflow, even with huge reservations or a node that shrank.
     reserved: Vec<u128>,
     free: Vec<u64>,
 }
@@ -51,8 +51,9 @@ impl Column {
         }
     }
 
-    /// How much of an amount finds no place.
-    pub(super) fn lack(&self, at: usize, amount: u64) -> u128 {
+    /// Returns by how much reserving `amount` would exceed the node's capacity, or 0 if `amount`
+    /// is 0.
+    pub(super) fn shortfall(&self, at: usize, amount: u64) -> u128 {
         let reserved = self.reserved.get(at).copied().unwrap_or_default() + u128::from(amount);
         let capacity = self.capacity.get(at).copied().unwrap_or_default();
         if amount == 0 { 0 } else { reserved.saturating_sub(u128::from(capacity)) }

@@ -1,4 +1,4 @@
-//! The decision: waiting tasks in, a plan out.
+//! The scheduling pass, which turns pending tasks into a plan.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,34 +13,34 @@ use super::queue::{Group, GroupKey, Waiting};
 use super::wait_reason::WaitReason;
 use crate::batch::{BYTES_PER_STEP, Batch, WRITES_PER_STEP};
 use crate::failure_policy::starts_first;
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{NetworkId, PortConfig, Service, TaskId, TaskSpec, TaskState, TaskStatus, Timestamp};
 use crate::plan::{Plan, Step};
-use crate::planted::{Bug, is_planted};
 use crate::store::{Expect, NoAddress, State, Write};
 
-/// Least time between two reasons why a task waits: while nodes come and go the numbers in it change all the time, and each change is a
-/// write for each waiting task.
+/// Minimum interval between updates of a task's pending reason. The node counts in it change
+/// constantly as nodes come and go, and each change costs one write per pending task.
 const REASON_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const ASSIGNED: &str = "scheduler assigned task to node";
 const CONFIRMED: &str = "scheduler confirmed task can run on preassigned node";
 
-/// The results for all groups so far.
+/// Results accumulated over all groups in one scheduling pass.
 #[derive(Default)]
 pub(super) struct Outcome {
     assigned: Vec<(TaskId, u32, Write)>,
     pub(super) preempting: Vec<Step>,
-    /// How often room was looked for among tasks of lower priority.
+    /// Number of preemption searches performed.
     pub(super) searches: usize,
-    /// The lowest priority that a service has, once a task asked for it: without a lower one than its own nobody makes room.
+    /// Lowest priority of any service, computed on first use. Only tasks above it can preempt.
     pub(super) lowest: Option<i32>,
     waiting: Vec<Write>,
     pub(super) reasons: Vec<String>,
     wake_at: Option<Timestamp>,
-    /// Addresses that were counted on, by network.
+    /// Number of addresses claimed by this plan, per network.
     addresses: BTreeMap<NetworkId, usize>,
-    /// The pins that are committed with each assignment.
+    /// Volume pins to commit with each task's assignment.
     pub(super) pins: BTreeMap<TaskId, Vec<Write>>,
-    /// The state with the pins of this plan, once it has any.
+    /// A copy of the state with this plan's pins applied, or `None` until there are any.
     pub(super) with_pins: Option<State>,
 }
 
@@ -50,7 +50,7 @@ impl Outcome {
     }
 }
 
-/// A group of tasks that is being placed.
+/// Working state for placing one group of tasks.
 pub(super) struct PlacementPass<'a> {
     pub(super) demand: Demand,
     pub(super) group: &'a mut Group,
@@ -58,17 +58,17 @@ pub(super) struct PlacementPass<'a> {
     pub(super) now: Timestamp,
     /// The volumes that the next assignment pins, and whether each of them is new.
     pub(super) pins: Vec<(String, bool)>,
-    /// Its service's.
+    /// The service's priority.
     pub(super) priority: i32,
-    /// How many of its tasks get addresses, and why the others wait.
+    /// Number of tasks that can still get network addresses, and the reason the rest must wait.
     pub(super) free_addresses: (usize, Option<NoAddress>),
 }
 
 impl Scheduler {
-    /// Place what waits. Tasks whose service is gone are left to the orchestrator.
+    /// Assigns pending tasks to nodes. Tasks of removed services are left to the orchestrator.
     ///
-    /// A step with assignments expects that no user changed any of its nodes (availability, labels)
-    /// and none went down since; it is then to be given to [`Scheduler::refused`] and decided anew.
+    /// An assignment step is rejected if one of its nodes has since gone down or been changed by a
+    /// user (availability, labels). Pass such a step to [`Scheduler::rejected`] and schedule again.
     pub fn decide(&mut self, state: &State, now: Timestamp) -> Plan {
         self.table.failures.prune(now);
         let mut outcome = Outcome::default();
@@ -76,8 +76,9 @@ impl Scheduler {
         let mut keys: Vec<(i32, GroupKey)> =
             self.queue.groups.keys().rev().map(|key| (level(key), key.clone())).collect();
         keys.sort_by_key(|(priority, _)| Reverse(*priority));
-        // What matters more comes first. Of that, copies of global services: they have no other node to go to. Of a service's tasks the newest
-        // version comes first: what an update frees is for what it brings.
+        // Higher priorities go first. Within a priority, global tasks go first because they can use
+        // only one node. Within a service, the newest revision goes first so that it gets the
+        // resources that an update frees.
         for equals in keys.chunk_by(|(a, _), (b, _)| a == b) {
             for given in [true, false] {
                 for (priority, key) in equals {
@@ -112,6 +113,12 @@ impl Scheduler {
             priority,
             free_addresses,
         };
+        // Every task passes through here, whichever update, restart or schedule created it.
+        if let Err(missing) = state.permissions().check(&pass.group.spec) {
+            let tasks: Vec<TaskId> = pass.group.tasks.keys().copied().collect();
+            pass.wait(&tasks, &WaitReason::NotAllowed(missing), outcome);
+            return self.queue.put_back(key.clone(), group, std::iter::empty());
+        }
         let lapsed = self.claim(state, &mut pass, outcome);
         if given {
             self.confirm(state, &mut pass, outcome);
@@ -119,7 +126,7 @@ impl Scheduler {
             pass.demand.replaced = self.being_replaced(state, service);
             self.table.discount(service.id, &pass.demand.replaced);
             self.spread(state, &mut pass, outcome);
-            self.table.count_again(service.id, &pass.demand.replaced);
+            self.table.restore_counts(service.id, &pass.demand.replaced);
         }
         for (id, held) in lapsed {
             if pass.group.tasks.contains_key(&id) && !self.held.contains_key(&id) {
@@ -135,8 +142,8 @@ impl Scheduler {
         self.queue.put_back(key.clone(), group, placed);
     }
 
-    /// Counts, by node slot, the tasks that stop once a newer task of their slot runs. If they
-    /// counted for the spread, each replacement would avoid the node that is about to become free.
+    /// Counts, per node, the tasks that will stop once their replacement runs. If they were
+    /// included when spreading, each replacement would avoid the node that is about to become free.
     fn being_replaced(&self, state: &State, service: &Service) -> BTreeMap<u32, u32> {
         let mut counts = BTreeMap::new();
         let spec = &service.spec;
@@ -156,7 +163,7 @@ impl Scheduler {
         counts
     }
 
-    /// Tasks whose node was chosen by their orchestrator: only check it.
+    /// Validates tasks that the orchestrator has already bound to a node.
     fn confirm(&mut self, state: &State, pass: &mut PlacementPass<'_>, outcome: &mut Outcome) {
         let given: Vec<_> =
             pass.group.tasks.iter().filter_map(|(id, waiting)| Some((*id, waiting.node?))).collect();
@@ -170,12 +177,12 @@ impl Scheduler {
                 pass.wait(&[id], &WaitReason::NodeGone(node_id), outcome);
                 continue;
             };
-            let refusals = self.table.refusals(slot, &node, &pass.demand);
-            if !refusals.is_empty() && self.make_room(state, pass, id, Some(slot), outcome) {
+            let rejections = self.table.rejections(slot, &node, &pass.demand);
+            if !rejections.is_empty() && self.free_capacity(state, pass, id, Some(slot), outcome) {
                 continue;
             }
-            if !refusals.is_empty() {
-                let reason = WaitReason::NodeRefuses { node: node.name().to_owned(), refusals };
+            if !rejections.is_empty() {
+                let reason = WaitReason::NodeRejects { node: node.name().to_owned(), rejections };
                 pass.wait(&[id], &reason, outcome);
             } else if let (0, Some(why)) = &pass.free_addresses {
                 let reason = WaitReason::NoAddress(why.clone());
@@ -188,7 +195,7 @@ impl Scheduler {
         }
     }
 
-    /// Tasks that may run anywhere.
+    /// Places tasks that are not bound to a node.
     fn spread(&mut self, state: &State, pass: &mut PlacementPass<'_>, outcome: &mut Outcome) {
         let is_free = |id: &TaskId, waiting: &Waiting| waiting.node.is_none() && !self.held.contains_key(id);
         let free: Vec<TaskId> =
@@ -211,18 +218,18 @@ impl Scheduler {
         let (done, all) = (placed.slots.len(), free.len());
         let name = &pass.group.service_name;
         if done < all {
-            let why = WaitReason::NoNode(placed.refusals);
+            let why = WaitReason::NoNode(placed.rejections);
             outcome.reasons.push(format!("service {name}: {done} of {all} tasks placed, {why}"));
             let left = free[done..].iter().copied();
             let left: Vec<TaskId> =
-                left.filter(|id| !self.make_room(state, pass, *id, None, outcome)).collect();
+                left.filter(|id| !self.free_capacity(state, pass, *id, None, outcome)).collect();
             pass.wait(&left, &why, outcome);
         } else {
             outcome.reasons.push(format!("service {name}: {done} tasks placed"));
         }
     }
 
-    /// Record a placement that the table counts already.
+    /// Adds an assignment to the outcome. The node table must already count the task.
     pub(super) fn assign(
         &mut self,
         state: &State,
@@ -261,14 +268,14 @@ impl Scheduler {
                     step.writes.push(write);
                 }
             }
-            // By id, so that plans are alike however the table came about.
+            // Sort by node ID so that the plan does not depend on how the table was built.
             slots.sort_unstable_by_key(|slot| self.table.node(*slot).map(|node| node.id));
             slots.dedup();
-            // The nodes must be as they were when they were chosen: not paused or changed by a user, not down, and of the same role,
-            // which constraints may name.
+            // The nodes must be unchanged since they were chosen: not paused or edited by a user,
+            // not down, and with the same role, which constraints can refer to.
             step.expects = slots
                 .into_iter()
-                .filter(|_| !is_planted(Bug::PlacementNotChecked))
+                .filter(|_| !is_injected(Bug::PlacementNotChecked))
                 .filter_map(|slot| self.table.node(slot))
                 .flat_map(|node| {
                     [Expect::Placeable(node.id, node.meta.spec_version), Expect::Role(node.id, node.role)]
@@ -284,8 +291,9 @@ impl Scheduler {
     }
 }
 
-/// How many tasks of this specification find addresses in all of their networks, beside those counted on, and what the
-/// others wait for.
+/// Returns how many tasks with this spec can get an address in all their networks, and the reason
+/// further tasks must wait. `counted` holds the number of addresses that the plan has already
+/// claimed.
 fn free_addresses(
     state: &State,
     spec: &TaskSpec,
@@ -299,7 +307,7 @@ fn free_addresses(
 }
 
 impl PlacementPass<'_> {
-    /// What one of its tasks takes on a node.
+    /// Returns the reservation for one of the group's tasks on the given node.
     pub(super) fn held(&self, slot: u32, proposed: bool) -> Held {
         Held {
             slot,
@@ -311,7 +319,8 @@ impl PlacementPass<'_> {
         }
     }
 
-    /// Write on tasks why they wait, unless that is known or the last reason was written only just now.
+    /// Records why the tasks are pending, unless the reason is unchanged or was updated too
+    /// recently.
     pub(super) fn wait(&mut self, ids: &[TaskId], why: &WaitReason, outcome: &mut Outcome) {
         let why: Arc<str> = why.to_string().into();
         for id in ids {
@@ -321,7 +330,7 @@ impl PlacementPass<'_> {
                     continue;
                 }
                 let due = at.plus(REASON_INTERVAL);
-                // A time that lies ahead is by another leader's clock.
+                // A future timestamp comes from a previous leader's clock.
                 if !reason.is_empty() && *at <= self.now && self.now < due {
                     outcome.wake(due);
                     continue;

@@ -1,32 +1,33 @@
-//! What the tasks of one group ask of a node, taken out of their specification once.
+//! Node requirements of a task group, extracted from its spec once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 use ipnet::IpNet;
 
-use crate::mesh::may_meet;
+use crate::mesh::bind_addresses_overlap;
 use crate::model::constraint::{Attribute, Constraint};
 use crate::model::{NodeId, Platform, PortConfig, PortMode, Protocol, ServiceId, TaskSpec};
 use crate::storage::{Requirement, VolumeConflict};
 
-/// A port of a node's own addresses.
+/// A port published in host mode.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct HostPort {
     pub(super) protocol: Protocol,
     pub(super) number: u16,
-    /// The ranges that the addresses lie in; none for all.
+    /// Address ranges to bind. An empty list means all addresses.
     pub(super) at: Vec<IpNet>,
 }
 
 impl HostPort {
-    /// Whether one node cannot give both.
+    /// Returns whether the two ports conflict on the same node.
     pub(super) fn clashes(&self, other: &Self) -> bool {
-        (self.protocol, self.number) == (other.protocol, other.number) && may_meet(&self.at, &other.at)
+        (self.protocol, self.number) == (other.protocol, other.number)
+            && bind_addresses_overlap(&self.at, &other.at)
     }
 
-    /// The first in order of those that have this one's number.
-    pub(super) fn first_alike(&self) -> Self {
+    /// Returns the smallest value with the same protocol and number, for use as a range bound.
+    pub(super) fn range_start(&self) -> Self {
         Self { at: Vec::new(), ..self.clone() }
     }
 }
@@ -36,17 +37,17 @@ impl HostPort {
 pub(super) struct VolumeNodes {
     pub(super) nodes: BTreeSet<NodeId>,
     pub(super) name: String,
-    /// Why the other nodes are rejected.
-    pub(super) refusal: String,
+    /// Rejection message for all other nodes.
+    pub(super) rejection: String,
 }
 
 impl VolumeNodes {
     pub(super) fn of(found: &Result<Requirement, VolumeConflict>) -> Option<Self> {
         Some(match found {
-            Err(conflict) => Self { refusal: conflict.to_string(), ..Self::default() },
+            Err(conflict) => Self { rejection: conflict.to_string(), ..Self::default() },
             Ok(found) => {
                 let (nodes, name) = found.nodes.clone().zip(found.cause.clone())?;
-                Self { nodes, refusal: format!("does not have the data of volume {name}"), name }
+                Self { nodes, rejection: format!("does not have the data of volume {name}"), name }
             }
         })
     }
@@ -56,7 +57,7 @@ impl VolumeNodes {
     }
 }
 
-/// What each task of a group (same service, same version) asks of its node.
+/// Node requirements of each task in a group (same service and revision).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Demand {
     pub(super) service: ServiceId,
@@ -69,14 +70,16 @@ pub struct Demand {
     pub(super) ports: Vec<HostPort>,
     pub(super) max_replicas: u64,
     pub(super) spread: Vec<Attribute>,
-    /// Set for one task at a time, because volumes differ between slots.
+    /// The nodes allowed by the task's volumes. Set for one task at a time, because volumes can
+    /// differ between replicas.
     pub(super) volume: Option<VolumeNodes>,
-    /// Tasks that are being replaced, by node slot. They count for the maximum per node only.
+    /// Number of tasks that are being replaced, by node index. They count toward `max_replicas` but
+    /// not toward spreading.
     pub(super) replaced: BTreeMap<u32, u32>,
 }
 
 impl Demand {
-    /// The demand of a task of `service` at `version` with this specification and these ports.
+    /// Creates the requirements for a task of `service` at revision `version`.
     #[must_use]
     pub fn new(service: ServiceId, version: u64, spec: &TaskSpec, ports: &[PortConfig]) -> Self {
         let reserved = &spec.resources.reservations;
@@ -96,7 +99,7 @@ impl Demand {
             platforms: placement.platforms.clone(),
             ports: taken_ports(ports),
             max_replicas: placement.max_replicas,
-            // A preference for what no node can have spreads nothing, as with Swarm.
+            // As in Swarm, a preference with an invalid attribute is ignored.
             spread: placement
                 .preferences
                 .iter()
@@ -107,7 +110,8 @@ impl Demand {
         }
     }
 
-    /// Whether a node with so many other tasks of the service has reached the maximum.
+    /// Returns whether a node that has `tasks` tasks of the service, plus any being replaced, has
+    /// reached the per-node maximum.
     pub(super) fn is_at_max_replicas(&self, slot: u32, tasks: u32) -> bool {
         self.max_replicas > 0
             && u64::from(tasks) + u64::from(self.replaced.get(&slot).copied().unwrap_or(0))
@@ -115,7 +119,7 @@ impl Demand {
     }
 }
 
-/// The numbers taken by ports of mode host; a port that the engine chooses takes none.
+/// Returns the fixed host-mode ports, sorted. Ports that the engine assigns are excluded.
 pub(super) fn taken_ports(ports: &[PortConfig]) -> Vec<HostPort> {
     let mut taken: Vec<HostPort> = ports
         .iter()

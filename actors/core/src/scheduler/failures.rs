@@ -1,23 +1,23 @@
-//! Which nodes keep failing which services: such a node is the last choice for a while.
+//! Tracks task failures per node, so that a node where a service keeps failing is chosen last.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::model::{ServiceId, TaskId, Timestamp};
 
-/// Failures are remembered for so long.
+/// Time for which a failure counts against a node.
 const WINDOW: Duration = Duration::from_secs(5 * 60);
-/// So many of them make a node the last choice.
-const ENOUGH: usize = 5;
+/// Number of recent failures after which a node is chosen last.
+const FAILURE_THRESHOLD: usize = 5;
 
-/// The newest failures by service, version and node; never more than [`ENOUGH`] each.
+/// Recent failures by service, revision and node, at most [`FAILURE_THRESHOLD`] for each.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Failures {
     seen: BTreeMap<(ServiceId, u64), BTreeMap<u32, BTreeMap<TaskId, Timestamp>>>,
 }
 
 impl Failures {
-    /// A task of that service and version failed on the node. Recording it again changes nothing.
+    /// Records a task failure on a node. Idempotent.
     pub(super) fn record(
         &mut self,
         service: ServiceId,
@@ -28,23 +28,23 @@ impl Failures {
     ) {
         let tasks = self.seen.entry((service, version)).or_default().entry(slot).or_default();
         tasks.insert(task, at);
-        if tasks.len() > ENOUGH
+        if tasks.len() > FAILURE_THRESHOLD
             && let Some(oldest) = tasks.iter().min_by_key(|(id, at)| (**at, **id)).map(|(id, _)| *id)
         {
             tasks.remove(&oldest);
         }
     }
 
-    /// The nodes that failed it too often of late, in order.
+    /// Returns the sorted indexes of the nodes where this revision has recently failed too often.
     pub(super) fn failing(&self, service: ServiceId, version: u64, now: Timestamp) -> Vec<u32> {
         let Some(nodes) = self.seen.get(&(service, version)) else { return Vec::new() };
         let recent = |tasks: &BTreeMap<TaskId, Timestamp>| {
-            tasks.values().filter(|at| now.since(**at) < WINDOW).count() >= ENOUGH
+            tasks.values().filter(|at| now.since(**at) < WINDOW).count() >= FAILURE_THRESHOLD
         };
         nodes.iter().filter(|(_, tasks)| recent(tasks)).map(|(slot, _)| *slot).collect()
     }
 
-    /// Forget what is too old to count.
+    /// Drops expired failures.
     pub(super) fn prune(&mut self, now: Timestamp) {
         self.seen.retain(|_, nodes| {
             nodes.retain(|_, tasks| {
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn five_failures_within_five_minutes_make_a_node_the_last_choice() {
+    fn five_recent_failures_mark_node_as_failing() {
         let (service, mut failures) = (ServiceId::from_u128(1), Failures::default());
         for number in 0..5 {
             assert!(failures.failing(service, 3, Timestamp(60_000)).is_empty());

@@ -1,4 +1,4 @@
-//! The filters: which nodes may take a task, and how many each filter refuses.
+//! Scheduler filters, which select the eligible nodes and count the rejected ones.
 
 use std::fmt;
 
@@ -7,27 +7,27 @@ use serde::{Deserialize, Serialize};
 use super::bits::Bits;
 use super::demand::Demand;
 use super::node_info::NodeTable;
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::limits::TASKS_PER_NODE_MAX;
-use crate::planted::{Bug, is_planted};
 
-/// A filter, in the order in which they are asked.
+/// A scheduler filter. Filters run in declaration order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Filter {
-    /// The node is there and takes new tasks.
+    /// The node is ready and accepts new tasks.
     Ready,
-    /// It has what the task reserves.
+    /// The node has enough free resources for the task's reservations.
     Resources,
-    /// It satisfies the constraints.
+    /// The node satisfies the placement constraints.
     Constraints,
-    /// The image runs on it.
+    /// The image supports the node's platform.
     Platform,
-    /// The ports that the task takes on its node are free.
+    /// The task's host-mode ports are free on the node.
     HostPort,
-    /// It has fewer tasks of the service than the maximum.
+    /// The node is below the service's maximum replicas per node.
     MaxReplicas,
-    /// It has fewer tasks in all than a node takes.
+    /// The node is below the limit on total tasks per node.
     TaskLimit,
-    /// It has the task's volumes.
+    /// The node has the task's volumes.
     Volume,
 }
 
@@ -44,14 +44,15 @@ impl Filter {
         Self::Volume,
     ];
 
-    /// Whether it asks for what tasks of lower priority can give back.
-    pub(super) fn asks_for_room(self) -> bool {
+    /// Returns whether preempting lower-priority tasks can satisfy this filter.
+    pub(super) fn is_fixable_by_preemption(self) -> bool {
         matches!(self, Self::Resources | Self::HostPort)
     }
 
-    /// The message for so many refused nodes: Swarm's, which users and tools know.
+    /// Returns the message for `nodes` rejected nodes. The wording follows Swarm's, which users and
+    /// tools recognize.
     #[must_use]
-    pub fn refusal(self, nodes: u32) -> String {
+    pub fn rejection(self, nodes: u32) -> String {
         let plural = if nodes == 1 { "" } else { "s" };
         match self {
             Self::Ready => format!("{nodes} node{plural} not available for new tasks"),
@@ -66,69 +67,71 @@ impl Filter {
     }
 }
 
-/// How many nodes each filter refused; a node counts at the first filter that refuses it.
+/// Number of nodes rejected by each filter. A node counts only for the first filter that rejects
+/// it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Refusals {
+pub struct Rejections {
     counts: [u32; Filter::ALL.len()],
 }
 
-impl Refusals {
-    /// One node, refused by this filter.
+impl Rejections {
+    /// Creates a count of one node rejected by `filter`.
     #[must_use]
     pub fn one(filter: Filter) -> Self {
-        let mut refusals = Self::default();
-        refusals.counts[filter as usize] = 1;
-        refusals
+        let mut rejections = Self::default();
+        rejections.counts[filter as usize] = 1;
+        rejections
     }
 
-    /// How many nodes this filter refused.
+    /// Returns the number of nodes rejected by `filter`.
     #[must_use]
     pub fn count(&self, filter: Filter) -> u32 {
         self.counts[filter as usize]
     }
 }
 
-impl fmt::Display for Refusals {
+impl fmt::Display for Rejections {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut refused: Vec<Filter> =
+        let mut rejected: Vec<Filter> =
             Filter::ALL.into_iter().filter(|filter| self.count(*filter) > 0).collect();
-        refused.sort_by_key(|filter| std::cmp::Reverse(self.count(*filter)));
+        rejected.sort_by_key(|filter| std::cmp::Reverse(self.count(*filter)));
         f.write_str("no suitable node")?;
-        for (at, filter) in refused.iter().enumerate() {
+        for (at, filter) in rejected.iter().enumerate() {
             f.write_str(if at == 0 { " (" } else { "; " })?;
-            f.write_str(&filter.refusal(self.count(*filter)))?;
+            f.write_str(&filter.rejection(self.count(*filter)))?;
         }
-        f.write_str(if refused.is_empty() { "" } else { ")" })
+        f.write_str(if rejected.is_empty() { "" } else { ")" })
     }
 }
 
 impl NodeTable {
-    /// The nodes that pass every filter, and how many failed which.
-    pub(super) fn pipeline(&mut self, demand: &Demand) -> (Bits, Refusals) {
+    /// Returns the nodes that pass every filter, and the rejection count of each filter.
+    pub(super) fn pipeline(&mut self, demand: &Demand) -> (Bits, Rejections) {
         let mut left = self.known.clone();
-        let mut refusals = Refusals::default();
+        let mut rejections = Rejections::default();
         let mut before = left.count();
         for filter in Filter::ALL {
-            if self.sift(filter, demand, &mut left) {
+            if self.apply_filter(filter, demand, &mut left) {
                 let after = left.count();
-                refusals.counts[filter as usize] = before - after;
+                rejections.counts[filter as usize] = before - after;
                 before = after;
             }
         }
-        (left, refusals)
+        (left, rejections)
     }
 
-    /// The nodes that pass every filter but that of resources.
+    /// Returns the nodes that pass every filter except the resource filter.
     pub(super) fn candidates(&mut self, demand: &Demand) -> Bits {
         let mut left = self.known.clone();
         for filter in Filter::ALL.into_iter().filter(|filter| *filter != Filter::Resources) {
-            self.sift(filter, demand, &mut left);
+            self.apply_filter(filter, demand, &mut left);
         }
         left
     }
 
-    /// Take out what the filter refuses. Returns whether it had anything to check.
-    pub(super) fn sift(&mut self, filter: Filter, demand: &Demand, left: &mut Bits) -> bool {
+    /// Removes the nodes that `filter` rejects from `left`. Returns `false` if the filter was
+    /// skipped.
+    pub(super) fn apply_filter(&mut self, filter: Filter, demand: &Demand, left: &mut Bits) -> bool {
         match filter {
             Filter::Ready => left.intersect(&self.ready),
             Filter::Resources => {
@@ -141,7 +144,7 @@ impl NodeTable {
                     left.retain(|at| column.map_or(0, |column| column.free(at)) >= *count);
                 }
             }
-            Filter::Constraints if is_planted(Bug::ConstraintsIgnored) => return false,
+            Filter::Constraints if is_injected(Bug::ConstraintsIgnored) => return false,
             Filter::Constraints => {
                 for constraint in &demand.constraints {
                     left.intersect(self.masks.constraint(&self.nodes, constraint));
@@ -149,15 +152,15 @@ impl NodeTable {
             }
             Filter::Platform if demand.platforms.is_empty() => return false,
             Filter::Platform => left.intersect(self.masks.platforms(&self.nodes, &demand.platforms)),
-            Filter::HostPort if is_planted(Bug::HostPortsIgnored) => return false,
+            Filter::HostPort if is_injected(Bug::HostPortsIgnored) => return false,
             Filter::HostPort => {
                 for port in &demand.ports {
-                    for slot in self.port_takers(port) {
+                    for slot in self.port_users(port) {
                         left.set(slot, false);
                     }
                 }
             }
-            Filter::MaxReplicas if demand.max_replicas == 0 || is_planted(Bug::MaxReplicasIgnored) => {
+            Filter::MaxReplicas if demand.max_replicas == 0 || is_injected(Bug::MaxReplicasIgnored) => {
                 return false;
             }
             Filter::MaxReplicas => {
@@ -184,12 +187,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_message_names_the_filters_and_the_number_of_nodes() {
-        let mut refusals = Refusals::default();
-        assert_eq!(refusals.to_string(), "no suitable node");
-        refusals.counts = [0, 2, 3, 0, 1, 0, 0, 0];
+    fn rejection_message_lists_filters_and_node_counts() {
+        let mut rejections = Rejections::default();
+        assert_eq!(rejections.to_string(), "no suitable node");
+        rejections.counts = [0, 2, 3, 0, 1, 0, 0, 0];
         assert_eq!(
-            refusals.to_string(),
+            rejections.to_string(),
             "no suitable node (scheduling constraints not satisfied on 3 nodes; \
              insufficient resources on 2 nodes; host-mode port already in use on 1 node)"
         );

@@ -1,6 +1,6 @@
 //! Many small min-heaps in one vector: one for each branch of a spread tree.
 
-/// Let the first element of a min-heap sink to where it belongs.
+/// Sifts the element at `at` down to restore the min-heap order.
 fn sink<T: Ord + Copy>(heap: &mut [T], mut at: usize) {
     let Some(&moving) = heap.get(at) else { return };
     loop {
@@ -17,7 +17,7 @@ fn sink<T: Ord + Copy>(heap: &mut [T], mut at: usize) {
     heap[at] = moving;
 }
 
-/// Many small heaps in one vector, one for each branch.
+/// Fixed-capacity min-heaps, one per branch, stored in a single vector.
 #[derive(Debug, Default)]
 pub(super) struct Heaps<T> {
     entries: Vec<T>,
@@ -27,7 +27,7 @@ pub(super) struct Heaps<T> {
 }
 
 impl<T: Ord + Copy> Heaps<T> {
-    /// Empty heaps that take so many entries each, by branch.
+    /// Creates one empty heap per branch with the given capacity.
     pub(super) fn with_capacities(capacities: Vec<u32>, filler: T) -> Self {
         let mut starts = Vec::with_capacity(capacities.len());
         let mut total = 0;
@@ -38,13 +38,14 @@ impl<T: Ord + Copy> Heaps<T> {
         Self { entries: vec![filler; total as usize], starts, lens: vec![0; capacities.len()], capacities }
     }
 
-    /// Add an entry, not yet in order: see [`Self::order`].
+    /// Appends an entry without restoring heap order. Call [`Self::order`] afterwards.
     pub(super) fn push(&mut self, branch: usize, entry: T) {
         self.entries[(self.starts[branch] + self.lens[branch]) as usize] = entry;
         self.lens[branch] += 1;
     }
 
-    /// Keep only the `count` least of a branch if it is full. Returns the greatest that was kept.
+    /// If the branch is full, keeps only its `count` smallest entries and returns the largest of
+    /// them.
     pub(super) fn cut(&mut self, branch: usize, count: usize) -> Option<T> {
         let (capacity, start) = (self.capacities[branch], self.starts[branch] as usize);
         if self.lens[branch] < capacity || self.lens[branch] as usize <= count || count == 0 {
@@ -56,7 +57,7 @@ impl<T: Ord + Copy> Heaps<T> {
         Some(*greatest)
     }
 
-    /// Make a branch's entries a heap.
+    /// Heapifies a branch's entries.
     pub(super) fn order(&mut self, branch: usize) {
         let heap = self.slice(branch);
         for at in (0..heap.len() / 2).rev() {
@@ -69,12 +70,12 @@ impl<T: Ord + Copy> Heaps<T> {
         &mut self.entries[start..start + self.lens[branch] as usize]
     }
 
-    /// The least of a branch.
+    /// Returns the smallest entry of a branch.
     pub(super) fn top(&self, branch: usize) -> Option<T> {
         (self.lens[branch] > 0).then(|| self.entries[self.starts[branch] as usize])
     }
 
-    /// Put `entry` in the place of the first, or take the first out.
+    /// Replaces the smallest entry with `entry`, or removes it if `entry` is `None`.
     pub(super) fn replace_top(&mut self, branch: usize, entry: Option<T>) {
         let heap = self.slice(branch);
         match (entry, heap) {
@@ -98,7 +99,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_heap_gives_its_least_entries_in_order(mut keys: Vec<u64>, count in 1usize..20) {
+        fn heap_yields_smallest_entries_in_order(mut keys: Vec<u64>, count in 1usize..20) {
             let capacity = u32::try_from(keys.len()).expect("small");
             let mut heaps = Heaps::with_capacities(vec![3, capacity], 0);
             keys.iter().for_each(|key| heaps.push(1, *key));

@@ -1,11 +1,11 @@
-//! The scheduler: gives each waiting task a node.
+//! The scheduler, which assigns pending tasks to nodes.
 //!
-//! Filters find the nodes that may take a task ([`Filter`]), the strategy chooses among them. Both work on the [`NodeTable`], flat
-//! vectors over all nodes that are kept up to date event by event.
+//! Filters ([`Filter`]) select the eligible nodes, and the strategy picks one of them. Both use the
+//! [`NodeTable`], a set of flat per-node vectors that is updated incrementally from events.
 //!
-//! A placement counts as soon as it is decided, as if it were committed. If the commit of a step then
-//! fails, its tasks must be handed back with [`Scheduler::refused`], or the scheduler be made anew from
-//! the state with [`Scheduler::new`]; until then they count as placed.
+//! A placement is counted as soon as it is decided, before it is committed. If a step fails to
+//! commit, pass it to [`Scheduler::rejected`] or rebuild the scheduler with [`Scheduler::new`].
+//! Until then its tasks count as placed.
 
 mod attributes;
 mod bits;
@@ -32,10 +32,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use demand::Demand;
-pub use explain::{Explanation, NodeVerdict, Refusal};
-pub use filter::{Filter, Refusals};
+pub use explain::{Explanation, FilterRejection, NodeVerdict};
+pub use filter::{Filter, Rejections};
 pub use node_info::NodeTable;
-pub use priority::{PRIORITY_LABEL, priority};
 pub use score::{BranchTasks, Score};
 pub use strategy::Placed;
 
@@ -62,20 +61,20 @@ impl Scheduler {
         let mut scheduler =
             Self { table: NodeTable::new(state), held: BTreeMap::new(), queue: Queue::default() };
         for task in state.tasks() {
-            scheduler.look_at(state, task.id);
+            scheduler.sync_task(state, task.id);
         }
         scheduler
     }
 
-    /// Take in a change. The state may be newer than the event.
+    /// Updates the scheduler for a state change. `state` may be newer than the event.
     pub fn observe(&mut self, state: &State, event: &Event) {
         match event.object {
-            ObjectId::Node(id) => self.look_at_node(state, id),
-            ObjectId::Task(id) => self.look_at(state, id),
-            // Room that was made for its tasks is theirs no more once it is gone.
+            ObjectId::Node(id) => self.sync_node(state, id),
+            ObjectId::Task(id) => self.sync_task(state, id),
+            // Release capacity that was reserved by preemption for the removed service's tasks.
             ObjectId::Service(id) if state.service(id).is_none() => {
                 let tasks: Vec<TaskId> = state.tasks_of_service(id).map(|task| task.id).collect();
-                tasks.into_iter().for_each(|task| self.look_at(state, task));
+                tasks.into_iter().for_each(|task| self.sync_task(state, task));
             }
             ObjectId::Service(_)
             | ObjectId::Cluster
@@ -85,25 +84,26 @@ impl Scheduler {
         }
     }
 
-    /// A step of an earlier plan was refused: its tasks are where the state has them.
-    pub fn refused(&mut self, state: &State, step: &Step) {
+    /// Reverts a step that failed to commit by reloading its tasks from the state.
+    pub fn rejected(&mut self, state: &State, step: &Step) {
         for write in &step.writes {
             if let Write::TaskAssign { id, .. } | Write::TaskStatus(id, _) | Write::Preempt { task: id, .. } =
                 write
             {
                 self.release(*id);
-                self.look_at(state, *id);
+                self.sync_task(state, *id);
             }
         }
     }
 
-    /// How many tasks wait for a node.
+    /// Returns the number of pending tasks.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.queue.len()
     }
 
-    /// For another task of the service, every node's verdict, by node id. The service need not exist yet.
+    /// Evaluates every node for one more task of the service, ordered by node ID. The service does
+    /// not need to exist yet.
     #[must_use]
     pub fn explain(&mut self, state: &State, service: &Service, now: Timestamp) -> Vec<NodeVerdict> {
         let ports = service.spec.endpoint.host_ports();
@@ -115,7 +115,7 @@ impl Scheduler {
         self.verdicts(state, &demand, now)
     }
 
-    /// The same for each task of the service that waits; those that are alike stand together.
+    /// Evaluates the nodes for each pending task of the service, grouping equivalent tasks.
     #[must_use]
     pub fn explain_waiting(&mut self, state: &State, service: &Service, now: Timestamp) -> Vec<Explanation> {
         let of_service = |(key, group): (&GroupKey, &Group)| {
@@ -138,9 +138,9 @@ impl Scheduler {
                     demand.volume = volume;
                     nodes = self.verdicts(state, &demand, now);
                 }
-                let is_meant = |verdict: &&NodeVerdict| given.is_none_or(|node| node == verdict.node);
+                let is_selected = |verdict: &&NodeVerdict| given.is_none_or(|node| node == verdict.node);
                 explained
-                    .push(Explanation { tasks, nodes: nodes.iter().filter(is_meant).cloned().collect() });
+                    .push(Explanation { tasks, nodes: nodes.iter().filter(is_selected).cloned().collect() });
             }
         }
         explained
@@ -153,14 +153,15 @@ impl Scheduler {
         for verdict in &mut verdicts {
             let node = verdict.node;
             if !verdict.fits()
-                && verdict.refusals.iter().all(|refusal| refusal.filter.asks_for_room())
+                && verdict.rejections.iter().all(|rejection| rejection.filter.is_fixable_by_preemption())
                 && let Some(slot) = self.table.slot(node)
-                && let Some((_, victims)) = self.table.room_on(state, demand, priority, slot, &mut priorities)
+                && let Some((_, victims)) =
+                    self.table.find_victims_on(state, demand, priority, slot, &mut priorities)
             {
                 let tasks = victims.iter().filter_map(|id| state.task(*id));
-                verdict.makes_room = tasks.map(|task| task.slot_name()).collect();
+                verdict.preempts = tasks.map(|task| task.slot_name()).collect();
             }
-            for refusal in verdict.refusals.iter_mut().filter(|r| r.filter == Filter::HostPort) {
+            for rejection in verdict.rejections.iter_mut().filter(|r| r.filter == Filter::HostPort) {
                 let holders: Vec<String> = state
                     .tasks_of_node(node)
                     .filter(|task| task.occupies_node())
@@ -171,45 +172,46 @@ impl Scheduler {
                     .map(|task| task.slot_name())
                     .collect();
                 if !holders.is_empty() {
-                    refusal.why = format!("{} by {}", refusal.why, holders.join(", "));
+                    rejection.why = format!("{} by {}", rejection.why, holders.join(", "));
                 }
             }
         }
         verdicts
     }
 
-    fn look_at_node(&mut self, state: &State, id: NodeId) {
+    fn sync_node(&mut self, state: &State, id: NodeId) {
         if let Some(node) = state.node(id) {
             if self.table.put(node) {
                 for task in state.tasks_of_node(id) {
-                    self.look_at(state, task.id);
+                    self.sync_task(state, task.id);
                 }
             }
             return;
         }
         let Some(slot) = self.table.slot(id) else { return };
-        // Rare: a node is removed by hand.
+        // A full scan is acceptable because node removal is a rare, manual operation.
         let lost: Vec<TaskId> =
             self.held.iter().filter(|(_, held)| held.slot == slot).map(|(id, _)| *id).collect();
         lost.iter().for_each(|task| self.release(*task));
         self.table.remove(id);
-        lost.iter().for_each(|task| self.look_at(state, *task));
+        lost.iter().for_each(|task| self.sync_task(state, *task));
     }
 
-    /// Take in a task as it is in the state.
-    fn look_at(&mut self, state: &State, id: TaskId) {
+    /// Synchronizes a task's reservation and queue entry with the state.
+    fn sync_task(&mut self, state: &State, id: TaskId) {
         let Some(task) = state.task(id) else {
             self.release(id);
             self.queue.remove(id);
             return;
         };
         if waits(task) && self.held.get(&id).is_some_and(|held| held.proposed) {
-            // Its placement is proposed: whatever else changed, it keeps its resources on the node until that is committed or refused.
+            // A task with a proposed placement keeps its reservation until the proposal is
+            // committed or rejected, regardless of other changes.
             return;
         }
         self.table.record_failure(task, id, task.status.at);
         self.release(id);
-        if let Some(held) = self.holding(task).or_else(|| self.claiming(state, task)) {
+        if let Some(held) = self.holding(task).or_else(|| self.claim_for(state, task)) {
             self.table.hold(&held);
             self.held.insert(id, held);
         }
@@ -232,8 +234,8 @@ impl Scheduler {
         })
     }
 
-    /// What is kept for a task that waits until others have made room for it.
-    fn claiming(&self, state: &State, task: &Task) -> Option<Held> {
+    /// Returns the reservation for a task that is waiting for preempted tasks to stop.
+    fn claim_for(&self, state: &State, task: &Task) -> Option<Held> {
         let claim =
             state.preemption(task).filter(|claim| claim.is_open && claim.task == task.id && waits(task))?;
         let service = state.service(task.service_id)?;

@@ -1,4 +1,4 @@
-//! What the scheduler knows of all nodes, in flat vectors over a dense index.
+//! The scheduler's view of all nodes, stored as flat vectors over a dense index.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,51 +9,53 @@ use super::column::Column;
 use super::demand::HostPort;
 use super::failures::Failures;
 use super::spread::Trees;
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::limits::TASKS_PER_NODE_MAX;
 use crate::model::{Node, NodeId, NodeState, Resources, ServiceId, TaskId, TaskSpec, TaskState, Timestamp};
-use crate::planted::{Bug, is_planted};
 use crate::store::State;
 
-/// One task in [`NodeTable::order`].
+/// Increment for one task in [`NodeTable::order`].
 const ONE_TASK: u64 = 1 << 32;
 
-/// A task that counts on its node.
+/// A task's reservation on a node.
 #[derive(Debug, Clone)]
 pub(super) struct Held {
     pub(super) slot: u32,
     pub(super) service: ServiceId,
     pub(super) spec: Arc<TaskSpec>,
     pub(super) ports: Arc<[HostPort]>,
-    /// Whether it shall go on running: only such tasks count for spread and for the maximum per node.
+    /// Whether the task should keep running. Only live tasks count toward spreading and per-node
+    /// limits.
     pub(super) live: bool,
-    /// The placement is on its way, and was not seen committed yet.
+    /// Whether the placement has been proposed but not yet observed as committed.
     pub(super) proposed: bool,
 }
 
-/// All nodes with what is free on them. Placing a task on it takes effect at once.
+/// All nodes and their free resources. Placements take effect immediately.
 ///
-/// Nodes have a dense index (a slot), reused after a removal. Ties are broken by node id, never
-/// by slot, so that two tables of the same state decide alike however they came about.
+/// Each node has a dense index (its slot), which is reused after removal. Ties are broken by node
+/// ID, never by slot, so tables for the same state make the same decisions regardless of history.
 #[derive(Debug, Clone, Default)]
 pub struct NodeTable {
     pub(super) nodes: Vec<Option<Arc<Node>>>,
     index: BTreeMap<NodeId, u32>,
     spare: Vec<u32>,
-    /// Each node's live tasks (upper half) and its place in the order of ids (lower half; stale after a node
-    /// came): as one number, the order of nodes that are alike to a service.
+    /// Tie-breaking sort key per node: the live task count in the upper 32 bits, and the rank by
+    /// node ID in the lower 32. After a node is added, the ranks are stale until `refresh_ranks`
+    /// runs.
     pub(super) order: Vec<u64>,
     pub(super) by_rank: Vec<u32>,
     rank_stale: bool,
     pub(super) known: Bits,
     pub(super) ready: Bits,
-    /// Those that have fewer tasks than a node takes.
+    /// Nodes below the per-node task limit.
     pub(super) below_task_limit: Bits,
     pub(super) cpus: Column,
     pub(super) memory: Column,
     pub(super) generic: BTreeMap<String, Column>,
-    /// Live tasks of each service on the nodes that have any.
+    /// Live task counts by service and node slot. Zero counts are omitted.
     pub(super) services: BTreeMap<ServiceId, BTreeMap<u32, u32>>,
-    /// How many tasks take a port on the nodes where any does.
+    /// Task counts by host port and node slot. Zero counts are omitted.
     pub(super) ports: BTreeMap<HostPort, BTreeMap<u32, u32>>,
     pub(super) failures: Failures,
     pub(super) masks: Masks,
@@ -61,7 +63,7 @@ pub struct NodeTable {
 }
 
 impl NodeTable {
-    /// The nodes of the state, without their tasks.
+    /// Creates a table of the state's nodes, without counting their tasks.
     #[must_use]
     pub fn new(state: &State) -> Self {
         let mut table = Self::default();
@@ -91,12 +93,12 @@ impl NodeTable {
         self.index.get(&id).copied()
     }
 
-    /// All nodes with their slots, by id.
+    /// Returns all nodes with their slots, ordered by ID.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &Arc<Node>)> {
         self.index.values().filter_map(|slot| Some((*slot, self.node(*slot)?)))
     }
 
-    /// Take in a node, or what changed of it. Returns whether it is new.
+    /// Inserts or updates a node. Returns whether it is new.
     pub(super) fn put(&mut self, node: &Arc<Node>) -> bool {
         let known = self.slot(node.id);
         let slot = known.unwrap_or_else(|| self.add(node.id));
@@ -105,7 +107,7 @@ impl NodeTable {
             return false;
         }
         self.set_capacity(slot, node.description.as_ref().map(|d| &d.resources));
-        let blind = is_planted(Bug::AvailabilityIgnored) && node.status.state == NodeState::Ready;
+        let blind = is_injected(Bug::AvailabilityIgnored) && node.status.state == NodeState::Ready;
         self.ready.set(slot, blind || node.is_schedulable());
         self.masks.update(slot, Some(node));
         self.trees.update(slot, node);
@@ -141,7 +143,7 @@ impl NodeTable {
         }
     }
 
-    /// Forget a node; what was held there must be released beforehand. Returns its slot.
+    /// Removes a node and returns its slot. Its reservations must be released first.
     pub(super) fn remove(&mut self, id: NodeId) -> Option<u32> {
         let slot = self.index.remove(&id)?;
         self.nodes[slot as usize] = None;
@@ -157,7 +159,7 @@ impl NodeTable {
         Some(slot)
     }
 
-    /// Count a task on its node.
+    /// Adds a task's reservation to its node.
     pub(super) fn hold(&mut self, held: &Held) {
         let (slot, reserved) = (held.slot, &held.spec.resources.reservations);
         self.cpus.reserve(slot, reserved.nano_cpus);
@@ -194,20 +196,21 @@ impl NodeTable {
         }
     }
 
-    /// Leaves tasks of a service out of its spread until [`Self::count_again`].
+    /// Subtracts `tasks` (counts by node slot) from the service's task counts, so that spreading
+    /// ignores them until [`Self::restore_counts`].
     pub(super) fn discount(&mut self, service: ServiceId, tasks: &BTreeMap<u32, u32>) {
         for (slot, count) in tasks {
             (0..*count).for_each(|_| decrease(&mut self.services, &service, *slot));
         }
     }
 
-    pub(super) fn count_again(&mut self, service: ServiceId, tasks: &BTreeMap<u32, u32>) {
+    pub(super) fn restore_counts(&mut self, service: ServiceId, tasks: &BTreeMap<u32, u32>) {
         for (slot, count) in tasks {
             *self.services.entry(service).or_default().entry(*slot).or_default() += count;
         }
     }
 
-    /// One more live task on a node.
+    /// Increments a node's live task count.
     pub(super) fn count_task(&mut self, slot: u32) {
         self.order[slot as usize] += ONE_TASK;
         if self.tasks_on(slot) >= TASKS_PER_NODE_MAX {
@@ -215,28 +218,28 @@ impl NodeTable {
         }
     }
 
-    /// Live tasks on a node.
+    /// Returns the number of live tasks on a node.
     pub(super) fn tasks_on(&self, slot: u32) -> u32 {
         (self.order[slot as usize] >> 32) as u32
     }
 
-    /// The nodes on which a task has a port that excludes this one.
-    pub(super) fn port_takers(&self, port: &HostPort) -> impl Iterator<Item = u32> {
-        let alike = self.ports.range(port.first_alike()..);
+    /// Returns the slots of the nodes that have a conflicting host port in use.
+    pub(super) fn port_users(&self, port: &HostPort) -> impl Iterator<Item = u32> {
+        let alike = self.ports.range(port.range_start()..);
         let alike =
             alike.take_while(|(taken, _)| (taken.protocol, taken.number) == (port.protocol, port.number));
         alike.filter(|(taken, _)| taken.clashes(port)).flat_map(|(_, nodes)| nodes.keys().copied())
     }
 
-    /// Live tasks of a service on a node.
+    /// Returns the number of the service's live tasks on a node.
     pub(super) fn tasks_of(&self, service: ServiceId, slot: u32) -> u32 {
         self.services.get(&service).and_then(|nodes| nodes.get(&slot)).copied().unwrap_or_default()
     }
 
-    /// Remember that a task failed on a node.
+    /// Records a failure on the task's node if the task is a replica that failed or was rejected.
     pub(super) fn record_failure(&mut self, task: &crate::model::Task, id: TaskId, at: Timestamp) {
         let failed = matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
-        // The copies of a global service are not placed by choice.
+        // Global tasks are bound to their node, so their failures cannot affect placement.
         let chosen = matches!(task.slot, crate::model::Slot::Replica(_));
         if failed
             && chosen
@@ -246,7 +249,7 @@ impl NodeTable {
         }
     }
 
-    /// Bring the order of ids up to date.
+    /// Recomputes the ranks by node ID if they are stale.
     pub(super) fn refresh_ranks(&mut self) {
         if !self.rank_stale {
             return;

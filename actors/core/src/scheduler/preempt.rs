@@ -1,22 +1,23 @@
-//! Room that tasks of lower priority make: who is asked for it, and who gets it.
+//! Preemption: stops lower-priority tasks and reserves the freed capacity for the preempting task.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Scheduler;
 use super::decide::{ASSIGNED, Outcome, PlacementPass};
 use super::node_info::Held;
-use super::priority::{Room, priority_of};
+use super::priority::{PreemptionTarget, priority_of};
 use super::wait_reason::WaitReason;
 use crate::model::{StopRecord, TaskId, TaskState, TaskStatus};
 use crate::plan::Step;
 use crate::store::{Expect, State, Write};
 
-/// Tasks in one decision for which room is looked for among tasks of lower priority: each costs a look at all of them.
+/// Maximum number of preemption searches per scheduling pass. Each search scans all tasks.
 const SEARCHES_MAX: usize = 32;
 
 impl Scheduler {
-    /// Tasks that others make room for: those whose room is there get it. Returns those that cannot have it, as their node takes none now, or
-    /// something else has it: they look for another.
+    /// Assigns preempting tasks whose reserved capacity is now free. Returns the reservations that
+    /// can no longer be met because the node is unavailable or the capacity was taken. Those tasks
+    /// are scheduled again.
     pub(super) fn claim(
         &mut self,
         state: &State,
@@ -24,9 +25,9 @@ impl Scheduler {
         outcome: &mut Outcome,
     ) -> Vec<(TaskId, Held)> {
         let mut lapsed = Vec::new();
-        let claiming =
+        let claim_for =
             |id: &TaskId| self.held.get(id).filter(|held| !held.proposed).map(|held| (*id, held.slot));
-        let claims: Vec<(TaskId, u32)> = pass.group.tasks.keys().filter_map(claiming).collect();
+        let claims: Vec<(TaskId, u32)> = pass.group.tasks.keys().filter_map(claim_for).collect();
         for (id, slot) in claims {
             let Some(held) = self.held.remove(&id) else { continue };
             self.table.release(&held);
@@ -35,17 +36,17 @@ impl Scheduler {
                 lapsed.push((id, held));
                 continue;
             }
-            let refusals = self.table.refusals(slot, &node, &pass.demand);
-            if refusals.is_empty() && pass.free_addresses.0 > 0 {
+            let rejections = self.table.rejections(slot, &node, &pass.demand);
+            if rejections.is_empty() && pass.free_addresses.0 > 0 {
                 pass.free_addresses.0 -= 1;
                 self.table.place_on(&pass.demand, slot);
                 self.assign(state, pass, id, slot, ASSIGNED, outcome);
-            } else if refusals.iter().all(|refusal| refusal.filter.asks_for_room())
-                && self.will_have_room(state, pass, id, slot)
+            } else if rejections.iter().all(|rejection| rejection.filter.is_fixable_by_preemption())
+                && self.will_have_capacity(state, pass, id, slot)
             {
                 self.table.hold(&held);
                 self.held.insert(id, held);
-                pass.wait(&[id], &WaitReason::Room { node: node.name().to_owned() }, outcome);
+                pass.wait(&[id], &WaitReason::PreemptionTarget { node: node.name().to_owned() }, outcome);
             } else {
                 lapsed.push((id, held));
             }
@@ -54,17 +55,19 @@ impl Scheduler {
         lapsed
     }
 
-    /// Whether what stops on the node leaves enough for the task. Until it is committed that they stop nobody does.
-    fn will_have_room(&self, state: &State, pass: &PlacementPass<'_>, id: TaskId, slot: u32) -> bool {
+    /// Returns whether the tasks stopping on the node will free enough capacity. Returns `true`
+    /// while the preemption is uncommitted, because nothing is stopping yet.
+    fn will_have_capacity(&self, state: &State, pass: &PlacementPass<'_>, id: TaskId, slot: u32) -> bool {
         let claim = state.task(id).and_then(|task| state.preemption(task));
         let is_committed = claim.is_some_and(|claim| claim.is_open && claim.task == id);
-        // None matters less than the least: nobody else is asked to stop.
-        let room = || self.table.room_on(state, &pass.demand, i32::MIN, slot, &mut BTreeMap::new());
-        !is_committed || room().is_some()
+        // With the minimum priority, no additional tasks are preempted.
+        let find_preemption =
+            || self.table.find_victims_on(state, &pass.demand, i32::MIN, slot, &mut BTreeMap::new());
+        !is_committed || find_preemption().is_some()
     }
 
-    /// The nodes on which room is kept for a task that needs one of the same ports.
-    fn spoken_for(&self, state: &State, pass: &PlacementPass<'_>) -> BTreeSet<u32> {
+    /// Returns the nodes on which a conflicting host port is reserved for another pending task.
+    fn nodes_with_reserved_ports(&self, state: &State, pass: &PlacementPass<'_>) -> BTreeSet<u32> {
         let ports = &pass.demand.ports;
         if ports.is_empty() {
             return BTreeSet::new();
@@ -76,8 +79,10 @@ impl Scheduler {
         kept.map(|(_, held)| held.slot).collect()
     }
 
-    /// Have tasks of lower priority make room for one that found none, on the given node or on the best. Not twice for one slot.
-    pub(super) fn make_room(
+    /// Preempts lower-priority tasks for an unplaceable task, on the node at `slot` or, if that is
+    /// `None`, on the best node. Returns whether it did. A task that keeps restarting does not
+    /// preempt again.
+    pub(super) fn free_capacity(
         &mut self,
         state: &State,
         pass: &mut PlacementPass<'_>,
@@ -94,38 +99,46 @@ impl Scheduler {
         let Some(task) = state.task(id).filter(|task| task.desired == TaskState::Running) else {
             return false;
         };
-        // After its first end it may, as others had its place while it waited to start again.
+        // The first restart may preempt again, because other tasks can take the capacity during the
+        // restart delay.
         if task.restarts > 1 && state.preemption(task).is_some() {
             return false;
         }
         outcome.searches += 1;
-        let spoken_for = self.spoken_for(state, pass);
-        let room = match slot {
-            None => self.table.room(state, &pass.demand, pass.priority, &spoken_for),
-            Some(slot) if spoken_for.contains(&slot) => None,
+        let nodes_with_reserved_ports = self.nodes_with_reserved_ports(state, pass);
+        let find_preemption = match slot {
+            None => {
+                self.table.find_preemption(state, &pass.demand, pass.priority, &nodes_with_reserved_ports)
+            }
+            Some(slot) if nodes_with_reserved_ports.contains(&slot) => None,
             Some(slot) => {
-                let found =
-                    self.table.room_on(state, &pass.demand, pass.priority, slot, &mut BTreeMap::new());
-                found.map(|(_, victims)| Room { slot, victims })
+                let found = self.table.find_victims_on(
+                    state,
+                    &pass.demand,
+                    pass.priority,
+                    slot,
+                    &mut BTreeMap::new(),
+                );
+                found.map(|(_, victims)| PreemptionTarget { slot, victims })
             }
         };
-        let Some(Room { slot, victims }) = room else { return false };
+        let Some(PreemptionTarget { slot, victims }) = find_preemption else { return false };
         let Some(node) = self.table.node(slot).cloned() else { return false };
         outcome.reasons.push(format!(
-            "{}: {} tasks make room for it on {}",
+            "{}: preempting {} tasks on {}",
             task.slot_name(),
             victims.len(),
             node.name()
         ));
-        let why = format!("makes room for {}, which has a higher priority", task.slot_name());
-        let told = victims.iter().filter_map(|id| state.task(*id)).map(|victim| {
+        let why = format!("was preempted by {}, which has a higher priority", task.slot_name());
+        let audit_writes = victims.iter().filter_map(|id| state.task(*id)).map(|victim| {
             Write::TaskStatus(victim.id, TaskStatus { error: why.clone(), ..victim.status.clone() })
         });
         let mut step = Step {
             expects: vec![Expect::Placeable(node.id, node.meta.spec_version)],
-            writes: told.collect(),
+            writes: audit_writes.collect(),
         };
-        if state.notes_changes() {
+        if state.records_changes() {
             let record =
                 Box::new(StopRecord { at: pass.now, reason: format!("it {why}"), is_routine: false });
             step.writes.extend(victims.iter().map(|victim| Write::TaskStopped(*victim, record.clone())));
@@ -135,7 +148,7 @@ impl Scheduler {
         let held = pass.held(slot, false);
         self.table.hold(&held);
         self.held.insert(id, held);
-        pass.wait(&[id], &WaitReason::Room { node: node.name().to_owned() }, outcome);
+        pass.wait(&[id], &WaitReason::PreemptionTarget { node: node.name().to_owned() }, outcome);
         true
     }
 }

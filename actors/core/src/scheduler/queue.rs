@@ -1,4 +1,4 @@
-//! The tasks that wait for a node, in groups that are placed in bulk.
+//! Queue of pending tasks, grouped so that they can be placed in bulk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,29 +6,29 @@ use std::sync::Arc;
 use super::demand::{HostPort, taken_ports};
 use crate::model::{NodeId, PortConfig, Service, ServiceId, Task, TaskId, TaskSpec, TaskState, Timestamp};
 
-/// Tasks of one key differ in nothing that matters for their place.
+/// Service, revision and host ports. Tasks with the same key have the same placement requirements.
 pub(super) type GroupKey = (ServiceId, u64, Vec<HostPort>);
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Waiting {
-    /// The node that its orchestrator chose, for a global service.
+    /// The node chosen by the orchestrator, for a task of a global service.
     pub(super) node: Option<NodeId>,
-    /// Why it waits, as last written in its status, and when; none while it is new.
+    /// The pending reason last written to the task's status, and its time. `None` for a new task.
     pub(super) reason: Option<(Arc<str>, Timestamp)>,
 }
 
-/// The waiting tasks of one service's version.
+/// The pending tasks of one service revision.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Group {
     pub(super) spec: Arc<TaskSpec>,
     pub(super) service_name: Arc<str>,
-    /// The ports that its tasks name themselves; empty where the service's apply.
+    /// Ports set on the tasks themselves. If empty, the service's ports apply.
     pub(super) ports: Vec<PortConfig>,
     pub(super) tasks: BTreeMap<TaskId, Waiting>,
 }
 
 impl Group {
-    /// The ports that each of its tasks takes on its node.
+    /// Returns the ports that each task of the group uses on its node.
     pub(super) fn ports_of(&self, service: &Service) -> Vec<PortConfig> {
         if self.ports.is_empty() { service.spec.endpoint.host_ports() } else { self.ports.clone() }
     }
@@ -40,8 +40,8 @@ pub(super) struct Queue {
     keys: BTreeMap<TaskId, GroupKey>,
 }
 
-/// Whether the task waits for a node. One that is held back for the restart delay does not yet: a task that fails again and
-/// again as it is prepared would otherwise do so without any pause.
+/// Returns whether the task is ready to be scheduled. A task in its restart delay is not, or a task
+/// that keeps failing during preparation would be retried without a pause.
 pub(super) fn waits(task: &Task) -> bool {
     let is_delayed = task.desired == TaskState::Ready && task.start_after.is_some();
     task.status.state <= TaskState::Pending && task.desired <= TaskState::Running && !is_delayed
@@ -52,7 +52,7 @@ impl Queue {
         self.keys.len()
     }
 
-    /// Take in a task that waits.
+    /// Inserts or updates a pending task.
     pub(super) fn put(&mut self, task: &Task) {
         let key = (task.service_id, task.spec_version, taken_ports(&task.ports));
         let status = &task.status;
@@ -83,12 +83,12 @@ impl Queue {
         }
     }
 
-    /// Take a group out to place its tasks.
+    /// Removes a group so that its tasks can be placed.
     pub(super) fn take(&mut self, key: &GroupKey) -> Option<Group> {
         self.groups.remove(key)
     }
 
-    /// Put back what of a taken group still waits; `placed` waits no more.
+    /// Returns a group to the queue after `take`, and drops the index entries of `placed` tasks.
     pub(super) fn put_back(&mut self, key: GroupKey, group: Group, placed: impl Iterator<Item = TaskId>) {
         for id in placed {
             self.keys.remove(&id);

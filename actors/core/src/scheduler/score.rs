@@ -1,4 +1,4 @@
-//! How the nodes that fit a task compare: the numbers by which one of them is chosen.
+//! Scores that explain how the eligible nodes rank for a task.
 
 use std::collections::BTreeMap;
 
@@ -10,34 +10,34 @@ use super::node_info::NodeTable;
 use super::strategy::{FAILING, Key};
 use crate::model::Timestamp;
 
-/// Tasks of a service on all nodes that have the same value of what it is spread over.
+/// Number of a service's tasks on all nodes that share one value of a spread attribute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BranchTasks {
-    /// `node.labels.zone` …
+    /// The spread attribute, such as `node.labels.zone`.
     pub attribute: String,
-    /// None where the node lacks it: such nodes stand together.
+    /// The attribute's value. Nodes without the attribute form one group with `None`.
     pub value: Option<String>,
     pub tasks: u32,
 }
 
-/// A fitting node among the others. The fewest tasks on a branch count first, preference by preference, then whether the node keeps failing the
-/// service, then its tasks of the service, then all of its tasks.
+/// The ranking of an eligible node. Nodes are compared by the task count of each spread branch in
+/// order, then recent failures, then the service's task count, then the total task count.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Score {
-    /// 1 is the node that the next task gets, 2 the one if that could not take it.
+    /// 1 for the node that gets the next task, 2 for the next best, and so on.
     pub rank: u32,
     /// One for each spread preference, in order.
     pub branches: Vec<BranchTasks>,
-    /// Whether it keeps failing the service: then it is the last choice for a while.
+    /// Whether the service keeps failing on the node, which makes it the last choice for a while.
     pub is_failing: bool,
-    /// Live tasks of the service on it.
+    /// Number of the service's live tasks on the node.
     pub service_tasks: u32,
-    /// Live tasks on it.
+    /// Total number of live tasks on the node.
     pub tasks: u32,
 }
 
 impl NodeTable {
-    /// The fitting nodes' scores by slot.
+    /// Returns the scores of the eligible nodes, by slot.
     pub(super) fn scores(&mut self, demand: &Demand, now: Timestamp) -> BTreeMap<u32, Score> {
         self.refresh_ranks();
         let of_service = self.tasks_by_slot(demand, now);
@@ -47,7 +47,7 @@ impl NodeTable {
         let mut scores = BTreeMap::new();
         for (rank, key) in (1..).zip(keys) {
             let slot = self.by_rank[key as u32 as usize];
-            // From the leaf to the root, which stands for no preference.
+            // Walk from the leaf up to the root, which has no preference of its own.
             let (mut branch, mut tasks) = (tree.leaf_of[slot as usize] as usize, Vec::new());
             while branch != 0 {
                 tasks.push(choice.tasks[branch]);

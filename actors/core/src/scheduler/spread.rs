@@ -1,5 +1,5 @@
-//! The tree of a list of spread preferences: a level for each preference, a branch for each value.
-//! Kept up to date node by node, like the masks.
+//! Spread trees, with one level per spread preference and one branch per attribute value. Like the
+//! constraint masks, they are updated per node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,13 +8,14 @@ use super::attributes::value_of;
 use crate::model::Node;
 use crate::model::constraint::Attribute;
 
-/// Trees kept at most; all are dropped when there are more.
+/// Maximum number of cached trees. The cache is cleared when full.
 const TREES_MAX: usize = 64;
 const NONE: u32 = u32::MAX;
-/// Branches without nodes are kept up to this many more than there are nodes.
+/// Number of branches that a tree may have beyond those its nodes can use. Empty branches are never
+/// removed, so a tree that exceeds this is dropped from the cache.
 const BRANCHES_SPARE: usize = 4096;
 
-/// Which branch each node hangs on.
+/// Maps each node to its leaf branch.
 #[derive(Debug, Clone)]
 pub(super) struct Tree {
     levels: Vec<Attribute>,
@@ -22,9 +23,9 @@ pub(super) struct Tree {
     pub(super) leaf_of: Vec<u32>,
     /// The parent of each branch; the root (0) is its own. A parent precedes its children.
     pub(super) parents: Vec<u32>,
-    /// How many nodes hang on each leaf.
+    /// Number of nodes in each leaf.
     pub(super) sizes: Vec<u32>,
-    /// Whether nodes hang on the branch itself.
+    /// Whether each branch contains nodes rather than other branches.
     pub(super) is_leaf: Vec<bool>,
     names: BTreeMap<(u32, Option<String>), u32>,
 }
@@ -88,7 +89,7 @@ pub(super) struct Trees {
 }
 
 impl Trees {
-    /// A node changed or is new.
+    /// Updates all trees for a new or changed node.
     pub(super) fn update(&mut self, slot: u32, node: &Node) {
         for tree in self.trees.values_mut() {
             tree.update(slot, node);
@@ -102,7 +103,7 @@ impl Trees {
         self.trees.values_mut().for_each(|tree| tree.remove(slot));
     }
 
-    /// The tree of these preferences; without any, all nodes hang on the root.
+    /// Returns the tree for these preferences. With no preferences, the root contains all nodes.
     pub(super) fn tree(&mut self, nodes: &[Option<Arc<Node>>], levels: &[Attribute]) -> &Tree {
         if self.trees.len() >= TREES_MAX && !self.trees.contains_key(levels) {
             self.trees.clear();

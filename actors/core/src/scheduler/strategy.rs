@@ -1,41 +1,42 @@
-//! Which of the fitting nodes a task gets: the emptiest branch of each spread preference, and there
-//! the node that fails the service least, has the fewest of its tasks, then the fewest in all, then
-//! the lowest id.
+//! Chooses among the eligible nodes. For each spread preference it picks the branch with the fewest
+//! of the service's tasks. Within that branch it prefers nodes without repeated failures, then the
+//! fewest tasks of the service, then the fewest tasks overall, then the lowest ID.
 
 use std::collections::BTreeMap;
 
 use super::demand::Demand;
-use super::filter::Refusals;
+use super::filter::Rejections;
 use super::heaps::Heaps;
 use super::node_info::NodeTable;
 use super::spread::Tree;
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::Timestamp;
 use crate::model::limits::TASKS_PER_NODE_MAX;
-use crate::planted::{Bug, is_planted};
 
-/// The order of nodes: failing (1 bit) | tasks of the service (31) | tasks in all (32) | rank (32).
+/// Node sort key: failing (1 bit) | service tasks (31) | total tasks (32) | rank by ID (32).
 pub(super) type Key = u128;
-/// A branch among its siblings: tasks of the service on it, its best node, its number.
+/// Branch sort key: the service's task count, the best node's key, and the branch index.
 type SpreadBranch = (u32, Key, u32);
 
-/// Set in a node's count of the service's tasks while it keeps failing the service.
+/// Flag set in a node's service task count while the service keeps failing there.
 pub(super) const FAILING: u32 = 1 << 31;
 
 fn key(of_service: u32, order: u64) -> Key {
     u128::from(of_service) << 64 | u128::from(order)
 }
 
-/// The fitting nodes of one group, arranged so that the best is always on top.
+/// The eligible nodes for one group, in nested heaps with the best node on top.
 pub(super) struct Choice {
     leaves: Heaps<Key>,
     branches: Heaps<SpreadBranch>,
     is_leaf: Vec<bool>,
-    /// The service's tasks on each branch, before any is placed.
+    /// Number of the service's tasks in each branch before this placement.
     pub(super) tasks: Vec<u32>,
 }
 
 impl Choice {
-    /// Hang the leaves on their tree. `counts` are the service's tasks by slot, on unfit nodes too.
+    /// Builds the branch heaps above `leaves`. `counts` holds the service's task count per node
+    /// slot, including ineligible nodes.
     fn new(tree: &Tree, mut leaves: Heaps<Key>, counts: Option<&BTreeMap<u32, u32>>) -> Self {
         let branch_count = tree.parents.len();
         let mut tasks = vec![0u32; branch_count];
@@ -45,7 +46,8 @@ impl Choice {
         let mut children = vec![0u32; branch_count];
         tree.parents.iter().skip(1).for_each(|parent| children[*parent as usize] += 1);
         let mut branches = Heaps::with_capacities(children, (0, 0, 0));
-        // Children follow their parents, so backwards each branch is whole before it is hung up.
+        // Children come after their parents, so in reverse order each branch is complete before it
+        // is added to its parent.
         for branch in (0..branch_count).rev() {
             let best = if tree.is_leaf[branch] {
                 leaves.order(branch);
@@ -65,8 +67,8 @@ impl Choice {
         Self { leaves, branches, is_leaf: tree.is_leaf.clone(), tasks }
     }
 
-    /// Give one task to the best node below `branch`: `take` accounts for it and returns the node's
-    /// new key, or none when the node is full.
+    /// Assigns one task to the best node under `branch`. `take` records the task and returns the
+    /// node's new key, or `None` if the node is full. Returns `false` if no node is left.
     fn next(&mut self, branch: usize, take: &mut impl FnMut(Key) -> Option<Key>) -> bool {
         if self.is_leaf[branch] {
             let Some(top) = self.leaves.top(branch) else { return false };
@@ -83,7 +85,8 @@ impl Choice {
         true
     }
 
-    /// Take out the best node below `branch`: what is left is the choice if that one could not take the task.
+    /// Removes and returns the best node under `branch`, so that the next call returns the
+    /// runner-up.
     pub(super) fn pop(&mut self, branch: usize) -> Option<Key> {
         if self.is_leaf[branch] {
             let top = self.leaves.top(branch)?;
@@ -106,17 +109,18 @@ impl Choice {
     }
 }
 
-/// Where the tasks of a group went.
+/// The result of placing a group of tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Placed {
-    /// The slot of each task's node, in the order of choice; shorter than asked when no node was left.
+    /// Node slot for each task, in placement order. Shorter than requested if no eligible node
+    /// remained.
     pub slots: Vec<u32>,
-    /// If it is shorter: which filters refuse the nodes now.
-    pub refusals: Refusals,
+    /// Rejection count of each filter, if some tasks could not be placed.
+    pub rejections: Rejections,
 }
 
 impl NodeTable {
-    /// Place up to `count` tasks with this demand. They count on their nodes at once.
+    /// Places up to `count` tasks and immediately counts them on their nodes.
     pub fn place(&mut self, demand: &Demand, count: usize, now: Timestamp) -> Placed {
         if count == 0 {
             return Placed::default();
@@ -138,11 +142,11 @@ impl NodeTable {
             }
         }
         self.settle(demand, &slots, |slot| of_service[slot as usize] & !FAILING);
-        let refusals = if slots.len() < count { self.pipeline(demand).1 } else { Refusals::default() };
-        Placed { slots, refusals }
+        let rejections = if slots.len() < count { self.pipeline(demand).1 } else { Rejections::default() };
+        Placed { slots, rejections }
     }
 
-    /// How many tasks of the service each node has, and which of them keep failing it.
+    /// Returns the service's task count per node slot, with `FAILING` set where it keeps failing.
     pub(super) fn tasks_by_slot(&self, demand: &Demand, now: Timestamp) -> Vec<u32> {
         let mut of_service = vec![0u32; self.nodes.len()];
         for (slot, tasks) in self.services.get(&demand.service).into_iter().flatten() {
@@ -154,15 +158,15 @@ impl NodeTable {
         of_service
     }
 
-    /// The fitting nodes in order. `count` tasks cannot use more than the `count` best nodes of any leaf, so
-    /// a node that is worse than those is dropped before its resources, the costly filter, are looked at.
+    /// Builds the heaps of eligible nodes. `count` tasks use at most the `count` best nodes of a
+    /// leaf, so worse nodes are dropped before the expensive resource filter runs.
     pub(super) fn arrange(&mut self, demand: &Demand, count: usize, of_service: &[u32]) -> Choice {
         let candidates = self.candidates(demand);
         let tree = self.trees.tree(&self.nodes, &demand.spread);
         let (cpus, memory, generic) = (&self.cpus, &self.memory, &self.generic);
         let (nano_cpus, memory_bytes) = (demand.nano_cpus, demand.memory_bytes);
         let enough = |at: usize| {
-            is_planted(Bug::ResourcesIgnored)
+            is_injected(Bug::ResourcesIgnored)
                 || (nano_cpus == 0 || cpus.free(at) >= nano_cpus)
                     && (memory_bytes == 0 || memory.free(at) >= memory_bytes)
                     && demand.generic.iter().all(|(kind, count)| {
@@ -185,7 +189,8 @@ impl NodeTable {
         Choice::new(tree, leaves, self.services.get(&demand.service))
     }
 
-    /// Count one more task on a node that has so many of the service. Returns whether yet another would fit.
+    /// Reserves one task on a node and increments `of_service`. Returns whether another task would
+    /// fit.
     fn take(&mut self, demand: &Demand, slot: u32, of_service: &mut u32) -> bool {
         let at = slot as usize;
         self.count_task(slot);
@@ -210,7 +215,7 @@ impl NodeTable {
         fits
     }
 
-    /// Write down what is kept by service and by port.
+    /// Updates the per-service and per-port counts after a placement.
     fn settle(&mut self, demand: &Demand, slots: &[u32], of_service: impl Fn(u32) -> u32) {
         if slots.is_empty() {
             return;
@@ -230,7 +235,7 @@ impl NodeTable {
         }
     }
 
-    /// Place one task on a node that is given, without asking the filters.
+    /// Places one task on the given node without running the filters.
     pub(super) fn place_on(&mut self, demand: &Demand, slot: u32) {
         let mut of_service = self.tasks_of(demand.service, slot);
         self.take(demand, slot, &mut of_service);

@@ -13,8 +13,8 @@ use crate::model::{NodeId, NodeState, PinChange, Service, Slot, Task, TaskId, Ta
 use crate::storage::{Storage, VolumeConflict, pin_change, requirement, unavailable_message};
 use crate::store::{State, Write};
 
-/// A new service waits this long before it uses a volume for the first time. The other services of
-/// its stack, and a volume that was created just before it, become known meanwhile.
+/// Delay before a new service first uses a volume. It allows time for the other services of its
+/// stack to be created, and for a just-created volume to be reported.
 const NEW_SERVICE_DELAY: Duration = Duration::from_secs(1);
 /// Maximum time for which a task waits for nodes that have not reported their volumes yet.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ impl Scheduler {
             return tasks;
         };
         let previous = previous_tasks(state, service);
-        // Slots with a previous node go first, so that new slots do not take their volumes.
+        // Place slots that have run before first, so that new slots do not take their volumes.
         tasks.sort_by_key(|id| state.task(*id).map(|task| (!previous.contains_key(&task.slot), task.slot)));
         tasks.retain(|id| {
             let Some(task) = state.task(*id) else { return true };
@@ -83,26 +83,26 @@ impl Scheduler {
         if let Some(slot) = placed.slots.first() {
             return self.assign(state, pass, id, *slot, ASSIGNED, outcome);
         }
-        if self.make_room(state, pass, id, None, outcome) {
+        if self.free_capacity(state, pass, id, None, outcome) {
             return;
         }
         let only = pass.demand.volume.as_ref().and_then(|volume| Some((&volume.name, volume.only_node()?)));
         let reason = match only {
             Some((volume, node)) => {
-                let problems = self.refusals_of(node, pass).map(|all| all.into_iter().map(|it| it.1));
+                let problems = self.rejections_of(node, pass).map(|all| all.into_iter().map(|it| it.1));
                 let problem = problems.map_or_else(
                     || "was removed from the cluster".to_owned(),
                     |problems| problems.collect::<Vec<_>>().join(", "),
                 );
                 WaitReason::Volume(unavailable_message(state, volume, node, &problem))
             }
-            None => WaitReason::NoNode(placed.refusals),
+            None => WaitReason::NoNode(placed.rejections),
         };
         pass.wait(&[id], &reason, outcome);
     }
 
-    /// Tries the slot's previous node, then nodes with an unused copy of the task's volumes. Returns
-    /// whether the task is dealt with.
+    /// Tries the slot's previous node, then nodes with an unused copy of the task's volumes.
+    /// Returns whether the task was placed or should wait for its previous node.
     fn place_preferred(
         &mut self,
         state: &State,
@@ -120,10 +120,10 @@ impl Scheduler {
             }
             // The predecessor frees its ports and resources when it has stopped.
             let is_stopping = previous.occupies_node() && !previous.is_live();
-            let refusals = self.refusals_of(node, pass).unwrap_or_default();
-            let lacks_room =
-                !refusals.is_empty() && refusals.iter().all(|(filter, _)| filter.asks_for_room());
-            if task.desired == TaskState::Ready && is_stopping && lacks_room {
+            let rejections = self.rejections_of(node, pass).unwrap_or_default();
+            let lacks_capacity = !rejections.is_empty()
+                && rejections.iter().all(|(filter, _)| filter.is_fixable_by_preemption());
+            if task.desired == TaskState::Ready && is_stopping && lacks_capacity {
                 return true;
             }
         }
@@ -135,7 +135,7 @@ impl Scheduler {
         self.place_on_one_of(state, pass, task.id, nodes, outcome)
     }
 
-    /// Skips nodes on which the service keeps failing.
+    /// Places the task on one of `nodes`, skipping those on which the service keeps failing.
     fn place_on_one_of(
         &mut self,
         state: &State,
@@ -156,17 +156,17 @@ impl Scheduler {
         !placed.slots.is_empty()
     }
 
-    /// Why a node does not take the task. `None` if the node does not exist.
-    fn refusals_of(&self, node: NodeId, pass: &PlacementPass<'_>) -> Option<Vec<(Filter, String)>> {
+    /// Returns the reasons a node rejects the task, or `None` if the node does not exist.
+    fn rejections_of(&self, node: NodeId, pass: &PlacementPass<'_>) -> Option<Vec<(Filter, String)>> {
         let slot = self.table.slot(node)?;
-        let refusals = self.table.refusals(slot, self.table.node(slot)?, &pass.demand);
-        Some(refusals.into_iter().map(|refusal| (refusal.filter, refusal.why)).collect())
+        let rejections = self.table.rejections(slot, self.table.node(slot)?, &pass.demand);
+        Some(rejections.into_iter().map(|rejection| (rejection.filter, rejection.why)).collect())
     }
 }
 
 impl Outcome {
-    /// Commits the pins of a task together with its assignment, and lets later decisions of this
-    /// plan see them.
+    /// Adds a task's pins to the same commit as its assignment, and makes them visible to later
+    /// placements in this plan.
     pub(super) fn pin(&mut self, state: &State, pass: &PlacementPass<'_>, node: NodeId, assignment: &Write) {
         let (Write::TaskAssign { id, .. }, Some(service)) = (assignment, state.service(pass.demand.service))
         else {
@@ -185,7 +185,7 @@ impl Outcome {
     }
 }
 
-/// The newest task of each slot whose container may have started.
+/// Returns the newest task of each slot whose container may have started.
 fn previous_tasks<'a>(state: &'a State, service: &Service) -> BTreeMap<Slot, &'a Task> {
     let mut tasks: Vec<&Task> =
         state.tasks_of_service(service.id).map(Arc::as_ref).filter(|task| task.may_have_run()).collect();
@@ -193,7 +193,8 @@ fn previous_tasks<'a>(state: &'a State, service: &Service) -> BTreeMap<Slot, &'a
     tasks.into_iter().map(|task| (task.slot, task)).collect()
 }
 
-/// When a task may use volumes that its service has no pin for, if that is in the future.
+/// Returns the time until which a task must wait before using volumes that are not pinned for its
+/// service, or `None` if it can proceed.
 fn first_use_time(
     state: &State,
     service: &Service,
@@ -205,6 +206,6 @@ fn first_use_time(
     let is_report_missing = state.records_volumes()
         && !pass.pins.is_empty()
         && state.nodes().any(|it| it.status.state != NodeState::Down && !state.has_reported_volumes(it.id));
-    let reports = task.meta.created_at.waits(REPORT_TIMEOUT, pass.now).filter(|_| is_report_missing);
-    service.meta.created_at.waits(NEW_SERVICE_DELAY, pass.now).or(reports)
+    let reports = task.meta.created_at.pending_until(REPORT_TIMEOUT, pass.now).filter(|_| is_report_missing);
+    service.meta.created_at.pending_until(NEW_SERVICE_DELAY, pass.now).or(reports)
 }

@@ -1,28 +1,29 @@
-//! Why a task waits for a node, and the one wording of it for people.
+//! The reasons a task can be pending, and their user-facing messages.
 
 use std::fmt;
 
-use super::explain::Refusal;
-use super::filter::Refusals;
-use crate::model::NodeId;
+use super::explain::FilterRejection;
+use super::filter::Rejections;
+use crate::model::{NodeId, NotAllowed};
 use crate::store::NoAddress;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum WaitReason {
-    /// How many nodes each filter refuses.
-    NoNode(Refusals),
+    /// No node passed the filters. Contains the rejection count of each filter.
+    NoNode(Rejections),
     /// The node of a global service's task is not part of the cluster.
     NodeGone(NodeId),
-    /// Why the node of a global service's task does not take it: one reason at least.
-    NodeRefuses {
+    /// The node of a global service's task rejects it. `rejections` is never empty.
+    NodeRejects {
         node: String,
-        refusals: Vec<Refusal>,
+        rejections: Vec<FilterRejection>,
     },
     NoAddress(NoAddress),
+    NotAllowed(NotAllowed),
     /// The problem with the task's volume, and its remedy.
     Volume(String),
-    /// Tasks of lower priority make room for it.
-    Room {
+    /// The task is waiting for preempted tasks to stop.
+    PreemptionTarget {
         node: String,
     },
 }
@@ -30,43 +31,44 @@ pub(super) enum WaitReason {
 impl fmt::Display for WaitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NoNode(refusals) => refusals.fmt(f),
+            Self::NoNode(rejections) => rejections.fmt(f),
             Self::NodeGone(node) => {
                 write!(f, "no suitable node (its node {node} is not part of the cluster)")
             }
-            Self::NodeRefuses { node, refusals } => {
-                for (at, refusal) in refusals.iter().enumerate() {
+            Self::NodeRejects { node, rejections } => {
+                for (at, rejection) in rejections.iter().enumerate() {
                     match at {
-                        0 => write!(f, "{}: {node} {}", Refusals::one(refusal.filter), refusal.why)?,
-                        _ => write!(f, ", {}", refusal.why)?,
+                        0 => write!(f, "{}: {node} {}", Rejections::one(rejection.filter), rejection.why)?,
+                        _ => write!(f, ", {}", rejection.why)?,
                     }
                 }
                 Ok(())
             }
             Self::NoAddress(reason) => reason.fmt(f),
+            Self::NotAllowed(reason) => reason.fmt(f),
             Self::Volume(problem) => write!(f, "no suitable node: {problem}"),
-            Self::Room { node } => {
-                write!(f, "waits until tasks on {node} have stopped that make room for it")
+            Self::PreemptionTarget { node } => {
+                write!(f, "waiting for preempted tasks on {node} to stop")
             }
         }
     }
 }
 
-/// One of each, for the file that holds the wording.
+/// Returns a sample message for each reason, for the test that pins the wording.
 #[cfg(test)]
 pub(crate) fn examples() -> Vec<String> {
     use super::filter::Filter;
     use crate::model::NetworkId;
     let mut reasons: Vec<WaitReason> =
-        Filter::ALL.into_iter().map(|filter| WaitReason::NoNode(Refusals::one(filter))).collect();
-    let refusal = |filter, why: &str| Refusal { filter, why: why.into() };
+        Filter::ALL.into_iter().map(|filter| WaitReason::NoNode(Rejections::one(filter))).collect();
+    let rejection = |filter, why: &str| FilterRejection { filter, why: why.into() };
     reasons.extend([
         WaitReason::NodeGone(NodeId::from_u128(1)),
-        WaitReason::NodeRefuses {
+        WaitReason::NodeRejects {
             node: "h1".into(),
-            refusals: vec![
-                refusal(Filter::Resources, "needs 2 CPUs, 0 free"),
-                refusal(Filter::HostPort, "port 80/tcp is taken"),
+            rejections: vec![
+                rejection(Filter::Resources, "needs 2 CPUs, 0 free"),
+                rejection(Filter::HostPort, "port 80/tcp is in use"),
             ],
         },
         WaitReason::NoAddress(NoAddress::NetworkGone(NetworkId::from_u128(1))),
@@ -74,7 +76,8 @@ pub(crate) fn examples() -> Vec<String> {
             network: "back".into(),
             subnet: "10.128.0.0/24".parse().unwrap(),
         }),
-        WaitReason::Room { node: "h1".into() },
+        WaitReason::PreemptionTarget { node: "h1".into() },
+        WaitReason::NotAllowed(NotAllowed("pid")),
     ]);
     reasons.iter().map(ToString::to_string).collect()
 }

@@ -1,12 +1,12 @@
-//! Decides on which nodes a task finds its volumes.
+//! Determines which nodes have a task's volumes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::mounts::{STACK_LABEL, Storage, VolumeMount, has_one_writer};
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{Node, NodeId, PinChange, Service, Slot, Task, TaskState, Volume, VolumePin, VolumeScope};
-use crate::planted::{Bug, is_planted};
 use crate::store::State;
 
 type Nodes = BTreeSet<NodeId>;
@@ -16,12 +16,12 @@ const NAMES_MAX: usize = 5;
 /// Maximum time between the creation of two services by one deployment of a stack.
 const DEPLOYMENT_MAX: Duration = Duration::from_secs(300);
 
-/// What the volumes of a task require of its node.
+/// The placement requirements that follow from a task's volumes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Requirement {
     /// The nodes on which the task may start. `None` allows every node.
     pub nodes: Option<Nodes>,
-    /// The volume that restricts `nodes`.
+    /// The name of the volume that restricts `nodes`.
     pub cause: Option<String>,
     /// The volumes that must be pinned to the chosen node, and whether each of them is new.
     pub pins: Vec<(String, bool)>,
@@ -41,28 +41,30 @@ pub enum VolumeConflict {
     )]
     Split { first: String, second: String },
     #[error(
-        "volume {volume} is gone from node {pinned}, but exists on {nodes}: choose the node with the \
-         data by running `shoal volume pin {volume} NODE`"
+        "volume {volume} no longer exists on node {pinned}, but exists on {nodes}: choose the node \
+         with the data by running `shoal volume pin {volume} NODE`"
     )]
     Moved { volume: String, pinned: String, nodes: String },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Location {
-    /// No node has data. The volume may be created on these nodes, or on any.
+    /// No node has the volume's data yet. It may be created on these nodes, or on any node if
+    /// `None`.
     New(Option<Nodes>),
     Node(NodeId),
     /// The volume is backed by shared storage, and is defined on these nodes.
     Shared(Nodes),
     Ambiguous(Nodes),
-    /// The volume was deleted on its pinned node, and exists on these others.
+    /// The volume was deleted on its pinned node, whose hostname is given, and exists on these
+    /// other nodes.
     Moved(String, Nodes),
 }
 
 /// Finds the nodes on which `task` may start.
 ///
 /// # Errors
-/// No node is known to have all of the task's data.
+/// Returns a conflict if the location of the task's data is ambiguous or split across nodes.
 pub fn requirement(state: &State, service: &Service, task: &Task) -> Result<Requirement, VolumeConflict> {
     let mut requirement = Requirement::default();
     for mount in pinning_mounts(state, service, task) {
@@ -98,19 +100,19 @@ pub fn requirement(state: &State, service: &Service, task: &Task) -> Result<Requ
     Ok(requirement)
 }
 
-/// The volumes that keep a placed task on its node.
+/// Returns the volumes that keep an assigned task on its node.
 #[must_use]
 pub fn pinned_volumes(state: &State, service: &Service, task: &Task) -> Vec<String> {
-    let is_elsewhere_too = |name: &String| {
+    let exists_on_other_node = |name: &String| {
         let copies = state.volume(name).into_iter().flat_map(|volume| &volume.copies);
         let shared: Vec<_> = copies.filter(|(_, copy)| copy.scope == VolumeScope::Shared).collect();
         shared.len() > 1 && shared.iter().any(|(node, _)| Some(**node) == task.node_id)
     };
     let names = pinning_mounts(state, service, task).into_iter().map(|mount| mount.name);
-    names.filter(|name| !is_elsewhere_too(name)).collect()
+    names.filter(|name| !exists_on_other_node(name)).collect()
 }
 
-/// Pins a volume of a service to a node, provided that its current pin does not change meanwhile.
+/// Builds a change that pins a service's volume to `node`, provided the current pin is unchanged.
 pub(crate) fn pin_change(state: &State, service: &str, volume: &str, node: NodeId) -> PinChange {
     PinChange {
         volume: volume.to_owned(),
@@ -121,7 +123,8 @@ pub(crate) fn pin_change(state: &State, service: &str, volume: &str, node: NodeI
     }
 }
 
-/// Explains that a task waits for the node of its volume. `problem` continues "the node ...".
+/// Returns the message for a task that waits for the node of its volume. `problem` completes the
+/// phrase "node X, which ...", for example "is down".
 pub(crate) fn unavailable_message(state: &State, volume: &str, node: NodeId, problem: &str) -> String {
     let mut pins = state.volume(volume).into_iter().flat_map(|volume| volume.pins.values());
     let name = match state.node(node) {
@@ -148,7 +151,7 @@ pub(super) fn node_names(state: &State, nodes: &Nodes) -> String {
 }
 
 pub(super) fn pinning_mounts(state: &State, service: &Service, task: &Task) -> Vec<VolumeMount> {
-    if service.spec.mode.is_global() || is_planted(Bug::VolumeLocationIgnored) {
+    if service.spec.mode.is_global() || is_injected(Bug::VolumeLocationIgnored) {
         return Vec::new();
     }
     let mut mounts = Storage::of(task, &service.spec.labels).volumes;
@@ -162,7 +165,7 @@ pub(super) fn pinning_mounts(state: &State, service: &Service, task: &Task) -> V
     mounts
 }
 
-/// The slot that keeps using the pinned volume after its service was scaled up.
+/// Returns the slot that keeps using the pinned volume after its service was scaled up.
 fn original_slot(state: &State, service: &Service, mount: &VolumeMount) -> Option<Slot> {
     let pin = state.volume_pin(&mount.name, &service.spec.name)?;
     let is_own = |task: &&Arc<Task>| task.service_id == service.id && task.desired < TaskState::Remove;
@@ -171,9 +174,9 @@ fn original_slot(state: &State, service: &Service, mount: &VolumeMount) -> Optio
     Some(holder.map_or(Slot::Replica(1), |task| task.slot))
 }
 
-/// Whether all replicas run next to a single-replica service with which they share the volume. That
-/// service may have been removed, or not be deployed again yet. Replicas that already have their own
-/// copies on several nodes keep them.
+/// Returns whether all replicas must run next to a single-replica service that shares the volume,
+/// even if that service is currently removed. Replicas that already have their own copies on
+/// several nodes keep them.
 fn follows_owner(state: &State, service: &Service, mount: &VolumeMount) -> bool {
     let owner = sharers(state, service, mount).find(|other| has_one_writer(&other.spec.mode));
     let mut pins = state.volume(&mount.name).into_iter().flat_map(|volume| &volume.pins);
@@ -193,7 +196,7 @@ fn follows_owner(state: &State, service: &Service, mount: &VolumeMount) -> bool 
     nodes.all(|node| node == home)
 }
 
-/// The other replicated services that use the same data as `service`.
+/// Returns the other replicated services that use the same data as `service`.
 fn sharers<'a>(
     state: &'a State,
     service: &'a Service,
@@ -215,8 +218,8 @@ fn mount_of(service: &Service, name: &str) -> Option<VolumeMount> {
     storage.volumes.into_iter().find(|mount| mount.name == name)
 }
 
-/// Stack files often give one volume name to writers that are constrained to different nodes, such
-/// as the members of a database cluster. Each of them has its own data.
+/// Returns whether two services have separate data under one volume name. Stack files often reuse a
+/// name for writers that are constrained to different nodes, such as database cluster members.
 fn is_separate(state: &State, service: &Service, mount: &VolumeMount, other: &Service) -> bool {
     let is_constrained = |service: &Service| !service.spec.task.placement.constraints.is_empty();
     is_constrained(service)
@@ -230,8 +233,8 @@ fn satisfies(node: &Node, service: &Service) -> bool {
     service.spec.task.placement.constraints.iter().all(|constraint| constraint.matches(node))
 }
 
-/// The first source of evidence decides: the service's pin, its earlier tasks, the pins of other
-/// services, and finally the reports of the nodes.
+/// Locates a volume from the first available source: the service's pin, its earlier tasks, other
+/// services' pins, and finally the nodes' reports.
 fn locate(state: &State, service: &Service, task: &Task, mount: &VolumeMount) -> Location {
     let unknown = Volume::default();
     let volume = state.volume(&mount.name).unwrap_or(&unknown);
@@ -241,14 +244,7 @@ fn locate(state: &State, service: &Service, task: &Task, mount: &VolumeMount) ->
         !has_become_shared && !is_abandoned(state, &mount.name, pin)
     };
     if let Some(pin) = volume.pins.get(&service.spec.name).filter(|pin| is_valid(pin)) {
-        let is_unclaimed = |node: &NodeId| volume.pins.values().all(|pin| pin.node != *node);
-        let others: Nodes = volume.copies.keys().copied().filter(is_unclaimed).collect();
-        let has_moved = pin.is_deleted && !others.is_empty();
-        return if has_moved {
-            Location::Moved(pin.hostname.clone(), others)
-        } else {
-            Location::Node(pin.node)
-        };
+        return moved(volume, pin).unwrap_or(Location::Node(pin.node));
     }
     let copies = |scope| -> Nodes {
         volume.copies.iter().filter(|(_, copy)| copy.scope == scope).map(|(node, _)| *node).collect()
@@ -263,6 +259,8 @@ fn locate(state: &State, service: &Service, task: &Task, mount: &VolumeMount) ->
     for (name, pin) in volume.pins.iter().filter(|(_, pin)| is_valid(pin)) {
         if state.service_named(name).is_some_and(|other| is_separate(state, service, mount, other)) {
             local.remove(&pin.node);
+        } else if let Some(moved) = moved(volume, pin) {
+            return moved;
         } else {
             pinned.insert(pin.node);
         }
@@ -284,7 +282,14 @@ fn locate(state: &State, service: &Service, task: &Task, mount: &VolumeMount) ->
     }
 }
 
-/// Whether all copies were created by the same deployment of a stack, and so hold no data yet.
+/// Detects a volume that was deleted on its pinned node and exists on a node without a pin.
+fn moved(volume: &Volume, pin: &VolumePin) -> Option<Location> {
+    let is_unclaimed = |node: &NodeId| volume.pins.values().all(|pin| pin.node != *node);
+    let others: Nodes = volume.copies.keys().copied().filter(is_unclaimed).collect();
+    (pin.is_deleted && !others.is_empty()).then(|| Location::Moved(pin.hostname.clone(), others))
+}
+
+/// Returns whether all copies were created by the same stack deployment, and so hold no data yet.
 fn is_deployed_with_creators(state: &State, service: &Service, volume: &Volume) -> bool {
     let stack = service.spec.labels.get(STACK_LABEL);
     let is_sibling = |creator: &Arc<Service>| {
@@ -295,7 +300,8 @@ fn is_deployed_with_creators(state: &State, service: &Service, volume: &Volume) 
     creators.all(|name| state.service_named(name).is_some_and(is_sibling))
 }
 
-/// Constraints that leave one of several candidates count as the user's choice.
+/// Picks the only candidate, or the only one that satisfies the service's constraints. Otherwise
+/// the location is ambiguous.
 fn choose(state: &State, service: &Service, candidates: Nodes) -> Location {
     let is_allowed =
         |id: &NodeId| candidates.len() == 1 || state.node(*id).is_none_or(|node| satisfies(node, service));
@@ -306,17 +312,19 @@ fn choose(state: &State, service: &Service, candidates: Nodes) -> Location {
     }
 }
 
-/// The nodes that also suit the services that will have to follow this one.
+/// Returns the nodes that satisfy the constraints of every service that shares the volume.
 fn common_nodes(state: &State, service: &Service, mount: &VolumeMount) -> Option<Nodes> {
     let others: Vec<&Service> = sharers(state, service, mount).collect();
     if others.iter().all(|other| other.spec.task.placement.constraints.is_empty()) {
         return None;
     }
-    let suits = |node: &&Arc<Node>| satisfies(node, service) && others.iter().all(|it| satisfies(node, it));
-    Some(state.nodes().filter(suits).map(|node| node.id).collect()).filter(|nodes: &Nodes| !nodes.is_empty())
+    let is_suitable =
+        |node: &&Arc<Node>| satisfies(node, service) && others.iter().all(|it| satisfies(node, it));
+    Some(state.nodes().filter(is_suitable).map(|node| node.id).collect())
+        .filter(|nodes: &Nodes| !nodes.is_empty())
 }
 
-/// Whether the node chosen for a new volume has rejected every task, so it cannot have any data.
+/// Returns whether the node chosen for a new volume has rejected every task, and so has no data.
 fn is_abandoned(state: &State, name: &str, pin: &VolumePin) -> bool {
     if !pin.is_provisional || !state.has_reported_volumes(pin.node) {
         return false;
@@ -325,7 +333,8 @@ fn is_abandoned(state: &State, name: &str, pin: &VolumePin) -> bool {
     users.peek().is_some() && users.all(|task| task.status.state == TaskState::Rejected)
 }
 
-/// The node of the newest task that may have used the volume. Covers tasks that predate their pin.
+/// Returns the node of the newest task that may have used the volume. This covers tasks that
+/// predate their pin.
 fn previous_node(state: &State, service: &Service, task: &Task, mount: &VolumeMount) -> Option<NodeId> {
     // Searching for each of many new slots would take quadratic time.
     let is_new = state.records_volumes() && state.volume(&mount.name).is_none();
@@ -342,7 +351,7 @@ fn previous_node(state: &State, service: &Service, task: &Task, mount: &VolumeMo
         .node_id
 }
 
-/// Whether a task mounts the volume with this name.
+/// Returns whether a task mounts the named volume.
 pub(super) fn mounts(state: &State, task: &Task, name: &str) -> bool {
     let no_labels = Default::default();
     let labels = state.service(task.service_id).map_or(&no_labels, |service| &service.spec.labels);

@@ -1,8 +1,8 @@
-//! Keeps tasks with their volumes.
+//! Keeps tasks on the nodes that hold their volumes.
 //!
-//! [`Storage`] classifies the mounts of a task. A local named volume *pins* a task if it belongs to
-//! one slot, or if it is shared with a service for which that is true. [`requirement`] finds the
-//! nodes on which such a task may start, and [`pin`] lets a user override the result.
+//! [`Storage`] classifies the mounts of a task. A local named volume *pins* a task to its node if a
+//! single slot owns the volume, or if the task shares it with such an owner. [`requirement`] finds
+//! the nodes on which a pinned task may start, and [`pin`] lets a user override the result.
 
 mod location;
 mod mounts;
@@ -13,7 +13,7 @@ mod tests;
 
 pub use location::{Requirement, VolumeConflict, pinned_volumes, requirement};
 pub(crate) use location::{pin_change, unavailable_message};
-pub use mounts::{DISPOSABLE_LABEL, Storage, VolumeMount, validate, written_volumes};
-pub(crate) use mounts::{exclusive_volume, has_one_writer};
+pub use mounts::{Storage, VolumeMount, written_volumes};
+pub(crate) use mounts::{exclusive_volume, has_one_writer, validate};
 pub use pin::{PinError, PinRequest, creators, pin, unpin, users};
 pub use summary::{VolumeStatus, VolumeSummary, summaries, waits_for_volume};

@@ -1,30 +1,23 @@
 //! Classifies the mounts of a task.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::mesh::OptionsError;
+use crate::labels::{LabelError, Labels, VOLUME_DISPOSABLE};
 use crate::model::{
     Mount, MountKind, NodeId, ServiceId, ServiceMode, ServiceSpec, Slot, Task, TaskId, VolumeScope,
 };
-use crate::task::{Expansion, NodeFacts};
+use crate::task::{Expansion, NodeAttributes};
 
-/// Service label: comma-separated volumes whose data may be lost, or `*` for all of them. A volume
-/// is identified by its name, its name in the stack file, or its mount path.
-pub const DISPOSABLE_LABEL: &str = "shoal.volume.disposable";
-
-const LABEL_PREFIX: &str = "shoal.volume.";
 pub(super) const STACK_LABEL: &str = "com.docker.stack.namespace";
 
-type Labels = BTreeMap<String, String>;
-
-/// A mounted named volume that may be local.
+/// A mounted named volume whose data may be local to one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeMount {
     /// The name with its templates expanded.
     pub name: String,
     pub is_writable: bool,
-    /// The name is templated by slot.
+    /// Whether the name is a template that expands differently for each slot.
     pub is_per_slot: bool,
 }
 
@@ -62,7 +55,7 @@ impl Storage {
         storage
     }
 
-    /// The storage of one slot of a service, which need not have a task.
+    /// Classifies the mounts of one slot of a service. The slot does not need to have a task.
     #[must_use]
     pub fn of_slot(id: ServiceId, spec: &ServiceSpec, slot: Slot) -> Self {
         let task = Task::new(TaskId::default(), id, &spec.name, slot, Arc::clone(&spec.task));
@@ -70,7 +63,8 @@ impl Storage {
     }
 }
 
-/// Identifies the named volumes that a task writes to, for comparison with other tasks on its node.
+/// Returns the names of the volumes that a task mounts writable, for comparison with other tasks on
+/// its node.
 #[must_use]
 pub fn written_volumes(task: &Task) -> BTreeSet<String> {
     let mounts = task.spec.container.mounts.iter();
@@ -78,7 +72,7 @@ pub fn written_volumes(task: &Task) -> BTreeSet<String> {
     written.map(|mount| VolumeName::of(mount, task, &Labels::new()).text).collect()
 }
 
-/// Whether the service runs one task at a time, apart from updates.
+/// Returns whether the service runs one task at a time, except during updates.
 pub(crate) const fn has_one_writer(mode: &ServiceMode) -> bool {
     match *mode {
         ServiceMode::Replicated { replicas } => replicas <= 1,
@@ -87,8 +81,8 @@ pub(crate) const fn has_one_writer(mode: &ServiceMode) -> bool {
     }
 }
 
-/// A volume that two tasks of one slot would both write to, if there is one. Several replicas on a
-/// shared volume do that anyway.
+/// Returns a volume that two tasks of one slot must not write to concurrently, if any. Shared
+/// storage that several replicas already write to is exempt.
 pub(crate) fn exclusive_volume(spec: &ServiceSpec) -> Option<String> {
     let task = Task::new(
         TaskId::default(),
@@ -108,32 +102,25 @@ pub(crate) fn exclusive_volume(spec: &ServiceSpec) -> Option<String> {
     )
 }
 
-/// Validates the `shoal.volume.*` labels of a service.
+/// Validates the disposable volumes of a service.
 ///
 /// # Errors
-/// A label is unknown, or names a volume that the service does not mount.
-pub fn validate(spec: &ServiceSpec) -> Result<(), OptionsError> {
+/// Returns an error if the label names a volume that the service does not mount.
+pub(crate) fn validate(spec: &ServiceSpec) -> Result<(), LabelError> {
     let labels = &spec.labels;
-    if let Some(key) = labels.keys().find(|key| key.starts_with(LABEL_PREFIX) && *key != DISPOSABLE_LABEL) {
-        return Err(OptionsError::new(key, format!("unknown label: expected {DISPOSABLE_LABEL}")));
-    }
     let volumes = || spec.task.container.mounts.iter().filter(|mount| mount.kind == MountKind::Volume);
     let is_known = |item: &str| item == "*" || volumes().any(|mount| identifies(item, mount, labels));
-    match disposable(labels).find(|item| item.is_empty() || !is_known(item)) {
+    match VOLUME_DISPOSABLE.items(labels).find(|item| item.is_empty() || !is_known(item)) {
         None => Ok(()),
-        Some(item) => Err(OptionsError::new(
-            DISPOSABLE_LABEL,
+        Some(item) => Err(LabelError::new(
+            VOLUME_DISPOSABLE.key,
             format!("invalid volume {item:?}: expected the name or path of a mounted volume, or \"*\""),
         )),
     }
 }
 
-fn disposable(labels: &Labels) -> impl Iterator<Item = &str> {
-    labels.get(DISPOSABLE_LABEL).into_iter().flat_map(|list| list.split(',')).map(str::trim)
-}
-
 fn is_disposable(mount: &Mount, labels: &Labels) -> bool {
-    disposable(labels).any(|item| item == "*" || identifies(item, mount, labels))
+    VOLUME_DISPOSABLE.items(labels).any(|item| item == "*" || identifies(item, mount, labels))
 }
 
 fn identifies(item: &str, mount: &Mount, labels: &Labels) -> bool {
@@ -141,7 +128,7 @@ fn identifies(item: &str, mount: &Mount, labels: &Labels) -> bool {
     item == mount.source || item == mount.target || labels.get(STACK_LABEL).and_then(in_stack) == Some(item)
 }
 
-/// The scope of a named volume according to its mount. `None` for every other mount.
+/// Returns the scope of a named volume mount, or `None` for any other mount.
 fn scope(mount: &Mount) -> Option<VolumeScope> {
     if mount.kind != MountKind::Volume || mount.source.is_empty() {
         return None;
@@ -152,10 +139,10 @@ fn scope(mount: &Mount) -> Option<VolumeScope> {
     }
 }
 
-/// A volume name, and what its template depends on.
+/// A volume name and the inputs that its template depends on.
 #[derive(Default)]
 struct VolumeName {
-    /// Expanded with placeholder values for the node.
+    /// The name, with templates expanded using placeholder values for the node.
     text: String,
     is_per_task: bool,
     is_per_node: bool,
@@ -170,9 +157,9 @@ impl VolumeName {
         }
         let expand = |task: &Task, node: u128, text: &str| {
             let node =
-                NodeFacts { id: NodeId::from_u128(node), hostname: text, os: text, architecture: text };
+                NodeAttributes { id: NodeId::from_u128(node), hostname: text, os: text, architecture: text };
             // The node rejects a task whose template fails, so any name will do.
-            Expansion::new(task, &node, labels).expand(&mount.source).unwrap_or_else(|_| mount.source.clone())
+            Expansion::new(task, &node, labels).mount_source(mount).unwrap_or_else(|_| mount.source.clone())
         };
         let text = expand(task, 0, "a");
         let other_task = Task { id: TaskId::from_u128(task.id.as_u128() ^ 1), ..task.clone() };

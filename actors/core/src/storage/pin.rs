@@ -13,9 +13,9 @@ use crate::store::{Expect, ObjectId, State, Write};
 pub struct PinRequest<'a> {
     pub volume: &'a str,
     pub node: &'a Node,
-    /// Changes the pin of this service only.
+    /// If set, only this service's pin is changed.
     pub service: Option<&'a str>,
-    /// Accepts a node that does not have the volume.
+    /// Whether to accept a node that does not have the volume.
     pub allow_empty: bool,
 }
 
@@ -36,11 +36,12 @@ pub enum PinError {
     InUse { volume: String, service: String },
 }
 
-/// Pins a volume to a node, and stops the pinned tasks on other nodes so that they restart there.
-/// No data is copied.
+/// Pins a volume to a node, and stops the pinned tasks on other nodes so that they are replaced on
+/// the chosen one. No data is copied.
 ///
 /// # Errors
-/// The volume is unknown, the node does not have it, or the request does not identify one pin.
+/// Returns an error if the volume is unknown, the node does not have it and `allow_empty` is not
+/// set, or the request does not identify one pin.
 pub fn pin(state: &State, request: PinRequest<'_>, now: Timestamp) -> Result<Step, PinError> {
     let PinRequest { volume, node, service, allow_empty } = request;
     let tasks: Vec<&Arc<Task>> = pinned_tasks(state, volume).collect();
@@ -78,7 +79,8 @@ pub fn pin(state: &State, request: PinRequest<'_>, now: Timestamp) -> Result<Ste
     let reason = format!("volume {volume} was pinned to node {}", node.name());
     for task in tasks.iter().filter(|task| service_name(task).is_some_and(|name| services.contains(name))) {
         if task.node_id.is_none() {
-            // If the scheduler places it first, it has to be stopped as well.
+            // Reject the step if the scheduler assigns this task first, because the task would then
+            // have to be stopped too.
             step.expects.push(Expect::SpecVersion(ObjectId::Task(task.id), task.meta.spec_version));
         } else if task.node_id != Some(node.id) && task.is_live() {
             let record = StopRecord { at: now, reason: reason.clone(), is_routine: false };
@@ -89,10 +91,10 @@ pub fn pin(state: &State, request: PinRequest<'_>, now: Timestamp) -> Result<Ste
     Ok(step)
 }
 
-/// Removes all pins of a volume that no task uses, for example after its node was lost for good.
+/// Removes all pins of a volume that no task uses, for example after its node was permanently lost.
 ///
 /// # Errors
-/// The volume has no pins, or a service still has a task that uses it.
+/// Returns an error if the volume is unknown or still pins a task.
 pub fn unpin(state: &State, volume: &str) -> Result<Step, PinError> {
     if let Some(task) = pinned_tasks(state, volume).next() {
         return Err(PinError::InUse { volume: volume.to_owned(), service: task.service_name.to_string() });
@@ -104,7 +106,7 @@ pub fn unpin(state: &State, volume: &str) -> Result<Step, PinError> {
     Ok(Step { expects: Vec::new(), writes: writes.collect() })
 }
 
-/// The tasks that hold a slot and mount the volume, whether or not it pins them.
+/// Returns the live tasks that mount the volume, whether or not it pins them.
 pub fn users<'a>(state: &'a State, volume: &'a str) -> impl Iterator<Item = &'a Arc<Task>> {
     state.tasks().filter(move |task| task.desired <= TaskState::Running && mounts(state, task, volume))
 }
@@ -117,8 +119,8 @@ fn pinned_tasks<'a>(state: &'a State, volume: &'a str) -> impl Iterator<Item = &
     })
 }
 
-/// The values of [`crate::model::VolumeCopy::created_by`] for volumes that have just appeared on a
-/// node, by volume name.
+/// Returns [`crate::model::VolumeCopy::created_by`] for volumes that have just appeared on a node,
+/// by volume name.
 #[must_use]
 pub fn creators(state: &State, node: NodeId) -> BTreeMap<String, String> {
     let (mut creators, mut pinned) = (BTreeMap::new(), Vec::new());

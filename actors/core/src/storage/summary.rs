@@ -9,12 +9,12 @@ use crate::model::{
 };
 use crate::store::State;
 
-/// In order of severity.
+/// Status of a volume, in increasing order of severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum VolumeStatus {
     Unpinned,
     Pinned,
-    /// The node of a pin does not report the volume.
+    /// The pinned node does not report the volume.
     Missing,
     NodeDrained,
     NodeDown,
@@ -25,12 +25,12 @@ pub enum VolumeStatus {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeSummary {
-    /// `Shared` if every copy is.
+    /// `Shared` if all copies are shared.
     pub scope: VolumeScope,
     pub status: VolumeStatus,
     /// The names of the services that mount the volume or have a pin on it.
     pub services: BTreeSet<String>,
-    /// By service name. Includes pins that follow from placed tasks but are not recorded yet.
+    /// Pins by service name, including those implied by assigned tasks but not yet recorded.
     pub pins: BTreeMap<String, VolumePin>,
     pub conflict: Option<VolumeConflict>,
 }
@@ -49,7 +49,7 @@ impl Default for VolumeSummary {
 
 type Summaries = BTreeMap<String, VolumeSummary>;
 
-/// All volumes that a node has reported or that pin a task, by name.
+/// Returns all volumes that a node has reported or that pin a task, by name.
 #[must_use]
 pub fn summaries(state: &State) -> BTreeMap<String, VolumeSummary> {
     let mut all = Summaries::new();
@@ -121,7 +121,8 @@ fn pin_status(state: &State, name: &str, pin: &VolumePin) -> VolumeStatus {
     }
 }
 
-/// Whether a task cannot run because the node of its volume is unavailable or has to be chosen.
+/// Returns whether a task is blocked because its volume's node is unavailable or must be chosen by
+/// the user.
 #[must_use]
 pub fn waits_for_volume(state: &State, task: &Task) -> bool {
     let Some(service) = state.service(task.service_id).filter(|_| task.is_live()) else { return false };

@@ -2,12 +2,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::*;
-use crate::failure_policy::{start_first_warning, validate_node, validate_service};
+use crate::failure_policy::start_first_warning;
+use crate::labels::{RolloutSettings, ServiceSettings, VOLUME_DISPOSABLE, validate_node};
 use crate::model::{
     Mount, MountKind, ServiceId, ServiceMode, ServiceSpec, Slot, TaskSpec, UpdateConfig, UpdateOrder,
     VolumeScope,
 };
-use crate::orchestrator::ReleaseSettings;
 
 fn service(source: &str, labels: &[(&str, &str)]) -> ServiceSpec {
     let mut task = TaskSpec::default();
@@ -35,7 +35,7 @@ fn storage(spec: &ServiceSpec) -> Storage {
 }
 
 #[test]
-fn driver_options_decide_the_scope() {
+fn driver_options_determine_volume_scope() {
     for (driver, kind, flags, expected) in [
         ("", "", "", Some(VolumeScope::Local)),
         ("local", "ext4", "noatime", Some(VolumeScope::Local)),
@@ -50,7 +50,7 @@ fn driver_options_decide_the_scope() {
 }
 
 #[test]
-fn template_decides_who_owns_a_volume() {
+fn name_template_determines_volume_ownership() {
     for (source, expected, is_writable) in [
         ("{{.Service.Name}}-data", Some(("db-data", false)), true),
         ("data{{ .Task.Slot }}", Some(("data2", true)), true),
@@ -67,23 +67,24 @@ fn template_decides_who_owns_a_volume() {
 #[test]
 fn disposable_volume_is_found_by_name_stack_name_or_path() {
     for item in ["shop_cache", "cache", "/data", "*"] {
-        let spec = service("shop_cache", &[(DISPOSABLE_LABEL, item), ("com.docker.stack.namespace", "shop")]);
+        let spec =
+            service("shop_cache", &[(VOLUME_DISPOSABLE.key, item), ("com.docker.stack.namespace", "shop")]);
         assert_eq!((validate(&spec), storage(&spec)), (Ok(()), Storage::default()), "{item}");
     }
 }
 
 #[test]
-fn invalid_labels_are_rejected_by_name() {
+fn invalid_label_error_names_the_label() {
     for (label, value) in [
-        (DISPOSABLE_LABEL, "other"),
-        (DISPOSABLE_LABEL, ""),
+        (VOLUME_DISPOSABLE.key, "other"),
+        (VOLUME_DISPOSABLE.key, ""),
         ("shoal.volume.disposeable", "data"),
         ("shoal.failure.delay", "soon"),
         ("shoal.failure.delay", "-1s"),
         ("shoal.failure.at-most-one", "yes"),
         ("shoal.drain.deadline", "1m"),
     ] {
-        assert_eq!(validate_service(&service("data", &[(label, value)])).unwrap_err().label, label);
+        assert_eq!(ServiceSettings::parse(&service("data", &[(label, value)])).unwrap_err().label, label);
     }
     assert!(validate_node(&BTreeMap::from([("shoal.drain.deadline".into(), "soon".into())])).is_err());
 }
@@ -91,24 +92,24 @@ fn invalid_labels_are_rejected_by_name() {
 #[test]
 fn overlapping_writers_need_start_first_and_get_a_warning() {
     let canary = service("data", &[("shoal.update.strategy", "canary")]);
-    assert!(ReleaseSettings::of(&canary).unwrap_err().problem.contains("volume data"));
+    assert!(RolloutSettings::of(&canary).unwrap_err().problem.contains("volume data"));
     assert_eq!(start_first_warning(&canary), None);
     let canary = starting_first(canary);
-    assert!(ReleaseSettings::of(&canary).is_ok() && start_first_warning(&canary).is_some());
+    assert!(RolloutSettings::of(&canary).is_ok() && start_first_warning(&canary).is_some());
 }
 
 #[test]
-fn single_writer_of_a_shared_volume_cannot_overlap() {
+fn single_writer_of_shared_volume_cannot_use_blue_green() {
     let mut spec = service("data", &[("shoal.update.strategy", "blue-green")]);
     Arc::make_mut(&mut spec.task).container.mounts[0].volume_driver = Some(("ebs".into(), BTreeMap::new()));
-    assert!(ReleaseSettings::of(&spec).is_err());
+    assert!(RolloutSettings::of(&spec).is_err());
     spec.mode = ServiceMode::Replicated { replicas: 2 };
-    assert!(ReleaseSettings::of(&spec).is_ok());
+    assert!(RolloutSettings::of(&spec).is_ok());
 }
 
 #[test]
 fn at_most_one_rejects_overlapping_updates() {
     let label = ("shoal.failure.at-most-one", "true");
-    assert!(validate_service(&starting_first(service("", &[label]))).is_err());
-    assert!(ReleaseSettings::of(&service("", &[label, ("shoal.update.strategy", "blue-green")])).is_err());
+    assert!(ServiceSettings::parse(&starting_first(service("", &[label]))).is_err());
+    assert!(RolloutSettings::of(&service("", &[label, ("shoal.update.strategy", "blue-green")])).is_err());
 }

@@ -1,6 +1,7 @@
-//! Addresses: ranges of networks, virtual addresses of services and addresses of tasks.
+//! IP address management: network subnets, service virtual IPs and task addresses.
 //!
-//! They are chosen as the entry is applied and are part of the state from then on: an election derives nothing anew.
+//! Addresses are allocated when a log entry is applied and are stored in the state, so a leader
+//! election never changes them.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -9,21 +10,22 @@ use std::sync::Arc;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::{ApplyError, State};
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{
     AddressPools, EndpointMode, Network, NetworkAttachment, NetworkId, NetworkSpec, NodeId, Pool, Service,
     ServiceNetwork, ServiceSpec, Task, TaskNetwork, TaskState,
 };
-use crate::planted::{Bug, is_planted};
 
-/// Addresses of a range at least: the gateway, a service and a task.
+/// Minimum number of usable addresses in a subnet: the gateway, one service and one task.
 const ADDRESSES_MIN: u128 = 3;
-/// The same of the part that addresses are allocated from, which need not have the gateway.
+/// Minimum number of allocatable addresses in an IP range, excluding the gateway.
 const IP_RANGE_MIN: u128 = 2;
-/// The shortest prefix of a range: a shorter one is a typing error that takes hosts off the network.
+/// Minimum prefix length of an IPv4 subnet, followed by the one for IPv6. A shorter prefix is
+/// probably a typo and would cut hosts off from their network.
 const PREFIX_MIN_V4: u8 = 8;
 const PREFIX_MIN_V6: u8 = 16;
 
-/// Why a task gets no address.
+/// The reason a task cannot get an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NoAddress {
     NetworkGone(NetworkId),
@@ -33,7 +35,7 @@ pub enum NoAddress {
 impl fmt::Display for NoAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NetworkGone(id) => write!(f, "network {id} is gone"),
+            Self::NetworkGone(id) => write!(f, "network {id} no longer exists"),
             Self::Full { network, subnet } => write!(f, "no free address in network '{network}' ({subnet})"),
         }
     }
@@ -46,7 +48,7 @@ fn number(address: IpAddr) -> u128 {
     }
 }
 
-/// The address at this place of the subnet.
+/// Returns the address at offset `place` in the subnet.
 fn at(subnet: IpNet, place: u128) -> IpAddr {
     match subnet {
         IpNet::V4(net) => {
@@ -57,7 +59,7 @@ fn at(subnet: IpNet, place: u128) -> IpAddr {
     }
 }
 
-/// Places of a subnet that can be allocated: neither its first nor its last.
+/// Returns the usable offsets of a subnet: all but the first and the last.
 fn places(subnet: IpNet) -> std::ops::RangeInclusive<u128> {
     let last = number(subnet.broadcast()) - number(subnet.network());
     1..=last.saturating_sub(1)
@@ -68,51 +70,58 @@ fn overlap(a: IpNet, b: IpNet) -> bool {
 }
 
 impl Pool {
-    /// Of a subnet, with the gateway that the user wants or its first address; [`Pool::within`] names a part to allocate from.
+    /// Creates a pool for `subnet`. The gateway defaults to the first usable address. Use
+    /// [`Pool::within`] to restrict allocation to a sub-range.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns an error if the subnet is too small, too large or reserved, or if the gateway is not
+    /// one of its usable addresses.
     pub fn new(subnet: IpNet, gateway: Option<IpAddr>) -> Result<Self, String> {
         let subnet = subnet.trunc();
         let usable = places(subnet);
         if usable.is_empty() || usable.end() - usable.start() + 1 < ADDRESSES_MIN {
-            return Err(format!("{subnet} has no room: three addresses at least are needed"));
+            return Err(format!("subnet {subnet} is too small: expected at least three usable addresses"));
         }
         if subnet.prefix_len() < if subnet.addr().is_ipv4() { PREFIX_MIN_V4 } else { PREFIX_MIN_V6 } {
-            return Err(format!("{subnet} is too large: the hosts would reach nothing else there any more"));
+            return Err(format!(
+                "subnet {subnet} is too large: it would make other addresses in that range \
+                 unreachable from the hosts"
+            ));
         }
-        let is_fit = !subnet.network().is_loopback()
+        let is_valid = !subnet.network().is_loopback()
             && !subnet.network().is_multicast()
             && !subnet.network().is_unspecified();
-        if !is_fit {
-            return Err(format!("{subnet} is no range for containers"));
+        if !is_valid {
+            return Err(format!("subnet {subnet} is reserved and cannot be used for containers"));
         }
         let gateway = gateway.unwrap_or_else(|| at(subnet, 1));
         let inside =
             subnet.contains(&gateway) && usable.contains(&(number(gateway) - number(subnet.network())));
         if !inside {
-            return Err(format!("gateway {gateway} is no usable address of {subnet}"));
+            return Err(format!("gateway {gateway} is not a usable address in {subnet}"));
         }
         Ok(Self { subnet, gateway, range: None })
     }
 
-    /// The same, whose addresses are allocated from this part alone.
+    /// Restricts allocation to `range`.
     ///
     /// # Errors
-    /// What is wrong with the part.
+    /// Returns an error if the range is outside the subnet or too small.
     pub fn within(self, range: IpNet) -> Result<Self, String> {
         let range = range.trunc();
         if !self.subnet.contains(&range) {
-            return Err(format!("{range} is no part of {}", self.subnet));
+            return Err(format!("IP range {range} is outside subnet {}", self.subnet));
         }
         let pool = Self { range: Some(range), ..self };
         if pool.capacity() < IP_RANGE_MIN {
-            return Err(format!("{range} has no room: two addresses at least are needed beside the gateway"));
+            return Err(format!(
+                "IP range {range} is too small: expected at least two addresses besides the gateway"
+            ));
         }
         Ok(pool)
     }
 
-    /// Places of the subnet that are allocated from; the gateway's may be among them.
+    /// Returns the subnet offsets to allocate from. They may include the gateway's.
     fn places(&self) -> std::ops::RangeInclusive<u128> {
         let all = places(self.subnet);
         let Some(range) = self.range else { return all };
@@ -121,7 +130,7 @@ impl Pool {
         place(range.network()).max(*all.start())..=place(range.broadcast()).min(*all.end())
     }
 
-    /// How many addresses it has to allocate.
+    /// Returns the number of allocatable addresses.
     pub(crate) fn capacity(&self) -> u128 {
         let places = self.places();
         if places.is_empty() {
@@ -134,7 +143,8 @@ impl Pool {
 }
 
 impl State {
-    /// Who else has addresses of this range, for an error message, and which.
+    /// Finds a network or node whose addresses overlap `subnet`. Returns its description, for error
+    /// messages, and its address range.
     fn conflict(&self, subnet: IpNet) -> Option<(String, IpNet)> {
         let of_networks = self
             .networks()
@@ -150,7 +160,8 @@ impl State {
         })
     }
 
-    /// What keeps this range from being chosen: who has it, or had it and may still have the bridge of its network.
+    /// Returns the range that prevents automatic allocation of `subnet`: one in use, or one of a
+    /// removed network whose bridge may still exist.
     fn taken(&self, subnet: IpNet) -> Option<IpNet> {
         let resting = || {
             let mut pools =
@@ -160,7 +171,8 @@ impl State {
         self.conflict(subnet).map(|(_, other)| other).or_else(resting)
     }
 
-    /// The first range of the cluster's pools that nobody has. What is in the way is stepped over whole.
+    /// Returns the first free subnet in the cluster's address pools. Each conflicting range is
+    /// skipped in one step.
     fn free_subnet(&self) -> Option<IpNet> {
         let usual = AddressPools::default();
         let wanted = self.cluster().map_or(&usual, |cluster| &cluster.spec.address_pools);
@@ -176,14 +188,15 @@ impl State {
                     IpAddr::V4(last) => last.max(subnet.broadcast()),
                     IpAddr::V6(_) => subnet.broadcast(),
                 };
-                // The one that the last address in the way is in may have begun before it.
+                // Align to the end of the candidate subnet that contains the last conflicting
+                // address.
                 let last = Ipv4Net::new(last, wanted.size).ok()?.broadcast();
                 first = Ipv4Addr::from(u32::from(last).checked_add(1)?);
             }
         })
     }
 
-    /// Check the ranges that the user named and choose the others.
+    /// Validates the user's subnets and allocates any missing ones.
     pub(super) fn allocate_pools(&self, id: NetworkId, spec: &mut NetworkSpec) -> Result<(), ApplyError> {
         for (place, pool) in spec.pools.iter().enumerate() {
             if let Some((owner, _)) = self.conflict(pool.subnet) {
@@ -201,7 +214,7 @@ impl State {
             spec.pools.insert(0, Pool { subnet, gateway: at(subnet, 1), range: None });
         }
         if spec.ipv6 && !has(spec, false) {
-            // Locally assigned addresses: 40 bits of the cluster's name, 16 of the network's.
+            // Unique local address: `fd`, 40 bits of the cluster ID, and 16 bits of the network ID.
             let cluster = self.cluster().map_or(0, |cluster| cluster.id.as_u128());
             let first = 0xfd << 120 | (cluster & ((1 << 40) - 1)) << 80;
             let preferred = id.as_u128() & 0xffff;
@@ -216,7 +229,8 @@ impl State {
         Ok(())
     }
 
-    /// How many tasks find an address in the network, and the reason why others wait.
+    /// Returns the number of free addresses in the network, and the reason to report once they run
+    /// out.
     #[must_use]
     pub fn free_addresses(&self, id: NetworkId) -> (usize, NoAddress) {
         let Some(network) = self.network(id) else { return (0, NoAddress::NetworkGone(id)) };
@@ -232,24 +246,25 @@ impl State {
         })
     }
 
-    /// A free address of a range, and the place after it.
+    /// Returns the next free address in the pool at index `range`, and the new cursor position.
     fn free(&self, network: &Network, range: usize) -> Option<(IpAddr, u128)> {
         let pool = network.spec.pools.get(range)?;
         let places = pool.places();
         let (first, last) = (*places.start(), *places.end());
-        let forgets = is_planted(Bug::AddressGivenTwice);
+        let forgets = is_injected(Bug::AddressGivenTwice);
         let known = network.cursors.get(range).filter(|_| !forgets);
         let cursor = known.copied().unwrap_or(first).clamp(first, last);
         let is_free = |place: &u128| {
             let address = at(pool.subnet, *place);
             address != pool.gateway && (forgets || !self.addresses.contains(&address))
         };
-        // A range that is full costs a look at each of its addresses that are taken, never at more.
+        // The scan stops at the first free address, so its cost is bounded by the number of
+        // allocated addresses, even in a huge subnet.
         let place = (cursor..=last).chain(first..cursor).find(is_free)?;
         Some((at(pool.subnet, place), if place >= last { first } else { place + 1 }))
     }
 
-    /// Take an address from each range of the network.
+    /// Allocates one address from each pool of the network.
     fn take(&mut self, id: NetworkId) -> Result<Vec<IpAddr>, ApplyError> {
         let network = self.network(id).cloned().ok_or(ApplyError::NoSuchNetwork(id))?;
         let mut taken = Vec::with_capacity(network.spec.pools.len());
@@ -268,8 +283,8 @@ impl State {
         Ok(taken)
     }
 
-    /// Give a service its virtual addresses: those that it has stay as they are.
-    pub(super) fn allocate_virtual(
+    /// Allocates a service's virtual IPs. Existing ones are kept, and unused ones are released.
+    pub(super) fn allocate_vips(
         &mut self,
         before: &[ServiceNetwork],
         spec: &ServiceSpec,
@@ -303,8 +318,9 @@ impl State {
         }
     }
 
-    /// Give somebody, who has the places `before`, an address in each of these networks. Returns all places.
-    pub(super) fn allocate_places(
+    /// Allocates addresses in each `wanted` network that is not already in `before`. Returns the
+    /// old and new attachments together.
+    pub(super) fn allocate_addresses(
         &mut self,
         before: &[TaskNetwork],
         wanted: &[NetworkAttachment],
@@ -322,23 +338,23 @@ impl State {
         Ok(places)
     }
 
-    /// Who needs a network, for an error message.
+    /// Describes a service, task or container that uses the network, for error messages.
     pub(super) fn user_of(&self, id: NetworkId) -> Option<String> {
         let wants = |spec: &ServiceSpec| spec.task.networks.iter().any(|attachment| attachment.network == id);
         let service = self.services().find(|service| {
-            // An update that is under way may have to go back.
-            let goes = service.update.as_ref().is_some_and(|update| update.state.is_under_way());
-            wants(&service.spec) || goes && service.previous_spec.as_ref().is_some_and(wants)
+            // An update in progress may still roll back to the previous spec.
+            let is_leaving = service.update.as_ref().is_some_and(|update| update.state.is_under_way());
+            wants(&service.spec) || is_leaving && service.previous_spec.as_ref().is_some_and(wants)
         });
         if let Some(service) = service {
             return Some(format!("service '{}'", service.spec.name));
         }
         let is_in = |places: &[TaskNetwork]| places.iter().any(|place| place.network.id == id);
-        // What shall stop needs its network until it has, and nobody has to wait for that: the ranges rest until then.
-        let stays =
+        // Stopping tasks do not block removal. The subnets stay reserved until they have stopped.
+        let is_kept =
             |task: &Task| task.desired <= TaskState::Running && self.service(task.service_id).is_some();
         let mut holders = self.tasks().filter(|task| holds(task) && is_in(&task.networks));
-        if let Some(task) = holders.find(|task| stays(task)) {
+        if let Some(task) = holders.find(|task| is_kept(task)) {
             return Some(format!("task {}", task.name()));
         }
         let attachment = self.attachments().find(|attachment| is_in(&attachment.networks))?;
@@ -346,26 +362,26 @@ impl State {
         Some(format!("container '{}' on node {node}", attachment.title()))
     }
 
-    /// Tasks on this node that hold addresses.
+    /// Returns the node's tasks that hold addresses.
     pub fn attached_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<Task>> {
         self.tasks_of_node(node).filter(|task| holds(task))
     }
 }
 
-/// Whether a task's addresses are its own: until it is known to have ended.
+/// Returns whether a task holds addresses, which it does until it is known to have ended.
 pub(super) fn holds(task: &Task) -> bool {
     !task.networks.is_empty() && task.occupies_node()
 }
 
-pub(super) fn virtuals_of(service: &Service) -> impl Iterator<Item = IpAddr> + '_ {
+pub(super) fn vips_of(service: &Service) -> impl Iterator<Item = IpAddr> + '_ {
     service.networks.iter().flat_map(|network| network.addresses.iter().copied())
 }
 
 pub(super) fn addresses_of(task: &Task) -> impl Iterator<Item = IpAddr> + '_ {
-    places_of(&task.networks)
+    attachment_addresses(&task.networks)
 }
 
-pub(super) fn places_of(places: &[TaskNetwork]) -> impl Iterator<Item = IpAddr> + '_ {
+pub(super) fn attachment_addresses(places: &[TaskNetwork]) -> impl Iterator<Item = IpAddr> + '_ {
     places.iter().flat_map(|place| place.addresses.iter().copied())
 }
 

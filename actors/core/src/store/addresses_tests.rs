@@ -63,13 +63,13 @@ fn ips(addresses: &[&str]) -> Vec<IpAddr> {
 }
 
 #[test]
-fn ranges_are_chosen_and_never_overlap() {
+fn allocated_subnets_never_overlap() {
     let mut state =
         with(vec![network(1, "a", &[]), network(2, "b", &["10.128.16.0/20"]), network(3, "c", &[])]);
     let subnets: Vec<String> = state.networks().map(|n| n.spec.pools[0].subnet.to_string()).collect();
     assert_eq!(subnets, ["10.128.0.0/20", "10.128.16.0/20", "10.128.32.0/20"]);
     let error = apply(&mut state, vec![Write::NetworkCreate(Box::new(network(4, "d", &["10.128.17.0/24"])))]);
-    let expected = "subnet 10.128.17.0/24 overlaps with network 'b': choose another, or leave it open";
+    let expected = "subnet 10.128.17.0/24 overlaps with network 'b': choose another subnet, or omit it";
     assert_eq!(error.unwrap_err().to_string(), expected);
     let both = network(4, "d", &["10.1.0.0/16", "10.1.2.0/24"]);
     assert!(apply(&mut state, vec![Write::NetworkCreate(Box::new(both))]).is_err());
@@ -78,7 +78,7 @@ fn ranges_are_chosen_and_never_overlap() {
 }
 
 #[test]
-fn a_dual_stack_network_gets_a_range_of_each_family() {
+fn dual_stack_network_gets_subnet_per_family() {
     let mut dual = network(0x1_0007, "d", &[]);
     dual.spec.ipv6 = true;
     let mut state = with(vec![dual]);
@@ -91,7 +91,7 @@ fn a_dual_stack_network_gets_a_range_of_each_family() {
 }
 
 #[test]
-fn a_range_of_a_nodes_own_address_is_refused() {
+fn subnet_containing_node_address_is_rejected() {
     let mut state = with(vec![]);
     let description = crate::model::NodeDescription { addr: "10.128.3.4:7300".into(), ..Default::default() };
     apply(&mut state, vec![Write::NodeDescription(NodeId::from_u128(1), description)]).unwrap();
@@ -103,7 +103,7 @@ fn a_range_of_a_nodes_own_address_is_refused() {
 }
 
 #[test]
-fn an_address_rests_as_long_as_can_be_before_it_is_given_again() {
+fn released_address_is_reused_last() {
     let mut state = with(vec![network(1, "a", &["10.0.9.0/29"])]);
     apply(&mut state, vec![Write::ServiceCreate(Box::new(in_networks(1, &[1])))]).unwrap();
     assert_eq!(state.service(ServiceId::from_u128(1)).unwrap().networks[0].addresses, ips(&["10.0.9.2"]));
@@ -122,19 +122,19 @@ fn an_address_rests_as_long_as_can_be_before_it_is_given_again() {
 }
 
 #[test]
-fn addresses_come_from_the_part_that_was_named_alone() {
+fn addresses_are_allocated_only_from_ip_range() {
     let mut small = network(1, "a", &[]);
     let pool = |gateway: Option<&str>, range: &str| {
         let pool = Pool::new("10.0.9.0/24".parse().unwrap(), gateway.map(|ip| ip.parse().unwrap())).unwrap();
         pool.within(range.parse().unwrap())
     };
     for (gateway, range, expected) in [
-        (None, "10.0.10.0/28", "is no part of 10.0.9.0/24"),
-        (None, "10.0.8.0/23", "is no part of"),
-        (None, "10.0.9.0/31", "has no room"),
-        (Some("10.0.9.8"), "10.0.9.8/31", "has no room"),
-        (None, "10.0.9.8/32", "has no room"),
-        (None, "fd00::/64", "is no part of"),
+        (None, "10.0.10.0/28", "is outside subnet 10.0.9.0/24"),
+        (None, "10.0.8.0/23", "is outside subnet"),
+        (None, "10.0.9.0/31", "is too small"),
+        (Some("10.0.9.8"), "10.0.9.8/31", "is too small"),
+        (None, "10.0.9.8/32", "is too small"),
+        (None, "fd00::/64", "is outside subnet"),
     ] {
         let why = pool(gateway, range).unwrap_err();
         assert!(why.contains(expected), "{range}: {why}");
@@ -152,7 +152,7 @@ fn addresses_come_from_the_part_that_was_named_alone() {
     assert!(check(&state).is_empty());
 }
 
-/// A cluster whose networks get their ranges from these pools.
+/// Builds a write that sets the cluster's default address pools.
 fn from_pools(pools: &[&str], size: Option<i64>) -> Write {
     let pools: Vec<String> = pools.iter().map(|pool| (*pool).to_owned()).collect();
     let cluster = crate::model::Cluster {
@@ -169,7 +169,7 @@ fn from_pools(pools: &[&str], size: Option<i64>) -> Write {
 }
 
 #[test]
-fn a_network_without_a_range_left_is_refused_until_one_is_free() {
+fn network_creation_fails_while_pools_are_exhausted() {
     let mut state = with(vec![]);
     apply(&mut state, vec![from_pools(&["10.50.0.0/28", "10.60.0.0/29"], Some(29))]).unwrap();
     let create = |state: &mut State, id: u128, subnets: &[&str]| {
@@ -183,8 +183,8 @@ fn a_network_without_a_range_left_is_refused_until_one_is_free() {
     let before = state.clone();
     assert_eq!(create(&mut state, 4, &[]), Err(ApplyError::NoSubnetLeft));
     assert!(state.networks().eq(before.networks()), "a network was left half made");
-    assert!(ApplyError::NoSubnetLeft.to_string().contains("name a subnet"));
-    // One that is named needs none, be it in no pool at all.
+    assert!(ApplyError::NoSubnetLeft.to_string().contains("specify a subnet"));
+    // An explicit subnet needs no free pool space and may lie outside all pools.
     assert_eq!(create(&mut state, 5, &["10.70.0.0/24"]).as_deref(), Ok("10.70.0.0/24"));
     apply(&mut state, vec![Write::NetworkRemove(NetworkId::from_u128(2))]).unwrap();
     assert_eq!(create(&mut state, 6, &[]).as_deref(), Ok("10.50.0.8/29"));
@@ -192,7 +192,7 @@ fn a_network_without_a_range_left_is_refused_until_one_is_free() {
 }
 
 #[test]
-fn ranges_come_from_the_clusters_pools() {
+fn subnets_are_allocated_from_cluster_pools() {
     let mut state = with(vec![]);
     apply(&mut state, vec![from_pools(&["172.30.0.0/23", "10.64.0.0/10"], None)]).unwrap();
     let description = crate::model::NodeDescription { addr: "172.30.0.9:7300".into(), ..Default::default() };
@@ -202,7 +202,7 @@ fn ranges_come_from_the_clusters_pools() {
         apply(&mut state, vec![Write::NetworkCreate(Box::new(network))]).unwrap();
         state.network(NetworkId::from_u128(id)).unwrap().spec.pools[0].subnet.to_string()
     };
-    // The first has a node's address in it, and half of the second pool is somebody's already.
+    // The first pool contains a node's address, and half of the second is taken by network 1.
     assert_eq!(create(1, &["10.64.0.0/11"]), "10.64.0.0/11");
     assert_eq!(create(2, &[]), "172.30.1.0/24");
     assert_eq!(create(3, &["10.96.0.128/25"]), "10.96.0.128/25");
@@ -210,7 +210,7 @@ fn ranges_come_from_the_clusters_pools() {
 }
 
 #[test]
-fn a_services_virtual_address_stays_with_it() {
+fn service_keeps_virtual_ip_across_updates() {
     let mut state = with(vec![network(1, "a", &[]), network(2, "b", &[])]);
     apply(&mut state, vec![Write::ServiceCreate(Box::new(in_networks(1, &[1])))]).unwrap();
     let id = ServiceId::from_u128(1);
@@ -233,7 +233,7 @@ fn a_services_virtual_address_stays_with_it() {
 }
 
 #[test]
-fn a_network_in_use_is_not_removed() {
+fn network_in_use_cannot_be_removed() {
     let mut state = with(vec![network(1, "a", &[])]);
     apply(&mut state, vec![Write::ServiceCreate(Box::new(in_networks(1, &[1])))]).unwrap();
     place(&mut state, 1, 1).unwrap();
@@ -241,7 +241,7 @@ fn a_network_in_use_is_not_removed() {
     let error = apply(&mut state, remove()).unwrap_err();
     assert_eq!(error.to_string(), "network 'a' is in use by service 's1'");
     apply(&mut state, vec![Write::ServiceRemove(ServiceId::from_u128(1))]).unwrap();
-    // What still stops holds up nobody, but keeps its range to itself.
+    // A stopping task does not block removal, but its subnet stays reserved.
     apply(&mut state, remove()).unwrap();
     let range = |state: &State| state.network(NetworkId::from_u128(2)).unwrap().spec.pools[0].subnet;
     apply(&mut state, vec![Write::NetworkCreate(Box::new(network(2, "a", &[])))]).unwrap();
@@ -253,7 +253,7 @@ fn a_network_in_use_is_not_removed() {
 }
 
 #[test]
-fn a_network_does_not_wait_for_what_a_lost_node_has_to_remove() {
+fn network_removal_does_not_wait_for_down_node() {
     let mut state = with(vec![network(1, "a", &["10.5.0.0/24"])]);
     apply(&mut state, vec![Write::ServiceCreate(Box::new(in_networks(1, &[1])))]).unwrap();
     let held = place(&mut state, 1, 1).unwrap();
@@ -261,11 +261,11 @@ fn a_network_does_not_wait_for_what_a_lost_node_has_to_remove() {
     apply(&mut state, vec![Write::NodeStatus(NodeId::from_u128(1), down)]).unwrap();
     let remove = || vec![Write::NetworkRemove(NetworkId::from_u128(1))];
     apply(&mut state, remove()).unwrap_err();
-    let goes = Write::TaskDesired(TaskId::from_u128(1), TaskState::Remove);
-    apply(&mut state, vec![Write::ServiceRemove(ServiceId::from_u128(1)), goes]).unwrap();
+    let is_leaving = Write::TaskDesired(TaskId::from_u128(1), TaskState::Remove);
+    apply(&mut state, vec![Write::ServiceRemove(ServiceId::from_u128(1)), is_leaving]).unwrap();
     apply(&mut state, remove()).unwrap();
     assert_eq!(state.retired_on(NodeId::from_u128(1)).count(), 1);
-    // The range is given to whoever names it, without the address that the lost task may still have.
+    // The subnet can be requested explicitly, but the lost task's address stays reserved.
     apply(&mut state, vec![Write::NetworkCreate(Box::new(network(2, "b", &["10.5.0.0/24"])))]).unwrap();
     apply(&mut state, vec![Write::ServiceCreate(Box::new(in_networks(2, &[2])))]).unwrap();
     let given = place(&mut state, 2, 2).unwrap();
@@ -273,12 +273,12 @@ fn a_network_does_not_wait_for_what_a_lost_node_has_to_remove() {
 }
 
 #[derive(Debug, Clone)]
-enum Act {
+enum Op {
     Network(u128, bool),
-    Unnetwork(u128),
+    RemoveNetwork(u128),
     Service(u128, Vec<u128>),
     Attach(u128, Vec<u128>, bool),
-    Unservice(u128),
+    RemoveService(u128),
     Place(u128, u128),
     End(u128),
     Forget(u128),
@@ -286,28 +286,29 @@ enum Act {
     Leave(u128, Option<u128>),
 }
 
-fn acts() -> impl Strategy<Value = Vec<Act>> {
+fn ops() -> impl Strategy<Value = Vec<Op>> {
     let few = || 1..4u128;
     let some = || prop::collection::vec(1..4u128, 0..3);
     let act = prop_oneof![
-        (few(), any::<bool>()).prop_map(|(id, small)| Act::Network(id, small)),
-        few().prop_map(Act::Unnetwork),
-        (few(), some()).prop_map(|(id, networks)| Act::Service(id, networks)),
-        (few(), some(), any::<bool>()).prop_map(|(id, networks, vip)| Act::Attach(id, networks, vip)),
-        few().prop_map(Act::Unservice),
-        (1..20u128, few()).prop_map(|(id, service)| Act::Place(id, service)),
-        (1..20u128).prop_map(Act::End),
-        (1..20u128).prop_map(Act::Forget),
-        (few(), some()).prop_map(|(id, networks)| Act::Enter(id, networks)),
-        (few(), prop::option::of(few())).prop_map(|(id, network)| Act::Leave(id, network)),
+        (few(), any::<bool>()).prop_map(|(id, small)| Op::Network(id, small)),
+        few().prop_map(Op::RemoveNetwork),
+        (few(), some()).prop_map(|(id, networks)| Op::Service(id, networks)),
+        (few(), some(), any::<bool>()).prop_map(|(id, networks, vip)| Op::Attach(id, networks, vip)),
+        few().prop_map(Op::RemoveService),
+        (1..20u128, few()).prop_map(|(id, service)| Op::Place(id, service)),
+        (1..20u128).prop_map(Op::End),
+        (1..20u128).prop_map(Op::Forget),
+        (few(), some()).prop_map(|(id, networks)| Op::Enter(id, networks)),
+        (few(), prop::option::of(few())).prop_map(|(id, network)| Op::Leave(id, network)),
     ];
     prop::collection::vec(act, 1..60)
 }
 
 proptest! {
-    /// Pools give out as many ranges as they have room for, no two of them overlap, and what is given back comes again.
+    /// Pools yield exactly as many subnets as fit, subnets never overlap, and released ones are
+    /// reused.
     #[test]
-    fn pools_are_used_up_and_filled_again(size in 24u8..=29, length in 22u8..=26, back in any::<prop::sample::Index>()) {
+    fn exhausted_pool_reuses_released_subnet(size in 24u8..=29, length in 22u8..=26, back in any::<prop::sample::Index>()) {
         let mut state = with(vec![]);
         let pool = format!("10.50.0.0/{length}");
         apply(&mut state, vec![from_pools(&[&pool], Some(size.max(length).into()))]).unwrap();
@@ -327,25 +328,27 @@ proptest! {
     }
 
     #[test]
-    fn no_address_is_ever_allocated_twice(acts in acts()) {
+    fn no_address_is_ever_allocated_twice(ops in ops()) {
         let mut state = with(vec![]);
-        for act in acts {
-            // Refusals are fine: whatever is applied has to be right, which `apply` here checks.
+        for act in ops {
+            // Rejections are fine. The `apply` helper checks the invariants after each successful
+            // command.
             let _ = match act {
-                Act::Network(id, small) => {
-                    // No id is ever used twice: what still stops in a former network is in no other.
+                Op::Network(id, small) => {
+                    // Network IDs are never reused in practice, so skip IDs that a task still
+                    // refers to.
                     let is_in = |task: &&Arc<Task>| task.networks.iter().any(|place| place.network.id.as_u128() == id);
                     if state.tasks().any(|task| is_in(&task)) { continue }
                     let subnet = format!("10.9.{id}.0/29");
                     let subnets: &[&str] = if small { &[&subnet] } else { &[] };
                     apply(&mut state, vec![Write::NetworkCreate(Box::new(network(id, &format!("n{id}"), subnets)))])
                 }
-                Act::Unnetwork(id) => apply(&mut state, vec![Write::NetworkRemove(NetworkId::from_u128(id))]),
-                Act::Service(id, networks) => {
+                Op::RemoveNetwork(id) => apply(&mut state, vec![Write::NetworkRemove(NetworkId::from_u128(id))]),
+                Op::Service(id, networks) => {
                     if state.tasks_of_service(ServiceId::from_u128(id)).next().is_some() { continue }
                     apply(&mut state, vec![Write::ServiceCreate(Box::new(in_networks(id, &networks)))])
                 }
-                Act::Attach(id, networks, vip) => {
+                Op::Attach(id, networks, vip) => {
                     let id = ServiceId::from_u128(id);
                     let Some(service) = state.service(id) else { continue };
                     let mut spec = service.spec.clone();
@@ -353,24 +356,24 @@ proptest! {
                     spec.endpoint.mode = if vip { EndpointMode::Vip } else { EndpointMode::Dnsrr };
                     apply(&mut state, vec![Write::ServiceSpec(id, spec)])
                 }
-                Act::Unservice(id) => apply(&mut state, vec![Write::ServiceRemove(ServiceId::from_u128(id))]),
-                Act::Place(_, service) if state.service(ServiceId::from_u128(service)).is_none() => continue,
-                Act::Place(id, service) => place(&mut state, id, service).map(drop),
-                Act::End(id) => {
+                Op::RemoveService(id) => apply(&mut state, vec![Write::ServiceRemove(ServiceId::from_u128(id))]),
+                Op::Place(_, service) if state.service(ServiceId::from_u128(service)).is_none() => continue,
+                Op::Place(id, service) => place(&mut state, id, service).map(drop),
+                Op::End(id) => {
                     let status = TaskStatus { state: TaskState::Shutdown, ..TaskStatus::default() };
                     apply(&mut state, vec![Write::TaskStatus(TaskId::from_u128(id), status)])
                 }
-                Act::Forget(id) => {
+                Op::Forget(id) => {
                     let ended = state.task(TaskId::from_u128(id)).is_some_and(|task| task.status.state.is_terminal());
                     if !ended { continue }
                     apply(&mut state, vec![Write::TaskRemove(TaskId::from_u128(id))])
                 }
-                Act::Enter(id, networks) => {
+                Op::Enter(id, networks) => {
                     let id = AttachmentId::from_u128(id);
                     let networks = attachments(&networks);
                     apply(&mut state, vec![Write::Attach { id, node: NodeId::from_u128(1), networks }])
                 }
-                Act::Leave(id, network) => {
+                Op::Leave(id, network) => {
                     let id = AttachmentId::from_u128(id);
                     apply(&mut state, vec![Write::Detach { id, network: network.map(NetworkId::from_u128) }])
                 }
@@ -383,14 +386,14 @@ proptest! {
     }
 }
 
-/// The range that a new network is given.
+/// Creates a network and returns its allocated subnet.
 fn chosen(state: &mut State, id: u128) -> IpNet {
     apply(state, vec![Write::NetworkCreate(Box::new(network(id, &format!("n{id}"), &[])))]).unwrap();
     state.network(NetworkId::from_u128(id)).unwrap().spec.pools[0].subnet
 }
 
 #[test]
-fn a_range_rests_until_no_node_has_anything_of_its_network() {
+fn retired_subnet_is_reserved_until_nodes_clear_it() {
     let mut state = with(vec![]);
     apply(
         &mut state,
@@ -404,7 +407,8 @@ fn a_range_rests_until_no_node_has_anything_of_its_network() {
         network: NetworkId::from_u128(1),
         node: NodeId::from_u128(node),
     };
-    // A network that is there is not cleared: its next task may be on its way.
+    // `NetworkCleared` is ignored while the network exists, because the node may be about to get
+    // another task in it.
     apply(&mut state, vec![cleared(1)]).unwrap();
     end(&mut state, 1);
     let remove = |id| Write::NetworkRemove(NetworkId::from_u128(id));
@@ -418,7 +422,7 @@ fn a_range_rests_until_no_node_has_anything_of_its_network() {
 }
 
 #[test]
-fn a_range_that_a_user_names_need_not_rest_and_a_removed_node_holds_none() {
+fn retired_subnet_allows_explicit_use_and_node_removal_frees_it() {
     let mut state = with(vec![network(1, "a", &["10.5.0.0/24"])]);
     apply(&mut state, vec![Write::ServiceCreate(Box::new(in_networks(1, &[1])))]).unwrap();
     place(&mut state, 1, 1).unwrap();

@@ -1,4 +1,4 @@
-//! `apply`: the only way to change the state, and the same on every manager.
+//! `apply`, the only way to change the state. It gives the same result on every manager.
 
 mod networks;
 mod services;
@@ -9,16 +9,16 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::addresses::virtuals_of;
+use super::addresses::vips_of;
 use super::{Command, Event, EventKind, Expect, ObjectId, State, Write};
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{
-    Availability, CHANGES_MAX, CLUSTER_CHANGES_MAX, Content, ContentId, ContentKind, ContentSpec, Meta,
-    NetworkId, Node, NodeId, NodeState, NodeStatus, Note, Protocol, Service, ServiceId, Slot, Timestamp,
+    AuditEntry, Availability, CHANGES_MAX, CLUSTER_CHANGES_MAX, Content, ContentId, ContentKind, ContentSpec,
+    Meta, NetworkId, Node, NodeId, NodeState, NodeStatus, Protocol, Service, ServiceId, Slot, Timestamp,
 };
-use crate::planted::{Bug, is_planted};
-use crate::release::TooOld;
+use crate::version::TooOld;
 
-/// Why a command was refused. Nothing of it was applied.
+/// The reason a command was rejected. None of its writes were applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ApplyError {
     /// The object has changed since it was read.
@@ -26,11 +26,11 @@ pub enum ApplyError {
     OutOfSequence(ObjectId),
     #[error("{0:?} not found")]
     NotFound(ObjectId),
-    #[error("{0:?} exists already")]
+    #[error("{0:?} already exists")]
     Exists(ObjectId),
     #[error("name conflicts with an existing object: service {0} already exists")]
     NameTaken(String),
-    /// The proposer is no longer the leader that it was.
+    /// The command was proposed in a different leader term.
     #[error("proposed under term {proposed}, committed under term {committed}")]
     StaleTerm { proposed: u64, committed: u64 },
     /// The node was removed from the cluster.
@@ -40,36 +40,37 @@ pub enum ApplyError {
     PortTaken {
         published: u16,
         protocol: Protocol,
-        /// The service that has it, as name and id.
+        /// Name and ID of the service that owns the port.
         owner: String,
     },
     #[error("network with name {0} already exists")]
     NetworkNameTaken(String),
-    /// Others have addresses of the range.
-    #[error("subnet {subnet} overlaps with {owner}: choose another, or leave it open")]
+    /// The subnet overlaps addresses that are in use.
+    #[error("subnet {subnet} overlaps with {owner}: choose another subnet, or omit it")]
     SubnetTaken { subnet: String, owner: String },
-    /// No range is left to choose from.
-    #[error("no range of the address pool is free: name a subnet")]
+    /// The address pools are exhausted.
+    #[error("no free subnet in the address pool: specify a subnet")]
     NoSubnetLeft,
-    #[error("no address of network '{0}' is free: remove services or tasks from it, or use another network")]
+    #[error("no free address in network '{0}': remove services or tasks from it, or use another network")]
     NoAddressLeft(String),
-    /// A service asks for a network that is not there.
+    /// The referenced network does not exist.
     #[error("network {0} not found")]
     NoSuchNetwork(NetworkId),
     #[error("network '{network}' is in use by {user}")]
     NetworkInUse { network: String, user: String },
-    /// No port is left to choose from.
-    #[error("no port from 30000 to 32767 is free: name a published port")]
+    /// The dynamic port range is exhausted.
+    #[error("no free port from 30000 to 32767: specify a published port")]
     NoPortLeft,
     #[error(
-        "network '{0}' takes the tasks of services alone: create it with --attachable, or attach a service to it"
+        "network '{0}' is not manually attachable: create it with --attachable, or attach a \
+         service to it"
     )]
     NotAttachable(String),
     #[error("{kind} {name} already exists")]
     ContentNameTaken { kind: ContentKind, name: String },
     #[error("{kind} '{name}' is in use by the following service: {user}")]
     ContentInUse { kind: ContentKind, name: String, user: String },
-    /// Some node could not read it. It was not proposed.
+    /// A node's version is too old to read the command, so it was not proposed.
     #[error(transparent)]
     TooOld(#[from] TooOld),
 }
@@ -88,24 +89,25 @@ struct Applying<'a> {
 }
 
 impl State {
-    /// Apply a committed command: whole, or not at all.
+    /// Applies a committed command atomically.
     ///
     /// # Errors
-    /// The reason why nothing of it was applied; the state has then only moved its index.
+    /// Returns the reason the command was rejected. Only the applied index and the minimum version
+    /// are updated in that case.
     pub fn apply(&mut self, index: u64, term: u64, command: Command) -> Result<Applied, ApplyError> {
         self.applied = index;
-        // Refused or not, it is in the log.
+        // Even a rejected command is in the log, so it raises the minimum version.
         self.needs = self.needs.max(command.needs());
         if let Some(proposed) = command.term
             && proposed != term
-            && !is_planted(Bug::StaleTermTaken)
+            && !is_injected(Bug::StaleTermTaken)
         {
             return Err(ApplyError::StaleTerm { proposed, committed: term });
         }
         for expect in &command.expects {
             self.check(expect)?;
         }
-        // Writes go to a clone (cheap: shared structure), which replaces the state only if all succeed.
+        // Write to a cheap, structurally shared clone, and keep it only if all writes succeed.
         let mut next = self.clone();
         let mut applying = Applying {
             state: &mut next,
@@ -121,14 +123,15 @@ impl State {
         Ok(Applied { events })
     }
 
-    /// The state after these writes, or the same state if they are rejected. For planning ahead.
+    /// Returns the state as it would be after these writes, for planning ahead. Rejected writes
+    /// have no effect.
     pub(crate) fn assuming(&self, writes: Vec<Write>, at: Timestamp) -> Self {
         let mut state = self.clone();
         let _ = state.apply(self.applied, 0, Command { at, writes, ..Command::default() });
         state
     }
 
-    /// An entry that carries no command (membership, blank) was committed.
+    /// Advances the applied index past an entry without a command (a membership or blank entry).
     pub fn skip(&mut self, index: u64) {
         self.applied = index;
     }
@@ -137,7 +140,7 @@ impl State {
         match expect {
             Expect::SpecVersion(object, version) => match self.meta(*object) {
                 None => Err(ApplyError::NotFound(*object)),
-                Some(_) if is_planted(Bug::LostUpdate) => Ok(()),
+                Some(_) if is_injected(Bug::LostUpdate) => Ok(()),
                 Some(meta) if meta.spec_version != *version => Err(ApplyError::OutOfSequence(*object)),
                 Some(_) => Ok(()),
             },
@@ -177,7 +180,7 @@ impl Applying<'_> {
     fn touch(&self, meta: &mut Meta, spec: bool) {
         meta.revision = self.index;
         meta.updated_at = self.at;
-        if spec || is_planted(Bug::StatusMovesVersion) {
+        if spec || is_injected(Bug::StatusMovesVersion) {
             meta.spec_version = self.index;
         }
     }
@@ -204,7 +207,7 @@ impl Applying<'_> {
             Write::NodeSpec(id, spec) => {
                 if spec.availability != Availability::Drain {
                     self.state.drains.remove(&id);
-                } else if self.state.notes_changes() {
+                } else if self.state.records_changes() {
                     self.state.drains.entry(id).or_insert(self.at);
                 }
                 self.node_change(id, EventKind::SpecChanged, |node| node.spec = spec)
@@ -221,8 +224,9 @@ impl Applying<'_> {
             }
             Write::NodeRemove(id) => {
                 self.state.nodes_behind.remove(&id);
+                self.state.node_keys.remove(&id);
                 let name = self.state.nodes.get(&id).map(|node| node.name().to_owned());
-                self.bequeath(ObjectId::Node(id), &name.unwrap_or_default());
+                self.move_history_to_cluster(ObjectId::Node(id), &name.unwrap_or_default());
                 self.state.nodes.remove(&id).ok_or(ApplyError::NotFound(ObjectId::Node(id)))?;
                 self.state.removed_nodes.insert(id, self.at);
                 self.event(ObjectId::Node(id), EventKind::Removed);
@@ -249,11 +253,11 @@ impl Applying<'_> {
                 let service =
                     self.state.services.remove(&id).ok_or(ApplyError::NotFound(ObjectId::Service(id)))?;
                 self.state.services_by_name.remove(&service.spec.name);
-                self.state.release(virtuals_of(&service));
+                self.state.release(vips_of(&service));
                 self.state.schedules.remove(&id);
                 self.state.scales.remove(&id);
-                self.state.scaled_by_hand.remove(&id);
-                self.bequeath(ObjectId::Service(id), &service.spec.name);
+                self.state.manually_scaled_at.remove(&id);
+                self.move_history_to_cluster(ObjectId::Service(id), &service.spec.name);
                 let of_service = |key: &&(ServiceId, Slot)| key.0 == id;
                 let gone: Vec<_> = self.state.preemptions.keys().filter(of_service).copied().collect();
                 for key in gone {
@@ -273,8 +277,8 @@ impl Applying<'_> {
             }
             Write::Schedule { service, since, status } => self.schedule(service, since, status),
             Write::Scale(id, status) => self.scale(id, status),
-            Write::Note(object, note) => {
-                self.note(object, *note);
+            Write::AuditEntry(object, audit_entry) => {
+                self.audit_entry(object, *audit_entry);
                 Ok(())
             }
             Write::NodeVolumes { node, added, removed } => self.node_volumes(node, added, &removed),
@@ -286,14 +290,14 @@ impl Applying<'_> {
                 Ok(())
             }
             Write::TaskLike(id, task) => self.task_like(id, task),
-            Write::Succeed(old, task) => {
+            Write::TaskReplace(old, task) => {
                 if !self.state.tasks.contains_key(&old) {
                     return Err(ApplyError::NotFound(ObjectId::Task(old)));
                 }
-                self.state.successors.insert(old, task.id);
+                self.state.replacements.insert(old, task.id);
                 self.task_of_service(task, None)
             }
-            Write::TaskOfFormer(task) => self.task_of_former(task),
+            Write::TaskOfPrevious(task) => self.task_of_previous(task),
             Write::Rollout(id, rollout) => self.rollout(id, rollout),
             Write::TaskAssign { id, node, ports, message, at } => {
                 self.task_assign(id, node, ports, message, at)
@@ -307,7 +311,7 @@ impl Applying<'_> {
                 Ok(())
             }
             Write::TaskRemove(id) => {
-                self.state.successors.remove(&id);
+                self.state.replacements.remove(&id);
                 self.state.stop_records.remove(&id);
                 if let Some(task) = self.state.tasks.remove(&id) {
                     self.state.unindex_task(&task);
@@ -374,6 +378,14 @@ impl Applying<'_> {
                 }
                 Ok(())
             }
+            Write::NodeKey { node, proven, issued } => {
+                self.state.record_node_key(node, proven, issued)?;
+                self.node_change(node, EventKind::StatusChanged, |_| ())
+            }
+            Write::NodeKeysReset => {
+                self.state.node_keys.clear();
+                Ok(())
+            }
             Write::RootReplace(digest) => {
                 if self.state.replace_root(digest) {
                     self.root_changed();
@@ -394,7 +406,7 @@ impl Applying<'_> {
     fn node_status(&mut self, id: NodeId, status: NodeStatus) -> Result<(), ApplyError> {
         let before = self.state.nodes.get(&id).map(|node| node.status.state);
         let was_degraded = self.state.nodes.get(&id).is_some_and(|node| node.status.is_degraded());
-        let what = match (before, status.state) {
+        let description = match (before, status.state) {
             _ if status.is_degraded() => Some(format!("is not ready: {}", status.message)),
             (_, NodeState::Ready) if was_degraded => Some("is ready again".to_owned()),
             (Some(NodeState::Down), NodeState::Ready) => Some("is back".to_owned()),
@@ -404,27 +416,28 @@ impl Applying<'_> {
             _ => None,
         };
         self.node_change(id, EventKind::StatusChanged, |node| node.status = status)?;
-        if let Some(what) = what.filter(|_| self.state.notes_changes()) {
-            self.note(ObjectId::Node(id), Note::of_cluster(what));
+        if let Some(description) = description.filter(|_| self.state.records_changes()) {
+            self.audit_entry(ObjectId::Node(id), AuditEntry::by_cluster(description));
         }
         Ok(())
     }
 
-    /// What was done to an object that goes belongs to the cluster.
-    fn bequeath(&mut self, object: ObjectId, name: &str) {
+    /// Moves a removed object's change history into the cluster's history.
+    fn move_history_to_cluster(&mut self, object: ObjectId, name: &str) {
         let Some(log) = self.state.changes.remove(&object) else { return };
-        let heir = Arc::make_mut(self.state.changes.entry(ObjectId::Cluster).or_default());
-        heir.inherit(&log, name, CLUSTER_CHANGES_MAX);
+        let cluster_history = Arc::make_mut(self.state.changes.entry(ObjectId::Cluster).or_default());
+        cluster_history.inherit(&log, name, CLUSTER_CHANGES_MAX);
     }
 
-    /// Remember what was done. Nobody relies on it: what has no object any more belongs to the cluster.
-    fn note(&mut self, object: ObjectId, note: Note) {
+    /// Appends an audit entry to an object's history. Entries for anything but an existing service
+    /// or node go to the cluster's history, so this never fails.
+    fn audit_entry(&mut self, object: ObjectId, audit_entry: AuditEntry) {
         let kept = match object {
             ObjectId::Service(id) if self.state.services.contains_key(&id) => object,
             ObjectId::Node(id) if self.state.nodes.contains_key(&id) => object,
             _ => ObjectId::Cluster,
         };
-        let begins_release = match kept {
+        let starts_revision = match kept {
             ObjectId::Service(id) => {
                 let service = self.state.services.get(&id);
                 service.is_some_and(|service| service.task_spec_version == self.index)
@@ -433,10 +446,11 @@ impl Applying<'_> {
         };
         let most = if kept == ObjectId::Cluster { CLUSTER_CHANGES_MAX } else { CHANGES_MAX };
         let log = Arc::make_mut(self.state.changes.entry(kept).or_default());
-        log.add(self.at, self.index, note, begins_release, most);
+        log.add(self.at, self.index, audit_entry, starts_revision, most);
     }
 
-    /// Others that rely on the cluster as it was, and so on its root and tokens, have to look again.
+    /// Bumps the cluster's spec version, so that commands based on the old root or tokens are
+    /// rejected.
     fn root_changed(&mut self) {
         if let Some(mut cluster) = self.state.cluster.clone() {
             self.touch(&mut Arc::make_mut(&mut cluster).meta, true);

@@ -1,8 +1,8 @@
-//! Which nodes may have something of a network on their host: a bridge, rules, routes.
+//! Tracks which nodes may still have host resources for a network: a bridge, rules or routes.
 //!
-//! A node has a network from its first task there on, and goes on having it until its engine has let go of the last
-//! container. The ranges of a network that was removed meanwhile are *retired*: none of them is reused until every node that had the
-//! network has reported that nothing of it is left.
+//! A node has a network from its first task in it until the engine releases the last container. If
+//! the network is removed before then, it is *retired*: its subnets are not allocated automatically
+//! until all those nodes report that they have cleaned up.
 
 use std::sync::Arc;
 
@@ -10,28 +10,29 @@ use super::State;
 use crate::model::{Network, NetworkId, NetworkInfo, NodeId, TaskNetwork};
 
 impl State {
-    /// A task or another container of the node is in these networks from now on.
-    pub(super) fn record_bridges(&mut self, node: NodeId, places: &[TaskNetwork]) {
-        for place in places {
-            self.bridges.entry(place.network.id).or_default().insert(node);
+    /// Records that the node has a task or standalone container in these networks.
+    pub(super) fn record_bridges(&mut self, node: NodeId, memberships: &[TaskNetwork]) {
+        for membership in memberships {
+            self.bridges.entry(membership.network.id).or_default().insert(node);
         }
     }
 
-    /// The network was removed: its ranges rest while a node may have it.
+    /// Retires a removed network if any node may still have it.
     pub(super) fn retire(&mut self, network: &Network) {
         if self.bridges.contains_key(&network.id) {
             self.retired.insert(network.id, Arc::new(network.info()));
         }
     }
 
-    /// Nothing of a retired network is left on a node. Of one that is there still, a node may get a task at any time.
+    /// Records that a node has cleaned up a retired network. Existing networks are ignored because
+    /// the node may get a new task in them at any time.
     pub(super) fn forget_bridge(&mut self, network: NetworkId, node: NodeId) {
         if self.retired.contains_key(&network) {
             self.drop_bridge(network, node);
         }
     }
 
-    /// The node left the cluster, and cleans its host by itself.
+    /// Drops all records of a node that left the cluster. The node cleans up its own host.
     pub(super) fn forget_bridges_of(&mut self, node: NodeId) {
         let known: Vec<NetworkId> =
             self.bridges.iter().filter(|(_, nodes)| nodes.contains(&node)).map(|(id, _)| *id).collect();
@@ -47,17 +48,17 @@ impl State {
         }
     }
 
-    /// Networks that were removed and are not gone from every node yet.
+    /// Returns the removed networks that some node has not cleaned up yet.
     pub fn retired_networks(&self) -> impl ExactSizeIterator<Item = &Arc<NetworkInfo>> {
         self.retired.values()
     }
 
-    /// Those of them that this node may still have something of.
+    /// Returns the retired networks that this node has not cleaned up yet.
     pub fn retired_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<NetworkInfo>> {
         self.retired_networks().filter(move |network| self.may_have_bridge(network.id, node))
     }
 
-    /// Whether the node may have something of the network.
+    /// Returns whether the node may have host resources for the network.
     #[must_use]
     pub fn may_have_bridge(&self, network: NetworkId, node: NodeId) -> bool {
         self.bridges.get(&network).is_some_and(|nodes| nodes.contains(&node))

@@ -1,20 +1,22 @@
-//! Commands: transactions over the state. Everything random or timed in them was decided by the proposer.
+//! Commands, which are transactions on the state. The proposer supplies all timestamps and random
+//! values.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::labels::MIN_VERSION;
 use crate::model::{
-    AttachmentId, Cluster, Content, ContentId, ManagerStatus, Network, NetworkAttachment, NetworkId,
-    NextRoot, Node, NodeDescription, NodeId, NodeSpec, NodeStatus, NodeTrust, Note, PinChange, PortConfig,
-    Role, Rollout, RootDigest, ScaleStatus, ScheduleStatus, Service, ServiceId, ServiceSpec, Slot,
-    StopRecord, Task, TaskId, TaskState, TaskStatus, Timestamp, UnlockKey, UpdateFailure, UpdateStatus,
-    VolumeCopy,
+    AttachmentId, AuditEntry, Cluster, Content, ContentId, KeyDigest, ManagerStatus, Network,
+    NetworkAttachment, NetworkId, NextRoot, Node, NodeDescription, NodeId, NodeSpec, NodeStatus, NodeTrust,
+    PinChange, PortConfig, Role, Rollout, RootDigest, ScaleStatus, ScheduleStatus, Service, ServiceId,
+    ServiceSpec, Slot, StopRecord, Task, TaskId, TaskState, TaskStatus, Timestamp, UnlockKey, UpdateFailure,
+    UpdateStatus, VolumeCopy,
 };
-use crate::release::{self, Feature, Release};
+use crate::version::{Feature, ShoalVersion};
 
-/// Names any object of the state.
+/// Identifies an object in the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ObjectId {
     Cluster,
@@ -26,142 +28,153 @@ pub enum ObjectId {
     Content(ContentId),
 }
 
-/// What a command relies on. If one does not hold, nothing of the command is applied.
+/// A precondition of a command. If any fails, the whole command is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Expect {
     /// The object's specification still has this version.
     SpecVersion(ObjectId, u64),
-    /// The object has not changed at all since this revision.
+    /// The object's `Meta::revision` still has this value, so neither its spec nor its status has
+    /// changed.
     Revision(ObjectId, u64),
     Exists(ObjectId),
     Absent(ObjectId),
-    /// The node's specification still has this version, and the node is ready: what is placed on it may be.
+    /// The node is ready and its spec still has this version, so tasks may be placed on it.
     Placeable(NodeId, u64),
     /// The node's certificate still carries this role.
     Role(NodeId, Role),
 }
 
-/// One change. Each names its object; what the object must be beforehand is checked by `Expect`.
+/// A single change to the state. Preconditions are expressed separately with `Expect`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Write {
-    /// Create or replace the cluster object (counts as a change of its spec).
+    /// Creates or replaces the cluster object. Counts as a spec change.
     Cluster(Box<Cluster>),
-    /// Create a node, or take one in again under its id.
+    /// Creates a node. Rejected if the ID exists or belongs to a removed node.
     NodeCreate(Box<Node>),
-    /// The user's settings of a node.
+    /// Sets the node's user-defined settings.
     NodeSpec(NodeId, NodeSpec),
-    /// What the node reports of itself.
+    /// Sets the node's self-reported description.
     NodeDescription(NodeId, NodeDescription),
     NodeStatus(NodeId, NodeStatus),
-    /// The role that its newest certificate carries.
+    /// Sets the role of the node's newest certificate.
     NodeRole(NodeId, Role),
-    /// Its address as a voter, or none.
+    /// Sets or clears the node's manager status, which holds its Raft address.
     NodeManager(NodeId, Option<ManagerStatus>),
-    /// The node leaves for good: its id is refused from now on.
+    /// Removes a node permanently. Its ID is rejected from then on.
     NodeRemove(NodeId),
-    /// Create a service. Refused if the name is taken.
+    /// Creates a service. Rejected if the name is taken.
     ServiceCreate(Box<Service>),
-    /// A new specification; the old one is kept as the previous. Refused if the name is taken.
+    /// Updates a service's spec and keeps a previous spec for rollback. Rejected if the name is
+    /// taken.
     ServiceSpec(ServiceId, ServiceSpec),
-    /// How far its update is.
+    /// Sets the status of a service's rolling update.
     ServiceUpdate(ServiceId, Option<UpdateStatus>),
-    /// The service goes; its tasks are then removed by the orchestrator.
+    /// Removes a service. The orchestrator removes its tasks afterwards.
     ServiceRemove(ServiceId),
     TaskCreate(Arc<Task>),
-    /// Place a task: ignored unless it waits for that and shall still run.
+    /// Assigns a task to a node. Ignored unless the task is pending and should still run.
     TaskAssign {
         id: TaskId,
         node: NodeId,
-        /// Ports that it takes there.
+        /// Host ports that the task uses on the node.
         ports: Vec<PortConfig>,
         message: String,
         at: Timestamp,
     },
-    /// What a task shall become; moves only forward, but for Ready.
+    /// Sets a task's desired state. Ignored unless it moves forward.
     TaskDesired(TaskId, TaskState),
-    /// What a task is, as reported by its node or (lost, rejected) by the leader; an older state is ignored,
-    /// the same state with another message is taken.
+    /// Sets a task's observed status, as reported by its node or, if lost or rejected, by the
+    /// leader. An earlier state is ignored, but the same state with a new message is accepted.
     TaskStatus(TaskId, TaskStatus),
     TaskRemove(TaskId),
-    /// Create a network. Refused if the name or the addresses are taken.
+    /// Creates a network. Rejected if the name or a subnet is taken.
     NetworkCreate(Box<Network>),
-    /// The network goes. Refused while somebody is in it.
+    /// Removes a network. Rejected while it is in use.
     NetworkRemove(NetworkId),
-    /// Put a standalone container into further networks. Refused if one of them is not attachable, or is full.
+    /// Attaches a standalone container to more networks. Rejected if one is full or not attachable.
     Attach {
         id: AttachmentId,
-        /// The node whose engine has it.
+        /// The node that runs the container.
         node: NodeId,
         networks: Vec<NetworkAttachment>,
     },
-    /// Which container of its node's engine it is, and its name there.
+    /// Records which engine container an attachment belongs to.
     AttachmentContainer {
         id: AttachmentId,
-        /// The engine's id.
+        /// The container ID.
         container: String,
-        /// The engine's name.
+        /// The container name.
         name: String,
     },
-    /// It leaves a network, or all. One that is gone is fine.
+    /// Detaches a standalone container from one or all networks. A missing attachment is ignored.
     Detach {
         id: AttachmentId,
-        /// None means all.
+        /// The network to leave, or `None` for all.
         network: Option<NetworkId>,
     },
-    /// Create a task from the specification that its service has now. Refused if the service is gone.
+    /// Creates a task from its service's current spec. Rejected if the service was removed.
     TaskOfService(NewTask),
-    /// Nothing of a removed network is left on a node: its ranges may be given to others once that is so everywhere.
+    /// Records that a node has cleaned up a removed network. The subnets can be reused once all
+    /// nodes have.
     NetworkCleared {
         network: NetworkId,
         node: NodeId,
     },
-    /// Create a secret or a config. Refused if the name is taken.
+    /// Creates a secret or config. Rejected if the name is taken.
     ContentCreate(Box<Content>),
-    /// Other labels; nothing else of it ever changes.
+    /// Replaces the labels of a secret or config, which is otherwise immutable.
     ContentLabels(ContentId, BTreeMap<String, String>),
     ContentRemove(ContentId),
-    /// How far the schedule of a service is, or that it has none any more. Refused unless the last change was the one of revision `since` (0 for
-    /// none). A run without versions begins with it.
+    /// Sets or clears a service's schedule status. Rejected unless the current status has revision
+    /// `since` (0 if there is none). If the newest run in `status` has not started yet, this write
+    /// starts it and assigns its range of spec versions.
     Schedule {
         service: ServiceId,
         since: u64,
         status: Option<Box<ScheduleStatus>>,
     },
-    /// Create a task from the specification that its service has now, in the run of a scheduled job that has this version.
+    /// Creates a task from its service's current spec, for the scheduled job run with this version.
     TaskOfRun(NewTask, u64),
-    /// Tasks of lower priority make room on a node for one that waits. Ignored if that one waits no more.
+    /// Stops lower-priority tasks on a node to free capacity for `task`. Ignored if `task` is no
+    /// longer pending.
     Preempt {
         task: TaskId,
         node: NodeId,
         victims: Vec<TaskId>,
     },
-    /// What the managers' folders are locked with, or nothing. Written together with the cluster object, whose event tells of it.
+    /// Sets or clears the autolock key. Written together with the cluster object, whose event
+    /// signals the change.
     UnlockKey(Option<UnlockKey>),
-    /// How far a service's new release is beside the old one; none once there is one release again.
+    /// Sets the progress of a rollout, or clears it once only one revision remains.
     Rollout(ServiceId, Option<Rollout>),
-    /// Create a task of the release that another task is of, though its service has a newer one. Refused if that task is gone.
+    /// Creates a task with the same revision as another task, even if the service has a newer one.
+    /// Rejected if that task was removed.
     TaskLike(TaskId, NewTask),
-    /// Have every node get a certificate of another root, or go back to the present one.
+    /// Starts a root CA rotation, or cancels one and returns to the current root.
     RootRotate(Box<RootChange>),
-    /// What a node proves itself by and trusts, as it said. Ignored if there never was another root.
+    /// Records a node's reported certificate issuer and trusted roots. Ignored if the root has
+    /// never been rotated.
     NodeTrust(NodeId, NodeTrust),
-    /// The next root becomes the present one, and the join tokens change. Ignored unless it is this one, and every node has a certificate
-    /// of it.
+    /// Makes the next root the current one and replaces the join tokens. Ignored unless the digest
+    /// matches and every node has a certificate from that root.
     RootReplace(RootDigest),
-    /// The rotation is over. Ignored while some node trusts another root than the present one.
+    /// Completes the rotation. Ignored while any node still trusts an old root.
     RootRotationEnd,
-    /// Somebody left the managers, and knows the key of the root.
+    /// Records that a node that holds the root key is no longer a manager.
     RootKeyExposed,
-    /// Create a task of the release that a rollback of its service leads to, while two releases run. Refused if there is none.
-    TaskOfFormer(NewTask),
-    /// Give a replicated service the number of tasks that its load asks for.
+    /// Creates a task from the service's rollback target during a rollout. Rejected if there is
+    /// none.
+    TaskOfPrevious(NewTask),
+    /// Sets a replicated service's replica count on behalf of the autoscaler.
     Scale(ServiceId, ScaleStatus),
-    /// What the writes before it in the same command did to an object, and who did it. What concerns an object that is gone belongs to the
-    /// cluster.
-    Note(ObjectId, Box<Note>),
-    /// Create a task from the specification that its service has now, beside one that ends once the new one runs.
-    Succeed(TaskId, NewTask),
-    /// Changes to the named volumes of a node. An empty change records that the node has none.
+    /// Adds an audit entry that describes the command's preceding writes and their author. Entries
+    /// for removed objects go to the cluster's history.
+    AuditEntry(ObjectId, Box<AuditEntry>),
+    /// Creates a replacement for the given task from the service's current spec. The old task is
+    /// stopped once the new one is running.
+    TaskReplace(TaskId, NewTask),
+    /// Records the named volumes that were added to or removed from a node. An empty first report
+    /// records that the node has none.
     NodeVolumes {
         node: NodeId,
         added: Vec<(String, VolumeCopy)>,
@@ -171,27 +184,36 @@ pub enum Write {
     VolumePin(Box<PinChange>),
     /// Records why a task is stopped. The first reason is kept.
     TaskStopped(TaskId, Box<StopRecord>),
+    /// Records that the node authenticated with the key `proven` and received a certificate for the
+    /// key `issued`. Rejected if the node has recorded keys and `proven` is not one of them.
+    NodeKey {
+        node: NodeId,
+        proven: KeyDigest,
+        issued: KeyDigest,
+    },
+    /// Discards all node keys, which may be outdated in a state that is recovered from a backup.
+    NodeKeysReset,
 }
 
-/// Another root for the cluster.
+/// A request to start or cancel a root CA rotation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RootChange {
-    /// The root that signed the next one.
+    /// The current root, which cross-signed the next one.
     pub present: RootDigest,
-    /// None: nodes that have a certificate of another root go back to the present one.
+    /// The new root, or `None` to cancel the rotation and return all nodes to the current root.
     pub next: Option<NextRoot>,
     /// See [`crate::model::RootRotation::forced`].
     pub forced: u64,
 }
 
-/// A task as the log holds it: what it runs is named by its service, not repeated.
+/// Compact log form of a new task. It refers to the service's spec instead of copying it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewTask {
     pub id: TaskId,
-    /// Whose task it is, and whose specification it gets.
+    /// The service that owns the task and provides its spec.
     pub service: ServiceId,
     pub slot: Slot,
-    /// Running, or Ready: held back.
+    /// `Running`, or `Ready` if the start is held back.
     pub desired: TaskState,
     /// See [`Task::start_after`].
     pub start_after: Option<Timestamp>,
@@ -199,13 +221,13 @@ pub struct NewTask {
     pub restarts: u32,
     /// See [`Task::attempts`].
     pub attempts: u32,
-    /// What it waits for.
+    /// Initial status message, which explains what the task is waiting for.
     pub message: String,
 }
 
 impl Write {
-    /// What it needs of all who read it; none if every release can. A variant that is appended here, or to an enum of what a write
-    /// carries, names its row in the table of features.
+    /// Returns the feature required to read this write, or `None` if every version can read it. Any
+    /// variant added to `Write`, or to an enum it contains, must map to a `Feature` here.
     #[must_use]
     pub fn feature(&self) -> Option<Feature> {
         match self {
@@ -218,10 +240,11 @@ impl Write {
                 Some(Feature::Healing)
             }
             Self::Scale(..) => Some(Feature::Autoscaling),
-            Self::Succeed(..) => Some(Feature::Healing),
-            Self::Note(..) | Self::TaskStopped(..) => Some(Feature::Changes),
+            Self::TaskReplace(..) => Some(Feature::Healing),
+            Self::NodeKey { .. } | Self::NodeKeysReset => Some(Feature::NodeKeys),
+            Self::AuditEntry(..) | Self::TaskStopped(..) => Some(Feature::Changes),
             Self::NodeVolumes { .. } | Self::VolumePin(_) => Some(Feature::Volumes),
-            Self::Rollout(..) | Self::TaskLike(..) | Self::TaskOfFormer(_) => Some(Feature::Canaries),
+            Self::Rollout(..) | Self::TaskLike(..) | Self::TaskOfPrevious(_) => Some(Feature::Canaries),
             Self::Cluster(cluster) => Feature::of_node_or_cluster_labels(&cluster.spec.labels),
             Self::NodeSpec(_, spec) => Feature::of_node_or_cluster_labels(&spec.labels),
             Self::NodeCreate(_)
@@ -247,9 +270,9 @@ impl Write {
             | Self::ContentCreate(_)
             | Self::ContentLabels(..)
             | Self::ContentRemove(_) => None,
-            // What a label asks for is refused with it, not only once it comes to that.
-            Self::ServiceCreate(service) => Feature::of_labels(&service.spec.labels),
-            Self::ServiceSpec(_, spec) => Feature::of_labels(&spec.labels),
+            // Check labels when they are written, rather than when they first take effect.
+            Self::ServiceCreate(service) => Feature::of_service(&service.spec),
+            Self::ServiceSpec(_, spec) => Feature::of_service(spec),
             Self::Schedule { .. } | Self::TaskOfRun(..) => Some(Feature::Schedules),
             Self::Preempt { .. } => Some(Feature::Priorities),
             Self::UnlockKey(_) => Some(Feature::Autolock),
@@ -261,21 +284,22 @@ impl Write {
         }
     }
 
-    /// The oldest release that can read it, or that the cluster shall have by it.
+    /// Returns the oldest version that can read this write, or the minimum version that it sets for
+    /// the cluster if that is higher.
     #[must_use]
-    pub fn needs(&self) -> Release {
-        let needs = self.feature().map_or(Release::EARLIEST, Feature::since);
+    pub fn needs(&self) -> ShoalVersion {
+        let needs = self.feature().map_or(ShoalVersion::EARLIEST, Feature::since);
         match self {
-            Self::Cluster(cluster) => release::of_labels(&cluster.spec.labels).unwrap_or_default().max(needs),
+            Self::Cluster(cluster) => MIN_VERSION.stored(&cluster.spec.labels).unwrap_or_default().max(needs),
             _ => needs,
         }
     }
 
-    /// Bytes that it takes in the log at most. None for writes that carry a whole object, which are as large as what
-    /// users made of it.
+    /// Returns an upper bound on the encoded size in bytes, or `None` for writes that carry a whole
+    /// object of user-defined size.
     #[must_use]
     pub fn bytes_max(&self) -> Option<usize> {
-        /// Ids, numbers, times and lengths of any of them.
+        /// Upper bound for any write's IDs, numbers, timestamps and length prefixes.
         const FIXED: usize = 160;
         let port = |port: &PortConfig| 24 + port.name.len() + port.at.len() * 24;
         Some(match self {
@@ -291,15 +315,17 @@ impl Write {
             | Self::RootReplace(_)
             | Self::RootRotationEnd
             | Self::RootKeyExposed
+            | Self::NodeKey { .. }
+            | Self::NodeKeysReset
             | Self::Detach { .. }
             | Self::Rollout(..) => FIXED,
             Self::TaskOfService(task)
             | Self::TaskOfRun(task, _)
             | Self::TaskLike(_, task)
-            | Self::Succeed(_, task)
-            | Self::TaskOfFormer(task) => FIXED + task.message.len(),
+            | Self::TaskReplace(_, task)
+            | Self::TaskOfPrevious(task) => FIXED + task.message.len(),
             Self::Scale(_, status) => FIXED + status.why.len(),
-            Self::Note(_, note) => FIXED + note.bytes(),
+            Self::AuditEntry(_, audit_entry) => FIXED + audit_entry.bytes(),
             Self::TaskStopped(_, record) => FIXED + record.reason.len(),
             Self::VolumePin(change) => FIXED + change.volume.len() + change.service.len(),
             Self::Preempt { victims, .. } => FIXED + victims.len() * 20,
@@ -336,18 +362,18 @@ impl Write {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
-    /// If set, the entry must be of this raft term: a leader's actors act only under their own term.
+    /// If set, the entry must be committed in this Raft term. This fences off deposed leaders.
     pub term: Option<u64>,
-    /// When it was proposed, by the proposer's clock.
+    /// Proposal time, according to the proposer's clock.
     pub at: Timestamp,
     pub expects: Vec<Expect>,
     pub writes: Vec<Write>,
 }
 
 impl Command {
-    /// The oldest release that can read it.
+    /// Returns the oldest version that can read this command.
     #[must_use]
-    pub fn needs(&self) -> Release {
+    pub fn needs(&self) -> ShoalVersion {
         self.writes.iter().map(Write::needs).max().unwrap_or_default()
     }
 }

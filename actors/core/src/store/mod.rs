@@ -1,9 +1,10 @@
-//! The replicated state: what it holds, how a command changes it, what can be asked of it.
+//! The replicated state, the commands that change it, and its queries.
 
 mod addresses;
 mod apply;
 mod bridges;
 mod command;
+mod node_keys;
 mod ports;
 mod query;
 mod roots;
@@ -15,6 +16,7 @@ pub(crate) mod tests;
 pub use addresses::NoAddress;
 pub use apply::{Applied, ApplyError};
 pub use command::{Command, Expect, NewTask, ObjectId, RootChange, Write};
+pub use node_keys::PeerError;
 pub use ports::DYNAMIC_PORTS;
 pub use snapshot::{Extra, StateV1};
 pub use state::{Event, EventKind, State};

@@ -1,7 +1,8 @@
-//! Published ports of the mesh: each is one service's alone, on every node, at the addresses that it names.
+//! Allocation of published ports. An ingress port belongs to one service on every node, at the bind
+//! addresses it specifies.
 //!
-//! A port that the user leaves open is chosen here, as the entry is applied, and becomes part of the specification: so
-//! it is committed with it, the same on every manager, and stays.
+//! An unspecified port number is allocated when the entry is applied and is written into the spec,
+//! so it is stable and the same on every manager.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,25 +10,29 @@ use std::sync::Arc;
 use ipnet::IpNet;
 
 use super::{ApplyError, State};
-use crate::mesh::may_meet;
+use crate::injected_bugs::{Bug, is_injected};
+use crate::mesh::bind_addresses_overlap;
 use crate::model::{PortConfig, PortMode, Protocol, Service, ServiceId, ServiceSpec};
-use crate::planted::{Bug, is_planted};
 
-/// Ports that are chosen where the user leaves one open.
+/// Range from which unspecified published ports are allocated.
 pub const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
-/// Whether two ports cannot share a number: an ingress port takes it on every node, at each address that both may have.
+/// Returns whether two ports cannot share a number: at least one is an ingress port, the protocols
+/// match, and the bind addresses may overlap.
 fn exclude(a: &PortConfig, b: &PortConfig) -> bool {
     let through_mesh = a.mode == PortMode::Ingress || b.mode == PortMode::Ingress;
-    through_mesh && !is_planted(Bug::PortGivenTwice) && a.protocol == b.protocol && may_meet(&a.at, &b.at)
+    through_mesh
+        && !is_injected(Bug::PortGivenTwice)
+        && a.protocol == b.protocol
+        && bind_addresses_overlap(&a.at, &b.at)
 }
 
-/// Whether two ports cannot both be had.
+/// Returns whether two ports conflict.
 fn clash(a: &PortConfig, b: &PortConfig) -> bool {
     a.published_port == b.published_port && exclude(a, b)
 }
 
-/// Who has each number, or is to have it.
+/// The ports that use each number, including those being allocated.
 #[derive(Default)]
 struct Numbers<'a>(BTreeMap<u16, Vec<&'a PortConfig>>);
 
@@ -46,7 +51,7 @@ fn is_open(port: &PortConfig) -> bool {
 }
 
 impl State {
-    /// The service that has this port through the mesh, at some address.
+    /// Returns a service that publishes this port number, in any mode and at any address.
     #[must_use]
     pub fn port_owner(&self, protocol: Protocol, published: u16) -> Option<&Service> {
         let wanted = PortConfig { protocol, published_port: published, ..PortConfig::default() };
@@ -54,7 +59,7 @@ impl State {
         self.services().map(AsRef::as_ref).find(has)
     }
 
-    /// Refuse ports that others have, and choose those that were left open.
+    /// Rejects ports that conflict with other services, and allocates unspecified ingress ports.
     pub(super) fn allocate_ports(&self, id: ServiceId, spec: &mut ServiceSpec) -> Result<(), ApplyError> {
         if spec.endpoint.ports.iter().all(|port| port.published_port == 0 && !is_open(port)) {
             return Ok(());
@@ -77,7 +82,7 @@ impl State {
         }
         published().for_each(|port| numbers.take(port.published_port, port));
         let before = self.service(id).map_or(&[][..], |service| &service.spec.endpoint.ports);
-        // What was taken for one port is so for the next of its kind.
+        // Resume each search where the last one for the same protocol and bind addresses ended.
         let mut from: BTreeMap<(Protocol, &[IpNet]), u16> = BTreeMap::new();
         let mut chosen = Vec::new();
         for (at, port) in spec.endpoint.ports.iter().enumerate().filter(|(_, port)| is_open(port)) {
@@ -144,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_the_mesh_is_one_services_alone() {
+    fn ingress_port_is_exclusive_to_one_service() {
         use PortMode::{Host, Ingress};
         let mut state = State::default();
         create(&mut state, with_ports(1, vec![port(Ingress, 80)])).unwrap();
@@ -161,42 +166,42 @@ mod tests {
         assert!(create(&mut state, with_ports(6, vec![port(Ingress, 81)])).is_err());
         assert!(update(&mut state, 5, vec![port(Host, 80)]).is_err());
         assert_eq!(state.port_owner(Protocol::Tcp, 80).unwrap().spec.name, "s1");
-        // One's own port is no obstacle.
+        // A service does not conflict with its own ports.
         assert_eq!(update(&mut state, 1, vec![port(Ingress, 80), port(Ingress, 82)]).unwrap(), [80, 82]);
     }
 
     #[test]
-    fn services_share_a_port_whose_addresses_cannot_meet() {
+    fn services_share_port_on_disjoint_bind_addresses() {
         use PortMode::{Host, Ingress};
-        let at = |mode, places: &[&str]| PortConfig {
-            at: places.iter().map(|text| crate::mesh::place(text).unwrap()).collect(),
+        let at = |mode, bind_addresses: &[&str]| PortConfig {
+            at: bind_addresses.iter().map(|text| crate::mesh::bind_address(text).unwrap()).collect(),
             ..port(mode, 80)
         };
         let mut state = State::default();
         create(&mut state, with_ports(1, vec![at(Ingress, &["127.0.0.1", "::1"])])).unwrap();
         create(&mut state, with_ports(2, vec![at(Ingress, &["10.0.0.0/8"])])).unwrap();
         create(&mut state, with_ports(3, vec![at(Host, &["192.0.2.1"])])).unwrap();
-        for (places, owner) in
+        for (bind_addresses, owner) in
             [(vec![], "s1"), (vec!["10.1.0.0/16"], "s2"), (vec!["::"], "s1"), (vec!["192.0.2.1"], "s3")]
         {
-            let error = create(&mut state, with_ports(4, vec![at(Ingress, &places)])).unwrap_err();
-            assert!(error.to_string().contains(&format!("'{owner}'")), "{places:?}: {error}");
+            let error = create(&mut state, with_ports(4, vec![at(Ingress, &bind_addresses)])).unwrap_err();
+            assert!(error.to_string().contains(&format!("'{owner}'")), "{bind_addresses:?}: {error}");
         }
         assert!(update(&mut state, 1, vec![at(Ingress, &[])]).is_err());
         assert!(update(&mut state, 1, vec![at(Ingress, &["127.0.0.0/8"])]).is_ok());
-        // Two of mode host are for the scheduler to keep apart.
+        // Conflicts between two host-mode ports are left to the scheduler.
         create(&mut state, with_ports(5, vec![at(Host, &["192.0.2.1"])])).unwrap();
         assert!(crate::check::check(&state).is_empty());
     }
 
     #[test]
-    fn an_open_port_is_chosen_once_and_kept() {
+    fn dynamic_port_is_kept_across_updates() {
         let open = || port(PortMode::Ingress, 0);
         let mut state = State::default();
         assert_eq!(create(&mut state, with_ports(1, vec![open(), open()])).unwrap(), [30_000, 30_001]);
         assert_eq!(create(&mut state, with_ports(2, vec![port(PortMode::Host, 30_002)])).unwrap(), [30_002]);
         assert_eq!(create(&mut state, with_ports(3, vec![open()])).unwrap(), [30_003]);
-        // Asked again, it is the same; a free one below does not tempt it.
+        // An update keeps the port even though a lower one has become free.
         state
             .apply(
                 9,
@@ -209,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_open_ports_as_there_may_be_are_chosen_until_none_is_left() {
+    fn dynamic_ports_are_allocated_until_exhausted() {
         let mut state = State::default();
         let open = |count: usize| vec![port(PortMode::Ingress, 0); count];
         for id in 1..=2 {
@@ -223,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn when_all_ports_are_taken_the_user_is_told() {
+    fn allocation_fails_when_dynamic_range_is_taken() {
         let mut state = State::default();
         let all = DYNAMIC_PORTS.map(|number| port(PortMode::Ingress, number)).collect();
         create(&mut state, with_ports(1, all)).unwrap();

@@ -1,29 +1,30 @@
-//! What can be asked of the state.
+//! Read-only queries on the state.
 
 use std::sync::Arc;
 
 use super::{ObjectId, State};
+use crate::labels::SCALE;
 use crate::model::{
     Attachment, AttachmentId, Change, Cluster, Content, ContentId, ContentKind, Meta, Network, NetworkId,
-    Node, NodeId, NodeState, Preemption, Rollout, ScaleStatus, ScheduleStatus, Service, ServiceId,
-    ServiceSpec, StopRecord, Task, TaskId, TaskState, Timestamp, UnlockKey, Volume, VolumePin,
+    Node, NodeId, NodeState, Permissions, Preemption, Rollout, ScaleStatus, ScheduleStatus, Service,
+    ServiceId, ServiceSpec, StopRecord, Task, TaskId, TaskState, Timestamp, UnlockKey, Volume, VolumePin,
 };
-use crate::release::Feature;
+use crate::version::Feature;
 
 impl State {
-    /// Raft index of the newest applied command.
+    /// Returns the Raft index of the last applied entry.
     #[must_use]
     pub fn applied(&self) -> u64 {
         self.applied
     }
 
-    /// The cluster, once it is initialised.
+    /// Returns the cluster object, or `None` before the cluster is initialized.
     #[must_use]
     pub fn cluster(&self) -> Option<&Arc<Cluster>> {
         self.cluster.as_ref()
     }
 
-    /// What the managers' folders are locked with; none while autolock is off.
+    /// Returns the autolock key, or `None` if autolock is off.
     #[must_use]
     pub fn unlock_key(&self) -> Option<&UnlockKey> {
         self.unlock_key.as_ref()
@@ -34,38 +35,56 @@ impl State {
         self.nodes.get(&id)
     }
 
-    /// All nodes, by id.
+    /// Returns all nodes, ordered by ID.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = &Arc<Node>> {
         self.nodes.values()
     }
 
-    /// Whether changes are noted, since every manager can read that. It begins with the first change of a new cluster, and in one that was upgraded
-    /// with the first use of anything that its former release could not read.
+    /// Returns whether change history is recorded, which requires that every manager can read it. A
+    /// new cluster starts recording with its first change. An upgraded cluster starts when it first
+    /// uses a feature that the old version cannot read.
     #[must_use]
-    pub fn notes_changes(&self) -> bool {
+    pub fn records_changes(&self) -> bool {
         self.needs >= Feature::Changes.since()
     }
 
-    /// The newest changes of an object, oldest first. Those of the cluster are of objects that are gone, too.
+    /// Returns an object's recent changes, oldest first. The cluster's history includes removed
+    /// objects.
     #[must_use]
     pub fn changes(&self, object: ObjectId) -> &[Change] {
         self.changes.get(&object).map_or(&[], |log| &log.changes)
     }
 
-    /// What a service goes back to if its release fails. None if its tasks would stay the same, or a secret or config of theirs is gone.
+    /// Returns the permissions that the cluster grants to services.
     #[must_use]
-    pub fn former_release(&self, service: &Service) -> Option<ServiceSpec> {
-        let former = service.previous_spec.as_ref().filter(|former| former.task != service.spec.task)?;
-        let mut grants = former.task.container.options.grants.iter();
-        let is_whole = grants.all(|one| self.content(one.content).is_some());
-        // The name may be another service's by now, so it stays.
-        is_whole.then(|| ServiceSpec { name: service.spec.name.clone(), ..former.clone() })
+    pub fn permissions(&self) -> Permissions<'_> {
+        self.cluster().map(|cluster| Permissions::from_labels(&cluster.spec.labels)).unwrap_or_default()
     }
 
-    /// The task that takes this one's place as soon as it runs, while it lives.
+    /// Returns the target of an automatic rollback, which is the service's previous spec. Returns
+    /// `None` if there is none, if its tasks are the same, or if it needs a secret, config or
+    /// permission that no longer exists.
     #[must_use]
-    pub fn successor(&self, task: TaskId) -> Option<&Arc<Task>> {
-        self.successors.get(&task).and_then(|next| self.tasks.get(next)).filter(|next| next.is_live())
+    pub fn previous_revision(&self, service: &Service) -> Option<ServiceSpec> {
+        let former = service.previous_spec.as_ref().filter(|former| former.task != service.spec.task)?;
+        self.permissions().check(&former.task).ok()?;
+        let mut grants = former.task.container.options.grants.iter();
+        let is_complete = grants.all(|one| self.content(one.content).is_some());
+        // Keep an autoscaled service's replica count, because changing it would count as manual
+        // scaling.
+        let mode = if former.labels.contains_key(SCALE.key) { &service.spec.mode } else { &former.mode };
+        // Keep the current name, because another service may have taken the old one.
+        is_complete.then(|| ServiceSpec {
+            name: service.spec.name.clone(),
+            mode: mode.clone(),
+            ..former.clone()
+        })
+    }
+
+    /// Returns the live task that will replace `task` once it is running.
+    #[must_use]
+    pub fn replacement_task(&self, task: TaskId) -> Option<&Arc<Task>> {
+        self.replacements.get(&task).and_then(|next| self.tasks.get(next)).filter(|next| next.is_live())
     }
 
     #[must_use]
@@ -73,18 +92,18 @@ impl State {
         self.volumes.get(name).map(Arc::as_ref)
     }
 
-    /// All named volumes, by name.
+    /// Returns all named volumes, ordered by name.
     pub fn volumes(&self) -> impl ExactSizeIterator<Item = (&str, &Volume)> {
         self.volumes.iter().map(|(name, volume)| (name.as_str(), volume.as_ref()))
     }
 
-    /// The pin of a service, given by name, on a volume.
+    /// Returns the named service's pin on a volume.
     #[must_use]
     pub fn volume_pin(&self, volume: &str, service: &str) -> Option<&VolumePin> {
         self.volume(volume)?.pins.get(service)
     }
 
-    /// The names of the volumes that a node has reported.
+    /// Returns the names of the volumes that a node has reported.
     pub fn volumes_of_node(&self, node: NodeId) -> impl Iterator<Item = &str> {
         self.node_volumes.get(&node).into_iter().flatten().map(String::as_str)
     }
@@ -94,54 +113,54 @@ impl State {
         self.node_volumes.contains_key(&node)
     }
 
-    /// Whether volume locations are recorded. This begins together with the change history; see
-    /// [`Self::notes_changes`].
+    /// Returns whether volume locations are recorded. This starts together with the change history;
+    /// see [`Self::records_changes`].
     #[must_use]
     pub fn records_volumes(&self) -> bool {
         self.needs >= Feature::Volumes.since()
     }
 
-    /// Whether a task of the service with this name may have run on the node.
+    /// Returns whether a task of the named service may have run on the node.
     pub(super) fn has_tasks_on(&self, service: &str, node: NodeId) -> bool {
         self.tasks_of_node(node).any(|task| *task.service_name == *service && task.may_have_run())
     }
 
-    /// Whether the task's node is down or removed, so that its last status may be outdated.
+    /// Returns whether the task's node is down or removed, so that its status may be outdated.
     #[must_use]
     pub fn is_on_down_node(&self, task: &Task) -> bool {
         task.node_id.is_some_and(|id| self.node(id).is_none_or(|node| node.status.state == NodeState::Down))
     }
 
-    /// Whether the task counts as running: it last reported that, and its node is not down.
+    /// Returns whether the task was last reported as running and its node is not down.
     #[must_use]
     pub fn is_running(&self, task: &Task) -> bool {
         task.status.state == TaskState::Running && !self.is_on_down_node(task)
     }
 
-    /// Why the cluster stopped or replaced a task.
+    /// Returns the reason the cluster stopped or replaced a task.
     #[must_use]
     pub fn stop_record(&self, task: TaskId) -> Option<&StopRecord> {
         self.stop_records.get(&task).map(Arc::as_ref)
     }
 
-    /// When the drain of a node began. Approximate for a drain that began before an upgrade.
+    /// Returns when a node's drain began. Approximate if it began before an upgrade.
     #[must_use]
-    pub fn drain_began(&self, node: &Node) -> Timestamp {
+    pub fn drain_started_at(&self, node: &Node) -> Timestamp {
         self.drains.get(&node.id).copied().unwrap_or(node.meta.updated_at)
     }
 
-    /// The newest changes of all objects.
+    /// Returns the recent changes of all objects.
     pub fn all_changes(&self) -> impl Iterator<Item = (ObjectId, &[Change])> {
         self.changes.iter().map(|(object, log)| (*object, &log.changes[..]))
     }
 
-    /// Whether the node was removed for good.
+    /// Returns whether the node was permanently removed.
     #[must_use]
     pub fn is_removed(&self, id: NodeId) -> bool {
         self.removed_nodes.contains_key(&id)
     }
 
-    /// Nodes that were removed for good, and when.
+    /// Returns all permanently removed nodes with their removal times.
     pub fn removed_nodes(&self) -> impl ExactSizeIterator<Item = (NodeId, Timestamp)> {
         self.removed_nodes.iter().map(|(id, at)| (*id, *at))
     }
@@ -156,51 +175,52 @@ impl State {
         self.services_by_name.get(name).and_then(|id| self.services.get(id))
     }
 
-    /// How far the service's schedule is; none before its first look, and for those without.
+    /// Returns a job's schedule status, or `None` if it has no schedule or has not been evaluated
+    /// yet.
     #[must_use]
     pub fn schedule(&self, id: ServiceId) -> Option<&Arc<ScheduleStatus>> {
         self.schedules.get(&id)
     }
 
-    /// How a service was scaled by its load last.
+    /// Returns the autoscaler's last change to a service.
     #[must_use]
     pub fn scale(&self, id: ServiceId) -> Option<&Arc<ScaleStatus>> {
         self.scales.get(&id)
     }
 
-    /// When a person last changed the replicas of a service that is scaled by its load.
+    /// Returns when a user last changed the replica count of an autoscaled service.
     #[must_use]
-    pub fn scaled_by_hand(&self, id: ServiceId) -> Option<Timestamp> {
-        self.scaled_by_hand.get(&id).copied()
+    pub fn manually_scaled_at(&self, id: ServiceId) -> Option<Timestamp> {
+        self.manually_scaled_at.get(&id).copied()
     }
 
-    /// Whether the task's slot was given the place of others, with the specification that the task has.
+    /// Returns the preemption recorded for the task's slot and revision, if any.
     #[must_use]
     pub fn preemption(&self, task: &Task) -> Option<&Preemption> {
         let known = self.preemptions.get(&(task.service_id, task.slot));
         known.filter(|known| known.spec_version == task.spec_version)
     }
 
-    /// The run of its job that a task belongs to, as the version that the run began with. None if there was another one since, that is
-    /// not remembered.
+    /// Returns the job run that a task belongs to, identified by the run's first spec version.
+    /// Returns `None` if that run is no longer recorded.
     #[must_use]
     pub fn run_of(&self, task: &Task) -> Option<u64> {
         match self.schedule(task.service_id) {
             Some(status) => status.run_of(task.spec_version).map(|run| run.first),
             None => {
-                let began = self.service(task.service_id)?.task_spec_version;
-                (task.spec_version >= began).then_some(began)
+                let started_at = self.service(task.service_id)?.task_spec_version;
+                (task.spec_version >= started_at).then_some(started_at)
             }
         }
     }
 
-    /// How far the service's new release is beside the old one, while both run.
+    /// Returns the rollout progress of a service that is running two revisions.
     #[must_use]
     pub fn rollout(&self, id: ServiceId) -> Option<&Rollout> {
         self.rollouts.get(&id)
     }
 
-    /// All services, by id.
+    /// Returns all services, ordered by ID.
     pub fn services(&self) -> impl ExactSizeIterator<Item = &Arc<Service>> {
         self.services.values()
     }
@@ -210,28 +230,28 @@ impl State {
         self.tasks.get(&id)
     }
 
-    /// All tasks, by id.
+    /// Returns all tasks, ordered by ID.
     pub fn tasks(&self) -> impl ExactSizeIterator<Item = &Arc<Task>> {
         self.tasks.values()
     }
 
-    /// A service's tasks, by id, the removed service's too.
+    /// Returns a service's tasks, ordered by ID, even if the service was removed.
     pub fn tasks_of_service(&self, id: ServiceId) -> impl Iterator<Item = &Arc<Task>> {
         self.tasks_by_service.get(&id).into_iter().flatten().filter_map(|id| self.tasks.get(id))
     }
 
-    /// How many tasks a service has, ended ones too.
+    /// Returns the number of a service's tasks, including finished ones.
     #[must_use]
     pub fn count_tasks_of_service(&self, id: ServiceId) -> usize {
         self.tasks_by_service.get(&id).map_or(0, |tasks| tasks.len())
     }
 
-    /// The tasks placed on a node, by id.
+    /// Returns the tasks assigned to a node, ordered by ID.
     pub fn tasks_of_node(&self, id: NodeId) -> impl Iterator<Item = &Arc<Task>> {
         self.tasks_by_node.get(&id).into_iter().flatten().filter_map(|id| self.tasks.get(id))
     }
 
-    /// Services that still have tasks, though the service itself may be gone.
+    /// Returns the IDs of all services that have tasks, including removed services.
     pub fn services_with_tasks(&self) -> impl Iterator<Item = ServiceId> {
         self.tasks_by_service.keys().copied()
     }
@@ -246,7 +266,7 @@ impl State {
         self.networks().find(|network| network.spec.name == name)
     }
 
-    /// All networks, by id.
+    /// Returns all networks, ordered by ID.
     pub fn networks(&self) -> impl ExactSizeIterator<Item = &Arc<Network>> {
         self.networks.values()
     }
@@ -256,12 +276,12 @@ impl State {
         self.attachments.get(&id)
     }
 
-    /// All attachments, by id.
+    /// Returns all standalone container attachments, ordered by ID.
     pub fn attachments(&self) -> impl ExactSizeIterator<Item = &Arc<Attachment>> {
         self.attachments.values()
     }
 
-    /// Those of a node, by id.
+    /// Returns a node's attachments, ordered by ID.
     pub fn attachments_of_node(&self, node: NodeId) -> impl Iterator<Item = &Arc<Attachment>> {
         self.attachments().filter(move |attachment| attachment.node == node)
     }
@@ -271,12 +291,21 @@ impl State {
         self.contents.get(&id)
     }
 
-    /// All secrets or all configs, by id.
+    /// Returns all secrets or all configs, ordered by ID.
     pub fn contents(&self, kind: ContentKind) -> impl Iterator<Item = &Arc<Content>> {
         self.contents.values().filter(move |content| content.spec.kind == kind)
     }
 
-    /// Versions and times of an object.
+    /// Returns all versions of the secret or config `name`, newest first. The plain name refers to
+    /// the newest.
+    #[must_use]
+    pub fn content_versions(&self, kind: ContentKind, name: &str) -> Vec<&Arc<Content>> {
+        let mut versions: Vec<_> = self.contents(kind).filter(|it| it.spec.version().0 == name).collect();
+        versions.sort_by_key(|content| std::cmp::Reverse(content.spec.version().1));
+        versions
+    }
+
+    /// Returns an object's versions and timestamps.
     #[must_use]
     pub fn meta(&self, object: ObjectId) -> Option<Meta> {
         match object {
@@ -290,7 +319,7 @@ impl State {
         }
     }
 
-    /// When a node was removed for good.
+    /// Returns when a node was permanently removed.
     #[must_use]
     pub fn removed_at(&self, id: NodeId) -> Option<Timestamp> {
         self.removed_nodes.get(&id).copied()

@@ -1,29 +1,31 @@
-//! The rotation of the cluster's root, as commands change it.
+//! State transitions of root CA rotation.
 
 use std::sync::Arc;
 
 use super::{ApplyError, ObjectId, RootChange, State};
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{FormerRoot, NodeId, NodeTrust, RootDigest, RootRotation, RotationStage, Timestamp};
-use crate::planted::{Bug, is_planted};
 
-/// Roots that are remembered beside the present and the next one: each rotation that takes the place of another adds one.
-const FORMER_MAX: usize = 8;
+/// Maximum number of old roots to retain. Each rotation that supersedes an unfinished one adds one.
+const OLD_ROOTS_MAX: usize = 8;
 
 impl State {
-    /// The newest rotation of the root; none if it is still the first one.
+    /// Returns the latest rotation, or `None` if the root has never been rotated.
     #[must_use]
     pub fn root_rotation(&self) -> Option<&Arc<RootRotation>> {
         self.root_rotation.as_ref()
     }
 
-    /// What a node proves itself by and trusts, as it said last; none if there never was another root.
+    /// Returns a node's last reported certificate issuer and trusted roots, or `None` if the root
+    /// has never been rotated.
     #[must_use]
     pub fn trust_of(&self, node: NodeId) -> Option<NodeTrust> {
         let rotation = self.root_rotation.as_ref()?;
         Some(self.nodes_behind.get(&node).cloned().unwrap_or_else(|| rotation.wanted()))
     }
 
-    /// Nodes that have not said yet that they have what the rotation wants of them, by id. It goes on when there are none.
+    /// Returns the nodes that have not confirmed the current rotation stage, ordered by ID. The
+    /// rotation advances when there are none.
     pub fn nodes_behind(&self) -> impl ExactSizeIterator<Item = NodeId> {
         self.nodes_behind.keys().copied()
     }
@@ -33,13 +35,14 @@ impl State {
         self.nodes_behind.contains_key(&node)
     }
 
-    /// Since when somebody who manages the cluster no more knows the key of its newest root.
+    /// Returns when a node that holds the newest root key first stopped being a manager, or `None`
+    /// if none has since the last rotation started.
     #[must_use]
     pub fn root_key_exposed(&self) -> Option<Timestamp> {
         self.root_key_exposed
     }
 
-    /// Begin a rotation, or replace what the running one leads to.
+    /// Starts a rotation, or changes or cancels the one in progress.
     pub(super) fn rotate_root(&mut self, change: RootChange, at: Timestamp) -> Result<(), ApplyError> {
         let RootChange { present, next, forced } = change;
         let before = self.root_rotation.take();
@@ -48,11 +51,12 @@ impl State {
             return Err(ApplyError::OutOfSequence(ObjectId::Cluster));
         }
         if next.is_none() && before.as_ref().is_none_or(|before| before.next.is_none()) {
-            // There is nothing to break off, and whoever still has to say what it has goes on owing that.
+            // Nothing to cancel. Lagging nodes must still report their trust state.
             self.root_rotation = before;
             return Ok(());
         }
-        let wanted_before = before.as_ref().map_or_else(|| NodeTrust::of(present), |before| before.wanted());
+        let previous_target =
+            before.as_ref().map_or_else(|| NodeTrust::of(present), |before| before.wanted());
         let (mut former, replaced) = match before.map(Arc::unwrap_or_clone) {
             Some(before) => (before.former, before.next),
             None => (Vec::new(), None),
@@ -61,13 +65,14 @@ impl State {
         former.extend(replaced.map(|next| FormerRoot { digest: next.digest, cert_der: next.ca.cert_der }));
         if let Some(next) = &next {
             former.retain(|former| former.digest != next.digest);
-            // Nobody who left knows the new key.
+            // No former manager has the new root's key, so it is not exposed.
             self.root_key_exposed = None;
         }
-        former.drain(..former.len().saturating_sub(FORMER_MAX));
-        self.set_rotation(RootRotation { present, next, former, began: at, forced }, &wanted_before);
+        former.drain(..former.len().saturating_sub(OLD_ROOTS_MAX));
+        self.set_rotation(RootRotation { present, next, former, started_at: at, forced }, &previous_target);
         if was_running {
-            // Some may have a certificate already of the root that does not come, and have not said so yet: all have to say what they have.
+            // A node may already have a certificate from the abandoned root without having reported
+            // it, so all nodes must report again.
             let unsure = self.nodes.keys().filter(|id| !self.nodes_behind.contains_key(*id));
             let unsure: Vec<_> = unsure.filter_map(|id| Some((*id, self.trust_of(*id)?))).collect();
             self.nodes_behind.extend(unsure);
@@ -75,36 +80,37 @@ impl State {
         Ok(())
     }
 
-    /// Every node has a certificate of the next root: it is the present one from now on. Returns whether that is so.
+    /// Makes the next root the current one if every node has a certificate from it. Returns whether
+    /// it did.
     pub(super) fn replace_root(&mut self, digest: RootDigest) -> bool {
-        let may = self.nodes_behind.is_empty() || is_planted(Bug::RootReplacedEarly);
+        let may = self.nodes_behind.is_empty() || is_injected(Bug::RootReplacedEarly);
         let Some(rotation) = self.root_rotation.clone().filter(|_| may) else { return false };
         let next = rotation.next.clone().filter(|next| next.digest == digest);
         let (Some(next), Some(cluster)) = (next, &mut self.cluster) else { return false };
         let cluster = Arc::make_mut(cluster);
         let former = std::mem::replace(&mut cluster.root_ca, next.ca);
         cluster.tokens = next.tokens;
-        let wanted_before = rotation.wanted();
+        let previous_target = rotation.wanted();
         let mut rotation = Arc::unwrap_or_clone(rotation);
         rotation.former.push(FormerRoot { digest: rotation.present, cert_der: former.cert_der });
         (rotation.present, rotation.next) = (digest, None);
-        self.set_rotation(rotation, &wanted_before);
+        self.set_rotation(rotation, &previous_target);
         true
     }
 
-    /// No node trusts another root than the present one any more.
+    /// Completes the rotation if every node trusts only the current root.
     pub(super) fn end_rotation(&mut self) {
         if let Some(rotation) = &mut self.root_rotation
-            && rotation.stage() == RotationStage::Forgetting
+            && rotation.stage() == RotationStage::DroppingOldRoots
             && self.nodes_behind.is_empty()
         {
             Arc::make_mut(rotation).former.clear();
         }
     }
 
-    /// Whether it is news that a node has this.
+    /// Returns whether a node's reported trust state would change the recorded state.
     #[must_use]
-    pub fn is_news_of(&self, node: NodeId, trust: &NodeTrust) -> bool {
+    pub fn is_trust_changed(&self, node: NodeId, trust: &NodeTrust) -> bool {
         let known = self.nodes_behind.get(&node);
         self.nodes.contains_key(&node)
             && self.root_rotation.as_ref().is_some_and(|rotation| match rotation.wanted() == *trust {
@@ -113,9 +119,9 @@ impl State {
             })
     }
 
-    /// A node has said what it has. Returns whether that is news.
+    /// Records a node's reported trust state. Returns whether anything changed.
     pub(super) fn set_trust(&mut self, node: NodeId, trust: NodeTrust) -> bool {
-        let is_news = self.is_news_of(node, &trust);
+        let is_news = self.is_trust_changed(node, &trust);
         if self.root_rotation.as_ref().is_some_and(|rotation| rotation.wanted() == trust) {
             self.nodes_behind.remove(&node);
         } else if is_news {
@@ -124,11 +130,11 @@ impl State {
         is_news
     }
 
-    /// From now on other things are wanted of the nodes than before.
-    fn set_rotation(&mut self, rotation: RootRotation, wanted_before: &NodeTrust) {
+    /// Stores the new rotation stage and recomputes which nodes lag behind it.
+    fn set_rotation(&mut self, rotation: RootRotation, previous_target: &NodeTrust) {
         let wanted = rotation.wanted();
         let behind = |id: &NodeId| {
-            let has = self.nodes_behind.get(id).unwrap_or(wanted_before);
+            let has = self.nodes_behind.get(id).unwrap_or(previous_target);
             (*has != wanted).then(|| (*id, has.clone()))
         };
         self.nodes_behind = self.nodes.keys().filter_map(behind).collect();

@@ -1,4 +1,4 @@
-//! The state as it is written into snapshots: objects alone, no index, each task specification once.
+//! Snapshot format of the state. It omits indexes and stores each task spec once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,14 +7,14 @@ use imbl::OrdSet;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::addresses::{places_of, virtuals_of};
+use super::addresses::{attachment_addresses, vips_of};
 use super::{ObjectId, State};
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{
     Attachment, BundleError, ChangeLog, Cluster, Content, Network, NetworkId, NetworkInfo, Node, NodeId,
-    NodeTrust, Preemption, Rollout, RootRotation, ScaleStatus, ScheduleStatus, Service, ServiceId, Slot,
-    StopRecord, Task, TaskBundle, TaskId, TaskSpec, Timestamp, UnlockKey, Volume,
+    NodeKeys, NodeTrust, Preemption, Rollout, RootRotation, ScaleStatus, ScheduleStatus, Service, ServiceId,
+    Slot, StopRecord, Task, TaskBundle, TaskId, TaskSpec, Timestamp, UnlockKey, Volume,
 };
-use crate::planted::{Bug, is_planted};
 
 #[derive(Serialize, Deserialize)]
 struct Image {
@@ -30,18 +30,18 @@ struct Image {
     retired: Vec<Arc<NetworkInfo>>,
 }
 
-/// Why objects are no state.
+/// Error returned when a snapshot's objects are inconsistent.
 #[derive(Debug, thiserror::Error)]
-enum ImageError {
+enum SnapshotError {
     #[error(transparent)]
     Tasks(#[from] BundleError),
-    #[error("services {0} and {1} have one name")]
+    #[error("services {0} and {1} have the same name")]
     Name(ServiceId, ServiceId),
 }
 
-/// Whether a snapshot holds the task.
+/// Returns whether snapshots include the task. Only a planted bug excludes any.
 fn is_kept(task: &&Arc<Task>) -> bool {
-    !(is_planted(Bug::SnapshotWithoutEnded) && task.status.state.is_terminal())
+    !(is_injected(Bug::SnapshotWithoutEnded) && task.status.state.is_terminal())
 }
 
 impl Serialize for State {
@@ -71,8 +71,8 @@ impl<'de> Deserialize<'de> for State {
 }
 
 impl Image {
-    /// The state with its indexes.
-    fn open(mut self) -> Result<State, ImageError> {
+    /// Builds the state and its indexes.
+    fn open(mut self) -> Result<State, SnapshotError> {
         let specs: BTreeMap<ServiceId, &Arc<TaskSpec>> =
             self.services.iter().map(|service| (service.id, &service.spec.task)).collect();
         self.tasks.share(|service| specs.get(&service).copied());
@@ -88,13 +88,13 @@ impl Image {
         };
         for service in self.services {
             if let Some(other) = state.services_by_name.insert(service.spec.name.clone(), service.id) {
-                return Err(ImageError::Name(other, service.id));
+                return Err(SnapshotError::Name(other, service.id));
             }
-            state.addresses.extend(virtuals_of(&service));
+            state.addresses.extend(vips_of(&service));
             state.services.insert(service.id, service);
         }
         for attachment in self.attachments {
-            state.addresses.extend(places_of(&attachment.networks));
+            state.addresses.extend(attachment_addresses(&attachment.networks));
             state.attachments.insert(attachment.id, attachment);
         }
         for task in self.tasks.open()? {
@@ -105,8 +105,8 @@ impl Image {
     }
 }
 
-/// What a snapshot has beside the objects of [`State`]'s own image: all that came later, so that older snapshots stay readable. Variants are
-/// only ever appended.
+/// Snapshot data added after the original [`State`] format, stored separately so that older
+/// snapshots stay readable. New variants must be appended.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Extra {
     Content(Arc<Content>),
@@ -115,30 +115,32 @@ pub enum Extra {
     UnlockKey(UnlockKey),
     Rollout(ServiceId, Rollout),
     RootRotation(Arc<RootRotation>),
-    /// What a node has that is behind in the rotation of the root.
+    /// Trust state of a node that lags behind the CA rotation.
     NodeBehind(NodeId, NodeTrust),
-    /// When the first node left the managers that knows the key of the newest root.
+    /// When a node that holds the newest root key first stopped being a manager.
     RootKeyExposed(Timestamp),
     Scale(ServiceId, Arc<ScaleStatus>),
     Changes(ObjectId, Arc<ChangeLog>),
-    /// A task, and the one that takes its place.
-    Successor(TaskId, TaskId),
-    ScaledByHand(ServiceId, Timestamp),
+    /// A task and its replacement.
+    Replacement(TaskId, TaskId),
+    ManuallyScaled(ServiceId, Timestamp),
     Volume(String, Arc<Volume>),
     /// A node that has reported its volumes.
     VolumesReported(NodeId),
     StopRecord(TaskId, Arc<StopRecord>),
     Drain(NodeId, Timestamp),
+    NodeKeys(NodeId, NodeKeys),
 }
 
 impl State {
-    /// Secrets and configs, as snapshots have them where there is nothing else beside the state's own image.
+    /// Returns all secrets and configs, for the snapshot format in which they are the only extra
+    /// data.
     #[must_use]
-    pub fn contents_image(&self) -> Vec<Arc<Content>> {
+    pub fn snapshot_contents(&self) -> Vec<Arc<Content>> {
         self.contents.values().cloned().collect()
     }
 
-    /// All that the state's own image lacks.
+    /// Returns all data that the base snapshot format omits.
     #[must_use]
     pub fn extras(&self) -> Vec<Extra> {
         let contents = self.contents.values().cloned().map(Extra::Content);
@@ -152,21 +154,22 @@ impl State {
         let behind = self.nodes_behind.iter().map(|(node, trust)| Extra::NodeBehind(*node, trust.clone()));
         let rotation = self.root_rotation.iter().cloned().map(Extra::RootRotation);
         let exposed = self.root_key_exposed.map(Extra::RootKeyExposed);
-        let root = rotation.chain(behind).chain(exposed);
+        let keys = self.node_keys.iter().map(|(node, keys)| Extra::NodeKeys(*node, keys.clone()));
+        let root = rotation.chain(behind).chain(exposed).chain(keys);
         let scales = self.scales.iter().map(|(id, status)| Extra::Scale(*id, Arc::clone(status)));
-        let by_hand = self.scaled_by_hand.iter().map(|(id, at)| Extra::ScaledByHand(*id, *at));
-        let of_services = schedules.chain(preemptions).chain(rollouts).chain(scales).chain(by_hand);
-        let successors = self.successors.iter().map(|(old, new)| Extra::Successor(*old, *new));
+        let manual_scales = self.manually_scaled_at.iter().map(|(id, at)| Extra::ManuallyScaled(*id, *at));
+        let of_services = schedules.chain(preemptions).chain(rollouts).chain(scales).chain(manual_scales);
+        let replacements = self.replacements.iter().map(|(old, new)| Extra::Replacement(*old, *new));
         let changes = self.changes.iter().map(|(object, log)| Extra::Changes(*object, Arc::clone(log)));
         let volumes = self.volumes.iter().map(|(name, it)| Extra::Volume(name.clone(), Arc::clone(it)));
         let reported = self.node_volumes.keys().copied().map(Extra::VolumesReported);
         let stops = self.stop_records.iter().map(|(id, record)| Extra::StopRecord(*id, Arc::clone(record)));
         let drains = self.drains.iter().map(|(node, at)| Extra::Drain(*node, *at));
-        let of_tasks = successors.chain(volumes).chain(reported).chain(stops).chain(drains);
+        let of_tasks = replacements.chain(volumes).chain(reported).chain(stops).chain(drains);
         contents.chain(of_services).chain(unlock_key).chain(root).chain(changes).chain(of_tasks).collect()
     }
 
-    /// The state with what its own image lacked.
+    /// Restores the data returned by `extras`.
     #[must_use]
     pub fn with_extras(mut self, extras: Vec<Extra>) -> Self {
         for extra in extras {
@@ -184,9 +187,9 @@ impl State {
                 Extra::RootRotation(rotation) => self.root_rotation = Some(rotation),
                 Extra::NodeBehind(node, trust) => drop(self.nodes_behind.insert(node, trust)),
                 Extra::Scale(service, status) => drop(self.scales.insert(service, status)),
-                Extra::ScaledByHand(service, at) => drop(self.scaled_by_hand.insert(service, at)),
+                Extra::ManuallyScaled(service, at) => drop(self.manually_scaled_at.insert(service, at)),
                 Extra::Changes(object, log) => drop(self.changes.insert(object, log)),
-                Extra::Successor(old, new) => drop(self.successors.insert(old, new)),
+                Extra::Replacement(old, new) => drop(self.replacements.insert(old, new)),
                 Extra::Volume(name, volume) => {
                     for node in volume.copies.keys() {
                         self.node_volumes.entry(*node).or_default().insert(name.clone());
@@ -198,6 +201,7 @@ impl State {
                 }
                 Extra::StopRecord(task, record) => drop(self.stop_records.insert(task, record)),
                 Extra::Drain(node, at) => drop(self.drains.insert(node, at)),
+                Extra::NodeKeys(node, keys) => drop(self.node_keys.insert(node, keys)),
                 Extra::RootKeyExposed(at) => self.root_key_exposed = Some(at),
             }
         }
@@ -205,12 +209,12 @@ impl State {
     }
 }
 
-/// A state out of a snapshot of the first version, in which each task had a copy of its specification.
+/// Deserializes a version 1 snapshot, in which each task has its own copy of its spec.
 #[derive(Debug)]
 pub struct StateV1(pub State);
 
 #[derive(Deserialize)]
-struct ImageV1 {
+struct SnapshotV1 {
     applied: u64,
     cluster: Option<Arc<Cluster>>,
     nodes: Vec<Arc<Node>>,
@@ -223,7 +227,7 @@ struct ImageV1 {
 
 impl<'de> Deserialize<'de> for StateV1 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let old = ImageV1::deserialize(deserializer)?;
+        let old = SnapshotV1::deserialize(deserializer)?;
         let image = Image {
             applied: old.applied,
             cluster: old.cluster,
@@ -237,9 +241,10 @@ impl<'de> Deserialize<'de> for StateV1 {
             retired: Vec::new(),
         };
         let mut state = image.open().map_err(D::Error::custom)?;
-        // Which nodes have a network was not written down: those that have somebody in it.
+        // Version 1 did not record which nodes have a network. Derive that from tasks and
+        // attachments.
         let tasks = old.tasks.iter().filter_map(|task| Some((task.node_id?, &task.networks)));
-        tasks.for_each(|(node, places)| state.record_bridges(node, places));
+        tasks.for_each(|(node, memberships)| state.record_bridges(node, memberships));
         for attachment in state.attachments.clone().values() {
             state.record_bridges(attachment.node, &attachment.networks);
         }
@@ -253,7 +258,7 @@ mod tests {
     use crate::model::{ServiceMode, ServiceSpec};
 
     #[test]
-    fn two_services_of_one_name_are_no_state() {
+    fn snapshot_with_duplicate_service_name_is_rejected() {
         let spec = ServiceSpec {
             name: "web".into(),
             labels: BTreeMap::new(),
@@ -277,6 +282,6 @@ mod tests {
             retired: Vec::new(),
         };
         assert!(image(vec![service(1)]).open().is_ok());
-        assert!(matches!(image(vec![service(1), service(2)]).open(), Err(ImageError::Name(..))));
+        assert!(matches!(image(vec![service(1), service(2)]).open(), Err(SnapshotError::Name(..))));
     }
 }

@@ -1,4 +1,4 @@
-//! The state: persistent maps, so that a clone is a consistent snapshot for next to nothing.
+//! The cluster state. It uses persistent maps, so a clone is a cheap, consistent snapshot.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,17 +10,17 @@ use super::ObjectId;
 use super::addresses::{addresses_of, holds};
 use crate::model::{
     Attachment, AttachmentId, ChangeLog, Cluster, Content, ContentId, ContentKind, Network, NetworkId,
-    NetworkInfo, Node, NodeId, NodeTrust, Preemption, Rollout, RootRotation, ScaleStatus, ScheduleStatus,
-    Service, ServiceId, Slot, StopRecord, Task, TaskId, Timestamp, UnlockKey, Volume,
+    NetworkInfo, Node, NodeId, NodeKeys, NodeTrust, Preemption, Rollout, RootRotation, ScaleStatus,
+    ScheduleStatus, Service, ServiceId, Slot, StopRecord, Task, TaskId, Timestamp, UnlockKey, Volume,
 };
-use crate::release::Release;
+use crate::version::ShoalVersion;
 
 /// The replicated state of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct State {
     pub(super) applied: u64,
-    /// The oldest release that can read all that was ever written here.
-    pub(super) needs: Release,
+    /// The oldest Shoal version that can read everything ever written to this state.
+    pub(super) needs: ShoalVersion,
     pub(super) cluster: Option<Arc<Cluster>>,
     pub(super) nodes: OrdMap<NodeId, Arc<Node>>,
     pub(super) removed_nodes: OrdMap<NodeId, Timestamp>,
@@ -28,31 +28,32 @@ pub struct State {
     pub(super) tasks: OrdMap<TaskId, Arc<Task>>,
     pub(super) networks: OrdMap<NetworkId, Arc<Network>>,
     pub(super) attachments: OrdMap<AttachmentId, Arc<Attachment>>,
-    /// Nodes that may have something of a network on their host; see `bridges`.
+    /// Nodes that may have host resources for each network. See the `bridges` module.
     pub(super) bridges: OrdMap<NetworkId, OrdSet<NodeId>>,
-    /// Removed networks that some node may still have something of.
+    /// Removed networks that some node has not cleaned up yet.
     pub(super) retired: OrdMap<NetworkId, Arc<NetworkInfo>>,
     pub(super) contents: OrdMap<ContentId, Arc<Content>>,
-    /// How far the schedules of jobs are.
+    /// Schedule status of each scheduled job.
     pub(super) schedules: OrdMap<ServiceId, Arc<ScheduleStatus>>,
-    /// What services were scaled to by their load last.
+    /// The autoscaler's last change to each service.
     pub(super) scales: OrdMap<ServiceId, Arc<ScaleStatus>>,
-    /// When somebody else last changed the number of such a service.
-    pub(super) scaled_by_hand: OrdMap<ServiceId, Timestamp>,
-    /// What was done to objects.
+    /// When the replica count of each autoscaled service was last changed manually.
+    pub(super) manually_scaled_at: OrdMap<ServiceId, Timestamp>,
+    /// Change history of each object.
     pub(super) changes: OrdMap<ObjectId, Arc<ChangeLog>>,
-    /// Tasks that were given a successor beside them.
-    pub(super) successors: OrdMap<TaskId, TaskId>,
-    /// Slots that were given the place of others.
+    /// Maps a task to the replacement that was started alongside it.
+    pub(super) replacements: OrdMap<TaskId, TaskId>,
+    /// The latest preemption made for each service slot.
     pub(super) preemptions: OrdMap<(ServiceId, Slot), Preemption>,
-    /// What the managers' folders are locked with, while autolock is on.
+    /// Key that encrypts the managers' data directories while autolock is on.
     pub(super) unlock_key: Option<UnlockKey>,
-    /// Services of which two releases run.
+    /// Rollout progress of services that are running two revisions.
     pub(super) rollouts: OrdMap<ServiceId, Rollout>,
     pub(super) root_rotation: Option<Arc<RootRotation>>,
-    /// Nodes that have not said that they have what the rotation wants of them, and what they have as far as is known.
+    /// Nodes that have not confirmed the current CA rotation stage, with their last known trust
+    /// state.
     pub(super) nodes_behind: OrdMap<NodeId, NodeTrust>,
-    /// When the first node left the managers that knows the key of the newest root.
+    /// When a node that holds the newest root key first stopped being a manager.
     pub(super) root_key_exposed: Option<Timestamp>,
     /// Named volumes, by name.
     pub(super) volumes: OrdMap<String, Arc<Volume>>,
@@ -61,7 +62,8 @@ pub struct State {
     pub(super) stop_records: OrdMap<TaskId, Arc<StopRecord>>,
     /// When the drain of each drained node began.
     pub(super) drains: OrdMap<NodeId, Timestamp>,
-    // Indexes: derived, rebuilt on load.
+    pub(super) node_keys: OrdMap<NodeId, NodeKeys>,
+    // This field and the following ones are derived indexes, which are rebuilt on load.
     pub(super) contents_by_name: OrdMap<(ContentKind, String), ContentId>,
     pub(super) services_by_name: OrdMap<String, ServiceId>,
     pub(super) tasks_by_service: OrdMap<ServiceId, OrdSet<TaskId>>,
@@ -72,34 +74,34 @@ pub struct State {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EventKind {
     Created,
-    /// Its specification changed (or, of a task, its desired state or place).
+    /// The spec changed or, for a task, its desired state or node.
     SpecChanged,
-    /// Something that is observed of it changed.
+    /// The observed state changed.
     StatusChanged,
     Removed,
 }
 
-/// A change of one object, with the object before and after.
+/// Notification that an object has changed.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Event {
     /// Raft index of the command.
     pub index: u64,
-    /// When it was proposed.
+    /// Proposal time of the command.
     pub at: Timestamp,
     pub object: ObjectId,
     pub kind: EventKind,
 }
 
 impl State {
-    /// The oldest release that can read this state and the log that led to it. It never falls.
+    /// Returns the oldest Shoal version that can read this state and its log. It never decreases.
     #[must_use]
-    pub fn needs(&self) -> Release {
+    pub fn needs(&self) -> ShoalVersion {
         self.needs
     }
 
-    /// The state as one that no older release can read.
+    /// Returns the state with its minimum version raised to at least `release`.
     #[must_use]
-    pub fn needing(self, release: Release) -> Self {
+    pub fn needing(self, release: ShoalVersion) -> Self {
         Self { needs: self.needs.max(release), ..self }
     }
 

@@ -60,7 +60,7 @@ fn with(writes: Vec<Write>) -> State {
 }
 
 #[test]
-fn a_refused_command_changes_nothing() {
+fn rejected_command_changes_nothing() {
     let mut state = with(vec![Write::ServiceCreate(Box::new(service(1, "web")))]);
     let before = state.clone();
     let writes = vec![Write::NodeCreate(node(1)), Write::ServiceCreate(Box::new(service(2, "web")))];
@@ -70,7 +70,7 @@ fn a_refused_command_changes_nothing() {
 }
 
 #[test]
-fn a_secret_and_a_config_may_have_one_name_but_not_two_secrets() {
+fn secret_and_config_names_are_unique_per_kind() {
     use ContentKind::{Config, Secret};
     let mut state = with(vec![
         Write::ContentCreate(content(1, Secret, "Key")),
@@ -91,7 +91,7 @@ fn a_secret_and_a_config_may_have_one_name_but_not_two_secrets() {
 }
 
 #[test]
-fn status_changes_never_make_a_users_update_fail() {
+fn status_change_does_not_invalidate_spec_version() {
     let mut state = with(vec![Write::NodeCreate(node(1))]);
     let id = NodeId::from_u128(1);
     let version = state.node(id).unwrap().meta.spec_version;
@@ -106,7 +106,7 @@ fn status_changes_never_make_a_users_update_fail() {
 }
 
 #[test]
-fn nothing_is_placed_on_a_node_that_went_down_or_was_changed_meanwhile() {
+fn placement_preconditions_fail_after_node_changes() {
     let mut state = with(vec![Write::NodeCreate(node(1))]);
     let id = NodeId::from_u128(1);
     let version = state.node(id).unwrap().meta.spec_version;
@@ -128,14 +128,14 @@ fn nothing_is_placed_on_a_node_that_went_down_or_was_changed_meanwhile() {
 }
 
 #[test]
-fn a_leader_of_an_earlier_term_writes_nothing() {
+fn command_from_stale_term_is_rejected() {
     let mut state = State::default();
     let late = Command { term: Some(3), writes: vec![Write::NodeCreate(node(1))], ..Command::default() };
     assert_eq!(state.apply(1, 4, late), Err(ApplyError::StaleTerm { proposed: 3, committed: 4 }));
 }
 
 #[test]
-fn a_removed_node_never_comes_back_under_its_id() {
+fn removed_node_id_cannot_be_reused() {
     let mut state = with(vec![Write::NodeCreate(node(1))]);
     let id = NodeId::from_u128(1);
     state.apply(2, 1, command(vec![Write::NodeRemove(id)])).unwrap();
@@ -159,7 +159,7 @@ fn observed_state_only_moves_forward() {
 }
 
 #[test]
-fn a_task_is_placed_once() {
+fn task_is_assigned_only_once() {
     let mut state =
         with(vec![Write::NodeCreate(node(1)), Write::NodeCreate(node(2)), Write::TaskCreate(task(1, 1))]);
     let id = TaskId::from_u128(1);
@@ -177,7 +177,7 @@ fn a_task_is_placed_once() {
 }
 
 #[test]
-fn a_change_of_replicas_alone_outdates_no_task() {
+fn scaling_does_not_change_task_spec_version() {
     let mut state = with(vec![Write::ServiceCreate(Box::new(service(1, "web")))]);
     let id = ServiceId::from_u128(1);
     let mut spec = service(1, "web").spec;
@@ -191,26 +191,28 @@ fn a_change_of_replicas_alone_outdates_no_task() {
 }
 
 #[test]
-fn an_index_that_lacks_a_task_is_found() {
+fn checker_detects_task_missing_from_index() {
     let placed = Arc::new(Task { node_id: Some(NodeId::from_u128(1)), ..(*task(7, 1)).clone() });
     let state = with(vec![
         Write::NodeCreate(node(1)),
         Write::ServiceCreate(Box::new(service(1, "web"))),
         Write::TaskCreate(placed),
     ]);
-    let found = |spoil: fn(&mut State)| {
-        let mut spoilt = state.clone();
-        spoil(&mut spoilt);
-        crate::check::check(&spoilt).iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+    let found = |corrupt: fn(&mut State)| {
+        let mut corrupted = state.clone();
+        corrupt(&mut corrupted);
+        crate::check::check(&corrupted).iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
     };
-    assert!(!found(|_| ()).contains("among"), "{}", found(|_| ()));
-    assert!(found(|state| state.tasks_by_service.clear()).contains("is not among its service's"));
-    assert!(found(|state| state.tasks_by_service.clear()).contains("0 tasks by service, 1 in all"));
-    assert!(found(|state| state.tasks_by_node.clear()).contains("is not among its node's"));
+    assert!(!found(|_| ()).contains("'s index"), "{}", found(|_| ()));
+    assert!(found(|state| state.tasks_by_service.clear()).contains("is missing from its service's index"));
+    assert!(
+        found(|state| state.tasks_by_service.clear()).contains("the service index has 0 tasks, expected 1")
+    );
+    assert!(found(|state| state.tasks_by_node.clear()).contains("is missing from its node's index"));
 }
 
 #[test]
-fn a_reader_keeps_its_snapshot() {
+fn cloned_state_is_unaffected_by_later_writes() {
     let mut state = with(vec![Write::NodeCreate(node(1))]);
     let snapshot = state.clone();
     state.apply(2, 1, command(vec![Write::NodeRemove(NodeId::from_u128(1))])).unwrap();
@@ -254,12 +256,12 @@ fn any_write() -> impl Strategy<Value = Write> {
 
 proptest! {
     #[test]
-    fn indexes_always_agree_with_the_objects(commands in prop::collection::vec(prop::collection::vec(any_write(), 1..4), 1..60)) {
+    fn indexes_stay_consistent_with_objects(commands in prop::collection::vec(prop::collection::vec(any_write(), 1..4), 1..60)) {
         let mut state = State::default();
         for (index, writes) in commands.into_iter().enumerate() {
             let before = state.clone();
-            let refused = state.apply(index as u64 + 1, 1, command(writes)).is_err();
-            if refused {
+            let rejected = state.apply(index as u64 + 1, 1, command(writes)).is_err();
+            if rejected {
                 prop_assert_eq!(state.tasks().collect::<Vec<_>>(), before.tasks().collect::<Vec<_>>());
                 prop_assert_eq!(state.services().collect::<Vec<_>>(), before.services().collect::<Vec<_>>());
             }
@@ -289,13 +291,13 @@ proptest! {
     }
 }
 
-/// What was done to an object, as people read it.
-fn told(state: &State, object: ObjectId) -> Vec<String> {
-    state.changes(object).iter().map(|change| change.note.what.clone()).collect()
+/// Returns the messages in an object's change history.
+fn audit_log(state: &State, object: ObjectId) -> Vec<String> {
+    state.changes(object).iter().map(|change| change.audit_entry.description.clone()).collect()
 }
 
 #[test]
-fn what_was_done_outlives_its_object_and_lost_nodes_are_told() {
+fn history_records_node_outages_and_outlives_service() {
     let (mut state, id, web) = (State::default(), NodeId::from_u128(1), ServiceId::from_u128(2));
     let write = |state: &mut State, writes: Vec<Write>| {
         let index = state.applied() + 1;
@@ -307,19 +309,21 @@ fn what_was_done_outlives_its_object_and_lost_nodes_are_told() {
         Node { id, spec: NodeSpec { name: Some("h1".into()), ..NodeSpec::default() }, ..Node::default() };
     write(&mut state, vec![Write::NodeCreate(Box::new(node))]);
     write(&mut state, vec![Write::NodeStatus(id, status(NodeState::Down, "not noted yet"))]);
-    let note = |what: &str| Write::Note(ObjectId::Service(web), Box::new(Note::of_cluster(what)));
+    let audit_entry = |description: &str| {
+        Write::AuditEntry(ObjectId::Service(web), Box::new(AuditEntry::by_cluster(description)))
+    };
     let created = Write::ServiceCreate(Box::new(service(2, "web")));
-    write(&mut state, vec![created, note("made")]);
+    write(&mut state, vec![created, audit_entry("made")]);
     write(&mut state, vec![Write::NodeStatus(id, status(NodeState::Ready, ""))]);
     write(&mut state, vec![Write::NodeStatus(id, status(NodeState::Down, "silent"))]);
-    assert_eq!(told(&state, ObjectId::Node(id)), ["is back", "is down: silent"]);
-    write(&mut state, vec![Write::ServiceRemove(web), note("removed")]);
-    assert_eq!(told(&state, ObjectId::Cluster), ["web: made", "removed"]);
-    assert!(told(&state, ObjectId::Service(web)).is_empty());
+    assert_eq!(audit_log(&state, ObjectId::Node(id)), ["is back", "is down: silent"]);
+    write(&mut state, vec![Write::ServiceRemove(web), audit_entry("removed")]);
+    assert_eq!(audit_log(&state, ObjectId::Cluster), ["web: made", "removed"]);
+    assert!(audit_log(&state, ObjectId::Service(web)).is_empty());
 }
 
 #[test]
-fn a_rollback_of_a_service_that_scales_leads_to_the_release_before() {
+fn scaling_autoscaled_service_keeps_rollback_target() {
     for (label, image, replicas) in [("shoal.scale", "a", 5), ("other", "b", 1)] {
         let (mut state, id) = (State::default(), ServiceId::from_u128(2));
         let mut write = |write: Write| {

@@ -1,42 +1,44 @@
-//! What every container runtime must do alike. Each runtime's tests, the simulator's too, call [`check`] with programs
-//! that it can run; the suite uses nothing but the trait, so it needs no clock and no threads.
+//! Conformance suite for container runtimes. The tests of each runtime, including the simulated
+//! one, call [`check`] with programs that it can run. The suite uses only the `Controller` trait,
+//! so it needs no clock or threads.
 
 use std::sync::Arc;
 
 use super::{BoxFuture, Controller, ControllerError, Progress, RunState};
 use crate::model::{ContainerSpec, Task, TaskId, TaskSpec};
 
-/// Lets a moment pass, in which a program that was started gets to its work: core has no clock.
+/// Sleeps briefly so that a started program can initialize. Supplied by the caller because this
+/// crate has no clock.
 pub type Pause = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// Programs for the suite, as the runtime under test can run them.
+/// Test programs, in a form that the runtime under test can run.
 #[derive(Clone)]
 pub struct Programs {
-    /// Passes the time until a program has set up its signals.
+    /// Waits until a program has installed its signal handlers.
     pub pause: Pause,
-    /// Runs for minutes; ends at once on the stop signal.
+    /// A program that runs for minutes and exits immediately on the stop signal.
     pub sleeps: ContainerSpec,
-    /// Ends with exit code 0.
-    pub ends_well: ContainerSpec,
-    /// Ends with exit code 3.
-    pub ends_with_3: ContainerSpec,
-    /// Ignores the stop signal, with a grace of a second or less.
-    pub is_stubborn: ContainerSpec,
-    /// Cannot be prepared.
-    pub is_impossible: ContainerSpec,
+    /// A program that exits with code 0.
+    pub exits_0: ContainerSpec,
+    /// A program that exits with code 3.
+    pub exits_3: ContainerSpec,
+    /// A program that ignores the stop signal. Its grace period must be one second or less.
+    pub ignores_stop_signal: ContainerSpec,
+    /// A spec for which `Controller::prepare` fails.
+    pub fails_to_prepare: ContainerSpec,
 }
 
-/// What went against the contract.
+/// A violation of the `Controller` contract.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Violation(String);
 
 type Verdict = Result<(), Violation>;
 
-/// Run the whole suite. `task` is a pattern: each test takes it with an id of its own, counted up from its id.
+/// Runs the whole suite. Each test uses a copy of `task`, with IDs counting up from its ID.
 ///
 /// # Errors
-/// The first violation.
+/// Returns the first violation.
 pub async fn check(controller: &dyn Controller, task: &Task, programs: &Programs) -> Verdict {
     let with = |number: u128, container: &ContainerSpec| {
         let mut task = task.clone();
@@ -46,23 +48,24 @@ pub async fn check(controller: &dyn Controller, task: &Task, programs: &Programs
         task
     };
     let ids_before = ids(controller).await?;
-    absent_tasks_are_named(controller, &with(0, &programs.sleeps)).await?;
-    a_life(controller, &with(1, &programs.sleeps)).await?;
-    an_end(controller, &with(2, &programs.ends_well), 0).await?;
-    an_end(controller, &with(3, &programs.ends_with_3), 3).await?;
-    a_stubborn_one(controller, &with(4, &programs.is_stubborn), &programs.pause).await?;
-    a_removal_kills(controller, &with(5, &programs.sleeps)).await?;
-    an_impossible_one(controller, &with(6, &programs.is_impossible)).await?;
-    ensure(ids(controller).await? == ids_before, "something was left behind")
+    check_missing_task(controller, &with(0, &programs.sleeps)).await?;
+    check_lifecycle(controller, &with(1, &programs.sleeps)).await?;
+    check_exit_code(controller, &with(2, &programs.exits_0), 0).await?;
+    check_exit_code(controller, &with(3, &programs.exits_3), 3).await?;
+    check_kill_after_grace(controller, &with(4, &programs.ignores_stop_signal), &programs.pause).await?;
+    check_remove_kills(controller, &with(5, &programs.sleeps)).await?;
+    check_prepare_failure(controller, &with(6, &programs.fails_to_prepare)).await?;
+    ensure(ids(controller).await? == ids_before, "a container was left behind")
 }
 
 async fn ids(controller: &dyn Controller) -> Result<Vec<TaskId>, Violation> {
-    let mut ids: Vec<TaskId> = works("list", controller.list().await)?.iter().map(|c| c.task_id).collect();
+    let mut ids: Vec<TaskId> =
+        expect_ok("list", controller.list().await)?.iter().map(|c| c.task_id).collect();
     ids.sort_unstable();
     Ok(ids)
 }
 
-async fn absent_tasks_are_named(controller: &dyn Controller, task: &Task) -> Verdict {
+async fn check_missing_task(controller: &dyn Controller, task: &Task) -> Verdict {
     let absent = ControllerError::NotFound(task.id);
     let inspect = controller.inspect(task.id).await.map(drop);
     let start = controller.start(task).await.map(drop);
@@ -71,75 +74,81 @@ async fn absent_tasks_are_named(controller: &dyn Controller, task: &Task) -> Ver
     for (call, result) in [("inspect", inspect), ("start", start), ("stop", stop), ("wait", wait)] {
         ensure(result == Err(absent.clone()), &format!("{call} of an absent task: {result:?}"))?;
     }
-    works("remove of an absent task", controller.remove(task.id).await)
+    expect_ok("remove of an absent task", controller.remove(task.id).await)
 }
 
-async fn a_life(controller: &dyn Controller, task: &Task) -> Verdict {
-    let made = works("prepare", controller.prepare(task, silent()).await)?;
-    let again = works("second prepare", controller.prepare(task, silent()).await)?;
-    ensure(made.container_id == again.container_id, "a second prepare made a second container")?;
-    let found = works("inspect", controller.inspect(task.id).await)?;
+async fn check_lifecycle(controller: &dyn Controller, task: &Task) -> Verdict {
+    let made = expect_ok("prepare", controller.prepare(task, silent()).await)?;
+    let again = expect_ok("second prepare", controller.prepare(task, silent()).await)?;
+    ensure(made.container_id == again.container_id, "a second prepare created a second container")?;
+    let found = expect_ok("inspect", controller.inspect(task.id).await)?;
     ensure(found.state == RunState::Created, &format!("prepared, but {:?}", found.state))?;
-    let started = works("start", controller.start(task).await)?;
-    ensure(started.container_id == made.container_id, "the start changed the container's id")?;
-    ensure(started.pid.is_some(), "a started container has no process id")?;
-    let again = works("second start", controller.start(task).await)?;
+    let started = expect_ok("start", controller.start(task).await)?;
+    ensure(started.container_id == made.container_id, "start changed the container ID")?;
+    ensure(started.pid.is_some(), "a started container has no PID")?;
+    let again = expect_ok("second start", controller.start(task).await)?;
     ensure(again.pid == started.pid, "a second start started a second process")?;
-    let state = works("wait_healthy", controller.wait_healthy(task.id).await)?;
-    ensure(state == RunState::Running { healthy: None }, &format!("without health check, but {state:?}"))?;
-    let listed = works("list", controller.list().await)?;
+    let state = expect_ok("wait_healthy", controller.wait_healthy(task.id).await)?;
+    ensure(
+        state == RunState::Running { healthy: None },
+        &format!("unexpected state without a health check: {state:?}"),
+    )?;
+    let listed = expect_ok("list", controller.list().await)?;
     let mine: Vec<_> = listed.iter().filter(|c| c.task_id == task.id).collect();
     ensure(mine.len() == 1, &format!("listed {} times", mine.len()))?;
-    ensure(matches!(mine[0].state, RunState::Running { .. }), "runs, but is not listed so")?;
-    let again = works("prepare of a running one", controller.prepare(task, silent()).await)?;
-    ensure(again.pid == started.pid, "a prepare of a running container must tell its process id")?;
-    let found = works("inspect", controller.inspect(task.id).await)?;
-    ensure(found.status.pid == started.pid, "a prepare touched a running container")?;
-    let stopped = works("stop", controller.stop(task).await)?;
-    let found = works("inspect", controller.inspect(task.id).await)?;
+    ensure(
+        matches!(mine[0].state, RunState::Running { .. }),
+        "a running container is not listed as running",
+    )?;
+    let again = expect_ok("prepare of a running container", controller.prepare(task, silent()).await)?;
+    ensure(again.pid == started.pid, "prepare of a running container must return its PID")?;
+    let found = expect_ok("inspect", controller.inspect(task.id).await)?;
+    ensure(found.status.pid == started.pid, "prepare modified a running container")?;
+    let stopped = expect_ok("stop", controller.stop(task).await)?;
+    let found = expect_ok("inspect", controller.inspect(task.id).await)?;
     ensure(found.state == RunState::Exited(stopped.clone()), &format!("stopped, but {:?}", found.state))?;
-    let again = works("second stop", controller.stop(task).await)?;
-    ensure(again == stopped, "a second stop ended otherwise")?;
-    let again = works("prepare of an ended one", controller.prepare(task, silent()).await)?;
-    ensure(again.exit_code.is_some(), "a prepare of an ended container must tell its exit code")?;
+    let again = expect_ok("second stop", controller.stop(task).await)?;
+    ensure(again == stopped, "a second stop returned a different exit status")?;
+    let again = expect_ok("prepare of an exited container", controller.prepare(task, silent()).await)?;
+    ensure(again.exit_code.is_some(), "prepare of an exited container must return its exit code")?;
     gone(controller, task).await
 }
 
-async fn an_end(controller: &dyn Controller, task: &Task, code: i64) -> Verdict {
-    works("prepare", controller.prepare(task, silent()).await)?;
-    works("start", controller.start(task).await)?;
-    let exit = works("wait", controller.wait(task.id).await)?;
-    ensure(exit.code == code && !exit.oom_killed, &format!("exit code {code} wanted, got {exit:?}"))?;
-    let found = works("inspect", controller.inspect(task.id).await)?;
-    ensure(found.state == RunState::Exited(exit), &format!("ended, but {:?}", found.state))?;
-    ensure(found.status.exit_code == Some(code), "the exit code is not in its status")?;
+async fn check_exit_code(controller: &dyn Controller, task: &Task, code: i64) -> Verdict {
+    expect_ok("prepare", controller.prepare(task, silent()).await)?;
+    expect_ok("start", controller.start(task).await)?;
+    let exit = expect_ok("wait", controller.wait(task.id).await)?;
+    ensure(exit.code == code && !exit.oom_killed, &format!("expected exit code {code}, got {exit:?}"))?;
+    let found = expect_ok("inspect", controller.inspect(task.id).await)?;
+    ensure(found.state == RunState::Exited(exit), &format!("exited, but {:?}", found.state))?;
+    ensure(found.status.exit_code == Some(code), "the exit code is missing from the status")?;
     gone(controller, task).await
 }
 
-async fn a_stubborn_one(controller: &dyn Controller, task: &Task, pause: &Pause) -> Verdict {
-    works("prepare", controller.prepare(task, silent()).await)?;
-    works("start", controller.start(task).await)?;
+async fn check_kill_after_grace(controller: &dyn Controller, task: &Task, pause: &Pause) -> Verdict {
+    expect_ok("prepare", controller.prepare(task, silent()).await)?;
+    expect_ok("start", controller.start(task).await)?;
     pause().await;
-    let exit = works("stop", controller.stop(task).await)?;
-    ensure(exit.code == 137, &format!("killed after its grace, but {exit:?}"))?;
+    let exit = expect_ok("stop", controller.stop(task).await)?;
+    ensure(exit.code == 137, &format!("expected a kill after the grace period, got {exit:?}"))?;
     gone(controller, task).await
 }
 
-async fn a_removal_kills(controller: &dyn Controller, task: &Task) -> Verdict {
-    works("prepare", controller.prepare(task, silent()).await)?;
-    works("start", controller.start(task).await)?;
+async fn check_remove_kills(controller: &dyn Controller, task: &Task) -> Verdict {
+    expect_ok("prepare", controller.prepare(task, silent()).await)?;
+    expect_ok("start", controller.start(task).await)?;
     gone(controller, task).await
 }
 
-async fn an_impossible_one(controller: &dyn Controller, task: &Task) -> Verdict {
+async fn check_prepare_failure(controller: &dyn Controller, task: &Task) -> Verdict {
     let result = controller.prepare(task, silent()).await;
-    let refused = matches!(&result, Err(ControllerError::Task(text)) if !text.is_empty());
-    ensure(refused, &format!("an impossible task must be refused in words, got {result:?}"))?;
+    let rejected = matches!(&result, Err(ControllerError::Task(text)) if !text.is_empty());
+    ensure(rejected, &format!("an invalid task must be rejected with a message, got {result:?}"))?;
     gone(controller, task).await
 }
 
 async fn gone(controller: &dyn Controller, task: &Task) -> Verdict {
-    works("remove", controller.remove(task.id).await)?;
+    expect_ok("remove", controller.remove(task.id).await)?;
     let result = controller.inspect(task.id).await;
     ensure(result == Err(ControllerError::NotFound(task.id)), &format!("removed, but {result:?}"))
 }
@@ -148,7 +157,7 @@ fn silent() -> Progress {
     Arc::new(|_| {})
 }
 
-fn works<T>(call: &str, result: Result<T, ControllerError>) -> Result<T, Violation> {
+fn expect_ok<T>(call: &str, result: Result<T, ControllerError>) -> Result<T, Violation> {
     result.map_err(|error| Violation(format!("{call}: {error}")))
 }
 

@@ -6,11 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::NodeCondition;
 
-/// Consecutive failed probes after which the engine is down.
+/// Number of consecutive refused connections after which the engine is considered down.
 const DOWN_AFTER: u32 = 3;
-/// Intervals without a successful probe after which the engine is hung.
+/// Number of probe intervals without a successful probe after which the engine is considered hung.
 const HUNG_AFTER: u32 = 20;
-/// Intervals for which tasks that have not started wait for the engine. Covers an engine restart.
+/// Number of probe intervals for which tasks that have not started wait for an unavailable engine.
+/// Long enough to cover an engine restart.
 const START_GRACE: u32 = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +51,8 @@ pub struct Outage {
     pub requests_are_lost: bool,
 }
 
-/// Counts intervals instead of measuring time, so a paused node does not blame its engine.
+/// Tracks engine health. It counts intervals instead of measuring time, so that a suspended node
+/// does not mistake the gap for an engine outage.
 #[derive(Debug, Clone, Default)]
 pub struct EngineMonitor {
     health: Option<EngineHealth>,
@@ -74,7 +76,7 @@ impl EngineMonitor {
         }
     }
 
-    /// `None` until the first probes are conclusive.
+    /// Returns the engine's health, or `None` until the first probes are conclusive.
     #[must_use]
     pub const fn health(&self) -> Option<EngineHealth> {
         self.health

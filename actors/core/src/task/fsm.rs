@@ -1,52 +1,54 @@
-//! The steps of a task on its node, as a decision: from what is wanted and what is known to the one next thing to do.
+//! The task state machine on a node: computes the next step from the desired and observed state.
 //!
-//! It looks at levels, never at edges: asked again at any time, after any crash, it gives the step that leads on from
-//! there. The observed state only moves forward, one state a report. A failure before `Starting` is a rejection, at or
-//! after it a failure; a runtime that does not answer is never the task's fault and is tried again with back-off.
+//! It is level-triggered, so it can be evaluated at any time, including after a crash. The observed
+//! state only moves forward, one state per report. An error before `Starting` rejects the task, and
+//! a later one fails it. An unavailable runtime never fails the task; the step is retried with
+//! backoff.
 
 use super::{Container, ExitStatus, Health, Local, RETRY_DELAY_MAX};
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{ContainerFault, ContainerStatus, Task, TaskState, TaskStatus, Timestamp};
-use crate::planted::{Bug, is_planted};
 
-/// Failed stops in a row after which the container is killed and removed instead.
+/// Number of consecutive failed stops after which the container is killed and removed instead.
 const STOP_ATTEMPTS_MAX: u32 = 5;
-/// Most characters of an error or a note in a report.
+/// Maximum number of characters in a reported error or message.
 const TEXT_CHARS_MAX: usize = 1024;
 
-/// A step of the container runtime; one at a time for each task.
+/// A container runtime operation. Each task runs at most one at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Action {
-    /// Find out whether there is a container and how it fares.
+    /// Check whether the container exists and get its state.
     Inspect,
-    /// Fetch the image, make the container.
+    /// Pull the image and create the container.
     Prepare,
     Start,
-    /// Wait for its health.
+    /// Wait for the container to become healthy.
     WaitHealthy,
-    /// Wait for its end.
+    /// Wait for the container to exit.
     Wait,
-    /// Let its traffic end: nothing new is given to it, what is under way may finish.
+    /// Stop routing new traffic to the task and let open connections finish.
     Drain,
-    /// Stop it, with grace.
+    /// Stop the container gracefully.
     Stop,
     Remove,
 }
 
-/// What comes next for a task.
+/// The next step for a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
     Do(Action),
-    /// Make this the observed status, and tell the managers.
+    /// Adopt this status and report it to the managers.
     Report(TaskStatus),
-    /// Nothing, until something changes.
+    /// Do nothing until something changes.
     Idle,
-    /// Ask again then.
+    /// Evaluate again at this time.
     RetryAt(Timestamp),
-    /// Nothing is left of it: drop its record.
+    /// The task is fully cleaned up, so delete its record.
     Forget,
 }
 
-/// What comes next. `local.status` must be the status last reported; no step may be under way.
+/// Returns the next step for a task. `local.status` must be the last reported status, and no action
+/// may be in progress.
 #[must_use]
 pub fn step(task: &Task, local: &Local, now: Timestamp) -> Next {
     let gone = local.removed && local.container == Container::Absent;
@@ -58,7 +60,7 @@ pub fn step(task: &Task, local: &Local, now: Timestamp) -> Next {
         if let Some(text) = &local.failure {
             return Next::Report(failed(local, now, text));
         }
-        if let Some(status) = reworded(local, now) {
+        if let Some(status) = with_updated_message(local, now) {
             return Next::Report(status);
         }
     }
@@ -66,7 +68,7 @@ pub fn step(task: &Task, local: &Local, now: Timestamp) -> Next {
         return Next::RetryAt(at);
     }
     if local.removed {
-        return clear_away(local);
+        return handle_unassigned(local);
     }
     if state.is_terminal() {
         return rest(local);
@@ -75,37 +77,38 @@ pub fn step(task: &Task, local: &Local, now: Timestamp) -> Next {
         return fence(task, local, now);
     }
     if task.desired >= TaskState::Shutdown {
-        return wind_down(local, now);
+        return handle_shutdown(local, now);
     }
     advance(task, local, now)
 }
 
-/// Whether the step under way is to be given up, because the task shall end. Steps that only look, and a pull that may
-/// take minutes, are given up; a start and a stop are short and are let finish. An expired lease cannot wait
-/// for a start or a drain either.
+/// Returns whether the action in progress should be cancelled because the task must stop. Waits and
+/// image pulls are cancelled, while short actions such as start and stop finish. An expired lease
+/// also cancels a start or a drain.
 #[must_use]
-pub fn interrupts(task: &Task, local: &Local, under_way: Action) -> bool {
+pub fn interrupts(task: &Task, local: &Local, in_progress: Action) -> bool {
     if local.is_lease_expired {
-        return !matches!(under_way, Action::Inspect | Action::Stop | Action::Remove);
+        return !matches!(in_progress, Action::Inspect | Action::Stop | Action::Remove);
     }
     let ends = local.removed || task.desired >= TaskState::Shutdown || local.status.state.is_terminal();
-    ends && matches!(under_way, Action::Prepare | Action::WaitHealthy | Action::Wait)
+    ends && matches!(in_progress, Action::Prepare | Action::WaitHealthy | Action::Wait)
 }
 
-/// Whether the next thing to do is to start its container, unless [`Local::hold`] is set.
+/// Returns whether the next step is to start the container, ignoring [`Local::hold`].
 #[must_use]
 pub fn awaits_start(task: &Task, local: &Local) -> bool {
-    let is_wanted = task.desired == TaskState::Running && !local.removed && !local.is_lease_expired;
+    let is_desired = task.desired == TaskState::Running && !local.removed && !local.is_lease_expired;
     let is_prepared = matches!(local.status.state, TaskState::Ready | TaskState::Starting);
-    is_wanted && is_prepared && local.container == Container::Created
+    is_desired && is_prepared && local.container == Container::Created
 }
 
-/// Whether its traffic has to end before it is stopped.
+/// Returns whether the task must be drained before it is stopped.
 fn drains(local: &Local) -> bool {
-    local.drains && !is_planted(Bug::StoppedUndrained)
+    local.drains && !is_injected(Bug::StoppedUndrained)
 }
 
-/// The next step towards the end of what runs: its traffic ends first, and what cannot be stopped is removed.
+/// Returns the next action for stopping a running container: drain, then stop, then remove if
+/// stopping keeps failing.
 fn halt(local: &Local) -> Action {
     if drains(local) {
         Action::Drain
@@ -116,10 +119,10 @@ fn halt(local: &Local) -> Action {
     }
 }
 
-/// It is not wanted here any more: stop, then remove.
-fn clear_away(local: &Local) -> Next {
+/// Handles a task that is no longer assigned to this node: stops its container, then removes it.
+fn handle_unassigned(local: &Local) -> Next {
     match &local.container {
-        Container::Running(_) if is_planted(Bug::UnassignedNotStopped) => Next::Forget,
+        Container::Running(_) if is_injected(Bug::UnassignedNotStopped) => Next::Forget,
         Container::Unknown => Next::Do(Action::Inspect),
         Container::Running(_) => Next::Do(halt(local)),
         Container::Created | Container::Exited(_) => Next::Do(Action::Remove),
@@ -127,21 +130,21 @@ fn clear_away(local: &Local) -> Next {
     }
 }
 
-/// It has ended. Its container is kept for its logs, but must not run.
+/// Handles a task in a terminal state. Its container is kept for its logs but must not run.
 fn rest(local: &Local) -> Next {
     match &local.container {
         Container::Unknown => Next::Do(Action::Inspect),
         Container::Exited(_) if local.verify => Next::Do(Action::Inspect),
         Container::Running(_) => Next::Do(halt(local)),
         Container::Exited(_) if local.discard => Next::Do(Action::Remove),
-        // It has said nothing, and its secrets are on this host still.
+        // A container that never started has no logs, and its secrets are still on this host.
         Container::Created => Next::Do(Action::Remove),
         Container::Exited(_) | Container::Absent => Next::Idle,
     }
 }
 
-/// It shall end, and has not.
-fn wind_down(local: &Local, now: Timestamp) -> Next {
+/// Handles a task that must shut down and is not yet in a terminal state.
+fn handle_shutdown(local: &Local, now: Timestamp) -> Next {
     match &local.container {
         Container::Unknown => Next::Do(Action::Inspect),
         Container::Running(_) if drains(local) => Next::Do(Action::Drain),
@@ -151,20 +154,22 @@ fn wind_down(local: &Local, now: Timestamp) -> Next {
     }
 }
 
-/// Its lease has expired. The report lets a successor start, so it waits until nothing can run.
+/// Handles an expired lease. The report lets a replacement start, so it is sent only once the
+/// container cannot run.
 fn fence(task: &Task, local: &Local, now: Timestamp) -> Next {
     match &local.container {
         Container::Unknown => Next::Do(Action::Inspect),
         Container::Running(_) => Next::Do(halt(local)),
         // The engine may still carry out an interrupted start.
         Container::Created => Next::Do(Action::Remove),
-        _ if task.desired >= TaskState::Shutdown => wind_down(local, now),
+        _ if task.desired >= TaskState::Shutdown => handle_shutdown(local, now),
         Container::Exited(exit) => Next::Report(with_exit(failed(local, now, LEASE_EXPIRED), exit)),
         Container::Absent => Next::Report(failed(local, now, LEASE_EXPIRED)),
     }
 }
 
-/// It shall run. The restart delay (`start_after`) is the managers' to keep: they hold `desired` at `Ready`.
+/// Handles a task that should run. The managers enforce the restart delay (`start_after`) by
+/// holding `desired` at `Ready`.
 fn advance(task: &Task, local: &Local, now: Timestamp) -> Next {
     let report = |state| Next::Report(moved(local, now, state));
     let state = local.status.state;
@@ -181,7 +186,7 @@ fn advance(task: &Task, local: &Local, now: Timestamp) -> Next {
         (_, Container::Unknown) => Next::Do(Action::Inspect),
         (TaskState::Preparing, Container::Absent) => Next::Do(Action::Prepare),
         (TaskState::Preparing, _) => report(TaskState::Ready),
-        (_, Container::Absent) => Next::Report(failed(local, now, "its container has vanished")),
+        (_, Container::Absent) => Next::Report(failed(local, now, "the task's container no longer exists")),
         (TaskState::Ready, _) if task.desired < TaskState::Running => Next::Idle,
         (_, Container::Created) if local.hold.is_some() => Next::Idle,
         (TaskState::Ready, _) => report(TaskState::Starting),
@@ -194,8 +199,8 @@ fn advance(task: &Task, local: &Local, now: Timestamp) -> Next {
     }
 }
 
-/// What was found unhealthy is stopped before it is called failed, so that nothing takes its place beside it. That it is unhealthy is
-/// reported before: from then on it gets no traffic.
+/// Stops an unhealthy container before reporting the task as failed, so that it never overlaps its
+/// replacement. It was already reported as unhealthy and receives no traffic.
 fn give_up(local: &Local, now: Timestamp) -> Next {
     let why = &local.status.error;
     match &local.container {
@@ -213,13 +218,14 @@ fn unhealthy(local: &Local, now: Timestamp) -> TaskStatus {
     TaskStatus { at: now, error, container, ..local.status.clone() }
 }
 
-/// The same state with another message, if what keeps the task waiting has changed. What the runtime failed at is an error, as long as
-/// nothing was started: users look there for what holds a task up.
+/// Returns a status with the same state and a new message if the reason for waiting has changed.
+/// Until the container starts, runtime errors also go in the error field, where users look for
+/// them.
 #[must_use]
-pub fn reworded(local: &Local, now: Timestamp) -> Option<TaskStatus> {
+pub fn with_updated_message(local: &Local, now: Timestamp) -> Option<TaskStatus> {
     let state = local.status.state;
-    let note = local.hold.as_ref().unwrap_or(&local.note);
-    let text = clip(if note.is_empty() { message(state) } else { note });
+    let progress_message = local.hold.as_ref().unwrap_or(&local.progress_message);
+    let text = clip(if progress_message.is_empty() { message(state) } else { progress_message });
     let error = match local.attempts {
         _ if local.status.has_started() => local.status.error.clone(),
         0 => String::new(),
@@ -234,7 +240,7 @@ pub fn reworded(local: &Local, now: Timestamp) -> Option<TaskStatus> {
     })
 }
 
-/// Why an unhealthy task is stopped, and has failed, where its health check said nothing.
+/// Error message for an unhealthy task whose health check gave no details.
 const UNHEALTHY: &str = "unhealthy container";
 const LEASE_EXPIRED: &str = "lease expired: the node lost contact with the leader and stopped the task";
 
@@ -251,9 +257,12 @@ pub(super) fn failed(local: &Local, now: Timestamp, error: &str) -> TaskStatus {
 }
 
 fn ended(local: &Local, now: Timestamp, exit: &ExitStatus) -> TaskStatus {
-    let well = exit.code == 0 && exit.error.is_empty() && !exit.oom_killed;
-    let status =
-        if well { moved(local, now, TaskState::Complete) } else { failed(local, now, &exit_message(exit)) };
+    let succeeded = exit.code == 0 && exit.error.is_empty() && !exit.oom_killed;
+    let status = if succeeded {
+        moved(local, now, TaskState::Complete)
+    } else {
+        failed(local, now, &exit_message(exit))
+    };
     with_exit(status, exit)
 }
 
@@ -294,7 +303,7 @@ fn message(state: TaskState) -> &'static str {
     }
 }
 
-/// One of each, for the file that holds the wording.
+/// Returns a sample of each error message, for the test that pins the wording.
 #[cfg(test)]
 pub(crate) fn examples() -> Vec<String> {
     let exit =

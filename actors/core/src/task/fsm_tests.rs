@@ -1,4 +1,4 @@
-//! Stories and properties of [`step`]: a runtime of a few lines obeys it, fails as told, and is watched.
+//! Scenario and property tests of [`step`], using a minimal fake runtime with injected failures.
 
 use std::sync::Arc;
 
@@ -8,8 +8,8 @@ use super::*;
 use crate::model::{ContainerFault, ContainerStatus, ServiceId, Slot, TaskId, TaskSpec};
 use crate::task::{ControllerError, LocalContainer, Outcome, RETRY_DELAY_MAX, RunState, retry_delay};
 
-/// What a failed health check says.
-const UNWELL: &str = "unhealthy container: no answer at port 80";
+/// Error message of a failed health check.
+const HEALTH_ERROR: &str = "unhealthy container: no answer at port 80";
 
 pub(crate) fn task() -> Task {
     Task {
@@ -24,17 +24,17 @@ pub(crate) fn task() -> Task {
     }
 }
 
-/// How the toy runtime treats a step.
+/// The result that the fake runtime gives an action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Luck {
-    Works,
+enum FakeResult {
+    Succeeds,
     Unavailable,
-    Refuses,
-    Vanishes,
+    Fails,
+    Disappears,
 }
 
-/// A runtime with room for one container.
-struct Toy {
+/// A task and a fake runtime that holds at most one container.
+struct Harness {
     task: Task,
     local: Local,
     container: Option<RunState>,
@@ -43,15 +43,15 @@ struct Toy {
     seen: Vec<TaskState>,
 }
 
-impl Toy {
+impl Harness {
     fn new() -> Self {
         let task = task();
         let local = Local::assigned(&task, true);
         Self { task, local, container: None, made: 0, now: Timestamp(1000), seen: Vec::new() }
     }
 
-    /// One step; false once there is nothing to do.
-    fn turn(&mut self, luck: Luck) -> bool {
+    /// Runs one step. Returns `false` if there is nothing to do.
+    fn turn(&mut self, fake_result: FakeResult) -> bool {
         match step(&self.task, &self.local, self.now) {
             Next::Report(status) => {
                 assert!(status.state >= self.local.status.state, "moved back");
@@ -66,7 +66,7 @@ impl Toy {
                 self.now = at;
             }
             Next::Do(action) => {
-                let outcome = self.perform(action, luck);
+                let outcome = self.perform(action, fake_result);
                 self.local.absorb(outcome, self.now);
             }
             Next::Idle | Next::Forget => return false,
@@ -74,14 +74,14 @@ impl Toy {
         true
     }
 
-    fn perform(&mut self, action: Action, luck: Luck) -> Outcome {
-        if luck == Luck::Vanishes {
+    fn perform(&mut self, action: Action, fake_result: FakeResult) -> Outcome {
+        if fake_result == FakeResult::Disappears {
             self.container = None;
         }
-        let trouble = match luck {
-            Luck::Works | Luck::Vanishes => None,
-            Luck::Unavailable => Some(ControllerError::Unavailable("gone fishing".into())),
-            Luck::Refuses => Some(ControllerError::Task("no such image".into())),
+        let problem = match fake_result {
+            FakeResult::Succeeds | FakeResult::Disappears => None,
+            FakeResult::Unavailable => Some(ControllerError::Unavailable("gone fishing".into())),
+            FakeResult::Fails => Some(ControllerError::Task("no such image".into())),
         };
         let absent = || ControllerError::NotFound(TaskId::from_u128(7));
         let ids = ContainerStatus { container_id: "c".into(), ..ContainerStatus::default() };
@@ -92,14 +92,14 @@ impl Toy {
         };
         let found = self.container.clone();
         match action {
-            Action::Inspect => Outcome::Inspected(trouble.map_or_else(
+            Action::Inspect => Outcome::Inspected(problem.map_or_else(
                 || {
                     let state = found.ok_or_else(absent)?;
                     Ok(LocalContainer { task_id: self.task.id, state, status: ids })
                 },
                 Err,
             )),
-            Action::Prepare => Outcome::Prepared(trouble.map_or_else(
+            Action::Prepare => Outcome::Prepared(problem.map_or_else(
                 || {
                     self.made += u32::from(self.container.is_none());
                     self.container.get_or_insert(RunState::Created);
@@ -107,7 +107,7 @@ impl Toy {
                 },
                 Err,
             )),
-            Action::Start => Outcome::Started(trouble.map_or_else(
+            Action::Start => Outcome::Started(problem.map_or_else(
                 || {
                     *self.container.as_mut().ok_or_else(absent)? = RunState::Running { healthy: None };
                     Ok(ids)
@@ -115,15 +115,15 @@ impl Toy {
                 Err,
             )),
             Action::WaitHealthy => {
-                let verdict = ExitStatus { code: 1, error: UNWELL.into(), ..ExitStatus::default() };
+                let verdict = ExitStatus { code: 1, error: HEALTH_ERROR.into(), ..ExitStatus::default() };
                 let seen = found.ok_or_else(absent).map(|state| match state {
                     RunState::Running { healthy: Some(false) } => RunState::Exited(verdict),
                     other => other,
                 });
-                Outcome::Healthy(trouble.map_or(seen, Err))
+                Outcome::Healthy(problem.map_or(seen, Err))
             }
             Action::Wait => {
-                let result = trouble.map_or_else(|| exit(&found), Err);
+                let result = problem.map_or_else(|| exit(&found), Err);
                 if let Ok(exit) = &result {
                     self.container = Some(RunState::Exited(exit.clone()));
                 }
@@ -131,13 +131,13 @@ impl Toy {
             }
             Action::Drain => Outcome::Drained,
             Action::Stop => {
-                let result = trouble.map_or_else(|| exit(&found), Err);
+                let result = problem.map_or_else(|| exit(&found), Err);
                 if let Ok(exit) = &result {
                     self.container = Some(RunState::Exited(exit.clone()));
                 }
                 Outcome::Stopped(result)
             }
-            Action::Remove => Outcome::Removed(trouble.map_or_else(
+            Action::Remove => Outcome::Removed(problem.map_or_else(
                 || {
                     self.container = None;
                     Ok(())
@@ -147,20 +147,20 @@ impl Toy {
         }
     }
 
-    /// Turn until the observed state is reached.
+    /// Runs steps until the task reaches `state`.
     fn until(&mut self, state: TaskState) {
         for _ in 0..100 {
             if self.local.status.state == state {
                 return;
             }
-            self.turn(Luck::Works);
+            self.turn(FakeResult::Succeeds);
         }
         panic!("never reached {state:?}: {:?}", self.seen);
     }
 
-    fn settle(&mut self, luck: Luck) {
+    fn settle(&mut self, fake_result: FakeResult) {
         for _ in 0..100 {
-            if !self.turn(luck) {
+            if !self.turn(fake_result) {
                 return;
             }
         }
@@ -169,161 +169,161 @@ impl Toy {
 }
 
 #[test]
-fn a_task_passes_every_state_on_its_way() {
+fn task_reports_every_state_in_order() {
     use TaskState::{Accepted, Complete, Preparing, Ready, Running, Starting};
-    let mut toy = Toy::new();
-    toy.settle(Luck::Works);
-    assert_eq!(toy.seen, [Accepted, Preparing, Ready, Starting, Running, Complete]);
-    assert_eq!(toy.local.status.container.as_ref().unwrap().exit_code, Some(0));
+    let mut harness = Harness::new();
+    harness.settle(FakeResult::Succeeds);
+    assert_eq!(harness.seen, [Accepted, Preparing, Ready, Starting, Running, Complete]);
+    assert_eq!(harness.local.status.container.as_ref().unwrap().exit_code, Some(0));
 }
 
 #[test]
-fn a_task_is_held_at_ready_until_it_shall_run() {
-    let mut toy = Toy::new();
-    toy.task.desired = TaskState::Ready;
-    toy.settle(Luck::Works);
-    assert_eq!(toy.local.status.state, TaskState::Ready);
-    assert_eq!(toy.container, Some(RunState::Created));
-    toy.task.desired = TaskState::Running;
-    toy.until(TaskState::Running);
+fn task_stays_ready_until_desired_state_is_running() {
+    let mut harness = Harness::new();
+    harness.task.desired = TaskState::Ready;
+    harness.settle(FakeResult::Succeeds);
+    assert_eq!(harness.local.status.state, TaskState::Ready);
+    assert_eq!(harness.container, Some(RunState::Created));
+    harness.task.desired = TaskState::Running;
+    harness.until(TaskState::Running);
 }
 
 #[test]
-fn a_refusal_before_the_start_rejects_and_after_it_fails() {
-    let mut toy = Toy::new();
-    toy.settle(Luck::Refuses);
-    assert_eq!(toy.local.status.state, TaskState::Rejected);
-    assert_eq!(toy.local.status.error, "no such image");
-    let mut toy = Toy::new();
-    toy.until(TaskState::Starting);
+fn task_error_rejects_before_start_and_fails_after() {
+    let mut harness = Harness::new();
+    harness.settle(FakeResult::Fails);
+    assert_eq!(harness.local.status.state, TaskState::Rejected);
+    assert_eq!(harness.local.status.error, "no such image");
+    let mut harness = Harness::new();
+    harness.until(TaskState::Starting);
     for _ in 0..3 {
-        toy.turn(Luck::Refuses);
+        harness.turn(FakeResult::Fails);
     }
-    assert_eq!(toy.local.status.state, TaskState::Failed);
+    assert_eq!(harness.local.status.state, TaskState::Failed);
 }
 
 #[test]
-fn an_absent_runtime_is_retried_and_reported_but_never_blamed_on_the_task() {
+fn unavailable_runtime_is_retried_without_failing_task() {
     for state in [TaskState::Preparing, TaskState::Starting, TaskState::Running] {
-        let mut toy = Toy::new();
-        toy.until(state);
+        let mut harness = Harness::new();
+        harness.until(state);
         for _ in 0..50 {
-            toy.turn(Luck::Unavailable);
+            harness.turn(FakeResult::Unavailable);
         }
-        assert_eq!(toy.local.status.state, state);
+        assert_eq!(harness.local.status.state, state);
         let message = "container runtime unavailable: gone fishing";
-        assert_eq!(toy.local.status.message, message);
-        // What holds a task up is an error; what happens while it runs is none of its own.
-        assert_eq!(toy.local.status.error, if state < TaskState::Running { message } else { "" });
-        assert!(!toy.local.status.is_unhealthy());
-        toy.until(TaskState::Complete);
+        assert_eq!(harness.local.status.message, message);
+        // The message is also the task's error only while it blocks the start.
+        assert_eq!(harness.local.status.error, if state < TaskState::Running { message } else { "" });
+        assert!(!harness.local.status.is_unhealthy());
+        harness.until(TaskState::Complete);
     }
 }
 
 #[test]
-fn an_unhealthy_container_fails_its_task_and_is_stopped() {
-    let mut toy = Toy::new();
-    toy.until(TaskState::Starting);
-    toy.turn(Luck::Works);
-    toy.container = Some(RunState::Running { healthy: Some(false) });
-    toy.settle(Luck::Works);
-    assert_eq!((toy.local.status.state, &*toy.local.status.error), (TaskState::Failed, UNWELL));
-    assert!(matches!(toy.container, Some(RunState::Exited(_))), "{:?}", toy.container);
+fn unhealthy_starting_container_is_stopped_and_fails() {
+    let mut harness = Harness::new();
+    harness.until(TaskState::Starting);
+    harness.turn(FakeResult::Succeeds);
+    harness.container = Some(RunState::Running { healthy: Some(false) });
+    harness.settle(FakeResult::Succeeds);
+    assert_eq!((harness.local.status.state, &*harness.local.status.error), (TaskState::Failed, HEALTH_ERROR));
+    assert!(matches!(harness.container, Some(RunState::Exited(_))), "{:?}", harness.container);
 }
 
 #[test]
-fn a_container_that_turns_unhealthy_while_running_is_stopped_too() {
-    let mut toy = Toy::new();
-    toy.until(TaskState::Running);
-    let verdict = ExitStatus { code: 137, error: UNWELL.into(), ..ExitStatus::default() };
-    toy.local.absorb(Outcome::Ended(Ok(verdict)), toy.now);
-    toy.settle(Luck::Works);
-    assert_eq!((toy.local.status.state, &*toy.local.status.error), (TaskState::Failed, UNWELL));
-    assert!(matches!(toy.container, Some(RunState::Exited(_))), "{:?}", toy.container);
+fn unhealthy_running_container_is_stopped_and_fails() {
+    let mut harness = Harness::new();
+    harness.until(TaskState::Running);
+    let verdict = ExitStatus { code: 137, error: HEALTH_ERROR.into(), ..ExitStatus::default() };
+    harness.local.absorb(Outcome::Ended(Ok(verdict)), harness.now);
+    harness.settle(FakeResult::Succeeds);
+    assert_eq!((harness.local.status.state, &*harness.local.status.error), (TaskState::Failed, HEALTH_ERROR));
+    assert!(matches!(harness.container, Some(RunState::Exited(_))), "{:?}", harness.container);
 }
 
 #[test]
-fn an_unhealthy_task_is_reported_then_stopped_and_only_then_failed() {
-    let mut toy = Toy::new();
-    toy.until(TaskState::Running);
-    toy.local.drains = true;
-    toy.local.container = Container::Running(Health::Bad);
+fn unhealthy_task_is_reported_then_stopped_then_failed() {
+    let mut harness = Harness::new();
+    harness.until(TaskState::Running);
+    harness.local.drains = true;
+    harness.local.container = Container::Running(Health::Bad);
     let mut steps = Vec::new();
-    while toy.local.status.state == TaskState::Running {
-        match step(&toy.task, &toy.local, toy.now) {
+    while harness.local.status.state == TaskState::Running {
+        match step(&harness.task, &harness.local, harness.now) {
             Next::Do(action) => steps.push(format!("{action:?}")),
             Next::Report(status) => steps.push(format!("{} {}", status.state.as_str(), status.error)),
             other => panic!("{other:?}"),
         }
-        toy.turn(Luck::Works);
+        harness.turn(FakeResult::Succeeds);
     }
     assert_eq!(steps, ["running unhealthy container", "Drain", "Stop", "failed unhealthy container"]);
 }
 
 #[test]
-fn a_node_that_starts_again_goes_on_stopping_what_was_unhealthy() {
-    let mut toy = Toy::new();
-    toy.until(TaskState::Running);
-    let mut status = toy.local.status.clone();
+fn node_restart_resumes_stopping_unhealthy_task() {
+    let mut harness = Harness::new();
+    harness.until(TaskState::Running);
+    let mut status = harness.local.status.clone();
     status.container.as_mut().unwrap().fault = ContainerFault::Unhealthy;
-    toy.local = Local::restored(status);
-    // It may have become healthy meanwhile: it was reported as unhealthy.
-    toy.settle(Luck::Works);
-    assert_eq!(toy.local.status.state, TaskState::Failed);
-    assert!(matches!(toy.container, Some(RunState::Exited(_))), "{:?}", toy.container);
+    harness.local = Local::restored(status);
+    // The container may be healthy again, but it was already reported as unhealthy.
+    harness.settle(FakeResult::Succeeds);
+    assert_eq!(harness.local.status.state, TaskState::Failed);
+    assert!(matches!(harness.container, Some(RunState::Exited(_))), "{:?}", harness.container);
 }
 
 #[test]
-fn what_ended_with_an_error_is_looked_at_and_has_failed() {
-    let mut toy = Toy::new();
-    toy.until(TaskState::Running);
+fn exit_with_error_message_is_reported_as_failure() {
+    let mut harness = Harness::new();
+    harness.until(TaskState::Running);
     let exit = ExitStatus { code: 3, error: "no such device".into(), ..ExitStatus::default() };
-    toy.container = Some(RunState::Exited(exit.clone()));
-    toy.local.absorb(Outcome::Ended(Ok(exit)), toy.now);
-    toy.settle(Luck::Works);
-    assert_eq!(toy.local.status.error, "task: non-zero exit (3): no such device");
+    harness.container = Some(RunState::Exited(exit.clone()));
+    harness.local.absorb(Outcome::Ended(Ok(exit)), harness.now);
+    harness.settle(FakeResult::Succeeds);
+    assert_eq!(harness.local.status.error, "task: non-zero exit (3): no such device");
 }
 
 #[test]
-fn a_restart_adopts_a_running_container_without_a_step_that_changes_it() {
-    let mut toy = Toy::new();
-    toy.until(TaskState::Running);
-    toy.local = Local::restored(toy.local.status.clone());
-    assert_eq!(step(&toy.task, &toy.local, toy.now), Next::Do(Action::Inspect));
-    toy.turn(Luck::Works);
-    assert_eq!(step(&toy.task, &toy.local, toy.now), Next::Do(Action::Wait));
+fn node_restart_adopts_running_container() {
+    let mut harness = Harness::new();
+    harness.until(TaskState::Running);
+    harness.local = Local::restored(harness.local.status.clone());
+    assert_eq!(step(&harness.task, &harness.local, harness.now), Next::Do(Action::Inspect));
+    harness.turn(FakeResult::Succeeds);
+    assert_eq!(step(&harness.task, &harness.local, harness.now), Next::Do(Action::Wait));
 }
 
 #[test]
-fn a_removed_task_is_stopped_removed_and_forgotten() {
-    let mut toy = Toy::new();
-    toy.until(TaskState::Running);
-    toy.local.removed = true;
+fn unassigned_task_is_stopped_removed_and_forgotten() {
+    let mut harness = Harness::new();
+    harness.until(TaskState::Running);
+    harness.local.removed = true;
     let mut steps = Vec::new();
     loop {
-        match step(&toy.task, &toy.local, toy.now) {
+        match step(&harness.task, &harness.local, harness.now) {
             Next::Do(action) => steps.push(action),
             Next::Forget => break,
             other => panic!("{other:?}"),
         }
-        toy.turn(Luck::Works);
+        harness.turn(FakeResult::Succeeds);
     }
     assert_eq!(steps, [Action::Stop, Action::Remove]);
 }
 
 #[test]
-fn traffic_ends_before_the_stop_and_once() {
+fn task_is_drained_once_before_stop() {
     for removed in [false, true] {
-        let mut toy = Toy::new();
-        toy.local.drains = true;
-        toy.until(TaskState::Running);
-        (toy.task.desired, toy.local.removed) = (TaskState::Shutdown, removed);
+        let mut harness = Harness::new();
+        harness.local.drains = true;
+        harness.until(TaskState::Running);
+        (harness.task.desired, harness.local.removed) = (TaskState::Shutdown, removed);
         let mut steps = Vec::new();
         for _ in 0..20 {
-            if let Next::Do(action) = step(&toy.task, &toy.local, toy.now) {
+            if let Next::Do(action) = step(&harness.task, &harness.local, harness.now) {
                 steps.push(action);
             }
-            toy.turn(Luck::Works);
+            harness.turn(FakeResult::Succeeds);
         }
         assert_eq!(steps[..2], [Action::Drain, Action::Stop], "{removed}");
         assert_eq!(steps.iter().filter(|step| **step == Action::Drain).count(), 1);
@@ -331,53 +331,53 @@ fn traffic_ends_before_the_stop_and_once() {
 }
 
 #[test]
-fn a_stop_that_keeps_failing_ends_in_a_kill() {
-    let mut toy = Toy::new();
-    toy.until(TaskState::Running);
-    toy.local.removed = true;
+fn repeated_stop_failures_force_removal() {
+    let mut harness = Harness::new();
+    harness.until(TaskState::Running);
+    harness.local.removed = true;
     let mut steps = Vec::new();
     for _ in 0..20 {
-        if let Next::Do(action) = step(&toy.task, &toy.local, toy.now) {
+        if let Next::Do(action) = step(&harness.task, &harness.local, harness.now) {
             steps.push(action);
         }
-        toy.turn(Luck::Unavailable);
+        harness.turn(FakeResult::Unavailable);
     }
     assert_eq!(steps[..6], [[Action::Stop; 5].as_slice(), &[Action::Remove]].concat());
 }
 
 #[test]
-fn a_manager_that_saw_it_run_does_not_get_it_run_a_second_time() {
+fn running_task_without_container_is_not_recreated() {
     let mut task = task();
     task.status.state = TaskState::Running;
-    let mut toy = Toy { local: Local::assigned(&task, true), task, ..Toy::new() };
-    toy.settle(Luck::Works);
-    assert_eq!((toy.local.status.state, toy.made), (TaskState::Failed, 0));
+    let mut harness = Harness { local: Local::assigned(&task, true), task, ..Harness::new() };
+    harness.settle(FakeResult::Succeeds);
+    assert_eq!((harness.local.status.state, harness.made), (TaskState::Failed, 0));
 }
 
 #[test]
-fn what_an_earlier_life_started_unseen_is_found_before_it_is_made_again() {
+fn unrecorded_container_is_adopted_instead_of_recreated() {
     let running = Some(RunState::Running { healthy: None });
-    let mut toy = Toy { container: running.clone(), ..Toy::new() };
-    toy.local = Local::assigned(&toy.task, false);
-    // Its image cannot be had any more: what runs needs none.
-    for luck in [Luck::Works, Luck::Works, Luck::Works, Luck::Refuses] {
-        toy.turn(luck);
+    let mut harness = Harness { container: running.clone(), ..Harness::new() };
+    harness.local = Local::assigned(&harness.task, false);
+    // The image is no longer available, but a running container does not need it.
+    for fake_result in [FakeResult::Succeeds, FakeResult::Succeeds, FakeResult::Succeeds, FakeResult::Fails] {
+        harness.turn(fake_result);
     }
-    assert_ne!(toy.local.status.state, TaskState::Rejected, "it would run beside its successor");
-    toy.until(TaskState::Running);
-    assert_eq!((toy.made, toy.container), (0, running));
+    assert_ne!(harness.local.status.state, TaskState::Rejected, "it would run beside its successor");
+    harness.until(TaskState::Running);
+    assert_eq!((harness.made, harness.container), (0, running));
 
-    let mut new = Toy::new();
+    let mut new = Harness::new();
     new.local = Local::assigned(&new.task, false);
     new.until(TaskState::Running);
     assert_eq!(new.made, 1);
 }
 
 #[test]
-fn waiting_steps_are_given_up_for_an_end_and_a_start_is_not() {
-    let mut toy = Toy::new();
-    assert!(!interrupts(&toy.task, &toy.local, Action::Wait));
-    toy.task.desired = TaskState::Shutdown;
+fn shutdown_cancels_prepare_and_waits_but_not_start_or_stop() {
+    let mut harness = Harness::new();
+    assert!(!interrupts(&harness.task, &harness.local, Action::Wait));
+    harness.task.desired = TaskState::Shutdown;
     for (action, given_up) in [
         (Action::Prepare, true),
         (Action::Wait, true),
@@ -386,20 +386,20 @@ fn waiting_steps_are_given_up_for_an_end_and_a_start_is_not() {
         (Action::Stop, false),
         (Action::Remove, false),
     ] {
-        assert_eq!(interrupts(&toy.task, &toy.local, action), given_up, "{action:?}");
+        assert_eq!(interrupts(&harness.task, &harness.local, action), given_up, "{action:?}");
     }
 }
 
-fn luck() -> impl Strategy<Value = Luck> {
+fn fake_result() -> impl Strategy<Value = FakeResult> {
     prop_oneof![
-        6 => Just(Luck::Works),
-        3 => Just(Luck::Unavailable),
-        1 => Just(Luck::Refuses),
-        1 => Just(Luck::Vanishes),
+        6 => Just(FakeResult::Succeeds),
+        3 => Just(FakeResult::Unavailable),
+        1 => Just(FakeResult::Fails),
+        1 => Just(FakeResult::Disappears),
     ]
 }
 
-/// What befalls a task between two steps.
+/// An event between two steps of a task.
 #[derive(Debug, Clone, Copy)]
 enum Event {
     None,
@@ -421,49 +421,50 @@ fn event() -> impl Strategy<Value = Event> {
 
 proptest! {
     #[test]
-    fn whatever_happens_it_moves_forward_and_makes_one_container(
-        story in prop::collection::vec((luck(), event()), 0..120),
+    fn state_only_advances_and_container_is_cleaned_up(
+        history in prop::collection::vec((fake_result(), event()), 0..120),
     ) {
-        let mut toy = Toy::new();
-        for (luck, event) in story {
+        let mut harness = Harness::new();
+        for (fake_result, event) in history {
             match event {
                 Event::None => {}
-                // The node's process dies: only what was reported survives.
+                // The daemon crashes, and only the reported status survives.
                 Event::Crash => {
-                    let removed = toy.local.removed;
-                    toy.local = Local { removed, ..Local::restored(toy.local.status.clone()) };
+                    let removed = harness.local.removed;
+                    harness.local = Local { removed, ..Local::restored(harness.local.status.clone()) };
                 }
-                // It has no record of the task either: the managers name it again, as they know it.
+                // The daemon crashes and also loses the task's record, so the managers assign the
+                // task again with the status they have.
                 Event::CrashUnwritten => {
-                    let ended = toy.local.removed || toy.local.status.state.is_terminal();
+                    let ended = harness.local.removed || harness.local.status.state.is_terminal();
                     if !ended {
-                        toy.local = Local::assigned(&toy.task, false);
-                        toy.seen.clear();
+                        harness.local = Local::assigned(&harness.task, false);
+                        harness.seen.clear();
                     }
                 }
-                Event::Desire(state) => toy.task.desired = toy.task.desired.max(state),
-                Event::Unassign => toy.local.removed = true,
+                Event::Desire(state) => harness.task.desired = harness.task.desired.max(state),
+                Event::Unassign => harness.local.removed = true,
             }
-            let before = toy.local.status.state;
-            toy.turn(luck);
-            prop_assert!(toy.local.status.state >= before);
-            let ended = toy.local.status.state.is_terminal();
-            let unseen = toy.local.container == Container::Absent && toy.container.is_some();
-            prop_assert!(!(ended && unseen), "ended, and its container is not looked for: {:?}", toy.container);
+            let before = harness.local.status.state;
+            harness.turn(fake_result);
+            prop_assert!(harness.local.status.state >= before);
+            let ended = harness.local.status.state.is_terminal();
+            let unseen = harness.local.container == Container::Absent && harness.container.is_some();
+            prop_assert!(!(ended && unseen), "ended, and its container is not looked for: {:?}", harness.container);
         }
-        prop_assert!(toy.seen.windows(2).all(|pair| pair[0] < pair[1]), "{:?}", toy.seen);
-        // With a runtime that works again, it comes to rest, and nothing runs once it has ended.
-        toy.task.desired = TaskState::Shutdown;
-        toy.settle(Luck::Works);
-        let still_running = matches!(toy.container, Some(RunState::Running { .. }));
-        prop_assert!(!still_running, "{:?}", toy.container);
-        toy.local.removed = true;
-        toy.settle(Luck::Works);
-        prop_assert_eq!(&toy.container, &None);
+        prop_assert!(harness.seen.windows(2).all(|pair| pair[0] < pair[1]), "{:?}", harness.seen);
+        // Once the runtime recovers, the task settles and leaves no container running.
+        harness.task.desired = TaskState::Shutdown;
+        harness.settle(FakeResult::Succeeds);
+        let still_running = matches!(harness.container, Some(RunState::Running { .. }));
+        prop_assert!(!still_running, "{:?}", harness.container);
+        harness.local.removed = true;
+        harness.settle(FakeResult::Succeeds);
+        prop_assert_eq!(&harness.container, &None);
     }
 
     #[test]
-    fn retries_wait_longer_each_time_up_to_a_bound(attempts in 1u32..10_000) {
+    fn retry_delay_is_monotonic_and_bounded(attempts in 1u32..10_000) {
         prop_assert!(retry_delay(attempts) <= retry_delay(attempts + 1));
         prop_assert!(retry_delay(attempts) <= RETRY_DELAY_MAX);
     }

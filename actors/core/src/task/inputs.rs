@@ -1,66 +1,75 @@
-//! What a node asks the managers for before it makes a task's container: secrets, configs, and the labels of the task's service.
+//! Data that a node requests from the managers before creating a container: secrets, configs,
+//! service labels and registry credentials.
 //!
-//! A node is told only of its own tasks, and only what their specifications grant them.
+//! A node can request data only for its own tasks, and only what their specs grant.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{ContentId, NodeId, Secret, TaskId};
+use crate::model::{ContentId, NodeId, RegistryAuth, Secret, TaskId};
 use crate::store::State;
 
-/// A request of the node that its certificate names.
+/// A request for task data. The requesting node is identified by its certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum InputRequest {
     /// The labels of the task's service.
     ServiceLabels(TaskId),
     /// A secret or a config that the task is granted.
     Content(TaskId, ContentId),
+    /// The registry credentials of the task, which the node does not store on disk.
+    RegistryAuth(TaskId),
 }
 
-/// The answer.
+/// The response to an `InputRequest`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
     ServiceLabels(BTreeMap<String, String>),
     Content {
-        /// Whether what is the task's own has to be filled in.
+        /// Whether the data must be expanded as a template.
         is_template: bool,
         data: Secret,
     },
+    RegistryAuth(Option<RegistryAuth>),
 }
 
-/// Why a node does not get what it asks for.
+/// The reason an input request is denied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum InputRefusal {
-    #[error("task {0} is not one of this node's")]
-    NotHere(TaskId),
-    #[error("task {0} is not granted that")]
+pub enum InputError {
+    #[error("task {0} is not assigned to this node")]
+    NotAssigned(TaskId),
+    #[error("task {0} has no access to the requested resource")]
     NotGranted(TaskId),
-    #[error("{0} was removed: create it again, or take it out of the service")]
+    #[error("{0} was removed: create it again, or remove it from the service")]
     Gone(String),
 }
 
-/// Answer a node.
+/// Handles a node's request for task data.
 ///
 /// # Errors
-/// The node has no such task, or the task may not have it.
-pub fn input(state: &State, node: NodeId, request: InputRequest) -> Result<Input, InputRefusal> {
-    let (InputRequest::ServiceLabels(id) | InputRequest::Content(id, _)) = request;
+/// Returns an error if the task is not active on the node, or if the secret or config is not
+/// granted to it or was removed.
+pub fn input(state: &State, node: NodeId, request: InputRequest) -> Result<Input, InputError> {
+    let (InputRequest::ServiceLabels(id) | InputRequest::Content(id, _) | InputRequest::RegistryAuth(id)) =
+        request;
     let task = state.task(id).filter(|task| task.node_id == Some(node) && task.occupies_node());
-    let task = task.ok_or(InputRefusal::NotHere(id))?;
+    let task = task.ok_or(InputError::NotAssigned(id))?;
     match request {
         InputRequest::ServiceLabels(_) => {
             let service = state.service(task.service_id);
             let labels = service.map(|service| service.spec.labels.clone());
             Ok(Input::ServiceLabels(labels.unwrap_or_default()))
         }
+        InputRequest::RegistryAuth(_) => {
+            Ok(Input::RegistryAuth(task.spec.container.options.registry_auth.clone()))
+        }
         InputRequest::Content(_, wanted) => {
             let grants = &task.spec.container.options.grants;
             let grant = grants.iter().find(|grant| grant.content == wanted);
-            let grant = grant.ok_or(InputRefusal::NotGranted(id))?;
+            let grant = grant.ok_or(InputError::NotGranted(id))?;
             let content = state.content(wanted);
             let content =
-                content.ok_or_else(|| InputRefusal::Gone(format!("{} {}", grant.kind, grant.name)))?;
+                content.ok_or_else(|| InputError::Gone(format!("{} {}", grant.kind, grant.name)))?;
             Ok(Input::Content { is_template: content.spec.is_template, data: content.spec.data.clone() })
         }
     }
@@ -78,7 +87,7 @@ mod tests {
     use crate::store::{Command, Write};
 
     #[test]
-    fn a_node_gets_what_its_own_live_tasks_are_granted_and_no_more() {
+    fn node_gets_only_content_granted_to_its_active_tasks() {
         let (node, other) = (NodeId::from_u128(1), NodeId::from_u128(2));
         let (granted, another) = (ContentId::from_u128(3), ContentId::from_u128(4));
         let content = |id: ContentId, name: &str| {
@@ -120,17 +129,17 @@ mod tests {
             Write::TaskCreate(Arc::new(task)),
         ];
         let now = apply(create);
-        let ask = |state: &State, node, content| input(state, node, InputRequest::Content(id, content));
+        let request = |state: &State, node, content| input(state, node, InputRequest::Content(id, content));
         let given = Input::Content { is_template: false, data: Secret(b"x".to_vec()) };
-        assert_eq!(ask(&now, node, granted), Ok(given));
-        assert_eq!(ask(&now, node, another), Err(InputRefusal::NotGranted(id)));
-        assert_eq!(ask(&now, other, granted), Err(InputRefusal::NotHere(id)));
+        assert_eq!(request(&now, node, granted), Ok(given));
+        assert_eq!(request(&now, node, another), Err(InputError::NotGranted(id)));
+        assert_eq!(request(&now, other, granted), Err(InputError::NotAssigned(id)));
         let labels = input(&now, node, InputRequest::ServiceLabels(id));
         assert_eq!(labels, Ok(Input::ServiceLabels(BTreeMap::new())));
         let now = apply(vec![Write::ContentRemove(granted)]);
-        assert!(ask(&now, node, granted).unwrap_err().to_string().starts_with("secret key was removed"));
+        assert!(request(&now, node, granted).unwrap_err().to_string().starts_with("secret key was removed"));
         let ended = TaskStatus { state: TaskState::Complete, ..TaskStatus::default() };
         let now = apply(vec![Write::TaskStatus(id, ended)]);
-        assert_eq!(ask(&now, node, granted), Err(InputRefusal::NotHere(id)));
+        assert_eq!(request(&now, node, granted), Err(InputError::NotAssigned(id)));
     }
 }

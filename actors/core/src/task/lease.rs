@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use super::{Container, Local};
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{Task, TaskState};
-use crate::planted::{Bug, is_planted};
 
-/// Time for which an adopted container may run until the daemon obtains its first renewal. Must be
-/// less than [`crate::failure_policy::FENCE_MARGIN`].
+/// Time for which a container that is found after a daemon restart may keep running without a lease
+/// renewal. Must be less than [`crate::failure_policy::FENCE_MARGIN`].
 const ADOPTION_GRACE: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -21,14 +21,15 @@ pub struct Lease {
 impl Lease {
     pub const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
-    /// Records the grant of a request. A request cannot have been sent in the future.
+    /// Records that the renewal request sent at `requested_at` was granted. Ignored if that time is
+    /// in the future.
     pub fn renew(&mut self, requested_at: Duration, now: Duration) {
         if requested_at <= now {
             self.requested_at = self.requested_at.max(Some(requested_at));
         }
     }
 
-    /// Whether the node must renew its lease for this task.
+    /// Returns whether the node must renew its lease for this task.
     #[must_use]
     pub fn is_needed(task: &Task, local: &Local) -> bool {
         let is_active = !local.status.state.is_terminal() || matches!(local.container, Container::Running(_));
@@ -41,13 +42,14 @@ impl Lease {
         self.requested_at.is_some_and(|at| now < at.saturating_add(length))
     }
 
-    /// When the task must be stopped. `None` if it has no lease or is not started.
+    /// Returns when the task must be stopped, or `None` if it has no lease or has not started.
     #[must_use]
     pub fn deadline(&self, task: &Task, local: &Local, known_since: Duration) -> Option<Duration> {
         let length = task.spec.container.options.lease?;
-        // An unknown container of an earlier state is inspected first: most likely there is none.
+        // Before `Starting`, an unknown container probably does not exist, so inspect it first.
         let is_new = local.container == Container::Unknown && local.status.state < TaskState::Starting;
-        if is_new || !local.may_run() || !Self::is_needed(task, local) || is_planted(Bug::LeaseNeverExpires) {
+        if is_new || !local.may_run() || !Self::is_needed(task, local) || is_injected(Bug::LeaseNeverExpires)
+        {
             return None;
         }
         Some(self.requested_at.map_or(known_since + ADOPTION_GRACE, |at| at.saturating_add(length)))
@@ -101,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn expired_task_is_reported_only_when_it_cannot_run() {
+    fn expired_lease_is_reported_only_after_container_stops() {
         let next = |container| {
             let mut local = Local { drains: true, ..local(TaskState::Starting, container) };
             local.status.message = "starting".into();

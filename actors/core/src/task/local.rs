@@ -1,16 +1,16 @@
-//! What a node knows of one of its tasks, and how the outcome of a step changes that.
+//! A node's local state for one task, and how action results update it.
 
 use std::time::Duration;
 
 use super::{Action, ControllerError, ExitStatus, LocalContainer, RunState};
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{ContainerFault, ContainerStatus, Task, TaskState, TaskStatus, Timestamp};
-use crate::planted::{Bug, is_planted};
 
-/// Longest wait between two tries at a runtime that does not answer.
+/// Maximum delay between retries of a failed runtime operation.
 pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
 
-/// How long to wait after so many failures in a row: doubles up to [`RETRY_DELAY_MAX`].
+/// Returns the backoff after `attempts` consecutive failures. It doubles up to [`RETRY_DELAY_MAX`].
 #[must_use]
 pub fn retry_delay(attempts: u32) -> Duration {
     let factor = 1u32 << attempts.saturating_sub(1).min(10);
@@ -19,100 +19,102 @@ pub fn retry_delay(attempts: u32) -> Duration {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
-    /// Healthy, or not checked.
+    /// Healthy, or has no health check.
     Good,
-    /// Checked, and not known to be healthy yet.
+    /// The health check has not passed yet.
     Awaited,
     Bad,
 }
 
-/// What is known of a task's container.
+/// The last known state of a task's container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Container {
-    /// Nothing: the runtime has to be asked.
+    /// The container must be inspected.
     #[default]
     Unknown,
-    /// There is none.
+    /// The container does not exist.
     Absent,
-    /// Made, not started.
+    /// Created but not started.
     Created,
     Running(Health),
     Exited(ExitStatus),
 }
 
-/// Result of a step, by action.
+/// The result of an `Action`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// Of `Inspect`.
+    /// Result of `Inspect`.
     Inspected(Result<LocalContainer, ControllerError>),
-    /// Of `Prepare`.
+    /// Result of `Prepare`.
     Prepared(Result<ContainerStatus, ControllerError>),
-    /// Of `Start`.
+    /// Result of `Start`.
     Started(Result<ContainerStatus, ControllerError>),
-    /// Of `WaitHealthy`.
+    /// Result of `WaitHealthy`.
     Healthy(Result<RunState, ControllerError>),
-    /// Of `Wait`.
+    /// Result of `Wait`.
     Ended(Result<ExitStatus, ControllerError>),
-    /// Of `Drain`, which always ends.
+    /// Result of `Drain`, which cannot fail.
     Drained,
-    /// Of `Stop`.
+    /// Result of `Stop`.
     Stopped(Result<ExitStatus, ControllerError>),
-    /// Of `Remove`.
+    /// Result of `Remove`.
     Removed(Result<(), ControllerError>),
-    /// This step was given up half-way, because something else is wanted now.
+    /// The action was cancelled before it finished.
     Dropped(Action),
 }
 
-/// What a node knows of one task.
+/// A node's local state for one task.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Local {
-    /// Observed so far; its state only moves forward.
+    /// The observed status. Its state only moves forward.
     pub status: TaskStatus,
     pub container: Container,
-    /// Not assigned to this node any more: container and record shall go.
+    /// The task is no longer assigned to this node, so its container and record must be removed.
     pub removed: bool,
-    /// Ended, and its container shall go though its record stays.
+    /// The task has ended and its container must be removed, but its record is kept.
     pub discard: bool,
-    /// It was called ended by a health check: whether it still runs has to be found out. If so it is unhealthy.
+    /// Set when a wait returned an exit with an error message, possibly from a health check. The
+    /// container must be inspected, and is unhealthy if it is still running.
     pub verify: bool,
-    /// What that health check said.
+    /// The error message of the last exit that a wait returned, such as the health check's output.
     pub verdict: String,
-    /// Whether its traffic has to end before it is asked to stop.
+    /// Whether the task must still be drained before it is stopped.
     pub drains: bool,
-    /// Why the task itself failed in a step, not yet reported.
+    /// A permanent task error that has not been reported yet.
     pub failure: Option<String>,
-    /// What keeps it waiting where it stands; shown in place of the state's usual message.
-    pub note: String,
-    /// Failures in a row that were the runtime's.
+    /// The reason the task is not progressing. Replaces the state's default message.
+    pub progress_message: String,
+    /// Number of consecutive runtime failures.
     pub attempts: u32,
-    /// Nothing is tried before.
+    /// Earliest time for the next attempt.
     pub retry_at: Option<Timestamp>,
-    /// Why its prepared container must not be started now. Shown as its message.
+    /// The reason the prepared container must not start yet. Shown as the task's message.
     pub hold: Option<String>,
     /// The node's lease expired while the task may have been running, so it must stop.
     pub is_lease_expired: bool,
 }
 
 impl Local {
-    /// A task that comes from the managers and is not known here. It has no container only if it is `new` in a session
-    /// that goes on, and they have not seen it prepared. One that is named as a session begins may have been started before this node was
-    /// restarted, without a record or a report.
+    /// Creates the state for an assigned task that has no local record. Its container is assumed
+    /// absent only if the task is `new` in an ongoing session and has not reached `Preparing`. A
+    /// task in a session's initial set may have started before the node restarted, leaving no
+    /// record or report.
     #[must_use]
     pub fn assigned(task: &Task, new: bool) -> Self {
         let mut status = task.status.clone();
         status.state = status.state.max(TaskState::Assigned);
-        let fresh = new && status.state < TaskState::Preparing || is_planted(Bug::ContainerNotLookedFor);
+        let fresh = new && status.state < TaskState::Preparing || is_injected(Bug::ContainerNotLookedFor);
         let container = if fresh { Container::Absent } else { Container::Unknown };
         Self { status, container, ..Self::default() }
     }
 
-    /// A task from this node's own records: whether its container is there has to be found out.
+    /// Creates the state for a task loaded from the node's disk. Its container must be inspected.
     #[must_use]
     pub fn restored(status: TaskStatus) -> Self {
         Self { status, ..Self::default() }
     }
 
-    /// Whether its container runs, or may do so without this node knowing.
+    /// Returns whether the container is running or might be.
     #[must_use]
     pub fn may_run(&self) -> bool {
         match self.container {
@@ -123,14 +125,14 @@ impl Local {
         }
     }
 
-    /// Makes the task stop at once, without a traffic drain or a back-off.
+    /// Makes the task stop immediately, without a drain or backoff.
     pub fn expire_lease(&mut self) {
         self.is_lease_expired = true;
         self.drains = false;
         self.retry_at = None;
     }
 
-    /// Take in what a step brought.
+    /// Updates the state with the result of an action.
     pub fn absorb(&mut self, outcome: Outcome, now: Timestamp) {
         match outcome {
             Outcome::Inspected(result) => self.take(result, now, |local, found| {
@@ -145,7 +147,8 @@ impl Local {
                 local.verify = false;
             }),
             Outcome::Prepared(result) => self.take(result, now, |local, status| {
-                // One that has run already was made in an earlier life: it must not be started anew.
+                // A container that has already run predates a daemon restart and must not be
+                // started again.
                 let fresh = status.pid.is_none() && status.exit_code.is_none();
                 local.container = if fresh { Container::Created } else { Container::Unknown };
                 local.keep_ids(status);
@@ -154,7 +157,8 @@ impl Local {
                 local.has_started(status);
                 local.container = Container::Running(Health::Awaited);
             }),
-            // After a wait that broke off, a short look tells that the runtime is back; then the wait goes on.
+            // After an interrupted wait, a quick inspect confirms that the runtime is back before
+            // the wait resumes.
             Outcome::Healthy(Err(ControllerError::Unavailable(reason)))
             | Outcome::Ended(Err(ControllerError::Unavailable(reason))) => {
                 self.container = Container::Unknown;
@@ -166,7 +170,7 @@ impl Local {
                 other => local.container = known(other),
             }),
             Outcome::Ended(result) => self.take(result, now, Self::has_ended),
-            Outcome::Stopped(Err(_)) if is_planted(Bug::FailedStopCountsAsDone) => {
+            Outcome::Stopped(Err(_)) if is_injected(Bug::FailedStopCountsAsDone) => {
                 self.container = Container::Exited(ExitStatus::default());
             }
             Outcome::Stopped(result) => self.take(result, now, |local, exit| {
@@ -176,7 +180,8 @@ impl Local {
             Outcome::Removed(result) => {
                 self.take(result, now, |local, ()| local.container = Container::Absent);
             }
-            // The runtime may still create or start the container. Other dropped steps only waited.
+            // The runtime may still create or start the container. Other cancelled actions only
+            // waited, so they changed nothing.
             Outcome::Dropped(Action::Prepare | Action::Start) => self.container = Container::Unknown,
             Outcome::Dropped(_) => {}
         }
@@ -188,21 +193,21 @@ impl Local {
         now: Timestamp,
         apply: impl FnOnce(&mut Self, T),
     ) {
-        let trouble = match result {
+        let problem = match result {
             Ok(value) => {
                 apply(self, value);
                 (self.attempts, self.retry_at) = (0, None);
-                self.note.clear();
+                self.progress_message.clear();
                 return;
             }
             Err(ControllerError::NotFound(_)) => {
                 self.verify = false;
                 self.container = Container::Absent;
                 (self.attempts, self.retry_at) = (0, None);
-                self.note.clear();
+                self.progress_message.clear();
                 return;
             }
-            // Once it has ended, or shall, a refusal is no longer the task's fault: try again.
+            // Once the task has ended or been unassigned, task errors are retried instead.
             Err(ControllerError::Task(text)) if !self.removed && !self.status.state.is_terminal() => {
                 self.failure = Some(text);
                 return;
@@ -211,26 +216,29 @@ impl Local {
         };
         self.attempts = self.attempts.saturating_add(1);
         self.retry_at = Some(now.plus(retry_delay(self.attempts)));
-        self.note = trouble;
+        self.progress_message = problem;
     }
 
-    /// It has ended, or a health check says so.
+    /// Records an exit. One with an error message may come from a health check and must be
+    /// verified.
     fn has_ended(&mut self, exit: ExitStatus) {
         self.verify = !exit.error.is_empty();
         self.verdict.clone_from(&exit.error);
         self.container = if self.verify { Container::Unknown } else { Container::Exited(exit) };
     }
 
-    /// Its container runs. A process id marks it as started: 0 stands for one that the runtime does not know.
+    /// Records that the container is running. A task counts as started once it has a PID, so an
+    /// unknown PID is stored as 0.
     fn has_started(&mut self, status: ContainerStatus) {
         if !self.status.has_started() {
-            // What held it up until now does so no more.
+            // Clear the error that was blocking the start.
             self.status.error.clear();
         }
         self.keep_ids(ContainerStatus { pid: status.pid.or(Some(0)), ..status });
     }
 
-    /// The runtime does not know what was made of its container's health: that stays.
+    /// Stores the container status, keeping the recorded fault and ports if the runtime reports
+    /// none.
     fn keep_ids(&mut self, mut status: ContainerStatus) {
         if status.fault == ContainerFault::None {
             status.fault = self.status.container.as_ref().map_or(ContainerFault::None, |known| known.fault);
@@ -247,7 +255,7 @@ impl Local {
 fn known(state: RunState) -> Container {
     match state {
         RunState::Created => Container::Created,
-        RunState::Running { healthy: Some(false) } if !is_planted(Bug::HealthIgnored) => {
+        RunState::Running { healthy: Some(false) } if !is_injected(Bug::HealthIgnored) => {
             Container::Running(Health::Awaited)
         }
         RunState::Running { .. } => Container::Running(Health::Good),

@@ -1,14 +1,14 @@
 //! Decides which tasks have ended while the container engine is unavailable.
 //!
-//! An ended task is replaced. It must therefore never be reported while its container may still run
-//! or start, or two tasks could write to one volume.
+//! An ended task is replaced. A task must therefore never be reported as ended while its container
+//! may still run or start, or two tasks could write to one volume.
 
 use std::collections::BTreeSet;
 
 use super::fsm::{failed, moved};
 use super::{Action, Container, Local, Outage};
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{Task, TaskState, TaskStatus, Timestamp};
-use crate::planted::{Bug, is_planted};
 
 const EXITED: &str = "container exited while the container engine was unavailable";
 const NOT_STARTED: &str = "failed to start container: the container engine is unavailable";
@@ -29,8 +29,9 @@ pub fn end_without_engine(
         return None;
     }
     let has_no_process = status.container.as_ref().is_some_and(|it| stopped.contains(&it.container_id))
-        || is_planted(Bug::OutageEndsRunningTasks);
-    // After a restart the container is `Unknown`, and the stored state may predate its start.
+        || is_injected(Bug::OutageEndsRunningTasks);
+    // After a daemon restart the container is `Unknown`, and it may have started after the state
+    // was stored.
     let never_requested = status.state < TaskState::Starting
         && matches!(local.container, Container::Absent | Container::Created);
     let error = if status.has_started() {

@@ -1,24 +1,25 @@
-//! What a container runtime must be able to do for standalone containers.
+//! The container runtime interface for standalone containers.
 
 use super::controller::{BoxFuture, ControllerError};
 use crate::attach::StandaloneContainer;
 use crate::model::{AttachmentId, TaskNetwork};
 
-/// The containers of a runtime that users make and remove themselves, in networks that span nodes.
+/// Runtime support for user-managed containers that are attached to overlay networks.
 pub trait StandaloneContainers: Send + Sync {
-    /// Make what a container needs to be in these networks and no others, and keep it until it is let go.
+    /// Sets up exactly these networks for a container and keeps them until `release_attachment` is called.
     fn hold<'a>(
         &'a self,
         id: AttachmentId,
-        places: &'a [TaskNetwork],
+        memberships: &'a [TaskNetwork],
     ) -> BoxFuture<'a, Result<(), ControllerError>>;
 
-    /// The container is gone: what it alone needed goes, too.
-    fn let_go(&self, id: AttachmentId) -> BoxFuture<'_, ()>;
+    /// Releases a removed container's networks, and removes those that nothing else needs.
+    fn release_attachment(&self, id: AttachmentId) -> BoxFuture<'_, ()>;
 
-    /// All containers, stopped ones too.
+    /// Lists all standalone containers, including stopped ones.
     fn containers(&self) -> BoxFuture<'_, Result<Vec<StandaloneContainer>, ControllerError>>;
 
-    /// Tell the runtime's id of each container that is removed, renamed or leaves a network, until the runtime goes away.
-    fn watch<'a>(&'a self, tell: &'a (dyn Fn(&str) + Send + Sync)) -> BoxFuture<'a, ControllerError>;
+    /// Calls `notify` with the ID of each container that is removed, renamed or disconnected from a
+    /// network. Returns when the runtime becomes unavailable.
+    fn watch<'a>(&'a self, notify: &'a (dyn Fn(&str) + Send + Sync)) -> BoxFuture<'a, ControllerError>;
 }

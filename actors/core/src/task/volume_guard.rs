@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Local;
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{Task, TaskId, TaskState};
-use crate::planted::{Bug, is_planted};
 use crate::storage::written_volumes;
 
 #[derive(Debug)]
@@ -23,10 +23,10 @@ pub struct VolumeGuard {
 }
 
 impl VolumeGuard {
-    /// Records the current state of a task. Returns whether it has released its volumes.
+    /// Records the current state of a task. Returns whether it has just released its volumes.
     ///
-    /// A task `is_unconfirmed` if it was restored from disk and no manager has named it since. It
-    /// may have been unassigned before the restart, which is not stored.
+    /// `is_unconfirmed` is true if the task was restored from disk and no manager has assigned it
+    /// since. Such a task may have been unassigned before the restart, which is not stored.
     pub fn update(&mut self, task: &Task, local: &Local, is_unconfirmed: bool) -> bool {
         let is_stopping = task.desired > TaskState::Running
             || local.removed
@@ -43,17 +43,19 @@ impl VolumeGuard {
         false
     }
 
-    /// Forgets a task. Returns whether it held any volumes.
+    /// Removes a task from the guard. Returns whether it held any volumes.
     pub fn remove(&mut self, task: TaskId) -> bool {
         self.writers.remove(&task).is_some()
     }
 
-    /// The status message of a task that must not start yet.
+    /// Returns the status message to show if the task must not start yet, or `None` if it may
+    /// start.
     ///
-    /// The volumes of orphaned containers are unknown, so every writer waits if `orphans_may_run`.
+    /// The volumes of orphaned containers are unknown, so every task that writes to a volume waits
+    /// if `orphans_may_run` is set.
     #[must_use]
     pub fn hold(&self, task: &Task, orphans_may_run: bool) -> Option<String> {
-        if is_planted(Bug::VolumeWriterNotAwaited) {
+        if is_injected(Bug::VolumeWriterNotAwaited) {
             return None;
         }
         let volumes = written_volumes(task);

@@ -1,12 +1,12 @@
 use super::*;
-use crate::mesh::OptionsError;
+use crate::labels::{ExternalMetric, LabelError, ScaleOptions};
 
-fn read(labels: &[(&str, &str)]) -> Result<Option<ScaleOptions>, OptionsError> {
-    ScaleOptions::of_labels(&spec(labels, 1).labels)
+fn read(labels: &[(&str, &str)]) -> Result<Option<ScaleOptions>, LabelError> {
+    ScaleOptions::from_labels(&spec(labels, 1).labels)
 }
 
 #[test]
-fn labels_say_how_far_and_when_a_service_is_scaled() {
+fn scale_labels_are_parsed() {
     assert_eq!(read(&[("shoal.scaled", "yes"), ("shoal.drain", "1s")]), Ok(None));
     let options = read(&[
         ("shoal.scale", "0..5"),
@@ -21,20 +21,20 @@ fn labels_say_how_far_and_when_a_service_is_scaled() {
     let options = options.unwrap().unwrap();
     let url = "http://queue:8080/length".to_owned();
     assert_eq!((options.min, options.max), (0, 5));
-    assert_eq!(options.outside, Some(Outside { url, target: 100.0 }));
+    assert_eq!(options.external, Some(ExternalMetric { url, target: 100.0 }));
     let targets: Vec<f64> = options.targets.values().copied().collect();
     assert_eq!(targets, [0.7, 0.8, 50.0, 0.5, 0.25]);
 }
 
 #[test]
-fn labels_that_cannot_be_read_are_refused_by_name() {
+fn invalid_scale_labels_are_rejected() {
     let cpu = ("shoal.scale.cpu", "70%");
     for (labels, label, expected) in [
-        (vec![cpu], "shoal.scale.cpu", "says nothing without shoal.scale"),
+        (vec![cpu], "shoal.scale.cpu", "requires shoal.scale"),
         (vec![("shoal.scale", "2..10")], "shoal.scale", "add a target"),
         (vec![("shoal.scale", "10..2"), cpu], "shoal.scale", "such as 2..10"),
         (vec![("shoal.scale", "0..0"), cpu], "shoal.scale", "such as 2..10"),
-        (vec![("shoal.scale", "1..10001"), cpu], "shoal.scale", "10000 at most"),
+        (vec![("shoal.scale", "1..10001"), cpu], "shoal.scale", "at most 10000"),
         (vec![("shoal.scale", "3"), cpu], "shoal.scale", "such as 2..10"),
     ] {
         let error = read(&labels).unwrap_err();
@@ -50,10 +50,10 @@ fn labels_that_cannot_be_read_are_refused_by_name() {
         ("shoal.scale.requests", "inf", "such as 100"),
         ("shoal.scale.latency", "fast", "such as 250ms"),
         ("shoal.scale.latency", "0ms", "such as 250ms"),
-        ("shoal.scale.cpus", "70%", "no such target"),
-        ("shoal.scale.url", "queue:8080", "begins with http://"),
-        ("shoal.scale.url", "http://", "begins with http://"),
-        ("shoal.scale.value", "10", "says nothing without shoal.scale.url"),
+        ("shoal.scale.url", "queue:8080", "starts with http://"),
+        ("shoal.scale.url", "http://", "starts with http://"),
+        ("shoal.scale.url", "https:///path", "or https://"),
+        ("shoal.scale.value", "10", "requires shoal.scale.url"),
     ] {
         let error = read(&[("shoal.scale", "1..3"), (label, text)]).unwrap_err();
         assert!(error.label == label && error.problem.contains(expected), "{label}={text}: {error}");
@@ -63,11 +63,15 @@ fn labels_that_cannot_be_read_are_refused_by_name() {
 }
 
 #[test]
-fn labels_that_do_not_fit_the_service_are_refused_by_name() {
+fn labels_incompatible_with_service_are_rejected() {
     let fit = |labels: &[(&str, &str)], change: &dyn Fn(&mut ServiceSpec)| {
         let mut spec = spec(labels, 1);
         change(&mut spec);
-        ScaleOptions::of_labels(&spec.labels).unwrap().unwrap().fit(&spec).map_err(|error| error.to_string())
+        ScaleOptions::from_labels(&spec.labels)
+            .unwrap()
+            .unwrap()
+            .fit(&spec)
+            .map_err(|error| error.to_string())
     };
     let unpublished = |spec: &mut ServiceSpec| spec.endpoint.ports.clear();
     let unreserved = |spec: &mut ServiceSpec| spec.task = Arc::default();
@@ -83,8 +87,8 @@ fn labels_that_do_not_fit_the_service_are_refused_by_name() {
     assert!(fit(&cpu, &|spec| spec.mode = ServiceMode::Global).unwrap_err().contains("only replicated"));
     assert!(fit(&cpu, &|spec| spec.mode = ServiceMode::GlobalJob).unwrap_err().contains("only replicated"));
     let latency = [("shoal.scale", "1..3"), ("shoal.scale.latency", "1s")];
-    assert!(fit(&latency, &unpublished).unwrap_err().contains("publish one in mode ingress"));
+    assert!(fit(&latency, &unpublished).unwrap_err().contains("publish a port in ingress mode"));
     let to_zero = [("shoal.scale", "0..3"), ("shoal.scale.cpu", "70%")];
     assert_eq!(fit(&to_zero, &|_| ()), Ok(()));
-    assert!(fit(&to_zero, &unpublished).unwrap_err().contains("nothing would wake it"));
+    assert!(fit(&to_zero, &unpublished).unwrap_err().contains("nothing would wake the service"));
 }

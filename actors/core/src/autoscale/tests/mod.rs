@@ -1,4 +1,4 @@
-//! A simulated service whose tasks share its load, and what the scaler makes of it.
+//! Autoscaler tests, using a simulated service whose tasks share its load evenly.
 
 mod decisions;
 mod labels;
@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::*;
-use crate::figures::{Figure, SAMPLE_EVERY, Sample};
+use crate::labels::ScaleOptions;
+use crate::metrics::{Metric, SAMPLE_INTERVAL, Sample};
 use crate::model::{
     EndpointSpec, PortConfig, Resources, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec, Timestamp,
 };
 
-/// One that is published, and whose tasks reserve a processor and a gigabyte.
+/// Returns a spec with a published port and reservations of 1 CPU and 1 GB.
 fn spec(labels: &[(&str, &str)], replicas: u64) -> ServiceSpec {
     let mut task = TaskSpec::default();
     task.resources.reservations =
@@ -34,17 +35,17 @@ struct Simulated {
     options: ScaleOptions,
     service: Service,
     now: Timestamp,
-    /// Since when each task runs.
+    /// Start time of each task.
     tasks: Vec<Timestamp>,
-    outside: Option<f64>,
+    external: Option<f64>,
     waiting: bool,
-    scaled_by_hand: Option<Timestamp>,
+    manually_scaled_at: Option<Timestamp>,
 }
 
 impl Simulated {
     fn new(replicas: u64, labels: &[(&str, &str)]) -> Self {
         let spec = spec(labels, replicas);
-        let options = ScaleOptions::of_labels(&spec.labels).unwrap().unwrap();
+        let options = ScaleOptions::from_labels(&spec.labels).unwrap().unwrap();
         options.fit(&spec).unwrap();
         let now = Timestamp(1_800_000_000_000);
         Self {
@@ -53,9 +54,9 @@ impl Simulated {
             service: Service::new(ServiceId::from_u128(1), spec),
             now,
             tasks: vec![now.minus(Duration::from_secs(600)); replicas as usize],
-            outside: None,
+            external: None,
             waiting: false,
-            scaled_by_hand: None,
+            manually_scaled_at: None,
         }
     }
 
@@ -63,32 +64,33 @@ impl Simulated {
         self.service.spec.mode.slots().unwrap()
     }
 
-    /// A person chooses a number.
+    /// Scales the service manually.
     fn scale(&mut self, replicas: u64) {
-        self.scaled_by_hand = Some(self.now);
+        self.manually_scaled_at = Some(self.now);
         self.resize(replicas);
     }
 
-    /// New tasks run a second later.
+    /// Sets the replica count. New tasks start running one second later.
     fn resize(&mut self, replicas: u64) {
         self.service.spec.mode = ServiceMode::Replicated { replicas };
         self.tasks.resize(replicas as usize, self.now.plus(Duration::from_secs(1)));
     }
 
-    /// Decide by these samples, one for each task or fewer, and do what was decided.
+    /// Runs the scaler with at most one sample per task and applies its decision.
     fn decide(&mut self, samples: &[Sample]) -> Decision {
         let newest = |task| samples.get(task).map(|sample| (self.now, *sample));
         let tasks = self.tasks.iter().enumerate();
-        let tasks: Vec<TaskLoad> =
-            tasks.map(|(task, since)| TaskLoad { runs_since: *since, newest: newest(task) }).collect();
-        let Self { service, outside, waiting, .. } = self;
+        let tasks: Vec<TaskLoad> = tasks
+            .map(|(task, since)| TaskLoad { running_since: *since, newest: newest(task), worker: None })
+            .collect();
+        let Self { service, external, waiting, .. } = self;
         let load = ServiceLoad {
             service,
             tasks: &tasks,
-            outside: *outside,
+            external: *external,
             waiting: *waiting,
-            is_partial: false,
-            scaled_by_hand: self.scaled_by_hand,
+            has_pending_tasks: false,
+            manually_scaled_at: self.manually_scaled_at,
         };
         let decision = self.scaler.decide(&self.options, &load, self.now);
         assert_eq!(decision.from, self.replicas());
@@ -99,24 +101,25 @@ impl Simulated {
         decision
     }
 
-    /// A sample's time passes, in which all tasks have the same figures.
+    /// Advances by one sample period in which all tasks report `sample`.
     fn pass_with(&mut self, sample: Sample) -> Decision {
-        self.now = self.now.plus(SAMPLE_EVERY);
+        self.now = self.now.plus(SAMPLE_INTERVAL);
         self.decide(&vec![sample; self.tasks.len()])
     }
 
-    /// What each task has of so much.
+    /// Returns each task's share of `load`.
     fn share(&self, load: f64) -> f32 {
         (load / self.tasks.len().max(1) as f64) as f32
     }
 
-    /// A sample's time passes, in which the tasks share so many connections.
+    /// Advances by one sample period in which the tasks share `connections`.
     fn pass(&mut self, connections: f64) -> Decision {
         let share = self.share(connections);
-        self.pass_with(Sample::default().with(Figure::Connections, share).with(Figure::Requests, share))
+        self.pass_with(Sample::default().with(Metric::Connections, share).with(Metric::Requests, share))
     }
 
-    /// So many minutes pass with this load. The decisions that changed something are returned.
+    /// Runs for `minutes` under a constant load. Returns the decisions that changed the replica
+    /// count.
     fn minutes(&mut self, minutes: u64, connections: f64) -> Vec<String> {
         let decisions = (0..minutes * 4).map(|_| self.pass(connections)).collect::<Vec<_>>();
         let changes = decisions.iter().filter(|decision| decision.replicas.is_some());

@@ -1,4 +1,4 @@
-//! Loads that change or stay for hours, and any figures at all.
+//! Long-running load simulations and property tests with arbitrary metrics.
 
 use proptest::prelude::*;
 use rand::{Rng as _, SeedableRng as _};
@@ -10,7 +10,7 @@ use crate::model::ScaleStatus;
 const BY_CONNECTIONS: [(&str, &str); 2] = [("shoal.scale", "1..200"), ("shoal.scale.connections", "10")];
 
 #[test]
-fn four_times_the_load_has_four_times_the_tasks_after_two_samples() {
+fn fourfold_load_quadruples_replicas_in_two_samples() {
     for replicas in [1, 3, 10, 40] {
         let load = replicas as f64 * 10.0;
         let mut web = Simulated::new(replicas, &BY_CONNECTIONS);
@@ -18,25 +18,27 @@ fn four_times_the_load_has_four_times_the_tasks_after_two_samples() {
         web.pass(4.0 * load);
         web.pass(4.0 * load);
         assert_eq!(web.replicas(), 4 * replicas);
-        // By the processor as well, though the new tasks have not settled after the first sample.
+        // CPU-based scaling is equally fast, although the new tasks are still warming up at the
+        // second sample.
         let mut web = Simulated::new(replicas, &[("shoal.scale", "1..200"), ("shoal.scale.cpu", "50%")]);
-        for processors in [0.5, 0.5, 0.5, 0.5, 2.0, 2.0] {
-            let share = web.share(processors * replicas as f64);
-            web.pass_with(Sample::default().with(Figure::Cpu, share));
+        for cpus in [0.5, 0.5, 0.5, 0.5, 2.0, 2.0] {
+            let share = web.share(cpus * replicas as f64);
+            web.pass_with(Sample::default().with(Metric::Cpu, share));
         }
         assert_eq!(web.replicas(), 4 * replicas);
     }
 }
 
 #[test]
-fn a_peak_between_two_samples_is_no_reason_to_grow_on() {
+fn single_spike_scales_up_only_once() {
     let mut web = Simulated::new(3, &BY_CONNECTIONS);
     web.minutes(10, 30.0);
     assert_eq!(web.pass(1e9).replicas, Some(7));
     assert_eq!(web.minutes(4, 30.0), [""; 0]);
 }
 
-/// Seconds between each two decisions that turned round, within 12 hours. `pass` is given the seconds so far.
+/// Simulates 12 hours and returns the seconds between reversals of the scaling direction. `pass`
+/// simulates one sample period, given the elapsed seconds.
 fn turns(mut pass: impl FnMut(f64) -> Decision) -> Vec<u64> {
     let (mut grew, mut turned, mut turns) = (None, None, Vec::new());
     for sample in 0..12 * 240u64 {
@@ -56,7 +58,7 @@ fn wave(seconds: f64, minutes: f64) -> f64 {
     (seconds / (minutes * 60.0) * std::f64::consts::TAU).sin()
 }
 
-/// The period in minutes, the mean, and the part of that by which a load swings.
+/// Returns sine loads as (period in minutes, mean, relative amplitude).
 fn waves() -> impl Iterator<Item = (f64, f64, f64)> {
     let shapes = [(30.0, 0.8), (100.0, 0.2), (100.0, 0.5), (250.0, 0.8), (1000.0, 0.95)];
     let periods = (2..=45).chain([60, 120, 240]).map(f64::from);
@@ -64,7 +66,7 @@ fn waves() -> impl Iterator<Item = (f64, f64, f64)> {
 }
 
 #[test]
-fn a_load_that_swings_turns_replicas_once_in_ten_minutes() {
+fn periodic_load_reverses_scaling_at_most_every_ten_minutes() {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     for (minutes, level, height) in waves() {
         for noise in [0.0, 0.05] {
@@ -81,13 +83,13 @@ fn a_load_that_swings_turns_replicas_once_in_ten_minutes() {
 }
 
 #[test]
-fn a_latency_that_swings_turns_replicas_once_in_ten_minutes() {
+fn latency_scaling_reverses_at_most_every_ten_minutes() {
     for (minutes, level, height) in waves() {
         let mut web = Simulated::new(1, &[("shoal.scale", "1..100"), ("shoal.scale.latency", "50ms")]);
         let turns = turns(|seconds| {
             let share = web.share(level * (1.0 + height * wave(seconds, minutes)));
             web.pass_with(
-                Sample::default().with(Figure::Requests, share).with(Figure::Latency, latency(share)),
+                Sample::default().with(Metric::Requests, share).with(Metric::Latency, latency(share)),
             )
         });
         assert!(turns.iter().all(|seconds| *seconds >= 600), "{minutes} min, {level} ± {height}: {turns:?}");
@@ -95,7 +97,7 @@ fn a_latency_that_swings_turns_replicas_once_in_ten_minutes() {
 }
 
 #[test]
-fn a_noisy_load_that_has_fallen_lets_its_tasks_go() {
+fn noisy_load_scales_down_after_drop() {
     for seed in 0..50 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut web = Simulated::new(40, &BY_CONNECTIONS);
@@ -108,7 +110,7 @@ fn a_noisy_load_that_has_fallen_lets_its_tasks_go() {
 }
 
 #[test]
-fn leaps_get_their_tasks_at_once_and_that_they_come_again_is_learnt() {
+fn recurring_spikes_are_served_without_flapping() {
     let mut web = Simulated::new(2, &BY_CONNECTIONS);
     let turns = turns(|seconds| {
         let is_high = seconds % 720.0 < 120.0;
@@ -119,13 +121,13 @@ fn leaps_get_their_tasks_at_once_and_that_they_come_again_is_learnt() {
     assert_eq!(turns.len(), 1, "{turns:?}");
 }
 
-/// How long requests wait and are worked at, in seconds, at a task that has so many a second and could do a hundred.
+/// Models the latency, in seconds, of a task with a capacity of 100 requests per second.
 fn latency(requests: f32) -> f32 {
     if requests < 99.0 { 1.0 / (100.0 - requests) } else { 1.0 }
 }
 
 #[test]
-fn a_latency_leads_to_a_number_that_stays() {
+fn latency_scaling_converges() {
     for requests in [0.1, 5.0, 90.0, 150.0, 300.0, 1000.0, 4000.0] {
         for target in ["20ms", "50ms", "300ms"] {
             for replicas in [1, 60] {
@@ -134,15 +136,15 @@ fn a_latency_leads_to_a_number_that_stays() {
                 let mut changes = Vec::new();
                 for sample in 0..20 * 240 {
                     let share = web.share(requests);
-                    let sampled = Sample::default().with(Figure::Requests, share);
-                    let decision = web.pass_with(sampled.with(Figure::Latency, latency(share)));
+                    let sampled = Sample::default().with(Metric::Requests, share);
+                    let decision = web.pass_with(sampled.with(Metric::Latency, latency(share)));
                     changes.extend(decision.replicas.map(|_| (sample / 240, decision.to_string())));
                 }
                 let name = format!("{requests} requests, {target}, {replicas} replicas");
                 assert!(changes.last().is_none_or(|(hour, _)| *hour < 6), "{name}: {changes:?}");
                 let is_met = requests < 1.0
                     || f64::from(latency(web.share(requests)))
-                        <= 1.11 * web.options.targets[&Figure::Latency];
+                        <= 1.11 * web.options.targets[&Metric::Latency];
                 assert!(is_met, "{name}: {changes:?}");
                 let enough = 2 + (requests / 25.0) as u64;
                 assert!(web.replicas() <= enough, "{name}: {changes:?}");
@@ -160,7 +162,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
-    fn whatever_is_measured_replicas_stay_within_their_limits(
+    fn replicas_stay_within_limits_for_any_metrics(
         (min, max) in (0u64..5, 5u64..30),
         replicas in 0u64..40,
         steps in proptest::collection::vec(
@@ -179,12 +181,12 @@ proptest! {
             ("shoal.scale.value", "0.001"),
         ];
         let mut web = Simulated::new(replicas, &labels);
-        for (samples, outside, waiting, time, kind) in steps {
-            (web.outside, web.waiting) = (outside, waiting);
+        for (samples, external, waiting, time, kind) in steps {
+            (web.external, web.waiting) = (external, waiting);
             web.now = match kind {
                 0 => Timestamp(time),
                 1 => web.now.minus(Duration::from_secs(time % 4000)),
-                _ => web.now.plus(SAMPLE_EVERY),
+                _ => web.now.plus(SAMPLE_INTERVAL),
             };
             let Decision { from, replicas, reason } = web.decide(&samples);
             if let Some(replicas) = replicas {
@@ -197,7 +199,7 @@ proptest! {
     }
 
     #[test]
-    fn no_sine_turns_replicas_twice_in_ten_minutes_whoever_leads(
+    fn sine_load_does_not_flap_across_leader_changes(
         (minutes, phase) in (1.0f64..90.0, 0.0f64..5400.0),
         (level, height) in (10.0f64..1000.0, 0.0f64..=1.0),
         replicas in 1u64..200,
@@ -206,7 +208,7 @@ proptest! {
         let (mut web, mut newest) = (Simulated::new(replicas, &BY_CONNECTIONS), None);
         let turns = turns(|seconds| {
             if (seconds as u64).is_multiple_of(reign * 15) {
-                web.scaler = Scaler::begun(newest.as_ref());
+                web.scaler = Scaler::from_status(newest.as_ref());
             }
             let decision = web.pass(level * (1.0 + height * wave(seconds + phase, minutes)));
             if let Some(to) = decision.replicas {
@@ -218,7 +220,7 @@ proptest! {
     }
 
     #[test]
-    fn a_steady_load_changes_nothing_once_replicas_have_followed(
+    fn steady_load_keeps_replica_count_stable(
         replicas in 1u64..60,
         load in prop_oneof![0.0f64..100.0, 0.0f64..3000.0],
     ) {

@@ -1,5 +1,5 @@
-//! A small model of the network under the detector: heartbeats in a stream that is resent when a packet
-//! is lost, nodes that look for others when the leader asks them, and a leader's clock that may stand still.
+//! Tests the detector on a small network model with lossy, retransmitted heartbeats, indirect
+//! probes and a leader that can stall.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::time_scale::TimeScale;
 
 const STEP_MS: u64 = 50;
 const HEARTBEAT_MS: u64 = 300;
-/// Attempts to reach a node while the leader waits for the answer: QUIC sends again what was lost.
+/// Transmission attempts within one probe timeout, modeling QUIC retransmission.
 const ATTEMPTS: usize = 3;
 const TICK_MS: u64 = 100;
 const NODES: usize = 6;
@@ -27,27 +27,27 @@ fn index(node: NodeId) -> usize {
     usize::try_from(node.as_u128() - 1).expect("small")
 }
 
-/// An answer on its way to the leader: when it is there, from whom, to which question, about whom, and what it says.
-type Answer = (u64, usize, u64, NodeId, bool);
+/// A probe result in flight: (arrival time, prober, probe number, target, success).
+type ProbeResponse = (u64, usize, u64, NodeId, bool);
 
 struct Network {
     rng: ChaCha8Rng,
     loss: f64,
     now: u64,
     dead: [bool; NODES],
-    /// No packet passes between these two.
+    /// `cut[from][to]` drops all packets in that direction.
     cut: [[bool; NODES]; NODES],
     probes: Probes,
-    answers: Vec<Answer>,
-    /// When a lost heartbeat is sent again, and how long after that.
+    responses: Vec<ProbeResponse>,
+    /// Time of each node's next heartbeat retransmission, and the backoff after it.
     resend: [Option<(u64, u64)>; NODES],
-    /// Whose heartbeat has arrived and is not read yet.
+    /// Nodes whose heartbeat has arrived but has not been read yet.
     arrived: [bool; NODES],
     starved_until: u64,
     ticked: u64,
     detector: Detector,
     /// Every change of verdict as (time, node, verdict).
-    story: Vec<(u64, usize, Verdict)>,
+    history: Vec<(u64, usize, Verdict)>,
 }
 
 impl Network {
@@ -55,7 +55,7 @@ impl Network {
         let start = 1_000_000;
         let mut detector = Detector::new(DetectorConfig::for_heartbeat(
             Duration::from_millis(HEARTBEAT_MS),
-            TimeScale::USUAL,
+            TimeScale::DEFAULT,
         ));
         (0..NODES).for_each(|at| assert!(detector.expect(id(at), Timestamp(start))));
         Self {
@@ -65,13 +65,13 @@ impl Network {
             dead: [false; NODES],
             cut: [[false; NODES]; NODES],
             probes: Probes::default(),
-            answers: Vec::new(),
+            responses: Vec::new(),
             resend: [None; NODES],
             arrived: [false; NODES],
             starved_until: 0,
             ticked: start,
             detector,
-            story: Vec::new(),
+            history: Vec::new(),
         }
     }
 
@@ -86,8 +86,8 @@ impl Network {
         }
     }
 
-    /// A heartbeat into the stream, which delivers in order: what is lost is sent again after 100, 200, 400 … ms
-    /// or with the next heartbeat.
+    /// Sends a heartbeat on an ordered stream. Lost data is resent after 100, 200, 400 … ms, or
+    /// with the next heartbeat.
     fn heartbeat(&mut self, node: usize) {
         self.resend[node] = Some((self.now, 100));
         self.send(node);
@@ -103,39 +103,39 @@ impl Network {
         }
     }
 
-    /// Whether something passes between two nodes and back, sooner or later.
+    /// Returns whether a round trip between two nodes succeeds within `ATTEMPTS` tries.
     fn reaches(&mut self, from: usize, to: usize) -> bool {
         from == to || (0..ATTEMPTS).any(|_| self.passes(from, to) && self.passes(to, from))
     }
 
-    /// Have others look for the silent nodes, as the dispatcher does.
+    /// Sends indirect probes for suspected nodes, as the dispatcher does.
     fn probe(&mut self) {
         let now = Timestamp(self.now);
-        let in_doubt: BTreeSet<NodeId> = self.detector.in_doubt(now).collect();
-        self.probes.keep(&in_doubt);
-        let peers = (0..NODES).map(id).filter(|node| self.detector.hears(*node, now)).collect();
-        let (silence, answer) = (self.detector.config().silence, self.detector.config().answer);
-        let answer = u64::try_from(answer.as_millis()).expect("small");
-        for node in in_doubt {
+        let suspected: BTreeSet<NodeId> = self.detector.suspected(now).collect();
+        self.probes.keep(&suspected);
+        let peers = (0..NODES).map(id).filter(|node| self.detector.is_responsive(*node, now)).collect();
+        let (silence, probe_timeout) = (self.detector.config().silence, self.detector.config().probe_timeout);
+        let probe_timeout = u64::try_from(probe_timeout.as_millis()).expect("small");
+        for node in suspected {
             let asked = self.probes.ask(node, &peers, silence, now);
             let Some(Probe { number, ask, .. }) = asked else { continue };
             for peer in ask {
                 let (at, about) = (index(peer), index(node));
-                let answers = self.reaches(at, about);
+                let responses = self.reaches(at, about);
                 if self.reaches(0, at) {
-                    let after = if answers { STEP_MS } else { answer };
-                    self.answers.push((self.now + after, at, number, node, answers));
+                    let after = if responses { STEP_MS } else { probe_timeout };
+                    self.responses.push((self.now + after, at, number, node, responses));
                 }
             }
         }
     }
 
-    fn read_answers(&mut self) {
-        let (there, on_their_way) = self.answers.iter().copied().partition(|(at, ..)| *at <= self.now);
-        self.answers = on_their_way;
-        let there: Vec<Answer> = there;
-        for (_, from, number, node, answers) in there {
-            self.probes.answered(id(from), number, node, answers);
+    fn read_responses(&mut self) {
+        let (there, in_flight) = self.responses.iter().copied().partition(|(at, ..)| *at <= self.now);
+        self.responses = in_flight;
+        let there: Vec<ProbeResponse> = there;
+        for (_, from, number, node, responses) in there {
+            self.probes.record_response(id(from), number, node, responses);
         }
     }
 
@@ -148,9 +148,9 @@ impl Network {
         (0..NODES).for_each(|at| self.detector.peer_report(id(at), self.probes.report(id(at))));
         for (node, verdict, _) in self.detector.decide(now) {
             let at = index(node);
-            let known = self.story.iter().rev().find(|(_, node, _)| *node == at).map(|(_, _, v)| *v);
+            let known = self.history.iter().rev().find(|(_, node, _)| *node == at).map(|(_, _, v)| *v);
             if known != Some(verdict) {
-                self.story.push((self.now, at, verdict));
+                self.history.push((self.now, at, verdict));
             }
         }
     }
@@ -166,16 +166,16 @@ impl Network {
         if self.now < self.starved_until {
             return;
         }
-        // The worst order: the timer fires before what has arrived is read.
+        // Worst case: the timer fires before pending messages are read.
         if self.now - self.ticked >= TICK_MS {
             self.tick();
         }
         for node in 0..NODES {
             if std::mem::take(&mut self.arrived[node]) {
-                self.detector.heard(id(node), Timestamp(self.now));
+                self.detector.record_message(id(node), Timestamp(self.now));
             }
         }
-        self.read_answers();
+        self.read_responses();
     }
 
     fn run(&mut self, ms: u64) {
@@ -191,12 +191,16 @@ impl Network {
     }
 
     fn downs(&self) -> Vec<(u64, usize)> {
-        self.story.iter().filter(|(_, _, v)| *v == Verdict::Down).map(|(at, node, _)| (*at, *node)).collect()
+        self.history
+            .iter()
+            .filter(|(_, _, v)| *v == Verdict::Down)
+            .map(|(at, node, _)| (*at, *node))
+            .collect()
     }
 }
 
 #[test]
-fn no_live_node_dies_under_twenty_percent_loss() {
+fn live_nodes_stay_up_under_twenty_percent_loss() {
     for seed in 0..30 {
         let mut network = Network::new(seed, 0.2);
         network.run(120_000);
@@ -205,7 +209,7 @@ fn no_live_node_dies_under_twenty_percent_loss() {
 }
 
 #[test]
-fn a_dead_node_is_down_within_two_seconds_even_under_loss() {
+fn dead_node_is_down_within_two_seconds_despite_loss() {
     for (seed, loss) in (0..400).map(|seed| (seed, if seed % 2 == 0 { 0.0 } else { 0.2 })) {
         let mut network = Network::new(seed, loss);
         network.run(5_000 + seed * STEP_MS);
@@ -219,7 +223,7 @@ fn a_dead_node_is_down_within_two_seconds_even_under_loss() {
 }
 
 #[test]
-fn two_nodes_that_die_at_once_are_both_down_within_two_seconds() {
+fn simultaneous_failures_are_detected_within_two_seconds() {
     for seed in 0..50 {
         let mut network = Network::new(seed, 0.0);
         network.run(5_000 + seed * STEP_MS);
@@ -234,20 +238,20 @@ fn two_nodes_that_die_at_once_are_both_down_within_two_seconds() {
 }
 
 #[test]
-fn a_node_cut_off_from_the_leader_alone_is_unreachable_and_not_down() {
+fn node_cut_off_only_from_leader_is_unreachable() {
     for seed in 0..20 {
         let mut network = Network::new(seed, 0.1);
         network.run(5_000);
         (network.cut[0][3], network.cut[3][0]) = (true, true);
         network.run(60_000);
         assert_eq!(network.downs(), [], "seed {seed}");
-        let last = network.story.iter().rev().find(|(_, node, _)| *node == 3).map(|(_, _, v)| *v);
+        let last = network.history.iter().rev().find(|(_, node, _)| *node == 3).map(|(_, _, v)| *v);
         assert_eq!(last, Some(Verdict::Unreachable), "seed {seed}");
     }
 }
 
 #[test]
-fn a_node_whose_packets_pass_one_way_only_is_not_down() {
+fn one_way_partition_does_not_mark_node_down() {
     for seed in 0..20 {
         let mut network = Network::new(seed, 0.0);
         network.run(5_000);
@@ -258,7 +262,7 @@ fn a_node_whose_packets_pass_one_way_only_is_not_down() {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_from_all_declares_nobody_down_at_first() {
+fn briefly_isolated_leader_marks_no_node_down() {
     for seed in 0..100 {
         let mut network = Network::new(seed, if seed % 2 == 0 { 0.0 } else { 0.2 });
         network.run(5_000 + seed * STEP_MS);
@@ -272,7 +276,7 @@ fn a_leader_that_is_cut_off_from_all_declares_nobody_down_at_first() {
 }
 
 #[test]
-fn a_starved_leader_declares_nobody_down_when_it_wakes() {
+fn starved_leader_marks_no_node_down_on_resume() {
     for seed in 0..100 {
         let mut network = Network::new(seed, 0.1);
         network.run(5_000 + seed * STEP_MS);
@@ -283,7 +287,7 @@ fn a_starved_leader_declares_nobody_down_when_it_wakes() {
 }
 
 #[test]
-fn short_cuts_kill_nobody_and_long_ones_are_told_once_each_way() {
+fn short_partitions_are_ignored_and_long_ones_reported_once() {
     let mut network = Network::new(1, 0.0);
     network.run(5_000);
     for _ in 0..30 {
@@ -299,7 +303,7 @@ fn short_cuts_kill_nobody_and_long_ones_are_told_once_each_way() {
         assert_eq!(network.downs().len(), round);
         network.cut_off(3, false);
         network.run(6_000);
-        assert_eq!(network.story.last().map(|(_, _, v)| *v), Some(Verdict::Up));
+        assert_eq!(network.history.last().map(|(_, _, v)| *v), Some(Verdict::Up));
     }
-    assert!(network.story.iter().skip(NODES).all(|(_, node, _)| *node == 3));
+    assert!(network.history.iter().skip(NODES).all(|(_, node, _)| *node == 3));
 }

@@ -39,7 +39,7 @@ fn silent_peer_is_excluded_and_restored_without_leader() {
     assert!(unreachable(&monitor).is_empty());
     run(&mut monitor, 1, false, &[2]);
     assert_eq!(unreachable(&monitor), [2]);
-    run(&mut monitor, PROBE_EVERY, false, &[]);
+    run(&mut monitor, PROBE_INTERVAL_ROUNDS, false, &[]);
     assert!(unreachable(&monitor).is_empty());
 }
 
@@ -70,17 +70,17 @@ fn false_gossip_excludes_no_peer() {
 }
 
 #[test]
-fn refuted_gossip_does_not_hide_connection_failure() {
+fn connection_failure_is_probed_despite_refuted_gossip() {
     let mut monitor = monitor(0, 2);
     monitor.suspect([node(1)]);
-    run(&mut monitor, PROBE_EVERY, true, &[]);
+    run(&mut monitor, PROBE_INTERVAL_ROUNDS, true, &[]);
     monitor.connection_failed(node(1));
     run(&mut monitor, UNREACHABLE_AFTER + 1, true, &[1]);
     assert_eq!(unreachable(&monitor), [1]);
 }
 
 #[test]
-fn new_address_clears_exclusion() {
+fn peer_with_new_address_is_no_longer_excluded() {
     let mut monitor = monitor(0, 3);
     run(&mut monitor, 10, false, &[1, 2]);
     monitor.set_peers(&[(node(1), "addr"), (node(2), "new")].into());
@@ -103,7 +103,7 @@ fn gossip_reaches_nodes_that_do_not_monitor_the_dead_peer() {
     const DEAD: u128 = 199;
     let mut monitors: Vec<_> = (0..DEAD).map(|local| monitor(local, DEAD + 1)).collect();
     let mut informed = Vec::new();
-    for _ in 0..4 * (UNREACHABLE_AFTER + PROBE_EVERY) {
+    for _ in 0..4 * (UNREACHABLE_AFTER + PROBE_INTERVAL_ROUNDS) {
         let gossip: Vec<_> = monitors.iter().map(|monitor| monitor.exclusions(&[]).nodes).collect();
         for monitor in &mut monitors {
             for (peer, _) in monitor.round(false) {

@@ -1,10 +1,10 @@
-//! Canaries: some new tasks come beside the old ones first.
+//! Tests of canary rollouts.
 
 use super::*;
 use crate::model::{FailureAction, Promotion, RollbackCause, UpdateFailure, UpdateOrder, UpdateStatus};
 use crate::orchestrator::{Promote, PromoteError, promote};
 
-/// A service of image `a` with these labels, all of whose tasks run.
+/// Returns a cluster with a fully running service that has image `a` and these labels.
 pub(super) fn running(replicas: u64, labels: &[(&str, &str)], config: UpdateConfig) -> World {
     let mut world = World::new(3);
     world.replicated(replicas, spec("a"));
@@ -17,8 +17,8 @@ pub(super) fn running(replicas: u64, labels: &[(&str, &str)], config: UpdateConf
 }
 
 impl World {
-    /// Another image for the service, as the API writes it.
-    pub(super) fn release(&mut self, image: &str) {
+    /// Updates the service's image with the same writes as the API.
+    pub(super) fn deploy_revision(&mut self, image: &str) {
         let mut spec = self.state.service(S).unwrap().spec.clone();
         Arc::make_mut(&mut spec.task).container.image = image.into();
         self.try_commit(vec![], vec![Write::ServiceSpec(S, spec), Write::ServiceUpdate(S, None)]).unwrap();
@@ -26,8 +26,8 @@ impl World {
 
     pub(super) fn roll_back(&mut self) {
         let back = self.state.service(S).unwrap().previous_spec.clone().unwrap();
-        let begun = UpdateStatus::new(UpdateState::RollbackStarted(RollbackCause::User), self.now);
-        self.try_commit(vec![], vec![Write::ServiceSpec(S, back), Write::ServiceUpdate(S, Some(begun))])
+        let started = UpdateStatus::new(UpdateState::RollbackStarted(RollbackCause::User), self.now);
+        self.try_commit(vec![], vec![Write::ServiceSpec(S, back), Write::ServiceUpdate(S, Some(started))])
             .unwrap();
     }
 
@@ -37,27 +37,29 @@ impl World {
         Ok(())
     }
 
-    /// How many tasks of each image run and shall go on.
+    /// Returns the number of healthy tasks that are meant to keep running, by image.
     pub(super) fn images(&self) -> BTreeMap<String, usize> {
         let mut images = BTreeMap::new();
-        for task in self.live().iter().filter(|task| task.runs_well() && task.desired == TaskState::Running) {
+        for task in
+            self.live().iter().filter(|task| task.is_running_healthy() && task.desired == TaskState::Running)
+        {
             *images.entry(task.spec.container.image.clone()).or_default() += 1;
         }
         images
     }
 
-    /// Let everybody act, command by command, and look after each.
-    pub(super) fn act_watched(&mut self, look: &mut dyn FnMut(&Self)) {
+    /// Like `act`, but calls `inspect` after each orchestrator step and each round.
+    pub(super) fn act_observed(&mut self, inspect: &mut dyn FnMut(&Self)) {
         for _ in 0..1_000 {
             let plan = self.decide();
             let mut any = !plan.is_empty();
             for step in plan.steps {
                 self.try_commit(step.expects, step.writes).unwrap();
-                look(self);
+                inspect(self);
             }
             any |= self.schedule();
             any |= self.run_nodes();
-            look(self);
+            inspect(self);
             if !any {
                 return;
             }
@@ -65,10 +67,10 @@ impl World {
         panic!("no end:\n{}", self.reasons.join("\n"));
     }
 
-    /// The same, with the time that is waited for.
-    pub(super) fn settle_watched(&mut self, look: &mut dyn FnMut(&Self)) {
+    /// Like `act_observed`, but also advances time until no timer is pending.
+    pub(super) fn settle_observed(&mut self, inspect: &mut dyn FnMut(&Self)) {
         loop {
-            self.act_watched(look);
+            self.act_observed(inspect);
             match self.wake_at {
                 Some(at) => self.now = at.max(Timestamp(self.now.0 + 1)),
                 None => return,
@@ -89,40 +91,40 @@ const STEPS: [(&str, &str); 1] = [("shoal.update.canary", "1,50%")];
 const ONE_STEP: [(&str, &str); 1] = [("shoal.update.canary", "1")];
 
 #[test]
-fn canaries_come_in_steps_and_wait_for_a_person() {
+fn canary_steps_wait_for_manual_promotion() {
     let mut world = running(4, &STEPS, UpdateConfig::default());
-    assert_eq!(world.promote(Promote::Next), Err(PromoteError::NothingWaits("s900".into())));
+    assert_eq!(world.promote(Promote::Next), Err(PromoteError::NothingToPromote("s900".into())));
     let enough =
         &mut |world: &World| assert!(world.images().values().sum::<usize>() >= 4, "{:?}", world.images());
-    world.release("b");
+    world.deploy_revision("b");
     world.orchestrate();
-    assert!(matches!(world.promote(Promote::Next), Err(PromoteError::NotYet { .. })));
-    world.settle_watched(enough);
+    assert!(matches!(world.promote(Promote::Next), Err(PromoteError::NotReady { .. })));
+    world.settle_observed(enough);
     assert_eq!((world.images(), world.update_state()), (count(&[("a", 4), ("b", 1)]), awaits(1, 2)));
     world.assert_converged();
     world.elect();
     assert!(world.decide().is_empty(), "a new leader waits as well");
     world.promote(Promote::Next).unwrap();
     assert_eq!(world.update_state(), Some(UpdateState::Updating), "whoever asks now learns that it goes on");
-    world.settle_watched(enough);
+    world.settle_observed(enough);
     assert_eq!((world.images(), world.update_state()), (count(&[("a", 4), ("b", 2)]), awaits(2, 2)));
     world.promote(Promote::Next).unwrap();
-    world.settle_watched(enough);
+    world.settle_observed(enough);
     assert_eq!((world.images(), world.update_state()), (count(&[("b", 4)]), Some(UpdateState::Completed)));
     assert_eq!(world.state.rollout(S), None);
     world.assert_converged();
 }
 
 #[test]
-fn canaries_that_nobody_decides_on_are_watched_and_go_on_by_themselves() {
+fn automatic_promotion_monitors_each_step() {
     let labels = [STEPS[0], ("shoal.update.promotion", "auto"), ("shoal.update.watch", "60s")];
     let mut world = running(4, &labels, UpdateConfig::default());
-    world.release("b");
-    let begun = world.now;
+    world.deploy_revision("b");
+    let started = world.now;
     let mut seen = BTreeSet::new();
-    world.settle_watched(&mut |world| seen.extend([world.images().get("b").copied().unwrap_or_default()]));
+    world.settle_observed(&mut |world| seen.extend([world.images().get("b").copied().unwrap_or_default()]));
     assert!(seen.is_superset(&BTreeSet::from([0, 1, 2, 4])), "{seen:?}");
-    assert!(world.now.since(begun) >= Duration::from_secs(120), "each step is watched");
+    assert!(world.now.since(started) >= Duration::from_secs(120), "each step is watched");
     assert_eq!((world.images(), world.update_state()), (count(&[("b", 4)]), Some(UpdateState::Completed)));
     world.assert_converged();
 }
@@ -130,7 +132,7 @@ fn canaries_that_nobody_decides_on_are_watched_and_go_on_by_themselves() {
 #[test]
 fn all_steps_can_be_promoted_at_once() {
     let mut world = running(4, &STEPS, UpdateConfig::default());
-    world.release("b");
+    world.deploy_revision("b");
     world.settle();
     world.promote(Promote::All).unwrap();
     world.settle();
@@ -138,12 +140,12 @@ fn all_steps_can_be_promoted_at_once() {
 }
 
 #[test]
-fn a_rollback_stops_the_canaries_and_touches_nobody_else() {
+fn canary_rollback_stops_only_canary_tasks() {
     let mut world = running(4, &STEPS, UpdateConfig::default());
     let before: BTreeSet<TaskId> = world.live().iter().map(|task| task.id).collect();
-    world.release("b");
+    world.deploy_revision("b");
     world.settle();
-    // What is scaled meanwhile stays so, and is no release to go back to.
+    // Scaling during the rollout is not a revision, so it survives the rollback.
     world.scale(S, 5);
     world.settle();
     assert_eq!(world.images(), count(&[("a", 5), ("b", 1)]));
@@ -158,19 +160,41 @@ fn a_rollback_stops_the_canaries_and_touches_nobody_else() {
 }
 
 #[test]
-fn canaries_that_fail_pause_the_update_or_take_it_back() {
+fn canary_rollback_keeps_changes_made_after_the_update() {
+    let mut world = running(4, &[STEPS[0], ("obsolete", "yes"), ("version", "a")], UpdateConfig::default());
+    world.state = world.state.clone().needing(crate::version::ShoalVersion::CURRENT);
+    let mut expected = world.state.service(S).unwrap().spec.clone();
+    world.change(S, |spec| {
+        Arc::make_mut(&mut spec.task).container.image = "b".into();
+        spec.labels.insert("version".into(), "b".into());
+    });
+    world.settle();
+    let later = |spec: &mut ServiceSpec| {
+        spec.labels.insert("team".into(), "web".into());
+        spec.labels.remove("obsolete");
+        spec.rollback = Some(UpdateConfig { parallelism: 3, ..UpdateConfig::default() });
+    };
+    world.change(S, later);
+    world.settle();
+    world.roll_back();
+    later(&mut expected);
+    assert_eq!(world.state.service(S).unwrap().spec, expected);
+}
+
+#[test]
+fn failing_canary_pauses_or_rolls_back() {
     for (failure_action, ratio) in [(FailureAction::Pause, 500_000), (FailureAction::Rollback, 0)] {
         let config =
             UpdateConfig { failure_action, max_failure_millionths: ratio, ..UpdateConfig::default() };
         let mut world = running(4, &ONE_STEP, config);
         world.broken.insert("b".into());
-        world.release("b");
+        world.deploy_revision("b");
         world.settle_within(Duration::from_secs(60));
         assert_eq!(world.images(), count(&[("a", 4)]));
         match (failure_action, world.update_state()) {
             (FailureAction::Pause, Some(UpdateState::Paused(UpdateFailure::TaskFailed(_)))) => {
                 world.broken.clear();
-                world.release("c");
+                world.deploy_revision("c");
                 world.settle();
                 assert_eq!(world.images(), count(&[("a", 4), ("c", 1)]), "what mends it goes on");
             }
@@ -181,10 +205,10 @@ fn canaries_that_fail_pause_the_update_or_take_it_back() {
 }
 
 #[test]
-fn one_that_fails_while_a_person_is_awaited_counts_as_well() {
+fn canary_failure_while_awaiting_promotion_rolls_back() {
     let config = UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::default() };
     let mut world = running(3, &ONE_STEP, config);
-    world.release("b");
+    world.deploy_revision("b");
     world.settle();
     let canary = world.live().into_iter().find(|task| task.spec.container.image == "b").unwrap();
     world.pass(Duration::from_secs(3600));
@@ -195,9 +219,9 @@ fn one_that_fails_while_a_person_is_awaited_counts_as_well() {
 }
 
 #[test]
-fn the_old_release_goes_on_as_it_is_until_it_is_decided() {
+fn old_revision_is_maintained_until_promotion() {
     let mut world = running(4, &ONE_STEP, UpdateConfig::default());
-    world.release("b");
+    world.deploy_revision("b");
     world.settle();
     for task in world.live().into_iter().filter(|task| task.spec.container.image == "a").take(2) {
         world.report(task.id, TaskState::Failed);
@@ -210,10 +234,10 @@ fn the_old_release_goes_on_as_it_is_until_it_is_decided() {
 }
 
 #[test]
-fn what_is_scaled_to_nothing_and_up_again_is_the_old_release_until_it_is_decided() {
+fn rollout_survives_scaling_to_zero_and_back() {
     for strategy in [&ONE_STEP[..], &[("shoal.update.strategy", "blue-green")]] {
         let mut world = running(3, strategy, UpdateConfig::default());
-        world.release("b");
+        world.deploy_revision("b");
         world.settle();
         let (before, state) = (world.images(), world.update_state());
         world.scale(S, 0);
@@ -230,36 +254,36 @@ fn what_is_scaled_to_nothing_and_up_again_is_the_old_release_until_it_is_decided
 }
 
 #[test]
-fn a_third_release_takes_the_canaries_place_and_a_rollback_leads_to_the_first() {
+fn rollback_skips_canary_revision_that_was_never_promoted() {
     let mut world = running(3, &ONE_STEP, UpdateConfig::default());
-    world.release("b");
+    world.deploy_revision("b");
     world.settle();
-    world.release("c");
+    world.deploy_revision("c");
     world.settle();
     assert_eq!(world.images(), count(&[("a", 3), ("c", 1)]));
     world.roll_back();
     world.settle();
     assert_eq!(world.images(), count(&[("a", 3)]));
-    // What was taken back before anybody promoted it is no release to go back to.
+    // A revision that was rolled back before promotion is not a rollback target.
     assert_eq!(world.state.service(S).unwrap().previous_spec, None);
 }
 
 #[test]
-fn what_follows_canaries_comes_beside_the_old_tasks_whatever_the_order_is() {
+fn update_after_canary_is_always_start_first() {
     let config = UpdateConfig { order: UpdateOrder::StopFirst, parallelism: 2, ..UpdateConfig::default() };
     let mut world = running(5, &[ONE_STEP[0], ("shoal.update.promotion", "auto")], config);
-    world.release("b");
-    world.settle_watched(&mut |world| assert!(world.images().values().sum::<usize>() >= 5));
+    world.deploy_revision("b");
+    world.settle_observed(&mut |world| assert!(world.images().values().sum::<usize>() >= 5));
     assert_eq!(world.images(), count(&[("b", 5)]));
 }
 
 #[test]
-fn a_global_service_has_canaries_on_some_of_its_nodes() {
+fn global_service_runs_canaries_on_subset_of_nodes() {
     let mut world = World::new(3);
     world.create(S, ServiceMode::Global, spec("a"));
     world.change(S, |spec| drop(spec.labels.insert("shoal.update.canary".into(), "25%".into())));
     world.settle();
-    world.release("b");
+    world.deploy_revision("b");
     world.settle();
     assert_eq!((world.images(), world.update_state()), (count(&[("a", 3), ("b", 1)]), awaits(1, 1)));
     world.add_node(4);
@@ -275,7 +299,7 @@ fn a_global_service_has_canaries_on_some_of_its_nodes() {
 fn canary_is_replaced_when_a_new_constraint_excludes_its_node() {
     let labels = [("shoal.update.canary", "1"), ("shoal.update.promotion", "manual")];
     let mut world = running(3, &labels, UpdateConfig::default());
-    world.release("b");
+    world.deploy_revision("b");
     world.settle();
     let canary = world.live().into_iter().find(|task| task.spec.container.image == "b").unwrap();
     let constraint = format!("node.id!={}", canary.node_id.unwrap());

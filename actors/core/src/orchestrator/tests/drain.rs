@@ -1,8 +1,8 @@
-//! Gradual drains, and the spread of start-first updates.
+//! Tests of gradual drains and of task spread after start-first updates.
 
 use super::with_scheduler::*;
 use super::*;
-use crate::failure_policy::DRAIN_DEADLINE_LABEL;
+use crate::labels::DRAIN_DEADLINE;
 use crate::model::UpdateOrder;
 
 /// Runs all replicas on node 1, with node 2 free.
@@ -16,7 +16,7 @@ fn on_first_node(replicas: u64, order: UpdateOrder, parallelism: u64) -> World {
     world
 }
 
-/// Drains node 1, and returns the lowest and highest number of running tasks on the way.
+/// Drains node 1 and returns the lowest and highest number of running tasks during the drain.
 fn drain(world: &mut World) -> (usize, usize) {
     world.availability(n(1), Availability::Drain);
     let (mut least, mut most) = (usize::MAX, 0);
@@ -49,7 +49,7 @@ fn drain_follows_update_order_and_parallelism() {
 }
 
 #[test]
-fn stop_first_drain_ends_without_capacity() {
+fn stop_first_drain_finishes_even_without_free_capacity() {
     let mut world = on_first_node(3, UpdateOrder::StopFirst, 1);
     world.availability(n(2), Availability::Pause);
     drain(&mut world);
@@ -57,11 +57,11 @@ fn stop_first_drain_ends_without_capacity() {
 }
 
 #[test]
-fn failing_replacement_holds_a_drain_until_its_deadline() {
+fn failing_replacement_blocks_drain_until_its_deadline() {
     for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
         let mut world = on_first_node(3, order, 1);
         world.broken.insert("a".into());
-        world.label(n(1), DRAIN_DEADLINE_LABEL, "2m");
+        world.label(n(1), DRAIN_DEADLINE.key, "2m");
         drain(&mut world);
         world.wait(seconds(119));
         assert_eq!(world.containers.len(), if order == UpdateOrder::StopFirst { 2 } else { 3 });
@@ -72,7 +72,7 @@ fn failing_replacement_holds_a_drain_until_its_deadline() {
 }
 
 #[test]
-fn unrelated_crash_loop_does_not_hold_a_drain() {
+fn unrelated_task_failure_does_not_block_drain() {
     let mut world = World::scheduled(3);
     world.replicated(2, spec("a"));
     world.settle();
@@ -84,7 +84,7 @@ fn unrelated_crash_loop_does_not_hold_a_drain() {
 }
 
 #[test]
-fn cancelled_start_first_drain_keeps_the_original() {
+fn cancelled_start_first_drain_keeps_original_task() {
     let mut world = on_first_node(1, UpdateOrder::StartFirst, 1);
     let before = world.live_ids();
     world.availability(n(2), Availability::Pause);

@@ -1,8 +1,9 @@
-//! When tasks on unreachable nodes are replaced.
+//! Tests of when tasks on unreachable nodes are replaced.
 
 use super::with_scheduler::*;
 use super::*;
-use crate::failure_policy::{AT_MOST_ONE_LABEL, DELAY_LABEL, fence_time};
+use crate::failure_policy::fence_time;
+use crate::labels::{AT_MOST_ONE, FAILURE_DELAY, VOLUME_DISPOSABLE};
 use crate::model::MountKind;
 use crate::orchestrator::hold_reason;
 
@@ -16,7 +17,7 @@ fn running(mode: ServiceMode, task: TaskSpec) -> World {
     world
 }
 
-/// Seconds until the first replacement is created, if that happens within ten minutes.
+/// Returns the seconds until the first replacement is created, if that happens within ten minutes.
 fn replacement_delay(world: &mut World) -> Option<u64> {
     let before = world.live_ids();
     (0..600).find(|second| {
@@ -32,7 +33,7 @@ fn delay_after_loss(mut world: World) -> Option<u64> {
 
 fn at_most_one() -> (World, Arc<Task>) {
     let mut world = running(ONE, spec("a"));
-    world.set_label(AT_MOST_ONE_LABEL, "true");
+    world.set_label(AT_MOST_ONE.key, "true");
     world.settle();
     let task = world.live_in(1);
     world.cut_off.insert(task.node_id.unwrap());
@@ -40,7 +41,7 @@ fn at_most_one() -> (World, Arc<Task>) {
 }
 
 #[test]
-fn default_delay_depends_on_replicas_and_storage() {
+fn default_failure_delay_depends_on_replicas_and_storage() {
     let mut nfs = with_volume("data");
     nfs.container.mounts[0].volume_driver = Some(("local".into(), [("type".into(), "nfs".into())].into()));
     let mut read_only = with_mount(MountKind::Bind, "/srv");
@@ -65,27 +66,27 @@ fn default_delay_depends_on_replicas_and_storage() {
 }
 
 #[test]
-fn service_delay_overrides_node_delay() {
+fn service_failure_delay_overrides_node_failure_delay() {
     for (service, expected) in [(None, Some(30)), (Some("5s"), Some(5)), (Some("never"), None)] {
         let mut world = running(ONE, spec("a"));
-        (1..=3).for_each(|node| world.label(n(node), DELAY_LABEL, "30s"));
-        service.into_iter().for_each(|delay| world.set_label(DELAY_LABEL, delay));
+        (1..=3).for_each(|node| world.label(n(node), FAILURE_DELAY.key, "30s"));
+        service.into_iter().for_each(|delay| world.set_label(FAILURE_DELAY.key, delay));
         assert_eq!(delay_after_loss(world), expected);
     }
 }
 
 #[test]
-fn delay_does_not_unpin_a_task_but_disposable_does() {
+fn task_with_local_volume_is_replaced_only_if_disposable() {
     let mut world = running(ONE, with_volume("data"));
-    world.set_label(DELAY_LABEL, "1s");
+    world.set_label(FAILURE_DELAY.key, "1s");
     assert_eq!(delay_after_loss(world), None);
     let mut world = running(ONE, with_volume("data"));
-    world.set_label(crate::storage::DISPOSABLE_LABEL, "data");
+    world.set_label(VOLUME_DISPOSABLE.key, "data");
     assert_eq!(delay_after_loss(world), Some(10));
 }
 
 #[test]
-fn original_is_kept_if_its_node_returns_before_the_replacement_runs() {
+fn original_task_is_kept_if_node_returns_before_replacement_runs() {
     let mut world = running(TWO, spec("a"));
     let (before, original) = (world.live_ids(), world.live_in(1));
     world.node_state(original.node_id.unwrap(), NodeState::Down);
@@ -114,7 +115,7 @@ fn new_leader_keeps_a_pending_replacement_and_records_the_reason() {
 }
 
 #[test]
-fn failing_replacement_backs_off_and_keeps_the_original() {
+fn failing_replacement_backs_off_and_keeps_original_task() {
     let mut world = running(ONE, spec("a"));
     let original = world.live_in(1);
     world.broken.insert("a".into());
@@ -135,7 +136,7 @@ fn cold_start_gives_missing_nodes_a_minute() {
 }
 
 #[test]
-fn update_does_not_shorten_the_delay_of_a_writer() {
+fn update_does_not_shorten_failure_delay_of_stateful_task() {
     for is_update_first in [false, true] {
         let mut world = running(ONE, with_mount(MountKind::Bind, "/srv"));
         world.cut_off.insert(n(1));
@@ -152,9 +153,9 @@ fn update_does_not_shorten_the_delay_of_a_writer() {
 }
 
 #[test]
-fn successor_of_a_writer_with_delay_never_waits_for_the_node() {
+fn failure_delay_never_blocks_replacement_of_stateful_task() {
     let mut world = running(ONE, with_mount(MountKind::Bind, "/srv"));
-    world.set_label(DELAY_LABEL, "never");
+    world.set_label(FAILURE_DELAY.key, "never");
     world.cut_off.insert(n(1));
     world.availability(n(1), Availability::Drain);
     world.act();
@@ -176,7 +177,7 @@ fn global_update_completes_without_a_down_node_and_resumes_later() {
 }
 
 #[test]
-fn at_most_one_successor_waits_out_the_lease_on_every_path() {
+fn replacing_an_at_most_one_task_waits_for_lease_expiry() {
     let paths: [fn(&mut World, NodeId); 6] = [
         |world, node| world.node_state(node, NodeState::Down),
         |world, node| world.node_state(node, NodeState::Disconnected),
@@ -204,12 +205,12 @@ fn at_most_one_successor_waits_out_the_lease_on_every_path() {
         world.wait(fence_time(&task).unwrap() - seconds(1));
         assert_eq!(world.containers.keys().collect::<Vec<_>>(), [&task.id], "path {number}");
         world.settle();
-        assert!(world.live_in(1).runs_well() && world.live_in(1).id != task.id, "path {number}");
+        assert!(world.live_in(1).is_running_healthy() && world.live_in(1).id != task.id, "path {number}");
     }
 }
 
 #[test]
-fn at_most_one_successor_waits_indefinitely_for_a_connected_node() {
+fn at_most_one_replacement_waits_for_connected_node_to_stop_task() {
     let (mut world, _) = at_most_one();
     world.force_update();
     world.settle();

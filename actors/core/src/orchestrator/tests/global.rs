@@ -1,4 +1,4 @@
-//! Global services.
+//! Tests of global services.
 
 use super::*;
 
@@ -14,7 +14,7 @@ fn nodes(world: &World) -> Vec<u128> {
 }
 
 #[test]
-fn every_node_gets_one_and_new_nodes_too() {
+fn global_service_runs_on_every_node_including_new_ones() {
     let mut world = World::new(2);
     global(&mut world);
     assert_eq!(nodes(&world), [1, 2]);
@@ -25,7 +25,7 @@ fn every_node_gets_one_and_new_nodes_too() {
 }
 
 #[test]
-fn a_drained_node_loses_its_task_and_gets_one_again_when_active() {
+fn drained_node_loses_task_until_reactivated() {
     let mut world = World::new(2);
     global(&mut world);
     world.availability(n(1), Availability::Drain);
@@ -38,7 +38,7 @@ fn a_drained_node_loses_its_task_and_gets_one_again_when_active() {
 }
 
 #[test]
-fn a_paused_node_keeps_its_task_but_gets_none() {
+fn paused_node_keeps_task_but_gets_no_new_one() {
     let mut world = World::new(2);
     world.availability(n(2), Availability::Pause);
     global(&mut world);
@@ -51,7 +51,7 @@ fn a_paused_node_keeps_its_task_but_gets_none() {
 }
 
 #[test]
-fn only_nodes_that_meet_the_constraints_have_it() {
+fn global_service_follows_node_constraints() {
     let mut world = World::new(3);
     world.label(n(2), "zone", "b");
     let mut task = spec("a");
@@ -67,7 +67,7 @@ fn only_nodes_that_meet_the_constraints_have_it() {
 }
 
 #[test]
-fn task_on_a_down_node_resumes_when_it_returns() {
+fn global_task_on_down_node_is_kept_until_node_returns() {
     let mut world = World::new(2);
     global(&mut world);
     let before = world.live_ids();
@@ -80,7 +80,7 @@ fn task_on_a_down_node_resumes_when_it_returns() {
 }
 
 #[test]
-fn a_removed_nodes_task_is_forgotten() {
+fn task_of_removed_node_is_deleted() {
     let mut world = World::new(2);
     global(&mut world);
     world.write(Write::NodeRemove(n(1)));

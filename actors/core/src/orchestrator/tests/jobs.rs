@@ -1,4 +1,4 @@
-//! Jobs.
+//! Tests of replicated and global jobs.
 
 use super::*;
 use crate::model::{RollbackCause, UpdateStatus};
@@ -19,7 +19,7 @@ fn running(world: &World) -> Vec<Arc<Task>> {
     world.live().into_iter().filter(|task| task.status.state == TaskState::Running).collect()
 }
 
-/// All that runs ends in this way.
+/// Terminates all running tasks with `state`.
 fn end(world: &mut World, state: TaskState) {
     running(world).iter().for_each(|task| world.report(task.id, state));
     world.settle();
@@ -30,7 +30,7 @@ fn done(world: &World) -> usize {
 }
 
 #[test]
-fn each_slot_is_done_once_so_many_at_a_time_whoever_leads() {
+fn job_runs_each_slot_once_within_concurrency_limit() {
     let mut world = job(5, 2, 0);
     for left in [5, 3, 1] {
         assert_eq!((running(&world).len(), done(&world)), (left.min(2), 5 - left));
@@ -48,7 +48,7 @@ fn each_slot_is_done_once_so_many_at_a_time_whoever_leads() {
 }
 
 #[test]
-fn a_slot_that_fails_too_often_is_given_up_and_stays_so() {
+fn slot_fails_permanently_after_max_attempts() {
     let mut world = job(2, 1, 1);
     end(&mut world, TaskState::Failed);
     assert_eq!(world.live_in(1).attempts, 1);
@@ -63,7 +63,7 @@ fn a_slot_that_fails_too_often_is_given_up_and_stays_so() {
 }
 
 #[test]
-fn only_another_task_or_force_makes_it_run_anew() {
+fn job_reruns_on_forced_update_but_not_label_change() {
     let mut world = job(2, 2, 0);
     end(&mut world, TaskState::Complete);
     world.change(S, |spec| drop(spec.labels.insert("a".into(), "b".into())));
@@ -78,7 +78,7 @@ fn only_another_task_or_force_makes_it_run_anew() {
 }
 
 #[test]
-fn what_a_lost_or_drained_node_was_at_is_begun_elsewhere() {
+fn job_task_on_lost_node_restarts_elsewhere() {
     let mut world = job(2, 2, 1);
     world.cut_off.insert(n(1));
     world.node_state(n(1), NodeState::Down);
@@ -90,7 +90,7 @@ fn what_a_lost_or_drained_node_was_at_is_begun_elsewhere() {
 }
 
 #[test]
-fn a_global_job_is_done_once_on_each_node_on_later_ones_too() {
+fn global_job_runs_once_per_node_including_new_ones() {
     let mut world = World::new(2);
     world.create(S, ServiceMode::GlobalJob, spec("a"));
     world.settle();
@@ -107,7 +107,7 @@ fn a_global_job_is_done_once_on_each_node_on_later_ones_too() {
 }
 
 #[test]
-fn a_job_that_goes_back_to_its_former_specification_has_no_update_that_never_ends() {
+fn job_rollback_clears_update_status() {
     let mut world = job(1, 1, 0);
     world.change_task(S, |task| task.container.image = "b".into());
     world.settle();
@@ -122,7 +122,7 @@ fn a_job_that_goes_back_to_its_former_specification_has_no_update_that_never_end
 }
 
 #[test]
-fn what_was_done_is_not_done_again_when_fewer_and_then_more_are_asked_for() {
+fn completed_slots_do_not_rerun_after_rescaling() {
     let mut world = job(3, 3, 0);
     end(&mut world, TaskState::Complete);
     for completions in [0, 3] {
@@ -134,7 +134,7 @@ fn what_was_done_is_not_done_again_when_fewer_and_then_more_are_asked_for() {
 }
 
 #[test]
-fn what_ends_well_though_it_was_to_stop_is_done() {
+fn job_task_completing_during_shutdown_is_not_rerun() {
     let mut world = job(1, 1, 0);
     let first = running(&world)[0].clone();
     let scale = |world: &mut World, completions| {
@@ -143,12 +143,12 @@ fn what_ends_well_though_it_was_to_stop_is_done() {
     scale(&mut world, 0);
     world.orchestrate();
     scale(&mut world, 1);
-    // Decided before the end is known, and committed after it.
+    // This plan is made before the task completes and committed afterwards.
     let late = world.decide();
     let mut other = World { state: world.state.clone(), ..World::new(2) };
     other.report(first.id, TaskState::Complete);
-    let refused = late.steps.into_iter().all(|step| other.try_commit(step.expects, step.writes).is_err());
-    assert!(refused);
+    let rejected = late.steps.into_iter().all(|step| other.try_commit(step.expects, step.writes).is_err());
+    assert!(rejected);
     world.orchestrate();
     assert_eq!(world.live().len(), 1, "a successor waits for its end");
     world.set_history(0);

@@ -1,4 +1,4 @@
-//! Nodes that are lost, return, are drained, or change their nature.
+//! Tests of nodes that fail, return, are drained or change their labels or resources.
 
 use super::*;
 
@@ -14,7 +14,7 @@ fn count_on(world: &World, node: NodeId) -> usize {
 }
 
 #[test]
-fn a_node_that_returns_stops_what_was_replaced() {
+fn returning_node_stops_replaced_tasks() {
     let mut world = four_on_two();
     world.cut_off.insert(n(1));
     world.node_state(n(1), NodeState::Down);
@@ -28,7 +28,7 @@ fn a_node_that_returns_stops_what_was_replaced() {
 }
 
 #[test]
-fn a_node_that_only_the_leader_does_not_hear_keeps_its_tasks() {
+fn disconnected_node_keeps_its_tasks() {
     for state in [NodeState::Disconnected, NodeState::Unknown] {
         let mut world = four_on_two();
         world.node_state(n(1), state);
@@ -41,7 +41,7 @@ fn a_node_that_only_the_leader_does_not_hear_keeps_its_tasks() {
 }
 
 #[test]
-fn a_removed_nodes_tasks_are_orphaned_and_replaced() {
+fn tasks_of_removed_node_are_orphaned_and_replaced() {
     let mut world = four_on_two();
     let old: Vec<TaskId> =
         world.live().iter().filter(|task| task.node_id == Some(n(1))).map(|task| task.id).collect();
@@ -55,7 +55,7 @@ fn a_removed_nodes_tasks_are_orphaned_and_replaced() {
 }
 
 #[test]
-fn a_node_that_is_down_for_a_day_has_lost_its_tasks() {
+fn tasks_are_orphaned_after_node_is_down_for_a_day() {
     let mut world = four_on_two();
     world.node_state(n(1), NodeState::Down);
     world.settle();
@@ -67,7 +67,7 @@ fn a_node_that_is_down_for_a_day_has_lost_its_tasks() {
 }
 
 #[test]
-fn a_drained_node_gives_its_tasks_away_and_each_stops_before_its_successor_starts() {
+fn drain_stops_each_task_before_starting_its_replacement() {
     let mut world = four_on_two();
     world.availability(n(1), Availability::Drain);
     world.orchestrate();
@@ -80,7 +80,7 @@ fn a_drained_node_gives_its_tasks_away_and_each_stops_before_its_successor_start
 }
 
 #[test]
-fn a_task_that_does_not_stop_holds_its_successor_back_for_a_while_only() {
+fn replacement_waits_limited_time_for_stuck_task() {
     let mut world = four_on_two();
     world.cut_off.insert(n(1));
     world.availability(n(1), Availability::Drain);
@@ -92,7 +92,7 @@ fn a_task_that_does_not_stop_holds_its_successor_back_for_a_while_only() {
 }
 
 #[test]
-fn a_new_leader_waits_anew_for_a_task_to_stop_whatever_clock_began_the_wait() {
+fn new_leader_restarts_stop_timeout_despite_clock_skew() {
     let limit = Duration::from_secs(70);
     for clock in [Duration::ZERO, Duration::from_secs(300)] {
         for ahead in [true, false] {
@@ -116,7 +116,7 @@ fn a_new_leader_waits_anew_for_a_task_to_stop_whatever_clock_began_the_wait() {
 }
 
 #[test]
-fn a_paused_node_keeps_its_tasks_and_gets_no_more() {
+fn paused_node_keeps_tasks_but_gets_no_more() {
     let mut world = four_on_two();
     world.availability(n(1), Availability::Pause);
     world.scale(S, 8);
@@ -125,7 +125,7 @@ fn a_paused_node_keeps_its_tasks_and_gets_no_more() {
 }
 
 #[test]
-fn a_node_whose_label_changed_gives_up_what_needs_it() {
+fn label_change_evicts_tasks_that_require_the_label() {
     let mut world = World::new(2);
     world.label(n(1), "disk", "ssd");
     let mut task = spec("a");
@@ -148,7 +148,7 @@ fn a_node_whose_label_changed_gives_up_what_needs_it() {
 }
 
 #[test]
-fn a_node_that_shrinks_gives_up_what_it_cannot_hold() {
+fn reduced_node_resources_evict_excess_tasks() {
     let mut world = World::new(2);
     let mut task = spec("a");
     task.resources.reservations.memory_bytes = 3 << 30;
@@ -164,7 +164,7 @@ fn a_node_that_shrinks_gives_up_what_it_cannot_hold() {
 }
 
 #[test]
-fn lost_tasks_do_not_count_as_attempts() {
+fn lost_tasks_do_not_count_as_restart_attempts() {
     let mut world = World::new(2);
     let mut task = spec("a");
     task.restart.max_attempts = 1;

@@ -1,5 +1,5 @@
-//! Scenarios against a small world: a scheduler that takes any node that is allowed, nodes that do what they are told. After every single
-//! command the checker looks at the state and at the step to it.
+//! Orchestrator tests on a small simulated cluster, with a simple scheduler and nodes that follow
+//! their assignments. The invariant checker runs after every command.
 
 mod blue_green;
 mod canary;
@@ -47,19 +47,19 @@ fn spec(image: &str) -> TaskSpec {
     spec
 }
 
-/// A cluster without networks and clocks.
+/// A simulated cluster with virtual time and no real network.
 struct World {
     state: State,
     orchestrator: Orchestrator,
     now: Timestamp,
     rng: ChaCha8Rng,
-    /// Nodes that can neither send nor receive; what runs there goes on.
+    /// Partitioned nodes. They send no reports, but their containers keep running.
     cut_off: BTreeSet<NodeId>,
     /// Images whose containers fail as soon as they start.
     broken: BTreeSet<String>,
-    /// Images of which no container can be made.
-    unmakeable: BTreeSet<String>,
-    /// What really runs.
+    /// Images for which container creation fails.
+    uncreatable: BTreeSet<String>,
+    /// The containers that are actually running, with their nodes.
     containers: BTreeMap<TaskId, NodeId>,
     wake_at: Option<Timestamp>,
     reasons: Vec<String>,
@@ -76,7 +76,7 @@ impl World {
             rng: ChaCha8Rng::seed_from_u64(7),
             cut_off: BTreeSet::new(),
             broken: BTreeSet::new(),
-            unmakeable: BTreeSet::new(),
+            uncreatable: BTreeSet::new(),
             containers: BTreeMap::new(),
             wake_at: None,
             reasons: Vec::new(),
@@ -134,7 +134,7 @@ impl World {
         plan
     }
 
-    /// Decide and commit until there is nothing to do. Returns whether anything was done.
+    /// Plans and commits until there is nothing left to do. Returns whether anything was committed.
     fn orchestrate(&mut self) -> bool {
         for pass in 0..100 {
             let plan = self.decide();
@@ -148,7 +148,7 @@ impl World {
         panic!("plans without end:\n{}", self.reasons.join("\n"));
     }
 
-    /// Place what waits, wherever the checker allows it, on the node with the fewest tasks.
+    /// Assigns each pending task to the node with the fewest tasks that the checker accepts.
     fn schedule(&mut self) -> bool {
         if self.uses_scheduler {
             return self.run_scheduler();
@@ -199,7 +199,7 @@ impl World {
         self.write(Write::TaskStatus(id, status));
     }
 
-    /// Every connected node moves each of its tasks by one step.
+    /// Advances every task on each connected node by one state.
     fn run_nodes(&mut self) -> bool {
         let mut any = false;
         let nodes: Vec<NodeId> = self.state.nodes().map(|node| node.id).collect();
@@ -230,7 +230,7 @@ impl World {
         let next = match task.status.state {
             TaskState::Assigned => TaskState::Accepted,
             TaskState::Accepted => TaskState::Preparing,
-            TaskState::Preparing if self.unmakeable.contains(&task.spec.container.image) => {
+            TaskState::Preparing if self.uncreatable.contains(&task.spec.container.image) => {
                 let (state, error) = (TaskState::Rejected, "no such image".into());
                 let status = TaskStatus { state, at: self.now, error, ..TaskStatus::default() };
                 self.write(Write::TaskStatus(task.id, status));
@@ -250,7 +250,7 @@ impl World {
         true
     }
 
-    /// Let everybody act until nothing happens any more at this time.
+    /// Runs the orchestrator, scheduler and nodes until they are idle, without advancing time.
     fn act(&mut self) {
         for _ in 0..10_000 {
             let mut any = self.orchestrate();
@@ -263,7 +263,7 @@ impl World {
         panic!("no end:\n{}", self.reasons.join("\n"));
     }
 
-    /// Let everybody act, and time pass, until nobody waits for a time in the next `limit`.
+    /// Like `act`, but also advances time through all timers that fire within `limit`.
     fn settle_within(&mut self, limit: Duration) {
         let end = self.now.plus(limit);
         loop {

@@ -1,4 +1,5 @@
-//! Whatever users, nodes and leaders do: the checker never complains, and in the end all is as asked for.
+//! Property tests with random user actions, node failures and leader changes. The invariants must
+//! always hold, and the cluster must converge.
 
 use proptest::prelude::*;
 use rand::Rng;
@@ -9,9 +10,9 @@ use crate::model::{FailureAction, UpdateOrder};
 const SERVICES: u128 = 3;
 const NODES: u128 = 4;
 
-/// One thing that happens.
+/// A random event.
 #[derive(Debug, Clone)]
-enum Act {
+enum Op {
     Create {
         service: u128,
         global: bool,
@@ -80,7 +81,7 @@ enum Act {
     },
     Elect,
     Orchestrate,
-    /// A plan is made, something else happens first, then its steps are tried.
+    /// Makes a plan, lets other changes happen, and then tries to commit its steps.
     Late {
         pick: u64,
         skip: bool,
@@ -93,41 +94,41 @@ enum Act {
     },
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn act() -> impl Strategy<Value = Op> {
     let service = 1..=SERVICES;
     let node = 1..=NODES;
     prop_oneof![
         3 => (service.clone(), any::<bool>(), 0..6u64, 0..6u8).prop_map(|(service, global, replicas, restart)| {
-            Act::Create { service, global, replicas, restart }
+            Op::Create { service, global, replicas, restart }
         }),
-        3 => (service.clone(), 0..8u64).prop_map(|(service, replicas)| Act::Scale { service, replicas }),
-        3 => (service.clone(), 0..4u8).prop_map(|(service, version)| Act::Image { service, version }),
+        3 => (service.clone(), 0..8u64).prop_map(|(service, replicas)| Op::Scale { service, replicas }),
+        3 => (service.clone(), 0..4u8).prop_map(|(service, version)| Op::Image { service, version }),
         2 => (service.clone(), 0..4u64, any::<bool>(), 0..3u8, 0..3u64).prop_map(
             |(service, parallelism, start_first, action, delay)| {
-                Act::Config { service, parallelism, start_first, action, delay }
+                Op::Config { service, parallelism, start_first, action, delay }
             }
         ),
         2 => (service.clone(), proptest::option::of(0..3u8))
-            .prop_map(|(service, zone)| Act::Constrain { service, zone }),
-        1 => service.prop_map(|service| Act::Remove { service }),
-        2 => (node.clone(), 0..3u8).prop_map(|(node, to)| Act::Availability { node, to }),
-        2 => (node.clone(), 0..3u8).prop_map(|(node, zone)| Act::Zone { node, zone }),
-        2 => node.clone().prop_map(|node| Act::Lose { node }),
-        1 => node.clone().prop_map(|node| Act::Hide { node }),
-        3 => node.clone().prop_map(|node| Act::Return { node }),
-        1 => node.clone().prop_map(|node| Act::RemoveNode { node }),
-        1 => node.clone().prop_map(|node| Act::AddNode { node }),
-        1 => (node, 0..9u64).prop_map(|(node, gigabytes)| Act::Memory { node, gigabytes }),
-        4 => (any::<u64>(), 0..4u8).prop_map(|(pick, how)| Act::End { pick, how }),
-        1 => (0..4u8, any::<bool>()).prop_map(|(version, broken)| Act::Break { version, broken }),
-        1 => (0..4u64).prop_map(|limit| Act::History { limit }),
-        2 => Just(Act::Elect),
-        3 => Just(Act::Orchestrate),
-        3 => (any::<u64>(), any::<bool>()).prop_map(|(pick, skip)| Act::Late { pick, skip }),
-        3 => Just(Act::Schedule),
-        4 => Just(Act::RunNodes),
-        2 => Just(Act::Settle),
-        2 => (0..40u64).prop_map(|seconds| Act::Pass { seconds }),
+            .prop_map(|(service, zone)| Op::Constrain { service, zone }),
+        1 => service.prop_map(|service| Op::Remove { service }),
+        2 => (node.clone(), 0..3u8).prop_map(|(node, to)| Op::Availability { node, to }),
+        2 => (node.clone(), 0..3u8).prop_map(|(node, zone)| Op::Zone { node, zone }),
+        2 => node.clone().prop_map(|node| Op::Lose { node }),
+        1 => node.clone().prop_map(|node| Op::Hide { node }),
+        3 => node.clone().prop_map(|node| Op::Return { node }),
+        1 => node.clone().prop_map(|node| Op::RemoveNode { node }),
+        1 => node.clone().prop_map(|node| Op::AddNode { node }),
+        1 => (node, 0..9u64).prop_map(|(node, gigabytes)| Op::Memory { node, gigabytes }),
+        4 => (any::<u64>(), 0..4u8).prop_map(|(pick, how)| Op::End { pick, how }),
+        1 => (0..4u8, any::<bool>()).prop_map(|(version, broken)| Op::Break { version, broken }),
+        1 => (0..4u64).prop_map(|limit| Op::History { limit }),
+        2 => Just(Op::Elect),
+        3 => Just(Op::Orchestrate),
+        3 => (any::<u64>(), any::<bool>()).prop_map(|(pick, skip)| Op::Late { pick, skip }),
+        3 => Just(Op::Schedule),
+        4 => Just(Op::RunNodes),
+        2 => Just(Op::Settle),
+        2 => (0..40u64).prop_map(|seconds| Op::Pass { seconds }),
     ]
 }
 
@@ -155,29 +156,29 @@ impl World {
         self.state.service(ServiceId::from_u128(service)).is_some()
     }
 
-    fn do_to_service(&mut self, act: &Act) {
+    fn apply_service_op(&mut self, act: &Op) {
         match *act {
-            Act::Create { service, global, replicas, restart } if !self.has(service) => {
+            Op::Create { service, global, replicas, restart } if !self.has(service) => {
                 let mode = if global { ServiceMode::Global } else { ServiceMode::Replicated { replicas } };
                 let mut task = TaskSpec { restart: restart_policy(restart), ..spec("v0") };
                 task.resources.reservations.memory_bytes = (service as u64 - 1) << 28;
-                // A service that is created again is another one, though its name is the same.
+                // A recreated service is a new one, so its ID is not reused while old tasks remain.
                 let id = ServiceId::from_u128(service);
                 if self.state.tasks_of_service(id).next().is_none() {
                     self.create(id, mode, task);
                 }
             }
-            Act::Scale { service, replicas } if self.has(service) => {
+            Op::Scale { service, replicas } if self.has(service) => {
                 let id = ServiceId::from_u128(service);
                 let mode = self.state.service(id).unwrap().spec.mode.clone();
                 if mode != ServiceMode::Global {
                     self.scale(id, replicas);
                 }
             }
-            Act::Image { service, version } if self.has(service) => {
+            Op::Image { service, version } if self.has(service) => {
                 self.change_task(ServiceId::from_u128(service), |task| task.container.image = image(version));
             }
-            Act::Config { service, parallelism, start_first, action, delay } if self.has(service) => {
+            Op::Config { service, parallelism, start_first, action, delay } if self.has(service) => {
                 let config = UpdateConfig {
                     parallelism,
                     order: if start_first { UpdateOrder::StartFirst } else { UpdateOrder::StopFirst },
@@ -191,7 +192,7 @@ impl World {
                 };
                 self.change(ServiceId::from_u128(service), |spec| spec.update = Some(config));
             }
-            Act::Constrain { service, zone } if self.has(service) => {
+            Op::Constrain { service, zone } if self.has(service) => {
                 self.change_task(ServiceId::from_u128(service), |task| {
                     task.placement.constraints.clear();
                     task.placement
@@ -199,55 +200,55 @@ impl World {
                         .extend(zone.map(|zone| format!("node.labels.zone!={zone}").parse().unwrap()));
                 });
             }
-            Act::Remove { service } if self.has(service) => {
+            Op::Remove { service } if self.has(service) => {
                 self.write(Write::ServiceRemove(ServiceId::from_u128(service)));
             }
             _ => {}
         }
     }
 
-    fn do_to_node(&mut self, act: &Act) {
-        let (Act::Availability { node, .. }
-        | Act::Zone { node, .. }
-        | Act::Lose { node }
-        | Act::Hide { node }
-        | Act::Return { node }
-        | Act::RemoveNode { node }
-        | Act::AddNode { node }
-        | Act::Memory { node, .. }) = *act
+    fn apply_node_op(&mut self, act: &Op) {
+        let (Op::Availability { node, .. }
+        | Op::Zone { node, .. }
+        | Op::Lose { node }
+        | Op::Hide { node }
+        | Op::Return { node }
+        | Op::RemoveNode { node }
+        | Op::AddNode { node }
+        | Op::Memory { node, .. }) = *act
         else {
             return;
         };
         let id = n(node);
         if self.state.node(id).is_none() {
-            // A removed node comes back as another one.
-            if matches!(act, Act::AddNode { .. }) && self.state.nodes().len() < NODES as usize {
+            // A removed node rejoins under a new ID.
+            if matches!(act, Op::AddNode { .. }) && self.state.nodes().len() < NODES as usize {
                 let fresh = 100 + self.state.applied();
                 self.add_node(u128::from(fresh));
             }
             return;
         }
         match *act {
-            Act::Availability { to, .. } => self.availability(
+            Op::Availability { to, .. } => self.availability(
                 id,
                 [Availability::Active, Availability::Pause, Availability::Drain][usize::from(to)],
             ),
-            Act::Zone { zone, .. } => self.label(id, "zone", &zone.to_string()),
-            Act::Lose { .. } => {
+            Op::Zone { zone, .. } => self.label(id, "zone", &zone.to_string()),
+            Op::Lose { .. } => {
                 self.cut_off.insert(id);
                 self.node_state(id, NodeState::Down);
             }
-            Act::Hide { .. } => self.node_state(id, NodeState::Disconnected),
-            Act::Return { .. } => {
+            Op::Hide { .. } => self.node_state(id, NodeState::Disconnected),
+            Op::Return { .. } => {
                 self.cut_off.remove(&id);
                 self.node_state(id, NodeState::Ready);
             }
-            Act::RemoveNode { .. } => {
-                // It is told so, and gives up all that it has.
+            Op::RemoveNode { .. } => {
+                // A removed node is notified and stops all its containers.
                 self.containers.retain(|_, at| *at != id);
                 self.write(Write::NodeRemove(id));
             }
-            Act::Memory { gigabytes, .. } => {
+            Op::Memory { gigabytes, .. } => {
                 let mut description = self.state.node(id).unwrap().description.clone().unwrap();
                 description.resources.memory_bytes = gigabytes << 30;
                 self.write(Write::NodeDescription(id, description));
@@ -256,7 +257,7 @@ impl World {
         }
     }
 
-    fn end_some(&mut self, pick: u64, how: u8) {
+    fn end_random_task(&mut self, pick: u64, how: u8) {
         let running: Vec<TaskId> = self
             .state
             .tasks()
@@ -272,27 +273,27 @@ impl World {
         }
     }
 
-    fn happens(&mut self, act: &Act) {
+    fn apply_op(&mut self, act: &Op) {
         self.pass(Duration::from_millis(100));
-        self.do_to_service(act);
-        self.do_to_node(act);
+        self.apply_service_op(act);
+        self.apply_node_op(act);
         match *act {
-            Act::End { pick, how } => self.end_some(pick, how),
-            Act::Break { version, broken } => {
+            Op::End { pick, how } => self.end_random_task(pick, how),
+            Op::Break { version, broken } => {
                 if broken {
                     self.broken.insert(image(version));
                 } else {
                     self.broken.remove(&image(version));
                 }
             }
-            Act::History { limit } => self.set_history(limit),
-            Act::Elect => self.elect(),
-            Act::Orchestrate => {
+            Op::History { limit } => self.set_history(limit),
+            Op::Elect => self.elect(),
+            Op::Orchestrate => {
                 self.orchestrate();
             }
-            Act::Late { pick, skip } => {
+            Op::Late { pick, skip } => {
                 let plan = self.decide();
-                self.end_some(pick, 0);
+                self.end_random_task(pick, 0);
                 self.run_nodes();
                 for (number, step) in plan.steps.into_iter().enumerate() {
                     if !(skip && number % 2 == 0) {
@@ -300,14 +301,14 @@ impl World {
                     }
                 }
             }
-            Act::Schedule => {
+            Op::Schedule => {
                 self.schedule();
             }
-            Act::RunNodes => {
+            Op::RunNodes => {
                 self.run_nodes();
             }
-            Act::Settle => self.settle_within(Duration::from_secs(20)),
-            Act::Pass { seconds } => self.pass(Duration::from_secs(seconds)),
+            Op::Settle => self.settle_within(Duration::from_secs(20)),
+            Op::Pass { seconds } => self.pass(Duration::from_secs(seconds)),
             _ => {}
         }
     }
@@ -326,7 +327,7 @@ impl World {
         self.write(Write::Cluster(Box::new(cluster)));
     }
 
-    /// Faults stop: every node is well, images work, and users ask for nothing impossible.
+    /// Ends all faults: nodes are healthy, images work and all placements can be satisfied.
     fn heal(&mut self) {
         self.broken.clear();
         self.cut_off.clear();
@@ -368,27 +369,28 @@ impl World {
     }
 }
 
-fn live_through(seed: u64, acts: &[Act]) -> World {
+fn run_scenario(seed: u64, ops: &[Op]) -> World {
     let mut world = World::new(NODES);
     world.rng = ChaCha8Rng::seed_from_u64(seed);
-    for act in acts {
-        world.happens(act);
+    for act in ops {
+        world.apply_op(act);
     }
     world
 }
 
-/// As many as take a few seconds; more when `PROPTEST_CASES` says so.
-pub(super) fn lives() -> ProptestConfig {
+/// Returns a config with enough cases to run for a few seconds. `PROPTEST_CASES` overrides the
+/// number.
+pub(super) fn default_config() -> ProptestConfig {
     let cases = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(64);
     ProptestConfig { cases, max_shrink_iters: 2000, failure_persistence: None, ..ProptestConfig::default() }
 }
 
 proptest! {
-    #![proptest_config(lives())]
+    #![proptest_config(default_config())]
 
     #[test]
-    fn all_is_as_asked_for_once_faults_stop(seed: u64, acts in proptest::collection::vec(act(), 1..80)) {
-        let mut world = live_through(seed, &acts);
+    fn cluster_converges_once_faults_stop(seed: u64, ops in proptest::collection::vec(act(), 1..80)) {
+        let mut world = run_scenario(seed, &ops);
         world.heal();
         world.settle();
         world.assert_converged();
@@ -406,17 +408,17 @@ proptest! {
     }
 
     #[test]
-    fn the_same_past_leads_to_the_same_plan(seed: u64, acts in proptest::collection::vec(act(), 1..40)) {
-        let mut one = live_through(seed, &acts);
-        let mut two = live_through(seed, &acts);
+    fn plans_are_deterministic(seed: u64, ops in proptest::collection::vec(act(), 1..40)) {
+        let mut one = run_scenario(seed, &ops);
+        let mut two = run_scenario(seed, &ops);
         prop_assert_eq!(&one.state, &two.state);
         prop_assert_eq!(one.decide(), two.decide());
     }
 
     #[test]
-    fn a_new_leader_decides_as_the_old_one_would(seed: u64, acts in proptest::collection::vec(act(), 1..40)) {
-        let mut old = live_through(seed, &acts);
-        let mut new = live_through(seed, &acts);
+    fn new_leader_makes_same_plan_as_old_one(seed: u64, ops in proptest::collection::vec(act(), 1..40)) {
+        let mut old = run_scenario(seed, &ops);
+        let mut new = run_scenario(seed, &ops);
         let same: u64 = old.rng.random();
         old.rng = ChaCha8Rng::seed_from_u64(same);
         new.rng = ChaCha8Rng::seed_from_u64(same);
@@ -424,7 +426,7 @@ proptest! {
         new.orchestrator = Orchestrator::new(&new.state, old.orchestrator.since);
         let (old, new) = (old.decide(), new.decide());
         prop_assert_eq!((old.steps, old.reasons), (new.steps, new.reasons));
-        // The old one may look too early at what has gone on since it last looked, but never too late.
+        // The old leader's timer may be outdated and fire earlier, but never later.
         prop_assert!(new.wake_at.is_none_or(|new| old.wake_at.is_some_and(|old| old <= new)));
     }
 }

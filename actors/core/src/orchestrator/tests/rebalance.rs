@@ -1,15 +1,15 @@
-//! Tasks move to nodes that came back, if that is wanted.
+//! Tests of opt-in rebalancing after a node returns.
 
 use super::*;
 
-/// How many tasks run on each node.
+/// Returns the number of live tasks on each node.
 fn spread(world: &World) -> Vec<usize> {
     let on = |node: &Arc<Node>| world.live().iter().filter(|task| task.node_id == Some(node.id)).count();
     world.state.nodes().map(on).collect()
 }
 
-/// Six tasks on three nodes, of which one is away until everything runs on the others.
-fn after_a_loss(label: Option<&str>) -> World {
+/// Returns a cluster with six tasks on two nodes, right after the third node has returned.
+fn after_node_loss(label: Option<&str>) -> World {
     let mut world = World::new(3);
     world.replicated(6, spec("a"));
     if let Some(value) = label {
@@ -25,8 +25,8 @@ fn after_a_loss(label: Option<&str>) -> World {
 }
 
 #[test]
-fn a_node_that_came_back_gets_its_part_one_task_at_a_time() {
-    let mut world = after_a_loss(Some("on"));
+fn returning_node_receives_tasks_one_at_a_time() {
+    let mut world = after_node_loss(Some("on"));
     world.act();
     assert_eq!(spread(&world), [3, 3, 0], "it may go again");
     let mut seen = vec![spread(&world)];
@@ -48,23 +48,23 @@ fn a_node_that_came_back_gets_its_part_one_task_at_a_time() {
 }
 
 #[test]
-fn without_the_label_nothing_that_runs_is_touched() {
-    let mut world = after_a_loss(None);
+fn rebalancing_is_off_by_default() {
+    let mut world = after_node_loss(None);
     world.settle();
     assert_eq!(spread(&world), [3, 3, 0]);
 }
 
 #[test]
-fn nothing_moves_where_no_node_would_take_it() {
-    let mut world = after_a_loss(Some("on"));
+fn no_rebalancing_without_eligible_node() {
+    let mut world = after_node_loss(Some("on"));
     world.availability(n(3), Availability::Pause);
     world.settle_within(Duration::from_secs(3600));
     assert_eq!(spread(&world), [3, 3, 0]);
 }
 
 #[test]
-fn a_move_that_fails_is_not_tried_again_at_once() {
-    let mut world = after_a_loss(Some("on"));
+fn failed_rebalancing_move_is_not_retried_immediately() {
+    let mut world = after_node_loss(Some("on"));
     world.broken.insert("a".into());
     world.pass(Duration::from_secs(3600));
     let before = world.tasks().len();
@@ -72,12 +72,12 @@ fn a_move_that_fails_is_not_tried_again_at_once() {
         world.act();
         world.pass(Duration::from_secs(5));
     }
-    let moves = world.reasons.iter().filter(|reason| reason.contains("moves to where")).count();
+    let moves = world.reasons.iter().filter(|reason| reason.contains("rebalancing: moving a task")).count();
     assert!(moves == 1 && world.live().len() == 6, "{moves} moves, {before} tasks before");
 }
 
 #[test]
-fn a_service_that_was_made_while_a_node_was_away_spreads_too() {
+fn service_created_during_outage_is_rebalanced() {
     let mut world = World::new(3);
     world.node_state(n(3), NodeState::Down);
     world.replicated(6, spec("a"));

@@ -1,9 +1,9 @@
-//! Growing, shrinking, removing, forgetting.
+//! Tests of scaling, service removal and task history.
 
 use super::*;
 
 #[test]
-fn a_new_service_gets_its_tasks_in_the_slots_from_one() {
+fn new_service_numbers_slots_from_one() {
     let mut world = World::new(3);
     world.replicated(3, spec("a"));
     let plan = world.decide();
@@ -19,7 +19,7 @@ fn a_new_service_gets_its_tasks_in_the_slots_from_one() {
 }
 
 #[test]
-fn new_tasks_wait_for_the_scheduler_and_say_so() {
+fn new_tasks_are_pending_with_message() {
     let mut world = World::new(0);
     world.replicated(1, spec("a"));
     world.orchestrate();
@@ -30,7 +30,7 @@ fn new_tasks_wait_for_the_scheduler_and_say_so() {
 }
 
 #[test]
-fn a_growing_service_fills_the_lowest_free_slots() {
+fn scale_up_fills_lowest_free_slots() {
     let mut world = World::new(2);
     world.replicated(4, spec("a"));
     world.settle();
@@ -44,7 +44,7 @@ fn a_growing_service_fills_the_lowest_free_slots() {
 }
 
 #[test]
-fn a_shrinking_service_leaves_the_nodes_with_most_copies_first() {
+fn scale_down_removes_from_fullest_nodes_first() {
     let mut world = World::new(3);
     world.availability(n(2), Availability::Pause);
     world.availability(n(3), Availability::Pause);
@@ -61,7 +61,7 @@ fn a_shrinking_service_leaves_the_nodes_with_most_copies_first() {
 }
 
 #[test]
-fn a_shrinking_service_gives_up_what_does_not_run_first() {
+fn scale_down_removes_non_running_tasks_first() {
     let mut world = World::new(1);
     world.replicated(3, spec("a"));
     world.settle();
@@ -77,7 +77,7 @@ fn a_shrinking_service_gives_up_what_does_not_run_first() {
 }
 
 #[test]
-fn a_removed_services_tasks_are_stopped_and_forgotten() {
+fn tasks_of_removed_service_are_stopped_and_deleted() {
     let mut world = World::new(2);
     world.replicated(3, spec("a"));
     world.settle();
@@ -91,7 +91,7 @@ fn a_removed_services_tasks_are_stopped_and_forgotten() {
 }
 
 #[test]
-fn a_removed_services_tasks_that_were_never_placed_are_forgotten_at_once() {
+fn unscheduled_tasks_of_removed_service_are_deleted_at_once() {
     let mut world = World::new(0);
     world.replicated(3, spec("a"));
     world.orchestrate();
@@ -101,7 +101,7 @@ fn a_removed_services_tasks_that_were_never_placed_are_forgotten_at_once() {
 }
 
 #[test]
-fn history_is_kept_up_to_the_limit() {
+fn task_history_is_kept_up_to_the_limit() {
     let mut world = World::new(1);
     world.replicated(1, spec("a"));
     world.settle();
@@ -115,7 +115,7 @@ fn history_is_kept_up_to_the_limit() {
 }
 
 #[test]
-fn the_extra_task_of_a_plan_that_was_made_twice_is_shut_down() {
+fn duplicate_task_from_repeated_plan_is_shut_down() {
     let mut world = World::new(1);
     world.replicated(1, spec("a"));
     let first = world.decide();
@@ -136,20 +136,20 @@ fn the_extra_task_of_a_plan_that_was_made_twice_is_shut_down() {
 }
 
 #[test]
-fn a_plan_for_a_specification_that_has_changed_is_refused() {
+fn plan_for_outdated_spec_is_rejected() {
     let mut world = World::new(1);
     world.replicated(5, spec("a"));
     let plan = world.decide();
     world.scale(S, 1);
     let step = plan.steps[0].clone();
-    let refused = world.try_commit(step.expects, step.writes);
-    assert_eq!(refused, Err(ApplyError::OutOfSequence(ObjectId::Service(S))));
+    let rejected = world.try_commit(step.expects, step.writes);
+    assert_eq!(rejected, Err(ApplyError::OutOfSequence(ObjectId::Service(S))));
     world.settle();
     world.assert_converged();
 }
 
 #[test]
-fn a_plan_that_got_lost_is_made_again() {
+fn uncommitted_plan_is_produced_again() {
     let mut world = World::new(1);
     world.replicated(2, spec("a"));
     let lost = world.decide();
@@ -158,7 +158,7 @@ fn a_plan_that_got_lost_is_made_again() {
 }
 
 #[test]
-fn a_change_of_one_service_is_no_work_on_another() {
+fn change_marks_only_affected_service_dirty() {
     let mut world = World::new(1);
     for number in 1..=20 {
         world.create(ServiceId::from_u128(number), ServiceMode::Replicated { replicas: 1 }, spec("a"));
@@ -176,7 +176,7 @@ fn a_change_of_one_service_is_no_work_on_another() {
 }
 
 #[test]
-fn large_services_come_in_bounded_steps_and_plans() {
+fn large_service_is_created_in_bounded_steps_and_plans() {
     let mut world = World::new(0);
     world.replicated(20_000, spec("a"));
     let mut plans = 0;
@@ -197,7 +197,7 @@ fn large_services_come_in_bounded_steps_and_plans() {
 }
 
 #[test]
-fn a_slip_of_the_finger_costs_no_more_than_one_look_may_make() {
+fn tasks_created_per_pass_are_capped_for_huge_replica_count() {
     let mut world = World::new(3);
     for replicas in [u64::MAX, 100_000_000_000] {
         world.create(ServiceId::from_u128(replicas.into()), ServiceMode::Replicated { replicas }, spec("a"));
@@ -208,7 +208,7 @@ fn a_slip_of_the_finger_costs_no_more_than_one_look_may_make() {
 }
 
 #[test]
-fn the_log_repeats_no_specification() {
+fn task_writes_do_not_repeat_the_spec() {
     let mut world = World::new(3);
     let mut large = spec("a");
     large.container.env = vec!["X=".to_owned() + &"x".repeat(100_000)];
@@ -223,7 +223,7 @@ fn the_log_repeats_no_specification() {
 }
 
 #[test]
-fn a_large_service_keeps_fewer_ended_tasks_of_each_slot() {
+fn large_service_keeps_less_history_per_slot() {
     let mut state = State::default();
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let apply = |state: &mut State, writes| {
@@ -232,7 +232,7 @@ fn a_large_service_keeps_fewer_ended_tasks_of_each_slot() {
     let mut service = crate::store::tests::service(900, "a");
     service.spec.mode = ServiceMode::Replicated { replicas: 2_500 };
     apply(&mut state, vec![Write::ServiceCreate(Box::new(service))]);
-    // In each slot five tasks that failed, and one that waits.
+    // Each slot has five failed tasks and one pending task.
     let tasks = (1..=15_000u128).map(|number| {
         let mut task = crate::store::tests::task(number, 900);
         let new = Arc::make_mut(&mut task);

@@ -1,4 +1,4 @@
-//! The restart policy.
+//! Tests of the restart policy.
 
 use super::*;
 
@@ -29,7 +29,7 @@ fn end(world: &mut World, state: TaskState) -> Arc<Task> {
 }
 
 #[test]
-fn a_task_that_failed_is_replaced_after_the_delay() {
+fn failed_task_is_replaced_after_restart_delay() {
     let mut world = with_one(policy(RestartCondition::Any, 5, 0, 0));
     let old = end(&mut world, TaskState::Failed);
     let new = world.live_in(1);
@@ -52,7 +52,7 @@ fn a_task_that_failed_is_replaced_after_the_delay() {
 }
 
 #[test]
-fn times_as_long_as_a_number_can_say_hold_a_task_back_and_break_nothing() {
+fn maximum_durations_do_not_overflow() {
     let mut task = policy(RestartCondition::Any, u64::MAX, 1, u64::MAX);
     task.container.stop_grace_period = Some(Duration::MAX);
     let mut world = with_one(task);
@@ -69,7 +69,7 @@ fn times_as_long_as_a_number_can_say_hold_a_task_back_and_break_nothing() {
 }
 
 #[test]
-fn without_a_delay_the_new_task_runs_at_once() {
+fn zero_delay_restarts_immediately() {
     let mut world = with_one(policy(RestartCondition::Any, 0, 0, 0));
     end(&mut world, TaskState::Rejected);
     let new = world.live_in(1);
@@ -77,7 +77,7 @@ fn without_a_delay_the_new_task_runs_at_once() {
 }
 
 #[test]
-fn a_new_leader_keeps_to_the_delay() {
+fn new_leader_honors_restart_delay() {
     let mut world = with_one(policy(RestartCondition::Any, 5, 0, 0));
     end(&mut world, TaskState::Failed);
     world.pass(Duration::from_secs(3));
@@ -90,7 +90,7 @@ fn a_new_leader_keeps_to_the_delay() {
 }
 
 #[test]
-fn on_failure_leaves_a_task_alone_that_completed() {
+fn on_failure_does_not_restart_completed_task() {
     let mut world = with_one(policy(RestartCondition::OnFailure, 0, 0, 0));
     end(&mut world, TaskState::Failed);
     world.act();
@@ -104,7 +104,7 @@ fn on_failure_leaves_a_task_alone_that_completed() {
 }
 
 #[test]
-fn none_never_replaces_what_ended() {
+fn condition_none_never_restarts() {
     let mut world = with_one(policy(RestartCondition::None, 0, 0, 0));
     end(&mut world, TaskState::Failed);
     world.settle();
@@ -113,7 +113,7 @@ fn none_never_replaces_what_ended() {
 }
 
 #[test]
-fn attempts_are_bounded_also_across_leaders_and_beyond_the_history() {
+fn max_attempts_holds_across_leaders_and_history_limit() {
     let mut world = with_one(policy(RestartCondition::Any, 1, 7, 0));
     let mut runs = 1;
     loop {
@@ -137,7 +137,7 @@ fn attempts_are_bounded_also_across_leaders_and_beyond_the_history() {
 }
 
 #[test]
-fn attempts_outside_of_the_window_do_not_count() {
+fn restart_attempts_outside_window_are_not_counted() {
     let mut world = with_one(policy(RestartCondition::Any, 0, 2, 10));
     for _ in 0..6 {
         world.pass(Duration::from_secs(6));
@@ -153,18 +153,18 @@ fn attempts_outside_of_the_window_do_not_count() {
     assert!(world.live().is_empty(), "and it stays so");
 }
 
-/// How many tasks took the place of others until now.
+/// Returns the number of task replacements so far.
 fn replaced(world: &World) -> usize {
     world.reasons.iter().filter(|reason| reason.contains("replaces")).count()
 }
 
 #[test]
-fn a_crash_loop_waits_twice_as_long_each_time() {
+fn crash_loop_backs_off_exponentially() {
     let mut world = World::new(1);
     world.broken.insert("a".into());
     world.replicated(1, policy(RestartCondition::Any, 5, 0, 0));
     let begin = world.now;
-    // Three times after 5 s, then after 10 and 20 s, and from then on each half minute.
+    // The delay is 5 s three times, then 10 s and 20 s, and 30 s from then on.
     for (until, made) in [(5, 2), (10, 3), (15, 4), (25, 5), (45, 6), (75, 7), (105, 8)] {
         let passed = world.now.since(begin);
         world.settle_within(Duration::from_secs(until) - passed);
@@ -173,11 +173,11 @@ fn a_crash_loop_waits_twice_as_long_each_time() {
     }
     assert!(world.tasks().len() <= 7);
     let waits = &world.live_in(1).status.message;
-    assert_eq!(waits, "starts again 30 s after the last task's end, 8 in a row: failed");
+    assert_eq!(waits, "restarting 30 s after the previous task exited, 8 in a row: failed");
 }
 
 #[test]
-fn a_task_that_lasted_is_replaced_after_the_plain_delay() {
+fn stable_task_resets_backoff() {
     let mut world = with_one(policy(RestartCondition::Any, 5, 0, 0));
     for _ in 0..4 {
         world.pass(Duration::from_secs(6));
@@ -189,7 +189,7 @@ fn a_task_that_lasted_is_replaced_after_the_plain_delay() {
 }
 
 #[test]
-fn what_a_slow_host_needs_to_start_a_task_does_not_make_it_last() {
+fn slow_startup_does_not_reset_backoff() {
     let mut world = World::new(1);
     world.replicated(1, policy(RestartCondition::Any, 0, 0, 0));
     world.orchestrate();
@@ -204,9 +204,9 @@ fn what_a_slow_host_needs_to_start_a_task_does_not_make_it_last() {
 }
 
 #[test]
-fn a_task_that_cannot_be_made_is_not_tried_again_at_once() {
+fn rejected_task_waits_for_restart_delay() {
     let mut world = World::new(2);
-    world.unmakeable.insert("a".into());
+    world.uncreatable.insert("a".into());
     world.replicated(1, policy(RestartCondition::Any, 5, 0, 0));
     world.act();
     let waiting = world.live_in(1);
@@ -215,14 +215,17 @@ fn a_task_that_cannot_be_made_is_not_tried_again_at_once() {
         (TaskState::Pending, None),
         "it has no node before its time"
     );
-    assert!(waiting.status.message.ends_with("5 s after the last task's end: no such image"), "{waiting:?}");
+    assert!(
+        waiting.status.message.ends_with("5 s after the previous task exited: no such image"),
+        "{waiting:?}"
+    );
     assert_eq!(world.wake_at, waiting.start_after);
     world.settle_within(Duration::from_secs(60));
     assert_eq!(replaced(&world), 6);
 }
 
 #[test]
-fn without_any_delay_a_crash_loop_slows_down_too() {
+fn crash_loop_backs_off_with_zero_delay() {
     let mut world = World::new(1);
     world.broken.insert("a".into());
     world.replicated(1, policy(RestartCondition::Any, 0, 0, 0));
@@ -231,7 +234,7 @@ fn without_any_delay_a_crash_loop_slows_down_too() {
 }
 
 #[test]
-fn attempts_are_counted_without_the_tasks_that_made_them() {
+fn attempt_count_survives_history_pruning() {
     let mut world = with_one(policy(RestartCondition::Any, 0, 300, 0));
     for _ in 0..300 {
         world.pass(Duration::from_secs(2));

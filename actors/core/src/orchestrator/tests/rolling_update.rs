@@ -1,4 +1,4 @@
-//! Rolling updates.
+//! Tests of rolling updates.
 
 use super::*;
 use crate::model::{
@@ -14,7 +14,7 @@ fn running(replicas: u64, config: UpdateConfig) -> World {
     world
 }
 
-/// All do what there is to do, and no time passes.
+/// Runs eight rounds of the orchestrator, scheduler and nodes without advancing time.
 fn rounds(world: &mut World) {
     for _ in 0..8 {
         world.orchestrate();
@@ -38,7 +38,7 @@ fn status(world: &World) -> &UpdateStatus {
 }
 
 #[test]
-fn an_update_replaces_every_task_and_completes() {
+fn update_replaces_every_task_and_completes() {
     let mut world = running(4, UpdateConfig::default());
     update_to(&mut world, "b");
     world.orchestrate();
@@ -50,7 +50,7 @@ fn an_update_replaces_every_task_and_completes() {
 }
 
 #[test]
-fn no_more_slots_than_the_parallelism_are_replaced_at_once() {
+fn update_respects_parallelism() {
     for parallelism in [1, 2, 3] {
         let mut world = running(6, UpdateConfig { parallelism, ..UpdateConfig::default() });
         update_to(&mut world, "b");
@@ -66,15 +66,15 @@ fn no_more_slots_than_the_parallelism_are_replaced_at_once() {
 }
 
 #[test]
-fn a_slot_that_waits_for_its_restart_takes_part() {
+fn slot_awaiting_restart_counts_toward_parallelism() {
     let mut world = running(3, UpdateConfig::default());
     let failed = world.live_in(1);
     world.report(failed.id, TaskState::Failed);
     world.orchestrate();
-    // The one that failed is no history that is kept.
+    // Simulate that the failed task was pruned from the history.
     world.write(Write::TaskRemove(failed.id));
     update_to(&mut world, "b");
-    // Nobody places what is new yet.
+    // The scheduler does not run, so new tasks stay pending.
     for _ in 0..3 {
         world.orchestrate();
     }
@@ -82,7 +82,7 @@ fn a_slot_that_waits_for_its_restart_takes_part() {
 }
 
 #[test]
-fn the_next_release_begins_where_the_last_one_failed() {
+fn next_update_starts_with_failed_slot() {
     let mut world = running(3, UpdateConfig::default());
     world.broken.insert("b".into());
     update_to(&mut world, "b");
@@ -91,18 +91,18 @@ fn the_next_release_begins_where_the_last_one_failed() {
         world.schedule();
         world.run_nodes();
     }
-    // Its successor may run by now, and nobody has placed it yet.
+    // The restart delay passes, but the replacement is not scheduled yet.
     world.pass(Duration::from_secs(60));
     world.orchestrate();
     assert!(world.live().iter().any(|task| task.node_id.is_none() && task.desired == TaskState::Running));
     update_to(&mut world, "c");
     world.orchestrate();
-    let olds = world.live().iter().filter(|task| task.spec.container.image == "a").count();
-    assert_eq!(olds, 2, "one slot is touched, not two");
+    let old_count = world.live().iter().filter(|task| task.spec.container.image == "a").count();
+    assert_eq!(old_count, 2, "one slot is touched, not two");
 }
 
 #[test]
-fn new_credentials_replace_no_task() {
+fn credential_change_replaces_no_task() {
     let mut world = running(3, UpdateConfig::default());
     let before: Vec<_> = world.live().iter().map(|task| task.id).collect();
     world.change_task(S, |task| {
@@ -114,7 +114,26 @@ fn new_credentials_replace_no_task() {
 }
 
 #[test]
-fn parallelism_zero_is_all() {
+fn equivalent_container_spec_replaces_no_task() {
+    let mut world = running(3, UpdateConfig::default());
+    let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
+    let mut tasks_after = |capabilities: &[&str], env: &[&str], create_source| {
+        world.change_task(S, |task| {
+            (task.container.cap_add, task.container.env) = (texts(capabilities), texts(env));
+            let options = crate::model::MountOptions { create_source, ..Default::default() };
+            task.container.options.mounts = [("/data".to_owned(), options)].into();
+        });
+        world.settle();
+        world.assert_converged();
+        world.live().iter().map(|task| task.id).collect::<Vec<_>>()
+    };
+    let first = tasks_after(&["net_raw", "CHOWN"], &["B=1", "A=1", "A=2"], true);
+    assert_eq!(tasks_after(&["CAP_CHOWN", "CAP_NET_RAW"], &["A=1", "A=2", "B=1"], false), first);
+    assert_ne!(tasks_after(&["CAP_CHOWN", "CAP_NET_RAW"], &["A=2", "A=1", "B=1"], false), first);
+}
+
+#[test]
+fn parallelism_zero_updates_all_at_once() {
     let mut world = running(6, UpdateConfig { parallelism: 0, ..UpdateConfig::default() });
     update_to(&mut world, "b");
     world.orchestrate();
@@ -122,7 +141,7 @@ fn parallelism_zero_is_all() {
 }
 
 #[test]
-fn the_delay_lies_between_two_batches() {
+fn update_delay_separates_batches() {
     let delay = Duration::from_secs(30);
     let mut world = running(3, UpdateConfig { delay, ..UpdateConfig::default() });
     update_to(&mut world, "b");
@@ -140,7 +159,7 @@ fn the_delay_lies_between_two_batches() {
 }
 
 #[test]
-fn stop_first_starts_the_new_task_once_the_old_has_ended() {
+fn stop_first_starts_new_task_after_old_one_stops() {
     let mut world = running(1, UpdateConfig::default());
     let old = world.live_in(1);
     update_to(&mut world, "b");
@@ -153,7 +172,7 @@ fn stop_first_starts_the_new_task_once_the_old_has_ended() {
 }
 
 #[test]
-fn start_first_keeps_the_old_task_until_the_new_one_runs() {
+fn start_first_keeps_old_task_until_new_one_runs() {
     let mut world = running(1, UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::default() });
     let old = world.live_in(1);
     update_to(&mut world, "b");
@@ -183,7 +202,7 @@ fn update_pauses_after_first_failed_task() {
 }
 
 #[test]
-fn a_paused_update_goes_on_with_the_next_specification() {
+fn paused_update_resumes_with_new_spec() {
     let mut world = running(4, UpdateConfig::default());
     world.broken.insert("b".into());
     update_to(&mut world, "b");
@@ -196,7 +215,7 @@ fn a_paused_update_goes_on_with_the_next_specification() {
 }
 
 #[test]
-fn one_bad_release_after_the_other_touches_one_slot() {
+fn consecutive_bad_revisions_affect_one_slot() {
     for rounds in 0..8 {
         let mut world = running(4, UpdateConfig::default());
         world.broken.extend(["b".into(), "c".into()]);
@@ -214,7 +233,7 @@ fn one_bad_release_after_the_other_touches_one_slot() {
 }
 
 #[test]
-fn failures_below_the_ratio_do_not_stop_an_update() {
+fn failures_within_ratio_do_not_stop_update() {
     let config = UpdateConfig { max_failure_millionths: 250_000, ..UpdateConfig::default() };
     let mut world = running(4, config);
     update_to(&mut world, "b");
@@ -227,7 +246,7 @@ fn failures_below_the_ratio_do_not_stop_an_update() {
 }
 
 #[test]
-fn an_update_that_goes_on_despite_failures_ends() {
+fn update_with_continue_completes_despite_failures() {
     let config = UpdateConfig { failure_action: FailureAction::Continue, ..UpdateConfig::default() };
     let mut world = running(3, config);
     world.broken.insert("b".into());
@@ -237,7 +256,7 @@ fn an_update_that_goes_on_despite_failures_ends() {
 }
 
 #[test]
-fn a_failed_update_rolls_back_and_a_failed_rollback_pauses() {
+fn failed_update_rolls_back_and_failed_rollback_pauses() {
     let config = UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::default() };
     let mut world = running(3, config);
     world.broken.insert("b".into());
@@ -251,7 +270,7 @@ fn a_failed_update_rolls_back_and_a_failed_rollback_pauses() {
     world.settle();
     assert_eq!(images(&world), (3, 0));
     world.assert_converged();
-    // Whenever one looks, it says why.
+    // Each rollback state that was observed reports the task failure as its cause.
     let back: Vec<_> = seen.iter().filter_map(UpdateState::cause).collect();
     let is_failure =
         |cause: &&RollbackCause| matches!(cause, RollbackCause::Failure(UpdateFailure::TaskFailed(_)));
@@ -264,15 +283,15 @@ fn a_failed_update_rolls_back_and_a_failed_rollback_pauses() {
 }
 
 #[test]
-fn a_rollback_that_a_user_wants_goes_by_the_rules_for_one() {
+fn manual_rollback_uses_rollback_config() {
     let mut world = running(4, UpdateConfig::default());
     world.change(S, |spec| spec.rollback = Some(UpdateConfig { parallelism: 3, ..UpdateConfig::default() }));
     update_to(&mut world, "b");
     world.settle();
     let back = world.state.service(S).unwrap().previous_spec.clone().unwrap();
-    let begun = UpdateStatus::new(UpdateState::RollbackStarted(RollbackCause::User), world.now);
+    let started = UpdateStatus::new(UpdateState::RollbackStarted(RollbackCause::User), world.now);
     world
-        .try_commit(vec![], vec![Write::ServiceSpec(S, back), Write::ServiceUpdate(S, Some(begun))])
+        .try_commit(vec![], vec![Write::ServiceSpec(S, back), Write::ServiceUpdate(S, Some(started))])
         .unwrap();
     world.orchestrate();
     assert_eq!(images(&world), (3, 1), "three at once");
@@ -282,7 +301,7 @@ fn a_rollback_that_a_user_wants_goes_by_the_rules_for_one() {
 }
 
 #[test]
-fn a_new_task_is_watched_before_the_update_completes() {
+fn failure_during_monitor_period_pauses_update() {
     let monitor = Duration::from_secs(20);
     let mut world = running(1, UpdateConfig { monitor, ..UpdateConfig::default() });
     update_to(&mut world, "b");
@@ -296,7 +315,7 @@ fn a_new_task_is_watched_before_the_update_completes() {
     assert!(status(&world).state.is_paused());
 }
 
-/// A world in whose update the first new task hangs before it runs.
+/// Returns a cluster whose update has its first new task stuck in `Preparing`.
 fn hanging(config: UpdateConfig) -> World {
     let mut world = running(3, config);
     world.change(S, |spec| drop(spec.labels.insert("shoal.progress-deadline".into(), "100s".into())));
@@ -317,7 +336,7 @@ fn hanging(config: UpdateConfig) -> World {
 }
 
 #[test]
-fn an_update_whose_task_hangs_pauses_with_a_reason() {
+fn stuck_task_pauses_update_at_progress_deadline() {
     let mut world = hanging(UpdateConfig::default());
     assert_eq!(world.wake_at, Some(world.now.plus(Duration::from_secs(100))));
     world.pass(Duration::from_secs(99));
@@ -330,7 +349,7 @@ fn an_update_whose_task_hangs_pauses_with_a_reason() {
 }
 
 #[test]
-fn an_update_whose_task_hangs_goes_on_or_back_if_that_is_asked_for() {
+fn stuck_task_continues_or_rolls_back_as_configured() {
     let of = |failure_action| UpdateConfig { failure_action, ..UpdateConfig::default() };
     let mut world = hanging(of(FailureAction::Continue));
     world.pass(Duration::from_secs(100));
@@ -345,7 +364,7 @@ fn an_update_whose_task_hangs_goes_on_or_back_if_that_is_asked_for() {
 }
 
 #[test]
-fn a_change_of_constraints_leaves_tasks_whose_nodes_fit() {
+fn constraint_change_keeps_tasks_on_matching_nodes() {
     let mut world = running(3, UpdateConfig::default());
     let before: BTreeSet<_> = world.live().iter().map(|task| task.id).collect();
     world.change_task(S, |task| {
@@ -360,7 +379,7 @@ fn a_change_of_constraints_leaves_tasks_whose_nodes_fit() {
 }
 
 #[test]
-fn what_waits_for_a_node_gets_new_constraints() {
+fn pending_tasks_get_new_constraints() {
     let mut world = World::new(1);
     let mut task = spec("a");
     task.placement.constraints.push("node.hostname==nowhere".parse().unwrap());
@@ -373,7 +392,7 @@ fn what_waits_for_a_node_gets_new_constraints() {
 }
 
 #[test]
-fn a_replacement_that_finds_no_node_is_reported_before_it_is_a_failure() {
+fn unschedulable_replacement_is_reported_before_deadline() {
     let mut world = running(2, UpdateConfig::default());
     world.change_task(S, |task| {
         task.container.image = "b".into();
@@ -390,7 +409,8 @@ fn a_replacement_that_finds_no_node_is_reported_before_it_is_a_failure() {
     assert_eq!((images(&world), world.update_state()), ((0, 2), Some(UpdateState::Completed)));
 }
 
-/// A world in whose update the first new task finds no node, however often the reason changes.
+/// Returns a cluster whose first new task has been unschedulable past the progress deadline, with a
+/// changing status message.
 fn unplaceable(config: UpdateConfig) -> World {
     let mut world = running(2, config);
     world.change(S, |spec| drop(spec.labels.insert("shoal.progress-deadline".into(), "100s".into())));
@@ -416,7 +436,7 @@ fn unplaceable(config: UpdateConfig) -> World {
 }
 
 #[test]
-fn an_update_whose_task_finds_no_node_pauses_with_a_reason() {
+fn unschedulable_task_pauses_update() {
     let mut world = unplaceable(UpdateConfig::default());
     world.orchestrate();
     assert_eq!(images(&world), (1, 1));
@@ -424,7 +444,7 @@ fn an_update_whose_task_finds_no_node_pauses_with_a_reason() {
 }
 
 #[test]
-fn an_update_whose_task_finds_no_node_goes_on_or_back_if_that_is_asked_for() {
+fn unschedulable_task_continues_or_rolls_back_as_configured() {
     let of = |failure_action| UpdateConfig { failure_action, ..UpdateConfig::default() };
     let mut world = unplaceable(of(FailureAction::Continue));
     world.orchestrate();
@@ -437,7 +457,7 @@ fn an_update_whose_task_finds_no_node_goes_on_or_back_if_that_is_asked_for() {
 }
 
 #[test]
-fn a_task_that_was_held_back_waits_for_a_node_only_since() {
+fn progress_deadline_excludes_wait_for_old_task_to_stop() {
     let mut world = running(1, UpdateConfig::default());
     world.change(S, |spec| drop(spec.labels.insert("shoal.progress-deadline".into(), "100s".into())));
     world.settle();
@@ -453,7 +473,7 @@ fn a_task_that_was_held_back_waits_for_a_node_only_since() {
         (of("a"), of("b"))
     };
     assert_eq!(world.state.task(new).unwrap().desired, TaskState::Ready);
-    // Its predecessor takes longer to stop than a new task may wait.
+    // The predecessor is slow to stop, and that time must not count against the deadline.
     world.pass(Duration::from_secs(60));
     world.report(old, TaskState::Shutdown);
     world.orchestrate();
@@ -467,7 +487,7 @@ fn a_task_that_was_held_back_waits_for_a_node_only_since() {
 }
 
 #[test]
-fn an_update_survives_leaders_and_lost_nodes() {
+fn update_survives_leader_changes_and_node_loss() {
     let mut world = running(6, UpdateConfig { parallelism: 2, ..UpdateConfig::default() });
     update_to(&mut world, "b");
     for pass in 0..60 {
@@ -489,7 +509,7 @@ fn an_update_survives_leaders_and_lost_nodes() {
 }
 
 #[test]
-fn a_global_service_with_host_ports_updates_though_it_shall_start_first() {
+fn start_first_update_completes_with_global_host_ports() {
     let mut world = World::new(2);
     world.create(S, ServiceMode::Global, spec("a"));
     world.change(S, |spec| {
@@ -510,7 +530,7 @@ fn a_global_service_with_host_ports_updates_though_it_shall_start_first() {
 }
 
 #[test]
-fn scaling_is_no_update() {
+fn scaling_does_not_start_or_disrupt_update() {
     let mut world = running(2, UpdateConfig::default());
     world.scale(S, 5);
     world.settle();
@@ -524,7 +544,7 @@ fn scaling_is_no_update() {
 }
 
 #[test]
-fn an_old_task_stays_where_its_successor_failed_and_may_not_be_tried_again() {
+fn old_task_is_kept_if_replacement_fails_permanently() {
     let config = UpdateConfig {
         order: UpdateOrder::StartFirst,
         failure_action: FailureAction::Continue,
@@ -541,8 +561,8 @@ fn an_old_task_stays_where_its_successor_failed_and_may_not_be_tried_again() {
     world.assert_converged();
 }
 
-/// A service whose update to "b" has just begun, with the new tasks beside the old ones.
-fn half_way(restart: RestartCondition) -> World {
+/// Returns a cluster in which a start-first update to `b` has just created the new task.
+fn mid_update(restart: RestartCondition) -> World {
     let mut world = running(1, UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::default() });
     world.change_task(S, |task| task.restart.condition = restart);
     world.settle();
@@ -553,8 +573,8 @@ fn half_way(restart: RestartCondition) -> World {
 }
 
 #[test]
-fn a_successor_takes_no_older_tasks_end_for_its_own() {
-    let mut world = half_way(RestartCondition::None);
+fn old_task_failure_does_not_block_later_update() {
+    let mut world = mid_update(RestartCondition::None);
     let old = world.live().into_iter().find(|task| task.spec.container.image == "a").unwrap();
     world.report(old.id, TaskState::Failed);
     update_to(&mut world, "a");
@@ -564,8 +584,8 @@ fn a_successor_takes_no_older_tasks_end_for_its_own() {
 }
 
 #[test]
-fn there_are_never_three_in_a_slot_though_a_step_is_lost() {
-    let mut world = half_way(RestartCondition::Any);
+fn slot_never_has_three_tasks_after_partial_commit() {
+    let mut world = mid_update(RestartCondition::Any);
     update_to(&mut world, "c");
     let makes = |write: &Write| matches!(write, Write::TaskOfService(_));
     let plan = world.decide();

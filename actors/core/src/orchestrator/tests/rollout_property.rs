@@ -1,9 +1,10 @@
-//! Whatever people, nodes and leaders do while two releases run: traffic is never lost to a release that nobody decided on.
+//! Property tests of canary and blue-green rollouts under random user actions, faults and leader
+//! changes. Traffic must never be lost to a revision that was not promoted.
 
 use proptest::prelude::*;
 
 use super::canary::running;
-use super::property::lives;
+use super::property::default_config;
 use super::*;
 use crate::model::{FailureAction, UpdateOrder};
 use crate::orchestrator::Promote;
@@ -11,14 +12,14 @@ use crate::orchestrator::Promote;
 const REPLICAS: u64 = 3;
 
 #[derive(Debug, Clone)]
-enum Act {
-    Release(u8),
+enum Op {
+    Deploy(u8),
     Back,
     Promote(bool),
     Label(u8),
     Elect,
     Decide {
-        /// So many steps of the plan get through.
+        /// Number of the plan's steps that are committed.
         steps: usize,
     },
     Schedule,
@@ -30,81 +31,83 @@ enum Act {
     Scale(u64),
 }
 
-/// What people and leaders do; with faults what nodes do, too.
-fn act(faults: bool) -> BoxedStrategy<Act> {
+/// Generates user and leader actions. With `faults`, also generates task failures, node loss and
+/// scaling.
+fn act(faults: bool) -> BoxedStrategy<Op> {
     let calm = prop_oneof![
-        2 => (0..4u8).prop_map(Act::Release),
-        1 => Just(Act::Back),
-        2 => any::<bool>().prop_map(Act::Promote),
-        1 => any::<u8>().prop_map(Act::Label),
-        1 => Just(Act::Elect),
-        8 => (0..4usize).prop_map(|steps| Act::Decide { steps }),
-        6 => Just(Act::Schedule),
-        9 => Just(Act::RunNodes),
-        4 => (0..9u64).prop_map(Act::Pass),
+        2 => (0..4u8).prop_map(Op::Deploy),
+        1 => Just(Op::Back),
+        2 => any::<bool>().prop_map(Op::Promote),
+        1 => any::<u8>().prop_map(Op::Label),
+        1 => Just(Op::Elect),
+        8 => (0..4usize).prop_map(|steps| Op::Decide { steps }),
+        6 => Just(Op::Schedule),
+        9 => Just(Op::RunNodes),
+        4 => (0..9u64).prop_map(Op::Pass),
     ];
     if !faults {
         return calm.boxed();
     }
     prop_oneof![
         9 => calm,
-        1 => (0..9usize).prop_map(Act::Fail),
-        1 => (1..=3u128).prop_map(Act::Lose),
-        1 => Just(Act::Return),
-        1 => (0..6u64).prop_map(Act::Scale),
+        1 => (0..9usize).prop_map(Op::Fail),
+        1 => (1..=3u128).prop_map(Op::Lose),
+        1 => Just(Op::Return),
+        1 => (0..6u64).prop_map(Op::Scale),
     ]
     .boxed()
 }
 
 impl World {
-    fn goes_on(&mut self, act: &Act) {
+    fn apply_rollout_op(&mut self, act: &Op) {
         self.pass(Duration::from_millis(100));
         match *act {
-            Act::Release(image) => self.release(&format!("v{image}")),
-            Act::Back if self.state.service(S).unwrap().previous_spec.is_some() => self.roll_back(),
-            Act::Back => {}
-            Act::Promote(all) => drop(self.promote(if all { Promote::All } else { Promote::Next })),
-            Act::Label(value) => {
+            Op::Deploy(image) => self.deploy_revision(&format!("v{image}")),
+            Op::Back if self.state.service(S).unwrap().previous_spec.is_some() => self.roll_back(),
+            Op::Back => {}
+            Op::Promote(all) => drop(self.promote(if all { Promote::All } else { Promote::Next })),
+            Op::Label(value) => {
                 self.change(S, |spec| drop(spec.labels.insert("a".into(), value.to_string())))
             }
-            Act::Elect => self.elect(),
-            Act::Decide { steps } => {
+            Op::Elect => self.elect(),
+            Op::Decide { steps } => {
                 for step in self.decide().steps.into_iter().take(steps) {
                     let _refused = self.try_commit(step.expects, step.writes);
-                    self.look();
+                    self.check_invariants();
                 }
             }
-            Act::Schedule => {
+            Op::Schedule => {
                 self.schedule();
             }
-            Act::RunNodes => {
+            Op::RunNodes => {
                 self.run_nodes();
             }
-            Act::Pass(seconds) => self.pass(Duration::from_secs(seconds)),
-            Act::Fail(pick) => {
-                let running: Vec<_> = self.live().into_iter().filter(|task| task.runs_well()).collect();
+            Op::Pass(seconds) => self.pass(Duration::from_secs(seconds)),
+            Op::Fail(pick) => {
+                let running: Vec<_> =
+                    self.live().into_iter().filter(|task| task.is_running_healthy()).collect();
                 if let Some(task) =
                     running.get(pick).filter(|task| !self.cut_off.contains(&task.node_id.unwrap()))
                 {
                     self.report(task.id, TaskState::Failed);
                 }
             }
-            Act::Lose(node) => {
+            Op::Lose(node) => {
                 self.cut_off.insert(n(node));
                 self.node_state(n(node), NodeState::Down);
             }
-            Act::Return => {
+            Op::Return => {
                 for node in std::mem::take(&mut self.cut_off) {
                     self.node_state(node, NodeState::Ready);
                 }
             }
-            Act::Scale(replicas) => self.scale(S, replicas),
+            Op::Scale(replicas) => self.scale(S, replicas),
         }
-        self.look();
+        self.check_invariants();
     }
 
-    /// What holds after every command.
-    fn look(&self) {
+    /// Asserts that only one revision receives traffic under blue-green. Runs after every command.
+    fn check_invariants(&self) {
         let service = self.state.service(S).unwrap();
         if service.spec.labels.get("shoal.update.strategy").is_some_and(|strategy| strategy == "blue-green") {
             let traffic = self.traffic();
@@ -131,24 +134,24 @@ fn world(blue_green: bool, automatic: bool) -> World {
     ];
     let mut world = running(REPLICAS, &labels, config());
     world.change(S, |spec| spec.rollback = Some(config()));
-    // Whoever goes back from here finds the same rules.
+    // Write the spec again so that the previous spec has the same settings for a rollback.
     world.change(S, |_| {});
     world.settle();
     world
 }
 
 proptest! {
-    #![proptest_config(lives())]
+    #![proptest_config(default_config())]
 
     #[test]
-    fn there_are_never_fewer_tasks_with_traffic_than_before(
+    fn serving_capacity_never_drops_during_rollout(
         blue_green: bool,
         automatic: bool,
-        acts in proptest::collection::vec(act(false), 1..120),
+        ops in proptest::collection::vec(act(false), 1..120),
     ) {
         let mut world = world(blue_green, automatic);
-        for act in &acts {
-            world.goes_on(act);
+        for act in &ops {
+            world.apply_rollout_op(act);
             let traffic = world.traffic();
             prop_assert!(
                 traffic.values().sum::<usize>() as u64 >= REPLICAS,
@@ -158,14 +161,14 @@ proptest! {
     }
 
     #[test]
-    fn all_is_as_asked_for_once_faults_stop_and_people_decide(
+    fn rollout_converges_after_faults_and_promotion(
         blue_green: bool,
         automatic: bool,
-        acts in proptest::collection::vec(act(true), 1..100),
+        ops in proptest::collection::vec(act(true), 1..100),
     ) {
         let mut world = world(blue_green, automatic);
-        acts.iter().for_each(|act| world.goes_on(act));
-        world.goes_on(&Act::Return);
+        ops.iter().for_each(|act| world.apply_rollout_op(act));
+        world.apply_rollout_op(&Op::Return);
         world.settle();
         world.assert_converged();
         while world.promote(Promote::Next).is_ok() {

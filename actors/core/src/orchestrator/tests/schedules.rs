@@ -1,11 +1,11 @@
-//! Jobs by a schedule, and jobs with a deadline.
+//! Tests of cron jobs and job deadlines.
 
 use super::*;
 use crate::model::SkipReason;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A job of two slots that is due at every full hour, in a world that begins at 16 minutes past midnight.
+/// Returns a cluster with an hourly job of two slots. The clock starts at 00:16.
 fn hourly(labels: &[(&str, &str)]) -> World {
     let mut world = World::new(2);
     world.create(S, ServiceMode::ReplicatedJob { completions: 2, concurrent: 2 }, spec("a"));
@@ -19,7 +19,7 @@ fn hourly(labels: &[(&str, &str)]) -> World {
     world
 }
 
-/// Until the next full hour.
+/// Advances to the next full hour and runs the cluster.
 fn next_hour(world: &mut World) {
     world.now = Timestamp((world.now.0 / 3_600_000 + 1) * 3_600_000);
     world.act();
@@ -43,7 +43,7 @@ fn runs(world: &World) -> usize {
 }
 
 #[test]
-fn a_run_begins_when_it_is_due_and_once_whoever_leads() {
+fn scheduled_run_starts_once_across_leader_changes() {
     let mut world = hourly(&[]);
     assert_eq!((world.tasks().len(), world.wake_at), (0, Some(Timestamp(3_600_000))));
     next_hour(&mut world);
@@ -52,7 +52,7 @@ fn a_run_begins_when_it_is_due_and_once_whoever_leads() {
     world.act();
     end(&mut world, TaskState::Complete);
     assert_eq!((world.tasks().len(), runs(&world)), (2, 0));
-    // A leader whose clock is behind does not begin what was begun.
+    // A leader whose clock is behind does not repeat the run.
     world.now = Timestamp(world.now.0 - 60_000);
     world.elect();
     world.act();
@@ -66,12 +66,12 @@ fn a_run_begins_when_it_is_due_and_once_whoever_leads() {
 }
 
 #[test]
-fn two_runs_overlap_unless_that_is_forbidden_or_the_later_replaces_the_earlier() {
+fn overlap_policy_allows_forbids_or_replaces_runs() {
     let mut world = hourly(&[]);
     next_hour(&mut world);
     next_hour(&mut world);
     assert_eq!((running(&world).len(), runs(&world)), (4, 2));
-    // Each of them tries again what fails.
+    // Each run retries its own failed tasks.
     let first = running(&world)[0].clone();
     world.report(first.id, TaskState::Failed);
     world.settle_within(Duration::from_secs(60));
@@ -95,7 +95,7 @@ fn two_runs_overlap_unless_that_is_forbidden_or_the_later_replaces_the_earlier()
 }
 
 #[test]
-fn a_run_that_found_no_node_before_the_next_took_its_place_was_left_out() {
+fn run_replaced_before_placement_is_recorded_as_skipped() {
     let mut world = hourly(&[("shoal.schedule.overlap", "replace")]);
     let next = |world: &mut World| {
         world.now = Timestamp((world.now.0 / 3_600_000 + 1) * 3_600_000);
@@ -111,12 +111,12 @@ fn a_run_that_found_no_node_before_the_next_took_its_place_was_left_out() {
 }
 
 #[test]
-fn of_missed_runs_the_newest_is_made_up_for_unless_it_is_too_late() {
+fn only_latest_missed_run_starts_unless_too_late() {
     let mut world = hourly(&[("shoal.schedule.late", "600s")]);
     world.pass(HOUR * 4);
     world.elect();
     world.act();
-    // 16 minutes past four.
+    // It is now 04:16, which is past the 10-minute limit.
     assert_eq!(running(&world).len(), 0);
     assert_eq!(skipped(&world), [(SkipReason::Missed, 3), (SkipReason::Late, 1)]);
     let mut world = hourly(&[]);
@@ -127,7 +127,7 @@ fn of_missed_runs_the_newest_is_made_up_for_unless_it_is_too_late() {
 }
 
 #[test]
-fn a_run_without_slots_is_over_and_holds_up_none() {
+fn run_without_slots_finishes_and_blocks_nothing() {
     let mut world = hourly(&[("shoal.schedule.overlap", "forbid")]);
     let scale = |world: &mut World, completions| {
         world.change(S, |spec| spec.mode = ServiceMode::ReplicatedJob { completions, concurrent: 2 });
@@ -143,7 +143,7 @@ fn a_run_without_slots_is_over_and_holds_up_none() {
 }
 
 #[test]
-fn an_update_waits_for_the_next_run_and_a_forced_one_is_a_run() {
+fn spec_change_waits_for_next_run_but_force_starts_run() {
     let mut world = hourly(&[]);
     next_hour(&mut world);
     world.change_task(S, |task| task.container.image = "b".into());
@@ -158,7 +158,7 @@ fn an_update_waits_for_the_next_run_and_a_forced_one_is_a_run() {
 }
 
 #[test]
-fn a_job_may_get_a_schedule_or_another_or_lose_it() {
+fn schedule_can_be_added_changed_and_removed() {
     let mut world = World::new(2);
     world.create(S, ServiceMode::ReplicatedJob { completions: 1, concurrent: 1 }, spec("a"));
     world.act();
@@ -167,7 +167,7 @@ fn a_job_may_get_a_schedule_or_another_or_lose_it() {
     world.act();
     assert_eq!((running(&world).len(), runs(&world)), (1, 1), "what it is at goes on");
     end(&mut world, TaskState::Complete);
-    // Yesterday's times of the new schedule are none of its own.
+    // The new schedule does not catch up on times before it was set.
     world.pass(HOUR * 24);
     world.change(S, |spec| drop(spec.labels.insert("shoal.schedule".into(), "*/5 * * * *".into())));
     world.elect();
@@ -179,7 +179,7 @@ fn a_job_may_get_a_schedule_or_another_or_lose_it() {
 }
 
 #[test]
-fn a_slot_has_its_time_and_is_given_up_then_for_good() {
+fn job_slot_fails_permanently_at_deadline() {
     let mut world = World::new(1);
     world.create(S, ServiceMode::ReplicatedJob { completions: 2, concurrent: 2 }, spec("a"));
     world.change(S, |spec| drop(spec.labels.insert("shoal.job.deadline".into(), "10m".into())));
@@ -191,8 +191,8 @@ fn a_slot_has_its_time_and_is_given_up_then_for_good() {
     assert_eq!(running(&world).len(), 0);
     let slow = world.tasks().into_iter().find(|task| task.id != quick).unwrap();
     assert_eq!((slow.desired, slow.status.state), (TaskState::Failed, TaskState::Shutdown));
-    assert_eq!(slow.status.error, "the deadline of 600 s for its slot has passed");
-    // A leader whose clock is behind gives it no further time.
+    assert_eq!(slow.status.error, "its slot exceeded the deadline of 600 s");
+    // A leader whose clock is behind does not retry the slot.
     world.now = Timestamp(world.now.0 - 300_000);
     world.elect();
     world.settle();
@@ -201,7 +201,7 @@ fn a_slot_has_its_time_and_is_given_up_then_for_good() {
 }
 
 #[test]
-fn what_finds_no_node_in_time_says_what_it_waited_for() {
+fn deadline_error_includes_scheduling_reason() {
     let mut world = World::new(0);
     world.create(S, ServiceMode::ReplicatedJob { completions: 1, concurrent: 1 }, spec("a"));
     world.change(S, |spec| drop(spec.labels.insert("shoal.job.deadline".into(), "1m".into())));
@@ -215,12 +215,12 @@ fn what_finds_no_node_in_time_says_what_it_waited_for() {
     world.settle();
     let given_up = world.tasks()[0].clone();
     assert_eq!((given_up.status.state, world.tasks().len()), (TaskState::Rejected, 1));
-    assert_eq!(given_up.status.error, "the deadline of 60 s for its slot has passed: no suitable node");
+    assert_eq!(given_up.status.error, "its slot exceeded the deadline of 60 s: no suitable node");
     world.assert_converged();
 }
 
 #[test]
-fn a_run_that_a_user_asks_for_waits_for_the_present_one_where_two_are_forbidden() {
+fn manual_run_waits_when_overlap_is_forbidden() {
     let mut world = hourly(&[("shoal.schedule.overlap", "forbid")]);
     next_hour(&mut world);
     let first = running(&world);
@@ -233,7 +233,7 @@ fn a_run_that_a_user_asks_for_waits_for_the_present_one_where_two_are_forbidden(
 }
 
 #[test]
-fn a_run_goes_on_with_what_it_began_with() {
+fn active_run_keeps_its_original_spec() {
     let mut world = hourly(&[]);
     world.change(S, |spec| spec.mode = ServiceMode::ReplicatedJob { completions: 3, concurrent: 1 });
     next_hour(&mut world);
@@ -250,7 +250,7 @@ fn a_run_goes_on_with_what_it_began_with() {
 }
 
 #[test]
-fn a_changed_job_runs_when_its_schedule_goes_and_waits_when_it_gets_one() {
+fn changed_job_runs_immediately_only_without_schedule() {
     let mut world = hourly(&[]);
     next_hour(&mut world);
     end(&mut world, TaskState::Complete);
@@ -273,7 +273,7 @@ fn a_changed_job_runs_when_its_schedule_goes_and_waits_when_it_gets_one() {
 }
 
 #[test]
-fn a_rollback_after_a_forced_run_is_no_run() {
+fn rollback_after_forced_run_starts_no_run() {
     let mut world = hourly(&[]);
     world.change_task(S, |task| task.force_update += 1);
     world.act();
@@ -284,7 +284,7 @@ fn a_rollback_after_a_forced_run_is_no_run() {
 }
 
 #[test]
-fn a_run_that_was_given_up_is_over_once_its_task_has_stopped() {
+fn timed_out_run_ends_once_its_tasks_stop() {
     let mut world = hourly(&[("shoal.schedule.overlap", "forbid"), ("shoal.job.deadline", "60s")]);
     next_hour(&mut world);
     world.pass(Duration::from_secs(60));

@@ -1,9 +1,10 @@
-//! Tasks stay with their volumes on every path that places a task.
+//! Tests that every placement path keeps a task on the node that has its volume.
 
 use proptest::prelude::*;
 
 use super::with_scheduler::*;
 use super::*;
+use crate::labels::DRAIN_DEADLINE;
 use crate::model::{MountKind, UpdateOrder, VolumeScope};
 use crate::orchestrator::hold_reason;
 use crate::storage::{PinError, PinRequest, pin, unpin};
@@ -44,7 +45,7 @@ fn remove(world: &mut World) {
 }
 
 #[test]
-fn existing_volume_attracts_its_task() {
+fn task_is_placed_on_node_with_existing_volume() {
     let mut world = World::scheduled(3);
     world.report_volume(n(2), "data", VolumeScope::Local);
     world.replicated(1, with_volume("data"));
@@ -53,7 +54,7 @@ fn existing_volume_attracts_its_task() {
 }
 
 #[test]
-fn first_placement_waits_for_the_report_of_a_new_node() {
+fn first_placement_waits_for_volume_report_of_new_node() {
     let mut world = World::scheduled(2);
     world.add_node(3);
     world.replicated(1, with_volume("data"));
@@ -84,7 +85,7 @@ fn ambiguous_volume_waits_for_a_pin_or_a_constraint() {
 }
 
 #[test]
-fn pin_outlives_its_service_and_beats_other_copies() {
+fn pin_outlives_its_service_and_overrides_other_copies() {
     let mut world = database();
     world.report_volume(n(1), "data", VolumeScope::Local);
     remove(&mut world);
@@ -94,7 +95,7 @@ fn pin_outlives_its_service_and_beats_other_copies() {
 }
 
 #[test]
-fn deleted_volume_releases_the_pin_of_a_removed_service_only() {
+fn pin_of_deleted_volume_is_released_with_its_service() {
     let mut world = database();
     world.write(Write::NodeVolumes { node: n(3), added: Vec::new(), removed: vec!["data".into()] });
     assert!(world.state.volume_pin("data", "s900").is_some());
@@ -112,14 +113,27 @@ fn task_waits_if_its_volume_was_moved_without_a_pin() {
         world.write(Write::NodeVolumes { node: n(3), added: Vec::new(), removed: vec!["data".into()] });
         world.scale(S, 1);
         world.settle();
-        assert!(world.live_in(1).status.error.contains("gone from node h3, but exists on h1"));
+        assert!(world.live_in(1).status.error.contains("no longer exists on node h3, but exists on h1"));
         pin_to(&mut world, node, allow_empty).unwrap();
         assert_eq!(world.placement(S), [node]);
     }
 }
 
 #[test]
-fn pin_overrides_a_down_node() {
+fn new_service_waits_if_the_volume_it_shares_was_moved_without_a_pin() {
+    let mut world = database();
+    world.scale(S, 0);
+    world.settle();
+    world.report_volume(n(1), "data", VolumeScope::Local);
+    world.write(Write::NodeVolumes { node: n(3), added: Vec::new(), removed: vec!["data".into()] });
+    world.create(OTHER, ONE, with_volume("data"));
+    world.settle();
+    let task = world.state.tasks_of_service(OTHER).next().unwrap();
+    assert!(task.node_id.is_none() && task.status.error.contains("no longer exists on node h3"), "{task:?}");
+}
+
+#[test]
+fn repinning_volume_moves_task_off_down_node() {
     let mut world = database();
     let task = world.live_in(1);
     world.node_state(n(3), NodeState::Down);
@@ -151,7 +165,7 @@ fn pin_of_a_removed_node_is_not_taken_over_by_hostname() {
 }
 
 #[test]
-fn pin_on_a_removed_node_does_not_require_selecting_a_service() {
+fn pin_on_removed_node_does_not_make_repinning_ambiguous() {
     let mut world = database();
     let stale = crate::storage::pin_change(&world.state, "backup", "data", n(2));
     world.write(Write::VolumePin(Box::new(stale)));
@@ -165,7 +179,7 @@ fn pin_on_a_removed_node_does_not_require_selecting_a_service() {
 fn drain_keeps_a_pinned_task_and_defers_its_update() {
     let mut world = database();
     let task = world.live_in(1);
-    world.label(n(3), crate::failure_policy::DRAIN_DEADLINE_LABEL, "1s");
+    world.label(n(3), DRAIN_DEADLINE.key, "1s");
     world.availability(n(3), Availability::Drain);
     world.force_update();
     world.settle();
@@ -232,7 +246,7 @@ fn pin_selects_the_replica_that_survives_scaling_down() {
 }
 
 #[test]
-fn copies_of_a_global_service_are_ambiguous_unless_deployed_together() {
+fn global_service_volumes_are_ambiguous_outside_its_stack() {
     for is_same_stack in [true, false] {
         let mut world = World::scheduled(3);
         world.create(OTHER, ServiceMode::Global, with_volume("data"));
@@ -244,7 +258,7 @@ fn copies_of_a_global_service_are_ambiguous_unless_deployed_together() {
             });
         }
         world.settle();
-        assert_eq!(world.live_in(1).runs_well(), is_same_stack);
+        assert_eq!(world.live_in(1).is_running_healthy(), is_same_stack);
     }
 }
 
@@ -266,7 +280,7 @@ fn update_on_a_paused_node_reports_why_it_waits() {
     assert_eq!(hold_reason(&world.state, &world.live_in(1)), None);
     world.force_update();
     world.settle();
-    assert!(hold_reason(&world.state, &world.live_in(1)).unwrap().contains("the update waits"));
+    assert!(hold_reason(&world.state, &world.live_in(1)).unwrap().contains("the update is waiting"));
 }
 
 #[test]
@@ -289,7 +303,7 @@ fn writers_constrained_to_different_nodes_have_separate_volumes() {
 }
 
 #[test]
-fn constraint_against_the_volume_leaves_the_task_pending() {
+fn constraint_excluding_volume_node_leaves_task_pending() {
     let mut world = database();
     world.create(OTHER, ONE, on_host("h1"));
     world.settle();
@@ -322,11 +336,11 @@ fn external_shared_volume_fails_over_among_its_nodes() {
 #[test]
 fn node_that_rejects_the_first_task_is_not_pinned() {
     let mut world = World::scheduled(2);
-    world.unmakeable.insert("a".into());
+    world.uncreatable.insert("a".into());
     world.replicated(1, with_volume("data"));
     world.wait(seconds(2));
     world.availability(n(1), Availability::Pause);
-    world.unmakeable.clear();
+    world.uncreatable.clear();
     world.settle();
     assert_eq!(world.placement(S), [2]);
 }
@@ -376,7 +390,7 @@ fn writer_prefers_its_previous_node_even_if_it_must_wait_for_resources() {
 }
 
 #[test]
-fn task_from_before_an_upgrade_stays_and_is_adopted() {
+fn task_placed_before_upgrade_keeps_node_and_gets_pinned() {
     let mut world = database_in(World::upgraded(3));
     world.force_update();
     world.settle();
@@ -397,7 +411,7 @@ fn snapshot_extras_restore_volumes_reasons_and_drains() {
     assert!(restored.volumes().eq(world.state.volumes()) && restored.has_reported_volumes(n(1)));
     assert!(restored.volumes_of_node(n(3)).eq(["data"]));
     assert!(restored.stop_record(world.in_slot(1)[0].id).is_some());
-    assert_eq!(restored.drain_began(&Node { meta: Meta::default(), ..Node::clone(node) }), world.now);
+    assert_eq!(restored.drain_started_at(&Node { meta: Meta::default(), ..Node::clone(node) }), world.now);
 }
 
 fn disturb(world: &mut World, action: u8, node: NodeId) {
@@ -416,7 +430,7 @@ fn disturb(world: &mut World, action: u8, node: NodeId) {
         10 if exists => world.write(Write::ServiceRemove(S)),
         11 if !exists && world.tasks().is_empty() => world.replicated(1, with_volume("data")),
         12 => {
-            let running = world.live().into_iter().filter(|task| task.runs_well());
+            let running = world.live().into_iter().filter(|task| task.is_running_healthy());
             running.for_each(|task| world.report(task.id, TaskState::Failed));
         }
         13 => world.report_volume(node, "data", VolumeScope::Local),

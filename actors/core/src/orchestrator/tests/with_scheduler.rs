@@ -1,7 +1,7 @@
 //! Runs the real scheduler in a [`World`], and models the volumes of its nodes.
 
 use super::*;
-use crate::model::{Mount, MountKind, Note, UpdateOrder, VolumeCopy, VolumeScope};
+use crate::model::{AuditEntry, Mount, MountKind, UpdateOrder, VolumeCopy, VolumeScope};
 use crate::scheduler::Scheduler;
 use crate::storage::{Storage, creators};
 
@@ -22,7 +22,8 @@ pub(super) fn with_volume(name: &str) -> TaskSpec {
 }
 
 impl World {
-    /// A cluster that has just been upgraded, and does not record volumes or reasons yet.
+    /// Creates a just-upgraded cluster that uses the real scheduler and does not record volumes or
+    /// stop reasons yet.
     pub(super) fn upgraded(nodes: u128) -> Self {
         Self { uses_scheduler: true, ..Self::new(nodes) }
     }
@@ -34,7 +35,7 @@ impl World {
     }
 
     pub(super) fn finish_upgrade(&mut self) {
-        self.write(Write::Note(ObjectId::Cluster, Box::new(Note::of_cluster("upgraded"))));
+        self.write(Write::AuditEntry(ObjectId::Cluster, Box::new(AuditEntry::by_cluster("upgraded"))));
         for node in self.state.nodes().map(|node| node.id).collect::<Vec<_>>() {
             self.write(Write::NodeVolumes { node, added: Vec::new(), removed: Vec::new() });
         }
@@ -84,10 +85,10 @@ impl World {
         self.change_task(S, |task| task.force_update += 1);
     }
 
-    /// The node numbers of a service's tasks that run and shall run, by slot.
+    /// Returns the node number of each live, running task of the service, ordered by slot.
     pub(super) fn placement(&self, service: ServiceId) -> Vec<u128> {
         let tasks = self.state.tasks_of_service(service);
-        let mut running: Vec<_> = tasks.filter(|task| task.is_live() && task.runs_well()).collect();
+        let mut running: Vec<_> = tasks.filter(|task| task.is_live() && task.is_running_healthy()).collect();
         running.sort_by_key(|task| task.slot);
         running.iter().map(|task| task.node_id.unwrap().as_u128()).collect()
     }

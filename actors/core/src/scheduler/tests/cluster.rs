@@ -1,4 +1,4 @@
-//! Small clusters for tests: builders, and random ones.
+//! Builders and proptest strategies for small test clusters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub(super) fn apply(state: &mut State, writes: Vec<Write>) -> Applied {
     state.apply(index, 0, command).expect("the command is applied")
 }
 
-/// A ready node with 4 processors and 4 GiB.
+/// Returns a ready node with 4 CPUs and 4 GiB of memory.
 pub(super) fn node(number: u128) -> Node {
     let mut node = Node { id: NodeId::from_u128(number), ..Node::default() };
     node.status.state = NodeState::Ready;
@@ -61,7 +61,7 @@ pub(super) fn service(number: u128, spec: TaskSpec, host_port: Option<u16>) -> S
     )
 }
 
-/// A new task of the service.
+/// Returns a new, unassigned task of the service.
 pub(super) fn task(number: u128, service: &Service) -> Task {
     Task {
         status: TaskStatus::default(),
@@ -75,7 +75,7 @@ pub(super) fn task(number: u128, service: &Service) -> Task {
     }
 }
 
-/// The same task, placed long ago.
+/// Returns `task` assigned to node `on` and in the given state.
 pub(super) fn placed(mut task: Task, service: &Service, on: u128, state: TaskState) -> Task {
     task.node_id = Some(NodeId::from_u128(on));
     task.ports = service.spec.endpoint.ports.clone();
@@ -157,18 +157,19 @@ pub(super) fn any_service(number: u128) -> impl Strategy<Value = Service> {
                 reserved.generic.insert("gpu".to_owned(), gpus);
             }
             let mut service = service(number, spec, port.map(|(number, _)| number));
-            if let Some((port, (_, place))) = service.spec.endpoint.ports.first_mut().zip(port) {
-                port.at = crate::mesh::place(place).into_iter().collect();
+            if let Some((port, (_, bind_address))) = service.spec.endpoint.ports.first_mut().zip(port) {
+                port.at = crate::mesh::bind_address(bind_address).into_iter().collect();
             }
             service
         },
     )
 }
 
-/// A task to be: which service, where if placed, in which state, and whether it shall end.
-type Sketch = (usize, Option<u128>, TaskState, bool);
+/// Parameters of a generated task: service index, node if assigned, state, and whether it should
+/// stop.
+type TaskParams = (usize, Option<u128>, TaskState, bool);
 
-pub(super) fn any_sketch() -> impl Strategy<Value = Sketch> {
+pub(super) fn any_task_params() -> impl Strategy<Value = TaskParams> {
     let states = select(vec![
         TaskState::Assigned,
         TaskState::Running,
@@ -180,8 +181,8 @@ pub(super) fn any_sketch() -> impl Strategy<Value = Sketch> {
     (0..3usize, weighted(0.5, 1..8u128), states, proptest::bool::weighted(0.2))
 }
 
-pub(super) fn sketched(number: u128, services: &[Service], sketch: Sketch) -> Task {
-    let (which, on, state, ending) = sketch;
+pub(super) fn build_task(number: u128, services: &[Service], task_params: TaskParams) -> Task {
+    let (which, on, state, ending) = task_params;
     let service = &services[which % services.len()];
     let mut task = task(number, service);
     if let Some(on) = on {
@@ -193,17 +194,17 @@ pub(super) fn sketched(number: u128, services: &[Service], sketch: Sketch) -> Ta
     task
 }
 
-/// A cluster of up to seven nodes and three services, with tasks placed and waiting.
+/// Generates a cluster of up to seven nodes and three services, with assigned and pending tasks.
 pub(super) fn any_cluster() -> impl Strategy<Value = State> {
     let nodes = (1..8u128).prop_flat_map(|count| (1..=count).map(any_node).collect::<Vec<_>>());
     let services = (1..4u128).prop_flat_map(|count| (1..=count).map(any_service).collect::<Vec<_>>());
-    (nodes, services, vec(any_sketch(), 0..60)).prop_map(|(nodes, services, sketches)| {
+    (nodes, services, vec(any_task_params(), 0..60)).prop_map(|(nodes, services, all_task_params)| {
         let mut state = State::default();
         let mut writes: Vec<Write> = Vec::new();
         writes.extend(nodes.into_iter().map(|node| Write::NodeCreate(Box::new(node))));
         writes.extend(services.iter().map(|service| Write::ServiceCreate(Box::new(service.clone()))));
-        for (number, sketch) in (1..).zip(sketches) {
-            writes.push(Write::TaskCreate(Arc::new(sketched(number, &services, sketch))));
+        for (number, task_params) in (1..).zip(all_task_params) {
+            writes.push(Write::TaskCreate(Arc::new(build_task(number, &services, task_params))));
         }
         apply(&mut state, writes);
         state

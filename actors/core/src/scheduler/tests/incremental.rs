@@ -1,4 +1,4 @@
-//! A scheduler that observed every event equals one that is built from the state.
+//! Tests that an incrementally updated scheduler matches one rebuilt from the state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,12 +7,12 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::cluster::{NOW, any_cluster, any_node, any_sketch, apply, sketched};
+use super::cluster::{NOW, any_cluster, any_node, any_task_params, apply, build_task};
 use crate::model::{Node, NodeId, Service, ServiceId, TaskId, TaskState, TaskStatus};
 use crate::scheduler::Scheduler;
 use crate::store::{Command, Event, State, Write};
 
-/// A change from outside, or a decision of the scheduler.
+/// An external state change or a scheduler action.
 #[derive(Debug, Clone)]
 enum Change {
     NodePut(Box<Node>),
@@ -22,9 +22,10 @@ enum Change {
     TaskEnd(u128),
     TaskRemove(u128),
     ServiceRemove(u128),
-    /// Decide; the n-th step is refused.
+    /// Runs the scheduler and commits its plan, except for the step at this index, which is
+    /// rejected.
     Decide(usize),
-    /// Let the scheduler observe all events that it has not seen.
+    /// Delivers all outstanding events to the scheduler.
     Observe,
 }
 
@@ -34,7 +35,7 @@ fn any_change() -> impl Strategy<Value = Change> {
     prop_oneof![
         3 => (1..9u128).prop_flat_map(any_node).prop_map(|node| Change::NodePut(Box::new(node))),
         1 => (1..9u128).prop_map(Change::NodeRemove),
-        4 => any_sketch().prop_map(Change::TaskCreate),
+        4 => any_task_params().prop_map(Change::TaskCreate),
         4 => (1..80u128, states).prop_map(|(id, state)| Change::TaskStatus(id, state)),
         2 => (1..80u128).prop_map(Change::TaskEnd),
         2 => (1..80u128).prop_map(Change::TaskRemove),
@@ -61,17 +62,18 @@ fn writes(state: &State, services: &[Arc<Service>], fresh: &mut u128, change: &C
         Change::NodeRemove(id) if state.node(NodeId::from_u128(*id)).is_some() => {
             vec![Write::NodeRemove(NodeId::from_u128(*id))]
         }
-        Change::TaskCreate(sketch) => {
+        Change::TaskCreate(task_params) => {
             *fresh += 1;
             let services: Vec<Service> = services.iter().map(|service| Service::clone(service)).collect();
-            vec![Write::TaskCreate(Arc::new(sketched(*fresh, &services, *sketch)))]
+            vec![Write::TaskCreate(Arc::new(build_task(*fresh, &services, *task_params)))]
         }
         Change::TaskStatus(id, to) if !failed(state, *id) => {
             let status = TaskStatus { state: *to, at: NOW, ..TaskStatus::default() };
             vec![Write::TaskStatus(TaskId::from_u128(*id), status)]
         }
         Change::TaskEnd(id) => vec![Write::TaskDesired(TaskId::from_u128(*id), TaskState::Shutdown)],
-        // A failure is remembered longer than its task, so such tasks are kept as they are here.
+        // Leave failed tasks unchanged: their failure records outlive them, and a rebuilt scheduler
+        // would lack those records.
         Change::TaskRemove(id) if !failed(state, *id) => vec![Write::TaskRemove(TaskId::from_u128(*id))],
         Change::ServiceRemove(id) if state.service(ServiceId::from_u128(*id)).is_some() => {
             vec![Write::ServiceRemove(ServiceId::from_u128(*id))]
@@ -94,21 +96,21 @@ fn commit(state: &mut State, command: Command, unobserved: &mut Vec<Event>) -> b
     true
 }
 
-fn decide(scheduler: &mut Scheduler, state: &mut State, refuse: usize, unobserved: &mut Vec<Event>) {
+fn decide(scheduler: &mut Scheduler, state: &mut State, reject: usize, unobserved: &mut Vec<Event>) {
     let plan = scheduler.decide(state, NOW);
     for (at, step) in plan.steps.iter().enumerate() {
         let command =
             Command { expects: step.expects.clone(), writes: step.writes.clone(), ..Command::default() };
-        if at == refuse || !commit(state, command, unobserved) {
-            scheduler.refused(state, step);
+        if at == reject || !commit(state, command, unobserved) {
+            scheduler.rejected(state, step);
         }
     }
 }
 
-/// A node: id, free processors, memory and generic resources, live tasks, whether it takes tasks.
+/// A node's ID, free CPU, memory and generic resources, live task count, and readiness.
 type NodeRow = (NodeId, u64, u64, BTreeMap<String, u64>, u32, bool);
 
-/// What the table holds, by node id instead of by slot.
+/// Contents of the node table, keyed by node ID instead of slot.
 #[derive(Debug, PartialEq)]
 struct Ledger {
     nodes: Vec<NodeRow>,
@@ -148,7 +150,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, ..ProptestConfig::default() })]
 
     #[test]
-    fn observing_every_event_equals_building_anew(
+    fn incremental_scheduler_matches_rebuilt_scheduler(
         mut state in any_cluster(),
         priorities in vec(select(vec!["-5", "0", "5"]), 3),
         changes in vec(any_change(), 0..60),
@@ -164,7 +166,7 @@ proptest! {
         let mut unobserved = Vec::new();
         for change in changes.iter().chain([&Change::Observe]) {
             match change {
-                Change::Decide(refuse) => decide(&mut scheduler, &mut state, *refuse, &mut unobserved),
+                Change::Decide(reject) => decide(&mut scheduler, &mut state, *reject, &mut unobserved),
                 Change::Observe => unobserved.drain(..).for_each(|event| scheduler.observe(&state, &event)),
                 change => {
                     let writes = writes(&state, &services, &mut fresh, change);
@@ -172,10 +174,10 @@ proptest! {
                 }
             }
         }
-        let mut anew = Scheduler::new(&state);
-        prop_assert_eq!(ledger(&scheduler), ledger(&anew));
-        prop_assert_eq!(scheduler.waiting(), anew.waiting());
-        let (plan, wanted) = (scheduler.decide(&state, NOW), anew.decide(&state, NOW));
+        let mut rebuilt = Scheduler::new(&state);
+        prop_assert_eq!(ledger(&scheduler), ledger(&rebuilt));
+        prop_assert_eq!(scheduler.waiting(), rebuilt.waiting());
+        let (plan, wanted) = (scheduler.decide(&state, NOW), rebuilt.decide(&state, NOW));
         prop_assert_eq!(&plan, &wanted);
         let there = |write: &Write| match write {
             Write::TaskAssign { node, .. } => state.node(*node).is_some(),
@@ -185,7 +187,7 @@ proptest! {
     }
 
     #[test]
-    fn two_schedulers_of_one_state_decide_alike(state in any_cluster()) {
+    fn scheduling_is_deterministic(state in any_cluster()) {
         let plan = Scheduler::new(&state).decide(&state, NOW);
         prop_assert_eq!(&plan, &Scheduler::new(&state.clone()).decide(&state, NOW));
     }

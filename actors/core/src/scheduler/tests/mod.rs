@@ -1,11 +1,13 @@
-//! Properties and stories of the scheduler.
+//! Property and scenario tests for the scheduler.
 
 mod cluster;
 mod incremental;
+mod permissions;
 mod placement;
 mod priority;
 mod reasons;
 mod reference;
 
-// The reference is shared with the benchmark, which sees these modules under another path.
+// The reference scheduler is shared with the benchmark, which imports these modules under another
+// path.
 use crate::model;

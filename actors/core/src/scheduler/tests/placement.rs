@@ -1,4 +1,4 @@
-//! Where tasks go: the rules, and the exhaustive choice.
+//! Tests of the placement rules, and comparison with an exhaustive search.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::cluster::{CPU, NOW, any_cluster, apply, node, placed, service, task};
-use super::reference::{Reference, Wanted};
+use super::reference::{Reference, TaskRequirements};
 use crate::model::{NodeId, Preference, Slot, Task, TaskId, TaskSpec, TaskState, TaskStatus, Timestamp};
 use crate::plan::Plan;
 use crate::scheduler::Scheduler;
@@ -41,7 +41,7 @@ fn assigned(state: &State, id: TaskId, node: NodeId) -> Task {
     task
 }
 
-/// What an exhaustive search would do, group by group, task by task.
+/// Returns the placements that an exhaustive search makes, one group and one task at a time.
 fn exhaustive(state: &State) -> BTreeMap<TaskId, NodeId> {
     let mut reference = Reference::new(state.nodes(), state.tasks(), NOW);
     let mut waiting: Vec<&Arc<Task>> = state
@@ -52,7 +52,7 @@ fn exhaustive(state: &State) -> BTreeMap<TaskId, NodeId> {
     let mut choice = BTreeMap::new();
     for task in waiting {
         let service = state.service(task.service_id).expect("its service");
-        let wanted = Wanted { service, version: task.spec_version, spec: &task.spec };
+        let wanted = TaskRequirements { service, version: task.spec_version, spec: &task.spec };
         if let Some(node) = reference.choose(&wanted) {
             reference.add(assigned(state, task.id, node));
             choice.insert(task.id, node);
@@ -71,7 +71,7 @@ proptest! {
         for (id, node) in assignments(&plan) {
             let task = assigned(&state, id, node);
             let service = state.service(task.service_id).expect("its service");
-            let wanted = Wanted { service, version: task.spec_version, spec: &task.spec };
+            let wanted = TaskRequirements { service, version: task.spec_version, spec: &task.spec };
             let found = reference.nodes.iter().find(|found| found.id == node).expect("the node is there");
             prop_assert!(reference.fits(found, &wanted), "{id} does not fit on {}", found.name());
             reference.add(task);
@@ -82,12 +82,13 @@ proptest! {
     fn placement_equals_the_exhaustive_greedy_choice(state in any_cluster()) {
         let plan = Scheduler::new(&state).decide(&state, NOW);
         let ours: BTreeMap<TaskId, NodeId> = assignments(&plan).into_iter().collect();
-        // Which of a group's alike tasks gets which node does not matter, but the order does not vary either.
+        // Tasks in a group are interchangeable, but their order is deterministic, so compare
+        // exactly.
         prop_assert_eq!(ours, exhaustive(&state));
     }
 
     #[test]
-    fn the_plan_is_applied_whole_and_nothing_is_left_to_write(state in any_cluster()) {
+    fn applied_plan_leaves_nothing_to_schedule(state in any_cluster()) {
         let mut scheduler = Scheduler::new(&state);
         let plan = scheduler.decide(&state, NOW);
         let next = after(&state, &plan);
@@ -96,7 +97,8 @@ proptest! {
             prop_assert_eq!((task.node_id, task.status.state), (Some(node), TaskState::Assigned));
         }
         prop_assert!(plan.steps.iter().all(|step| step.writes.len() <= 256));
-        // Later placements may have changed the numbers in an earlier reason: it is written anew after a while, and then nothing is left.
+        // Later placements can change the counts in an earlier pending reason. It is rewritten once
+        // after a delay, and then no writes remain.
         prop_assert!(scheduler.decide(&next, NOW).is_empty());
         prop_assert!(Scheduler::new(&next).decide(&next, NOW).is_empty());
         let later = NOW.plus(Duration::from_secs(5));
@@ -106,19 +108,19 @@ proptest! {
     }
 
     #[test]
-    fn the_filters_over_all_nodes_agree_with_the_reasons_for_each(state in any_cluster()) {
+    fn bulk_filters_match_per_node_explanations(state in any_cluster()) {
         let mut scheduler = Scheduler::new(&state);
         for service in state.services() {
             let verdicts = scheduler.explain(&state, service, NOW);
             let demand = crate::scheduler::Demand::new(
                 service.id, 1, &service.spec.task, &service.spec.endpoint.ports,
             );
-            let (fitting, refusals) = scheduler.table.pipeline(&demand);
+            let (fitting, rejections) = scheduler.table.pipeline(&demand);
             let firsts: Vec<Filter> =
-                verdicts.iter().filter_map(|v| v.refusals.first().map(|r| r.filter)).collect();
+                verdicts.iter().filter_map(|v| v.rejections.first().map(|r| r.filter)).collect();
             for filter in Filter::ALL {
                 let count = firsts.iter().filter(|first| **first == filter).count();
-                prop_assert_eq!(refusals.count(filter) as usize, count, "{:?}", filter);
+                prop_assert_eq!(rejections.count(filter) as usize, count, "{:?}", filter);
             }
             for verdict in verdicts {
                 let slot = scheduler.table.slot(verdict.node).expect("the node is there");
@@ -130,7 +132,7 @@ proptest! {
 
 proptest! {
     #[test]
-    fn the_node_of_the_first_rank_is_the_one_that_is_taken(state in any_cluster()) {
+    fn top_ranked_node_gets_the_task(state in any_cluster()) {
         for service in state.services() {
             let waiting = task(1_000, service);
             let mut next = state.clone();
@@ -173,7 +175,7 @@ fn per_node(plan: &Plan) -> BTreeMap<u128, usize> {
 }
 
 #[test]
-fn zones_get_equal_shares_though_they_have_unequal_numbers_of_nodes() {
+fn spread_balances_zones_of_unequal_size() {
     let zone = |number: u128, zone: &str| {
         let mut node = node(number);
         node.spec.labels.insert("zone".into(), zone.into());
@@ -188,7 +190,7 @@ fn zones_get_equal_shares_though_they_have_unequal_numbers_of_nodes() {
 }
 
 #[test]
-fn a_node_that_keeps_failing_the_service_is_the_last_choice() {
+fn node_with_repeated_failures_is_chosen_last() {
     let web = service(1, TaskSpec::default(), None);
     let mut tasks: Vec<Task> =
         (1..=5).map(|number| placed(task(number, &web), &web, 1, TaskState::Failed)).collect();
@@ -201,7 +203,7 @@ fn a_node_that_keeps_failing_the_service_is_the_last_choice() {
 }
 
 #[test]
-fn the_rank_of_a_node_follows_from_its_numbers() {
+fn node_rank_follows_spread_failures_and_task_counts() {
     let zoned = |number: u128, zone: &str| {
         let mut node = node(number);
         node.spec.labels.insert("zone".into(), zone.into());
@@ -216,7 +218,8 @@ fn the_rank_of_a_node_follows_from_its_numbers() {
     let web = state.service_named("s1").expect("it is there");
     let verdicts = Scheduler::new(&state).explain(&state, web, NOW);
     let scores: Vec<_> = verdicts.into_iter().filter_map(|verdict| verdict.score).collect();
-    // The emptier zone first, and there the node with fewer tasks; the one that keeps failing the service last.
+    // The emptier zone ranks first, and within it the node with fewer tasks. The failing node is
+    // last.
     let numbers = |score: &crate::scheduler::Score| {
         (score.rank, score.branches[0].tasks, score.is_failing, score.service_tasks, score.tasks)
     };
@@ -226,7 +229,7 @@ fn the_rank_of_a_node_follows_from_its_numbers() {
 }
 
 #[test]
-fn a_task_of_a_global_service_is_placed_on_its_node_or_says_why_not() {
+fn global_task_is_assigned_or_reports_why_it_is_pending() {
     let mut spec = TaskSpec::default();
     spec.resources.reservations.nano_cpus = 2 * CPU;
     let mut web = service(1, spec, None);
@@ -252,7 +255,7 @@ fn a_task_of_a_global_service_is_placed_on_its_node_or_says_why_not() {
 }
 
 #[test]
-fn a_task_without_its_service_is_left_alone() {
+fn task_of_removed_service_is_not_scheduled() {
     let web = service(1, TaskSpec::default(), None);
     let mut state = state_of(vec![node(1)], std::slice::from_ref(&web), vec![task(1, &web)]);
     apply(&mut state, vec![Write::ServiceRemove(web.id)]);
@@ -260,7 +263,7 @@ fn a_task_without_its_service_is_left_alone() {
 }
 
 #[test]
-fn a_host_port_stays_taken_until_the_stopping_task_is_gone() {
+fn host_port_stays_reserved_until_task_stops() {
     let web = service(1, TaskSpec::default(), Some(80));
     let mut old = placed(task(1, &web), &web, 1, TaskState::Running);
     old.desired = TaskState::Shutdown;
@@ -276,7 +279,7 @@ fn a_host_port_stays_taken_until_the_stopping_task_is_gone() {
 }
 
 #[test]
-fn a_proposed_placement_keeps_its_resources_whatever_else_changes_in_the_task() {
+fn proposed_placement_keeps_reservation_on_task_change() {
     let mut spec = TaskSpec::default();
     spec.resources.reservations.nano_cpus = 3 * CPU;
     let web = service(1, spec, None);
@@ -284,12 +287,12 @@ fn a_proposed_placement_keeps_its_resources_whatever_else_changes_in_the_task() 
     let mut scheduler = Scheduler::new(&state);
     let plan = scheduler.decide(&state, NOW);
     assert_eq!(assignments(&plan).len(), 1);
-    // Another change of both is committed and observed before the plan is.
+    // A status change to both tasks is committed and observed before the plan.
     let waits = TaskStatus { state: TaskState::Pending, ..TaskStatus::default() };
     let writes = [1, 2].map(|id| Write::TaskStatus(TaskId::from_u128(id), waits.clone()));
     let applied = apply(&mut state, writes.to_vec());
     applied.events.iter().for_each(|event| scheduler.observe(&state, event));
-    // The plan is committed, and not observed yet.
+    // The plan is committed but not yet observed.
     let state = after(&state, &plan);
     assert_eq!(assignments(&scheduler.decide(&state, NOW)), []);
 }

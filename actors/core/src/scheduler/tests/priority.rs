@@ -1,4 +1,4 @@
-//! What matters more is placed first, and makes others give way once.
+//! Tests of service priorities and preemption.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ fn id(number: u128) -> TaskId {
     TaskId::from_u128(number)
 }
 
-/// A service whose tasks need so many processors.
+/// Returns a service whose tasks each reserve `cpus` CPUs.
 fn needing(number: u128, cpus: u64, priority: &str) -> Service {
     let mut spec = TaskSpec::default();
     spec.resources.reservations.nano_cpus = cpus * CPU;
@@ -22,7 +22,8 @@ fn needing(number: u128, cpus: u64, priority: &str) -> Service {
     service
 }
 
-/// Two nodes with 4 processors each, full of tasks that need one: 1 to 4 on the first, 5 to 8 on the second, which matter more.
+/// Builds two 4-CPU nodes filled with 1-CPU tasks: low-priority tasks 1 to 4 on the first, and
+/// medium-priority tasks 5 to 8 on the second.
 fn full() -> (State, Service, Service) {
     let (low, middle, high) = (needing(1, 1, "0"), needing(2, 1, "3"), needing(3, 2, "5"));
     let mut state = State::default();
@@ -64,20 +65,20 @@ fn place(state: &State, number: u128) -> Option<NodeId> {
 }
 
 #[test]
-fn the_part_of_what_matters_least_makes_room_and_nobody_else_gets_it() {
+fn preemption_stops_lowest_priority_and_reserves_capacity() {
     let (mut state, low, high) = full();
     let explained = Scheduler::new(&state).explain(&state, &high, NOW);
-    let room: Vec<_> = explained.iter().map(|node| node.makes_room.join(" ")).collect();
-    assert_eq!(room, ["s1.1 s1.2", "s2.5 s2.6"]);
+    let victims: Vec<_> = explained.iter().map(|node| node.preempts.join(" ")).collect();
+    assert_eq!(victims, ["s1.1 s1.2", "s2.5 s2.6"]);
     create(&mut state, task(20, &high));
     decide(&mut state);
     assert_eq!(stopping(&state), [1, 2]);
     let victim = state.task(id(1)).unwrap();
-    let why = "makes room for s3.20, which has a higher priority";
+    let why = "was preempted by s3.20, which has a higher priority";
     assert_eq!(victim.status.error, why);
     let waiting = &state.task(id(20)).unwrap().status;
-    assert_eq!(waiting.error, "waits until tasks on h1 have stopped that make room for it");
-    // Whoever leads now.
+    assert_eq!(waiting.error, "waiting for preempted tasks on h1 to stop");
+    // Each `decide` call uses a new scheduler, as after a leader change.
     decide(&mut state);
     end(&mut state, 1, TaskState::Shutdown);
     assert_eq!(state.task(id(1)).unwrap().status.error, why, "its node knows of no error");
@@ -90,7 +91,7 @@ fn the_part_of_what_matters_least_makes_room_and_nobody_else_gets_it() {
 }
 
 #[test]
-fn a_task_that_fails_does_not_take_others_places_again() {
+fn crash_looping_task_does_not_preempt_again() {
     let (mut state, low, high) = full();
     create(&mut state, Task { slot: Slot::Replica(1), ..task(20, &high) });
     decide(&mut state);
@@ -104,14 +105,14 @@ fn a_task_that_fails_does_not_take_others_places_again() {
     create(&mut state, Task { slot: Slot::Replica(1), restarts: 2, ..task(23, &high) });
     decide(&mut state);
     assert_eq!((stopping(&state), place(&state, 23)), (vec![1, 2, 20], None));
-    // One that ran well for long begins anew.
+    // A task in another slot with no restarts may still preempt.
     create(&mut state, Task { slot: Slot::Replica(2), ..task(24, &high) });
     decide(&mut state);
     assert_eq!(stopping(&state).len(), 5);
 }
 
 #[test]
-fn equals_do_not_give_way_and_the_more_important_waits_at_the_front() {
+fn equal_priority_does_not_preempt_and_higher_is_placed_first() {
     let (mut state, low, _) = full();
     create(&mut state, task(20, &low));
     decide(&mut state);
@@ -124,7 +125,7 @@ fn equals_do_not_give_way_and_the_more_important_waits_at_the_front() {
 }
 
 #[test]
-fn what_stops_anyway_is_waited_for() {
+fn preemption_prefers_tasks_that_are_already_stopping() {
     let (mut state, _, high) = full();
     apply(&mut state, [5, 6].map(|number| Write::TaskDesired(id(number), TaskState::Shutdown)).into());
     create(&mut state, task(20, &high));
@@ -136,7 +137,7 @@ fn what_stops_anyway_is_waited_for() {
 }
 
 #[test]
-fn room_for_one_port_is_kept_for_one_task_and_what_lost_its_room_goes_elsewhere() {
+fn preempted_port_is_reserved_once_and_task_moves_if_it_is_taken() {
     let port =
         PortConfig { target_port: 80, published_port: 80, mode: PortMode::Host, ..PortConfig::default() };
     let (mut low, mut high) = (needing(1, 1, "0"), needing(2, 1, "5"));
@@ -153,7 +154,7 @@ fn room_for_one_port_is_kept_for_one_task_and_what_lost_its_room_goes_elsewhere(
     let kept =
         |state: &State| [20, 21].map(|number| state.preemption(state.task(id(number)).unwrap()).is_some());
     assert_eq!((stopping(&state), kept(&state)), (vec![1], [true, false]));
-    // Somebody else was faster.
+    // Another task takes the port first.
     end(&mut state, 1, TaskState::Shutdown);
     create(&mut state, with_port(placed(task(2, &high), &high, 1, TaskState::Running)));
     apply(&mut state, vec![Write::NodeCreate(Box::new(node(2)))]);

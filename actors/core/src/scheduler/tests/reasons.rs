@@ -1,4 +1,4 @@
-//! The reasons why tasks wait.
+//! Tests of the reasons reported for pending tasks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::scheduler::{Filter, Scheduler};
 use crate::store::{State, Write};
 
 #[test]
-fn the_verdict_on_each_node_has_reasons_with_numbers() {
+fn explain_reports_rejection_details_per_node() {
     let mut spec = TaskSpec::default();
     spec.resources.reservations.nano_cpus = 2 * CPU;
     spec.placement.constraints.push("node.labels.zone==a".parse().expect("a constraint"));
@@ -38,13 +38,13 @@ fn the_verdict_on_each_node_has_reasons_with_numbers() {
 
     let verdicts = Scheduler::new(&state).explain(&state, &web, NOW);
     let reasons = |at: usize| -> Vec<(Filter, &str)> {
-        verdicts[at].refusals.iter().map(|refusal| (refusal.filter, refusal.why.as_str())).collect()
+        verdicts[at].rejections.iter().map(|rejection| (rejection.filter, rejection.why.as_str())).collect()
     };
     assert_eq!(reasons(0), [(Filter::Resources, "needs 2 CPUs, 0.5 free")]);
     assert_eq!(
         reasons(1),
         [
-            (Filter::HostPort, "port 80/tcp is taken by s1.2"),
+            (Filter::HostPort, "port 80/tcp is in use by s1.2"),
             (Filter::MaxReplicas, "runs 1 of at most 1 tasks of this service"),
         ]
     );
@@ -59,7 +59,7 @@ fn the_verdict_on_each_node_has_reasons_with_numbers() {
 }
 
 #[test]
-fn a_waiting_task_gets_its_reason_once_and_a_changed_one_after_a_while() {
+fn pending_reason_updates_are_rate_limited() {
     let mut spec = TaskSpec::default();
     spec.resources.reservations.nano_cpus = 8 * CPU;
     let web = service(1, spec, None);

@@ -1,22 +1,22 @@
-//! The scheduler's rules written as plainly as they go: every choice looks at every node and every task.
-//! Used by the tests and, for the quality of placement, by the benchmark.
+//! A naive reference scheduler that scans every node and task for each placement. The tests compare
+//! against it, and the benchmark uses it to measure placement quality.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::model::constraint::{Attribute, normal_arch};
+use super::model::constraint::{Attribute, normalize_arch};
 use super::model::{Node, NodeId, PortConfig, PortMode, Service, Slot, Task, TaskSpec, TaskState, Timestamp};
 
-/// All nodes and all tasks that have a node.
+/// All nodes and their assigned tasks.
 pub(crate) struct Reference {
     pub(crate) nodes: Vec<Arc<Node>>,
     by_node: BTreeMap<NodeId, Vec<Task>>,
     now: Timestamp,
 }
 
-/// What is to be placed.
-pub(crate) struct Wanted<'a> {
+/// The service revision to place a task for.
+pub(crate) struct TaskRequirements<'a> {
     pub(crate) service: &'a Service,
     pub(crate) version: u64,
     pub(crate) spec: &'a TaskSpec,
@@ -35,7 +35,7 @@ impl Reference {
         reference
     }
 
-    /// A task has been given a node.
+    /// Records a task if it is assigned to a node.
     pub(crate) fn add(&mut self, task: Task) {
         if let Some(node) = task.node_id {
             self.by_node.entry(node).or_default().push(task);
@@ -50,12 +50,12 @@ impl Reference {
         self.tasks(node).filter(|task| task.occupies_node() && task.desired <= TaskState::Running)
     }
 
-    fn of_service(&self, node: &Node, wanted: &Wanted<'_>) -> usize {
+    fn of_service(&self, node: &Node, wanted: &TaskRequirements<'_>) -> usize {
         self.live(node).filter(|task| task.service_id == wanted.service.id).count()
     }
 
-    /// Whether the node may take one more of these tasks.
-    pub(crate) fn fits(&self, node: &Node, wanted: &Wanted<'_>) -> bool {
+    /// Returns whether one more task fits on the node.
+    pub(crate) fn fits(&self, node: &Node, wanted: &TaskRequirements<'_>) -> bool {
         let placement = &wanted.spec.placement;
         node.is_schedulable()
             && self.has_resources(node, wanted.spec)
@@ -87,12 +87,12 @@ impl Reference {
             self.tasks(node).filter(|task| task.occupies_node()).flat_map(|task| &task.ports).all(|taken| {
                 taken.mode != PortMode::Host
                     || (taken.protocol, taken.published_port) != (wanted.protocol, wanted.published_port)
-                    || !crate::mesh::may_meet(&taken.at, &wanted.at)
+                    || !crate::mesh::bind_addresses_overlap(&taken.at, &wanted.at)
             })
         })
     }
 
-    fn fails_here(&self, node: &Node, wanted: &Wanted<'_>) -> bool {
+    fn fails_here(&self, node: &Node, wanted: &TaskRequirements<'_>) -> bool {
         let failed = |task: &&Task| {
             matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
                 && matches!(task.slot, Slot::Replica(_))
@@ -102,19 +102,24 @@ impl Reference {
         self.tasks(node).filter(failed).count() >= 5
     }
 
-    fn order(&self, node: &Node, wanted: &Wanted<'_>) -> Order {
+    fn order(&self, node: &Node, wanted: &TaskRequirements<'_>) -> Order {
         (self.fails_here(node, wanted), self.of_service(node, wanted), self.live(node).count(), node.id)
     }
 
-    /// The node for one more of these tasks.
-    pub(crate) fn choose(&self, wanted: &Wanted<'_>) -> Option<NodeId> {
+    /// Returns the best node for one more task.
+    pub(crate) fn choose(&self, wanted: &TaskRequirements<'_>) -> Option<NodeId> {
         let levels: Vec<Attribute> =
             wanted.spec.placement.preferences.iter().filter_map(|p| p.spread.parse().ok()).collect();
         let all: Vec<&Node> = self.nodes.iter().map(|node| &**node).collect();
         self.choose_among(&all, &levels, wanted).map(|(_, _, _, id)| id)
     }
 
-    fn choose_among(&self, nodes: &[&Node], levels: &[Attribute], wanted: &Wanted<'_>) -> Option<Order> {
+    fn choose_among(
+        &self,
+        nodes: &[&Node],
+        levels: &[Attribute],
+        wanted: &TaskRequirements<'_>,
+    ) -> Option<Order> {
         let Some((level, deeper)) = levels.split_first() else {
             let fitting = nodes.iter().filter(|node| self.fits(node, wanted));
             return fitting.map(|node| self.order(node, wanted)).min();
@@ -141,11 +146,11 @@ fn runs_here(spec: &TaskSpec, node: &Node) -> bool {
         || platforms.iter().any(|wanted| {
             (wanted.os.is_empty() || wanted.os == platform.os)
                 && (wanted.architecture.is_empty()
-                    || normal_arch(&wanted.architecture) == normal_arch(&platform.architecture))
+                    || normalize_arch(&wanted.architecture) == normalize_arch(&platform.architecture))
         })
 }
 
-/// The branch of a node at one level.
+/// Returns the node's value for one spread preference.
 pub(crate) fn branch_value(level: &Attribute, node: &Node) -> Option<String> {
     let description = node.description.as_ref();
     match level {
@@ -155,7 +160,7 @@ pub(crate) fn branch_value(level: &Attribute, node: &Node) -> Option<String> {
         Attribute::Role => Some(node.role.to_string()),
         Attribute::Hostname => description.map(|d| d.hostname.clone()),
         Attribute::PlatformOs => description.map(|d| d.platform.os.clone()),
-        Attribute::PlatformArch => description.map(|d| normal_arch(&d.platform.architecture).to_owned()),
+        Attribute::PlatformArch => description.map(|d| normalize_arch(&d.platform.architecture).to_owned()),
         Attribute::Ip => {
             description.and_then(|d| d.addr.parse::<SocketAddr>().ok()).map(|addr| addr.ip().to_string())
         }

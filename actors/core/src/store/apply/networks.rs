@@ -1,10 +1,10 @@
-//! Networks, and the places of standalone containers in them.
+//! Applies writes for networks and standalone container attachments.
 
 use std::sync::Arc;
 
 use super::{ApplyError, Applying};
 use crate::model::{Attachment, AttachmentId, Network, NetworkAttachment, NetworkId, NodeId};
-use crate::store::addresses::places_of;
+use crate::store::addresses::attachment_addresses;
 use crate::store::{EventKind, ObjectId};
 
 impl Applying<'_> {
@@ -67,12 +67,12 @@ impl Applying<'_> {
                 (Arc::new(new), EventKind::Created)
             }
         };
-        let places = self.state.allocate_places(&attachment.networks, networks)?;
-        if places.len() == attachment.networks.len() {
+        let memberships = self.state.allocate_addresses(&attachment.networks, networks)?;
+        if memberships.len() == attachment.networks.len() {
             return Ok(());
         }
-        self.state.record_bridges(node, &places);
-        Arc::make_mut(&mut attachment).networks = places;
+        self.state.record_bridges(node, &memberships);
+        Arc::make_mut(&mut attachment).networks = memberships;
         self.put_attachment(attachment, kind);
         Ok(())
     }
@@ -84,13 +84,14 @@ impl Applying<'_> {
         self.event(ObjectId::Attachment(id), kind);
     }
 
-    /// Take it out of a network, or out of all; out of the last, it goes.
+    /// Detaches a container from one network, or from all if `network` is `None`. The attachment is
+    /// removed with its last network.
     pub(super) fn detach(&mut self, id: AttachmentId, network: Option<NetworkId>) {
         let Ok(mut attachment) = self.attachment(id) else { return };
         let (left, stays): (Vec<_>, Vec<_>) = std::mem::take(&mut Arc::make_mut(&mut attachment).networks)
             .into_iter()
-            .partition(|place| network.is_none_or(|network| network == place.network.id));
-        self.state.release(places_of(&left));
+            .partition(|membership| network.is_none_or(|network| network == membership.network.id));
+        self.state.release(attachment_addresses(&left));
         if stays.is_empty() {
             self.state.attachments.remove(&id);
             self.event(ObjectId::Attachment(id), EventKind::Removed);

@@ -1,62 +1,85 @@
-//! Services, their schedules and their rollouts.
+//! Applies writes for services, schedules and rollouts.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{ApplyError, Applying};
-use crate::autoscale::SCALE_LABEL;
 use crate::failure_policy;
+use crate::labels::SCALE;
 use crate::model::{
     Rollout, Rule, ScaleStatus, ScheduleStatus, Service, ServiceId, ServiceMode, ServiceSpec,
 };
 use crate::store::{EventKind, ObjectId};
 
-/// Where a rollback leads after the specification changed from `before` to `now` while two releases run: what changes beside the tasks is no
-/// release, and one that nobody has promoted is none to go back to.
-fn way_back(
+/// Returns the rollback target after the spec changes from `before` to `now`. `former` is the
+/// current target. During a rollout, a change that does not affect the tasks is not a new revision,
+/// and an unpromoted revision never becomes the target.
+///
+/// Managers of version 0.1 carry over only the replica count to the target. All managers must
+/// compute the same state, so `carries_changes` may only be set once the cluster requires version
+/// 0.2.
+fn rollback_target(
     rollout: Option<&Rollout>,
     former: Option<ServiceSpec>,
     before: ServiceSpec,
     now: &ServiceSpec,
+    carries_changes: bool,
 ) -> Option<ServiceSpec> {
     let is_same = |a: &ServiceSpec, b: &ServiceSpec| {
         a.task == b.task && a.endpoint.host_ports() == b.endpoint.host_ports()
     };
     let Some((rollout, former)) = rollout.zip(former) else { return Some(before) };
+    if is_same(&before, now) && carries_changes {
+        return Some(with_changes(former, &before, now));
+    }
     if is_same(&before, now) || rollout.keeps_old() && !is_same(&former, now) {
-        // What was scaled since stays so.
+        // Keep the current replica count.
         return Some(ServiceSpec { mode: now.mode.clone(), ..former });
     }
     (!rollout.keeps_old()).then_some(before)
 }
 
-/// Whether nothing but the number of tasks changes of a service that is scaled by its load: a rollback leads to the release before, and keeps the
-/// number. Of other services it takes a number back, as Docker's clients know it.
-fn scales_alone(before: &ServiceSpec, now: &ServiceSpec) -> bool {
-    now.labels.contains_key(SCALE_LABEL) && ServiceSpec { mode: now.mode.clone(), ..before.clone() } == *now
+/// Returns whether only the replica count of an autoscaled service changes. Such a change keeps the
+/// rollback target. For other services a rollback undoes scaling, as in Docker.
+fn only_scales(before: &ServiceSpec, now: &ServiceSpec) -> bool {
+    now.labels.contains_key(SCALE.key) && ServiceSpec { mode: now.mode.clone(), ..before.clone() } == *now
 }
 
-/// Whether a change leaves the tasks of a service whose releases are judged by their errors: the release before stays the way back, unless
-/// it is one that was taken back.
-fn keeps_release(before: &ServiceSpec, former: Option<&ServiceSpec>, now: &Service) -> bool {
+/// Returns whether a change keeps the rollback target of a service with error-based rollback. It
+/// does if the tasks are unchanged and the target is not a revision that was rolled back.
+fn keeps_rollback_target(before: &ServiceSpec, former: Option<&ServiceSpec>, now: &Service) -> bool {
     now.spec.labels.contains_key(Rule::Errors.label())
         && before.task == now.spec.task
         && former.is_some_and(|former| former.task != before.task)
         && now.update.as_ref().is_none_or(|update| !update.state.is_rollback())
 }
 
-/// A former release with what changed beside the tasks from `before` to `now`: that is no part of the release that a rollback takes back.
+/// Applies the non-task changes between `before` and `now` to `former`, so that a rollback keeps
+/// them.
 fn with_changes(former: ServiceSpec, before: &ServiceSpec, now: &ServiceSpec) -> ServiceSpec {
     fn newer<T: Clone + PartialEq>(former: T, before: &T, now: &T) -> T {
         if before == now { former } else { now.clone() }
     }
     ServiceSpec {
         mode: now.mode.clone(),
-        labels: newer(former.labels, &before.labels, &now.labels),
+        labels: with_label_changes(former.labels, &before.labels, &now.labels),
         endpoint: newer(former.endpoint, &before.endpoint, &now.endpoint),
         update: newer(former.update, &before.update, &now.update),
         rollback: newer(former.rollback, &before.rollback, &now.rollback),
         ..former
     }
+}
+
+/// Applies the labels that were added, changed or removed between `before` and `now` to `labels`.
+fn with_label_changes(
+    mut labels: BTreeMap<String, String>,
+    before: &BTreeMap<String, String>,
+    now: &BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
+    labels.retain(|key, _| now.contains_key(key) || !before.contains_key(key));
+    let changed = now.iter().filter(|(key, value)| before.get(*key) != Some(value));
+    labels.extend(changed.map(|(key, value)| (key.clone(), value.clone())));
+    labels
 }
 
 /// Copies the lease from the labels into the task specification, which is all that nodes receive.
@@ -82,7 +105,7 @@ impl Applying<'_> {
         }
         set_lease(&mut service.spec);
         self.state.allocate_ports(id, &mut service.spec)?;
-        service.networks = self.state.allocate_virtual(&[], &service.spec)?;
+        service.networks = self.state.allocate_vips(&[], &service.spec)?;
         service.meta = self.fresh();
         service.task_spec_version = self.index;
         self.state.services_by_name.insert(name, id);
@@ -93,14 +116,14 @@ impl Applying<'_> {
 
     pub(super) fn service_spec(&mut self, id: ServiceId, mut spec: ServiceSpec) -> Result<(), ApplyError> {
         let mut service = self.service(id)?;
-        // Whoever goes back may want what was removed since.
+        // A rollback may refer to a secret or config that has since been removed.
         let mut grants = spec.task.container.options.grants.iter();
         if let Some(gone) = grants.find(|grant| !self.state.contents.contains_key(&grant.content)) {
             return Err(ApplyError::NotFound(ObjectId::Content(gone.content)));
         }
         set_lease(&mut spec);
         self.state.allocate_ports(id, &mut spec)?;
-        let networks = self.state.allocate_virtual(&service.networks, &spec)?;
+        let networks = self.state.allocate_vips(&service.networks, &spec)?;
         if service.spec.name != spec.name {
             if self.state.services_by_name.contains_key(&spec.name) {
                 return Err(ApplyError::NameTaken(spec.name));
@@ -109,7 +132,7 @@ impl Applying<'_> {
             self.state.services_by_name.insert(spec.name.clone(), id);
         }
         let object = Arc::make_mut(&mut service);
-        // Ingress ports do not concern the tasks, and a scheduled job takes up changes with its next run.
+        // Ingress ports do not affect tasks, and a scheduled job picks up changes on its next run.
         let is_changed = *object.spec.task != *spec.task
             || object.spec.endpoint.host_ports() != spec.endpoint.host_ports();
         if is_changed && !spec.is_scheduled() {
@@ -117,16 +140,22 @@ impl Applying<'_> {
         }
         object.networks = networks;
         let before = std::mem::replace(&mut object.spec, spec);
-        if object.spec.labels.contains_key(SCALE_LABEL) && before.mode != object.spec.mode {
-            self.state.scaled_by_hand.insert(id, self.at);
+        if object.spec.labels.contains_key(SCALE.key) && before.mode != object.spec.mode {
+            self.state.manually_scaled_at.insert(id, self.at);
         }
         let former = object.previous_spec.take();
-        let keeps_former =
-            scales_alone(&before, &object.spec) || keeps_release(&before, former.as_ref(), object);
-        object.previous_spec = if keeps_former {
+        let keeps_previous =
+            only_scales(&before, &object.spec) || keeps_rollback_target(&before, former.as_ref(), object);
+        object.previous_spec = if keeps_previous {
             former.map(|former| with_changes(former, &before, &object.spec))
         } else {
-            way_back(self.state.rollouts.get(&id), former, before, &object.spec)
+            rollback_target(
+                self.state.rollouts.get(&id),
+                former,
+                before,
+                &object.spec,
+                self.state.records_changes(),
+            )
         };
         self.touch(&mut object.meta, true);
         self.state.services.insert(id, service);
@@ -139,7 +168,7 @@ impl Applying<'_> {
         let object = Arc::make_mut(&mut service);
         if matches!(object.spec.mode, ServiceMode::Replicated { .. }) {
             object.spec.mode = ServiceMode::Replicated { replicas: status.to };
-            // A rollback leads to the former release, and the load stays.
+            // A rollback restores the previous revision but keeps the autoscaled replica count.
             if let Some(previous) = &mut object.previous_spec {
                 previous.mode = object.spec.mode.clone();
             }

@@ -1,12 +1,12 @@
-//! Tasks: made, placed, told to stop, and what their nodes say of them.
+//! Applies task writes: creation, assignment, desired state and status reports.
 
 use std::sync::Arc;
 
 use super::{ApplyError, Applying};
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{
     NodeId, PortConfig, Preemption, Slot, Task, TaskId, TaskSpec, TaskState, TaskStatus, Timestamp,
 };
-use crate::planted::{Bug, is_planted};
 use crate::store::addresses::{addresses_of, holds};
 use crate::store::{EventKind, NewTask, ObjectId};
 
@@ -25,25 +25,25 @@ impl Applying<'_> {
     pub(super) fn task_of_service(&mut self, new: NewTask, run: Option<u64>) -> Result<(), ApplyError> {
         let service = self.service(new.service)?;
         let (version, ports) = (run.unwrap_or(service.meta.spec_version), service.spec.endpoint.host_ports());
-        self.task_of_release(new, version, ports, Arc::clone(&service.spec.task))
+        self.task_of_revision(new, version, ports, Arc::clone(&service.spec.task))
     }
 
     pub(super) fn task_like(&mut self, like: TaskId, new: NewTask) -> Result<(), ApplyError> {
         let like = self.state.tasks.get(&like).cloned().ok_or(ApplyError::NotFound(ObjectId::Task(like)))?;
-        self.task_of_release(new, like.spec_version, like.ports.clone(), Arc::clone(&like.spec))
+        self.task_of_revision(new, like.spec_version, like.ports.clone(), Arc::clone(&like.spec))
     }
 
-    pub(super) fn task_of_former(&mut self, new: NewTask) -> Result<(), ApplyError> {
+    pub(super) fn task_of_previous(&mut self, new: NewTask) -> Result<(), ApplyError> {
         let service = self.service(new.service)?;
         let rollout = self.state.rollouts.get(&service.id);
         let (rollout, former) = rollout
             .zip(service.previous_spec.as_ref())
             .ok_or(ApplyError::NotFound(ObjectId::Service(service.id)))?;
         let (version, ports) = (rollout.old_until.saturating_sub(1), former.endpoint.host_ports());
-        self.task_of_release(new, version, ports, Arc::clone(&former.task))
+        self.task_of_revision(new, version, ports, Arc::clone(&former.task))
     }
 
-    fn task_of_release(
+    fn task_of_revision(
         &mut self,
         new: NewTask,
         spec_version: u64,
@@ -80,7 +80,7 @@ impl Applying<'_> {
         }
         let object = Arc::make_mut(&mut task);
         object.meta = self.fresh();
-        // Older logs hold a copy of the specification for each task: share the service's again.
+        // Older logs store a copy of the spec in each task. Share the service's copy instead.
         if let Some(service) = self.state.services.get(&object.service_id)
             && !Arc::ptr_eq(&service.spec.task, &object.spec)
             && *service.spec.task == *object.spec
@@ -115,7 +115,7 @@ impl Applying<'_> {
         if !(waits && placeable && self.state.nodes.contains_key(&node)) {
             return Ok(());
         }
-        let networks = self.state.allocate_places(&[], &task.spec.networks)?;
+        let networks = self.state.allocate_addresses(&[], &task.spec.networks)?;
         self.state.record_bridges(node, &networks);
         self.state.unindex_task(&task);
         let object = Arc::make_mut(&mut task);
@@ -133,7 +133,7 @@ impl Applying<'_> {
 
     pub(super) fn task_desired(&mut self, id: TaskId, desired: TaskState) {
         let Some(mut task) = self.state.tasks.get(&id).cloned() else { return };
-        if desired <= task.desired && !is_planted(Bug::DesiredGoesBack) {
+        if desired <= task.desired && !is_injected(Bug::DesiredGoesBack) {
             return;
         }
         Arc::make_mut(&mut task).desired = desired;
@@ -143,13 +143,14 @@ impl Applying<'_> {
     pub(super) fn task_status(&mut self, id: TaskId, mut status: TaskStatus) {
         let Some(mut task) = self.state.tasks.get(&id).cloned() else { return };
         let current = &task.status;
-        let back = status.state < current.state && !is_planted(Bug::TaskGoesBack);
-        // What has ended stays as it ended: a later report is a guess.
+        let back = status.state < current.state && !is_injected(Bug::TaskGoesBack);
+        // A terminal status is final, because later reports are less reliable.
         let ended = current.state.is_terminal() && status.state >= current.state;
         if back || ended {
             return;
         }
-        // Why it has to stop is known to the managers alone: its node reports an end without an error.
+        // Only the managers know why the task was stopped. Keep that reason when the node reports
+        // no error.
         if task.desired > TaskState::Running && status.state != TaskState::Complete && status.error.is_empty()
         {
             status.error.clone_from(&current.error);
@@ -157,9 +158,9 @@ impl Applying<'_> {
         if *current == status {
             return;
         }
-        let (held, has_lasted) = (holds(&task), task.has_lasted(self.at));
+        let (held, is_stable) = (holds(&task), task.is_stable(self.at));
         let object = Arc::make_mut(&mut task);
-        if has_lasted {
+        if is_stable {
             object.restarts = 0;
         }
         let container = status.container.clone().or_else(|| object.status.container.take());

@@ -6,8 +6,9 @@ use super::{ApplyError, Applying};
 use crate::model::{NodeId, PinChange, Volume, VolumeCopy, VolumePin};
 use crate::store::{EventKind, ObjectId};
 
-/// Pins of removed services are kept so that a redeployed stack is placed as before. Beyond this
-/// many, only those that name another node are.
+/// Number of pins per volume above which redundant pins are pruned. Pins of removed services are
+/// normally kept so that a redeployed stack is placed as before. Above this limit, such a pin is
+/// dropped if another pin names the same node.
 const PINS_KEPT: usize = 16;
 
 impl Applying<'_> {
@@ -34,7 +35,8 @@ impl Applying<'_> {
             names.remove(name);
             self.change_volume(name, |volume| {
                 volume.copies.remove(&node);
-                // An existing service keeps its pin: the engine's disk may only be unmounted.
+                // An existing service keeps its pin, because the engine's disk may be only
+                // temporarily unmounted.
                 volume.pins.retain(|service, pin| pin.node != node || services.contains_key(service));
                 volume.pins.values_mut().filter(|pin| pin.node == node).for_each(|pin| pin.is_deleted = true);
             });
@@ -79,12 +81,13 @@ impl Applying<'_> {
             }
             None => drop(volume.pins.remove(&service)),
         });
-        // Wakes the scheduler.
+        // Emit an event so that the scheduler re-evaluates pending tasks.
         self.event(ObjectId::Cluster, EventKind::StatusChanged);
         Ok(())
     }
 
-    /// Forgets the copies on a removed node. Its pins stay, so tasks do not start without the data.
+    /// Removes the records of a removed node's volume copies. Its pins stay, so that tasks do not
+    /// start elsewhere without their data.
     pub(super) fn forget_volumes_of(&mut self, node: NodeId) {
         for name in self.state.node_volumes.remove(&node).unwrap_or_default() {
             self.change_volume(&name, |volume| drop(volume.copies.remove(&node)));

@@ -1,7 +1,12 @@
-//! Fills in `{{.Task.Slot}}` and its kind: in the environment, host name and mounts of a task, and in secrets and configs that are
-//! templates. The language is Go's `text/template`, as far as Docker's documentation shows it; what is unknown is refused by name, never
-//! passed on as text.
+//! Expands Go templates such as `{{.Task.Slot}}` in the environment, hostname and mounts of a task,
+//! and in secrets and configs. Unknown names are errors.
+//!
+//! Templates are untrusted. Parsing and evaluation draw on a byte budget, and errors contain
+//! positions and types but no values.
 
+mod budget;
+mod eval;
+mod functions;
 mod syntax;
 #[cfg(test)]
 mod tests;
@@ -9,54 +14,105 @@ mod value;
 
 use std::collections::BTreeMap;
 
+use self::budget::Budget;
+use self::functions::Sources;
+use crate::model::limits::HOST_NAME_BYTES_MAX;
 use crate::model::{
-    ContainerSpec, ContentKind, Grant, MountOptions, NodeDescription, NodeId, Secret, Slot, Task,
+    ContainerSpec, ContentKind, Grant, Mount, MountKind, MountOptions, NodeDescription, NodeId, Secret, Task,
 };
-use value::{Functions, Run, Value};
 
-/// Most bytes that an expanded value may have.
+/// Maximum length of an expanded environment variable, mount target, volume label or driver option.
 pub const TEMPLATE_BYTES_MAX: usize = 64 << 10;
+const VOLUME_NAME_BYTES_MAX: usize = 255;
+const PATH_BYTES_MAX: usize = 4095;
 
+/// Byte budget for expanding all secrets and configs of a task.
+const FILES_BUDGET: usize = 8 << 20;
+/// Byte budget for expanding all fields of a container, except those with a [`NAME_BUDGET`].
+const CONTAINER_BUDGET: usize = 1 << 20;
+/// Maximum number of bytes that expansion may add to a container's fields in total. Many tasks keep
+/// their expanded fields in memory at once.
+const CONTAINER_GROWTH_MAX: usize = 64 << 10;
+/// Byte budget for expanding a hostname or a mount source. Small because the leader expands these
+/// for every task.
+const NAME_BUDGET: usize = 16 << 10;
+
+/// A template error and the position of the failing action. Lines and columns start at 1.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TemplateError {
-    /// Not one of the names that exist.
-    #[error("template: unknown placeholder {{{{{0}}}}}")]
-    Unknown(String),
-    /// `{{` without `}}`.
-    #[error("template: a placeholder is not closed in {0:?}")]
-    Unclosed(String),
-    #[error("template: {why} in {text:?}")]
-    Syntax { why: String, text: String },
-    /// A function got what it cannot take, or something it needs is not there.
-    #[error("template: {0}")]
-    Value(String),
-    /// What it becomes is longer than so many bytes.
-    #[error("template: the value is longer than {0} bytes")]
-    TooLong(usize),
-    #[error("template: it takes too many steps")]
-    TooMuch,
+#[error("template: line {line}, column {column}: {problem}")]
+pub struct TemplateError {
+    line: usize,
+    column: usize,
+    problem: Problem,
 }
 
-/// Whether it reads as a template, whatever its placeholders name.
+impl TemplateError {
+    fn at(source: &str, offset: usize, problem: Problem) -> Self {
+        let before = source.get(..offset).unwrap_or_default();
+        let column = before.chars().rev().take_while(|char| *char != '\n').count() + 1;
+        Self { line: before.matches('\n').count() + 1, column, problem }
+    }
+
+    /// Returns whether the template uses a field that does not exist.
+    #[must_use]
+    pub fn is_unknown_field(&self) -> bool {
+        matches!(self.problem, Problem::Unknown { kind: "field", .. })
+    }
+
+    /// Redacts the identifier, the only source text in an error. Used for templates that are
+    /// secrets.
+    fn redacted(mut self) -> Self {
+        if let Problem::Unknown { name, .. } = &mut self.problem {
+            "(redacted)".clone_into(name);
+        }
+        self
+    }
+}
+
+/// The cause of a template error. Messages are `'static` so that they cannot contain values.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+enum Problem {
+    #[error("{0}")]
+    Invalid(&'static str),
+    /// `name` is an identifier from the source.
+    #[error("unknown {kind} {name}")]
+    Unknown { kind: &'static str, name: String },
+    #[error("expected a {expected}, found a {found}")]
+    Type { expected: &'static str, found: &'static str },
+    #[error("cannot compare a {0} with a {1}")]
+    Incomparable(&'static str, &'static str),
+    #[error("result is longer than {0} bytes")]
+    TooLong(usize),
+    #[error("evaluation exceeds the budget of {0} bytes: use fewer or simpler templates")]
+    OverBudget(usize),
+}
+
+impl Problem {
+    fn unknown(kind: &'static str, name: &str) -> Self {
+        Self::Unknown { kind, name: name.chars().take(128).collect() }
+    }
+}
+
+/// Checks the template syntax of a secret or config. Names are not resolved.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Returns an error if the syntax is invalid or parsing alone exceeds the budget.
 pub fn check_template(text: &str) -> Result<(), TemplateError> {
-    syntax::parse(text).map(drop)
+    syntax::parse(text, &mut Budget::new(FILES_BUDGET)).map(drop)
 }
 
-/// What placeholders say of a node.
+/// Node attributes available to templates.
 #[derive(Debug, Clone, Copy)]
-pub struct NodeFacts<'a> {
+pub struct NodeAttributes<'a> {
     pub id: NodeId,
     pub hostname: &'a str,
-    /// The operating system, `linux`.
+    /// The operating system, such as `linux`.
     pub os: &'a str,
-    /// `x86_64`, `aarch64` …
+    /// The CPU architecture, such as `x86_64` or `aarch64`.
     pub architecture: &'a str,
 }
 
-impl<'a> NodeFacts<'a> {
+impl<'a> NodeAttributes<'a> {
     #[must_use]
     pub fn of(id: NodeId, description: &'a NodeDescription) -> Self {
         let platform = &description.platform;
@@ -64,15 +120,15 @@ impl<'a> NodeFacts<'a> {
     }
 }
 
-/// A secret or a config as a task gets it.
+/// A secret or config file for a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskFile {
-    /// Whose file it is, where, and for whom.
+    /// The file's source, target path, owner and mode.
     pub grant: Grant,
     pub data: Secret,
 }
 
-/// Everything in a container's specification that may hold a template.
+/// Returns the fields of a container spec that contain a template.
 pub fn templates(spec: &ContainerSpec) -> impl Iterator<Item = &str> {
     let mounts = spec.mounts.iter().flat_map(|mount| {
         let driver = mount.volume_driver.iter().flat_map(|(_, options)| options.values());
@@ -82,156 +138,98 @@ pub fn templates(spec: &ContainerSpec) -> impl Iterator<Item = &str> {
     all.map(String::as_str).filter(|text| text.contains("{{"))
 }
 
-/// What the placeholders stand for.
+/// The data that the templates of a task can read.
 #[derive(Debug, Clone)]
 pub struct Expansion<'a> {
     task: &'a Task,
-    root: Value,
+    node: NodeAttributes<'a>,
+    service_labels: &'a BTreeMap<String, String>,
 }
 
 impl<'a> Expansion<'a> {
-    /// For a task on a node, with the labels of its service.
     #[must_use]
-    pub fn new(task: &'a Task, node: &NodeFacts<'_>, service_labels: &BTreeMap<String, String>) -> Self {
-        let slot = match task.slot {
-            Slot::Replica(number) => number.to_string(),
-            Slot::Node(node) => node.to_string(),
-        };
-        let platform =
-            Value::fields([("OS", Value::text(node.os)), ("Architecture", Value::text(node.architecture))]);
-        let root = Value::fields([
-            (
-                "Service",
-                Value::fields([
-                    ("ID", Value::text(task.service_id)),
-                    ("Name", Value::text(&task.service_name)),
-                    ("Labels", Value::texts(service_labels)),
-                ]),
-            ),
-            (
-                "Node",
-                Value::fields([
-                    ("ID", Value::text(node.id)),
-                    ("Hostname", Value::text(node.hostname)),
-                    ("Platform", platform),
-                ]),
-            ),
-            (
-                "Task",
-                Value::fields([
-                    ("ID", Value::text(task.id)),
-                    ("Name", Value::text(task.name())),
-                    ("Slot", Value::Text(slot)),
-                ]),
-            ),
-        ]);
-        Self { task, root }
+    pub const fn new(
+        task: &'a Task,
+        node: &NodeAttributes<'a>,
+        service_labels: &'a BTreeMap<String, String>,
+    ) -> Self {
+        Self { task, node: *node, service_labels }
     }
 
-    /// The task's container with everything expanded that may hold a template.
+    /// Returns the task's container spec with all templates expanded.
     ///
     /// # Errors
-    /// If a template cannot be filled in. The field is named by the caller, who has the specification.
-    pub fn container(&self) -> Result<ContainerSpec, TemplateError> {
+    /// Returns the first failing field, as a path in Docker's `ContainerSpec` (`Env.0`), and the
+    /// cause.
+    pub fn container(&self) -> Result<ContainerSpec, (String, TemplateError)> {
+        let mut budget = Budget::new(CONTAINER_BUDGET);
+        let mut growth_left = CONTAINER_GROWTH_MAX;
+        let mut expand = |text: &str| -> Result<String, TemplateError> {
+            let bytes_max = TEMPLATE_BYTES_MAX.min(text.len() + growth_left);
+            let expanded = eval::expand(text, self, None, bytes_max, &mut budget)?;
+            growth_left -= expanded.len().saturating_sub(text.len());
+            Ok(expanded)
+        };
         let mut spec = self.task.spec.container.clone();
-        spec.hostname = self.expand(&spec.hostname)?;
-        for line in &mut spec.env {
-            *line = self.expand(line)?;
+        spec.hostname = self.hostname().map_err(|error| ("Hostname".to_owned(), error))?;
+        for (at, line) in spec.env.iter_mut().enumerate() {
+            *line = expand(line).map_err(|error| (format!("Env.{at}"), error))?;
         }
         let mut options: BTreeMap<String, MountOptions> = std::mem::take(&mut spec.options.mounts);
-        for mount in &mut spec.mounts {
-            mount.source = self.expand(&mount.source)?;
-            let target = self.expand(&mount.target)?;
-            if let Some(of_it) = options.remove(&mount.target) {
-                spec.options.mounts.insert(target.clone(), of_it);
+        for (at, mount) in spec.mounts.iter_mut().enumerate() {
+            let failed = |field: &str, error| (format!("Mounts.{at}.{field}"), error);
+            mount.source = self.mount_source(mount).map_err(|error| failed("Source", error))?;
+            let target = expand(&mount.target).map_err(|error| failed("Target", error))?;
+            if let Some(of_mount) = options.remove(&mount.target) {
+                spec.options.mounts.insert(target.clone(), of_mount);
             }
             mount.target = target;
-            let driver = mount.volume_driver.iter_mut().flat_map(|(_, options)| options.values_mut());
-            for text in mount.volume_labels.values_mut().chain(driver) {
-                *text = self.expand(text)?;
+            let labels = mount.volume_labels.iter_mut().map(|label| ("Labels", label));
+            let driver = mount.volume_driver.iter_mut().flat_map(|(_, options)| options);
+            for (field, (key, text)) in labels.chain(driver.map(|option| ("DriverConfig.Options", option))) {
+                *text =
+                    expand(text).map_err(|error| failed(&format!("VolumeOptions.{field}.{key}"), error))?;
             }
         }
         Ok(spec)
     }
 
-    /// One value.
-    ///
-    /// # Errors
-    /// If it holds a template that cannot be filled in.
-    pub fn expand(&self, text: &str) -> Result<String, TemplateError> {
-        self.run(text, &Nothing, TEMPLATE_BYTES_MAX)
+    pub(crate) fn hostname(&self) -> Result<String, TemplateError> {
+        let hostname = &self.task.spec.container.hostname;
+        eval::expand(hostname, self, None, HOST_NAME_BYTES_MAX, &mut Budget::new(NAME_BUDGET))
     }
 
-    /// Fill in those files that are templates, which can name the environment and each other.
+    pub(crate) fn mount_source(&self, mount: &Mount) -> Result<String, TemplateError> {
+        let bytes_max = if mount.kind == MountKind::Volume { VOLUME_NAME_BYTES_MAX } else { PATH_BYTES_MAX };
+        eval::expand(&mount.source, self, None, bytes_max, &mut Budget::new(NAME_BUDGET))
+    }
+
+    /// Expands the files that are marked as templates. They can read `env` and the unexpanded
+    /// contents of the other files.
     ///
     /// # Errors
-    /// The first file that cannot be filled in, by its name, and why.
+    /// Returns the name of the first failing secret or config, and the cause.
     pub fn files(
         &self,
         env: &[String],
         files: Vec<(TaskFile, bool)>,
     ) -> Result<Vec<TaskFile>, (String, TemplateError)> {
-        let given = Given { env, files: &files };
-        let filled = |(file, is_template): &(TaskFile, bool)| {
-            if !is_template {
-                return Ok(file.clone());
-            }
-            let named = |error| (file.grant.name.clone(), error);
-            let text = std::str::from_utf8(&file.data.0)
-                .map_err(|_| named(TemplateError::Value("it is no text".to_owned())))?;
-            let data = self.run(text, &given, file.grant.kind.bytes_max()).map_err(named)?;
-            Ok(TaskFile { grant: file.grant.clone(), data: Secret(data.into_bytes()) })
+        let sources = Sources::new(env, files.iter().map(|(file, _)| file));
+        let mut budget = Budget::new(FILES_BUDGET);
+        let mut expand = |TaskFile { grant, data }: &TaskFile| {
+            let not_text = |_| TemplateError::at("", 0, Problem::Invalid("invalid UTF-8"));
+            let source = std::str::from_utf8(&data.0).map_err(not_text)?;
+            let expanded = eval::expand(source, self, Some(&sources), grant.kind.bytes_max(), &mut budget);
+            expanded.map_err(|error| if grant.kind == ContentKind::Secret { error.redacted() } else { error })
         };
-        files.iter().map(filled).collect()
-    }
-
-    fn run(&self, text: &str, functions: &dyn Functions, bytes_max: usize) -> Result<String, TemplateError> {
-        if !text.contains("{{") {
-            return if text.len() > bytes_max {
-                Err(TemplateError::TooLong(bytes_max))
-            } else {
-                Ok(text.to_owned())
-            };
+        let mut expanded = Vec::new();
+        for (at, (file, _)) in files.iter().enumerate().filter(|(_, (_, is_template))| *is_template) {
+            expanded.push((at, expand(file).map_err(|error| (file.grant.name.clone(), error))?));
         }
-        Run::of(&syntax::parse(text)?, self.root.clone(), functions, bytes_max)
-    }
-}
-
-struct Nothing;
-
-impl Functions for Nothing {
-    fn call(&self, _: &str, _: &[Value]) -> Option<Result<Value, TemplateError>> {
-        None
-    }
-}
-
-/// What templates in secrets and configs can name beside the task.
-struct Given<'a> {
-    env: &'a [String],
-    files: &'a [(TaskFile, bool)],
-}
-
-impl Functions for Given<'_> {
-    fn call(&self, name: &str, arguments: &[Value]) -> Option<Result<Value, TemplateError>> {
-        let kind = match name {
-            "env" => None,
-            "secret" => Some(ContentKind::Secret),
-            "config" => Some(ContentKind::Config),
-            _ => return None,
-        };
-        let [Value::Text(wanted)] = arguments else {
-            return Some(Err(TemplateError::Value(format!("{name} wants a name"))));
-        };
-        let Some(kind) = kind else {
-            let value =
-                self.env.iter().filter_map(|line| line.split_once('=')).find(|(key, _)| key == wanted);
-            return Some(Ok(Value::text(value.map_or("", |(_, value)| value))));
-        };
-        let found =
-            self.files.iter().find(|(file, _)| file.grant.kind == kind && file.grant.target == *wanted);
-        Some(match found {
-            Some((file, _)) => Ok(Value::text(String::from_utf8_lossy(&file.data.0))),
-            None => Err(TemplateError::Value(format!("{kind} target {wanted} not found"))),
-        })
+        let mut files: Vec<TaskFile> = files.into_iter().map(|(file, _)| file).collect();
+        for (at, text) in expanded {
+            files[at].data = Secret(text.into_bytes());
+        }
+        Ok(files)
     }
 }

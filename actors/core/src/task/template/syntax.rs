@@ -1,219 +1,266 @@
-//! Reads a template: the part of Go's `text/template` that people use in Docker's.
+//! Parses the subset of Go's `text/template` that is used with Docker. The tree borrows the source.
 
-use std::iter::Peekable;
-use std::str::CharIndices;
+use std::borrow::Cow;
 
-use super::TemplateError;
+use super::budget::{Budget, NODE_COST};
+use super::{Problem, TemplateError};
 
-/// Nested blocks and parentheses at most.
+/// Maximum nesting of blocks, and of parentheses. Bounds the stack of the parser and the evaluator.
 const DEPTH_MAX: usize = 32;
-/// Characters of a template that an error repeats.
-const SHOWN_CHARS_MAX: usize = 128;
+const TOO_DEEP: Problem = Problem::Invalid("nested too deeply");
+const MISSING_END: Problem = Problem::Invalid("missing {{end}}");
 
-/// A part of a template.
-#[derive(Debug, Clone, PartialEq)]
-pub(super) enum Part {
-    Text(String),
-    /// The value takes its place.
-    Print(Pipeline),
-    /// Keeps the value under a name.
-    Set(String, Pipeline),
-    If {
-        /// The first whose condition holds is taken.
-        branches: Vec<(Pipeline, Vec<Part>)>,
-        otherwise: Vec<Part>,
-    },
-    /// The body once for each item.
-    Range {
-        /// The names of an item's key and value; the one name that may be given is the value's.
-        names: (Option<String>, Option<String>),
-        over: Pipeline,
-        body: Vec<Part>,
-        otherwise: Vec<Part>,
-    },
-    /// The body with another value for the dot.
-    With {
-        value: Pipeline,
-        body: Vec<Part>,
-        otherwise: Vec<Part>,
-    },
+#[derive(Debug)]
+pub(super) enum Part<'a> {
+    Text(&'a str),
+    Print(Pipeline<'a>),
+    /// Declares a variable.
+    Set(&'a str, Pipeline<'a>),
+    /// The `if` and `else if` branches, followed by the `else` body.
+    If(Vec<(Pipeline<'a>, Parts<'a>)>, Parts<'a>),
+    Range(Box<Block<'a>>),
+    With(Box<Block<'a>>),
 }
 
-/// Commands, each of which gets the value of the one before as its last argument.
-pub(super) type Pipeline = Vec<Command>;
-/// A function with its arguments, or one value.
-pub(super) type Command = Vec<Operand>;
+pub(super) type Parts<'a> = Box<[Part<'a>]>;
 
-#[derive(Debug, Clone, PartialEq)]
-pub(super) enum Operand {
-    /// `.A.B` of the dot; the dot itself if empty.
-    Field(Vec<String>),
-    /// `$x.A.B`; `$` alone is what the template began with.
-    Variable(String, Vec<String>),
-    Text(String),
+/// The contents of a `range` or `with`.
+#[derive(Debug)]
+pub(super) struct Block<'a> {
+    /// Variables for the key and the value of each item of a `range`.
+    pub(super) names: (Option<&'a str>, Option<&'a str>),
+    pub(super) value: Pipeline<'a>,
+    pub(super) body: Parts<'a>,
+    pub(super) otherwise: Parts<'a>,
+}
+
+/// Commands, each of which receives the result of the previous one as its last argument.
+#[derive(Debug)]
+pub(super) struct Pipeline<'a> {
+    /// Byte offset of its action in the source.
+    pub(super) offset: usize,
+    pub(super) commands: Box<[Command<'a>]>,
+}
+
+/// A function with its arguments, or one value.
+pub(super) type Command<'a> = Box<[Operand<'a>]>;
+
+/// A value or function name in a command. Field paths are kept as written (`.A.B`), and are empty
+/// if there are no fields.
+#[derive(Debug)]
+pub(super) enum Operand<'a> {
+    /// `.A.B`, or the dot itself.
+    Field(&'a str),
+    /// `$x.A.B`. The name is empty for `$`, the root.
+    Variable(&'a str, &'a str),
+    Text(Cow<'a, str>),
     Number(i64),
     Bool(bool),
-    /// A function, by its name.
-    Function(String),
-    /// `(…).A.B`
-    Nested(Pipeline, Vec<String>),
+    Function(&'a str),
+    /// A parenthesized pipeline with an optional field path: `(…).A.B`.
+    Nested(Pipeline<'a>, &'a str),
 }
 
-/// What ends a block.
-#[derive(Debug, Clone, PartialEq)]
-enum Terminator {
-    /// The template ends.
-    Whole,
+enum Terminator<'a> {
+    Eof,
     End,
     Else,
-    ElseIf(Pipeline),
+    ElseIf(Pipeline<'a>),
 }
 
-/// Read a template.
-pub(super) fn parse(text: &str) -> Result<Vec<Part>, TemplateError> {
-    let mut reader = Reader { text, rest: text, trims_next: false, depth: 0 };
-    match reader.block()? {
-        (parts, Terminator::Whole) => Ok(parts),
-        (_, Terminator::End) => Err(reader.wrong("an {{end}} without a beginning")),
-        (_, Terminator::Else | Terminator::ElseIf(_)) => Err(reader.wrong("an {{else}} without an {{if}}")),
-    }
+pub(super) fn parse<'a>(source: &'a str, budget: &mut Budget) -> Result<Parts<'a>, TemplateError> {
+    let mut parser = Parser { source, rest: source, offset: 0, trims_next: false, budget };
+    let parsed = parser.budget.charge(source.len()).and_then(|()| match parser.parts(0)? {
+        (parts, Terminator::Eof) => Ok(parts),
+        (_, Terminator::End) => Err(Problem::Invalid("unexpected {{end}}")),
+        (_, Terminator::Else | Terminator::ElseIf(_)) => Err(Problem::Invalid("unexpected {{else}}")),
+    });
+    parsed.map_err(|problem| TemplateError::at(source, parser.offset, problem))
 }
 
-struct Reader<'a> {
-    text: &'a str,
+struct Parser<'a, 'b> {
+    source: &'a str,
     rest: &'a str,
-    /// Whether the action before ended in `-}}`.
+    /// Byte offset of the current action.
+    offset: usize,
+    /// Whether the previous action ended in `-}}`.
     trims_next: bool,
-    depth: usize,
+    budget: &'b mut Budget,
 }
 
-pub(super) fn clip(text: &str) -> String {
-    text.chars().take(SHOWN_CHARS_MAX).collect()
-}
-
-impl<'a> Reader<'a> {
-    fn wrong(&self, why: &str) -> TemplateError {
-        TemplateError::Syntax { why: why.to_owned(), text: clip(self.text) }
-    }
-
-    /// The parts up to what ends the block.
-    fn block(&mut self) -> Result<(Vec<Part>, Terminator), TemplateError> {
-        self.depth += 1;
-        if self.depth > DEPTH_MAX {
-            return Err(self.wrong("it is nested too deeply"));
+impl<'a> Parser<'a, '_> {
+    fn parts(&mut self, depth: usize) -> Result<(Parts<'a>, Terminator<'a>), Problem> {
+        if depth >= DEPTH_MAX {
+            return Err(TOO_DEEP);
         }
         let mut parts = Vec::new();
         loop {
-            let Some(start) = self.rest.find("{{") else {
-                self.push_text(&mut parts, self.rest, false);
-                self.rest = "";
-                self.depth -= 1;
-                return Ok((parts, Terminator::Whole));
+            let Some((before, inside)) = self.rest.split_once("{{") else {
+                let text = std::mem::take(&mut self.rest);
+                self.text(&mut parts, text, false)?;
+                return Ok((parts.into(), Terminator::Eof));
             };
-            let (before, tail) = self.rest.split_at(start);
-            let inside = &tail[2..];
-            let trims = inside.starts_with('-') && inside[1..].starts_with(char::is_whitespace);
-            self.push_text(&mut parts, before, trims);
-            let end = action_end(inside).ok_or_else(|| TemplateError::Unclosed(clip(self.text)))?;
-            self.rest = &inside[end + 2..];
-            let action = &inside[usize::from(trims)..end];
+            self.offset = self.source.len() - self.rest.len() + before.len();
+            let trimmed = inside.strip_prefix('-').filter(|rest| rest.starts_with(char::is_whitespace));
+            self.text(&mut parts, before, trimmed.is_some())?;
+            let (action, rest) = split_action(trimmed.unwrap_or(inside))?;
+            self.rest = rest;
             let trimmed = action.strip_suffix('-').filter(|action| action.ends_with(char::is_whitespace));
             self.trims_next = trimmed.is_some();
             let action = trimmed.unwrap_or(action).trim();
             if action.starts_with("/*") && action.ends_with("*/") {
                 continue;
             }
-            if let Some(end) = self.action(action, &mut parts)? {
-                self.depth -= 1;
-                return Ok((parts, end));
+            self.budget.charge(NODE_COST)?;
+            if let Some(end) = self.action(action, &mut parts, depth)? {
+                return Ok((parts.into(), end));
             }
         }
     }
 
-    fn push_text(&mut self, parts: &mut Vec<Part>, text: &str, trims: bool) {
+    fn text(&mut self, parts: &mut Vec<Part<'a>>, text: &'a str, trims_end: bool) -> Result<(), Problem> {
         let text = if std::mem::take(&mut self.trims_next) { text.trim_start() } else { text };
-        let text = if trims { text.trim_end() } else { text };
+        let text = if trims_end { text.trim_end() } else { text };
         if !text.is_empty() {
-            parts.push(Part::Text(text.to_owned()));
+            self.budget.charge(NODE_COST)?;
+            parts.push(Part::Text(text));
         }
+        Ok(())
     }
 
-    /// Take an action in. Returns the end of the block, if it is one.
-    fn action(&mut self, action: &str, parts: &mut Vec<Part>) -> Result<Option<Terminator>, TemplateError> {
-        let (word, rest) = action.split_once(char::is_whitespace).unwrap_or((action, ""));
+    /// Parses an action and appends it to `parts`. For `end`, `else` and `else if`, returns the
+    /// terminator instead.
+    fn action(
+        &mut self,
+        action: &'a str,
+        parts: &mut Vec<Part<'a>>,
+        depth: usize,
+    ) -> Result<Option<Terminator<'a>>, Problem> {
+        let (keyword, rest) = action.split_once(char::is_whitespace).unwrap_or((action, ""));
         let rest = rest.trim();
-        match word {
+        parts.push(match keyword {
             "end" if rest.is_empty() => return Ok(Some(Terminator::End)),
             "else" if rest.is_empty() => return Ok(Some(Terminator::Else)),
             "else" => {
                 let condition = rest.strip_prefix("if").filter(|rest| rest.starts_with(char::is_whitespace));
-                let condition = condition.ok_or_else(|| self.wrong("behind else an if is wanted"))?;
-                return Ok(Some(Terminator::ElseIf(self.pipeline(condition)?)));
+                let condition = condition.ok_or(Problem::Invalid("expected if after else"))?;
+                return Ok(Some(Terminator::ElseIf(self.whole_pipeline(condition)?)));
             }
-            "if" => {
-                let mut branches = Vec::new();
-                let mut condition = self.pipeline(rest)?;
-                let otherwise = loop {
-                    let (body, end) = self.block()?;
-                    branches.push((condition, body));
-                    match end {
-                        Terminator::End => break Vec::new(),
-                        Terminator::Else => break self.last_block()?,
-                        Terminator::ElseIf(next) => condition = next,
-                        Terminator::Whole => return Err(self.wrong("an {{if}} without its {{end}}")),
-                    }
-                };
-                parts.push(Part::If { branches, otherwise });
+            "if" => self.branches(rest, depth + 1)?,
+            "range" => {
+                let (names, value) = range_variables(rest);
+                Part::Range(Box::new(Block { names, ..self.block(value, depth + 1)? }))
             }
-            "range" | "with" => {
-                let (names, value) = if word == "range" { names(rest) } else { ((None, None), rest) };
-                let value = self.pipeline(value)?;
-                let (body, end) = self.block()?;
-                let otherwise = match end {
-                    Terminator::End => Vec::new(),
-                    Terminator::Else => self.last_block()?,
-                    Terminator::ElseIf(_) | Terminator::Whole => {
-                        return Err(self.wrong("a block without its {{end}}"));
-                    }
-                };
-                parts.push(match word {
-                    "range" => Part::Range { names, over: value, body, otherwise },
-                    _ => Part::With { value, body, otherwise },
-                });
-            }
-            _ => match action.split_once(":=").map(|(name, value)| (name.trim(), value)) {
-                Some((name, value)) if is_variable(name) => {
-                    parts.push(Part::Set(name[1..].to_owned(), self.pipeline(value)?));
-                }
-                _ => parts.push(Part::Print(self.pipeline(action)?)),
+            "with" => Part::With(Box::new(self.block(rest, depth + 1)?)),
+            _ => match action.split_once(":=").and_then(|(name, value)| Some((variable(name)?, value))) {
+                Some((name, value)) => Part::Set(name, self.whole_pipeline(value)?),
+                None => Part::Print(self.whole_pipeline(action)?),
             },
-        }
+        });
         Ok(None)
     }
 
-    /// What follows an `else`.
-    fn last_block(&mut self) -> Result<Vec<Part>, TemplateError> {
-        match self.block()? {
-            (parts, Terminator::End) => Ok(parts),
-            _ => Err(self.wrong("an {{else}} without its {{end}}")),
+    fn branches(&mut self, condition: &'a str, depth: usize) -> Result<Part<'a>, Problem> {
+        let mut branches = Vec::with_capacity(1);
+        let mut condition = self.whole_pipeline(condition)?;
+        loop {
+            let (body, end) = self.parts(depth)?;
+            branches.push((condition, body));
+            match end {
+                Terminator::ElseIf(next) => condition = next,
+                end => return Ok(Part::If(branches, self.otherwise(&end, depth)?)),
+            }
         }
     }
 
-    fn pipeline(&self, text: &str) -> Result<Pipeline, TemplateError> {
-        let mut chars = text.char_indices().peekable();
-        let pipeline = pipeline(text, &mut chars, 0).map_err(|why| match why {
-            Wrong::Placeholder => TemplateError::Unknown(clip(text.trim())),
-            Wrong::Said(why) => self.wrong(why),
-        })?;
-        if chars.peek().is_some() {
-            return Err(self.wrong("a closing parenthesis without an opening one"));
+    fn block(&mut self, value: &'a str, depth: usize) -> Result<Block<'a>, Problem> {
+        let value = self.whole_pipeline(value)?;
+        let (body, end) = self.parts(depth)?;
+        Ok(Block { names: (None, None), value, body, otherwise: self.otherwise(&end, depth)? })
+    }
+
+    /// Parses the `else` branch of a block whose body ended with `end`.
+    fn otherwise(&mut self, end: &Terminator<'a>, depth: usize) -> Result<Parts<'a>, Problem> {
+        match end {
+            Terminator::End => Ok(Parts::default()),
+            Terminator::Else => match self.parts(depth)? {
+                (parts, Terminator::End) => Ok(parts),
+                _ => Err(MISSING_END),
+            },
+            Terminator::ElseIf(_) | Terminator::Eof => Err(MISSING_END),
         }
-        Ok(pipeline)
+    }
+
+    fn whole_pipeline(&mut self, mut text: &'a str) -> Result<Pipeline<'a>, Problem> {
+        let pipeline = self.pipeline(&mut text, 0)?;
+        if text.is_empty() { Ok(pipeline) } else { Err(Problem::Invalid("unexpected closing parenthesis")) }
+    }
+
+    /// Consumes `text` up to its end or a closing parenthesis.
+    fn pipeline(&mut self, text: &mut &'a str, depth: usize) -> Result<Pipeline<'a>, Problem> {
+        if depth > DEPTH_MAX {
+            return Err(TOO_DEEP);
+        }
+        let mut commands = Vec::new();
+        loop {
+            self.budget.charge(NODE_COST)?;
+            let mut operands = Vec::new();
+            *text = text.trim_start();
+            while !text.is_empty() && !text.starts_with([')', '|']) {
+                self.budget.charge(NODE_COST)?;
+                operands.push(self.operand(text, depth)?);
+                *text = text.trim_start();
+            }
+            if operands.is_empty() {
+                return Err(Problem::Invalid("missing value"));
+            }
+            commands.push(Command::from(operands));
+            if !skip(text, '|') {
+                return Ok(Pipeline { offset: self.offset, commands: commands.into() });
+            }
+        }
+    }
+
+    fn operand(&mut self, text: &mut &'a str, depth: usize) -> Result<Operand<'a>, Problem> {
+        if text.starts_with('.') {
+            return Ok(Operand::Field(path(text)?));
+        }
+        if skip(text, '$') {
+            return Ok(Operand::Variable(word(text), path(text)?));
+        }
+        if skip(text, '(') {
+            let inner = self.pipeline(text, depth + 1)?;
+            if !skip(text, ')') {
+                return Err(Problem::Invalid("parenthesis is not closed"));
+            }
+            return Ok(Operand::Nested(inner, path(text)?));
+        }
+        if skip(text, '"') {
+            // The result is no longer than its source, which was already charged.
+            return quoted(text).map(|string| Operand::Text(string.into()));
+        }
+        if skip(text, '`') {
+            let (raw, rest) = text.split_once('`').ok_or(Problem::Invalid("string is not closed"))?;
+            *text = rest;
+            return Ok(Operand::Text(raw.into()));
+        }
+        let start = *text;
+        let is_number = skip(text, '-') || text.starts_with(|char: char| char.is_ascii_digit());
+        match word(text) {
+            _ if is_number => {
+                let number = start[..start.len() - text.len()].parse();
+                number.map(Operand::Number).map_err(|_| Problem::Invalid("invalid number"))
+            }
+            "" => Err(Problem::Invalid("unexpected character")),
+            "true" => Ok(Operand::Bool(true)),
+            "false" => Ok(Operand::Bool(false)),
+            name => Ok(Operand::Function(name)),
+        }
     }
 }
 
-/// Where the `}}` is that closes an action; one in quotes does not.
-fn action_end(text: &str) -> Option<usize> {
+/// Splits at the first `}}` outside quotes.
+fn split_action(text: &str) -> Result<(&str, &str), Problem> {
     let mut quote = None;
     let mut is_escaped = false;
     for (at, char) in text.char_indices() {
@@ -223,145 +270,80 @@ fn action_end(text: &str) -> Option<usize> {
             Some(open) if char == open => quote = None,
             Some(_) => {}
             None if char == '"' || char == '`' => quote = Some(char),
-            None if text[at..].starts_with("}}") => return Some(at),
+            None if text[at..].starts_with("}}") => return Ok((&text[..at], &text[at + 2..])),
             None => {}
         }
     }
-    None
+    Err(Problem::Invalid("action is not closed"))
 }
 
-/// `$key, $value := …`, `$value := …` or neither.
-fn names(text: &str) -> ((Option<String>, Option<String>), &str) {
-    let own = |name: &str| Some(name[1..].to_owned());
-    let Some((names, value)) = text.split_once(":=") else { return ((None, None), text) };
-    match names.split_once(',').map(|(key, value)| (key.trim(), value.trim())) {
-        Some((first, second)) if is_variable(first) && is_variable(second) => {
-            ((own(first), own(second)), value)
-        }
-        None if is_variable(names.trim()) => ((None, own(names.trim())), value),
-        _ => ((None, None), text),
-    }
+/// Splits off `$key, $value :=` or `$value :=`, if present.
+fn range_variables(text: &str) -> ((Option<&str>, Option<&str>), &str) {
+    let declared = text.split_once(":=").and_then(|(names, value)| {
+        let names = match names.split_once(',') {
+            Some((key, item)) => (Some(variable(key)?), Some(variable(item)?)),
+            None => (None, Some(variable(names)?)),
+        };
+        Some((names, value))
+    });
+    declared.unwrap_or(((None, None), text))
 }
 
-fn is_variable(name: &str) -> bool {
-    name.strip_prefix('$').is_some_and(|name| !name.is_empty() && name.chars().all(is_in_name))
+/// Returns the name in `$name`.
+fn variable(text: &str) -> Option<&str> {
+    text.trim().strip_prefix('$').filter(|name| !name.is_empty() && name.chars().all(is_in_name))
 }
 
 fn is_in_name(char: char) -> bool {
     char.is_alphanumeric() || char == '_'
 }
 
-enum Wrong {
-    /// It is no placeholder that could be meant.
-    Placeholder,
-    Said(&'static str),
+/// Consumes `char` if `text` starts with it.
+fn skip(text: &mut &str, char: char) -> bool {
+    text.strip_prefix(char).map(|rest| *text = rest).is_some()
 }
 
-type Chars<'a> = Peekable<CharIndices<'a>>;
+fn word<'a>(text: &mut &'a str) -> &'a str {
+    let (word, rest) = text.split_at(text.find(|char| !is_in_name(char)).unwrap_or(text.len()));
+    *text = rest;
+    word
+}
 
-/// Up to the end, or to a closing parenthesis.
-fn pipeline(text: &str, chars: &mut Chars<'_>, depth: usize) -> Result<Pipeline, Wrong> {
-    if depth > DEPTH_MAX {
-        return Err(Wrong::Said("it is nested too deeply"));
+/// Consumes `.A.B`. A single dot is an empty path.
+fn path<'a>(text: &mut &'a str) -> Result<&'a str, Problem> {
+    let start = *text;
+    while skip(text, '.') {
+        if word(text).is_empty() {
+            let is_dot = start.len() - text.len() == 1;
+            return if is_dot {
+                Ok("")
+            } else {
+                Err(Problem::Invalid("expected a field name after the dot"))
+            };
+        }
     }
-    let mut commands = vec![Vec::new()];
-    while let Some((at, char)) = chars.peek().copied() {
-        match char {
-            ')' => break,
-            '|' => {
-                chars.next();
-                commands.push(Vec::new());
+    Ok(&start[..start.len() - text.len()])
+}
+
+/// Consumes the rest of a string in double quotes.
+fn quoted(text: &mut &str) -> Result<String, Problem> {
+    let (mut string, mut chars) = (String::new(), text.chars());
+    while let Some(char) = chars.next() {
+        string.push(match char {
+            '"' => {
+                *text = chars.as_str();
+                string.shrink_to_fit();
+                return Ok(string);
             }
-            char if char.is_whitespace() => drop(chars.next()),
-            _ => {
-                let operand = operand(text, at, char, chars, depth)?;
-                commands.last_mut().ok_or(Wrong::Placeholder)?.push(operand);
-            }
-        }
+            '\\' => match chars.next() {
+                Some('n') => '\n',
+                Some('t') => '\t',
+                Some('r') => '\r',
+                Some(same @ ('"' | '\\')) => same,
+                _ => return Err(Problem::Invalid("unknown escape sequence")),
+            },
+            char => char,
+        });
     }
-    if commands.iter().any(Vec::is_empty) {
-        return Err(Wrong::Placeholder);
-    }
-    Ok(commands)
-}
-
-fn operand(
-    text: &str,
-    at: usize,
-    first: char,
-    chars: &mut Chars<'_>,
-    depth: usize,
-) -> Result<Operand, Wrong> {
-    match first {
-        '.' => Ok(Operand::Field(fields(chars)?)),
-        '$' => {
-            chars.next();
-            let name = word(chars);
-            Ok(Operand::Variable(name, fields(chars)?))
-        }
-        '(' => {
-            chars.next();
-            let inner = pipeline(text, chars, depth + 1)?;
-            if chars.next().is_none() {
-                return Err(Wrong::Said("a parenthesis is not closed"));
-            }
-            Ok(Operand::Nested(inner, fields(chars)?))
-        }
-        '"' => quoted(chars).map(Operand::Text),
-        '`' => {
-            chars.next();
-            let raw: String = chars.by_ref().map(|(_, char)| char).take_while(|char| *char != '`').collect();
-            // What closes it was found with the end of the action.
-            Ok(Operand::Text(raw))
-        }
-        char if char.is_ascii_digit() || char == '-' => {
-            chars.next();
-            word(chars);
-            let end = chars.peek().map_or(text.len(), |(end, _)| *end);
-            text[at..end].parse().map(Operand::Number).map_err(|_| Wrong::Said("a number is malformed"))
-        }
-        char if is_in_name(char) => match word(chars).as_str() {
-            "true" => Ok(Operand::Bool(true)),
-            "false" => Ok(Operand::Bool(false)),
-            name => Ok(Operand::Function(name.to_owned())),
-        },
-        _ => Err(Wrong::Placeholder),
-    }
-}
-
-/// `.A.B`, or only a dot.
-fn fields(chars: &mut Chars<'_>) -> Result<Vec<String>, Wrong> {
-    let mut fields = Vec::new();
-    while chars.next_if(|(_, char)| *char == '.').is_some() {
-        let name = word(chars);
-        if name.is_empty() {
-            // The dot itself; behind something else it means nothing.
-            return if fields.is_empty() { Ok(fields) } else { Err(Wrong::Placeholder) };
-        }
-        fields.push(name);
-    }
-    Ok(fields)
-}
-
-fn word(chars: &mut Chars<'_>) -> String {
-    std::iter::from_fn(|| chars.next_if(|(_, char)| is_in_name(*char))).map(|(_, char)| char).collect()
-}
-
-fn quoted(chars: &mut Chars<'_>) -> Result<String, Wrong> {
-    chars.next();
-    let mut text = String::new();
-    while let Some((_, char)) = chars.next() {
-        match char {
-            '"' => return Ok(text),
-            '\\' => text.push(match chars.next() {
-                Some((_, 'n')) => '\n',
-                Some((_, 't')) => '\t',
-                Some((_, 'r')) => '\r',
-                Some((_, same @ ('"' | '\\'))) => same,
-                _ => return Err(Wrong::Said("an escape in a text is unknown")),
-            }),
-            char => text.push(char),
-        }
-    }
-    Err(Wrong::Said("a text is not closed"))
+    Err(Problem::Invalid("string is not closed"))
 }

@@ -1,0 +1,89 @@
+//! Dry runs: predicts the effects of a change.
+//!
+//! The change is applied to a copy of the state, and the real orchestrator and scheduler run on it
+//! in simulated time. Simulated nodes always succeed: images are present, and containers start
+//! instantly and keep running. No rule is duplicated, so the prediction matches the leader's
+//! behavior except for randomness and host failures.
+//!
+//! Which of several identical tasks goes to which node depends on their random IDs. The number of
+//! tasks per node does not.
+
+mod compare;
+mod effects;
+mod history;
+mod preconditions;
+#[cfg(test)]
+mod tests;
+mod world;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rand::RngCore;
+
+pub use effects::{ObjectChange, Prediction, RunningCounts, ServicePrediction, TaskChange, Wave};
+pub use preconditions::object_of;
+
+use crate::model::{NodeId, NodeState, NodeStatus, Role, ServiceId, Timestamp};
+use crate::store::{ApplyError, State, Write};
+use crate::voters::keeps_quorum;
+use world::World;
+
+/// Returns the write that marks a node as down, to simulate its loss.
+#[must_use]
+pub fn mark_node_down(node: NodeId, now: Timestamp) -> Write {
+    let message = "simulated node failure".to_owned();
+    Write::NodeStatus(node, NodeStatus { state: NodeState::Down, message, since: now })
+}
+
+/// Predicts the effects of committing `writes` atomically at `now`.
+///
+/// # Errors
+/// Returns an error if the writes cannot be applied to `state`.
+pub fn prediction(
+    state: &State,
+    writes: Vec<Write>,
+    now: Timestamp,
+    rng: &mut dyn RngCore,
+) -> Result<Prediction, ApplyError> {
+    let mut world = World::new(state.clone(), now);
+    world.run(rng);
+    let mut baseline: BTreeMap<ServiceId, ServicePrediction> = BTreeMap::new();
+    if !world.is_untouched() {
+        // Record the activity that would occur without the change, to exclude it from the result.
+        baseline = compare::services(state, state, &world).into_iter().map(|it| (it.id, it)).collect();
+        world = World::new(state.clone(), now);
+    }
+    let objects = world.change(writes)?;
+    let planned = world.state().clone();
+    if let Some(minority) = minority(&planned) {
+        let objects = compare::objects(state, &planned, objects);
+        let (services, duration) = (Vec::new(), Duration::ZERO);
+        return Ok(Prediction {
+            objects,
+            services,
+            duration,
+            is_complete: true,
+            minority: Some(minority),
+            planned,
+        });
+    }
+    let is_complete = world.run(rng);
+    let mut services = compare::services(state, &planned, &world);
+    services.retain(|service| {
+        service.object_change != ObjectChange::Unchanged
+            || !baseline.get(&service.id).is_some_and(|other| other.has_same_task_changes(service))
+    });
+    let duration = world.elapsed();
+    let objects = compare::objects(state, &planned, objects);
+    Ok(Prediction { objects, services, duration, is_complete, minority: None, planned })
+}
+
+/// Returns the number of live managers and of all managers if there is no quorum. The cluster then
+/// has no leader, and tasks stay as they are.
+fn minority(state: &State) -> Option<(usize, usize)> {
+    let managers = || state.nodes().filter(|node| node.role == Role::Manager);
+    let up = managers().filter(|node| node.status.state != NodeState::Down).count();
+    let all = managers().count();
+    (all > 0 && !keeps_quorum(all, up)).then_some((up, all))
+}

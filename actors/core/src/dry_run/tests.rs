@@ -1,0 +1,510 @@
+//! Tests that compare dry-run predictions with actual outcomes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use proptest::prelude::*;
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
+
+use super::*;
+use crate::model::{
+    Availability, Mount, MountKind, Node, NodeDescription, PortConfig, Resources, Service, ServiceMode,
+    ServiceSpec, Slot, Task, TaskSpec, TaskState, TaskStatus, UpdateConfig, UpdateOrder,
+};
+use crate::orchestrator::Orchestrator;
+use crate::scheduler::Scheduler;
+use crate::store::{Command, Expect, ObjectId};
+
+const START: Timestamp = Timestamp(1_000_000);
+const CPU: u64 = 1_000_000_000;
+
+fn n(number: u128) -> NodeId {
+    NodeId::from_u128(number)
+}
+
+fn node(number: u128) -> Node {
+    let mut node = Node { id: n(number), ..Node::default() };
+    node.status.state = NodeState::Ready;
+    node.spec.labels.insert("zone".into(), format!("{}", number % 2));
+    node.description = Some(NodeDescription {
+        hostname: format!("h{number}"),
+        resources: Resources { nano_cpus: 8 * CPU, memory_bytes: 8 << 30, ..Resources::default() },
+        ..NodeDescription::default()
+    });
+    node
+}
+
+fn service(number: u128, replicas: u64) -> Service {
+    let spec = ServiceSpec {
+        name: format!("s{number}"),
+        labels: BTreeMap::new(),
+        mode: ServiceMode::Replicated { replicas },
+        task: Arc::default(),
+        update: None,
+        rollback: None,
+        endpoint: Default::default(),
+    };
+    Service::new(ServiceId::from_u128(number), spec)
+}
+
+/// Reference implementation for checking dry runs. It uses a fresh orchestrator and scheduler in
+/// each round, and its nodes report every task state.
+struct Cluster {
+    state: State,
+    now: Timestamp,
+    rng: ChaCha8Rng,
+}
+
+impl Cluster {
+    fn new(nodes: u128, services: Vec<Service>) -> Self {
+        let mut cluster = Self { state: State::default(), now: START, rng: ChaCha8Rng::seed_from_u64(7) };
+        cluster.write((1..=nodes).map(|number| Write::NodeCreate(Box::new(node(number)))).collect());
+        cluster.write(services.into_iter().map(|service| Write::ServiceCreate(Box::new(service))).collect());
+        cluster.settle();
+        cluster
+    }
+
+    fn commit(&mut self, expects: Vec<Expect>, writes: Vec<Write>) -> Result<(), ApplyError> {
+        let command = Command { term: None, at: self.now, expects, writes };
+        self.state.apply(self.state.applied() + 1, 0, command).map(drop)
+    }
+
+    fn write(&mut self, writes: Vec<Write>) {
+        self.commit(Vec::new(), writes).unwrap();
+    }
+
+    fn run_node(&mut self, task: &Task) -> bool {
+        let is_up = task
+            .node_id
+            .and_then(|id| self.state.node(id))
+            .is_some_and(|n| n.status.state == NodeState::Ready);
+        let mut state = task.status.state;
+        let mut moves = false;
+        while is_up && task.occupies_node() {
+            state = match state {
+                _ if task.desired > TaskState::Running => TaskState::Shutdown,
+                TaskState::Assigned => TaskState::Accepted,
+                TaskState::Accepted => TaskState::Preparing,
+                TaskState::Preparing => TaskState::Ready,
+                TaskState::Ready if task.desired == TaskState::Running => TaskState::Starting,
+                TaskState::Starting => TaskState::Running,
+                _ => break,
+            };
+            let status = TaskStatus { state, at: self.now, ..TaskStatus::default() };
+            self.write(vec![Write::TaskStatus(task.id, status)]);
+            moves = true;
+            if state.is_terminal() {
+                break;
+            }
+        }
+        moves
+    }
+
+    fn settle(&mut self) {
+        let started_at = self.now;
+        for _ in 0..10_000 {
+            let plan =
+                Orchestrator::new(&self.state, started_at).decide(&self.state, self.now, &mut self.rng);
+            let (wake_at, mut moves) = (plan.wake_at, !plan.is_empty());
+            for step in plan.steps {
+                self.commit(step.expects, step.writes).unwrap();
+            }
+            let plan = Scheduler::new(&self.state).decide(&self.state, self.now);
+            let wake_at = wake_at.into_iter().chain(plan.wake_at).min();
+            moves |= !plan.is_empty();
+            for step in plan.steps {
+                self.commit(step.expects, step.writes).unwrap();
+            }
+            for task in self.state.tasks().cloned().collect::<Vec<_>>() {
+                moves |= self.run_node(&task);
+            }
+            match wake_at.filter(|at| at.since(self.now) <= Duration::from_secs(3600)) {
+                _ if moves => {}
+                Some(at) => self.now = at.max(self.now.plus(Duration::from_millis(1))),
+                None => return,
+            }
+        }
+        panic!("no end");
+    }
+
+    fn predict(&self, writes: Vec<Write>) -> Result<Prediction, ApplyError> {
+        prediction(&self.state, writes, self.now, &mut ChaCha8Rng::seed_from_u64(99))
+    }
+
+    fn change(&self, service: u128, change: impl FnOnce(&mut ServiceSpec)) -> Write {
+        let service = self.state.service(ServiceId::from_u128(service)).unwrap();
+        let mut spec = service.spec.clone();
+        change(&mut spec);
+        Write::ServiceSpec(service.id, spec)
+    }
+
+    fn availability(&self, node: u128, availability: Availability) -> Write {
+        let spec = self.state.node(n(node)).unwrap().spec.clone();
+        Write::NodeSpec(n(node), crate::model::NodeSpec { availability, ..spec })
+    }
+}
+
+fn image(image: &str) -> impl FnOnce(&mut ServiceSpec) {
+    move |spec| Arc::make_mut(&mut spec.task).container.image = image.into()
+}
+
+/// Task counts per service and node. Pending tasks count under `None`.
+type Placement = BTreeMap<(ServiceId, Option<NodeId>), usize>;
+
+fn live(state: &State) -> BTreeMap<(ServiceId, Slot), Option<NodeId>> {
+    let mut live: BTreeMap<(ServiceId, Slot), Option<NodeId>> = BTreeMap::new();
+    for task in state.tasks().filter(|task| task.is_live()) {
+        let node = task.node_id.filter(|_| task.status.state >= TaskState::Assigned);
+        // An assigned task represents its slot even if a replacement is pending.
+        let known = live.entry((task.service_id, task.slot)).or_default();
+        *known = known.or(node);
+    }
+    live
+}
+
+fn count(live: BTreeMap<(ServiceId, Slot), Option<NodeId>>) -> Placement {
+    let mut placement = Placement::new();
+    for ((service, _), node) in live {
+        *placement.entry((service, node)).or_default() += 1;
+    }
+    placement
+}
+
+/// Returns the placement that `prediction` predicts.
+fn predicted_placement(before: &State, prediction: &Prediction) -> Placement {
+    let mut live = live(before);
+    for service in &prediction.services {
+        for (slot, change) in &service.tasks {
+            let to = match change {
+                TaskChange::Stop { .. } => {
+                    live.remove(&(service.id, *slot));
+                    continue;
+                }
+                TaskChange::Start { on } | TaskChange::Replace { on } | TaskChange::Stay { on, .. } => {
+                    Some(*on)
+                }
+                TaskChange::Move { to, .. } => Some(*to),
+                TaskChange::Wait { .. } => None,
+            };
+            live.insert((service.id, *slot), to);
+        }
+    }
+    count(live)
+}
+
+#[derive(Debug, Clone)]
+enum Change {
+    Create(u64),
+    Remove(u128),
+    Scale(u128, u64),
+    Image(u128),
+    Constrain(u128, u8),
+    Availability(u128, bool),
+    Lose(u128),
+    RemoveNode(u128),
+}
+
+fn any_change() -> impl Strategy<Value = Change> {
+    let (service, node) = (1..=3u128, 1..=5u128);
+    prop_oneof![
+        (1..9u64).prop_map(Change::Create),
+        service.clone().prop_map(Change::Remove),
+        (service.clone(), 0..12u64).prop_map(|(service, replicas)| Change::Scale(service, replicas)),
+        service.clone().prop_map(Change::Image),
+        (service, 0..3u8).prop_map(|(service, zone)| Change::Constrain(service, zone)),
+        (node.clone(), any::<bool>()).prop_map(|(node, drain)| Change::Availability(node, drain)),
+        node.clone().prop_map(Change::Lose),
+        node.prop_map(Change::RemoveNode),
+    ]
+}
+
+fn any_service(number: u128) -> impl Strategy<Value = Service> {
+    (0..8u64, 0..3u64, any::<bool>(), 0..3u64, any::<bool>()).prop_map(
+        move |(replicas, parallelism, start_first, cpus, is_global)| {
+            let mut service = service(number, replicas);
+            if is_global {
+                service.spec.mode = ServiceMode::Global;
+            }
+            let order = if start_first { UpdateOrder::StartFirst } else { UpdateOrder::StopFirst };
+            service.spec.update = Some(UpdateConfig { parallelism, order, ..UpdateConfig::default() });
+            Arc::make_mut(&mut service.spec.task).resources.reservations.nano_cpus = cpus * CPU / 2;
+            service
+        },
+    )
+}
+
+impl Cluster {
+    fn writes(&self, change: &Change) -> Write {
+        match *change {
+            Change::Create(replicas) => Write::ServiceCreate(Box::new(service(9, replicas))),
+            Change::Remove(id) => Write::ServiceRemove(ServiceId::from_u128(id)),
+            Change::Scale(id, replicas) => self.change(id, |spec| {
+                if !spec.mode.is_global() {
+                    spec.mode = ServiceMode::Replicated { replicas };
+                }
+            }),
+            Change::Image(id) => self.change(id, image("new")),
+            Change::Constrain(id, zone) => self.change(id, |spec| {
+                let constraint = format!("node.labels.zone=={zone}").parse().unwrap();
+                Arc::make_mut(&mut spec.task).placement.constraints.push(constraint);
+            }),
+            Change::Availability(node, drain) => {
+                self.availability(node, if drain { Availability::Drain } else { Availability::Pause })
+            }
+            Change::Lose(node) => mark_node_down(n(node), self.now),
+            Change::RemoveNode(node) => Write::NodeRemove(n(node)),
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn dry_run_matches_leader_decisions(
+        services in (1..=3u128).map(any_service).collect::<Vec<_>>(),
+        change in any_change(),
+    ) {
+        let mut cluster = Cluster::new(5, services);
+        let writes = vec![cluster.writes(&change)];
+        let prediction = cluster.predict(writes.clone()).unwrap();
+        prop_assert!(prediction.is_complete);
+        let before = cluster.state.clone();
+        cluster.write(writes);
+        cluster.settle();
+        prop_assert_eq!(predicted_placement(&before, &prediction), count(live(&cluster.state)), "{:#?}", prediction.services);
+        // Once the cluster has settled, an empty change predicts nothing.
+        prop_assert!(cluster.predict(Vec::new()).unwrap().is_empty());
+    }
+}
+
+fn one(prediction: &Prediction) -> &ServicePrediction {
+    assert_eq!(prediction.services.len(), 1, "{prediction:#?}");
+    &prediction.services[0]
+}
+
+#[test]
+fn drain_predicts_moves_and_minimum_running_count() {
+    let cluster = Cluster::new(3, vec![service(1, 6)]);
+    let prediction = cluster.predict(vec![cluster.availability(3, Availability::Drain)]).unwrap();
+    let web = one(&prediction);
+    assert_eq!(
+        (web.object_change, prediction.objects[&ObjectId::Node(n(3))]),
+        (ObjectChange::Unchanged, ObjectChange::Changed)
+    );
+    assert_eq!(web.tasks.len(), 2);
+    assert!(
+        web.tasks.values().all(|change| matches!(change, TaskChange::Move { from, .. } if *from == n(3)))
+    );
+    assert_eq!(web.running, RunningCounts { before: 6, least: 5, after: 6 });
+}
+
+#[test]
+fn update_batches_follow_update_config() {
+    let rules = |order| UpdateConfig {
+        parallelism: 2,
+        delay: Duration::from_secs(10),
+        order,
+        ..UpdateConfig::default()
+    };
+    for (order, least) in [(UpdateOrder::StopFirst, 3), (UpdateOrder::StartFirst, 5)] {
+        let mut web = service(1, 5);
+        web.spec.update = Some(rules(order));
+        let cluster = Cluster::new(3, vec![web]);
+        let prediction = cluster.predict(vec![cluster.change(1, image("b"))]).unwrap();
+        let web = one(&prediction);
+        let waves: Vec<_> = web.waves.iter().map(|wave| (wave.after.as_secs(), wave.slots.len())).collect();
+        assert_eq!(waves, [(0, 2), (10, 2), (20, 1)]);
+        assert_eq!((web.running.least, web.tasks.len(), prediction.duration.as_secs()), (least, 5, 20));
+    }
+}
+
+#[test]
+fn unschedulable_task_waits_and_pauses_update() {
+    let cluster = Cluster::new(2, vec![service(1, 2)]);
+    let huge = |spec: &mut ServiceSpec| {
+        Arc::make_mut(&mut spec.task).resources.reservations.nano_cpus = 99 * CPU;
+    };
+    let prediction = cluster.predict(vec![cluster.change(1, huge)]).unwrap();
+    let web = one(&prediction);
+    assert!(web.update_problem.as_ref().is_some_and(|state| state.is_paused()), "{web:#?}");
+    let waits = |change: &TaskChange| matches!(change, TaskChange::Wait { from: Some(_), why } if why.contains("insufficient resources on 2 nodes"));
+    assert!(web.tasks.len() == 1 && web.tasks.values().all(waits), "{web:#?}");
+}
+
+#[test]
+fn dry_run_excludes_unrelated_activity() {
+    let mut cluster = Cluster::new(2, vec![service(1, 2), service(2, 1)]);
+    let task = cluster.state.tasks_of_service(ServiceId::from_u128(1)).next().unwrap().id;
+    let failed = TaskStatus { state: TaskState::Failed, ..TaskStatus::default() };
+    cluster.write(vec![Write::TaskStatus(task, failed)]);
+    assert!(cluster.predict(Vec::new()).unwrap().is_empty());
+    let scaled = |spec: &mut ServiceSpec| spec.mode = ServiceMode::Replicated { replicas: 2 };
+    let prediction = cluster.predict(vec![cluster.change(2, scaled)]).unwrap();
+    assert_eq!(one(&prediction).name, "s2");
+}
+
+#[test]
+fn invalid_change_returns_error() {
+    let port = |number| {
+        let mut service = service(number, 1);
+        service.spec.endpoint.ports =
+            vec![PortConfig { published_port: 80, target_port: 80, ..PortConfig::default() }];
+        service
+    };
+    let cluster = Cluster::new(1, vec![port(1)]);
+    let rejected = cluster.predict(vec![Write::ServiceCreate(Box::new(port(2)))]);
+    assert!(matches!(rejected, Err(ApplyError::PortTaken { published: 80, .. })), "{rejected:?}");
+}
+
+#[test]
+fn preconditions_cover_only_affected_objects() {
+    let mut cluster = Cluster::new(4, vec![service(1, 3), service(2, 1)]);
+    let writes = vec![cluster.availability(1, Availability::Drain)];
+    let prediction = cluster.predict(writes.clone()).unwrap();
+    let expects = prediction.relies_on(&cluster.state, []);
+    let TaskChange::Move { to, .. } = one(&prediction).tasks.values().next().unwrap() else {
+        panic!("{prediction:#?}")
+    };
+    let other = [2, 3, 4].into_iter().find(|number| n(*number) != *to).unwrap();
+    cluster.write(vec![cluster.availability(other, Availability::Pause)]);
+    let mut trial = Cluster { state: cluster.state.clone(), now: cluster.now, rng: cluster.rng.clone() };
+    assert_eq!(trial.commit(expects.clone(), writes.clone()), Ok(()));
+    cluster.write(vec![mark_node_down(*to, cluster.now)]);
+    let before = cluster.state.clone();
+    assert_eq!(cluster.commit(expects, writes), Err(ApplyError::OutOfSequence(ObjectId::Node(*to))));
+    assert!(cluster.state.nodes().eq(before.nodes()));
+}
+
+#[test]
+fn long_update_is_cut_off_and_remainder_counted() {
+    let cluster = Cluster::new(5, vec![service(1, 1_000)]);
+    let prediction = cluster.predict(vec![cluster.change(1, image("b"))]).unwrap();
+    let web = one(&prediction);
+    assert!(
+        !prediction.is_complete && web.tasks.len() > 10 && web.remaining_tasks > 500,
+        "{}",
+        web.remaining_tasks
+    );
+    assert!(web.tasks.len() + web.remaining_tasks >= 999);
+}
+
+#[test]
+fn job_is_simulated_to_completion() {
+    let mut job = service(1, 0);
+    job.spec.mode = ServiceMode::ReplicatedJob { completions: 5, concurrent: 2 };
+    job.spec.task = Arc::new(TaskSpec::default());
+    let cluster = Cluster::new(2, Vec::new());
+    let prediction = cluster.predict(vec![Write::ServiceCreate(Box::new(job))]).unwrap();
+    let job = one(&prediction);
+    assert!(job.tasks.values().all(|change| matches!(change, TaskChange::Start { .. })));
+    assert_eq!((job.tasks.len(), job.waves.iter().map(|wave| wave.slots.len()).max()), (5, Some(2)));
+}
+
+#[test]
+fn dry_run_excludes_runs_of_scheduled_jobs() {
+    let mut job = service(1, 0);
+    job.spec.mode = ServiceMode::ReplicatedJob { completions: 2, concurrent: 2 };
+    job.spec.labels.insert("shoal.schedule".into(), "* * * * *".into());
+    let mut web = service(2, 3);
+    web.spec.update = Some(UpdateConfig { delay: Duration::from_secs(600), ..UpdateConfig::default() });
+    let mut cluster = Cluster::new(2, vec![web]);
+    cluster.write(vec![Write::ServiceCreate(Box::new(job))]);
+    let prediction = cluster.predict(vec![cluster.change(2, image("b"))]).unwrap();
+    assert!(
+        prediction.is_complete && prediction.duration == Duration::from_secs(1_200),
+        "{:?}",
+        prediction.duration
+    );
+    assert_eq!(one(&prediction).name, "s2");
+}
+
+#[test]
+fn forced_run_of_scheduled_job_is_predicted() {
+    let mut job = service(1, 0);
+    job.spec.mode = ServiceMode::ReplicatedJob { completions: 2, concurrent: 2 };
+    job.spec.labels.insert("shoal.schedule".into(), "@yearly".into());
+    let cluster = Cluster::new(2, vec![job]);
+    let run_now = |spec: &mut ServiceSpec| Arc::make_mut(&mut spec.task).force_update += 1;
+    let prediction = cluster.predict(vec![cluster.change(1, run_now)]).unwrap();
+    assert_eq!((one(&prediction).name.as_str(), one(&prediction).tasks.len()), ("s1", 2));
+}
+
+#[test]
+fn quorum_loss_predicts_no_replacements() {
+    let mut cluster = Cluster::new(5, vec![service(1, 5)]);
+    let role = |number| Write::NodeRole(n(number), Role::Manager);
+    cluster.write((1..=3).map(role).collect());
+    let predicted = |lost: &[u128]| {
+        let writes = lost.iter().map(|number| mark_node_down(n(*number), cluster.now)).collect();
+        let prediction =
+            prediction(&cluster.state, writes, cluster.now, &mut ChaCha8Rng::seed_from_u64(1)).unwrap();
+        (prediction.minority, prediction.services.is_empty())
+    };
+    assert_eq!(predicted(&[1, 4]), (None, false));
+    assert_eq!(predicted(&[1, 2]), (Some((1, 3)), true));
+}
+
+#[test]
+fn canary_starts_alongside_old_tasks_and_awaits_promotion() {
+    let mut canary = service(1, 4);
+    canary.spec.labels.insert("shoal.update.canary".into(), "1".into());
+    let mut cluster = Cluster::new(4, vec![canary]);
+    let mut spec = cluster.state.service(ServiceId::from_u128(1)).unwrap().spec.clone();
+    Arc::make_mut(&mut spec.task).container.image = "b".into();
+    let writes = vec![Write::ServiceSpec(ServiceId::from_u128(1), spec)];
+    let predicted = prediction(&cluster.state, writes, cluster.now, &mut cluster.rng).unwrap();
+    let tasks: Vec<_> = predicted.services[0].tasks.values().collect();
+    assert!(matches!(tasks[..], [TaskChange::Start { .. }]), "{tasks:?}");
+    assert!(predicted.services[0].update_problem.as_ref().is_some_and(|state| state.awaits_promotion()));
+}
+
+#[test]
+fn pinned_task_stays_on_a_lost_or_drained_node() {
+    let mut db = service(1, 1);
+    let mount = Mount {
+        kind: MountKind::Volume,
+        source: "data".into(),
+        target: "/d".into(),
+        read_only: false,
+        propagation: None,
+        no_copy: false,
+        volume_labels: BTreeMap::new(),
+        volume_driver: None,
+        tmpfs_size_bytes: 0,
+        tmpfs_mode: 0,
+    };
+    Arc::make_mut(&mut db.spec.task).container.mounts.push(mount);
+    let mut cluster = Cluster::new(2, vec![db]);
+    let home = cluster.state.tasks().find_map(|task| task.node_id).unwrap();
+    let slot = Slot::Replica(1);
+    let stays = |prediction: Prediction, problem: &str| {
+        let db = &prediction.services[0];
+        let TaskChange::Stay { on, why } = &db.tasks[&slot] else { panic!("{db:?}") };
+        assert!(*on == home && why.contains(problem) && db.volumes[&slot] == ["data"], "{db:?}");
+        (db.running.before, db.running.after)
+    };
+    assert_eq!(stays(cluster.predict(vec![mark_node_down(home, cluster.now)]).unwrap(), "is down"), (1, 0));
+    let update = cluster.predict(vec![cluster.change(1, image("db:2"))]).unwrap().services.remove(0);
+    assert_eq!(update.tasks[&slot], TaskChange::Replace { on: home });
+    assert_eq!(update.volumes[&slot], ["data"]);
+
+    let drain = cluster.availability(home.as_u128(), Availability::Drain);
+    assert_eq!(stays(cluster.predict(vec![drain.clone()]).unwrap(), "is drained"), (1, 1));
+    cluster.write(vec![drain]);
+    assert!(cluster.predict(Vec::new()).unwrap().is_empty());
+    stays(cluster.predict(vec![cluster.change(1, image("db:2"))]).unwrap(), "is drained");
+}
+
+#[test]
+fn lost_task_without_a_free_node_is_predicted_to_wait() {
+    let mut web = service(1, 2);
+    Arc::make_mut(&mut web.spec.task).placement.max_replicas = 1;
+    let cluster = Cluster::new(2, vec![web]);
+    let web = cluster.predict(vec![mark_node_down(n(1), cluster.now)]).unwrap().services.remove(0);
+    let changes: Vec<&TaskChange> = web.tasks.values().collect();
+    assert!(matches!(changes[..], [TaskChange::Wait { from, .. }] if *from == Some(n(1))), "{web:?}");
+    assert_eq!((web.running.before, web.running.after), (2, 1));
+}

@@ -1,0 +1,40 @@
+//! Settings that are stored in `shoal.*` labels, because Docker's specs have no fields for them.
+//!
+//! The [`REGISTRY`] defines every label once. Validation, typo suggestions, the version check and
+//! the [`reference_page`] derive from it. Each label is also a typed constant, such as
+//! [`PRIORITY`]. [`ServiceSettings`] combines the labels of a service.
+//!
+//! ```
+//! use shoal_core::labels::{Labels, PRIORITY};
+//!
+//! let labels = Labels::from([("shoal.priority".into(), "high".into())]);
+//! assert!(PRIORITY.get(&labels).is_err());
+//! assert_eq!(PRIORITY.stored_or_default(&labels), 0);
+//! assert_eq!(PRIORITY.parse("-5"), Ok(-5));
+//! ```
+
+mod heal;
+mod job;
+mod label;
+mod legacy;
+mod reference;
+mod registry;
+mod rollout;
+mod scale;
+mod service;
+#[cfg(test)]
+mod tests;
+mod validate;
+mod values;
+
+pub(crate) use job::COUNTED_MAX;
+pub use job::{JobOptions, Overlap, Schedule};
+pub use label::{Entry, Label, LabelError, Labels, Scope};
+pub use reference::{reference_page, reference_text};
+pub use registry::*;
+pub(crate) use rollout::Strategy;
+pub use rollout::{RolloutSettings, StepSize, StrategyKind};
+pub(crate) use scale::is_published;
+pub use scale::{ExternalMetric, ScaleOptions};
+pub use service::ServiceSettings;
+pub use validate::{container_label_warning, validate_cluster, validate_node};

@@ -1,0 +1,278 @@
+//! The definition of every `shoal.*` label.
+
+use std::time::Duration;
+
+use croner::Cron;
+use ipnet::IpNet;
+use jiff::tz::TimeZone;
+
+use super::label::Since::{Gate, Version};
+use super::values::{self, text};
+use super::{Entry, Label, Overlap, Scope, StepSize, StrategyKind};
+use crate::failure_policy::FailurePolicy;
+use crate::mesh::Balance;
+use crate::model::{Device, Gpus};
+use crate::orchestrator::Promote;
+use crate::version::{Feature, ShoalVersion};
+
+/// Common prefix of all labels.
+pub const LABEL_PREFIX: &str = "shoal.";
+/// The service labels that hold URLs which managers request.
+pub const URL_LABELS: [&str; 2] = [HEAL_WEBHOOK.key, SCALE_URL.key];
+/// Prefix of the labels that configure autoscaling, other than [`SCALE`].
+pub(super) const SCALE_PREFIX: &str = "shoal.scale.";
+/// Prefix of the labels that configure rollouts.
+pub(super) const UPDATE_PREFIX: &str = "shoal.update.";
+/// Prefixes that are validated on nodes and the cluster. Other unknown keys are accepted there,
+/// because version 0.1 accepted them.
+pub(super) const RESERVED_PREFIXES: [&str; 4] =
+    ["shoal.drain.", "shoal.failure.", "shoal.heal.", VOLUME_DISPOSABLE.key];
+/// Keys that users are likely to guess, and the labels to suggest instead.
+pub(super) const SYNONYMS: [(&str, &str); 4] = [
+    ("shoal.autoscale", SCALE.key),
+    ("shoal.canary", UPDATE_CANARY.key),
+    ("shoal.cron", SCHEDULE.key),
+    ("shoal.webhook", HEAL_WEBHOOK.key),
+];
+/// The section of the labels that only Shoal sets.
+pub(super) const INTERNAL: &str = "Labels that Shoal sets";
+
+/// Defines a typed constant and a registry entry for each label. The doc comment is the help text.
+macro_rules! registry {
+    ($($section:expr => {$(
+        $(#[doc = $help:literal])+
+        $name:ident: $type:ty = $key:literal,
+            $($scope:ident)|+, $value:expr, $since:expr $(, default $default:literal)?;
+    )+})+) => {
+        $($(
+            $(#[doc = $help])+
+            pub const $name: Label<$type> = Label { key: $key, value: $value, default: concat!($($default)?) };
+        )+)+
+
+        /// All labels, in the order of the reference.
+        pub static REGISTRY: &[Entry] = &[$($(Entry {
+            key: $key,
+            scopes: &[$(Scope::$scope),+],
+            section: $section,
+            expected: $name.value.expected,
+            default: $name.default,
+            since: $since,
+            help: concat!($($help),+),
+            check: |text| $name.parse(text).map(drop),
+            is_legacy_syntax: $name.value.is_legacy_syntax,
+        },)+)+];
+    };
+}
+
+registry! {
+    "Autoscaling" => {
+        /// Enables autoscaling. Requires at least one target. With a minimum of 0, an idle service
+        /// scales to zero.
+        SCALE: (u64, u64) = "shoal.scale",
+            Service, values::REPLICA_RANGE, Gate(Feature::Autoscaling);
+        /// Target CPU usage, relative to the task's reservation, or else its limit.
+        SCALE_CPU: f64 = "shoal.scale.cpu",
+            Service, values::UTILIZATION, Gate(Feature::Autoscaling);
+        /// Target memory usage, relative to the task's reservation, or else its limit.
+        SCALE_MEMORY: f64 = "shoal.scale.memory",
+            Service, values::UTILIZATION, Gate(Feature::Autoscaling);
+        /// Target requests per second and task, on published ports.
+        SCALE_REQUESTS: f64 = "shoal.scale.requests",
+            Service, values::TARGET, Gate(Feature::Autoscaling);
+        /// Target open connections per task, on published ports.
+        SCALE_CONNECTIONS: f64 = "shoal.scale.connections",
+            Service, values::TARGET, Gate(Feature::Autoscaling);
+        /// Target mean time to the first response byte, on published ports.
+        SCALE_LATENCY: Duration = "shoal.scale.latency",
+            Service, values::LATENCY, Gate(Feature::Autoscaling);
+        /// Source of an external metric: a plain number or the result of a Prometheus query.
+        SCALE_URL: String = "shoal.scale.url",
+            Service, values::URL, Gate(Feature::Autoscaling);
+        /// Target value of the external metric per task.
+        SCALE_VALUE: f64 = "shoal.scale.value",
+            Service, values::TARGET, Gate(Feature::Autoscaling);
+        /// How long a client waits for the service to start from zero replicas.
+        SCALE_HOLD: Duration = "shoal.scale.hold",
+            Service, values::HOLD_TIME, Gate(Feature::Autoscaling), default "30s";
+    }
+    "Jobs and schedules" => {
+        /// Runs the job on a cron schedule, instead of once.
+        SCHEDULE: Cron = "shoal.schedule",
+            Service, values::CRON, Gate(Feature::Schedules);
+        /// Time zone of the schedule.
+        SCHEDULE_ZONE: TimeZone = "shoal.schedule.zone",
+            Service, values::TIME_ZONE, Gate(Feature::Schedules), default "UTC";
+        /// What happens if a run is due while the previous one is still active.
+        SCHEDULE_OVERLAP: Overlap = "shoal.schedule.overlap",
+            Service, values::OVERLAP, Gate(Feature::Schedules), default "allow";
+        /// Skips a run that cannot start within this time after it is due.
+        SCHEDULE_LATE: Duration = "shoal.schedule.late",
+            Service, values::LATENESS, Gate(Feature::Schedules);
+        /// Time limit for each slot of a job, including retries and waiting for a node.
+        JOB_DEADLINE: Duration = "shoal.job.deadline",
+            Service, values::DEADLINE, Version(0, 1);
+    }
+    "Updates" => {
+        /// How updates replace tasks. Without it, updates use canaries if steps are set, and are
+        /// rolling otherwise.
+        UPDATE_STRATEGY: StrategyKind = "shoal.update.strategy",
+            Service, values::STRATEGY, Gate(Feature::Canaries);
+        /// The number of new tasks after each canary step.
+        UPDATE_CANARY: Vec<StepSize> = "shoal.update.canary",
+            Service, values::STEPS, Gate(Feature::Canaries), default "1";
+        /// Whether a canary or blue-green update continues on its own after each watch period.
+        UPDATE_PROMOTION: bool = "shoal.update.promotion",
+            Service, values::AUTOMATIC, Gate(Feature::Canaries), default "manual";
+        /// How long canary or green tasks must run before promotion. Without it, the update's
+        /// monitor period applies.
+        UPDATE_WATCH: Duration = "shoal.update.watch",
+            Service, values::DURATION, Gate(Feature::Canaries);
+        /// How long blue tasks keep running after traffic switches to the green ones.
+        UPDATE_KEEP: Duration = "shoal.update.keep",
+            Service, values::DURATION, Gate(Feature::Canaries), default "5m";
+        /// Promotes a waiting update when it is added to the service. It is not stored.
+        UPDATE_PROMOTE: Promote = "shoal.update.promote",
+            Service, values::PROMOTE, Gate(Feature::Canaries);
+        /// How long a new task may wait for a node, or make no progress in starting, before the
+        /// update counts it as failed.
+        PROGRESS_DEADLINE: Duration = "shoal.progress-deadline",
+            Service, values::DEADLINE, Version(0, 1), default "10m";
+    }
+    "Networking" => {
+        /// How published ports distribute traffic over tasks.
+        BALANCE: Balance = "shoal.balance",
+            Service, values::BALANCE, Gate(Feature::Balancing), default "round-robin";
+        /// How long connections may stay open before a task is stopped. Without it, connections in
+        /// overlay networks get only 10 seconds.
+        DRAIN: Duration = "shoal.drain",
+            Service, values::DRAIN_TIMEOUT, Version(0, 1), default "60s";
+        /// Starts each TCP connection with a PROXY protocol header that has the client's address.
+        PROXY_PROTOCOL: bool = "shoal.proxy-protocol",
+            Service, values::PROXY_VERSION, Version(0, 1), default "off";
+        /// Bind addresses of a published port. The key ends with the port and an optional protocol,
+        /// such as `8080` or `53/udp`.
+        PUBLISH: Vec<IpNet> = "shoal.publish.",
+            Service, values::ADDRESSES, Version(0, 1);
+        /// Permits container names and aliases that contain a dot, like public domain names.
+        DOMAIN_ALIASES: bool = "shoal.domain-aliases",
+            Network, values::ALLOW, Version(0, 1);
+    }
+    "Scheduling, images and volumes" => {
+        /// Tasks with a higher priority are placed first, and may preempt tasks with a lower one.
+        PRIORITY: i32 = "shoal.priority",
+            Service, values::PRIORITY, Gate(Feature::Priorities), default "0";
+        /// Spreads the tasks of a replicated service again after nodes return.
+        REBALANCE: bool = "shoal.rebalance",
+            Service, values::SWITCH, Version(0, 2), default "off";
+        /// The node whose Docker Engine has the image. Without it, the image comes from the
+        /// registry or a manager.
+        IMAGE_SOURCE: String = "shoal.image.source",
+            Service, text("a hostname, a full node ID or each-node"), Gate(Feature::Images);
+        /// Volumes whose data may be lost, so that they do not pin tasks to a node.
+        VOLUME_DISPOSABLE: String = "shoal.volume.disposable",
+            Service, text("a list of volume names or mount paths, or *"), Gate(Feature::Volumes);
+    }
+    "Node failures and drains" => {
+        /// How long a node must be down before its tasks are replaced. The service's value takes
+        /// precedence over the node's, and the node's over the cluster's. Without it, the delay is
+        /// 2 to 15 seconds, depending on replicas and storage.
+        FAILURE_DELAY: FailurePolicy = "shoal.failure.delay",
+            Service | Node | Cluster, values::DELAY, Gate(Feature::FailurePolicy);
+        /// Ensures that two tasks of one slot never run at the same time.
+        AT_MOST_ONE: bool = "shoal.failure.at-most-one",
+            Service, values::BOOLEAN, Gate(Feature::Leases), default "false";
+        /// How long a drain waits for replacements before it stops the remaining tasks.
+        DRAIN_DEADLINE: Duration = "shoal.drain.deadline",
+            Node, values::DURATION, Gate(Feature::FailurePolicy);
+    }
+    "Self-healing and alerts" => {
+        /// Replaces a task that reaches this share of its memory limit.
+        HEAL_MEMORY: f64 = "shoal.heal.memory",
+            Service, values::THRESHOLD, Gate(Feature::Healing);
+        /// Rolls back an update that multiplies the error rate by this factor.
+        HEAL_ERRORS: f64 = "shoal.heal.errors",
+            Service, values::FACTOR, Gate(Feature::Healing);
+        /// Receives a POST request for each automatic action and alert of the service.
+        HEAL_WEBHOOK: String = "shoal.heal.webhook",
+            Service, values::URL, Gate(Feature::Healing);
+        /// Pauses the node when its disk usage reaches this level.
+        HEAL_DISK: f64 = "shoal.heal.disk",
+            Node, values::THRESHOLD, Version(0, 2);
+        /// The alerts to silence.
+        SILENCE: () = "shoal.silence",
+            Service | Node, values::ALERT_KINDS, Version(0, 2);
+    }
+    "Host access" => {
+        /// Runs the container in privileged mode. Needs the permission `privileged`.
+        PRIVILEGED: bool = "shoal.privileged",
+            Container, values::BOOLEAN, Version(0, 1), default "false";
+        /// Host devices to expose in the container. Needs the permission `devices`.
+        DEVICES: Vec<Device> = "shoal.devices",
+            Container, values::DEVICES, Version(0, 1);
+        /// GPUs to assign to the container. Needs the permission `gpus`.
+        GPUS: Gpus = "shoal.gpus",
+            Container, values::GPUS, Version(0, 1);
+        /// Size of `/dev/shm`.
+        SHM_SIZE: u64 = "shoal.shm-size",
+            Container, values::SIZE, Version(0, 1);
+        /// The container's IPC namespace. Sharing the host's needs the permission `ipc`.
+        IPC: bool = "shoal.ipc",
+            Container, values::NAMESPACE, Version(0, 1), default "private";
+        /// The container's PID namespace. Sharing the host's needs the permission `pid`.
+        PID: bool = "shoal.pid",
+            Container, values::NAMESPACE, Version(0, 1), default "private";
+        /// Whether a bind mount of the Docker socket reaches the node's engine or the cluster's API.
+        SOCKET: bool = "shoal.socket",
+            Container, values::SOCKET, Version(0, 1), default "cluster";
+    }
+    "Cluster" => {
+        /// The permissions that services may use. Set by `shoal swarm update --allow`.
+        ALLOW: () = "shoal.allow",
+            Cluster, values::PERMISSION_LIST, Version(0, 1);
+        /// Whether the CA is rotated after a node that held its key stops being a manager. Set by
+        /// `shoal swarm update --rotate-ca`.
+        ROTATE_CA: bool = "shoal.rotate-ca",
+            Cluster, values::ROTATION, Version(0, 1), default "manual";
+        /// Minimum Shoal version of nodes. Raising it finalizes an upgrade and cannot be undone.
+        /// Set by `shoal swarm update --min-version`.
+        MIN_VERSION: ShoalVersion = "shoal.release",
+            Cluster, values::VERSION, Version(0, 1);
+    }
+    INTERNAL => {
+        /// The Shoal version that created the cluster.
+        FOUNDED: ShoalVersion = "shoal.founded",
+            Cluster, values::VERSION, Version(0, 2);
+        /// Marks a node that was paused for its disk usage. If a user reactivates the node, it is
+        /// not paused again.
+        PAUSED: String = "shoal.paused",
+            Node, text("disk"), Version(0, 2);
+        /// Marks a secret or config called `NAME.N` as revision N of `NAME`, created by a stack
+        /// deployment or by a user.
+        ROTATED_BY: String = "shoal.rotated-by",
+            Content, text("stack or update"), Version(0, 2);
+        /// The task's role while two revisions of its service run.
+        TASK_ROLE: String = "shoal.release",
+            Task, text("stable, canary, blue or green"), Version(0, 1);
+        /// Marks a running task that receives no traffic, because it goes to the other revision.
+        TASK_TRAFFIC: String = "shoal.traffic",
+            Task, text("none"), Version(0, 1);
+        /// The networks of a task's container.
+        CONTAINER_NETWORKS: String = "shoal.networks",
+            Engine, text("a list of network IDs"), Version(0, 1);
+        /// The generic resources that are assigned to a task's container.
+        CONTAINER_RESOURCES: String = "shoal.resources",
+            Engine, text("a list of KIND=NAME pairs"), Version(0, 1);
+        /// Marks the container of an at-most-one task, so that it is found without a task record.
+        CONTAINER_LEASE: String = "shoal.lease",
+            Engine, text("any value"), Version(0, 2);
+        /// The network attachment of a standalone container.
+        CONTAINER_ATTACHMENT: String = "shoal.attachment",
+            Engine, text("an attachment ID"), Version(0, 1);
+        /// The overlay network that a bridge network belongs to.
+        BRIDGE_NETWORK: String = "shoal.network.id",
+            Engine, text("a network ID"), Version(0, 1);
+        /// Identifies the build of the demo image that `shoal up` creates.
+        DEMO_DIGEST: String = "shoal.demo.digest",
+            Engine, text("a digest"), Version(0, 1);
+    }
+}

@@ -1,0 +1,141 @@
+//! The settings of a service.
+
+use std::time::Duration;
+
+use super::registry::UPDATE_PREFIX;
+use super::validate::validate;
+use super::{
+    AT_MOST_ONE, BALANCE, DRAIN, FAILURE_DELAY, HEAL_WEBHOOK, JobOptions, LabelError, PRIORITY,
+    PROGRESS_DEADLINE, PROXY_PROTOCOL, REBALANCE, RolloutSettings, ScaleOptions, Scope, heal,
+};
+use crate::failure_policy::starts_first;
+use crate::model::ServiceSpec;
+use crate::{mesh, storage};
+
+/// Typed access to the `shoal.*` labels of a service.
+///
+/// [`ServiceSettings::parse`] validates a spec that a user submitted. [`ServiceSpec::settings`]
+/// skips the validation, for specs that are already stored. Each method parses only the labels that
+/// it needs, so it is cheap, and an invalid stored label does not affect unrelated settings.
+#[derive(Debug, Clone, Copy)]
+pub struct ServiceSettings<'a> {
+    spec: &'a ServiceSpec,
+}
+
+impl ServiceSpec {
+    /// Returns the settings of a stored spec, without validating them.
+    #[must_use]
+    pub const fn settings(&self) -> ServiceSettings<'_> {
+        ServiceSettings { spec: self }
+    }
+}
+
+impl<'a> ServiceSettings<'a> {
+    /// Validates all service labels, on their own and against the rest of the spec.
+    ///
+    /// # Errors
+    /// Returns an error naming a label that is unknown, invalid or incompatible with the service.
+    pub fn parse(spec: &'a ServiceSpec) -> Result<Self, LabelError> {
+        validate(Scope::Service, &spec.labels)?;
+        JobOptions::from_submitted_labels(&spec.labels)?;
+        JobOptions::check_mode(spec)?;
+        mesh::apply_bind_address_labels(&spec.labels, &mut spec.endpoint.ports.clone())?;
+        RolloutSettings::of(spec)?;
+        storage::validate(spec)?;
+        check_failure_policy(spec)?;
+        if let Some(options) = ScaleOptions::from_labels(&spec.labels)? {
+            options.fit(spec)?;
+        }
+        heal::memory_threshold(spec)?;
+        heal::error_factor(spec)?;
+        Ok(Self { spec })
+    }
+
+    /// Returns the scheduling priority. Higher values take precedence.
+    #[must_use]
+    pub fn priority(self) -> i32 {
+        PRIORITY.stored_or_default(&self.spec.labels)
+    }
+
+    /// Returns whether tasks are spread again after nodes return.
+    #[must_use]
+    pub fn rebalances(self) -> bool {
+        REBALANCE.stored_or_default(&self.spec.labels)
+    }
+
+    /// Returns how long a new task may go without progress before an update counts it as failed.
+    #[must_use]
+    pub fn progress_deadline(self) -> Duration {
+        PROGRESS_DEADLINE.stored_or_default(&self.spec.labels)
+    }
+
+    /// Returns the options for the service's traffic.
+    #[must_use]
+    pub fn traffic(self) -> mesh::Options {
+        let labels = &self.spec.labels;
+        let drain = DRAIN.stored(labels);
+        mesh::Options {
+            drain: drain.unwrap_or_else(|| DRAIN.default_value()),
+            is_drain_set: drain.is_some(),
+            proxy_header: PROXY_PROTOCOL.stored_or_default(labels),
+            balance: BALANCE.stored_or_default(labels),
+        }
+    }
+
+    /// Returns the autoscaling options, or `None` if autoscaling is off or its labels are invalid.
+    #[must_use]
+    pub fn scale(self) -> Option<ScaleOptions> {
+        ScaleOptions::from_labels(&self.spec.labels).ok().flatten()
+    }
+
+    /// Returns the schedule and deadline of a job.
+    ///
+    /// # Errors
+    /// Returns an error if a label is invalid. There is no fallback, because a job without its
+    /// schedule would run immediately.
+    pub fn job(self) -> Result<JobOptions, LabelError> {
+        JobOptions::from_labels(&self.spec.labels)
+    }
+
+    /// Returns the rollout settings. If they are invalid, updates are rolling.
+    #[must_use]
+    pub fn rollout(self) -> RolloutSettings {
+        RolloutSettings::of(self.spec).unwrap_or_default()
+    }
+
+    /// Returns whether the service has any label that configures rollouts.
+    pub(crate) fn has_rollout_labels(self) -> bool {
+        self.spec.labels.keys().any(|key| key.starts_with(UPDATE_PREFIX))
+    }
+
+    /// Returns the fraction of the memory limit at which a task is replaced.
+    #[must_use]
+    pub fn heal_memory(self) -> Option<f64> {
+        heal::memory_threshold(self.spec).ok().flatten()
+    }
+
+    /// Returns the factor by which a revision must raise the error rate to be rolled back.
+    #[must_use]
+    pub fn heal_errors(self) -> Option<f64> {
+        heal::error_factor(self.spec).ok().flatten()
+    }
+
+    /// Returns the URL that is notified of automatic changes and alerts.
+    #[must_use]
+    pub fn webhook(self) -> Option<String> {
+        HEAL_WEBHOOK.stored(&self.spec.labels)
+    }
+}
+
+fn check_failure_policy(spec: &ServiceSpec) -> Result<(), LabelError> {
+    let present = [FAILURE_DELAY.key, AT_MOST_ONE.key].into_iter().find(|key| spec.labels.contains_key(*key));
+    if let Some(key) = present.filter(|_| spec.mode.is_global()) {
+        let problem = "not supported for global services, whose tasks never move: remove the label";
+        return Err(LabelError::new(key, problem));
+    }
+    if AT_MOST_ONE.get_or_default(&spec.labels)? && starts_first(spec) {
+        let problem = "conflicts with the start-first order: use stop-first for updates and rollbacks";
+        return Err(AT_MOST_ONE.error(problem));
+    }
+    Ok(())
+}
