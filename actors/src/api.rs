@@ -1,4 +1,4 @@
-//! What the front doors may ask of a node. The HTTP API is written against this trait alone.
+//! The interface that a node exposes to its API servers. The HTTP API depends only on this trait.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use shoal_core::attach::AttachRequest;
-use shoal_core::figures::{Board, Plot, Point};
+use shoal_core::metrics::{MetricsCache, Plot, Point};
 use shoal_core::model::{
-    Attachment, Availability, ClusterId, ClusterSpec, NodeDescription, NodeId, ServiceId, UnlockKey,
+    Attachment, Availability, ClusterId, ClusterSpec, EngineImage, NodeDescription, NodeId, ServiceId,
+    UnlockKey,
 };
 use shoal_core::store::{ApplyError, Command, Event, State};
 use shoal_net::mesh::MeshStats;
@@ -16,74 +17,76 @@ use tokio::sync::broadcast;
 
 use crate::engine::EngineConnection;
 
-/// Whether this node is part of a cluster, in Docker's words.
+/// This node's cluster membership state, using Docker's terms.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum LocalState {
     #[default]
     Inactive,
-    /// Joining, or resuming its membership after a start.
+    /// Joining, or resuming membership after a restart.
     Pending,
     Active,
-    /// A manager whose data folder takes the unlock key first.
+    /// A manager that is waiting for the unlock key to decrypt its data directory.
     Locked,
-    /// Was a member, and cannot be one now (removed, certificate expired): leave, then join again.
+    /// Membership is no longer valid (node removed or certificate expired). The node must leave and
+    /// join again.
     Error,
 }
 
-/// What a node knows of itself. While it is no member, ids, address and description are none.
+/// This node's own status. The IDs, address and description are `None` outside a cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Local {
     pub state: LocalState,
-    /// Why the state is `Error` or `Locked`, or what a start waits for; else empty.
+    /// The reason for the `Error` or `Locked` state, or the condition that delays startup.
+    /// Otherwise empty.
     pub error: String,
     pub node_id: Option<NodeId>,
     pub cluster_id: Option<ClusterId>,
-    /// Whether it runs as a manager; it may still wait for its vote.
+    /// Whether the node runs as a manager. It may not be a voter yet.
     pub is_manager: bool,
-    /// Address that it advertises.
+    /// The advertised address.
     pub addr: Option<SocketAddr>,
-    /// Managers as last known, with their addresses.
+    /// The last known managers and their addresses.
     pub managers: Vec<(NodeId, String)>,
-    /// What it last reported of its host and engine.
+    /// The last reported description of the host and engine.
     pub description: Option<NodeDescription>,
 }
 
-/// How a cluster is begun.
+/// Options for creating a cluster.
 #[derive(Debug, Clone)]
 pub struct InitOptions {
-    /// Where to listen from now on, `host[:port]`; as the node was started if none.
+    /// New listen address as `host[:port]`. Defaults to the one the node was started with.
     pub listen: Option<String>,
-    /// Address for the others; chosen by the node if none.
+    /// Address advertised to other nodes. Detected automatically if `None`.
     pub advertise: Option<String>,
     pub spec: ClusterSpec,
-    /// Whether this node takes tasks.
+    /// Whether this node accepts tasks.
     pub availability: Availability,
-    /// Begin anew from this node's own state after a lost majority.
+    /// Creates a new cluster from this node's state, to recover from a lost quorum.
     pub force_new_cluster: bool,
-    /// Turns autolock on, with this key.
+    /// Enables autolock with this key.
     pub unlock_key: Option<UnlockKey>,
 }
 
-/// How a cluster is joined.
+/// Options for joining a cluster.
 #[derive(Clone)]
 pub struct JoinOptions {
-    /// Managers to ask, `host[:port]` each.
+    /// Manager addresses to contact, each as `host[:port]`.
     pub remotes: Vec<String>,
     pub token: String,
-    /// Where to listen from now on, `host[:port]`; as the node was started if none.
+    /// New listen address as `host[:port]`. Defaults to the one the node was started with.
     pub listen: Option<String>,
-    /// Address for the others; chosen by the node if none.
+    /// Address advertised to other nodes. Detected automatically if `None`.
     pub advertise: Option<String>,
-    /// Whether this node takes tasks.
+    /// Whether this node accepts tasks.
     pub availability: Availability,
 }
 
-/// Whether a read is known to be no older than its request.
+/// Whether a read reflects all writes committed before the request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Freshness {
     /// Confirmed by a majority.
     Fresh,
-    /// It may be old, and why.
+    /// The read may be outdated, for the given reason.
     Stale(String),
 }
 
@@ -108,68 +111,84 @@ pub enum ApiError {
     #[error("swarm is not locked")]
     NotLocked,
     #[error(
-        "swarm could not be unlocked: invalid key provided; a manager that was down while the key was rotated opens with the former one"
+        "swarm could not be unlocked: invalid key provided; if this manager was down when the key \
+         was rotated, use the previous key"
     )]
     WrongUnlockKey,
-    #[error("too many unlock keys were tried: wait ten seconds")]
-    TooManyTries,
-    /// Nobody leads: no majority of managers.
+    #[error("too many unlock attempts: try again in 10 seconds")]
+    TooManyAttempts,
+    /// There is no leader because the managers have no quorum.
     #[error("the cluster has no leader: {0}")]
     NoLeader(String),
-    /// The state refused the command.
+    /// The state machine rejected the command.
     #[error(transparent)]
-    Refused(#[from] ApplyError),
+    Rejected(#[from] ApplyError),
     #[error("{0}")]
     Invalid(String),
-    /// The request conflicts with how things are (quorum would be lost, last manager).
+    /// The request conflicts with the cluster's state, for example by breaking the quorum or
+    /// removing the last manager.
     #[error("{0}")]
     Conflict(String),
-    /// This host cannot do it now.
+    /// This node cannot handle the request at the moment.
     #[error("{0}")]
     NotReady(String),
-    /// This node failed; the request was right.
+    /// The request was valid, but the node failed to process it.
     #[error("{0}")]
     Internal(String),
 }
 
-/// Changes as they are committed.
+/// A stream of committed state changes.
 pub type EventStream = broadcast::Receiver<Arc<[Event]>>;
 
-/// A node, as the front doors see it.
+/// The operations that a node provides to its API servers.
 #[async_trait]
 pub trait NodeApi: Send + Sync + 'static {
-    /// What the node knows of itself.
+    /// Returns this node's own status.
     fn local(&self) -> Local;
     async fn init(&self, options: InitOptions) -> Result<NodeId, ApiError>;
     async fn join(&self, options: JoinOptions) -> Result<NodeId, ApiError>;
-    /// Without `force` a manager refuses.
+    /// Leaves the cluster. On a manager this fails without `force`.
     async fn leave(&self, force: bool) -> Result<(), ApiError>;
-    /// Let a manager that was started locked go on.
+    /// Unlocks a locked manager so that it can finish starting.
     async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError>;
     /// Gives this node new manager addresses. Returns the manager that was found at each.
     async fn set_managers(&self, remotes: Vec<String>) -> Result<Vec<(NodeId, SocketAddr)>, ApiError>;
-    /// The state as known here, at once.
+    /// Returns the local copy of the state immediately. It may be stale.
     fn state(&self) -> Result<State, ApiError>;
-    /// The state, no older than this call, unless that cannot be had soon.
+    /// Performs a linearizable read. Falls back to the local state, marked as stale, if that takes
+    /// too long.
     async fn read(&self) -> Result<(State, Freshness), ApiError>;
-    /// Commit a command, through the leader; applied here, too, when it returns its index. Fails within 5 s.
+    /// Commits a command through the leader and returns its index once it is applied locally. Times
+    /// out after 4.5 s by default.
     async fn propose(&self, command: Command) -> Result<u64, ApiError>;
-    /// Ask the managers for attachments of this node's standalone containers; workers may, too. When this returns, the
-    /// host's networks are ready for those that were granted, and gone with those that ended.
-    async fn attach(&self, ask: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError>;
-    /// Changes from now on. A reader that lags gets an error from the channel, and reads the state anew.
+    /// Requests network attachment changes for this node's standalone containers. Also available on
+    /// workers. On return, host networking is set up for granted attachments and removed for ended
+    /// ones.
+    async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError>;
+    /// Subscribes to future state changes. A receiver that lags gets a channel error and must read
+    /// the state again.
     fn events(&self) -> Result<EventStream, ApiError>;
-    /// The container engine of a node, which may be another one: of a manager that is asked.
+    /// Connects to a node's container engine. Only managers can connect to other nodes' engines.
     async fn engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError>;
+    /// Like [`Self::engine_of`], but with small buffers, because the logs of many tasks are read at
+    /// once.
+    async fn log_engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
+        self.engine_of(node).await
+    }
+    /// Looks up an image name in the engine of `node`, or in the managers' engines if it is `None`.
+    async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError>;
+
     fn leader(&self) -> Option<NodeId>;
-    /// The mesh's ports on this node, and what they did.
+    /// Returns this node's routing mesh ports and their traffic statistics.
     fn mesh(&self) -> MeshStats;
-    /// What all nodes measured last, as a manager knows it.
-    fn figures(&self) -> Board;
-    /// What the addresses answer now by which services are scaled. Those without a number within 2 s are left out.
-    async fn outside_numbers(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64>;
-    /// What was measured of a service, a node or a task, up to a month ago: from its node's disk, which may be another one's.
+    /// Returns this manager's cache of the latest metrics from all nodes.
+    fn node_metrics(&self) -> MetricsCache;
+    /// Fetches the external autoscaling metric of each service from its URL. URLs that return no
+    /// number within 2 s are omitted.
+    async fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64>;
+    /// Returns up to a month of metrics history for a service, node or task. It is read from the
+    /// node that stores it, which may be remote.
     async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError>;
-    /// Managers that the leader (or this node) reached lately; for `node ls`.
+    /// Returns the managers that the leader (or this node) reached recently, for `node ls`.
     fn reachable_managers(&self) -> Vec<NodeId>;
 }

@@ -1,13 +1,13 @@
-//! The leader's loop that scales services by their load.
+//! The autoscaler loop, which runs on the leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Fuse, FutureExt as _, join_all};
-use shoal_core::autoscale::{Autoscaler, Waking, urls};
-use shoal_core::figures::SAMPLE_EVERY;
-use shoal_core::model::{ServiceId, Timestamp};
+use shoal_core::autoscale::{Autoscaler, WakeOutcome, urls};
+use shoal_core::metrics::SAMPLE_INTERVAL;
+use shoal_core::model::{LOCAL_URLS, ServiceId, Timestamp};
 use shoal_core::plan::{Action, Step};
 use shoal_core::store::{Command, State};
 use shoal_core::task::BoxFuture;
@@ -15,63 +15,80 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::clock::Clock;
-use crate::figures::{Figures, until_next};
-use crate::raft::RaftHandle;
+use crate::metrics::{Metrics, until_next};
+use shoal_raft::RaftHandle;
 
-/// After the middle of each step, in which figures are taken: for all nodes to have told theirs.
+/// Delay after each sampling time, which lets all nodes report their metrics.
 const SETTLE: Duration = Duration::from_millis(300);
-/// For an address to answer its number. Whoever takes longer has none.
-const ASK_MAX: Duration = Duration::from_secs(2);
+/// Timeout for fetching an external metric.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Services that may wait at once to be woken: each node asks once a second for each.
+/// Maximum number of queued wake requests. Each node sends one per second for each service that is
+/// scaled to zero and has waiting clients.
 const WAITING_MAX: usize = 1_024;
 
-/// Asks an address for a number. None if it answers none.
-pub type AskNumber = Arc<dyn Fn(String) -> BoxFuture<'static, Option<f64>> + Send + Sync>;
+/// The addresses that a URL from a service's labels may resolve to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Destinations {
+    /// All but loopback and link-local addresses.
+    Remote,
+    Any,
+}
 
-/// Numbers that others have to be asked for, every 15 s.
-struct Outside {
-    ask: AskNumber,
-    asked: Timestamp,
-    /// Awaited beside the clients that wake services: an address that hangs holds up none of them.
-    answers: Fuse<BoxFuture<'static, BTreeMap<ServiceId, f64>>>,
+impl Destinations {
+    pub(crate) fn of(state: &State) -> Self {
+        if state.permissions().allows(LOCAL_URLS) { Self::Any } else { Self::Remote }
+    }
+}
+
+/// Fetches a number from a URL. Resolves to `None` if the response contains none.
+pub type FetchMetric = Arc<dyn Fn(String, Destinations) -> BoxFuture<'static, Option<f64>> + Send + Sync>;
+
+/// External metrics, fetched from URLs every 15 s.
+struct ExternalMetrics {
+    query: FetchMetric,
+    requested_at: Timestamp,
+    /// Fetches in progress. They are polled alongside wake requests so that a hanging URL does not
+    /// delay those requests.
+    responses: Fuse<BoxFuture<'static, BTreeMap<ServiceId, f64>>>,
     numbers: BTreeMap<ServiceId, f64>,
 }
 
-impl Outside {
-    fn new(ask: AskNumber) -> Self {
-        Self { ask, asked: Timestamp(0), answers: Fuse::terminated(), numbers: BTreeMap::new() }
+impl ExternalMetrics {
+    fn new(query: FetchMetric) -> Self {
+        Self { query, requested_at: Timestamp(0), responses: Fuse::terminated(), numbers: BTreeMap::new() }
     }
 
-    /// Begin to ask, if it is time.
-    fn look(&mut self, state: &State, now: Timestamp) {
-        if self.asked.waits(SAMPLE_EVERY, now).is_some() {
+    /// Starts fetching all external metrics if the interval has elapsed.
+    fn poll(&mut self, state: &State, now: Timestamp) {
+        if self.requested_at.pending_until(SAMPLE_INTERVAL, now).is_some() {
             return;
         }
-        self.asked = now;
-        self.answers = numbers(&self.ask, urls(state)).fuse();
+        self.requested_at = now;
+        self.responses = numbers(&self.query, urls(state), Destinations::of(state)).fuse();
     }
 }
 
-/// Ask all of these addresses at once. Those that answer no number in time are left out.
+/// Fetches all URLs concurrently. Those that return no number in time are omitted.
 pub(crate) fn numbers(
-    ask: &AskNumber,
+    query: &FetchMetric,
     urls: impl Iterator<Item = (ServiceId, String)>,
+    destinations: Destinations,
 ) -> BoxFuture<'static, BTreeMap<ServiceId, f64>> {
-    let answers = join_all(urls.map(|(service, url)| {
-        let answer = tokio::time::timeout(ASK_MAX, ask(url));
-        async move { Some((service, answer.await.ok().flatten()?)) }
+    let responses = join_all(urls.map(|(service, url)| {
+        let response = tokio::time::timeout(FETCH_TIMEOUT, query(url, destinations));
+        async move { Some((service, response.await.ok().flatten()?)) }
     }));
-    answers.map(|answers| answers.into_iter().flatten().collect()).boxed()
+    responses.map(|responses| responses.into_iter().flatten().collect()).boxed()
 }
 
-/// A client waits for the first task of this service.
+/// A request to wake a service that is scaled to zero because a client is waiting for it.
 pub(crate) struct Waiting {
     service: ServiceId,
-    answer: oneshot::Sender<Option<Duration>>,
+    response: oneshot::Sender<Option<Duration>>,
 }
 
-/// Tells the loop of clients that wait.
+/// Sends wake requests to the autoscaler loop.
 #[derive(Clone)]
 pub(crate) struct Waker(mpsc::Sender<Waiting>);
 
@@ -81,80 +98,84 @@ impl Waker {
         (Self(tx), rx)
     }
 
-    /// How long a client of this service may wait; none if no task will come.
+    /// Wakes a service. Returns how long the client may wait, or `None` if no task will be started.
     ///
     /// # Errors
-    /// If this manager does not lead, or has too much to do.
+    /// Returns an error if this manager is not the leader or the queue is full.
     pub(crate) async fn wake(&self, service: ServiceId) -> Result<Option<Duration>, &'static str> {
-        let (answer, answered) = oneshot::channel();
-        self.0.try_send(Waiting { service, answer }).map_err(|_| "too many services are to be woken")?;
-        answered.await.map_err(|_| "this manager does not lead")
+        let (response, responded) = oneshot::channel();
+        self.0.try_send(Waiting { service, response }).map_err(|_| "too many pending wake requests")?;
+        responded.await.map_err(|_| "this manager is not the leader")
     }
 }
 
-/// Judge services whenever there are new figures, and wake those that clients wait for, while this manager leads. It ends with its task.
+/// While this manager is the leader, scales services after each metrics sample and handles wake
+/// requests. Runs until its task is aborted.
 pub(crate) async fn run(
     raft: RaftHandle,
-    figures: Arc<Figures>,
+    node_metrics: Arc<Metrics>,
     clock: Clock,
-    ask: AskNumber,
+    query: FetchMetric,
     mut waiting: mpsc::Receiver<Waiting>,
 ) {
     let (mut autoscaler, mut term) = (Autoscaler::default(), None);
-    let mut outside = Outside::new(Arc::clone(&ask));
-    let mut look_at = settled(&clock);
+    let mut external = ExternalMetrics::new(Arc::clone(&query));
+    let mut next_check = settled(&clock);
     loop {
         let client = tokio::select! {
             biased;
-            numbers = &mut outside.answers => {
-                outside.numbers = numbers;
+            numbers = &mut external.responses => {
+                external.numbers = numbers;
                 continue;
             }
-            () = tokio::time::sleep_until(look_at) => None,
+            () = tokio::time::sleep_until(next_check) => None,
             Some(client) = waiting.recv() => Some(client),
         };
         let leads = raft.leads();
         if leads != term {
-            // What another leader saw is not known.
-            (autoscaler, outside, term) = (Autoscaler::default(), Outside::new(Arc::clone(&ask)), leads);
+            // Observations from an earlier term are incomplete, so start over.
+            (autoscaler, external, term) =
+                (Autoscaler::default(), ExternalMetrics::new(Arc::clone(&query)), leads);
         }
-        if let Some(Waiting { service, answer }) = client {
-            // Whose question is dropped asks again, the next leader.
+        if let Some(Waiting { service, response }) = client {
+            // Dropping the request makes the caller retry with the next leader.
             if term.is_none() {
                 continue;
             }
             let hold = match autoscaler.wake(&raft.state(), service, clock()) {
-                Waking::Refused => None,
-                Waking::Held(hold) => Some(hold),
-                Waking::Woken(hold, action) => {
+                WakeOutcome::Rejected => None,
+                WakeOutcome::Held(hold) => Some(hold),
+                WakeOutcome::ScalingUp(hold, action) => {
                     act(&raft, term, &clock, *action).await;
                     Some(hold)
                 }
             };
-            let _ = answer.send(hold);
+            let _ = response.send(hold);
             continue;
         }
-        look_at = settled(&clock);
+        next_check = settled(&clock);
         if term.is_none() {
             continue;
         }
-        outside.look(&raft.state(), clock());
-        for action in autoscaler.decide(&raft.state(), &figures.board(clock()), &outside.numbers, clock()) {
+        external.poll(&raft.state(), clock());
+        for action in
+            autoscaler.decide(&raft.state(), &node_metrics.cache(clock()), &external.numbers, clock())
+        {
             act(&raft, term, &clock, action).await;
         }
     }
 }
 
-/// When all nodes have told their next figures.
+/// Returns the time by which all nodes should have reported their next metrics.
 pub(crate) fn settled(clock: &Clock) -> Instant {
     Instant::now() + until_next(clock()) + SETTLE
 }
 
-/// Do what was decided by figures, under this term.
+/// Logs and proposes a metrics-driven action, fenced by `term`.
 pub(crate) async fn act(raft: &RaftHandle, term: Option<u64>, clock: &Clock, action: Action) {
-    tracing::info!("{}", action.told);
+    tracing::info!("{}", action.log_message);
     let Step { expects, writes } = action.step;
     if let Err(error) = raft.propose(Command { term, at: clock(), expects, writes }).await {
-        tracing::info!(%error, "not done: it is judged anew by the next figures");
+        tracing::info!(%error, "failed to apply autoscaling decision; re-evaluating with the next metrics");
     }
 }

@@ -1,17 +1,18 @@
-//! The wall clock, which is read here alone, and a leader's clock, which does not jump with it. The simulator puts another
-//! wall clock in.
+//! The wall clock and the leader's monotonic clock. The system time is read only here, so that the
+//! simulator can replace it.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::model::Timestamp;
-use shoal_core::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
 pub type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;
 
-/// A leader's clock approaches the wall clock by one part in so many of the time that passes: an hour in less than three days.
+/// The leader's clock corrects drift by at most 1/`SLEW` of the elapsed time. An offset of one hour
+/// is corrected in under three days.
 const SLEW: u32 = 64;
 
 #[must_use]
@@ -29,8 +30,8 @@ struct Reading {
     at: Instant,
 }
 
-/// The clock by which a leader decides. It begins with the wall clock's time and goes on steadily when that jumps, so that no
-/// wait that began in a term ends early. It follows the wall clock slowly.
+/// The clock for the leader's decisions. It starts at the wall clock's time and slews towards it
+/// instead of jumping, so that no delay that began in the current term ends early.
 #[derive(Clone)]
 pub struct LeaderClock {
     wall: Clock,
@@ -38,19 +39,19 @@ pub struct LeaderClock {
 }
 
 impl LeaderClock {
-    /// The wall clock's time, until this node leads.
+    /// Creates a clock that returns the wall clock's time until `begin` is called.
     #[must_use]
     pub fn new(wall: Clock) -> Self {
         Self { wall, last: Arc::default() }
     }
 
-    /// This node leads from now on.
+    /// Resets the clock to the wall clock's time at the start of a leader term.
     pub fn begin(&self) {
         let reading = Reading { nanos: nanos((self.wall)()), at: Instant::now() };
         *self.last.lock() = Some(reading);
     }
 
-    /// This clock, for those who only read it.
+    /// Returns a read-only handle to this clock.
     #[must_use]
     pub fn reading(&self) -> Clock {
         let clock = self.clone();
@@ -60,7 +61,7 @@ impl LeaderClock {
     fn now(&self) -> Timestamp {
         let wall = (self.wall)();
         let mut last = self.last.lock();
-        let Some(reading) = last.as_mut().filter(|_| !is_planted(Bug::ClockBackNotSeen)) else {
+        let Some(reading) = last.as_mut().filter(|_| !is_injected(Bug::ClockBackNotSeen)) else {
             return wall;
         };
         let now = Instant::now();
@@ -74,7 +75,7 @@ fn nanos(time: Timestamp) -> u128 {
     u128::from(time.0) * 1_000_000
 }
 
-/// The time `passed` after `before`, moved a little towards the wall clock.
+/// Returns `before + passed`, slewed towards `wall`.
 fn steady(before: u128, wall: u128, passed: Duration) -> u128 {
     let now = before + passed.as_nanos();
     let most = (passed / SLEW).as_nanos();
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_leaders_time_follows_the_wall_clock_slowly_and_never_goes_back() {
+    async fn leader_clock_slews_and_never_goes_back() {
         let wall = Arc::new(AtomicU64::new(1_000_000));
         let source = Arc::clone(&wall);
         let leader_clock = LeaderClock::new(Arc::new(move || Timestamp(source.load(Ordering::Relaxed))));

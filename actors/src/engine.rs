@@ -1,35 +1,49 @@
-//! The way to container engines: managers reach that of any node, to show what its containers say, to run commands in them, and to pass
-//! images on to nodes that lack them.
+//! Access to container engines. Managers connect to any node's engine to read logs, run commands in
+//! containers, and transfer images to nodes that lack them.
 
 use std::io;
 
+use shoal_core::image::ImageArchive;
+use shoal_core::model::{EngineImage, NodeId};
 use shoal_core::task::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Bytes both ways.
+/// A bidirectional byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
-/// A connection on which an engine answers HTTP.
+/// A connection to an engine's HTTP API.
 pub type EngineConnection = Box<dyn ByteStream>;
 
-/// This node's engine, and what can be asked of any.
-pub trait EngineDoor: Send + Sync + 'static {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct InspectedImage {
+    pub image: EngineImage,
+    /// Creation time in seconds since the Unix epoch, or 0 if it is unknown.
+    pub created: i64,
+}
+
+/// Connects to this node's engine, and runs image requests on a connection to any engine.
+pub trait EngineConnector: Send + Sync + 'static {
     fn open(&self) -> BoxFuture<'_, io::Result<EngineConnection>>;
 
-    /// An image as an archive, from the engine that this connection leads to; none if that does not have it.
+    /// Looks up an image on `engine`, which is a connection to the engine of `node`.
+    fn inspect_image<'a>(
+        &'a self,
+        engine: EngineConnection,
+        node: NodeId,
+        name: &'a str,
+    ) -> BoxFuture<'a, io::Result<Option<InspectedImage>>>;
+
+    /// Exports an image from `engine`. Fails if the engine does not have it.
     fn save_image<'a>(
         &'a self,
         engine: EngineConnection,
-        image: &'a str,
-    ) -> BoxFuture<'a, io::Result<Option<EngineConnection>>>;
+        name: &'a str,
+    ) -> BoxFuture<'a, io::Result<Box<dyn ImageArchive>>>;
 
-    /// Where the engine keeps containers and images; none if it has no folder of its own.
-    fn data_folder(&self) -> BoxFuture<'_, io::Result<Option<std::path::PathBuf>>> {
+    /// Returns the engine's data directory, or `None` if it has none.
+    fn data_root(&self) -> BoxFuture<'_, io::Result<Option<std::path::PathBuf>>> {
         Box::pin(std::future::ready(Ok(None)))
     }
-
-    /// Give this node's engine the images of an archive.
-    fn load_images(&self, archive: EngineConnection) -> BoxFuture<'_, io::Result<()>>;
 }

@@ -1,4 +1,5 @@
-//! The leader's loop that mends what people let it mend, and tells others of that.
+//! The leader's self-healing loop. It applies the rules that users have enabled and calls their
+//! webhooks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,95 +7,111 @@ use std::time::Duration;
 
 use rand::SeedableRng as _;
 use rand_chacha::ChaCha12Rng;
-use shoal_core::figures::{Figure, Plot, SAMPLE_EVERY, Subject};
-use shoal_core::heal::{AnswerCounts, BEFORE, Comparison, Healer, Message, News, watched};
+use shoal_core::heal::{
+    COMPARISON_WINDOW, Comparison, Healer, Message, ResponseCounts, WebhookNotifier, watched,
+};
+use shoal_core::metrics::{Metric, Plot, SAMPLE_INTERVAL, Subject};
 use shoal_core::model::{NodeId, ServiceId, Timestamp};
 use shoal_core::store::State;
 use shoal_core::task::BoxFuture;
 
-use crate::autoscaler::{act, settled};
+use crate::autoscaler::{Destinations, act, settled};
 use crate::clock::Clock;
-use crate::figures::Figures;
-use crate::raft::RaftHandle;
+use crate::metrics::Metrics;
+use shoal_raft::RaftHandle;
 
-/// For an address to take what it is told.
-const TELL_MAX: Duration = Duration::from_secs(5);
-/// Tries to tell it, and the pause after the first; the others are twice as long each.
+/// Timeout for one webhook call.
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of attempts to deliver a webhook. The delay between them starts at `PAUSE` and
+/// doubles each time.
 const TRIES: u32 = 4;
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Tells an address something.
-pub type Tell = Arc<dyn Fn(Message) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+/// Delivers a webhook message.
+pub type SendWebhook =
+    Arc<dyn Fn(Message, Destinations) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
-/// Mend whatever the newest figures show, while this manager leads. It ends with its task.
+/// Applies the self-healing rules to the latest metrics while this manager is the leader. Runs
+/// until its task is aborted.
 pub(crate) async fn run(
     raft: RaftHandle,
     node: NodeId,
-    figures: Arc<Figures>,
+    node_metrics: Arc<Metrics>,
     clock: Clock,
-    tell: Tell,
+    send_webhook: SendWebhook,
     seed: u64,
 ) {
     let (mut healer, mut term) = (Healer::default(), None);
     let mut rng = ChaCha12Rng::seed_from_u64(seed);
-    let mut news = News::default();
-    let mut telling = tokio::task::JoinSet::new();
+    let mut notifier = WebhookNotifier::default();
+    let mut webhook_calls = tokio::task::JoinSet::new();
     loop {
         tokio::time::sleep_until(settled(&clock)).await;
-        while telling.try_join_next().is_some() {}
+        while webhook_calls.try_join_next().is_some() {}
         let leads = raft.leads();
         if leads != term {
-            (healer, term, news) = (Healer::default(), leads, News::begun(clock()));
+            (healer, term, notifier) = (Healer::default(), leads, WebhookNotifier::starting_at(clock()));
         }
         if term.is_none() {
             continue;
         }
-        let (state, board) = (raft.state(), figures.board(clock()));
-        let answers = compare(&state, &figures, clock()).await;
-        for action in healer.decide(&state, &board, &answers, clock(), &mut rng) {
+        let (state, cache) = (raft.state(), node_metrics.cache(clock()));
+        let responses = compare(&state, &node_metrics, clock()).await;
+        for action in healer.decide(&state, &cache, &responses, clock(), &mut rng) {
             act(&raft, term, &clock, action).await;
         }
         let state = raft.state();
-        let trends = board.trends(&state, Some(node));
-        let trends = trends.into_iter().map(|trend| (trend.id, trend.to_string())).collect();
-        for message in news.take(&state, trends, clock()) {
-            telling.spawn(deliver(Arc::clone(&tell), message));
+        let alerts = cache.alerts(&state, Some(node));
+        let alerts = alerts.into_iter().map(|alert| (alert.id, alert.to_string())).collect();
+        for message in notifier.take(&state, alerts, clock()) {
+            webhook_calls.spawn(deliver(Arc::clone(&send_webhook), message, Destinations::of(&state)));
         }
     }
 }
 
-/// What clients got before and since the releases that are to be compared, as far as it is on this manager's disk.
-async fn compare(state: &State, figures: &Arc<Figures>, now: Timestamp) -> BTreeMap<ServiceId, Comparison> {
+/// Returns response and error counts from before and after each watched rollout, based on this
+/// manager's metrics history.
+async fn compare(
+    state: &State,
+    node_metrics: &Arc<Metrics>,
+    now: Timestamp,
+) -> BTreeMap<ServiceId, Comparison> {
     let mut found = BTreeMap::new();
-    for (service, _, released_at) in watched(state, now) {
+    for (service, _, deployed_at) in watched(state, now) {
         let subject = Subject::Service(service.id);
-        let begin = Timestamp(released_at.0.saturating_sub(BEFORE.as_millis() as u64));
+        let begin = Timestamp(deployed_at.0.saturating_sub(COMPARISON_WINDOW.as_millis() as u64));
         let comparison = Comparison {
-            before: counts(figures, subject, begin, released_at).await,
-            since: counts(figures, subject, released_at, now).await,
+            // The sample that contains the start of the update may include its errors.
+            before: counts(node_metrics, subject, begin, deployed_at.minus(SAMPLE_INTERVAL)).await,
+            since: counts(node_metrics, subject, deployed_at, now).await,
         };
         found.insert(service.id, comparison);
     }
     found
 }
 
-async fn counts(figures: &Arc<Figures>, subject: Subject, from: Timestamp, to: Timestamp) -> AnswerCounts {
-    let count = async |figure| {
-        // Enough for each sample to have its own.
-        let plot = Plot { subject, figure, from, to, points_max: 1_000 };
-        let points = figures.read(plot).await.unwrap_or_default();
-        points.iter().map(|point| f64::from(point.mean) * SAMPLE_EVERY.as_secs_f64()).sum()
+async fn counts(
+    node_metrics: &Arc<Metrics>,
+    subject: Subject,
+    from: Timestamp,
+    to: Timestamp,
+) -> ResponseCounts {
+    let count = async |metric| {
+        // Enough points that no samples are merged.
+        let plot = Plot { subject, metric, from, to, points_max: 1_000 };
+        let points = node_metrics.read(plot).await.unwrap_or_default();
+        points.iter().map(|point| f64::from(point.mean) * SAMPLE_INTERVAL.as_secs_f64()).sum()
     };
-    AnswerCounts { answers: count(Figure::Answers).await, errors: count(Figure::Errors).await }
+    ResponseCounts { responses: count(Metric::Responses).await, errors: count(Metric::Errors).await }
 }
 
-async fn deliver(tell: Tell, message: Message) {
+async fn deliver(send_webhook: SendWebhook, message: Message, destinations: Destinations) {
     for nth in 0..TRIES {
-        let told = tokio::time::timeout(TELL_MAX, tell(message.clone())).await;
-        match told.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
+        let result = tokio::time::timeout(SEND_TIMEOUT, send_webhook(message.clone(), destinations)).await;
+        match result.unwrap_or_else(|_| Err("request timed out".to_owned())) {
             Ok(()) => return,
             Err(error) => {
-                tracing::info!(service = message.service, error, "its address was not told what was done");
+                tracing::info!(service = message.service, error, "failed to deliver webhook");
             }
         }
         tokio::time::sleep(PAUSE * 2u32.pow(nth)).await;

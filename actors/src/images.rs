@@ -1,94 +1,89 @@
-//! Images that were built or loaded on one node reach those that need them: a node that lacks one asks a manager, which passes on what
-//! another node's engine has. No registry is needed for that.
+//! The receiving side of image transfers. The runtime verifies the received archives.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use shoal_core::model::TaskId;
-use shoal_core::task::{BoxFuture, ImageSource};
-use shoal_net::relay::relay;
+use shoal_core::image::{ImageArchive, ImageOffer, ImageRequest, ImageSource, Transfer};
+use shoal_core::task::BoxFuture;
+use shoal_net::transport::{Rx, Tx};
 use shoal_net::{Endpoint, Peer};
 use shoal_wire::{Kind, codec};
 
-use crate::engine::EngineDoor;
 use crate::peer_addresses::PeerAddresses;
 
-/// For a manager to find a node that has the image.
-const FIND_MAX: Duration = Duration::from_secs(20);
-const BUFFER_BYTES: usize = 256 << 10;
-/// The first byte of a manager's answer: an archive follows. Nothing at all means that no node has the image.
-pub(crate) const FOUND: u8 = 1;
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a manager's response to an image request. It may have to query the engines of all
+/// managers first.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The images of the other nodes.
+#[derive(Debug, Default)]
+pub(crate) struct TransferStats {
+    pub(crate) started: AtomicU64,
+    /// Transfers that failed, after which the runtime requested the image from another node.
+    pub(crate) failed: AtomicU64,
+    pub(crate) received_bytes: AtomicU64,
+}
+
 pub(crate) struct ClusterImages {
     pub(crate) endpoint: Endpoint,
     pub(crate) addresses: PeerAddresses,
-    pub(crate) engine: Arc<dyn EngineDoor>,
-    /// Images that are on their way: whoever needs the same waits.
-    pub(crate) loading: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<bool>>>>,
+    pub(crate) stats: Arc<TransferStats>,
 }
 
 impl ImageSource for ClusterImages {
-    fn load<'a>(&'a self, task: TaskId, image: &'a str) -> BoxFuture<'a, Result<bool, String>> {
+    fn offer<'a>(&'a self, request: &'a ImageRequest) -> BoxFuture<'a, Result<Option<Transfer>, String>> {
         Box::pin(async move {
-            let loading = Arc::clone(self.loading.lock().entry(image.to_owned()).or_default());
-            let mut is_loaded = loading.lock().await;
-            if !*is_loaded {
-                *is_loaded = self.fetch(task).await?;
+            self.stats.failed.fetch_add(u64::from(!request.skip.is_empty()), Ordering::Relaxed);
+            let body = codec::encode(request).map_err(|error| error.to_string())?;
+            let mut last_error = "no known manager".to_owned();
+            for (manager, addr) in self.addresses.candidates() {
+                match self.call_manager(&Peer { node_id: Some(manager), addr }, body.clone()).await {
+                    Ok(transfer) => return Ok(transfer),
+                    Err(error) => last_error = error,
+                }
             }
-            let is_there = *is_loaded;
-            drop(is_loaded);
-            // The last who waited for it clears the place: a later one looks anew.
-            let mut all = self.loading.lock();
-            if Arc::strong_count(&loading) <= 2 {
-                all.remove(image);
-            }
-            Ok(is_there)
+            Err(last_error)
         })
     }
 }
 
 impl ClusterImages {
-    async fn fetch(&self, task: TaskId) -> Result<bool, String> {
-        let body = codec::encode(&task).map_err(|error| error.to_string())?;
-        let mut last = "no manager is known".to_owned();
-        for (manager, addr) in self.addresses.candidates() {
-            let peer = Peer { node_id: Some(manager), addr };
-            let asked = async {
-                let opened = self.endpoint.open_raw(&peer, Kind::Image, body.clone(), FIND_MAX).await;
-                let (tx, mut rx, mut first) = opened.map_err(|error| error.to_string())?;
-                if first.is_empty() {
-                    first = rx.read().await?.unwrap_or_default();
-                }
-                Ok::<_, String>((tx, rx, first))
-            };
-            let (tx, rx, mut first) = match tokio::time::timeout(FIND_MAX, asked).await {
-                Ok(Ok(stream)) => stream,
-                Ok(Err(error)) => {
-                    last = error;
-                    continue;
-                }
-                Err(_) => {
-                    "no answer in time".clone_into(&mut last);
-                    continue;
-                }
-            };
-            if first.is_empty() || first.split_to(1)[0] != FOUND {
-                return Ok(false);
-            }
-            let (near, far) = tokio::io::duplex(BUFFER_BYTES);
-            let carrying = relay(far, (tx, rx, first));
-            let (loaded, ()) = tokio::join!(self.engine.load_images(Box::new(near)), carrying);
-            return loaded.map(|()| true).map_err(|error| error.to_string());
-        }
-        Err(last)
+    async fn call_manager(&self, manager: &Peer, body: Vec<u8>) -> Result<Option<Transfer>, String> {
+        let opened = self.endpoint.open(manager, Kind::ImageContent, body, OPEN_TIMEOUT).await;
+        let (tx, mut rx) = opened.map_err(|error| error.to_string())?;
+        let frame =
+            tokio::time::timeout(OFFER_TIMEOUT, rx.recv()).await.map_err(|error| error.to_string())?;
+        let frame = frame
+            .map_err(|error| error.to_string())?
+            .ok_or("the manager is busy, or the node that has the image is down")?;
+        let offer: Option<ImageOffer> = codec::decode(&frame.body).map_err(|error| error.to_string())?;
+        // The manager sends nothing more until this node requests the archive, so no buffered bytes
+        // are lost here.
+        let (tx, rx) = (tx.into_raw().1, rx.into_raw().1);
+        let archive = RemoteArchive { tx, rx, has_started: false, stats: Arc::clone(&self.stats) };
+        Ok(offer.map(|offer| (offer, Box::new(archive) as Box<dyn ImageArchive>)))
     }
 }
 
-/// What a manager sends first.
-pub(crate) fn found() -> Bytes {
-    Bytes::from_static(&[FOUND])
+struct RemoteArchive {
+    tx: Box<dyn Tx>,
+    rx: Box<dyn Rx>,
+    has_started: bool,
+    stats: Arc<TransferStats>,
+}
+
+impl ImageArchive for RemoteArchive {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+        Box::pin(async {
+            if !std::mem::replace(&mut self.has_started, true) {
+                self.stats.started.fetch_add(1, Ordering::Relaxed);
+                self.tx.write(Bytes::from_static(&[1])).await?;
+            }
+            let Some(bytes) = self.rx.read().await? else { return Ok(None) };
+            self.stats.received_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+            Ok(Some(bytes.into()))
+        })
+    }
 }

@@ -1,4 +1,5 @@
-//! What a task is given before its container is made: its placeholders are filled in, and its secrets and configs become files.
+//! Prepares a task's inputs before its container is created: expands templates and fetches secrets
+//! and configs.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -6,73 +7,158 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::model::{
-    ContainerSpec, Grant, HostAccess, Mount, MountKind, NodeDescription, NodeId, Task, TaskSpec,
+    ContainerSpec, Grant, MountKind, NodeDescription, NodeId, RegistryAuth, Task, TaskSpec,
 };
-use shoal_core::task::{ControllerError, Expansion, Input, InputRequest, NodeFacts, TaskFile, templates};
+use shoal_core::task::{
+    ControllerError, Expansion, Input, InputRequest, NodeAttributes, TaskFile, templates,
+};
 use shoal_net::{Endpoint, Peer};
 use shoal_wire::v1::{InputResponse, Outcome};
 use shoal_wire::{Kind, codec};
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::peer_addresses::PeerAddresses;
+use crate::socket_mounts::ApiSockets;
 
-/// For one manager's answer: a secret has half a megabyte at most.
-const ANSWER_MAX: Duration = Duration::from_secs(3);
-/// Placeholders that name labels of the service have this in them.
+/// Timeout for one manager's response. A secret is at most half a megabyte.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for resolving bind mount sources, which may be on an unresponsive network file system.
+const BIND_SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Substring of every template that reads the service's labels.
 const LABELS: &str = "Labels";
 
-/// Asks the managers for what is a task's own.
+/// Fetches a task's inputs from the managers.
 pub(crate) struct Inputs {
     pub(crate) node: NodeId,
     pub(crate) endpoint: Endpoint,
     pub(crate) addresses: PeerAddresses,
-    /// Where this node answers Docker's API: tools that mount the engine's socket get this one.
-    pub(crate) api_socket: Option<String>,
-    /// Of this node, for the placeholders that name it.
+    pub(crate) api_sockets: Option<ApiSockets>,
+    /// This node's description, for the `.Node` template fields.
     pub(crate) description: watch::Receiver<NodeDescription>,
+    pub(crate) expander: Expander,
+}
+
+/// The secrets and configs of a task.
+#[derive(Default)]
+pub(crate) struct Files {
+    pub(crate) files: Vec<TaskFile>,
+    /// Keeps other tasks from expanding their templates while these results are in memory.
+    pub(crate) permit: Option<OwnedSemaphorePermit>,
+}
+
+/// Expands the templates of one task at a time, so that their budgets do not add up.
+pub(crate) struct Expander {
+    permits: Arc<Semaphore>,
+    uses_thread: bool,
+}
+
+impl Expander {
+    pub(crate) fn new(uses_thread: bool) -> Self {
+        Self { permits: Arc::new(Semaphore::new(1)), uses_thread }
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        expand: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<(T, Option<OwnedSemaphorePermit>), ControllerError> {
+        let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
+        // The thread owns the permit because it outlives a cancelled step.
+        self.unblock(move || (expand(), permit)).await
+    }
+
+    /// Runs work that may block without stalling the actors.
+    async fn unblock<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ControllerError> {
+        if !self.uses_thread {
+            return Ok(work());
+        }
+        let failed = |_| ControllerError::Task("failed to prepare the container's settings".to_owned());
+        tokio::task::spawn_blocking(work).await.map_err(failed)
+    }
 }
 
 impl Inputs {
-    /// The task with everything filled in, and its files. Of a task whose container `is_made` there are none: it has them.
+    /// Returns the task with its templates expanded, and its secret and config files. No files are
+    /// fetched if `is_created` is set, because the container then already exists and has them.
     pub(crate) async fn of<'a>(
         &self,
         task: &'a Task,
-        is_made: bool,
-    ) -> Result<(Cow<'a, Task>, Vec<TaskFile>), ControllerError> {
+        is_created: bool,
+    ) -> Result<(Cow<'a, Task>, Files), ControllerError> {
         let container = &task.spec.container;
-        let grants = if is_made { &[][..] } else { &container.options.grants };
-        let socket = self.api_socket.as_ref().filter(|_| mounts_cluster_socket(container));
-        if grants.is_empty() && templates(container).next().is_none() && socket.is_none() {
-            return Ok((Cow::Borrowed(task), Vec::new()));
+        let grants = if is_created { &[][..] } else { &container.options.grants };
+        let has_binds = container.mounts.iter().any(|mount| mount.kind == MountKind::Bind);
+        let sockets = self.api_sockets.as_ref().filter(|_| has_binds);
+        let (mut container, files) = if !grants.is_empty() || templates(container).next().is_some() {
+            self.expand(task, grants).await?
+        } else if sockets.is_some() {
+            (container.clone(), Files::default())
+        } else {
+            return Ok((Cow::Borrowed(task), Files::default()));
+        };
+        if let Some(sockets) = sockets.cloned() {
+            let substituted = self.expander.unblock(move || {
+                sockets.substitute(&mut container);
+                container
+            });
+            container = tokio::time::timeout(BIND_SOURCE_TIMEOUT, substituted).await.map_err(|_| {
+                ControllerError::Unavailable(
+                    "failed to resolve the source of a bind mount: timed out".to_owned(),
+                )
+            })??;
         }
-        let contents = self.contents(task, grants).await?;
-        let in_files = contents.iter().filter(|(_, is_template)| *is_template);
-        let in_files = in_files.map(|(file, _)| String::from_utf8_lossy(&file.data.0));
-        let names_labels = templates(container).any(|text| text.contains(LABELS))
-            || in_files.into_iter().any(|text| text.contains(LABELS));
-        let labels = if names_labels { self.service_labels(task).await? } else { BTreeMap::new() };
-        let refused = |why: String| ControllerError::Task(why);
-        let description = self.description.borrow().clone();
-        let expansion = Expansion::new(task, &NodeFacts::of(self.node, &description), &labels);
-        let mut container = expansion.container().map_err(|error| refused(error.to_string()))?;
-        if let Some(socket) = socket {
-            let mounts = container.mounts.iter_mut().filter(|mount| is_engine_socket(mount));
-            mounts.for_each(|mount| mount.source.clone_from(socket));
-        }
-        let files = expansion.files(&container.env, contents);
-        let files = files.map_err(|(name, error)| refused(format!("{name}: {error}")))?;
         let spec = Arc::new(TaskSpec { container, ..TaskSpec::clone(&task.spec) });
         Ok((Cow::Owned(Task { spec, ..task.clone() }), files))
     }
 
+    /// Fetches the secrets and configs in `grants`, and expands all templates.
+    async fn expand(&self, task: &Task, grants: &[Grant]) -> Result<(ContainerSpec, Files), ControllerError> {
+        let container = &task.spec.container;
+        let contents = self.contents(task, grants).await?;
+        let in_files = contents.iter().filter(|(_, is_template)| *is_template);
+        let in_files = in_files.map(|(file, _)| String::from_utf8_lossy(&file.data.0));
+        let uses_labels = templates(container).any(|text| text.contains(LABELS))
+            || in_files.into_iter().any(|text| text.contains(LABELS));
+        let labels = if uses_labels { self.service_labels(task).await? } else { BTreeMap::new() };
+        let description = self.description.borrow().clone();
+        let (node, owned) = (self.node, task.clone());
+        let expand = move || {
+            let expansion = Expansion::new(&owned, &NodeAttributes::of(node, &description), &labels);
+            let container = expansion.container()?;
+            expansion.files(&container.env, contents).map(|files| (container, files))
+        };
+        let (expanded, permit) = self.expander.run(expand).await?;
+        let (container, files) =
+            expanded.map_err(|(name, error)| ControllerError::Task(format!("{name}: {error}")))?;
+        Ok((container, Files { files, permit }))
+    }
+
+    /// Restores the registry credentials of a task that was read from the task cache.
+    pub(crate) async fn with_registry_auth<'a>(
+        &self,
+        task: &'a Task,
+    ) -> Result<Cow<'a, Task>, ControllerError> {
+        if task.spec.container.options.registry_auth != Some(RegistryAuth::OMITTED) {
+            return Ok(Cow::Borrowed(task));
+        }
+        let Input::RegistryAuth(auth) = self.call_manager(InputRequest::RegistryAuth(task.id)).await? else {
+            return Err(unexpected_response());
+        };
+        let mut task = task.clone();
+        Arc::make_mut(&mut task.spec).container.options.registry_auth = auth;
+        Ok(Cow::Owned(task))
+    }
+
     async fn service_labels(&self, task: &Task) -> Result<BTreeMap<String, String>, ControllerError> {
-        match self.ask(InputRequest::ServiceLabels(task.id)).await? {
+        match self.call_manager(InputRequest::ServiceLabels(task.id)).await? {
             Input::ServiceLabels(labels) => Ok(labels),
-            Input::Content { .. } => Err(strange()),
+            _ => Err(unexpected_response()),
         }
     }
 
-    /// The task's secrets and configs, and whether each is a template.
+    /// Fetches the task's secrets and configs, each with a flag for whether it is a template.
     async fn contents(
         &self,
         task: &Task,
@@ -80,52 +166,42 @@ impl Inputs {
     ) -> Result<Vec<(TaskFile, bool)>, ControllerError> {
         let mut files = Vec::with_capacity(grants.len());
         for grant in grants {
-            match self.ask(InputRequest::Content(task.id, grant.content)).await? {
+            match self.call_manager(InputRequest::Content(task.id, grant.content)).await? {
                 Input::Content { is_template, data } => {
                     files.push((TaskFile { grant: grant.clone(), data }, is_template));
                 }
-                Input::ServiceLabels(_) => return Err(strange()),
+                _ => return Err(unexpected_response()),
             }
         }
         Ok(files)
     }
 
-    /// Ask one manager after the other, the leader first.
-    async fn ask(&self, request: InputRequest) -> Result<Input, ControllerError> {
+    /// Sends the request to each manager in turn, starting with the leader.
+    async fn call_manager(&self, request: InputRequest) -> Result<Input, ControllerError> {
         let body = codec::encode(&request).map_err(|error| ControllerError::Task(error.to_string()))?;
-        let mut last = "no manager is known".to_owned();
+        let mut last = "no known manager".to_owned();
         for (manager, addr) in self.addresses.candidates() {
             let peer = Peer { node_id: Some(manager), addr };
-            let answer = self.endpoint.call(&peer, Kind::Input, body.clone(), ANSWER_MAX).await;
-            let answer = answer.map_err(|error| error.to_string()).and_then(|answer| {
-                codec::decode::<InputResponse>(&answer).map_err(|error| error.to_string())
+            let response = self.endpoint.call(&peer, Kind::Input, body.clone(), RESPONSE_TIMEOUT).await;
+            let response = response.map_err(|error| error.to_string()).and_then(|response| {
+                codec::decode::<InputResponse>(&response).map_err(|error| error.to_string())
             });
-            match answer {
+            match response {
                 Ok(Outcome::Done(input)) => return Ok(input),
                 Ok(Outcome::Conflict(why)) => return Err(ControllerError::Task(why)),
-                Ok(Outcome::Refused(refused)) => return Err(ControllerError::Task(refused.to_string())),
+                Ok(Outcome::Rejected(rejected)) => return Err(ControllerError::Task(rejected.to_string())),
                 Ok(Outcome::Unavailable(why)) => last = why,
                 Ok(Outcome::NotLeader(_)) => {}
                 Err(error) => last = error,
             }
         }
-        Err(ControllerError::Unavailable(format!("no manager gives the task what it needs: {last}")))
+        Err(ControllerError::Unavailable(format!(
+            "failed to fetch the task's secrets, configs, labels or registry credentials from a \
+             manager: {last}"
+        )))
     }
 }
 
-/// Where engines listen, as tools mount it.
-const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
-
-fn is_engine_socket(mount: &Mount) -> bool {
-    mount.kind == MountKind::Bind && ENGINE_SOCKETS.contains(&mount.source.as_str())
-}
-
-/// Whether a container that mounts the engine's socket means the cluster's, as it does unless it says otherwise.
-fn mounts_cluster_socket(container: &ContainerSpec) -> bool {
-    let wants_engine = HostAccess::of_labels(&container.labels).is_ok_and(|access| access.engine_socket);
-    !wants_engine && container.mounts.iter().any(is_engine_socket)
-}
-
-fn strange() -> ControllerError {
-    ControllerError::Unavailable("a manager answered another question".to_owned())
+fn unexpected_response() -> ControllerError {
+    ControllerError::Unavailable("unexpected response type from manager".to_owned())
 }

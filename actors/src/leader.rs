@@ -1,5 +1,5 @@
-//! The shell around every decision that only the leader takes: it watches the state, asks, proposes,
-//! arms the timer. What is decided lives in shoal-core.
+//! The generic actor for leader-only reconcilers. It watches the state, runs the reconciler,
+//! proposes its plan and sets its timer. The decision logic is in `shoal-core`.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,36 +8,37 @@ use actix::prelude::*;
 use futures_util::StreamExt as _;
 use rand::RngCore;
 use rand_chacha::ChaCha12Rng;
+use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::model::Timestamp;
 use shoal_core::plan::{Plan, Step};
-use shoal_core::planted::{Bug, is_planted};
 use shoal_core::store::{Command, Event, State};
 use tokio::sync::broadcast;
 
 use crate::clock::Clock;
-use crate::metric_definitions::LeaderMetrics;
-use crate::raft::{ProposeError, RaftHandle};
+use crate::metrics::definitions::LeaderMetrics;
+use shoal_raft::{ProposeError, RaftHandle};
 
-/// Steps without expectations are put together up to so many writes, and so many bytes.
+/// Number of writes at which a batch of steps without preconditions is full. `COMMAND_BYTES` limits
+/// its size.
 const COMMAND_WRITES_MAX: usize = 512;
 const COMMAND_BYTES: usize = 256 << 10;
-/// Commands in flight at once.
+/// Maximum number of concurrent proposals.
 const COMMANDS_IN_FLIGHT_MAX: usize = 64;
-/// After a failed proposal the decision is taken anew, from a fresh state, after this long.
+/// Base delay before reconciling again from fresh state after a failed proposal.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
-/// The longest sleep: a decision is looked at again now and then even if nothing seems to happen.
+/// Maximum time between reconciliations, even if nothing changes.
 const WAKE_AFTER_MAX: Duration = Duration::from_secs(30);
 
-/// A decision of the leader.
+/// A control loop that runs only on the leader.
 pub trait Reconciler: Sized + Unpin + 'static {
-    /// Its name in logs and metrics.
+    /// Name used in logs and metrics.
     const NAME: &'static str;
-    /// Everything it needs to remember, from the state alone, in a term that began at that time.
+    /// Builds the reconciler from the state alone. `since` is the start of the leader's term.
     fn from_state(state: &State, since: Timestamp) -> Self;
-    /// A change was committed.
+    /// Processes a committed change.
     fn observe(&mut self, state: &State, event: &Event);
-    /// What shall be done now.
+    /// Returns the plan to execute now.
     fn decide(&mut self, state: &State, now: Timestamp, rng: &mut dyn RngCore) -> Plan;
 }
 
@@ -52,7 +53,7 @@ struct Leading<D> {
     generation: u64,
 }
 
-/// The actor around a [`Reconciler`]. Idle until it is told to lead.
+/// Runs a [`Reconciler`]. It is idle until it receives `SetLeading` with a term.
 pub struct LeaderActor<D: Reconciler> {
     raft: RaftHandle,
     clock: Clock,
@@ -84,9 +85,9 @@ impl<D: Reconciler> LeaderActor<D> {
         }
         let now = (self.clock)();
         let state = self.raft.state();
-        let began = tokio::time::Instant::now();
+        let started_at = tokio::time::Instant::now();
         let plan = leading.reconciler.decide(&state, now, &mut self.rng);
-        self.metrics.decided(began.elapsed(), &plan);
+        self.metrics.decided(started_at.elapsed(), &plan);
         for reason in &plan.reasons {
             tracing::debug!(reconciler = D::NAME, reason, "decided");
         }
@@ -100,7 +101,7 @@ impl<D: Reconciler> LeaderActor<D> {
             }));
             return;
         }
-        leading.busy = !is_planted(Bug::DecidesWhileProposing);
+        leading.busy = !is_injected(Bug::DecidesWhileProposing);
         let generation = leading.generation;
         let commands = commands(plan.steps, leading.term, now);
         let raft = self.raft.clone();
@@ -120,17 +121,17 @@ impl<D: Reconciler> LeaderActor<D> {
             leading.failures = 0;
             return self.reconcile(ctx);
         };
-        // Stays busy until then: the reconciler's own tables may be ahead of the state, or behind it.
+        // Stay busy until the retry, because the reconciler's tables may no longer match the state.
         leading.failures = leading.failures.saturating_add(1);
         let after = RETRY_AFTER.saturating_mul(1 << leading.failures.min(6)).min(RETRY_AFTER_MAX);
-        tracing::debug!(reconciler = D::NAME, error, ?after, "proposal failed; deciding anew");
+        tracing::debug!(reconciler = D::NAME, error, ?after, "proposal failed; retrying reconciliation");
         self.metrics.failed();
         ctx.run_later(after, move |actor, ctx| actor.catch_up(generation, ctx));
     }
 
-    /// Commit an empty command, and decide anew once it is applied. A proposal that got no answer, of this leader or of an
-    /// earlier one of the same term, may still be committed: a decision on a state without it would be taken twice. It is in
-    /// the log before the empty command, or it never will be.
+    /// Commits an empty command as a barrier and reconciles again once it is applied. A timed-out
+    /// proposal from this term may still commit, and planning without it would repeat the same
+    /// decision. After the barrier it is either in the log or lost for good.
     fn catch_up(&mut self, generation: u64, ctx: &mut Context<Self>) {
         let Some(leading) = self.leading.as_ref().filter(|l| l.generation == generation) else { return };
         let barrier = Command { term: Some(leading.term), at: (self.clock)(), ..Command::default() };
@@ -142,7 +143,7 @@ impl<D: Reconciler> LeaderActor<D> {
                 return actor.proposed(generation, Some(error.to_string()), ctx);
             }
             leading.busy = false;
-            if !is_planted(Bug::RefusalForgotten) {
+            if !is_injected(Bug::RefusalForgotten) {
                 actor.rebuild();
             }
             actor.reconcile(ctx);
@@ -152,26 +153,26 @@ impl<D: Reconciler> LeaderActor<D> {
         }
     }
 
-    /// Cancel the timer and the proposals of this term.
+    /// Cancels this term's timer and proposals.
     fn step_down(&mut self, ctx: &mut Context<Self>) {
         let Some(old) = self.leading.take() else { return };
-        let proposing = old.proposing.filter(|_| !is_planted(Bug::StaleTermTaken));
+        let proposing = old.proposing.filter(|_| !is_injected(Bug::StaleTermTaken));
         for handle in [old.timer, proposing].into_iter().flatten() {
             ctx.cancel_future(handle);
         }
     }
 }
 
-/// Puts steps without expectations together; a step with expectations is a command of its own, so that
-/// one outdated step does not take others with it.
+/// Batches steps without preconditions into commands. A step with preconditions gets its own
+/// command, so that its rejection does not affect the others.
 fn commands(steps: Vec<Step>, term: u64, at: Timestamp) -> VecDeque<Command> {
     let mut commands: VecDeque<Command> = VecDeque::new();
-    // The command, and its size in bytes.
+    // The command being filled, and its size in bytes.
     let mut open: Option<(Command, usize)> = None;
-    let term = (!is_planted(Bug::DeposedGoesOn)).then_some(term);
+    let term = (!is_injected(Bug::DeposedGoesOn)).then_some(term);
     let fresh = || Command { term, at, ..Command::default() };
     for step in steps {
-        // A write that carries a whole object fills a command by itself.
+        // A write of unbounded size gets a command to itself.
         let more: usize = step.writes.iter().map(|write| write.bytes_max().unwrap_or(COMMAND_BYTES)).sum();
         let is_full = |(command, bytes): &(Command, usize)| {
             command.writes.len() >= COMMAND_WRITES_MAX || bytes + more > COMMAND_BYTES
@@ -200,8 +201,8 @@ async fn propose_all(raft: &RaftHandle, commands: VecDeque<Command>) -> Option<S
     let mut failed = None;
     while let Some(error) = results.next().await {
         if matches!(error, ProposeError::TooLarge { .. }) {
-            // Decided anew it would be as large: whoever waits for it must learn why.
-            tracing::error!(%error, "a decision cannot be written down");
+            // A retry would be just as large, so log an error for the operator.
+            tracing::error!(%error, "failed to commit reconciler decision");
         }
         failed.get_or_insert_with(|| error.to_string());
     }
@@ -212,7 +213,7 @@ impl<D: Reconciler> Actor for LeaderActor<D> {
     type Context = Context<Self>;
 }
 
-/// This node leads in this term, or (`None`) no longer.
+/// Notifies the actor that this node leads the given term, or no longer leads (`None`).
 #[derive(Debug, Clone, Copy, Message)]
 #[rtype(result = "()")]
 pub struct SetLeading(pub Option<u64>);
@@ -240,7 +241,7 @@ impl<D: Reconciler> Handler<SetLeading> for LeaderActor<D> {
     }
 }
 
-/// Stop for good.
+/// Stops the actor permanently.
 #[derive(Debug, Clone, Copy, Message)]
 #[rtype(result = "()")]
 pub struct StopActor;
@@ -258,7 +259,7 @@ impl<D: Reconciler> Handler<StopActor> for LeaderActor<D> {
 #[rtype(result = "()")]
 pub enum Committed {
     Events(std::sync::Arc<[Event]>),
-    /// Changes were missed: read the state anew.
+    /// Events were missed, so the state must be read again.
     Missed,
 }
 
@@ -280,14 +281,14 @@ impl<D: Reconciler> Handler<Committed> for LeaderActor<D> {
     }
 }
 
-/// Hands what is committed to an actor, until it or raft is gone.
+/// Forwards committed events to an actor until the actor or Raft stops.
 pub async fn feed<A>(mut events: broadcast::Receiver<std::sync::Arc<[Event]>>, actor: Addr<A>)
 where
     A: Actor<Context = Context<A>> + Handler<Committed>,
 {
     loop {
         let message = match events.recv().await {
-            // An empty batch marks a snapshot that was installed.
+            // An empty batch signals that a snapshot was installed.
             Ok(batch) if batch.is_empty() => Committed::Missed,
             Ok(batch) => Committed::Events(batch),
             Err(broadcast::error::RecvError::Lagged(_)) => Committed::Missed,
@@ -307,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_with_expectations_stay_alone() {
+    fn steps_with_preconditions_are_not_batched() {
         let free = || Step { expects: vec![], writes: vec![Write::TaskRemove(TaskId::from_u128(1))] };
         let tied = Step { expects: vec![Expect::Exists(ObjectId::Cluster)], ..free() };
         let commands = commands(vec![free(), free(), tied, free()], 3, Timestamp(1));

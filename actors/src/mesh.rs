@@ -1,4 +1,5 @@
-//! What carries the traffic of tasks on a node, as its other parts see it: published ports and networks.
+//! The interface to a node's data plane: the routing mesh for published ports, and overlay
+//! networks.
 
 mod sockets;
 
@@ -9,51 +10,60 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::dns::NameTable;
+use shoal_core::image::ImageSource;
 use shoal_core::mesh::{Route, RouteChange, RouteOwner, Routes};
 use shoal_core::model::{
     ContainerStatus, NetworkId, NodeDescription, NodeId, ServiceId, Task, TaskId, TaskNetwork, VolumeScope,
 };
 use shoal_core::task::{
-    BoxFuture, Controller, ControllerError, EngineProbe, ExitStatus, ImageSource, LocalContainer, Progress,
-    RunState, StandaloneContainers, TaskFile,
+    BoxFuture, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
+    StandaloneContainers, TaskFile,
 };
-use shoal_net::dns::{self, NameServer, NameStats};
+use shoal_net::dns::{self, DnsServer, DnsStats};
 use shoal_net::mesh::{Addresses, Leader, MeshStats, Proxy};
-use shoal_net::overlay::{self, NetworksHere, Overlay, OverlayStats};
+use shoal_net::overlay::{self, LocalNetworksCallback, Overlay, OverlayStats};
 use shoal_net::{CallError, Endpoint, FrameReceiver, FrameSender, Kind, Peer};
 use shoal_wire::codec;
 use shoal_wire::v1::{WakeRequest, WakeResponse};
 
-use crate::inputs::Inputs;
+use crate::inputs::{Files, Inputs};
 use crate::peer_addresses::PeerAddresses;
 
-/// Within this, every node that can be reached knows that a task takes no more traffic.
+/// Time for a route change to reach all reachable nodes.
 const ROUTE_PROPAGATION: Duration = Duration::from_millis(400);
-/// A node that stops gives what its published ports have under way so long. The daemon's whole stop has 20 s.
-const CLOSE_MAX: Duration = Duration::from_secs(5);
-/// Between two looks at a task's connections.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// For a leader to start the first task of a service: to write that down, not to run it. One that was lost does not answer, and another one leads
-/// soon.
-const WAKE_MAX: Duration = Duration::from_millis(500);
+/// Time that a stopping node allows for open connections on published ports. The daemon's whole
+/// shutdown is limited to 20 s.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval for polling a draining task's connections.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Timeout for a wake request. It covers committing the first task, not starting it. It is short
+/// because a failed leader never responds and is soon replaced.
+const WAKE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A node's part of the mesh and of the networks that span nodes.
+/// A node's routing mesh and overlay networks.
 pub trait Mesh: Send + Sync + 'static {
     /// Applies a route update from [`Routing`](crate::routing::Routing).
     fn set_routes(&self, routes: Routes);
-    /// Make this host ready for a container, a task's or another, that is in these networks and about to start.
-    fn attach<'a>(&'a self, _task: TaskId, _places: &'a [TaskNetwork]) -> BoxFuture<'a, Result<(), String>> {
+    /// Sets up host networking for a task or standalone container that is about to start in these
+    /// networks.
+    fn attach<'a>(
+        &'a self,
+        _task: TaskId,
+        _attachments: &'a [TaskNetwork],
+    ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(std::future::ready(Ok(())))
     }
-    /// Make the names ready that a task asks for: where it names servers of its own, these answer what the cluster does not know.
+    /// Configures DNS for a task. If it specifies its own DNS servers, non-cluster names are
+    /// forwarded to them.
     fn resolve(&self, _task: &Task) {}
-    /// The task's container runs.
+    /// Called after an attempt to start the task's container.
     fn started(&self, _task: &Task) {}
-    /// The task's container is gone.
+    /// Called after the task's container has been removed.
     fn detach(&self, _task: TaskId) {}
-    /// Give a task no more traffic, and wait until what is under way has ended or had its time.
+    /// Stops routing traffic to a task and waits until its connections close or the drain times
+    /// out.
     fn drain<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, ()>;
-    /// Serve a stream of another node: a connection to a task here, or packets.
+    /// Serves a stream from another node: a proxied connection to a local task, or overlay packets.
     fn serve(
         &self,
         from: NodeId,
@@ -62,66 +72,67 @@ pub trait Mesh: Send + Sync + 'static {
         tx: FrameSender,
         rx: FrameReceiver,
     ) -> BoxFuture<'static, ()>;
-    /// What its published ports did so far.
+    /// Returns statistics for published ports.
     fn stats(&self) -> MeshStats;
-    /// What its networks did so far.
+    /// Returns statistics for overlay networks.
     fn overlay(&self) -> OverlayStats {
         OverlayStats::default()
     }
-    /// What its name server did so far.
-    fn names(&self) -> NameStats {
-        NameStats::default()
+    /// Returns statistics for the DNS server.
+    fn names(&self) -> DnsStats {
+        DnsStats::default()
     }
-    /// Take no more clients, and let what is under way end, within a few seconds.
+    /// Stops accepting clients and waits a few seconds for open connections to finish.
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
-    /// The node leaves its cluster, and its tasks are gone: leave nothing of the networks in the kernel.
+    /// Removes all kernel state for overlay networks. Called when the node leaves the cluster,
+    /// after its tasks have been removed.
     fn leave(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
-    /// Close all ports and connections.
+    /// Closes all ports and connections.
     fn stop(&self);
 }
 
-/// What a mesh is made of.
+/// Dependencies for creating a mesh.
 pub struct MeshParts {
     pub node_id: NodeId,
-    /// Its address for other nodes.
+    /// The node's advertised address.
     pub addr: SocketAddr,
     pub endpoint: Endpoint,
-    /// Of the managers.
+    /// The managers' addresses.
     pub addresses: PeerAddresses,
     pub controller: Arc<dyn Controller>,
 }
 
-/// Makes a node's part of the mesh once it is in a cluster.
+/// Creates a node's mesh once it is in a cluster.
 pub type MeshFactory = Arc<dyn Fn(MeshParts) -> Result<Arc<dyn Mesh>, String> + Send + Sync>;
 
-/// The mesh of a real host. `threads` carry the traffic of published ports, which are listened on at the addresses `at`; none
-/// means all of the host.
+/// Returns the factory for the production mesh. Published ports are served by `threads` threads and
+/// bound to the addresses in `at`, or to all addresses if it is empty.
 #[must_use]
 pub fn real(threads: usize, at: Vec<IpAddr>, names: dns::Config) -> MeshFactory {
     Arc::new(move |parts: MeshParts| {
         let MeshParts { node_id, addr, endpoint, addresses: managers, controller } = parts;
         let leader = Arc::new(Managers { endpoint: endpoint.clone(), addresses: managers });
-        let no_threads = |error: std::io::Error| format!("no threads for the mesh: {error}");
+        let spawn_error = |error: std::io::Error| format!("failed to start routing mesh threads: {error}");
         let one_host = addr.ip().is_loopback();
-        let names = Arc::new(NameServer::start(names.clone()).map_err(no_threads)?);
+        let names = Arc::new(DnsServer::start(names.clone()).map_err(spawn_error)?);
         let served = Arc::clone(&names);
-        let networks_here: NetworksHere = Box::new(move |networks| {
+        let local_networks: LocalNetworksCallback = Box::new(move |networks| {
             let pools = networks.values().flat_map(|of| of.pools.iter().map(move |pool| (pool.gateway, of)));
             served.set_addresses(pools.map(|(gateway, of)| (gateway, Arc::clone(of))).collect());
         });
-        let overlay = overlay::Config { node: node_id, endpoint: endpoint.clone(), one_host, networks_here };
+        let overlay = overlay::Config { node: node_id, endpoint: endpoint.clone(), one_host, local_networks };
         let addresses = Arc::new(Containers(Arc::clone(&controller)));
         let config =
             shoal_net::mesh::Config { node: node_id, endpoint, addresses, leader, threads, at: at.clone() };
         Ok(Arc::new(RealMesh {
             known: Mutex::default(),
             names,
-            overlay: Overlay::start(overlay).map_err(no_threads)?,
-            proxy: Proxy::start(config).map_err(no_threads)?,
+            overlay: Overlay::start(overlay).map_err(spawn_error)?,
+            proxy: Proxy::start(config).map_err(spawn_error)?,
             controller,
         }) as Arc<dyn Mesh>)
     })
@@ -135,7 +146,7 @@ impl Addresses for Containers {
     }
 }
 
-/// Finds the one that leads.
+/// Sends the mesh's wake requests to the leader.
 struct Managers {
     endpoint: Endpoint,
     addresses: PeerAddresses,
@@ -145,14 +156,15 @@ impl Leader for Managers {
     fn wake(&self, service: ServiceId) -> BoxFuture<'_, Result<Option<Duration>, String>> {
         Box::pin(async move {
             let body = codec::encode(&WakeRequest { service }).map_err(|error| error.to_string())?;
-            let (leader, addr) = self.addresses.candidates().first().copied().ok_or("no manager is known")?;
+            let (leader, addr) = self.addresses.candidates().first().copied().ok_or("no known manager")?;
             let peer = Peer { node_id: Some(leader), addr };
-            match self.endpoint.call(&peer, Kind::Wake, body, WAKE_MAX).await {
-                Ok(answer) => {
-                    let answer: WakeResponse = codec::decode(&answer).map_err(|error| error.to_string())?;
-                    Ok((answer.hold_ms > 0).then(|| Duration::from_millis(answer.hold_ms.into())))
+            match self.endpoint.call(&peer, Kind::Wake, body, WAKE_TIMEOUT).await {
+                Ok(response) => {
+                    let response: WakeResponse =
+                        codec::decode(&response).map_err(|error| error.to_string())?;
+                    Ok((response.hold_ms > 0).then(|| Duration::from_millis(response.hold_ms.into())))
                 }
-                // Of an older release.
+                // The leader runs an older version without wake requests.
                 Err(CallError::NotAllowed(_)) => Ok(None),
                 Err(error) => Err(error.to_string()),
             }
@@ -160,34 +172,36 @@ impl Leader for Managers {
     }
 }
 
-/// Published ports and networks of a real host.
+/// The production mesh: proxy, overlay and DNS server.
 struct RealMesh {
     known: Mutex<(BTreeMap<RouteOwner, Arc<Route>>, NameTable)>,
-    names: Arc<NameServer>,
+    names: Arc<DnsServer>,
     proxy: Proxy,
     overlay: Overlay,
     controller: Arc<dyn Controller>,
 }
 
 impl RealMesh {
-    /// Wait until other tasks know that they shall open no more connections to this one, and have closed those they had.
+    /// Waits until the route change has propagated and other tasks have closed their direct
+    /// connections to this task, up to the drain timeout.
     async fn drain_direct(&self, task: &Task) {
-        // `most` comes from another node and may be huge: added to an instant it could overflow.
-        let (begun, most) = (tokio::time::Instant::now(), self.proxy.options(task.id).drain_direct());
+        // The timeout `most` comes from another node and may be huge, so adding it to an instant
+        // could overflow.
+        let (started, most) = (tokio::time::Instant::now(), self.proxy.options(task.id).drain_direct());
         tokio::time::sleep(ROUTE_PROPAGATION).await;
         let Ok(found) = self.controller.inspect(task.id).await else { return };
         let Some(pid) = found.status.pid else { return };
         loop {
-            // A process that is gone has no connections.
+            // A process that has exited has no connections.
             let open = tokio::task::spawn_blocking(move || sockets::inbound(pid)).await.unwrap_or_default();
             if open == 0 {
                 return;
             }
-            if begun.elapsed() >= most {
-                tracing::info!(task = %task.id, open, "connections from other tasks had their time");
+            if started.elapsed() >= most {
+                tracing::info!(task = %task.id, open, "timed out draining connections from other tasks");
                 return;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -195,26 +209,33 @@ impl RealMesh {
 impl Mesh for RealMesh {
     fn set_routes(&self, routes: Routes) {
         let mut known = self.known.lock();
-        let changes = routes.take_into(&mut known.0);
+        let changes = routes.apply_to(&mut known.0);
         changes.iter().for_each(|change| known.1.apply(change));
-        // Names of hosts are names alone: their tasks have a route of their service.
-        let (names, changes): (Vec<_>, Vec<_>) = changes.into_iter().partition(RouteChange::is_of_hostname);
+        // Hostname routes are only for DNS. Their tasks are also covered by their service's route.
+        let (names, changes): (Vec<_>, Vec<_>) =
+            changes.into_iter().partition(RouteChange::is_hostname_route);
         names.iter().for_each(|change| known.1.apply(change));
-        // Names first: whoever looks one up must not be sent to a task that the others know to be leaving.
+        // Update DNS first, so that a lookup never returns a task that the proxy and overlay have
+        // already dropped.
         self.names.set_table(Arc::new(known.1.clone()));
         self.proxy.follow(&changes);
         self.overlay.follow(&changes);
     }
 
-    fn attach<'a>(&'a self, task: TaskId, places: &'a [TaskNetwork]) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(self.overlay.attach(task, places))
+    fn attach<'a>(
+        &'a self,
+        task: TaskId,
+        memberships: &'a [TaskNetwork],
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(self.overlay.attach(task, memberships))
     }
 
     fn resolve(&self, task: &Task) {
-        let addresses = task.networks.iter().flat_map(|place| place.addresses.iter().copied());
+        let addresses = task.networks.iter().flat_map(|membership| membership.addresses.iter().copied());
         let servers = &task.spec.container.dns_nameservers;
         let servers: Vec<IpAddr> = servers.iter().filter_map(|server| server.parse().ok()).collect();
-        // Its addresses may have been those of a task that had others.
+        // Always set this, because the addresses may have belonged to a task with other DNS
+        // servers.
         self.names.prefer(addresses, &servers);
     }
 
@@ -259,12 +280,12 @@ impl Mesh for RealMesh {
         self.overlay.stats()
     }
 
-    fn names(&self) -> NameStats {
+    fn names(&self) -> DnsStats {
         self.names.stats()
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.proxy.close(CLOSE_MAX))
+        Box::pin(self.proxy.close(CLOSE_TIMEOUT))
     }
 
     fn leave(&self) -> BoxFuture<'_, ()> {
@@ -281,53 +302,58 @@ impl Mesh for RealMesh {
     }
 }
 
-/// A container runtime whose tasks are a cluster's: they get what is their own before they are made, their networks are made ready before
-/// they start, and they are drained before they are stopped.
+/// Wraps a container runtime with the cluster's steps: fetching inputs before creation, setting up
+/// networks before the start, and draining before the stop.
 pub(crate) struct ClusterController {
     pub(crate) runtime: Arc<dyn Controller>,
     pub(crate) mesh: Arc<dyn Mesh>,
     pub(crate) inputs: Inputs,
 }
 
-type Answer<'a, T> = BoxFuture<'a, Result<T, ControllerError>>;
-
 impl Controller for ClusterController {
-    fn describe(&self) -> Answer<'_, NodeDescription> {
+    fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ControllerError>> {
         self.runtime.describe()
     }
 
-    fn give_files(&self, task: TaskId, files: Vec<TaskFile>) -> Answer<'_, ()> {
-        self.runtime.give_files(task, files)
+    fn store_files(&self, task: TaskId, files: Vec<TaskFile>) -> BoxFuture<'_, Result<(), ControllerError>> {
+        self.runtime.store_files(task, files)
     }
 
     fn use_images(&self, source: Arc<dyn ImageSource>) {
         self.runtime.use_images(source);
     }
 
-    fn forget_files(&self, task: TaskId) {
-        self.runtime.forget_files(task);
+    fn remove_files(&self, task: TaskId) {
+        self.runtime.remove_files(task);
     }
 
-    fn prepare<'a>(&'a self, task: &'a Task, progress: Progress) -> Answer<'a, ContainerStatus> {
+    fn prepare<'a>(
+        &'a self,
+        task: &'a Task,
+        progress: Progress,
+    ) -> BoxFuture<'a, Result<ContainerStatus, ControllerError>> {
         Box::pin(async move {
-            let (task, files) = self.inputs.of(task, false).await?;
+            let task = self.inputs.with_registry_auth(task).await?;
+            let (task, Files { files, permit }) = self.inputs.of(&task, false).await?;
             if !files.is_empty() {
-                self.runtime.give_files(task.id, files).await?;
+                self.runtime.store_files(task.id, files).await?;
             }
+            drop(permit);
             self.runtime.prepare(&task, progress).await
         })
     }
 
-    fn start<'a>(&'a self, task: &'a Task) -> Answer<'a, ContainerStatus> {
+    fn start<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ContainerStatus, ControllerError>> {
         Box::pin(async move {
-            let unready = |why| ControllerError::Unavailable(format!("its networks are not ready: {why}"));
+            let unready =
+                |why| ControllerError::Unavailable(format!("the task's networks are not ready: {why}"));
             if self.mesh.attach(task.id, &task.networks).await.is_err() {
-                // The bridge may have been removed since the container was made: by a user, or by another node on the same engine
-                // that saw no container in it yet. It is made again.
+                // The bridge may have been removed since the container was created, by a user or by
+                // another node on the same engine that saw it empty. Recreate it.
                 self.runtime.restore_networks(task).await?;
                 self.mesh.attach(task.id, &task.networks).await.map_err(unready)?;
             }
-            let (task, _) = self.inputs.of(task, true).await?;
+            let task = self.inputs.of(task, true).await?.0;
             self.mesh.resolve(&task);
             let started = self.runtime.start(&task).await;
             self.mesh.started(&task);
@@ -335,11 +361,11 @@ impl Controller for ClusterController {
         })
     }
 
-    fn wait_healthy(&self, task: TaskId) -> Answer<'_, RunState> {
+    fn wait_healthy(&self, task: TaskId) -> BoxFuture<'_, Result<RunState, ControllerError>> {
         self.runtime.wait_healthy(task)
     }
 
-    fn wait(&self, task: TaskId) -> Answer<'_, ExitStatus> {
+    fn wait(&self, task: TaskId) -> BoxFuture<'_, Result<ExitStatus, ControllerError>> {
         self.runtime.wait(task)
     }
 
@@ -351,7 +377,7 @@ impl Controller for ClusterController {
         self.runtime.without_process(containers)
     }
 
-    fn volumes(&self) -> Answer<'_, BTreeMap<String, VolumeScope>> {
+    fn volumes(&self) -> BoxFuture<'_, Result<BTreeMap<String, VolumeScope>, ControllerError>> {
         self.runtime.volumes()
     }
 
@@ -371,15 +397,15 @@ impl Controller for ClusterController {
         self.mesh.drain(task)
     }
 
-    fn addresses(&self, task: TaskId) -> Answer<'_, Vec<IpAddr>> {
+    fn addresses(&self, task: TaskId) -> BoxFuture<'_, Result<Vec<IpAddr>, ControllerError>> {
         self.runtime.addresses(task)
     }
 
-    fn stop<'a>(&'a self, task: &'a Task) -> Answer<'a, ExitStatus> {
+    fn stop<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>> {
         self.runtime.stop(task)
     }
 
-    fn remove(&self, task: TaskId) -> Answer<'_, ()> {
+    fn remove(&self, task: TaskId) -> BoxFuture<'_, Result<(), ControllerError>> {
         Box::pin(async move {
             self.runtime.remove(task).await?;
             self.mesh.detach(task);
@@ -387,23 +413,26 @@ impl Controller for ClusterController {
         })
     }
 
-    fn inspect(&self, task: TaskId) -> Answer<'_, LocalContainer> {
+    fn inspect(&self, task: TaskId) -> BoxFuture<'_, Result<LocalContainer, ControllerError>> {
         self.runtime.inspect(task)
     }
 
-    fn list(&self) -> Answer<'_, Vec<LocalContainer>> {
+    fn list(&self) -> BoxFuture<'_, Result<Vec<LocalContainer>, ControllerError>> {
         self.runtime.list()
     }
 
-    fn tidy_networks<'a>(&'a self, removed: &'a BTreeSet<NetworkId>) -> Answer<'a, BTreeSet<NetworkId>> {
-        self.runtime.tidy_networks(removed)
+    fn prune_networks<'a>(
+        &'a self,
+        removed: &'a BTreeSet<NetworkId>,
+    ) -> BoxFuture<'a, Result<BTreeSet<NetworkId>, ControllerError>> {
+        self.runtime.prune_networks(removed)
     }
 
-    fn restore_networks<'a>(&'a self, task: &'a Task) -> Answer<'a, ()> {
+    fn restore_networks<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<(), ControllerError>> {
         self.runtime.restore_networks(task)
     }
 
-    fn leave_networks(&self) -> Answer<'_, ()> {
+    fn leave_networks(&self) -> BoxFuture<'_, Result<(), ControllerError>> {
         self.runtime.leave_networks()
     }
 

@@ -1,33 +1,41 @@
-//! Where the other nodes are: by gossip, by the list of managers, or as known at the last stop.
+//! Address book of other nodes, built from gossip, the leader's list of managers, and the list
+//! saved before the last shutdown.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use shoal_core::model::{NodeId, Role};
-use shoal_core::planted::{Bug, is_planted};
+use shoal_core::injected_bugs::{Bug, is_injected};
+use shoal_core::model::{KeyDigest, NodeId, NodeKeys, Role};
 use shoal_net::Endpoint;
 use shoal_net::gossip::{Member, Membership, find};
 use shoal_wire::v1::ManagerAddr;
+use tokio::sync::Notify;
 
 #[derive(Default)]
 struct PeerAddressesState {
     managers: BTreeMap<NodeId, String>,
+    /// Manager keys as last sent by the leader. Managers without recorded keys are omitted.
+    manager_keys: BTreeMap<NodeId, NodeKeys>,
     leader: Option<NodeId>,
     membership: Option<Arc<dyn Membership>>,
-    /// Gets the list of managers, and accepts no other node as one.
+    /// The endpoint, which is given each new list of managers and accepts no other node as a
+    /// manager.
     endpoint: Option<Endpoint>,
-    /// Counts look-ups of nodes with two possible addresses, which take turns.
+    /// Lookup counter, used to alternate between a node's two candidate addresses.
     turn: usize,
 }
 
 /// A node's address book. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct PeerAddresses(Arc<Mutex<PeerAddressesState>>);
+pub struct PeerAddresses {
+    state: Arc<Mutex<PeerAddressesState>>,
+    managers_changed: Arc<Notify>,
+}
 
 impl PeerAddresses {
-    /// An address book with these managers; the endpoint gets them, too.
+    /// Creates an address book with these managers and passes them to the endpoint.
     #[must_use]
     pub fn new(managers: &[ManagerAddr], endpoint: Endpoint) -> Self {
         let addresses = Self::default();
@@ -37,15 +45,15 @@ impl PeerAddresses {
     }
 
     fn lock(&self) -> parking_lot::MutexGuard<'_, PeerAddressesState> {
-        self.0.lock()
+        self.state.lock()
     }
 
-    /// From now on ask gossip first.
+    /// Adds gossip as an address source, which takes precedence over the list of managers.
     pub fn set_membership(&self, membership: Arc<dyn Membership>) {
         self.lock().membership = Some(membership);
     }
 
-    /// Take the leader's list of managers; an empty one is ignored. Returns whether it changed.
+    /// Replaces the list of managers, unless the new list is empty. Returns whether it changed.
     pub fn set_managers(&self, managers: &[ManagerAddr]) -> bool {
         let managers: BTreeMap<_, _> = managers.iter().map(|m| (m.node_id, m.addr.clone())).collect();
         if managers.is_empty() {
@@ -57,6 +65,7 @@ impl PeerAddresses {
         }
         let changed = inner.managers != managers;
         inner.managers = managers;
+        self.managers_changed.notify_waiters();
         changed
     }
 
@@ -66,23 +75,47 @@ impl PeerAddresses {
         inner.managers.iter().map(|(id, addr)| ManagerAddr { node_id: *id, addr: addr.clone() }).collect()
     }
 
+    /// Resolves once the cluster no longer lists `node` as a manager.
+    pub async fn until_not_manager(&self, node: NodeId) {
+        loop {
+            let changed = self.managers_changed.notified();
+            if !self.lock().managers.contains_key(&node) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    pub fn set_manager_keys(&self, keys: Vec<(NodeId, NodeKeys)>) {
+        self.lock().manager_keys = keys.into_iter().collect();
+    }
+
+    /// Returns whether the cluster lists `node` as a manager, with this key if it has recorded
+    /// keys.
+    #[must_use]
+    pub fn is_manager(&self, node: NodeId, key: &KeyDigest) -> bool {
+        let inner = self.lock();
+        inner.managers.contains_key(&node)
+            && inner.manager_keys.get(&node).is_none_or(|keys| keys.contains(key))
+    }
+
     pub fn set_leader(&self, leader: Option<NodeId>) {
         self.lock().leader = leader;
     }
 
-    /// Who was last known to lead.
+    /// Returns the last known leader.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.lock().leader
     }
 
-    /// Where a node is known to be: it was dialled there and has proven who it is.
+    /// Returns the address at which the node was dialed and authenticated, if any.
     #[must_use]
     pub fn proven_addr(&self, node: NodeId) -> Option<SocketAddr> {
         self.lock().endpoint.as_ref()?.proven_addr(node)
     }
 
-    /// Where a node may be: its address may have changed since the list was made, or since gossip heard of it.
+    /// Returns a node's candidate addresses. Both gossip and the list of managers may be outdated.
     fn addrs_of(&self, node: NodeId) -> Vec<SocketAddr> {
         if let Some(proven) = self.proven_addr(node) {
             return vec![proven];
@@ -96,7 +129,7 @@ impl PeerAddresses {
         gossiped.into_iter().chain(listed).collect()
     }
 
-    /// Where to try a node now. If it may be in two places, each has its turn.
+    /// Returns the address to try for a node, alternating if there are two candidates.
     #[must_use]
     pub fn addr_of(&self, node: NodeId) -> Option<SocketAddr> {
         let addrs = self.addrs_of(node);
@@ -108,17 +141,18 @@ impl PeerAddresses {
         addrs.get((inner.turn - 1) % addrs.len()).copied()
     }
 
-    /// Whom to ask for what only managers give: the leader first, then those that the cluster's list names, and last those that
-    /// gossip knows as managers by their certificates, whether it hears them or not. Only these help if all listed managers are gone.
+    /// Returns managers in the order to try them: the leader, then the listed managers, then gossip
+    /// members with a manager certificate, whether alive or not. The last group is the fallback if
+    /// all listed managers are gone.
     #[must_use]
     pub fn candidates(&self) -> Vec<(NodeId, SocketAddr)> {
         let (membership, listed, leader) = {
             let inner = self.lock();
-            let listed = inner.managers.keys().copied().filter(|_| !is_planted(Bug::AnybodyAssigns));
+            let listed = inner.managers.keys().copied().filter(|_| !is_injected(Bug::AnybodyAssigns));
             (inner.membership.clone(), listed.collect::<Vec<_>>(), inner.leader)
         };
         let view = membership.map(|membership| membership.view());
-        let is_manager = |member: &&Member| member.role == Role::Manager || is_planted(Bug::AnybodyAssigns);
+        let is_manager = |member: &&Member| member.role == Role::Manager || is_injected(Bug::AnybodyAssigns);
         let managers = || view.iter().flat_map(|view| view.iter()).filter(is_manager);
         let (alive, silent) =
             (managers().filter(|member| member.alive), managers().filter(|member| !member.alive));
@@ -138,7 +172,7 @@ impl PeerAddresses {
 mod tests {
     use shoal_core::task::BoxFuture;
     use shoal_net::gossip::View;
-    use shoal_net::identity::Credentials;
+    use shoal_net::pki::identity::Credentials;
 
     use super::*;
 
@@ -155,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn managers_that_only_gossip_knows_are_asked_last() {
+    fn managers_known_only_by_gossip_are_tried_last() {
         let addr = |number: u128| SocketAddr::from(([10, 0, 0, u8::try_from(number).unwrap()], 2377));
         let member = |number: u128, role| Member {
             node_id: NodeId::from_u128(number),
@@ -178,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_only_gossip_says_does_not_hide_the_lists() {
+    fn gossiped_and_listed_addresses_are_both_tried() {
         let node_id = NodeId::from_u128(5);
         let [gossiped, listed] = [1, 5].map(|last| SocketAddr::from(([10, 0, 0, last], 2377)));
         let addresses = PeerAddresses::default();
@@ -189,5 +223,22 @@ mod tests {
         assert_eq!(addresses.candidates(), [(node_id, gossiped), (node_id, listed)]);
         let tried: BTreeSet<_> = (0..2).filter_map(|_| addresses.addr_of(node_id)).collect();
         assert_eq!(tried, BTreeSet::from([gossiped, listed]));
+    }
+
+    #[test]
+    fn until_not_manager_resolves_on_demotion() {
+        let addresses = PeerAddresses::default();
+        let list = |ids: &[u128]| {
+            let manager = |id: &u128| ManagerAddr { node_id: NodeId::from_u128(*id), addr: String::new() };
+            addresses.set_managers(&ids.iter().map(manager).collect::<Vec<_>>());
+        };
+        list(&[1, 2, 3]);
+        let mut demoted = std::pin::pin!(addresses.until_not_manager(NodeId::from_u128(2)));
+        let mut is_demoted = || futures_util::FutureExt::now_or_never(demoted.as_mut()).is_some();
+        assert!(!is_demoted());
+        list(&[1, 2]);
+        assert!(!is_demoted());
+        list(&[1]);
+        assert!(is_demoted());
     }
 }

@@ -1,5 +1,5 @@
-//! A node's end of its session: finds the leader, sends heartbeats, hands assignments to the task runner and its reports
-//! to the leader.
+//! The node's side of a dispatcher session. It finds the leader, sends heartbeats, passes
+//! assignments to the task runner and forwards its reports.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -11,51 +11,50 @@ use futures_util::stream::FuturesUnordered;
 use shoal_core::dispatcher::VolumeList;
 use shoal_core::mesh::Routes;
 use shoal_core::model::{NodeDescription, NodeId, NodeTrust, Role, Task};
-use shoal_core::release::Feature;
 use shoal_core::task::{Controller, EngineHealth, Lease};
 use shoal_core::time_scale::TimeScale;
-use shoal_net::{CallError, Endpoint, FrameReceiver, FrameSender, PacketWatch, Peer, timer_slots};
+use shoal_core::version::Feature;
+use shoal_net::runtime::timer_slots;
+use shoal_net::{CallError, Endpoint, FrameReceiver, FrameSender, PacketWatch, Peer};
 use shoal_wire::v1::{
-    Assignments, Extent, FromNode, SessionReply, SessionRequest, TaskReport, TaskUpdate, ToNode,
+    Assignments, FromNode, SessionReply, SessionRequest, TaskReport, TaskUpdate, ToNode, UpdateScope,
 };
 use shoal_wire::{Kind, codec};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::clearing::Clearing;
-use super::probe::{self, Asked};
-use super::search::Search;
-use super::server::supports;
+use super::actor::supports;
+use super::leader_search::LeaderSearch;
+use super::network_cleanup::NetworkCleanup;
+use super::probe::{self, ProbeRequest};
 use crate::peer_addresses::PeerAddresses;
 use crate::routing::Routing;
 use crate::task_runner::TaskRunnerHandle;
 
 const OPEN_TIMEOUT: Duration = Duration::from_millis(1000);
-/// A session in which nothing came for so many heartbeats is over.
-const SILENT_BEATS_MAX: u32 = 5;
+/// Number of heartbeat intervals without traffic after which the session is closed.
+const MISSED_HEARTBEATS_MAX: u32 = 5;
 const SILENCE_MIN: Duration = Duration::from_millis(1500);
-/// Least time between two heartbeats where packets pass by themselves.
-const BEAT_WITH_PACKETS: Duration = Duration::from_secs(2);
-/// Reports in one message.
-const REPORTS_MAX: usize = 1000;
-/// Tasks of this node that a manager may name at once.
+/// Minimum heartbeat interval when the transport sends its own keep-alive packets.
+const HEARTBEAT_WITH_KEEP_ALIVE: Duration = Duration::from_secs(2);
+/// Maximum number of tasks in this node's assignment set.
 const TASKS_MAX: usize = 100_000;
-/// Nodes that are asked for the leader at once, and the time for the answer of each.
+/// Maximum number of concurrent probes made on the leader's behalf.
 const PROBES_MAX: usize = 64;
-const PROBE_MAX: Duration = Duration::from_secs(10);
-const DESCRIBE_EVERY: Duration = Duration::from_secs(30);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+const DESCRIBE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// News of this node's membership, from its session.
+/// A membership change received in the session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClusterUpdate {
     /// This node is a member.
     Member {
-        /// The role that this node shall have.
+        /// The role that this node should have.
         role: Role,
-        /// Nodes that are members no longer.
+        /// Nodes that were removed from the cluster.
         removed: Vec<NodeId>,
     },
-    /// This node is to renew its certificate now.
+    /// This node must renew its certificate now.
     Renew,
     /// Another host with the same node ID is running at this address.
     Duplicate(SocketAddr),
@@ -67,35 +66,37 @@ pub struct Agent {
     pub endpoint: Endpoint,
     pub addresses: PeerAddresses,
     pub runner: TaskRunnerHandle,
-    /// Changes are sent to the leader.
+    /// This node's description. Changes are sent to the leader.
     pub description: watch::Receiver<NodeDescription>,
-    /// By what this node proves itself and verifies others, once that is on its disk. A leader that replaces the root is told of changes.
+    /// This node's certificate issuer and trusted roots, once stored on disk. Changes are reported
+    /// to the leader during a CA rotation.
     pub trust: watch::Receiver<Option<NodeTrust>>,
-    /// Whether a leader ever asked for a renewal: it wants to know of the outcome, and so does the next one.
-    pub tells_trust: bool,
+    /// Whether `trust` is reported. Set once any leader requests a renewal, because later leaders
+    /// need the result too.
+    pub reports_trust: bool,
     pub engine: watch::Receiver<Option<EngineHealth>>,
     /// `None` until the volumes have been listed.
     pub volumes: watch::Receiver<Option<VolumeList>>,
-    /// Grows with each start.
+    /// Increases with each daemon start.
     pub incarnation: u64,
     pub updates: mpsc::Sender<ClusterUpdate>,
     pub routing: Option<Arc<Routing>>,
-    /// Scales the time after which a silent session is given up.
+    /// Scales the session timeout.
     pub time_scale: TimeScale,
-    /// Removes what nobody needs of networks on this host, and finds what is left.
+    /// Used to clean up removed networks on this host.
     pub controller: Arc<dyn Controller>,
 }
 
-/// The agent's state, as seen from outside.
+/// The agent's connection status.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AgentStatus {
-    /// The manager of the open session.
+    /// The leader, while a session is open.
     pub leader: Option<NodeId>,
-    /// Sessions opened so far.
+    /// Number of sessions opened so far.
     pub sessions: u64,
-    /// Why the last attempt failed; empty once a session is open.
+    /// The error of the last failed attempt. Cleared when a session opens.
     pub error: String,
-    /// Whether a manager was met since the last session whose authority this node does not know.
+    /// Whether, since the last session, a manager presented a certificate from an unknown CA.
     pub is_outdated: bool,
 }
 
@@ -105,7 +106,7 @@ pub struct AgentHandle {
 }
 
 enum Ended {
-    /// Ask this manager next.
+    /// The manager is not the leader. Contains the manager to try next, if it gave a hint.
     Elsewhere(Option<(NodeId, SocketAddr)>),
     Removed,
     Duplicate(SocketAddr),
@@ -114,7 +115,8 @@ enum Ended {
 }
 
 impl Agent {
-    /// The agent's loop (to be spawned), and its handle. It ends when `stop` changes.
+    /// Returns a handle and the agent's loop, which the caller must spawn. The loop ends when
+    /// `stop` changes.
     pub fn start(self, stop: watch::Receiver<bool>) -> (AgentHandle, impl Future<Output = ()> + Send) {
         let (publish, status) = watch::channel(AgentStatus::default());
         (AgentHandle { status }, self.run(publish, stop))
@@ -122,7 +124,7 @@ impl Agent {
 
     async fn run(mut self, publish: watch::Sender<AgentStatus>, mut stop: watch::Receiver<bool>) {
         let mut next: VecDeque<(NodeId, SocketAddr)> = VecDeque::new();
-        let mut search = Search::new(self.time_scale);
+        let mut search = LeaderSearch::new(self.time_scale);
         while !*stop.borrow() {
             let target = next.pop_front().or_else(|| {
                 next = self.addresses.candidates().into();
@@ -130,7 +132,7 @@ impl Agent {
             });
             let ended = match target {
                 Some(target) => self.session(target, &publish, &mut stop).await,
-                None => Ended::Failed("no manager is known".into()),
+                None => Ended::Failed("no known manager".into()),
             };
             if publish.borrow().leader.is_some() {
                 search.found();
@@ -153,7 +155,7 @@ impl Agent {
                 }
                 Ended::Elsewhere(None) => {}
                 Ended::Failed(error) => {
-                    tracing::debug!(error, "no session");
+                    tracing::debug!(error, "manager session failed");
                     publish.send_modify(|status| status.error = error);
                 }
             }
@@ -176,27 +178,33 @@ impl Agent {
             incarnation: self.incarnation,
         };
         let Ok(body) = codec::encode(&request) else {
-            return Ended::Failed("description cannot be encoded".into());
+            return Ended::Failed("failed to encode the node description".into());
         };
         let peer = Peer { node_id: Some(manager), addr };
         let (tx, mut rx) = match self.endpoint.open(&peer, Kind::Session, body, OPEN_TIMEOUT).await {
             Ok(stream) => stream,
-            // A manager said so: its certificate was verified.
+            // The removal notice can be trusted because the manager's certificate was verified.
             Err(CallError::Removed) => return Ended::Removed,
-            Err(error @ CallError::UnknownAuthority(_)) => {
+            Err(error @ CallError::UnknownCa(_)) => {
                 publish.send_modify(|status| status.is_outdated = true);
                 return Ended::Failed(error.to_string());
             }
-            Err(error) => return Ended::Failed(format!("manager {manager} at {addr}: {error}")),
+            Err(error) => {
+                return Ended::Failed(format!("failed to connect to manager {manager} at {addr}: {error}"));
+            }
         };
         let reply = match tokio::time::timeout(OPEN_TIMEOUT, receive(&mut rx)).await {
             Ok(Some(Incoming::Message(ToNode::Reply(reply)))) => reply,
-            Ok(_) => return Ended::Failed(format!("manager {manager} at {addr} closed the session at once")),
-            Err(_) => return Ended::Failed(format!("manager {manager} at {addr} does not answer")),
+            Ok(_) => {
+                return Ended::Failed(format!(
+                    "manager {manager} at {addr} closed the session without a response"
+                ));
+            }
+            Err(_) => return Ended::Failed(format!("timed out waiting for manager {manager} at {addr}")),
         };
         match reply {
             SessionReply::Open { session, heartbeat_ms } => {
-                tracing::info!(%manager, session, "session open");
+                tracing::info!(%manager, session, "session opened");
                 self.addresses.set_leader(Some(manager));
                 publish.send_modify(|status| {
                     status.leader = Some(manager);
@@ -204,8 +212,8 @@ impl Agent {
                     status.error.clear();
                     status.is_outdated = false;
                 });
-                let beat = Duration::from_millis(heartbeat_ms.clamp(50, 60_000));
-                let ended = self.talk(manager, tx, rx, beat, stop).await;
+                let heartbeat_interval = Duration::from_millis(heartbeat_ms.clamp(50, 60_000));
+                let ended = self.run_session(manager, tx, rx, heartbeat_interval, stop).await;
                 self.addresses.set_leader(None);
                 ended
             }
@@ -217,7 +225,7 @@ impl Agent {
 
     fn follow(&self, hint: Option<shoal_wire::v1::ManagerAddr>) -> Option<(NodeId, SocketAddr)> {
         let hint = hint?;
-        // A manager may know of one that was promoted since this node last got the list.
+        // The hint may name a manager that was promoted after this node last received the list.
         self.endpoint.add_manager(hint.node_id);
         self.addresses
             .addr_of(hint.node_id)
@@ -225,35 +233,40 @@ impl Agent {
             .map(|addr| (hint.node_id, addr))
     }
 
-    async fn talk(
+    async fn run_session(
         &mut self,
         manager: NodeId,
         mut tx: FrameSender,
         mut rx: FrameReceiver,
-        beat: Duration,
+        heartbeat_interval: Duration,
         stop: &mut watch::Receiver<bool>,
     ) -> Ended {
-        let silence = (beat * SILENT_BEATS_MAX).max(self.time_scale.of(SILENCE_MIN));
-        let mut beats = 0u64;
-        // Where packets show by themselves that both ends live, messages only show that their actors do.
-        let has_packets = self.endpoint.keeps_alive();
-        let beat = if has_packets { beat.max(self.time_scale.of(BEAT_WITH_PACKETS)) } else { beat };
+        let silence = (heartbeat_interval * MISSED_HEARTBEATS_MAX).max(self.time_scale.of(SILENCE_MIN));
+        let mut heartbeats = 0u64;
+        // If keep-alive packets already show that both hosts are up, heartbeats only need to show
+        // that the actors are running.
+        let has_keep_alive = self.endpoint.keeps_alive();
+        let heartbeat_interval = if has_keep_alive {
+            heartbeat_interval.max(self.time_scale.of(HEARTBEAT_WITH_KEEP_ALIVE))
+        } else {
+            heartbeat_interval
+        };
         let mut packets = PacketWatch::default();
-        let answer_max = beat * SILENT_BEATS_MAX;
-        let mut answered = Instant::now();
-        let mut next_beat = Instant::now();
-        let mut describe = tokio::time::interval_at(Instant::now() + DESCRIBE_EVERY, DESCRIBE_EVERY);
+        let response_timeout = heartbeat_interval * MISSED_HEARTBEATS_MAX;
+        let mut last_response = Instant::now();
+        let mut next_heartbeat = Instant::now();
+        let mut describe = tokio::time::interval_at(Instant::now() + DESCRIBE_INTERVAL, DESCRIBE_INTERVAL);
         let mut deadline = Instant::now() + silence;
-        // Begins with all that was never acknowledged.
+        // The stream first yields all reports that have not been acknowledged yet.
         let mut reports = self.runner.reports();
-        // Tasks of a complete set of which the last part has not come yet.
+        // Tasks received so far of a full assignment set that arrives in several parts.
         let mut incomplete: Vec<Arc<Task>> = Vec::new();
         let controller = Arc::clone(&self.controller);
-        let mut clearing = Clearing::new(move |removed| {
+        let mut clearing = NetworkCleanup::new(move |removed| {
             let controller = Arc::clone(&controller);
-            Box::pin(async move { controller.tidy_networks(&removed).await })
+            Box::pin(async move { controller.prune_networks(&removed).await })
         });
-        if self.tells_trust {
+        if self.reports_trust {
             self.trust.mark_changed();
         }
         let reports_engine = supports(&self.endpoint, manager, Feature::NodeConditions);
@@ -262,7 +275,7 @@ impl Agent {
         self.volumes.mark_changed();
         let grants_leases = supports(&self.endpoint, manager, Feature::Leases);
         let mut next_renewal = None;
-        // Other nodes that the leader does not hear, being asked.
+        // Probes in progress for nodes that the leader cannot reach.
         let mut probes = FuturesUnordered::new();
         loop {
             let sent = tokio::select! {
@@ -273,8 +286,8 @@ impl Agent {
                     return Ended::Stop;
                 }
                 message = receive(&mut rx) => {
-                    answered = Instant::now();
-                    deadline = answered + silence;
+                    last_response = Instant::now();
+                    deadline = last_response + silence;
                     match message {
                         Some(Incoming::Routes(routes)) => {
                             if let Some(routing) = &self.routing {
@@ -287,18 +300,19 @@ impl Agent {
                             Ok(())
                         }
                         Some(Incoming::Message(ToNode::Renew)) => {
-                            // What it has after the renewal: until then an earlier one may be under way.
-                            if !std::mem::replace(&mut self.tells_trust, true) {
+                            // Report only the trust state after this renewal. An earlier renewal
+                            // may still be in progress.
+                            if !std::mem::replace(&mut self.reports_trust, true) {
                                 self.trust.mark_unchanged();
                             }
                             let _ = self.updates.send(ClusterUpdate::Renew).await;
                             Ok(())
                         }
-                        Some(Incoming::Message(ToNode::Probe { number, node, addr, question, within_ms })) => {
-                            let within = Duration::from_millis(within_ms).min(PROBE_MAX);
-                            let asked = Asked { number, node, addr, question, within };
+                        Some(Incoming::Message(ToNode::Probe { number, node, addr, challenge, within_ms })) => {
+                            let within = Duration::from_millis(within_ms).min(PROBE_TIMEOUT);
+                            let probe_request = ProbeRequest { number, node, addr, challenge, within };
                             if probes.len() < PROBES_MAX {
-                                probes.push(probe::ask(self.endpoint.clone(), asked));
+                                probes.push(probe::probe_peer(self.endpoint.clone(), probe_request));
                             }
                             Ok(())
                         }
@@ -309,12 +323,12 @@ impl Agent {
                         None => return Ended::Failed("the session was closed".into()),
                     }
                 }
-                () = tokio::time::sleep_until(next_beat) => {
-                    next_beat = timer_slots::end_of(beat);
-                    beats += 1;
-                    // To managers that were asked for the leader.
+                () = tokio::time::sleep_until(next_heartbeat) => {
+                    next_heartbeat = timer_slots::end_of(heartbeat_interval);
+                    heartbeats += 1;
+                    // Close connections to managers that were only contacted to find the leader.
                     self.endpoint.close_unused_for_sessions();
-                    send(&mut tx, &FromNode::Beat(beats)).await
+                    send(&mut tx, &FromNode::Beat(heartbeats)).await
                 }
                 number = lease_request(&self.runner, next_renewal), if grants_leases => {
                     next_renewal = Some(Instant::now() + Lease::RENEW_INTERVAL);
@@ -327,7 +341,8 @@ impl Agent {
                         None => Ok(()),
                     }
                 }
-                // Sent before task reports, so that replacements are not scheduled here.
+                // Engine health is sent before task reports, so that the replacements of failed
+                // tasks are not scheduled on this node.
                 Ok(()) = self.engine.changed(), if reports_engine => {
                     let health = *self.engine.borrow_and_update();
                     match health {
@@ -335,18 +350,18 @@ impl Agent {
                         None => Ok(()),
                     }
                 }
-                batch = reports.next(REPORTS_MAX) => {
+                batch = reports.next(FromNode::REPORTS_MAX) => {
                     let statuses = batch.reports.into_iter();
                     let reports = statuses.map(|(task_id, status)| TaskReport { task_id, status }).collect();
                     send(&mut tx, &FromNode::Reports { number: batch.mark, reports }).await
                 }
-                Some(answer) = probes.next() => send(&mut tx, &answer).await,
+                Some(response) = probes.next() => send(&mut tx, &response).await,
                 networks = clearing.cleared() => send(&mut tx, &FromNode::NetworksCleared(networks)).await,
                 Ok(()) = self.description.changed() => {
                     let description = self.description.borrow_and_update().clone();
                     send(&mut tx, &FromNode::Described(description)).await
                 }
-                Ok(()) = self.trust.changed(), if self.tells_trust => {
+                Ok(()) = self.trust.changed(), if self.reports_trust => {
                     let trust = self.trust.borrow_and_update().clone();
                     match trust {
                         Some(trust) => send(&mut tx, &FromNode::Trust(trust)).await,
@@ -357,18 +372,19 @@ impl Agent {
                     let description = self.description.borrow().clone();
                     send(&mut tx, &FromNode::Described(description)).await
                 }
-                // To look too early costs less than to wake up for this alone.
+                // The silence deadline is checked early, in a shared timer slot, because that is
+                // cheaper than a dedicated wake-up.
                 () = tokio::time::sleep_until(timer_slots::not_after(deadline)) => {
                     let now = Instant::now();
-                    let last_packet = match has_packets && now < answered + answer_max {
-                        // To itself a node sends next to no packets.
+                    let last_packet = match has_keep_alive && now < last_response + response_timeout {
+                        // A node exchanges almost no packets with itself.
                         true if manager == self.node_id => Some(now),
                         true => self.endpoint.heard(&mut packets).get(&manager).copied(),
                         false => None,
                     };
                     match last_packet.map(|at| at + silence).filter(|end| *end > now) {
                         Some(end) => deadline = end,
-                        None => return Ended::Failed("the manager fell silent".into()),
+                        None => return Ended::Failed("timed out waiting for a heartbeat from the manager".into()),
                     }
                     Ok(())
                 }
@@ -389,19 +405,19 @@ impl Agent {
             }
             ToNode::Tasks(TaskUpdate { extent, tasks, removed }) => {
                 if incomplete.len() + tasks.len() > TASKS_MAX {
-                    return Some(Ended::Failed(format!("the manager names more than {TASKS_MAX} tasks")));
+                    return Some(Ended::Failed(format!("the manager assigned more than {TASKS_MAX} tasks")));
                 }
                 let tasks = match tasks.open() {
                     Ok(tasks) => tasks.into_iter().map(Arc::new),
                     Err(error) => return Some(Ended::Failed(error.to_string())),
                 };
                 match extent {
-                    Extent::Changes => self.runner.change(tasks.collect(), removed).await,
-                    Extent::Part => {
+                    UpdateScope::Changes => self.runner.change(tasks.collect(), removed).await,
+                    UpdateScope::Part => {
                         incomplete.extend(tasks);
                         Ok(())
                     }
-                    Extent::LastPart => {
+                    UpdateScope::LastPart => {
                         incomplete.extend(tasks);
                         if let Some(routing) = &self.routing {
                             routing.adopt(incomplete);
@@ -414,6 +430,10 @@ impl Agent {
             ToNode::Cluster { managers, role, removed } => {
                 self.addresses.set_managers(&managers);
                 let _ = self.updates.send(ClusterUpdate::Member { role, removed }).await;
+                Ok(())
+            }
+            ToNode::ManagerKeys(keys) => {
+                self.addresses.set_manager_keys(keys);
                 Ok(())
             }
             ToNode::LeaseGranted(number) => self.runner.lease_granted(number).await,
@@ -434,7 +454,7 @@ async fn lease_request(runner: &TaskRunnerHandle, not_before: Option<Instant>) -
     runner.lease_request().await
 }
 
-/// A message from a manager in a session.
+/// A message from the leader.
 enum Incoming {
     Message(ToNode),
     Routes(Routes),
@@ -451,7 +471,7 @@ async fn receive(rx: &mut FrameReceiver) -> Option<Incoming> {
         match message {
             Ok(message) => return Some(message),
             Err(error) => {
-                tracing::warn!(%error, "malformed frame in a session");
+                tracing::warn!(%error, "received malformed session frame");
                 return None;
             }
         }

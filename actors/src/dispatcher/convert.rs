@@ -1,29 +1,31 @@
-//! Converts core's messages to the wire's types, and back.
+//! Conversions between core's dispatcher messages and the wire types.
 
 use bytes::Bytes;
 use shoal_core::dispatcher::{Incoming, Message};
 use shoal_core::mesh::Routes;
 use shoal_core::model::NodeId;
 use shoal_wire::codec;
-use shoal_wire::v1::{FromNode, LifeQuestion, ManagerAddr, NodeSignature, SessionReply, TaskUpdate, ToNode};
+use shoal_wire::v1::{
+    FromNode, LivenessChallenge, ManagerAddr, NodeSignature, SessionReply, TaskUpdate, ToNode,
+};
 
 use super::parts::split;
 
 /// A message for a node.
 #[derive(Debug, Clone)]
 pub(super) enum Outgoing {
-    /// Some of its tasks.
+    /// A batch of the node's tasks.
     Tasks(TaskUpdate),
-    /// Routes, encoded: the same for every node.
+    /// Routes, encoded once and shared by all nodes.
     Routes(Bytes),
-    /// Anything else.
+    /// Any other message.
     Other(ToNode),
 }
 
-/// One message or, of many tasks, several.
+/// Converts a message for the wire. Large assignments are split into several messages.
 pub(super) fn outgoing(
     message: Message,
-    question: impl FnOnce(u64, NodeId) -> LifeQuestion,
+    challenge: impl FnOnce(u64, NodeId) -> LivenessChallenge,
 ) -> Vec<Outgoing> {
     vec![Outgoing::Other(match message {
         Message::Tasks(tasks) => return split(tasks).into_iter().map(Outgoing::Tasks).collect(),
@@ -37,7 +39,7 @@ pub(super) fn outgoing(
         Message::NetworksRemoved(networks) => ToNode::NetworksRemoved(networks),
         Message::Probe { number, node, addr, within } => {
             let within_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
-            ToNode::Probe { number, node, addr, question: question(number, node), within_ms }
+            ToNode::Probe { number, node, addr, challenge: challenge(number, node), within_ms }
         }
         Message::Renew => ToNode::Renew,
         Message::LeaseGranted(number) => ToNode::LeaseGranted(number),
@@ -46,25 +48,27 @@ pub(super) fn outgoing(
     })]
 }
 
-/// None if they cannot be sent: the nodes then go on with what they know.
+/// Encodes routes. Returns `None` if they cannot be sent, in which case nodes keep their current
+/// routes.
 pub(super) fn routes(routes: &Routes) -> Option<Outgoing> {
     match codec::encode(routes) {
         Ok(body) if body.len() > codec::MESSAGE_BYTES_MAX => {
             tracing::error!(
                 bytes = body.len(),
-                "a service's tasks have too many addresses to tell the nodes of them"
+                "failed to send routes: the service has too many task addresses"
             );
             None
         }
         Ok(body) => Some(Outgoing::Routes(body.into())),
         Err(error) => {
-            tracing::error!(%error, "routes cannot be encoded");
+            tracing::error!(%error, "failed to encode routes");
             None
         }
     }
 }
 
-/// `is_proven` says whether this proves that a node lives, to the question of this number.
+/// Converts a message from the wire. `is_proven` verifies a node's signature over the liveness
+/// challenge with the given number.
 pub(super) fn incoming(
     message: FromNode,
     is_proven: impl FnOnce(u64, NodeId, &NodeSignature) -> bool,
@@ -83,8 +87,8 @@ pub(super) fn incoming(
         FromNode::Trust(trust) => Incoming::Trust(trust),
         FromNode::NetworksCleared(networks) => Incoming::NetworksCleared(networks),
         FromNode::Probed { number, node, proof } => {
-            let answers = proof.is_some_and(|proof| is_proven(number, node, &proof));
-            Incoming::Probed { number, node, answers }
+            let is_reachable = proof.is_some_and(|proof| is_proven(number, node, &proof));
+            Incoming::Probed { number, node, is_reachable }
         }
     }
 }

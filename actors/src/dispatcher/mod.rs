@@ -1,16 +1,17 @@
-//! Sessions between every node and the leader: heartbeats and reports one way, assignments the other.
+//! Sessions between each node and the leader. Nodes send heartbeats and status reports, and the
+//! leader sends assignments.
 
+mod actor;
 mod agent;
-mod clearing;
 mod convert;
 #[cfg(fuzzing)]
 pub mod fuzzing;
+mod leader_search;
+mod network_cleanup;
 mod parts;
 mod probe;
-mod search;
-mod server;
 mod session;
 
+pub use actor::{DispatcherActor, DispatcherParts, NodeStopping};
 pub use agent::{Agent, AgentHandle, AgentStatus, ClusterUpdate};
-pub use server::{DispatcherActor, DispatcherParts, NodeStops};
 pub use session::serve_session;

@@ -3,25 +3,26 @@
 use std::sync::Arc;
 
 use shoal_core::dispatcher::Assignments;
-use shoal_core::model::{Bundling, Task, TaskId};
+use shoal_core::model::{BundleBuilder, Task, TaskId};
 use shoal_wire::codec;
-use shoal_wire::v1::{Extent, TaskUpdate};
+use shoal_wire::v1::{TaskUpdate, UpdateScope};
 
-/// Bytes of a message from which on no further task joins it. One task may have some hundred thousand.
+/// Size in bytes above which no more tasks are added to a message. A single task can be several
+/// hundred kilobytes.
 const PART_BYTES: usize = 1 << 20;
 
-/// At least one message, also without tasks.
+/// Splits assignments into messages. Returns at least one, even if there are no tasks.
 pub(super) fn split(assignments: Assignments) -> Vec<TaskUpdate> {
     match assignments {
         Assignments::Complete { tasks, .. } => {
-            let mut parts = cut(&tasks, Extent::Part);
+            let mut parts = cut(&tasks, UpdateScope::Part);
             if let Some(last) = parts.last_mut() {
-                last.extent = Extent::LastPart;
+                last.extent = UpdateScope::LastPart;
             }
             parts
         }
         Assignments::Incremental { changed, removed, .. } => {
-            let mut parts = cut(&changed, Extent::Changes);
+            let mut parts = cut(&changed, UpdateScope::Changes);
             if let Some(first) = parts.first_mut() {
                 first.removed = removed;
             }
@@ -30,12 +31,16 @@ pub(super) fn split(assignments: Assignments) -> Vec<TaskUpdate> {
     }
 }
 
-/// One message at least.
-fn cut(tasks: &[Arc<Task>], extent: Extent) -> Vec<TaskUpdate> {
+/// Splits tasks into messages of about `PART_BYTES`. Returns at least one.
+fn cut(tasks: &[Arc<Task>], extent: UpdateScope) -> Vec<TaskUpdate> {
     let mut parts = Vec::new();
-    let mut open = Bundling::default();
+    let mut open = BundleBuilder::default();
     let mut bytes = 0;
-    let part = |open: Bundling| TaskUpdate { extent, tasks: open.finish(), removed: Vec::<TaskId>::new() };
+    let part = |open: BundleBuilder| TaskUpdate {
+        extent,
+        tasks: open.finish().without_notations(),
+        removed: Vec::<TaskId>::new(),
+    };
     for task in tasks {
         if bytes >= PART_BYTES {
             parts.push(part(std::mem::take(&mut open)));
@@ -52,13 +57,13 @@ fn cut(tasks: &[Arc<Task>], extent: Extent) -> Vec<TaskUpdate> {
 }
 
 fn size<T: serde::Serialize>(value: &T) -> usize {
-    // What cannot be written is found when the message is.
+    // Encoding errors surface later, when the whole message is encoded.
     codec::encode(value).map_or(0, |bytes| bytes.len())
 }
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::model::{TaskSpec, TaskStatus};
+    use shoal_core::model::{FieldOverride, TaskSpec, TaskStatus};
 
     use super::*;
     use crate::task_runner::tests::task;
@@ -78,39 +83,51 @@ mod tests {
     }
 
     #[test]
-    fn tasks_that_share_a_specification_send_it_once() {
+    fn original_spec_notation_is_not_sent_to_nodes() {
+        let mut spec = TaskSpec::default();
+        let field = FieldOverride { pointer: "/a".into(), rendered: None, written: "null".into() };
+        spec.container.options.notation.overrides.push(field);
+        let parts = split(Assignments::Complete { sequence: 1, tasks: vec![with(1, &Arc::new(spec))] });
+        assert!(opened(&parts)[0].spec.notation().is_empty());
+    }
+
+    #[test]
+    fn shared_task_spec_is_sent_once() {
         let spec = large('x');
         let tasks: Vec<_> = (0..1_000).map(|number| with(number, &spec)).collect();
         let parts = split(Assignments::Complete { sequence: 1, tasks: tasks.clone() });
-        assert_eq!((parts.len(), parts[0].extent), (1, Extent::LastPart));
+        assert_eq!((parts.len(), parts[0].extent), (1, UpdateScope::LastPart));
         assert!(size(&parts[0]) < 700_000);
         assert_eq!(opened(&parts).into_iter().map(Arc::new).collect::<Vec<_>>(), tasks);
     }
 
     #[test]
-    fn what_is_more_than_a_frame_takes_comes_in_parts() {
+    fn large_assignment_is_split_into_parts() {
         let tasks: Vec<_> = (0..100).map(|number| with(number, &large('y'))).collect();
         let parts = split(Assignments::Complete { sequence: 1, tasks: tasks.clone() });
         assert!(parts.len() > 20 && parts.iter().all(|part| size(part) < codec::MESSAGE_BYTES_MAX / 8));
         let (last, others) = parts.split_last().unwrap();
-        assert!(last.extent == Extent::LastPart && others.iter().all(|part| part.extent == Extent::Part));
+        assert!(
+            last.extent == UpdateScope::LastPart
+                && others.iter().all(|part| part.extent == UpdateScope::Part)
+        );
         assert_eq!(opened(&parts).len(), tasks.len());
     }
 
     #[test]
-    fn no_task_at_all_is_a_message_too() {
+    fn empty_assignment_yields_one_message() {
         let parts = split(Assignments::Complete { sequence: 1, tasks: Vec::new() });
-        assert_eq!((parts.len(), parts[0].extent, parts[0].tasks.len()), (1, Extent::LastPart, 0));
+        assert_eq!((parts.len(), parts[0].extent, parts[0].tasks.len()), (1, UpdateScope::LastPart, 0));
     }
 
     #[test]
-    fn long_errors_of_many_tasks_are_counted() {
+    fn task_errors_count_towards_message_size() {
         let status = TaskStatus { error: "e".repeat(4_000), ..TaskStatus::default() };
         let tasks =
             (0..1_000).map(|number| Arc::new(Task { status: status.clone(), ..task(number) })).collect();
         let removed = vec![TaskId::from_u128(7)];
         let parts = split(Assignments::Incremental { sequence: 2, changed: tasks, removed: removed.clone() });
-        assert!(parts.len() > 3 && parts.iter().all(|part| part.extent == Extent::Changes));
+        assert!(parts.len() > 3 && parts.iter().all(|part| part.extent == UpdateScope::Changes));
         assert_eq!((&parts[0].removed, parts[1].removed.len()), (&removed, 0));
     }
 }

@@ -1,4 +1,4 @@
-//! The leader's end of one session: moves frames between the stream and the dispatcher's mailbox.
+//! The leader's side of a session. It moves frames between the stream and the dispatcher's mailbox.
 
 use std::net::SocketAddr;
 
@@ -11,14 +11,15 @@ use shoal_wire::codec;
 use shoal_wire::v1::{FromNode, SessionReply, SessionRequest, ToNode};
 use tokio::sync::mpsc;
 
+use super::actor::{DispatcherActor, Malformed, OpenSession, Received, SessionClosed, check_description};
 use super::convert::Outgoing;
-use super::server::{DispatcherActor, Malformed, OpenSession, Received, SessionGone};
 
-/// Messages that may wait for a slow node; past that its session is closed and begins anew with all tasks, which are more
-/// than this only if each of them fills a message.
+/// Maximum number of messages queued for a slow node. Beyond that its session is closed, and the
+/// next one starts with a full assignment set. That set only exceeds this limit if its tasks are so
+/// large that each fills a message.
 const OUTBOX_MESSAGES_MAX: usize = 1024;
 
-/// Serve a session until either side ends it.
+/// Serves a session until either side closes it.
 pub async fn serve_session(
     dispatcher: Option<Addr<DispatcherActor>>,
     node: NodeId,
@@ -27,12 +28,13 @@ pub async fn serve_session(
     mut tx: FrameSender,
     mut rx: FrameReceiver,
 ) {
-    let request = match codec::decode::<SessionRequest>(&body) {
+    let request = match decode_request(body) {
         Ok(request) => request,
         Err(error) => {
             if let Some(dispatcher) = dispatcher {
                 dispatcher.do_send(Malformed { node, error });
             }
+            let _ = send(&mut tx, &ToNode::Reply(SessionReply::Elsewhere(None))).await;
             return;
         }
     };
@@ -73,14 +75,14 @@ pub async fn serve_session(
                 }
             },
             frame = rx.recv() => match frame {
-                Ok(Some(frame)) if frame.kind == Kind::FromNode => match codec::decode::<FromNode>(&frame.body) {
+                Ok(Some(frame)) if frame.kind == Kind::FromNode => match FromNode::decode(&frame.body) {
                     Ok(message) => {
                         if dispatcher.send(Received { node, session, message }).await.is_err() {
                             break;
                         }
                     }
                     Err(error) => {
-                        dispatcher.do_send(Malformed { node, error });
+                        dispatcher.do_send(Malformed { node, error: error.to_string() });
                         break;
                     }
                 },
@@ -89,7 +91,15 @@ pub async fn serve_session(
             },
         }
     }
-    dispatcher.do_send(SessionGone { node, session });
+    dispatcher.do_send(SessionClosed { node, session });
+}
+
+/// Decodes and validates a request before it is queued, because one worker can have many requests
+/// in the dispatcher's mailbox.
+fn decode_request(body: Vec<u8>) -> Result<SessionRequest, String> {
+    let request: SessionRequest = codec::decode(&body).map_err(|error| error.to_string())?;
+    check_description(&request.description).map_err(|why| format!("invalid node description: {why}"))?;
+    Ok(request)
 }
 
 async fn send(tx: &mut FrameSender, message: &ToNode) -> Result<(), ()> {

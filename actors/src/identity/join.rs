@@ -1,64 +1,66 @@
-//! A node's side: getting a certificate with a token, and renewing it.
+//! The client side of certificate requests: joining with a token, and renewal.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use shoal_core::model::{Availability, NodeId, Timestamp};
-use shoal_net::ca::JoinToken;
-use shoal_net::identity::{Credentials, NodeKey};
+use shoal_net::pki::ca::JoinToken;
+use shoal_net::pki::identity::{Credentials, NodeKey};
 use shoal_net::{CallError, Endpoint, Peer};
-use shoal_wire::v1::{JoinRefusal, JoinRequest, JoinResponse, Joined, RenewRequest};
+use shoal_wire::v1::{JoinRejection, JoinRequest, JoinResponse, Joined, RenewRequest};
 use shoal_wire::{Kind, codec};
 
 use crate::clock::Clock;
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Clocks that differ by more are logged.
-const CLOCKS_APART_MAX: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Clock skew above this is logged as a warning.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
-/// Why there is no certificate.
+/// Error returned when a join or certificate renewal fails.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    #[error("the join token is malformed: {0}")]
+    #[error("malformed join token: {0}")]
     Token(String),
     #[error(transparent)]
-    Refused(#[from] JoinRefusal),
-    #[error("no manager could be reached: {0}")]
+    Rejected(#[from] JoinRejection),
+    #[error("failed to reach a manager: {0}")]
     Unreachable(String),
-    /// The token, or the certificate in use, is of another root than the managers'.
+    /// The token was issued for a different root CA than the manager's.
     #[error(
-        "{0} has a certificate of another authority than this token is for: the token is of another cluster, or older than the swarm's root \
-         (`swarm ca --rotate`); ask a manager for `swarm join-token`"
+        "the CA of {0} does not match the join token: the token belongs to another cluster or \
+         predates a CA rotation (`swarm ca --rotate`); run `swarm join-token` on a manager to get \
+         the current token"
     )]
-    OtherAuthority(SocketAddr),
-    /// The answer cannot be used, or this node could not make the request.
-    #[error("the manager's answer is wrong: {0}")]
-    Answer(String),
+    WrongCa(SocketAddr),
+    /// The response is invalid, or this node failed to build the request.
+    #[error("invalid response from manager: {0}")]
+    InvalidResponse(String),
 }
 
-/// What a joining node says of itself.
-pub struct Joining<'a> {
-    /// The id that it wants; random.
+/// Details that a node sends about itself when it joins.
+pub struct JoinParams<'a> {
+    /// The requested node ID, chosen at random.
     pub node_id: NodeId,
     pub addr: &'a str,
     pub hostname: &'a str,
     pub availability: Availability,
 }
 
-/// Join through the first manager that answers. The CA is pinned by the token's digest.
+/// Joins through the first manager that responds. The CA is pinned by the digest in the token.
 ///
 /// # Errors
-/// As [`JoinError`] says; a refusal by one manager is final, silence is not.
+/// See [`JoinError`]. A rejection by one manager is final, but after a timeout or temporary error
+/// the next manager is tried.
 pub async fn join(
     endpoint: &Endpoint,
     remotes: &[SocketAddr],
     token: &str,
-    joining: &Joining<'_>,
+    joining: &JoinParams<'_>,
     clock: &Clock,
 ) -> Result<(Credentials, Joined), JoinError> {
     let pin = token.parse::<JoinToken>().map_err(|error| JoinError::Token(error.to_string()))?.ca_digest();
-    let key = NodeKey::generate().map_err(|error| JoinError::Answer(error.to_string()))?;
-    let csr_der = key.csr().map_err(|error| JoinError::Answer(error.to_string()))?;
+    let key = NodeKey::generate().map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
+    let csr_der = key.csr().map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
     let request = JoinRequest {
         token: token.to_owned(),
         csr_der,
@@ -67,51 +69,60 @@ pub async fn join(
         addr: joining.addr.to_owned(),
         hostname: joining.hostname.to_owned(),
     };
-    let body = codec::encode(&request).map_err(|error| JoinError::Answer(error.to_string()))?;
-    let (mut failures, mut other_authority) = (Vec::new(), None);
+    let body = codec::encode(&request).map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
+    let (mut failures, mut wrong_ca) = (Vec::new(), None);
     for remote in remotes {
-        match endpoint.join_call(*remote, pin, Kind::Join, body.clone(), ANSWER_TIMEOUT).await {
-            Ok(answer) => match decode(&answer)? {
-                // Both may pass: a manager that looks no token up now may know this one a moment later.
-                Err(refusal @ (JoinRefusal::Unavailable(_) | JoinRefusal::TooMany)) => {
-                    failures.push(format!("{remote}: {refusal}"));
+        match endpoint.join_call(*remote, pin, Kind::Join, body.clone(), RESPONSE_TIMEOUT).await {
+            Ok(response) => match decode(&response)? {
+                // Both are temporary: a manager that is rate-limiting lookups may recognize the
+                // token a moment later.
+                Err(rejection @ (JoinRejection::Unavailable(_) | JoinRejection::TooMany)) => {
+                    failures.push(format!("{remote}: {rejection}"));
                 }
-                answer => return accept(key, answer?, clock()),
+                // An earlier attempt may have admitted this node without recording its key. Report
+                // a temporary failure, because the next join uses a new ID.
+                Err(rejection @ JoinRejection::IdInUse(_)) if !failures.is_empty() => {
+                    return Err(JoinError::Unreachable(format!("{}; {rejection}", failures.join("; "))));
+                }
+                response => return accept(key, response?, clock()),
             },
-            Err(CallError::UnknownAuthority(_)) => other_authority = Some(*remote),
+            Err(CallError::UnknownCa(_)) => wrong_ca = Some(*remote),
             Err(error) => failures.push(format!("{remote}: {error}")),
         }
     }
-    match other_authority.filter(|_| failures.is_empty()) {
-        Some(remote) => Err(JoinError::OtherAuthority(remote)),
+    match wrong_ca.filter(|_| failures.is_empty()) {
+        Some(remote) => Err(JoinError::WrongCa(remote)),
         None => Err(JoinError::Unreachable(failures.join("; "))),
     }
 }
 
-/// Renew over the certificate in use, with a new key. A manager whose answer cannot be used is passed over: the certificate in
-/// use is better than one that others refuse.
+/// Renews the certificate, authenticating with the current one. Generates a new key unless
+/// `keep_key` is set. A manager that returns an unusable certificate is skipped, because the
+/// current one is better than one that peers reject.
 ///
 /// # Errors
-/// As [`JoinError`] says.
+/// See [`JoinError`].
 pub async fn renew(
     endpoint: &Endpoint,
     managers: &[Peer],
     current: &Credentials,
+    keep_key: bool,
     clock: &Clock,
 ) -> Result<(Credentials, Joined), JoinError> {
     let mut failures = Vec::new();
     for peer in managers {
-        let key = NodeKey::generate().map_err(|error| JoinError::Answer(error.to_string()))?;
-        let csr_der = key.csr().map_err(|error| JoinError::Answer(error.to_string()))?;
-        let body =
-            codec::encode(&RenewRequest { csr_der }).map_err(|error| JoinError::Answer(error.to_string()))?;
+        let key = if keep_key { current.node_key() } else { NodeKey::generate() };
+        let key = key.map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
+        let csr_der = key.csr().map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
+        let body = codec::encode(&RenewRequest { csr_der })
+            .map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
         let mut fail = |why: String| failures.push(format!("{}: {why}", peer.addr));
-        match endpoint.call(peer, Kind::Renew, body, ANSWER_TIMEOUT).await {
+        match endpoint.call(peer, Kind::Renew, body, RESPONSE_TIMEOUT).await {
             Err(error) => fail(error.to_string()),
-            Ok(answer) => match decode(&answer) {
+            Ok(response) => match decode(&response) {
                 Err(error) => fail(error.to_string()),
-                Ok(Err(JoinRefusal::Unavailable(why))) => fail(why),
-                Ok(Err(refusal)) => return Err(refusal.into()),
+                Ok(Err(JoinRejection::Unavailable(why))) => fail(why),
+                Ok(Err(rejection)) => return Err(rejection.into()),
                 Ok(Ok(joined)) => match accept(key, joined, clock()).and_then(|new| follows(current, new)) {
                     Ok(renewed) => return Ok(renewed),
                     Err(error) => fail(error.to_string()),
@@ -122,41 +133,47 @@ pub async fn renew(
     Err(JoinError::Unreachable(failures.join("; ")))
 }
 
-/// A renewed certificate is of the same cluster and node as the one before it, and of the same authority or one that this has certified.
+/// Checks that a renewed certificate has the same cluster and node as the current one, and comes
+/// from the same CA or from one that it cross-signed.
 fn follows(
     current: &Credentials,
     (new, joined): (Credentials, Joined),
 ) -> Result<(Credentials, Joined), JoinError> {
     if !new.follows(current) {
-        return Err(JoinError::Answer("the certificate is of another authority, cluster or node".into()));
+        return Err(JoinError::InvalidResponse(
+            "the certificate belongs to a different CA, cluster or node".into(),
+        ));
     }
     Ok((new, joined))
 }
 
-fn decode(answer: &[u8]) -> Result<JoinResponse, JoinError> {
-    codec::decode(answer).map_err(|error| JoinError::Answer(error.to_string()))
+fn decode(response: &[u8]) -> Result<JoinResponse, JoinError> {
+    codec::decode(response).map_err(|error| JoinError::InvalidResponse(error.to_string()))
 }
 
 fn accept(key: NodeKey, joined: Joined, now: Timestamp) -> Result<(Credentials, Joined), JoinError> {
     let credentials = Credentials::new(key, joined.cert_der.clone(), joined.ca_der.clone())
-        .map_err(|error| JoinError::Answer(error.to_string()))?;
+        .map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
     let identity = credentials.identity();
     if (identity.node_id, identity.role, identity.cluster_id)
         != (joined.node_id, joined.role, joined.cluster_id)
     {
-        return Err(JoinError::Answer("the certificate names another node, role or cluster".into()));
+        return Err(JoinError::InvalidResponse(
+            "the certificate was issued for a different node, role or cluster".into(),
+        ));
     }
-    // Other nodes refuse a certificate that is not valid yet or any more, even for its renewal.
+    // Peers reject a certificate outside its validity period, even for renewal.
     if !credentials.is_valid_at(now) {
-        let reason = "its certificate is not valid now: the manager's clock and this node's differ by hours, set them right";
-        return Err(JoinError::Answer(reason.into()));
+        let reason = "the certificate is expired or not yet valid: the clocks of the manager and this node \
+             differ by hours; synchronize them";
+        return Err(JoinError::InvalidResponse(reason.into()));
     }
-    let made = credentials.made_at();
+    let made = credentials.issued_at();
     let apart = made.since(now).max(now.since(made));
-    if apart > CLOCKS_APART_MAX {
+    if apart > CLOCK_SKEW_MAX {
         tracing::warn!(
             seconds = apart.as_secs(),
-            "the clock of the manager that signed and this node's differ"
+            "clock skew detected between this node and the manager that signed its certificate"
         );
     }
     Ok((credentials, joined))
@@ -165,48 +182,43 @@ fn accept(key: NodeKey, joined: Joined, now: Timestamp) -> Result<(Credentials, 
 #[cfg(test)]
 mod tests {
     use shoal_core::model::{ClusterId, Role};
-    use shoal_net::ca::CertificateAuthority;
-    use shoal_net::identity::Identity;
+    use shoal_net::pki::ca::CertificateAuthority;
+    use shoal_net::pki::identity::Identity;
 
     use super::*;
 
     const NOW: Timestamp = Timestamp(1_800_000_000_000);
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
-    /// What a manager answers whose clock shows this time.
-    fn signed(
-        authority: &CertificateAuthority,
-        node: u128,
-        cluster: u128,
-        at: Timestamp,
-    ) -> (NodeKey, Joined) {
+    /// Returns a key and the join response of a manager whose clock reads `at`.
+    fn signed(ca: &CertificateAuthority, node: u128, cluster: u128, at: Timestamp) -> (NodeKey, Joined) {
         let (node_id, cluster_id) = (NodeId::from_u128(node), ClusterId::from_u128(cluster));
         let identity = Identity { node_id, role: Role::Worker, cluster_id, as_of: 1 };
         let key = NodeKey::generate().unwrap();
-        let cert_der = authority.sign(&key.csr().unwrap(), &identity, at, at.plus(DAY)).unwrap();
-        let ca_der = authority.to_root_ca().cert_der;
+        let cert_der = ca.sign(&key.csr().unwrap(), &identity, at, at.plus(DAY)).unwrap();
+        let ca_der = ca.to_root_ca().cert_der;
         (key, Joined { cluster_id, node_id, role: Role::Worker, cert_der, ca_der, managers: Vec::new() })
     }
 
-    fn authority() -> CertificateAuthority {
+    fn ca() -> CertificateAuthority {
         CertificateAuthority::create(ClusterId::from_u128(5), NOW, NOW.plus(DAY * 365)).unwrap()
     }
 
     #[test]
-    fn a_renewed_certificate_is_of_the_same_authority_cluster_and_node() {
-        let ours = authority();
+    fn renewal_requires_same_ca_cluster_and_node() {
+        let ours = ca();
         let take = |(key, joined)| accept(key, joined, NOW).unwrap();
         let (current, _) = take(signed(&ours, 7, 5, NOW));
         assert!(follows(&current, take(signed(&ours, 7, 5, NOW))).is_ok());
-        for other in [signed(&authority(), 7, 5, NOW), signed(&ours, 8, 5, NOW), signed(&ours, 7, 6, NOW)] {
+        for other in [signed(&ca(), 7, 5, NOW), signed(&ours, 8, 5, NOW), signed(&ours, 7, 6, NOW)] {
             let error = follows(&current, take(other)).unwrap_err().to_string();
-            assert!(error.contains("another authority, cluster or node"), "{error}");
+            assert!(error.contains("a different CA, cluster or node"), "{error}");
         }
     }
 
     #[test]
-    fn a_certificate_of_a_clock_hours_away_is_taken_and_one_that_others_refuse_is_not() {
-        let ours = authority();
+    fn clock_skew_is_accepted_within_certificate_validity() {
+        let ours = ca();
         let hour = Duration::from_secs(3600);
         for at in [NOW.plus(hour * 14), NOW, Timestamp(NOW.0 - 14 * 3_600_000)] {
             let (key, joined) = signed(&ours, 7, 5, at);

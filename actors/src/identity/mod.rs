@@ -1,7 +1,7 @@
-//! Certificates: issued by every manager, renewed by every node.
+//! Node certificates: issuance by managers, and joining and renewal by nodes.
 
-mod authority;
+mod ca_server;
 mod join;
 
-pub use authority::Authority;
-pub use join::{JoinError, Joining, join, renew};
+pub use ca_server::CaServer;
+pub use join::{JoinError, JoinParams, join, renew};

@@ -1,14 +1,15 @@
-//! Connections of a container, as the kernel lists them.
+//! Counts a container's inbound connections from `/proc/<pid>/net/tcp` and `tcp6`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 const ESTABLISHED: &str = "01";
 const LISTEN: &str = "0A";
-/// Most of a list that is read; a container with more connections than fit is busy anyway.
+/// Maximum bytes read from a socket table. A container with more connections than that is busy
+/// anyway.
 const LIST_BYTES_MAX: u64 = 16 << 20;
 
-/// Connections that others opened to the container of this process.
+/// Returns the number of inbound connections to the container of process `pid`.
 pub(super) fn inbound(pid: u32) -> usize {
     let read = |name: &str| {
         use std::io::Read as _;
@@ -20,7 +21,7 @@ pub(super) fn inbound(pid: u32) -> usize {
     count(&(read("tcp") + &read("tcp6")))
 }
 
-/// Established connections, from elsewhere, at ports that are listened on.
+/// Counts established, non-loopback connections to listening ports.
 fn count(list: &str) -> usize {
     let sockets: Vec<(u16, IpAddr, &str)> = list.lines().filter_map(socket).collect();
     let listening: BTreeSet<u16> =
@@ -31,7 +32,7 @@ fn count(list: &str) -> usize {
     inbound.count()
 }
 
-/// The local port, the other end and the state of a line.
+/// Parses a socket table line into the local port, remote address and state.
 fn socket(line: &str) -> Option<(u16, IpAddr, &str)> {
     let mut fields = line.split_whitespace().skip(1);
     let (local, remote, state) = (fields.next()?, fields.next()?, fields.next()?);
@@ -39,7 +40,7 @@ fn socket(line: &str) -> Option<(u16, IpAddr, &str)> {
     Some((port, address(remote.rsplit_once(':')?.0)?, state))
 }
 
-/// Words of 32 bits each, in the order of this host.
+/// Parses an address written as 32-bit hex words in host byte order.
 fn address(hex: &str) -> Option<IpAddr> {
     let word = |at: usize| Some(u32::from_str_radix(hex.get(at * 8..at * 8 + 8)?, 16).ok()?.to_ne_bytes());
     match hex.len() {
@@ -66,7 +67,7 @@ mod tests {
 ";
 
     #[test]
-    fn what_others_opened_counts_and_what_the_container_opened_does_not() {
+    fn only_inbound_connections_are_counted() {
         assert_eq!(count(LIST), 2);
         assert_eq!(count(""), 0);
         assert_eq!(count("x: zz:yy a b\n1: 00:0 0 0\nshort"), 0);

@@ -1,4 +1,4 @@
-//! Runs work on the thread where a node's actors start, whichever task asks for it.
+//! Lets any task run work on the thread that hosts the node's actors.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -7,15 +7,15 @@ use tokio::sync::mpsc;
 
 type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Changes of a membership that wait to be begun, at most. Each holds the node's lifecycle lock while it runs,
+/// Maximum number of queued membership changes. Each holds the node's lifecycle lock while it runs,
 /// so there are never many.
 const WAITING_MAX: usize = 64;
 
-/// The thread that the node was started on. All of its actors must start there.
+/// Handle to the thread that the node was started on. All its actors must start there.
 pub(super) struct ActorThread(mpsc::Sender<Work>);
 
 impl ActorThread {
-    /// The caller's thread.
+    /// Creates a handle to the current thread.
     pub(super) fn here() -> Self {
         let (sender, mut work) = mpsc::channel::<Work>(WAITING_MAX);
         actix_rt::spawn(async move {
@@ -26,7 +26,8 @@ impl ActorThread {
         Self(sender)
     }
 
-    /// False if too much work waits, or the thread has ended.
+    /// Spawns `work` on the actor thread. Returns `false` if the queue is full or the thread has
+    /// exited.
     pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) -> bool {
         self.0.try_send(Box::pin(work)).is_ok()
     }

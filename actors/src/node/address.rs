@@ -1,16 +1,16 @@
-//! Which address a node tells the others.
+//! Selects the address that a node advertises to its peers.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
 use crate::api::ApiError;
 
-/// The port of a node if none is given.
+/// Default port for node-to-node traffic.
 pub const PORT_DEFAULT: u16 = 2377;
 
-/// Resolve `host[:port]`.
+/// Resolves `host[:port]`, using `port` as the default.
 ///
 /// # Errors
-/// If it is malformed or its name does not resolve.
+/// Returns an error if the text is malformed or the name does not resolve.
 pub fn resolve(text: &str, port: u16) -> Result<SocketAddr, ApiError> {
     let bad = |why: String| ApiError::Invalid(format!("invalid address {text:?}: {why}"));
     if let Ok(addr) = text.parse::<SocketAddr>() {
@@ -21,10 +21,11 @@ pub fn resolve(text: &str, port: u16) -> Result<SocketAddr, ApiError> {
     }
     let with_port = if text.contains(':') { text.to_owned() } else { format!("{text}:{port}") };
     let mut found = with_port.to_socket_addrs().map_err(|error| bad(error.to_string()))?;
-    found.next().ok_or_else(|| bad("the name has no address".into()))
+    found.next().ok_or_else(|| bad("the name does not resolve to an address".into()))
 }
 
-/// The first address of a network interface: `eth0` or `eth0:2377`. None if there is none of that name.
+/// Resolves an interface such as `eth0` or `eth0:2377` to its first address. Returns `None` if
+/// there is no such interface.
 fn of_interface(text: &str, port: u16) -> Option<SocketAddr> {
     let named = |name: &str, port| Some(SocketAddr::new(shoal_net::address_of_interface(name)?, port));
     let with_port = || {
@@ -34,18 +35,21 @@ fn of_interface(text: &str, port: u16) -> Option<SocketAddr> {
     named(text, port).or_else(with_port)
 }
 
-/// An address of this host: `10.0.0.1`, `eth0:2377`.
+/// Resolves a local address given as an interface, IP or hostname, such as `eth0:2377` or
+/// `10.0.0.1`.
 ///
 /// # Errors
-/// If it is malformed, or there is no such name.
+/// Returns an error if the text is malformed or the name does not resolve.
 pub(super) fn of_host(given: &str, port: u16) -> Result<SocketAddr, ApiError> {
     of_interface(given, port).map_or_else(|| resolve(given, port), Ok)
 }
 
-/// The address to advertise: the given one, or the address listened on, or that of the route to `towards`.
+/// Returns the address to advertise: the given one, or else the listen address, or else the source
+/// address of the route to `towards`.
 ///
 /// # Errors
-/// If none is given and none can be found out, or the given one is of no use to others.
+/// Returns an error if the given address is invalid or unspecified, or if none is given and none
+/// can be detected.
 pub fn choose(
     given: Option<&str>,
     listen: SocketAddr,
@@ -55,7 +59,8 @@ pub fn choose(
         let addr = of_host(given, listen.port())?;
         if addr.ip().is_unspecified() {
             return Err(ApiError::Invalid(format!(
-                "advertise address {given:?} must be one that others can reach"
+                "invalid advertise address {given:?}: expected an address that other nodes can \
+                 reach"
             )));
         }
         return Ok(addr);
@@ -67,21 +72,23 @@ pub fn choose(
     match route_source(towards) {
         Some(ip) => Ok(SocketAddr::new(ip, listen.port())),
         _ => Err(ApiError::Invalid(
-            "could not choose an IP address to advertise: say one with --advertise ADDR[:PORT] (or --advertise-addr)".into(),
+            "could not choose an IP address to advertise: specify one with --advertise ADDR[:PORT] \
+             (or --advertise-addr)"
+                .into(),
         )),
     }
 }
 
-/// The source address of the route to `towards`.
+/// Returns the source address of the route to `towards`.
 pub(super) fn route_source(towards: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr =
         if towards.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    // Connecting a UDP socket sends nothing: it asks the kernel for the route's source address.
+    // Connecting a UDP socket sends nothing but makes the kernel select the source address.
     let found = UdpSocket::bind((any, 0)).and_then(|s| s.connect(towards).and_then(|()| s.local_addr()));
     found.ok().map(|addr| addr.ip()).filter(|ip| !ip.is_unspecified())
 }
 
-/// Whether this host has the address. Returns true if that cannot be determined.
+/// Returns whether this host has the address, or `true` if that cannot be determined.
 pub(super) fn is_local(ip: IpAddr) -> bool {
     // The route lookup is much cheaper than listing interfaces, but misses secondary addresses.
     ip.is_loopback()
@@ -94,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_given_address_is_taken_with_the_listening_port() {
+    fn given_address_defaults_to_listen_port() {
         let listen = "0.0.0.0:2400".parse().unwrap();
         assert_eq!(choose(Some("10.1.2.3"), listen, None), Ok("10.1.2.3:2400".parse().unwrap()));
         assert_eq!(choose(Some("10.1.2.3:9"), listen, None), Ok("10.1.2.3:9".parse().unwrap()));
@@ -105,18 +112,18 @@ mod tests {
     }
 
     #[test]
-    fn an_unreachable_address_is_refused() {
+    fn unspecified_advertise_address_is_rejected() {
         assert!(choose(Some("0.0.0.0"), "0.0.0.0:2377".parse().unwrap(), None).is_err());
     }
 
     #[test]
-    fn the_listening_address_serves_if_it_is_one() {
+    fn specific_listen_address_is_advertised() {
         let listen = "127.0.0.2:2377".parse().unwrap();
         assert_eq!(choose(None, listen, None), Ok(listen));
     }
 
     #[test]
-    fn the_route_to_a_manager_tells_the_address() {
+    fn address_is_detected_from_route_to_manager() {
         let towards = "127.0.0.1:2377".parse().unwrap();
         assert_eq!(
             choose(None, "0.0.0.0:5".parse().unwrap(), Some(towards)),

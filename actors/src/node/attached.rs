@@ -1,111 +1,57 @@
-//! This node's containers that are no tasks, in networks: asks the managers for their places, keeps the host ready for
-//! them, and gives back the places of those that are gone.
+//! Network attachments of this node's standalone containers. Requests attachments from the
+//! managers, sets up host networking for them, and releases those of removed containers.
 
-use parking_lot::{Mutex, MutexGuard};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use shoal_core::attach::{AttachRequest, Keeper, Step};
+use shoal_core::attach::{AttachRequest, AttachmentTracker, Step};
+use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::model::{Attachment, AttachmentId};
-use shoal_core::planted::{Bug, is_planted};
 use shoal_core::task::Controller;
 use shoal_wire::v1::{AttachResponse, Outcome};
 use shoal_wire::{Kind, codec};
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::member::Member;
+use super::state::Held;
+use super::{Member, internal};
 use crate::api::ApiError;
 
-/// How long a manager may take for an answer: as long as a proposal and what it is read by.
-const ANSWER_MAX: Duration = Duration::from_secs(7);
-/// How long all of them together may take.
-const ANSWERS_MAX: Duration = Duration::from_secs(15);
-/// Places and containers are compared this often while there are any, and this often while there are none.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
-const LOOK_EVERY_IDLE: Duration = Duration::from_secs(300);
-/// So long after a place was asked for they are compared as often as if there were any; and after a start, for what an earlier
-/// life asked for.
-const DOUBT: Duration = Duration::from_secs(600);
-const DOUBT_AT_START: Duration = Duration::from_secs(120);
-/// After something was told, what else is told at once is waited for.
-const GATHER: Duration = Duration::from_millis(100);
+/// Timeout for one manager's response. It covers a linearizable read and a proposal.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
+/// Total timeout across all managers.
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Interval for reconciling attachments with containers. `IDLE_POLL_INTERVAL` applies instead while
+/// there are none.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(300);
+/// Delay after a wake-up, to batch events that arrive together.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
-
-/// A container that the host knows of.
-#[derive(Default)]
-struct Held {
-    /// The engine's id; empty until it is made.
-    container: String,
-    /// Whether the host is ready for it.
-    ready: bool,
-}
-
-/// What this node remembers of its containers that are no tasks.
-pub(super) struct Attached {
-    controller: Arc<dyn Controller>,
-    /// Those that the host knows of.
-    held: Mutex<BTreeMap<AttachmentId, Held>>,
-    /// Until then there may be places that nobody here knows of.
-    doubt: Mutex<Instant>,
-    /// Something happened to one of them.
-    kick: Arc<Notify>,
-}
-
-impl Attached {
-    pub(super) fn new(controller: Arc<dyn Controller>) -> Self {
-        let doubt = Mutex::new(Instant::now() + DOUBT_AT_START);
-        Self { controller, held: Mutex::default(), doubt, kick: Arc::default() }
-    }
-
-    fn is_in_doubt(&self) -> bool {
-        *self.doubt.lock() > Instant::now()
-    }
-
-    /// A place is asked for, and nobody knows yet whether and when it will be granted.
-    fn doubt(&self) {
-        let now = Instant::now();
-        let mut until = self.doubt.lock();
-        if std::mem::replace(&mut *until, now + DOUBT) <= now {
-            // Whoever was in doubt already looks often as it is.
-            self.kick.notify_one();
-        }
-    }
-
-    fn held(&self) -> MutexGuard<'_, BTreeMap<AttachmentId, Held>> {
-        self.held.lock()
-    }
-
-    /// Something happened to a container of the engine.
-    fn changed(&self, container: &str) {
-        if self.held().values().any(|held| held.container == container) {
-            self.kick.notify_one();
-        }
-    }
-}
 
 fn leave(id: AttachmentId) -> AttachRequest {
     AttachRequest::Detach { id, network: None }
 }
 
 impl Member {
-    /// Ask the managers, and make the host follow what they answer.
-    pub(super) async fn attach(&self, ask: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        if matches!(ask, AttachRequest::Attach { .. }) {
-            // It may be granted when nobody waits for it any more, or for a container that is never made.
-            self.attached.doubt();
+    /// Sends an attachment request to the managers and updates host networking to match the
+    /// response.
+    pub(super) async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
+        if matches!(request, AttachRequest::Attach { .. }) {
+            // The request may be granted after the caller has given up, or for a container that is
+            // never created.
+            self.attached.start_fast_poll();
         }
-        let told = self.ask(&ask).await?;
-        match &ask {
+        let updated = self.request(&request).await?;
+        match &request {
             AttachRequest::List => {}
             AttachRequest::Attach { container, .. } => {
-                for attachment in &told {
+                for attachment in &updated {
                     if let Err(why) = self.hold(attachment).await {
                         if container.0.is_empty() {
-                            self.let_go(attachment.id).await;
-                            self.ask(&leave(attachment.id)).await?;
+                            self.release_attachment(attachment.id).await;
+                            self.request(&leave(attachment.id)).await?;
                         }
                         return Err(ApiError::NotReady(why));
                     }
@@ -114,52 +60,56 @@ impl Member {
             AttachRequest::Created { id, container } => {
                 self.attached.held().entry(*id).or_default().container.clone_from(&container.0);
             }
-            AttachRequest::Detach { id, .. } => match told.first() {
+            AttachRequest::Detach { id, .. } => match updated.first() {
                 Some(attachment) => self.hold(attachment).await.map_err(ApiError::NotReady)?,
-                None => self.let_go(*id).await,
+                None => self.release_attachment(*id).await,
             },
         }
-        Ok(told)
+        Ok(updated)
     }
 
-    async fn ask(&self, ask: &AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
+    async fn request(&self, request: &AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
         if let Some(manager) = self.manager() {
-            let answer = tokio::time::timeout(ANSWERS_MAX, manager.attach(self.node_id(), ask)).await;
-            return self
-                .understood(answer.unwrap_or_else(|_| Outcome::Unavailable("no answer in time".into())));
+            let response = tokio::time::timeout(TOTAL_TIMEOUT, manager.attach(self.node_id(), request)).await;
+            return self.parse_response(
+                response.unwrap_or_else(|_| Outcome::Unavailable("request timed out".into())),
+            );
         }
-        let body = codec::encode(ask).map_err(super::internal)?;
+        let body = codec::encode(request).map_err(internal)?;
         let asking = async {
-            let mut last = Outcome::Unavailable("no manager is known".into());
+            let mut last = Outcome::Unavailable("no known manager".into());
             for peer in self.peers() {
-                let call = self.node.0.endpoint.call(&peer, Kind::Attach, body.clone(), ANSWER_MAX).await;
-                let answer = call.map_err(|error| error.to_string()).and_then(|answer| {
-                    codec::decode::<AttachResponse>(&answer).map_err(|error| error.to_string())
+                let call =
+                    self.node.0.endpoint.call(&peer, Kind::Attach, body.clone(), RESPONSE_TIMEOUT).await;
+                let response = call.map_err(|error| error.to_string()).and_then(|response| {
+                    codec::decode::<AttachResponse>(&response).map_err(|error| error.to_string())
                 });
-                match answer {
-                    // Another may know a leader.
-                    Ok(answer @ (Outcome::Unavailable(_) | Outcome::NotLeader(_))) => last = answer,
-                    Ok(answer) => return answer,
+                match response {
+                    // Another manager may be able to reach a leader.
+                    Ok(response @ (Outcome::Unavailable(_) | Outcome::NotLeader(_))) => last = response,
+                    Ok(response) => return response,
                     Err(error) => last = Outcome::Unavailable(error),
                 }
             }
             last
         };
-        let answer = tokio::time::timeout(ANSWERS_MAX, asking).await;
-        self.understood(answer.unwrap_or_else(|_| Outcome::Unavailable("no manager answers in time".into())))
+        let response = tokio::time::timeout(TOTAL_TIMEOUT, asking).await;
+        self.parse_response(
+            response.unwrap_or_else(|_| Outcome::Unavailable("timed out waiting for a manager".into())),
+        )
     }
 
-    fn understood(&self, answer: AttachResponse) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        match answer {
-            Outcome::Done(told) => Ok(told),
-            Outcome::Refused(refused) => Err(ApiError::Refused(refused)),
+    fn parse_response(&self, response: AttachResponse) -> Result<Vec<Arc<Attachment>>, ApiError> {
+        match response {
+            Outcome::Done(updated) => Ok(updated),
+            Outcome::Rejected(rejected) => Err(ApiError::Rejected(rejected)),
             Outcome::Conflict(why) => Err(ApiError::Conflict(why)),
             Outcome::Unavailable(why) => Err(ApiError::NoLeader(why)),
-            Outcome::NotLeader(_) => Err(ApiError::NoLeader("the managers name none".into())),
+            Outcome::NotLeader(_) => Err(ApiError::NoLeader("no manager reported a leader".into())),
         }
     }
 
-    /// Make the host ready for a container.
+    /// Sets up host networking for an attachment.
     async fn hold(&self, attachment: &Attachment) -> Result<(), String> {
         let plain = self.attached.controller.standalone().ok_or("this node has no container engine")?;
         let (id, container) = (attachment.id, attachment.container.clone());
@@ -174,104 +124,110 @@ impl Member {
         Ok(())
     }
 
-    /// A container is gone.
-    async fn let_go(&self, id: AttachmentId) {
+    /// Tears down host networking for an attachment.
+    async fn release_attachment(&self, id: AttachmentId) {
         self.attached.held().remove(&id);
         if let Some(plain) = self.attached.controller.standalone() {
-            plain.let_go(id).await;
+            plain.release_attachment(id).await;
         }
         if let Some(mesh) = &self.mesh {
             mesh.detach(id.as_task());
         }
     }
 
-    /// Hear from the engine what happens to its containers.
+    /// Watches the engine's container events, reconnecting with backoff.
     pub(super) async fn watch_attached(member: Weak<Self>, controller: Arc<dyn Controller>) {
         let Some(plain) = controller.standalone() else { return };
         let mut delay = RETRY_MIN;
         loop {
-            let tell = |container: &str| {
+            let notify = |container: &str| {
                 if let Some(member) = member.upgrade() {
                     member.attached.changed(container);
                 }
             };
-            let begun = Instant::now();
-            let error = plain.watch(&tell).await;
-            tracing::debug!(%error, "the engine tells nothing of its containers");
-            if begun.elapsed() > RETRY_MAX {
+            let started = Instant::now();
+            let error = plain.watch(&notify).await;
+            tracing::debug!(%error, "container event stream failed");
+            if started.elapsed() > RETRY_MAX {
                 delay = RETRY_MIN;
             }
             tokio::time::sleep(delay).await;
             delay = (delay * 2).min(RETRY_MAX);
-            // Whatever happened meanwhile was not heard.
+            // Events may have been missed while disconnected.
             let Some(member) = member.upgrade() else { return };
             member.attached.kick.notify_one();
         }
     }
 
-    /// Compare the places that the managers have with the containers that the engine has.
-    pub(super) async fn keep_attached(member: Weak<Self>) {
-        let begun = Instant::now();
-        let mut keeper = Keeper::default();
+    /// Periodically reconciles the managers' attachments with the engine's containers.
+    pub(super) async fn run_attachment_loop(member: Weak<Self>) {
+        let started = Instant::now();
+        let mut tracker = AttachmentTracker::default();
         let mut delay = RETRY_MIN;
         loop {
             let Some(this) = member.upgrade() else { return };
-            let wait = match this.look_at_attached(&mut keeper, begun).await {
+            let wait = match this.reconcile_attachments(&mut tracker, started).await {
                 Ok(any) => {
                     delay = RETRY_MIN;
-                    let often = any || this.attached.is_in_doubt();
-                    let usual = if often { LOOK_EVERY } else { LOOK_EVERY_IDLE };
-                    keeper.next(begun.elapsed()).map_or(usual, |due| due.min(usual).max(RETRY_MIN))
+                    let often = any || this.attached.is_uncertain();
+                    let usual = if often { POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
+                    tracker.next(started.elapsed()).map_or(usual, |due| due.min(usual).max(RETRY_MIN))
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "containers in networks cannot be looked at");
+                    tracing::debug!(%error, "failed to check attached containers");
                     delay = (delay * 2).min(RETRY_MAX);
                     delay
                 }
             };
-            // Its end is not held up by this wait.
+            // Drop the member so that the wait does not keep it alive.
             let kick = Arc::clone(&this.attached.kick);
             drop(this);
             let _ = tokio::time::timeout(wait, kick.notified()).await;
-            tokio::time::sleep(GATHER).await;
+            tokio::time::sleep(BATCH_DELAY).await;
         }
     }
 
-    /// Tell the managers what became of their places. Returns whether there are any.
-    async fn look_at_attached(&self, keeper: &mut Keeper, begun: Instant) -> Result<bool, ApiError> {
+    /// Reconciles attachments once and reports differences to the managers. Returns whether there
+    /// are any attachments.
+    async fn reconcile_attachments(
+        &self,
+        tracker: &mut AttachmentTracker,
+        started: Instant,
+    ) -> Result<bool, ApiError> {
         let held: BTreeSet<AttachmentId> = self.attached.held().keys().copied().collect();
-        let places = self.ask(&AttachRequest::List).await?;
-        for gone in held.iter().filter(|id| places.iter().all(|place| place.id != **id)) {
-            self.let_go(*gone).await;
+        let attachments = self.request(&AttachRequest::List).await?;
+        for gone in held.iter().filter(|id| attachments.iter().all(|attachment| attachment.id != **id)) {
+            self.release_attachment(*gone).await;
         }
-        let Some(plain) = self.attached.controller.standalone().filter(|_| !places.is_empty()) else {
+        let Some(plain) = self.attached.controller.standalone().filter(|_| !attachments.is_empty()) else {
             return Ok(false);
         };
         let containers = match plain.containers().await {
-            Err(_) if is_planted(Bug::SilenceIsEmpty) => Vec::new(),
-            containers => containers.map_err(super::internal)?,
+            Err(_) if is_injected(Bug::SilenceIsEmpty) => Vec::new(),
+            containers => containers.map_err(internal)?,
         };
-        let mut steps = keeper.look(&places, &containers, begun.elapsed());
-        if is_planted(Bug::PlacesKept) {
+        let mut steps = tracker.reconcile(&attachments, &containers, started.elapsed());
+        if is_injected(Bug::PlacesKept) {
             steps.retain(|step| !matches!(step, Step::Gone(_)));
         }
         let is_gone = |id: AttachmentId| steps.contains(&Step::Gone(id));
         let is_ready = |id: AttachmentId| self.attached.held().get(&id).is_some_and(|held| held.ready);
-        let unready = places.iter().filter(|place| !is_ready(place.id) && !is_gone(place.id));
-        for place in unready.filter(|_| !is_planted(Bug::NotHeldAgain)) {
-            // An earlier life of this node held it, or the host could not be made ready.
-            if let Err(why) = self.hold(place).await {
-                tracing::warn!(container = place.title(), why, "the networks of a container are not ready");
+        let unready =
+            attachments.iter().filter(|attachment| !is_ready(attachment.id) && !is_gone(attachment.id));
+        for attachment in unready.filter(|_| !is_injected(Bug::NotHeldAgain)) {
+            // The attachment predates a daemon restart, or an earlier setup failed.
+            if let Err(why) = self.hold(attachment).await {
+                tracing::warn!(container = attachment.title(), why, "failed to set up container networks");
             }
         }
         for step in steps {
-            tracing::info!(?step, "a container in networks is not as the managers know it");
-            let ask = match step {
-                Step::Made(id, container) => AttachRequest::Created { id, container },
+            tracing::info!(?step, "container network attachment changed; updating the managers");
+            let request = match step {
+                Step::Created(id, container) => AttachRequest::Created { id, container },
                 Step::Left(id, network) => AttachRequest::Detach { id, network: Some(network) },
                 Step::Gone(id) => leave(id),
             };
-            self.attach(ask).await?;
+            self.attach(request).await?;
         }
         Ok(true)
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use shoal_core::model::NodeId;
 use shoal_core::node_address::MoveEvidence;
-use shoal_net::identity::Credentials;
+use shoal_net::pki::identity::Credentials;
 use shoal_net::{Endpoint, Peer};
 use shoal_wire::v1::Instance;
 use shoal_wire::{Kind, codec};
@@ -20,16 +20,15 @@ use tokio::time::sleep;
 
 use super::address::is_local;
 use super::files::Saved;
-use super::member::Member;
 use super::relocation::Location;
-use super::{Node, internal};
+use super::{Member, Node, internal};
 use crate::api::{ApiError, LocalState};
 use crate::task_runner::TaskStore;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_MIN: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(4);
-/// Peers contacted in one round.
+/// Maximum number of peers contacted per round.
 const PEERS_MAX: usize = 16;
 
 async fn instance_at(endpoint: &Endpoint, node: NodeId, addr: SocketAddr) -> Option<Instance> {
@@ -37,15 +36,15 @@ async fn instance_at(endpoint: &Endpoint, node: NodeId, addr: SocketAddr) -> Opt
     codec::decode(&endpoint.call(&peer, Kind::Instance, Vec::new(), CALL_TIMEOUT).await.ok()?).ok()
 }
 
-/// Selects the peers for a round, so that each gets its turn.
+/// Selects the peers for a round, rotating through all of them.
 fn batch(peers: &BTreeMap<NodeId, SocketAddr>, round: usize) -> Vec<(NodeId, SocketAddr)> {
     let first = round.wrapping_mul(PEERS_MAX) % peers.len().max(1);
     peers.iter().cycle().skip(first).take(peers.len().min(PEERS_MAX)).map(|(id, addr)| (*id, *addr)).collect()
 }
 
 impl Node {
-    /// Whether another daemon with this identity responds at `addr`. This daemon must not accept
-    /// connections yet.
+    /// Returns whether another daemon with this identity responds at `addr`. Must be called before
+    /// this daemon accepts connections.
     pub(super) async fn is_running_at(&self, credentials: &Arc<Credentials>, addr: SocketAddr) -> bool {
         self.0.endpoint.set_client_credentials(credentials.clone());
         let found = instance_at(&self.0.endpoint, credentials.identity().node_id, addr).await;
@@ -113,7 +112,8 @@ impl Member {
             let Some(member) = member.upgrade() else { return };
             let endpoint = member.node.endpoint();
             if let Some(old) = unconfirmed {
-                // In this order, the network is known to work when the old address is checked.
+                // Contact peers first, so that the network is known to work when the old address is
+                // checked.
                 let evidence = member.move_evidence(round).await;
                 let found = instance_at(endpoint, member.node_id(), old).await;
                 if found.is_some_and(|found| found.id != member.instance) {
@@ -139,7 +139,7 @@ impl Member {
         }
     }
 
-    /// The other managers and, on a manager, all other nodes.
+    /// Returns the other managers and, on a manager, all other nodes.
     fn known_peers(&self) -> BTreeMap<NodeId, SocketAddr> {
         let state = self.manager().map(|manager| manager.raft.state());
         let nodes = state.iter().flat_map(|state| state.nodes());
@@ -157,7 +157,7 @@ impl Member {
         let (of_managers, of_workers): (Vec<_>, Vec<_>) = results
             .filter_map(|((id, _), instance)| Some((*id, instance?)))
             .partition(|(id, _)| managers.iter().any(|manager| manager.node_id == *id));
-        // A worker must not be able to keep managers apart.
+        // Prefer the managers' responses, so that a worker cannot keep managers from reconnecting.
         let responses = if of_managers.is_empty() { of_workers } else { of_managers };
         MoveEvidence {
             is_accepted: leader.is_some() && !is_leader,

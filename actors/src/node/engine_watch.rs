@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::task_runner::TaskRunnerHandle;
 
-const DESCRIBE_EVERY: Duration = Duration::from_secs(30);
+const DESCRIBE_INTERVAL: Duration = Duration::from_secs(30);
 const DESCRIBE_RETRY: Duration = Duration::from_secs(1);
-/// Intervals after which a probe without a response is replaced by a new one.
+/// Number of probe intervals after which a probe without a response is replaced by a new one.
 const PROBE_INTERVALS_MAX: u32 = 30;
 
 pub(super) async fn watch_health(
@@ -64,13 +64,13 @@ pub(super) async fn describe(
             Some(found)
         }
         Err(error) => {
-            tracing::debug!(%error, "the container runtime does not describe itself");
+            tracing::debug!(%error, "failed to get container runtime info");
             None
         }
     }
 }
 
-pub(super) async fn keep_described(
+pub(super) async fn watch_description(
     controller: Arc<dyn Controller>,
     base: NodeDescription,
     labels: BTreeMap<String, String>,
@@ -78,7 +78,7 @@ pub(super) async fn keep_described(
 ) {
     loop {
         let found = describe(controller.clone(), &base, &labels).await;
-        let wait = if found.is_some() { DESCRIBE_EVERY } else { DESCRIBE_RETRY };
+        let wait = if found.is_some() { DESCRIBE_INTERVAL } else { DESCRIBE_RETRY };
         if let Some(found) = found {
             publish.send_if_modified(|known| {
                 let changed = *known != found;

@@ -1,4 +1,5 @@
-//! What a node keeps on disk besides its tasks and raft: its certificate, and what it remembers of itself and the managers.
+//! A node's files other than tasks and Raft data: its certificate, its saved state and the
+//! managers' addresses.
 
 use std::fs::DirBuilder;
 use std::io;
@@ -12,17 +13,17 @@ use serde::{Deserialize, Serialize};
 use shoal_core::model::NodeId;
 use shoal_core::node_address::NodeAddress;
 use shoal_net::RESET_KEY_BYTES;
-use shoal_net::identity::{CA_FILE, CERT_FILE, Credentials, IdentityError, KEY_FILE};
+use shoal_net::pki::identity::{CA_FILE, CERT_FILE, Credentials, IdentityError, KEY_FILE};
 use shoal_wire::codec;
 use shoal_wire::v1::ManagerAddr;
 
-use crate::disk::corrupt::{self, IDENTITY_REMEDY};
-use crate::disk::{Disk, FileDisk};
-use crate::raft::{KeyId, KeyRing, sealed_under};
 use crate::routing::{ROUTES_FILE, RouteCache};
 use crate::task_runner::RedbTaskStore;
+use shoal_raft::disk::corrupt::{self, IDENTITY_REMEDY};
+use shoal_raft::disk::{Disk, FileDisk};
+use shoal_raft::{KeyId, KeyRing, encryption_key_id};
 
-/// The folder of the certificate.
+/// Subdirectory for the certificate and key.
 const IDENTITY: &str = "identity";
 const NODE: &str = "node.bin";
 const RESET_KEY: &str = "reset.key";
@@ -31,41 +32,40 @@ const LISTEN: &str = "listen.bin";
 const LISTEN_REMEDY: &str = "to recover, delete the file and set the address with --listen";
 const CA_REMEDY: &str = "to recover, copy identity/ca.crt from another node of the cluster";
 
-/// Files of a data folder. What is written comes to the disk in the order in which it was asked for, and no actor waits in a
-/// system call for it.
+/// The files in a node's data directory. Writes reach the disk in order and do not block any actor.
 pub(super) struct Files {
     root: PathBuf,
     disk: Arc<dyn Disk>,
 }
 
-/// What survives a restart.
+/// Node state that is persisted across restarts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Saved {
-    /// Starts so far.
+    /// Number of daemon starts so far.
     pub(super) incarnation: u64,
-    /// Managers as last known.
+    /// The last known managers.
     pub(super) managers: Vec<ManagerAddr>,
-    /// The address given at init or join, if one was.
+    /// The advertise address given at init or join, if any.
     pub(super) advertise: Option<String>,
-    /// Why the node is a member no longer, if so.
+    /// The reason the node is no longer a member, if it is not.
     pub(super) error: Option<String>,
 }
 
-/// A node's certificate and key as they are on the disk.
+/// A node's certificate and key as stored on disk, possibly encrypted.
 pub(super) struct StoredIdentity {
-    /// For errors.
+    /// Path of the key file, for error messages.
     path: PathBuf,
     key_and_cert: Vec<u8>,
     root: Vec<u8>,
 }
 
 impl StoredIdentity {
-    /// Names the data key that it is under; none if it is in the clear.
+    /// Returns the ID of the data key that encrypts the identity, or `None` if it is plaintext.
     pub(super) fn under(&self) -> Option<KeyId> {
-        sealed_under(&self.key_and_cert)
+        encryption_key_id(&self.key_and_cert)
     }
 
-    /// Read it; `keys`: what it is under.
+    /// Decrypts the identity with `keys` if necessary, then parses and verifies it.
     pub(super) fn open(&self, keys: Option<&KeyRing>) -> Result<Credentials, String> {
         let named = |error: &dyn std::fmt::Display| corrupt_file(&self.path, error, IDENTITY_REMEDY);
         let unsealed =
@@ -90,7 +90,7 @@ impl StoredIdentity {
 }
 
 impl Files {
-    /// Those of a folder, or of another disk.
+    /// Opens the data directory at `root`, or uses `disk` if one is given.
     pub(super) fn new(root: &Path, disk: Option<Arc<dyn Disk>>) -> io::Result<Self> {
         let disk = match disk {
             Some(disk) => disk,
@@ -119,22 +119,25 @@ impl Files {
         RouteCache { disk: Arc::clone(&self.disk), node }
     }
 
-    /// The secret behind QUIC's stateless resets; made at the first start, and kept beyond any membership.
+    /// Returns the key for QUIC stateless resets. It is generated on the first start and survives
+    /// leaving a cluster.
     pub(super) async fn reset_key(&self) -> io::Result<[u8; RESET_KEY_BYTES]> {
         let kept = self.read(RESET_KEY).await?;
         if let Some(key) = kept.as_deref().and_then(|bytes| bytes.try_into().ok()) {
             return Ok(key);
         }
         if kept.is_some() {
-            tracing::warn!(name = RESET_KEY, "not a key: made anew");
+            tracing::warn!(name = RESET_KEY, "invalid key file; generating a new key");
         }
         let mut key = [0; RESET_KEY_BYTES];
-        SystemRandom::new().fill(&mut key).map_err(|_| io::Error::other("the system has no randomness"))?;
+        SystemRandom::new()
+            .fill(&mut key)
+            .map_err(|_| io::Error::other("failed to generate random bytes"))?;
         self.write(RESET_KEY, key.to_vec()).await?;
         Ok(key)
     }
 
-    /// A file's content, if there is such a file. Errors name it.
+    /// Reads a file, or returns `None` if it does not exist. Errors include the path.
     async fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         match self.disk.read(name).await {
             Ok(bytes) => Ok(Some(bytes)),
@@ -165,8 +168,8 @@ impl Files {
         self.write(NODE, codec::encode(saved).map_err(io::Error::other)?).await
     }
 
-    /// Where to listen: as the node is started, or where it moved to when it entered its cluster. Who starts it with another address than
-    /// before means that one.
+    /// Returns the listen address. One that was given at init or join applies, unless the
+    /// configured address `at_start` has changed since.
     pub(super) async fn listen(&self, at_start: SocketAddr) -> io::Result<SocketAddr> {
         let Some(bytes) = self.read(LISTEN).await? else { return Ok(at_start) };
         let malformed = |error| self.corrupt(LISTEN, &error, LISTEN_REMEDY);
@@ -174,12 +177,13 @@ impl Files {
         Ok(if before == at_start { moved } else { at_start })
     }
 
-    /// Remember that a node that was started with one address listens at another.
-    pub(super) async fn keep_listen(&self, at_start: SocketAddr, moved: SocketAddr) -> io::Result<()> {
+    /// Records that the listen address was changed from the configured `at_start` to `moved`.
+    pub(super) async fn save_listen(&self, at_start: SocketAddr, moved: SocketAddr) -> io::Result<()> {
         self.write(LISTEN, codec::encode(&(at_start, moved)).map_err(io::Error::other)?).await
     }
 
-    /// The node's last confirmed address. A missing or damaged file is rewritten after the start.
+    /// Returns the node's last confirmed address. A missing or corrupt file is rewritten after
+    /// startup.
     pub(super) async fn address(&self) -> Option<NodeAddress> {
         codec::decode(&self.read(ADDRESS).await.ok()??).ok()
     }
@@ -188,7 +192,7 @@ impl Files {
         self.write(ADDRESS, codec::encode(address).map_err(io::Error::other)?).await
     }
 
-    /// The node's certificate and key, if it has them.
+    /// Loads the node's certificate and key, if it has them.
     pub(super) async fn identity(&self) -> io::Result<Option<StoredIdentity>> {
         let name = in_identity(KEY_FILE);
         let (Some(key_and_cert), Some(root)) =
@@ -199,12 +203,12 @@ impl Files {
         Ok(Some(StoredIdentity { path: self.root.join(name), key_and_cert, root }))
     }
 
-    /// The node's certificate alone.
+    /// Loads only the node's certificate.
     pub(super) async fn certificate(&self) -> io::Result<Option<Vec<u8>>> {
         self.read(&in_identity(CERT_FILE)).await
     }
 
-    /// Write certificate and key; `keys`: what the key shall be under, or in the clear.
+    /// Writes the certificate and key. The key is encrypted if `keys` is given.
     pub(super) async fn store(&self, credentials: &Credentials, keys: Option<&KeyRing>) -> io::Result<()> {
         for (name, mut bytes) in credentials.files() {
             if let Some(keys) = keys.filter(|_| name == KEY_FILE) {
@@ -215,19 +219,19 @@ impl Files {
         Ok(())
     }
 
-    /// Become a member. The certificate comes last: it makes the node a member at its next start, which would find nobody
-    /// without the managers' addresses.
+    /// Persists a new membership. The certificate is written last because it makes the node a
+    /// member on its next start, which needs the managers' addresses.
     pub(super) async fn enter(&self, saved: &Saved, credentials: &Credentials) -> io::Result<()> {
         self.save(saved).await?;
         self.store(credentials, None).await
     }
 
-    /// Forget the cluster. A node that goes down in the midst of it is told at its next start that it is no member; one that joins
-    /// finds nothing of another cluster.
+    /// Deletes all cluster data. If this is interrupted by a crash, the node learns on its next
+    /// start that it is no longer a member. A later join finds nothing from the old cluster.
     pub(super) async fn wipe(&self) -> io::Result<()> {
-        unless_gone(std::fs::remove_dir_all(self.raft()))?;
-        unless_gone(std::fs::remove_file(self.tasks()))?;
-        corrupt::list(&self.root).try_for_each(|path| unless_gone(std::fs::remove_file(path)))?;
+        ignore_not_found(std::fs::remove_dir_all(self.raft()))?;
+        ignore_not_found(std::fs::remove_file(self.tasks()))?;
+        corrupt::list(&self.root).try_for_each(|path| ignore_not_found(std::fs::remove_file(path)))?;
         self.disk.remove(ROUTES_FILE).await?;
         for name in [KEY_FILE, CERT_FILE, CA_FILE] {
             self.disk.remove(&in_identity(name)).await?;
@@ -246,7 +250,7 @@ fn in_identity(name: &str) -> String {
     format!("{IDENTITY}/{name}")
 }
 
-fn unless_gone(result: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
@@ -259,23 +263,23 @@ mod tests {
     use std::time::Duration;
 
     use shoal_core::model::{ClusterId, NodeId, Role, Timestamp};
-    use shoal_net::ca::CertificateAuthority;
-    use shoal_net::identity::{Identity, NodeKey};
+    use shoal_net::pki::ca::CertificateAuthority;
+    use shoal_net::pki::identity::{Identity, NodeKey};
 
     use super::*;
 
     fn credentials() -> Credentials {
         let now = Timestamp(1_800_000_000_000);
         let (cluster_id, later) = (ClusterId::from_u128(5), now.plus(Duration::from_secs(3600)));
-        let authority = CertificateAuthority::create(cluster_id, now, later).unwrap();
+        let ca = CertificateAuthority::create(cluster_id, now, later).unwrap();
         let identity = Identity { node_id: NodeId::from_u128(7), role: Role::Worker, cluster_id, as_of: 9 };
         let key = NodeKey::generate().unwrap();
-        let cert = authority.sign(&key.csr().unwrap(), &identity, now, later).unwrap();
-        Credentials::new(key, cert, authority.to_root_ca().cert_der).unwrap()
+        let cert = ca.sign(&key.csr().unwrap(), &identity, now, later).unwrap();
+        Credentials::new(key, cert, ca.to_root_ca().cert_der).unwrap()
     }
 
     #[tokio::test]
-    async fn what_is_kept_is_there_at_the_next_start_for_its_owner_alone_until_it_is_wiped() {
+    async fn files_are_private_and_persist_until_wiped() {
         let dir = tempfile::tempdir().unwrap();
         let (stored, saved) = (credentials(), Saved { incarnation: 3, ..Saved::default() });
         let files = Files::new(dir.path(), None).unwrap();
@@ -284,7 +288,7 @@ mod tests {
         let secret = files.reset_key().await.unwrap();
         let (at, moved) = ("0.0.0.0:2377".parse().unwrap(), "10.0.0.1:2400".parse().unwrap());
         assert_eq!(files.listen(at).await.unwrap(), at);
-        files.keep_listen(at, moved).await.unwrap();
+        files.save_listen(at, moved).await.unwrap();
         assert_eq!((files.listen(at).await.unwrap(), files.listen(moved).await.unwrap()), (moved, moved));
         files.store(&stored, None).await.unwrap();
         files.save(&saved).await.unwrap();
@@ -293,8 +297,8 @@ mod tests {
         let identity = files.identity().await.unwrap().unwrap();
         assert_eq!(identity.open(None).unwrap().not_after(), stored.not_after());
         assert_eq!(files.load().await.unwrap(), saved);
-        for folder in [dir.path().to_owned(), dir.path().join(IDENTITY)] {
-            for entry in std::fs::read_dir(folder).unwrap() {
+        for subdir in [dir.path().to_owned(), dir.path().join(IDENTITY)] {
+            for entry in std::fs::read_dir(subdir).unwrap() {
                 let entry = entry.unwrap();
                 assert_eq!(entry.metadata().unwrap().permissions().mode() & 0o077, 0, "{entry:?}");
             }
@@ -308,7 +312,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_sealed_key_opens_with_its_data_keys_alone_and_the_certificate_is_there_for_all() {
+    async fn encrypted_key_needs_key_ring_but_certificate_is_plain() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::new(dir.path(), None).unwrap();
         let (stored, disk) = (credentials(), Arc::new(FileDisk::open(dir.path()).unwrap()));
@@ -328,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_byte_of_the_node_key_gives_a_remedy() {
+    fn any_corrupt_byte_in_node_key_reports_remedy() {
         let [(_, root), _, (_, intact)] = credentials().files();
         for offset in 0..intact.len() {
             let mut key_and_cert = intact.clone();
@@ -340,7 +344,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_damaged_file_is_named() {
+    async fn corrupt_file_error_includes_path() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::new(dir.path(), None).unwrap();
         files.store(&credentials(), None).await.unwrap();
@@ -348,7 +352,7 @@ mod tests {
             std::fs::write(dir.path().join(name), damaged).unwrap();
         }
         let error = files.identity().await.unwrap().unwrap().open(None).err().unwrap();
-        assert!(error.contains("identity/node.key: the node's key: node.key is cut short"), "{error}");
+        assert!(error.contains("identity/node.key: node key error: node.key is truncated"), "{error}");
         assert!(files.load().await.unwrap_err().to_string().contains("node.bin"));
     }
 }

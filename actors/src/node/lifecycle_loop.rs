@@ -1,93 +1,66 @@
-//! Carries out what core decides about this node's life: one loop for its certificate, its consensus and its vote.
+//! The loop that executes core's node lifecycle steps: renewing the certificate, starting or
+//! stopping Raft, and becoming a voter.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use shoal_core::node_lifecycle::{Consensus, Situation, Step, Wanted};
-use tokio::sync::Notify;
+use shoal_core::node_lifecycle::{DesiredMembership, LifecycleState, RaftStatus, Step};
+use shoal_raft::{KeyError, OpenError, StartError};
 use tokio::time::{Instant, sleep};
 
-use super::member::Member;
-use super::{Node, internal};
+use super::{Member, Node, internal};
 use crate::api::ApiError;
-use crate::raft::{KeyError, OpenError, RaftHandle, StartError};
 
-/// A step that failed, or has not led on yet, is taken again after this; then after twice the time, and so on.
+/// Initial delay before repeating a step that failed or has had no effect yet. It doubles with each
+/// attempt.
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(2);
-/// How often it is looked at though there is no news.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
-/// A manager that was started again needs so long to read its log and to hear of the members in it, before it can say that it
-/// has no vote.
+/// Interval for re-evaluating when nothing has changed.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// Time that a restarted manager needs to read its log and learn the membership before it can
+/// conclude that it is not a voter.
 pub(super) const SETTLE: Duration = Duration::from_secs(2);
 
-const REMOVED: &str = "this node was removed from the cluster: leave, then join again with a token";
-
-/// What the cluster wants of this node, as it was told last.
-#[derive(Debug, Default)]
-pub(super) struct Orders {
-    wanted: Mutex<Option<Wanted>>,
-    is_leaving: AtomicBool,
-    /// Whether a stopped consensus may have left its log.
-    keeps_log: AtomicBool,
-    changed: Notify,
-}
-
-impl Orders {
-    /// The leader said so.
-    pub(super) fn set(&self, wanted: Wanted) {
-        *self.wanted.lock() = Some(wanted);
-        self.changed.notify_one();
-    }
-
-    /// Consensus does not run here, and may have left its log, or has left nothing.
-    pub(super) fn set_keeps_log(&self, keeps: bool) {
-        self.keeps_log.store(keeps, Ordering::Release);
-    }
-
-    /// It is about to leave, or stays after all: meanwhile it does not ask for the vote that it gives up, as it would ask for one
-    /// that it lost.
-    pub(super) fn set_leaving(&self, leaving: bool) {
-        self.is_leaving.store(leaving, Ordering::Release);
-    }
-}
+const REMOVED: &str =
+    "this node was removed from the cluster: run \"docker swarm leave\", then join again with a token";
 
 impl Member {
-    fn situation(&self) -> Situation {
+    fn situation(&self) -> LifecycleState {
         let (me, certified) = (self.node_id(), self.identity().role);
         let manager = self.manager();
-        // Before a leader has said anything this node's own log may know of its demotion.
+        // Until a leader reports the role, the local log may already record a demotion.
         let of_log = || Some(manager.as_ref()?.raft.state().node(me)?.spec.role);
-        let wanted = *self.orders.wanted.lock();
+        let wanted = *self.lifecycle_inputs.wanted.lock();
         let consensus = match &manager {
-            None if self.orders.keeps_log.load(Ordering::Acquire) => Consensus::Leftover,
-            None => Consensus::Stopped,
+            None if self.lifecycle_inputs.keeps_log.load(Ordering::Acquire) => RaftStatus::Leftover,
+            None => RaftStatus::Stopped,
             Some(manager) => {
-                // Demoted and promoted while nobody reached it, it is still named by its own log, and no more by the leader.
+                // A node that was demoted and promoted while unreachable is still a voter in its
+                // own log, but not in the leader's list.
                 let is_named = self.addresses.managers().iter().any(|manager| manager.node_id == me);
-                Consensus::Running { votes: is_named && manager.raft.voters().contains_key(&me) }
+                RaftStatus::Running { votes: is_named && manager.raft.voters().contains_key(&me) }
             }
         };
-        Situation {
-            wanted: wanted.unwrap_or_else(|| Wanted::Member(of_log().unwrap_or(certified))),
+        LifecycleState {
+            wanted: wanted.unwrap_or_else(|| DesiredMembership::Member(of_log().unwrap_or(certified))),
             certified,
             consensus,
-            is_leaving: self.orders.is_leaving.load(Ordering::Acquire),
+            is_leaving: self.lifecycle_inputs.is_leaving.load(Ordering::Acquire),
         }
     }
 }
 
 impl Node {
-    /// From now on this member follows what the cluster wants of it. It asks for a vote no sooner than after `settle`.
-    pub(super) fn begin_life(&self, member: &Arc<Member>, settle: Duration) {
+    /// Starts the member's lifecycle loop. The loop waits at least `settle` before it requests to
+    /// become a voter.
+    pub(super) fn start_lifecycle(&self, member: &Arc<Member>, settle: Duration) {
         self.spawn_on_actor_thread(self.clone().live(Arc::downgrade(member), settle));
     }
 
     async fn live(self, member: Weak<Member>, settle: Duration) {
         let settled = Instant::now() + self.0.time_scale.of(settle);
-        let (mut last, mut delay) = (Step::Rest, RETRY_MIN);
+        let (mut last, mut delay) = (Step::Idle, RETRY_MIN);
         loop {
             let Some(member) = member.upgrade().filter(|member| !member.is_stopped()) else { return };
             let step = member.situation().next_step();
@@ -95,27 +68,27 @@ impl Node {
                 (last, delay) = (step, RETRY_MIN);
             }
             let rest = match step {
-                Step::Rest => LOOK_EVERY,
-                Step::AskToVote if Instant::now() < settled => settled - Instant::now(),
+                Step::Idle => POLL_INTERVAL,
+                Step::RequestVoterRole if Instant::now() < settled => settled - Instant::now(),
                 _ => {
                     if let Err(error) = self.take(step, &member).await {
-                        tracing::debug!(%error, ?step, ?delay, "not done yet");
+                        tracing::debug!(%error, ?step, ?delay, "lifecycle step failed; retrying");
                     }
                     let rest = delay;
                     delay = (delay * 2).min(RETRY_MAX);
                     rest
                 }
             };
-            if step == Step::Retire {
+            if step == Step::Leave {
                 return;
             }
-            let orders = Arc::clone(&member.orders);
+            let lifecycle_inputs = Arc::clone(&member.lifecycle_inputs);
             let mut stopped = member.stopped();
             drop(member);
             tokio::select! {
                 biased;
                 _ = stopped.changed() => return,
-                () = orders.changed.notified() => {}
+                () = lifecycle_inputs.changed.notified() => {}
                 () = sleep(rest) => {}
             }
         }
@@ -123,22 +96,24 @@ impl Node {
 
     async fn take(&self, step: Step, member: &Arc<Member>) -> Result<(), ApiError> {
         match step {
-            Step::Rest => Ok(()),
+            Step::Idle => Ok(()),
             Step::Renew => member.renew().await.map_err(internal),
-            Step::AskToVote => {
-                let asked = member.ask_to_vote(member.node_id(), &member.addr().to_string()).await;
+            Step::RequestVoterRole => {
+                let asked = member.request_voter_role(member.node_id(), &member.addr().to_string()).await;
                 asked.map_err(ApiError::NoLeader)
             }
-            Step::StartConsensus | Step::StopConsensus => {
+            Step::StartRaft | Step::StopRaft => {
                 let _guard = self.0.lifecycle.lock().await;
-                // While it waited for its turn, things may have changed.
+                // The situation may have changed while waiting for the lock.
                 if member.is_stopped() || member.situation().next_step() != step {
                     return Ok(());
                 }
-                let done = self.change_consensus(member, step == Step::StartConsensus).await;
-                done.inspect_err(|error| tracing::error!(%error, ?step, "cannot follow the new role yet"))
+                let done = self.change_consensus(member, step == Step::StartRaft).await;
+                done.inspect_err(
+                    |error| tracing::error!(%error, ?step, "failed to switch to the new role; retrying"),
+                )
             }
-            Step::Retire => {
+            Step::Leave => {
                 self.removed(REMOVED).await;
                 Ok(())
             }
@@ -149,9 +124,10 @@ impl Node {
         if starts {
             tracing::info!("promoted");
             let raft = match self.open_raft(member, false).await {
-                // It is left of an earlier time as a manager, and what it promised is written down.
+                // The locked log is left over from an earlier time as a manager. Its vote has been
+                // retained, so it can be deleted.
                 Err(StartError::Open(OpenError::Key(KeyError::Locked))) => {
-                    self.forget_log(member).await.map_err(internal)?;
+                    self.delete_raft_log(member).await.map_err(internal)?;
                     self.open_raft(member, false).await
                 }
                 opened => opened,
@@ -159,35 +135,13 @@ impl Node {
             self.start_manager(member, raft.map_err(internal)?);
             return Ok(());
         }
-        member.orders.set_keeps_log(true);
+        member.lifecycle_inputs.set_keeps_log(true);
         if let Some(manager) = member.take_manager() {
             tracing::info!("demoted");
             manager.stop().await;
         }
-        self.forget_log(member).await.map_err(internal)?;
-        member.orders.set_keeps_log(false);
+        self.delete_raft_log(member).await.map_err(internal)?;
+        member.lifecycle_inputs.set_keeps_log(false);
         Ok(())
-    }
-
-    /// Wait until this node, which has just become a manager, has a vote. It goes on asking where that takes too long.
-    pub(super) async fn until_voter(&self, member: &Member, raft: &RaftHandle) -> Result<(), ApiError> {
-        let votes = async {
-            while !raft.voters().contains_key(&member.node_id()) {
-                sleep(Duration::from_millis(5)).await;
-            }
-        };
-        let late = |_| {
-            ApiError::NoLeader(
-                "the managers gave no vote in time; the node is a member and goes on trying: \
-                 \"docker info\" tells how it fares"
-                    .into(),
-            )
-        };
-        tokio::select! {
-            biased;
-            // It is asked for again at the next start.
-            () = self.to_stop() => Err(ApiError::Internal("the node is stopping".into())),
-            done = tokio::time::timeout(self.0.time_scale.of(super::VOTER_TIMEOUT), votes) => done.map_err(late),
-        }
     }
 }

@@ -1,66 +1,61 @@
-//! A manager that was started while its folder is locked: it answers its API, touches nothing, and goes on once it has the unlock key.
+//! Startup of a manager whose data directory is locked. It serves its API, changes nothing, and
+//! resumes once it receives the unlock key.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::model::{NodeId, Role, UnlockKey};
 use shoal_net::Identity;
-use shoal_net::identity::Credentials;
+use shoal_net::pki::identity::Credentials;
+use shoal_raft::{KeyError, KeyId, KeyRing, OpenError};
 use tokio::time::Instant;
 
-use super::files::Saved;
-use super::member::tasks_gone;
+use super::leave::wait_for_tasks_removed;
+use super::state::LockedStart;
 use super::{Node, internal};
 use crate::api::{ApiError, LocalState};
-use crate::raft::{KeyError, KeyId, KeyRing, OpenError};
 use crate::task_runner::{TaskRunnerHandle, TaskStore};
 
-/// Unlock keys that are tried within a time. Nobody guesses 256 bits, but each look costs something.
+/// Rate limit for unlock attempts, as (window, count). A 256-bit key cannot be guessed, but each
+/// attempt has a cost.
 pub(super) const TRIES: (Duration, usize) = (Duration::from_secs(10), 10);
 
-/// A start that waits for the unlock key.
-#[derive(Debug, Clone)]
-pub(super) struct LockedStart {
-    pub(super) saved: Saved,
-    pub(super) force_new_cluster: bool,
-}
-
-/// A node's identity, and what its folder is under.
+/// A node's decrypted identity and data keys.
 pub(super) struct Opened {
     pub(super) credentials: Credentials,
-    /// None on a worker.
+    /// The data keys. `None` on a worker.
     pub(super) keys: Option<Arc<KeyRing>>,
-    /// The data key that the identity was under.
+    /// ID of the data key that encrypted the identity, if any.
     pub(super) own_key: Option<KeyId>,
 }
 
-/// What a data folder holds of a node's identity.
+/// The result of loading a node's identity from its data directory.
 pub(super) enum Found {
-    /// The node is in no cluster.
+    /// The node is not in a cluster.
     Nothing,
-    /// It takes the unlock key.
+    /// The unlock key is required.
     Locked,
     Opened(Box<Opened>),
 }
 
 impl Node {
-    /// Read the node's identity.
+    /// Loads the node's identity, decrypting it with `unlock_key` if needed.
     pub(super) async fn find_identity(&self, unlock_key: Option<&UnlockKey>) -> Result<Found, ApiError> {
         let Some(stored) = self.0.data.identity().await.map_err(internal)? else { return Ok(Found::Nothing) };
         let own_key = stored.under();
         let clear = if own_key.is_none() { Some(stored.open(None).map_err(internal)?) } else { None };
         if clear.as_ref().is_some_and(|credentials| credentials.identity().role == Role::Worker) {
-            let credentials = clear.ok_or_else(|| internal("no identity"))?;
+            let credentials = clear.ok_or_else(|| internal("the node identity is missing"))?;
             return Ok(Found::Opened(Box::new(Opened { credentials, keys: None, own_key })));
         }
         let (dir, disk) = (self.0.data.raft(), self.0.storage.raft.as_ref());
-        let keys = match KeyRing::of_folder(&dir, disk, unlock_key).await {
+        let keys = match KeyRing::load_from_dir(&dir, disk, unlock_key).await {
             Err(KeyError::Locked) => return Ok(Found::Locked),
             Err(KeyError::WrongUnlockKey) => return Err(ApiError::WrongUnlockKey),
             keys => keys.map(Arc::new),
         };
         let (credentials, keys) = match clear {
-            // What else is wrong with the keys, consensus says.
+            // Other problems with the keys are reported when Raft starts.
             Some(credentials) => (credentials, keys.ok()),
             None => {
                 let keys = keys.map_err(|error| internal(OpenError::from(error).with_remedy()))?;
@@ -70,39 +65,39 @@ impl Node {
         Ok(Found::Opened(Box::new(Opened { credentials, keys, own_key })))
     }
 
-    /// Wait for the unlock key.
+    /// Puts the node in the `Locked` state until it receives the unlock key.
     pub(super) fn wait_for_key(&self, start: LockedStart) {
-        tracing::warn!("the data folder is locked: the node waits for \"docker swarm unlock\"");
+        tracing::warn!("data directory is locked; waiting for \"docker swarm unlock\"");
         *self.0.locked_start.lock() = Some(start);
         self.set_status(LocalState::Locked, &ApiError::Locked.to_string());
     }
 
-    /// Why this node has nothing to unlock.
+    /// Returns the error for an unlock request to a node that is not locked.
     fn not_locked(&self) -> ApiError {
-        match self.need_manager() {
+        match self.require_manager() {
             Ok(_) => ApiError::NotLocked,
             Err(error) => error,
         }
     }
 
-    pub(super) async fn unlock_here(&self, unlock_key: UnlockKey) -> Result<(), ApiError> {
-        self.0.resumption.has_room()?;
+    pub(super) async fn unlock_inner(&self, unlock_key: UnlockKey) -> Result<(), ApiError> {
+        self.0.resumption.check_disk_space()?;
         let guard = Arc::clone(&self.0.lifecycle).lock_owned().await;
         let start = self.0.locked_start.lock().clone();
         let Some(LockedStart { saved, force_new_cluster }) = start else { return Err(self.not_locked()) };
-        if !self.0.unlock_tries.lock().allows((), Instant::now()) {
-            return Err(ApiError::TooManyTries);
+        if !self.0.unlock_attempts.lock().allows((), Instant::now()) {
+            return Err(ApiError::TooManyAttempts);
         }
         let opened = match self.find_identity(Some(&unlock_key)).await? {
             Found::Opened(opened) => opened,
-            Found::Nothing | Found::Locked => return Err(internal("the node's identity is gone")),
+            Found::Nothing | Found::Locked => return Err(internal("the node identity is missing")),
         };
         *self.0.locked_start.lock() = None;
         self.set_status(LocalState::Pending, "");
         tracing::info!("unlocked");
         let resumed = self.clone().resume_or_wait(guard, *opened, saved, force_new_cluster).await;
         if let Err(error) = &resumed {
-            // As at a start without a lock: the process ends with the reason.
+            // Exit with the error, as a failed unlocked start would.
             self.0.resumption.fail(error.to_string());
         }
         resumed
@@ -116,16 +111,16 @@ impl Node {
         let _ = runner.leave().await;
         tokio::select! {
             biased;
-            () = self.to_stop() => {}
-            () = tasks_gone(&runner) => {}
+            () = self.wait_for_stop() => {}
+            () = wait_for_tasks_removed(&runner) => {}
         }
         if let Err(error) = controller.leave_networks().await {
-            tracing::warn!(%error, "networks may be left on this host's engine");
+            tracing::warn!(%error, "failed to remove cluster networks from the container engine");
         }
         runner.shutdown().await;
     }
 
-    /// The id in this node's certificate, which is in the clear while its key is not.
+    /// Returns the node ID from the certificate, which is readable even while the key is encrypted.
     pub(super) async fn certified_id(&self) -> Option<NodeId> {
         let certificate = self.0.data.certificate().await.ok()??;
         Some(Identity::of(&certificate.as_slice().into()).ok()?.node_id)

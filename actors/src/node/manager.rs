@@ -1,4 +1,4 @@
-//! What makes a node a manager: consensus, the leader's actors, the authority.
+//! The manager role of a node: Raft, the leader's actors and the CA.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -10,33 +10,37 @@ use actix::prelude::*;
 use rand::{RngCore as _, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 use shoal_core::attach::{self, AttachError};
-use shoal_core::model::{Node, NodeId, Timestamp};
-use shoal_core::planted::{Bug, is_planted};
+use shoal_core::injected_bugs::{Bug, is_injected};
+use shoal_core::model::{Cluster, JoinTokens, Node, NodeId, Timestamp};
 use shoal_core::root_rotation;
 use shoal_core::store::{ApplyError, Command, Expect, ObjectId, Write};
 use shoal_core::task;
 use shoal_core::time_scale::TimeScale;
 use shoal_core::voters::{self, VoterChange};
-use shoal_net::next_root::next_root;
-use shoal_net::task_scope::Scope;
-use shoal_net::{Endpoint, FrameReceiver, FrameSender, timer_slots};
+use shoal_net::pki::ca::JoinToken;
+use shoal_net::pki::next_root::next_root;
+use shoal_net::runtime::task_scope::Scope;
+use shoal_net::runtime::timer_slots;
+use shoal_net::{Endpoint, FrameReceiver, FrameSender};
 use shoal_wire::v1::{AttachRequest, AttachResponse, InputRequest, InputResponse, Outcome};
 
+use super::peer_check::PeerCheck;
 use crate::autoscaler::Waker;
 use crate::clock::{Clock, LeaderClock};
-use crate::dispatcher::{DispatcherActor, DispatcherParts, NodeStops, serve_session};
-use crate::identity::Authority;
+use crate::dispatcher::{DispatcherActor, DispatcherParts, NodeStopping, serve_session};
+use crate::identity::CaServer;
 use crate::leader::{LeaderActor, SetLeading, StopActor, feed};
-use crate::metric_definitions::Metrics;
+use crate::metrics::definitions::ActorMetrics;
+use crate::orchestrator::OrchestratorActor;
 use crate::peer_addresses::PeerAddresses;
-use crate::raft::{ProposeError, RaftActor, RaftHandle, Stop};
-use crate::reconcilers::{OrchestratorActor, SchedulerActor};
+use crate::scheduler::SchedulerActor;
+use shoal_raft::{ProposeError, RaftActor, RaftHandle, Stop};
 
-/// Least and most time between two comparisons of voters and managers.
-const VOTERS_EVERY: Duration = Duration::from_millis(100);
-const VOTERS_AT_REST: Duration = Duration::from_secs(1);
+/// Minimum and maximum interval between reconciliations of the Raft voters with the node roles.
+const VOTER_SYNC_INTERVAL: Duration = Duration::from_millis(100);
+const VOTER_SYNC_IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a manager is made of.
+/// Dependencies for starting a manager.
 pub(super) struct ManagerParts {
     pub(super) node_id: NodeId,
     pub(super) raft: RaftHandle,
@@ -44,7 +48,7 @@ pub(super) struct ManagerParts {
     pub(super) endpoint: Endpoint,
     pub(super) addresses: PeerAddresses,
     pub(super) clock: Clock,
-    pub(super) metrics: Arc<Metrics>,
+    pub(super) metrics: Arc<ActorMetrics>,
     pub(super) seed: u64,
     pub(super) scope: Scope,
     pub(super) time_scale: TimeScale,
@@ -54,8 +58,9 @@ pub(super) struct ManagerParts {
 
 pub(super) struct Manager {
     pub(super) raft: RaftHandle,
-    pub(super) authority: Authority,
-    /// Starts services that sleep.
+    pub(super) ca: CaServer,
+    pub(super) peers: Arc<PeerCheck>,
+    /// Wakes services that are scaled to zero.
     pub(super) waker: Waker,
     clock: Clock,
     consensus: Addr<RaftActor>,
@@ -66,7 +71,7 @@ pub(super) struct Manager {
 }
 
 impl Manager {
-    /// Start the actors; they idle until this manager leads.
+    /// Starts the manager's actors. They are idle until it becomes the leader.
     pub(super) fn start(parts: ManagerParts) -> Arc<Self> {
         let ManagerParts {
             node_id,
@@ -106,8 +111,8 @@ impl Manager {
         scope.spawn(feed(raft.events(), scheduler.clone()));
         scope.spawn(feed(raft.events(), orchestrator.clone()));
         scope.spawn(feed(raft.events(), dispatcher.clone()));
-        scope.spawn(keep_voters(raft.clone(), leader_clock.reading(), addresses.clone(), time_scale));
-        scope.spawn(follow_leadership(
+        scope.spawn(reconcile_voters(raft.clone(), leader_clock.reading(), addresses.clone(), time_scale));
+        scope.spawn(watch_leadership(
             raft.clone(),
             has_known_leader,
             leader_clock,
@@ -116,11 +121,14 @@ impl Manager {
             orchestrator.clone(),
             dispatcher.clone(),
         ));
-        scope.spawn(follow_members(raft.clone(), endpoint));
-        let authority = Authority::new(raft.clone(), clock.clone());
+        scope.spawn(watch_members(raft.clone(), endpoint));
+        let peers = Arc::new(PeerCheck::new(raft.clone()));
+        scope.spawn(Arc::clone(&peers).run(time_scale));
+        let ca = CaServer::new(raft.clone(), clock.clone());
         Arc::new(Self {
             raft,
-            authority,
+            ca,
+            peers,
             waker,
             clock,
             consensus,
@@ -131,7 +139,7 @@ impl Manager {
         })
     }
 
-    /// Run something as long as this node is a manager.
+    /// Spawns a task that is aborted when this node stops being a manager.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.scope.spawn(task);
     }
@@ -151,21 +159,21 @@ impl Manager {
         (self.clock)()
     }
 
-    /// A node stops, and its containers run on.
+    /// Notifies the dispatcher that a node's daemon is stopping while its containers keep running.
     pub(super) fn stops(&self, node: NodeId) {
-        self.dispatcher.do_send(NodeStops(node));
+        self.dispatcher.do_send(NodeStopping(node));
     }
 
-    /// Answer a node's request about its standalone containers.
-    pub(super) async fn attach(&self, node: NodeId, ask: &AttachRequest) -> AttachResponse {
-        // Another manager may have answered the node before: this state must be no older.
+    /// Handles a node's attachment request for its standalone containers.
+    pub(super) async fn attach(&self, node: NodeId, request: &AttachRequest) -> AttachResponse {
+        // Another manager may have handled the node's previous request, so catch up first.
         if let Err(error) = self.raft.read_index().await {
             return Outcome::Unavailable(error.to_string());
         }
-        let mut plan = match attach::plan(&self.raft.state(), node, ask) {
+        let mut plan = match attach::plan(&self.raft.state(), node, request) {
             Ok(plan) => plan,
-            Err(AttachError::Refused(refused)) => return Outcome::Refused(refused),
-            Err(error @ (AttachError::TooMuch(_) | AttachError::NameTaken(_))) => {
+            Err(AttachError::Rejected(rejected)) => return Outcome::Rejected(rejected),
+            Err(error @ (AttachError::LimitExceeded(_) | AttachError::NameTaken(_))) => {
                 return Outcome::Conflict(error.to_string());
             }
         };
@@ -177,16 +185,16 @@ impl Manager {
             };
             match self.raft.propose(command).await {
                 Ok(_) => {}
-                Err(ProposeError::Refused(refused)) => return Outcome::Refused(refused),
+                Err(ProposeError::Rejected(rejected)) => return Outcome::Rejected(rejected),
                 Err(error) => return Outcome::Unavailable(error.to_string()),
             }
         }
-        Outcome::Done(plan.answer(&self.raft.state()))
+        Outcome::Done(plan.response(&self.raft.state()))
     }
 
-    /// Answer what a node asks for one of its tasks.
+    /// Handles a node's request for a task's inputs.
     pub(super) async fn input(&self, node: NodeId, request: InputRequest) -> InputResponse {
-        // Secrets and configs never change: only a state that does not know the task yet may be too old.
+        // Secrets and configs are immutable, so only a failed lookup can be caused by stale state.
         if let Ok(input) = task::input(&self.raft.state(), node, request) {
             return Outcome::Done(input);
         }
@@ -195,11 +203,11 @@ impl Manager {
         }
         match task::input(&self.raft.state(), node, request) {
             Ok(input) => Outcome::Done(input),
-            Err(refused) => Outcome::Conflict(refused.to_string()),
+            Err(rejected) => Outcome::Conflict(rejected.to_string()),
         }
     }
 
-    /// Stop the actors, then consensus.
+    /// Stops the actors, then Raft.
     pub(super) async fn stop(&self) {
         let _ = futures_util::join!(
             self.scheduler.send(StopActor),
@@ -211,7 +219,7 @@ impl Manager {
     }
 }
 
-async fn follow_leadership(
+async fn watch_leadership(
     raft: RaftHandle,
     has_known_leader: Arc<AtomicBool>,
     leader_clock: LeaderClock,
@@ -235,7 +243,7 @@ async fn follow_leadership(
             }
 
             dispatcher.do_send(SetLeading(term));
-            if term.is_none() && is_planted(Bug::DeposedGoesOn) {
+            if term.is_none() && is_injected(Bug::DeposedGoesOn) {
                 continue;
             }
             orchestrator.do_send(SetLeading(term));
@@ -247,14 +255,15 @@ async fn follow_leadership(
     }
 }
 
-/// While this manager leads: remove demoted and removed nodes from the voters, and record the voters in the state.
-async fn keep_voters(raft: RaftHandle, clock: Clock, addresses: PeerAddresses, time_scale: TimeScale) {
+/// On the leader, removes demoted and deleted nodes from the voters, records the voters in the
+/// state, and starts automatic CA rotations.
+async fn reconcile_voters(raft: RaftHandle, clock: Clock, addresses: PeerAddresses, time_scale: TimeScale) {
     let mut applied = raft.applied();
     loop {
-        // Nothing may be committed where an address changes, or where a voter could not be removed the last time.
-        let at_rest = timer_slots::end_of(time_scale.of(VOTERS_AT_REST));
-        match tokio::time::timeout_at(at_rest, applied.changed()).await {
-            Ok(Ok(())) => tokio::time::sleep(time_scale.of(VOTERS_EVERY)).await,
+        // Also poll, because an address change or a failed voter removal produces no commit.
+        let idle_deadline = timer_slots::end_of(time_scale.of(VOTER_SYNC_IDLE_INTERVAL));
+        match tokio::time::timeout_at(idle_deadline, applied.changed()).await {
+            Ok(Ok(())) => tokio::time::sleep(time_scale.of(VOTER_SYNC_INTERVAL)).await,
             Ok(Err(_)) => return,
             Err(_) => {}
         }
@@ -270,7 +279,7 @@ async fn keep_voters(raft: RaftHandle, clock: Clock, addresses: PeerAddresses, t
             } else if let Some(description) =
                 raft.state().node(*id).and_then(|node| node.description.as_ref())
             {
-                // Raft only knows the address at which the manager joined.
+                // Raft only has the address at which the manager joined.
                 addr.clone_from(&description.addr);
             }
         }
@@ -284,48 +293,56 @@ async fn keep_voters(raft: RaftHandle, clock: Clock, addresses: PeerAddresses, t
                 VoterChange::Record(write) => writes.push(*write),
                 VoterChange::Remove(node) => {
                     if let Err(error) = raft.remove_voter(node).await {
-                        tracing::warn!(%node, %error, "the voter cannot be removed now");
+                        tracing::warn!(%node, %error, "failed to remove raft voter");
                     }
                 }
             }
         }
         if !writes.is_empty() {
-            // Who is a voter no more knows the key of the root still.
+            // A removed voter still has the root key.
             let exposes = writes.iter().any(|write| matches!(write, Write::NodeManager(_, None)));
             let term = Some(leadership.term);
             let command = |writes| Command { term, at: clock(), expects: Vec::new(), writes };
             let more = exposes.then(|| [&writes[..], &[Write::RootKeyExposed]].concat());
             let written = match raft.propose(command(more.unwrap_or_else(|| writes.clone()))).await {
-                // Some node could not read that yet.
-                Err(ProposeError::Refused(ApplyError::TooOld(_))) => raft.propose(command(writes)).await,
+                // Some node is too old to read `RootKeyExposed`, so retry without it.
+                Err(ProposeError::Rejected(ApplyError::TooOld(_))) => raft.propose(command(writes)).await,
                 written => written,
             };
             if let Err(error) = written {
-                tracing::debug!(%error, "voters not written down");
+                tracing::debug!(%error, "failed to record raft voters");
             }
         }
     }
 }
 
-/// Begin a rotation of the root that nobody asked for: somebody who manages the cluster no more knows its key.
+/// Starts an automatic CA rotation because a former manager has the root key.
 async fn replace_root(raft: &RaftHandle, term: u64, now: Timestamp) {
     let state = raft.state();
     let Some(cluster) = state.cluster() else { return };
     let forced = state.root_rotation().map_or(0, |rotation| rotation.forced);
     let change = match next_root(&cluster.root_ca, cluster.id, None, now, forced) {
         Ok(change) => change,
-        Err(error) => return tracing::error!(%error, "the root cannot be replaced"),
+        Err(error) => return tracing::error!(%error, "failed to rotate the root CA"),
     };
     let expects = vec![Expect::SpecVersion(ObjectId::Cluster, cluster.meta.spec_version)];
-    let writes = vec![Write::RootRotate(Box::new(change))];
+    // The former manager also has the join tokens, and must not join during the rotation.
+    let token = || JoinToken::generate(&cluster.root_ca.cert_der).map(|token| token.to_string());
+    let (Ok(worker), Ok(manager)) = (token(), token()) else {
+        return tracing::error!("failed to generate join tokens for the CA rotation");
+    };
+    let cluster = Cluster { tokens: JoinTokens { worker, manager }, ..Cluster::clone(cluster) };
+    let writes = vec![Write::Cluster(Box::new(cluster)), Write::RootRotate(Box::new(change))];
     match raft.propose(Command { term: Some(term), at: now, expects, writes }).await {
-        Ok(_) => tracing::info!("the root is replaced: a former manager knows its key"),
-        Err(error) => tracing::debug!(%error, "the root is not replaced yet"),
+        Ok(_) => tracing::info!("rotating the root CA because a former manager has its key"),
+        Err(error) => tracing::debug!(%error, "failed to start root CA rotation; retrying"),
     }
 }
 
-/// Refuse removed nodes, closing their connections, and let members in however many strangers call.
-async fn follow_members(raft: RaftHandle, endpoint: Endpoint) {
+/// Keeps the endpoint's peer lists in line with the state. Removed nodes are banned and
+/// disconnected, and members' addresses are registered so that they can connect even during a flood
+/// of unauthenticated peers.
+async fn watch_members(raft: RaftHandle, endpoint: Endpoint) {
     let mut applied = raft.applied();
     let (mut removed, mut members) = (usize::MAX, usize::MAX);
     let address = |node: &Arc<Node>| node.description.as_ref()?.addr.parse::<SocketAddr>().ok();
@@ -338,7 +355,7 @@ async fn follow_members(raft: RaftHandle, endpoint: Endpoint) {
         }
         if state.nodes().len() != members {
             members = state.nodes().len();
-            endpoint.expect_from(state.nodes().filter_map(address).map(|address| address.ip()));
+            endpoint.set_member_hosts(state.nodes().filter_map(address).map(|address| address.ip()));
         }
         if applied.changed().await.is_err() {
             return;

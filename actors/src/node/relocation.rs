@@ -7,19 +7,18 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use shoal_core::model::NodeId;
 use shoal_core::node_address::NodeAddress;
-use shoal_net::timer_slots;
+use shoal_net::runtime::timer_slots;
 use shoal_wire::v1::ManagerAddr;
 
 use super::address::{PORT_DEFAULT, choose, is_local, resolve, route_source};
 use super::files::Saved;
 use super::locked_start::Found;
-use super::member::Member;
-use super::{Node, internal};
+use super::{Member, Node, internal};
 use crate::api::{ApiError, LocalState};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Where a node starts, and where it ran before.
+/// A node's current and previous address.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Location {
     pub(super) current: NodeAddress,
@@ -27,12 +26,12 @@ pub(super) struct Location {
 }
 
 impl Location {
-    /// The previously advertised address, if the node has moved or is a clone.
+    /// Returns the previously advertised address if the node has moved or is a clone.
     pub(super) fn moved_from(self) -> Option<SocketAddr> {
         self.previous.filter(|previous| *previous != self.current).map(|previous| previous.advertised)
     }
 
-    /// Whether the host has lost its current address, or has regained an earlier one.
+    /// Returns whether the host has lost its current address or regained an earlier one.
     fn may_be_outdated(self) -> bool {
         let NodeAddress { local, lost, .. } = self.current;
         let earlier = lost.or_else(|| self.previous?.local).filter(|ip| Some(*ip) != local);
@@ -42,14 +41,14 @@ impl Location {
 
 impl Node {
     pub(super) fn locate(&self, saved: &Saved, previous: Option<NodeAddress>) -> Result<Location, ApiError> {
-        // A flag of this start wins over the address given at init or join, which may have changed.
+        // The daemon's flag overrides the address given at init or join, which may be outdated.
         let configured = self.0.advertise.as_deref().or(saved.advertise.as_deref());
         let listen = *self.0.listen.lock();
         let current = if listen.ip().is_unspecified() {
             let mut managers = saved.managers.iter().filter_map(|manager| manager.addr.parse().ok());
             let towards = managers.find(|addr| route_source(*addr).is_some());
             let wanted = match (choose(configured, listen, towards), previous) {
-                // Without any route, the node still has to look after its containers.
+                // Even without a route, the node must keep managing its containers.
                 (Err(_), Some(current)) if configured.is_none() => return Ok(Location { current, previous }),
                 (wanted, _) => wanted?,
             };

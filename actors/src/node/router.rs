@@ -1,165 +1,251 @@
-//! Routes other nodes' messages to the actors that answer them. Who may send what was checked before, by shoal-net's table.
+//! Routes incoming messages to the actors that handle them. `shoal-net` has already checked that
+//! the sender's certificate role may send them.
 
-use parking_lot::Mutex;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::model::{Node, NodeId, Role};
-use shoal_core::release::Release;
+use parking_lot::Mutex;
+use shoal_core::model::{KeyDigest, Node, NodeId, Role};
+use shoal_core::store::PeerError;
 use shoal_core::task::BoxFuture;
-use shoal_net::life_proof;
+use shoal_core::version::ShoalVersion;
+use shoal_net::limits::ConcurrencyLimit;
+use shoal_net::pki::life_proof;
 use shoal_net::{
-    CallError, Caller, Endpoint, FrameReceiver, FrameSender, Handler, Identity, PacketWatch, Peer, Refusal,
+    CallError, Caller, Endpoint, FrameReceiver, FrameSender, Handler, Identity, KeyCheck, PacketWatch, Peer,
+    Rejection,
 };
+use shoal_raft::{RaftTransport, TransportError};
 use shoal_wire::v1::{
-    AttachRequest, InputRequest, JoinRefusal, JoinRequest, JoinResponse, LifeQuestion, NodeFigures, Plot,
-    RenewRequest, WakeRequest, WakeResponse,
+    AttachRequest, InputRequest, JoinRejection, JoinRequest, JoinResponse, LivenessChallenge,
+    MembershipRequest, NodeMetrics, Outcome, Plot, RenewRequest, WakeRequest, WakeResponse,
 };
 use shoal_wire::{Kind, Protocol, codec};
 use tokio::time::Instant;
 
 use super::manager::Manager;
-use super::member::Member;
+use super::{Member, RoutedMember};
 use crate::dispatcher::serve_session;
 use crate::peer_addresses::PeerAddresses;
-use crate::raft::{RaftTransport, TransportError};
 use crate::routing::peer_status;
 
-/// The node's end of all calls.
+/// Maximum concurrent attach requests, as (total, per node). Each stays in memory until it is
+/// committed.
+const ATTACH_REQUESTS_MAX: (usize, usize) = (usize::MAX, 16);
+
+/// Handles all incoming calls and streams on a node.
 pub(super) struct Router {
-    member: Mutex<Weak<Member>>,
+    member: Arc<RoutedMember>,
+    attach_requests: Arc<ConcurrencyLimit<NodeId>>,
 }
 
 impl Router {
-    pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self { member: Mutex::new(Weak::new()) })
-    }
-
-    pub(super) fn set(&self, member: Option<&Arc<Member>>) {
-        *self.member.lock() = member.map_or_else(Weak::new, Arc::downgrade);
+    pub(super) fn new(member: Arc<RoutedMember>) -> Arc<Self> {
+        let attach_requests = Arc::new(ConcurrencyLimit::new(ATTACH_REQUESTS_MAX));
+        Arc::new(Self { member, attach_requests })
     }
 
     fn member(&self) -> Option<Arc<Member>> {
-        self.member.lock().upgrade()
+        self.member.get()
     }
 }
 
-/// Whether a node was made a worker after its certificate, which was made from the state at index `as_of`.
+/// Returns whether a node was demoted after its certificate was issued at log index `as_of`.
 ///
-/// A certificate outlives a demotion, so the role in the state counts. But a manager that is catching up has an old state, in
-/// which the leader may still be a worker: a certificate that is newer than this state proves the promotion.
+/// A certificate stays valid after a demotion, so the role in the state takes precedence. But a
+/// lagging manager's state may still show the leader as a worker. A certificate that is newer than
+/// that spec proves the promotion.
 fn demoted_since(node: &Node, as_of: u64) -> bool {
     node.spec.role != Role::Manager && node.meta.spec_version > as_of
 }
 
-fn refuse(why: impl Into<String>) -> Refusal {
-    Refusal::new(why)
+fn reject(why: impl Into<String>) -> Rejection {
+    Rejection::new(why)
 }
 
-/// The manager that a node asks here, and who that node is.
-fn asked(manager: Option<Arc<Manager>>, from: &Caller) -> Result<(Arc<Manager>, Identity), Refusal> {
-    let manager = manager.ok_or_else(|| refuse("this node is not a manager"))?;
-    let identity = from.identity.ok_or_else(|| refuse("a certificate is needed"))?;
+/// Returns this node's manager role and the caller's identity, or rejects the call if either is
+/// missing.
+fn require_manager_caller(
+    manager: Option<Arc<Manager>>,
+    from: &Caller,
+) -> Result<(Arc<Manager>, Identity), Rejection> {
+    let manager = manager.ok_or_else(|| reject("this node is not a manager"))?;
+    let identity = from.identity.ok_or_else(|| reject("a client certificate is required"))?;
     Ok((manager, identity))
 }
 
+/// Checks the caller's key and role against the cluster's records. A certificate alone proves
+/// neither, because former managers have the CA key.
+async fn authorize(member: &Member, from: &Caller, kind: Kind, body: &[u8]) -> Result<(), Rejection> {
+    let leaves = |node| codec::decode::<MembershipRequest>(body).is_ok_and(|request| request.node_id == node);
+    let role = match (kind, kind.protocol()) {
+        // A demoted manager may still remove itself from the voters.
+        (Kind::RemoveVoter, _) if from.identity.is_some_and(|caller| leaves(caller.node_id)) => Role::Worker,
+        (Kind::Engine | Kind::History, _) | (_, Protocol::Raft | Protocol::Control) => Role::Manager,
+        (_, Protocol::Dispatch) => Role::Worker,
+        // The CA checks joins and renewals. The data plane must work without a current state.
+        (_, Protocol::Join | Protocol::Gossip | Protocol::Mesh | Protocol::Overlay) => return Ok(()),
+    };
+    let (identity, key) =
+        from.identity.zip(from.key).ok_or_else(|| reject("a client certificate is required"))?;
+    let node = identity.node_id;
+    let Some(manager) = member.manager() else {
+        // A worker learns the managers' keys from its first session.
+        let has_keys = member.agent.status.borrow().sessions > 0;
+        if kind.protocol() != Protocol::Mesh || has_keys && member.addresses.is_manager(node, &key) {
+            return Ok(());
+        }
+        return Err(reject(PeerError::NotManager(node).to_string()));
+    };
+    let result = match (kind, kind.protocol()) {
+        (_, Protocol::Raft) => {
+            let is_demoted =
+                manager.raft.state().node(node).is_some_and(|it| demoted_since(it, identity.as_of));
+            if is_demoted && !manager.raft.voters().contains_key(&node) {
+                Err(PeerError::NotManager(node))
+            } else {
+                manager.peers.verify_raft_peer(node, &key)
+            }
+        }
+        // Only the leader opens sessions, so there is no newer state to wait for. Non-members are
+        // let through so that the dispatcher can respond to them.
+        (Kind::Session, _) => match manager.peers.verify(node, &key, role) {
+            Err(PeerError::NotMember(_)) => Ok(()),
+            result => result.inspect_err(|error| manager.peers.log_rejection(error)),
+        },
+        _ => manager.peers.verify_latest(node, &key, role).await,
+    };
+    result.map_err(|error| reject(error.to_string()))
+}
+
 impl Handler for Router {
-    fn call(&self, from: Caller, kind: Kind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Refusal>> {
-        let member = self.member();
+    fn check_manager(&self, node: NodeId, key: &KeyDigest) -> KeyCheck {
+        let Some(member) = self.member() else { return KeyCheck::Accepted };
+        let (is_recorded, is_accepted) = match member.manager() {
+            Some(manager) => {
+                let is_recorded = manager.peers.verify(node, key, Role::Manager).is_ok();
+                (is_recorded, is_recorded || manager.peers.verify_raft_peer(node, key).is_ok())
+            }
+            None => {
+                // Without a session, the list of managers and their keys may be outdated.
+                let (is_listed, status) =
+                    (member.addresses.is_manager(node, key), member.agent.status.borrow());
+                (is_listed && status.sessions > 0, is_listed || status.leader.is_none())
+            }
+        };
+        match (is_recorded, is_accepted) {
+            (true, _) => KeyCheck::Accepted,
+            (false, true) => KeyCheck::Unknown,
+            (false, false) => KeyCheck::Rejected,
+        }
+    }
+
+    fn is_impostor(&self, node: NodeId, key: &KeyDigest) -> bool {
+        let manager = self.member().and_then(|member| member.manager());
+        manager
+            .is_some_and(|it| matches!(it.peers.verify(node, key, Role::Worker), Err(PeerError::WrongKey(_))))
+    }
+
+    fn call(
+        &self,
+        from: Caller,
+        kind: Kind,
+        body: Vec<u8>,
+    ) -> BoxFuture<'static, Result<Vec<u8>, Rejection>> {
+        let (member, attach_requests) = (self.member(), Arc::clone(&self.attach_requests));
         Box::pin(async move {
             let manager = member.as_ref().and_then(|m| m.manager());
+            if let Some(member) = &member {
+                authorize(member, &from, kind, &body).await?;
+            }
             match (kind, kind.protocol()) {
                 (Kind::Join | Kind::Renew, _) => {
                     let response: JoinResponse = match manager {
-                        None => Err(JoinRefusal::Unavailable("this node is not a manager".into())),
+                        None => Err(JoinRejection::Unavailable("this node is not a manager".into())),
                         Some(manager) if kind == Kind::Join => match codec::decode::<JoinRequest>(&body) {
-                            Ok(request) => manager.authority.join(request, &from).await,
-                            Err(error) => Err(JoinRefusal::BadCsr(error.to_string())),
+                            Ok(request) => manager.ca.join(request, &from).await,
+                            Err(error) => Err(JoinRejection::BadCsr(error.to_string())),
                         },
                         Some(manager) => match codec::decode::<RenewRequest>(&body) {
-                            Ok(request) => manager.authority.renew(&from, request).await,
-                            Err(error) => Err(JoinRefusal::BadCsr(error.to_string())),
+                            Ok(request) => manager.ca.renew(&from, request).await,
+                            Err(error) => Err(JoinRejection::BadCsr(error.to_string())),
                         },
                     };
-                    codec::encode(&response).map_err(|error| refuse(error.to_string()))
+                    codec::encode(&response).map_err(|error| reject(error.to_string()))
                 }
                 (Kind::Probe, _) if body.is_empty() => {
-                    let member = member.ok_or_else(|| refuse("this node is not in a cluster"))?;
+                    let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
                     let routing =
-                        member.routing.as_ref().ok_or_else(|| refuse("this node has no data plane"))?;
+                        member.routing.as_ref().ok_or_else(|| reject("this node has no data plane"))?;
                     let status = peer_status(routing, &member.runner).await;
-                    codec::encode(&status).map_err(|error| refuse(error.to_string()))
+                    codec::encode(&status).map_err(|error| reject(error.to_string()))
                 }
                 (Kind::Probe, _) => {
-                    let question =
-                        LifeQuestion::try_from(&body[..]).map_err(|error| refuse(error.to_string()))?;
+                    let challenge =
+                        LivenessChallenge::try_from(&body[..]).map_err(|error| reject(error.to_string()))?;
                     let credentials = member.and_then(|member| member.node.endpoint().credentials());
-                    let proof = credentials.and_then(|own| life_proof::sign(&own, &question));
-                    let proof = proof.ok_or_else(|| refuse("this node is no member"))?;
-                    codec::encode(&proof).map_err(|error| refuse(error.to_string()))
+                    let proof = credentials.and_then(|own| life_proof::sign(&own, &challenge));
+                    let proof = proof.ok_or_else(|| reject("this node is not part of a cluster"))?;
+                    codec::encode(&proof).map_err(|error| reject(error.to_string()))
                 }
                 (Kind::Instance, _) => {
-                    let member = member.ok_or_else(|| refuse("this node is not part of a cluster"))?;
-                    codec::encode(&member.instance()).map_err(|error| refuse(error.to_string()))
+                    let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
+                    codec::encode(&member.instance()).map_err(|error| reject(error.to_string()))
                 }
                 (Kind::Stopping, _) => {
-                    let (manager, identity) = asked(manager, &from)?;
+                    let (manager, identity) = require_manager_caller(manager, &from)?;
                     manager.stops(identity.node_id);
                     Ok(Vec::new())
                 }
-                (Kind::Figures, _) => {
-                    let (manager, identity) = asked(manager, &from)?;
-                    let figures =
-                        codec::decode::<NodeFigures>(&body).map_err(|error| refuse(error.to_string()))?;
-                    if let Some(known) = member.as_ref().and_then(|member| member.figures.as_ref()) {
-                        known.take(identity.node_id, figures, manager.now());
+                (Kind::Metrics, _) => {
+                    let (manager, identity) = require_manager_caller(manager, &from)?;
+                    // Ignore trailing fields that other versions may append, so that their metrics
+                    // are still accepted during an upgrade.
+                    let node_metrics = codec::decode_prefix::<NodeMetrics>(&body);
+                    let node_metrics = node_metrics.map_err(|error| reject(error.to_string()))?;
+                    if let Some(known) = member.as_ref().and_then(|member| member.node_metrics.as_ref()) {
+                        known.take(identity.node_id, node_metrics, manager.now());
                     }
                     Ok(Vec::new())
                 }
                 (Kind::Wake, _) => {
-                    let (manager, _) = asked(manager, &from)?;
+                    let (manager, _) = require_manager_caller(manager, &from)?;
                     let WakeRequest { service } =
-                        codec::decode(&body).map_err(|error| refuse(error.to_string()))?;
-                    let hold = manager.waker.wake(service).await.map_err(refuse)?.unwrap_or_default();
+                        codec::decode(&body).map_err(|error| reject(error.to_string()))?;
+                    let hold = manager.waker.wake(service).await.map_err(reject)?.unwrap_or_default();
                     let hold_ms = u32::try_from(hold.as_millis()).unwrap_or(u32::MAX);
-                    codec::encode(&WakeResponse { hold_ms }).map_err(|error| refuse(error.to_string()))
+                    codec::encode(&WakeResponse { hold_ms }).map_err(|error| reject(error.to_string()))
                 }
                 (Kind::History, _) => {
-                    let member = member.ok_or_else(|| refuse("this node is no member"))?;
-                    let plot = codec::decode::<Plot>(&body).map_err(|error| refuse(error.to_string()))?;
-                    let points = member.own_history(plot).await.map_err(|error| refuse(error.to_string()))?;
-                    codec::encode(&points).map_err(|error| refuse(error.to_string()))
+                    let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
+                    let plot = codec::decode::<Plot>(&body).map_err(|error| reject(error.to_string()))?;
+                    let points =
+                        member.local_history(plot).await.map_err(|error| reject(error.to_string()))?;
+                    codec::encode(&points).map_err(|error| reject(error.to_string()))
                 }
                 (Kind::Attach, _) => {
-                    let (manager, identity) = asked(manager, &from)?;
+                    let (manager, identity) = require_manager_caller(manager, &from)?;
                     let ask =
-                        codec::decode::<AttachRequest>(&body).map_err(|error| refuse(error.to_string()))?;
-                    let response = manager.attach(identity.node_id, &ask).await;
-                    codec::encode(&response).map_err(|error| refuse(error.to_string()))
+                        codec::decode::<AttachRequest>(&body).map_err(|error| reject(error.to_string()))?;
+                    let response = match (ask.check_size(), attach_requests.take(identity.node_id)) {
+                        (Err(error), _) => Outcome::Conflict(error.to_string()),
+                        (Ok(()), None) => Outcome::Unavailable("too many concurrent attach requests".into()),
+                        (Ok(()), Some(_permit)) => manager.attach(identity.node_id, &ask).await,
+                    };
+                    codec::encode(&response).map_err(|error| reject(error.to_string()))
                 }
                 (Kind::Input, _) => {
-                    let (manager, identity) = asked(manager, &from)?;
+                    let (manager, identity) = require_manager_caller(manager, &from)?;
                     let request =
-                        codec::decode::<InputRequest>(&body).map_err(|error| refuse(error.to_string()))?;
+                        codec::decode::<InputRequest>(&body).map_err(|error| reject(error.to_string()))?;
                     let response = manager.input(identity.node_id, request).await;
-                    codec::encode(&response).map_err(|error| refuse(error.to_string()))
+                    codec::encode(&response).map_err(|error| reject(error.to_string()))
                 }
                 (_, Protocol::Raft | Protocol::Control) => {
-                    let (manager, identity) = asked(manager, &from)?;
-                    let leaving = kind == Kind::RemoveVoter;
-                    if !leaving
-                        && manager
-                            .raft
-                            .state()
-                            .node(identity.node_id)
-                            .is_some_and(|node| demoted_since(node, identity.as_of))
-                        && !manager.raft.voters().contains_key(&identity.node_id)
-                    {
-                        return Err(refuse("this node is a manager no longer"));
-                    }
-                    manager.raft.handle(identity.node_id, kind, body).await.map_err(refuse)
+                    let (manager, identity) = require_manager_caller(manager, &from)?;
+                    manager.raft.handle(identity.node_id, kind, body).await.map_err(reject)
                 }
-                _ => Err(refuse(format!("{kind:?} is not a call"))),
+                _ => Err(reject(format!("unexpected request type {kind:?}"))),
             }
         })
     }
@@ -175,6 +261,11 @@ impl Handler for Router {
         let member = self.member();
         Box::pin(async move {
             let Some(identity) = from.identity else { return };
+            if let Some(member) = &member
+                && let Err(Rejection(error)) = authorize(member, &from, kind, &body).await
+            {
+                return tracing::debug!(error, ?kind, "stream rejected");
+            }
             if matches!(kind, Kind::Connect | Kind::Packets) {
                 let mesh = member.and_then(|member| member.mesh.clone());
                 if let Some(mesh) = mesh {
@@ -184,7 +275,13 @@ impl Handler for Router {
             }
             if kind == Kind::Image {
                 if let Some(member) = member {
-                    member.serve_image(identity.node_id, &body, tx).await;
+                    member.serve_legacy_image(identity.node_id, &body, tx).await;
+                }
+                return;
+            }
+            if kind == Kind::ImageContent {
+                if let Some(member) = member {
+                    member.serve_image(identity.node_id, &body, tx, rx).await;
                 }
                 return;
             }
@@ -205,7 +302,7 @@ impl Handler for Router {
     }
 }
 
-/// Raft's messages over the endpoint.
+/// Raft transport that sends messages through the node's endpoint.
 pub(super) struct RaftOverEndpoint {
     endpoint: Endpoint,
     addresses: PeerAddresses,
@@ -230,15 +327,16 @@ impl RaftTransport for RaftOverEndpoint {
         let (endpoint, addresses) = (self.endpoint.clone(), self.addresses.clone());
         Box::pin(async move {
             let addr = addresses.addr_of(target).or_else(|| addr.parse().ok());
-            let addr =
-                addr.ok_or_else(|| TransportError::Unreachable(format!("no address of manager {target}")))?;
+            let addr = addr.ok_or_else(|| {
+                TransportError::Unreachable(format!("the address of manager {target} is unknown"))
+            })?;
             let peer = Peer { node_id: Some(target), addr };
             endpoint.call(&peer, kind, body, timeout).await.map_err(transport_error)
         })
     }
 
-    fn release_of(&self, node: NodeId) -> Option<Release> {
-        self.endpoint.release_of(node)
+    fn node_version(&self, node: NodeId) -> Option<ShoalVersion> {
+        self.endpoint.node_version(node)
     }
 
     fn last_packet(&self, node: NodeId) -> Option<Instant> {
@@ -252,9 +350,9 @@ fn transport_error(error: CallError) -> TransportError {
         CallError::Unreachable(why) => TransportError::Unreachable(why),
         CallError::Timeout(after) => TransportError::Timeout(after),
         CallError::Lost(why) => TransportError::Failed(why),
-        CallError::Refused(why) | CallError::NotAllowed(why) => TransportError::Refused(why),
-        CallError::Removed => TransportError::Refused(error.to_string()),
-        CallError::UnknownAuthority(_) => TransportError::Unreachable(error.to_string()),
+        CallError::Rejected(why) | CallError::NotAllowed(why) => TransportError::Rejected(why),
+        CallError::Removed => TransportError::Rejected(error.to_string()),
+        CallError::UnknownCa(_) => TransportError::Unreachable(error.to_string()),
     }
 }
 
@@ -263,11 +361,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_state_says_nothing_against_a_newer_certificate() {
+    fn certificate_newer_than_demotion_is_accepted() {
         let mut node = Node::default();
         node.spec.role = Role::Worker;
         node.meta.spec_version = 100;
-        // Demoted at 100: the certificate of before counts no more, one made after the next promotion does.
+        // Demoted at index 100: an older certificate is invalid, but one issued after a later
+        // promotion is valid.
         assert!(demoted_since(&node, 99));
         assert!(!demoted_since(&node, 150));
         node.spec.role = Role::Manager;

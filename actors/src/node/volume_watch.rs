@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::maybe_done;
-use shoal_core::dispatcher::{VolumeList, bound_volumes};
+use shoal_core::dispatcher::{VolumeList, truncate_volumes};
 use shoal_core::task::{Controller, retry_delay};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 /// The volumes are listed at least this often, in case a change goes unnoticed.
-const LIST_EVERY: Duration = Duration::from_secs(30);
+const LIST_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum pause between two listings. Combines bursts of changes.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -28,7 +28,7 @@ pub(super) async fn watch_volumes(
         let wait = match controller.volumes().await {
             Ok(mut volumes) => {
                 failures = 0;
-                let omitted = bound_volumes(&mut volumes);
+                let omitted = truncate_volumes(&mut volumes);
                 if omitted > 0 && !was_truncated {
                     tracing::warn!(
                         omitted,
@@ -41,7 +41,7 @@ pub(super) async fn watch_volumes(
                 if *publish.borrow() != volumes {
                     publish.send_replace(volumes);
                 }
-                LIST_EVERY
+                LIST_INTERVAL
             }
             Err(error) => {
                 tracing::debug!(%error, "failed to list volumes");

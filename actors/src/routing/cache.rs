@@ -9,8 +9,8 @@ use shoal_core::mesh::Route;
 use shoal_core::model::NodeId;
 use shoal_wire::codec;
 
-use crate::disk::Disk;
-use crate::disk::corrupt::set_aside_on;
+use shoal_raft::disk::Disk;
+use shoal_raft::disk::corrupt::quarantine_on;
 
 pub(crate) const ROUTES_FILE: &str = "routes.bin";
 
@@ -26,7 +26,8 @@ pub(crate) struct RouteCache {
 }
 
 impl RouteCache {
-    /// Returns `None` if there is no usable cache. A corrupt one is set aside.
+    /// Loads the cached routes, or returns `None` if there is no usable cache. A corrupt file is
+    /// renamed to `routes.bin.corrupt`.
     pub(super) async fn load(&self) -> Option<Vec<Arc<Route>>> {
         let bytes = match self.disk.read(ROUTES_FILE).await {
             Ok(bytes) => bytes,
@@ -39,15 +40,15 @@ impl RouteCache {
         match decode(&bytes) {
             Ok(Stored::V1 { node, routes }) => (node == self.node).then_some(routes),
             Err(cause) => {
-                if let Err(error) = set_aside_on(&*self.disk, ROUTES_FILE, bytes, &cause).await {
-                    tracing::warn!(%error, file = ROUTES_FILE, "failed to set the route cache aside");
+                if let Err(error) = quarantine_on(&*self.disk, ROUTES_FILE, bytes, &cause).await {
+                    tracing::warn!(%error, file = ROUTES_FILE, "failed to move the corrupt route cache aside");
                 }
                 None
             }
         }
     }
 
-    /// Returns the size of the encoded routes.
+    /// Writes the routes to disk and returns their encoded size in bytes.
     pub(super) async fn save(&self, routes: Vec<Arc<Route>>) -> io::Result<usize> {
         let content = codec::encode(&Stored::V1 { node: self.node, routes }).map_err(io::Error::other)?;
         self.disk.replace(ROUTES_FILE, [digest(&SHA256, &content).as_ref(), &content].concat()).await?;
@@ -69,7 +70,7 @@ mod tests {
     use shoal_core::model::ServiceId;
 
     use super::*;
-    use crate::disk::FileDisk;
+    use shoal_raft::disk::FileDisk;
 
     fn routes() -> Vec<Arc<Route>> {
         vec![Arc::new(Route {

@@ -20,12 +20,12 @@ use crate::mesh::Mesh;
 pub(crate) use cache::{ROUTES_FILE, RouteCache};
 pub(crate) use prober::{Prober, peer_status};
 
-/// Changes within this time are written together.
+/// Delay that batches route changes into one cache write.
 const SAVE_DELAY: Duration = Duration::from_millis(250);
-/// Limits the average write rate, because each write replaces the whole cache.
+/// Maximum average write rate of the route cache. Each write replaces the whole file.
 const SAVE_BYTES_PER_SECOND: f64 = 512.0 * 1024.0;
 const SAVE_RETRY_MAX: Duration = Duration::from_secs(30);
-/// Time for the last write when the node stops.
+/// Timeout for the final write when the node stops.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The only source of routes for a node's [`Mesh`].
@@ -92,7 +92,7 @@ impl Routing {
     }
 
     /// Writes the cache after each update. Runs until it is cancelled.
-    pub(crate) async fn keep_cached(self: Arc<Self>, time_scale: TimeScale) {
+    pub(crate) async fn run_cache_writer(self: Arc<Self>, time_scale: TimeScale) {
         loop {
             self.updated.notified().await;
             let mut delay = time_scale.of(SAVE_DELAY);
@@ -116,7 +116,7 @@ impl Routing {
         }
     }
 
-    /// Returns the number of bytes written.
+    /// Writes the cache if the routes have changed, and returns the number of bytes written.
     async fn save(&self) -> io::Result<usize> {
         let version = self.version.load(Relaxed);
         if version == self.saved_version.load(Relaxed) {

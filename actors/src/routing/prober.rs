@@ -8,10 +8,11 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use shoal_core::mesh::{PROBE_ROUND, PeerMonitor};
 use shoal_core::model::NodeId;
-use shoal_core::release::Release;
 use shoal_core::time_scale::TimeScale;
+use shoal_core::version::ShoalVersion;
 use shoal_net::gossip::Membership;
-use shoal_net::{CallError, Endpoint, Peer, timer_slots};
+use shoal_net::runtime::timer_slots;
+use shoal_net::{CallError, Endpoint, Peer};
 use shoal_wire::v1::PeerStatus;
 use shoal_wire::{Kind, codec};
 use tokio::sync::watch;
@@ -21,12 +22,13 @@ use super::Routing;
 use crate::dispatcher::AgentStatus;
 use crate::task_runner::TaskRunnerHandle;
 
-/// Long enough for a handshake on a slow link. Excluding a peer does not wait for it.
+/// Probe timeout, long enough for a handshake on a slow link. A peer may be excluded sooner.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Time between two rounds while nothing needs probing.
+/// Interval between rounds while no peer needs probing.
 const IDLE_ROUND: Duration = Duration::from_secs(1);
-/// Older versions reject the request for a [`PeerStatus`], which also proves that they are alive.
-const STATUS_SINCE: Release = Release::new(0, 2);
+/// First Shoal version that returns a [`PeerStatus`]. Older versions reject the request, which
+/// still proves that they are alive.
+const STATUS_SINCE: ShoalVersion = ShoalVersion::new(0, 2);
 
 pub(crate) struct Prober {
     pub(crate) node: NodeId,
@@ -39,7 +41,7 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    /// Runs until it is cancelled.
+    /// Probes peers in rounds and updates the route exclusions. Runs until it is cancelled.
     pub(crate) async fn run(mut self) {
         let mut monitor = PeerMonitor::new(self.node);
         let mut probes = FuturesUnordered::new();
@@ -91,7 +93,7 @@ async fn probe(endpoint: &Endpoint, node: NodeId, addr: &str, timeout: Duration)
     let peer = Peer { node_id: Some(node), addr: addr.parse().ok()? };
     match endpoint.call(&peer, Kind::Probe, Vec::new(), timeout).await {
         Ok(body) => decode(&body),
-        Err(CallError::Refused(_)) if endpoint.release_of(node)? < STATUS_SINCE => {
+        Err(CallError::Rejected(_)) if endpoint.node_version(node)? < STATUS_SINCE => {
             Some(PeerStatus::default())
         }
         Err(_) => None,
@@ -106,7 +108,7 @@ fn decode(body: &[u8]) -> Option<PeerStatus> {
     (status.unreachable.len().max(status.stopped.len()) <= PeerStatus::ENTRIES_MAX).then_some(status)
 }
 
-/// This node's response to a probe.
+/// Builds this node's response to a probe.
 pub(crate) async fn peer_status(routing: &Routing, runner: &TaskRunnerHandle) -> PeerStatus {
     let mut stopped = runner.stopped().await.unwrap_or_default();
     stopped.truncate(PeerStatus::ENTRIES_MAX);

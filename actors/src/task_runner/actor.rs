@@ -1,4 +1,5 @@
-//! The actor: holds the tasks, asks core for each one's next step, begins it, takes in its outcome.
+//! The task runner actor: gets each task's next step from `shoal_core`, runs it and records the
+//! outcome.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,8 +9,8 @@ use actix::{
     Actor, ActorFutureExt, AsyncContext, Context, ContextFutureSpawner, Handler, MessageResult,
     ResponseActFuture, SpawnHandle, WrapFuture,
 };
+use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::model::{Task, TaskId, TaskState, TaskStatus, Timestamp};
-use shoal_core::planted::{Bug, is_planted};
 use shoal_core::task::{
     Action, Container, Controller, ControllerError, Local, Next, Outcome, interrupts, step,
 };
@@ -21,7 +22,7 @@ use super::messages::{
     StoppedTasks, Wake,
 };
 use super::records::Records;
-use super::steps::{Gates, Step, UNHEALTHY_DRAIN_MAX};
+use super::steps::{Gates, Step, UNHEALTHY_DRAIN_TIMEOUT};
 use super::sweep::{Sweep, stop_leased};
 use super::{Clock, Limits, StoredTask, TaskStore};
 
@@ -30,9 +31,9 @@ pub(super) struct Entry {
     pub(super) local: Local,
     pub(super) step: Option<Step>,
     timer: Option<SpawnHandle>,
-    /// From the records, and not looked at since.
+    /// Whether the task was restored from disk and has not completed a step since.
     restored: bool,
-    /// From the records, and not named by a manager since.
+    /// Whether the task was restored from disk and no manager has sent it since.
     pub(super) is_unconfirmed: bool,
     /// The runner's uptime when the entry was created.
     pub(super) known_since: Duration,
@@ -55,7 +56,8 @@ impl Entry {
     }
 }
 
-pub(super) struct TaskRunner {
+/// Runs this node's tasks. [`TaskRunnerHandle`](super::TaskRunnerHandle) starts and controls it.
+pub struct TaskRunnerActor {
     pub(super) tasks: BTreeMap<TaskId, Entry>,
     pub(super) controller: Arc<dyn Controller>,
     pub(super) records: Records,
@@ -66,11 +68,11 @@ pub(super) struct TaskRunner {
     pub(super) shared: Arc<Shared>,
     clock: Clock,
     steps: u64,
-    /// The node leaves: assignments that still come are ignored.
+    /// Whether the node is leaving the cluster. Further assignments are then ignored.
     leaving: bool,
 }
 
-impl TaskRunner {
+impl TaskRunnerActor {
     pub(super) fn new(
         controller: Arc<dyn Controller>,
         store: Arc<dyn TaskStore>,
@@ -97,12 +99,13 @@ impl TaskRunner {
         (self.clock)()
     }
 
-    /// Take up the tasks of the records, and report the status of each again: which were acknowledged is not recorded.
+    /// Resumes the stored tasks. Reports every status again, because acknowledgements are not
+    /// persisted.
     fn restore(&mut self, stored: Vec<StoredTask>, ctx: &mut Context<Self>) {
         let ids: Vec<TaskId> = stored.iter().map(|stored| stored.task.id).collect();
         for StoredTask { task, status } in stored {
             if status.state.is_terminal() {
-                self.controller.forget_files(task.id);
+                self.controller.remove_files(task.id);
             }
             self.shared.outbox.put(task.id, status.clone());
             self.track(None, Some(status.state));
@@ -112,7 +115,8 @@ impl TaskRunner {
         self.drive_all(&ids, ctx);
     }
 
-    /// Records all changes before any task is driven, so their order cannot affect the volume guard.
+    /// Applies assignment changes. All are recorded before any task advances, so that their order
+    /// cannot affect the volume guard.
     fn reassign(
         &mut self,
         tasks: Vec<Arc<Task>>,
@@ -138,7 +142,7 @@ impl TaskRunner {
         ids.iter().for_each(|id| self.drive(*id, ctx));
     }
 
-    /// A task from a manager; new or changed.
+    /// Adds or updates a task received from a manager.
     fn assign(&mut self, task: Arc<Task>, complete: bool, ctx: &mut Context<Self>) {
         let id = task.id;
         if self.leaving {
@@ -146,7 +150,7 @@ impl TaskRunner {
         }
         let Some(entry) = self.tasks.get_mut(&id) else {
             if self.tasks.len() >= self.limits.tasks {
-                tracing::error!(task = %id, limit = self.limits.tasks, "too many tasks; this one is not taken");
+                tracing::error!(task = %id, limit = self.limits.tasks, "task limit reached; ignoring task");
                 return;
             }
             let local = Local { drains: self.controller.drains(), ..Local::assigned(&task, !complete) };
@@ -159,18 +163,19 @@ impl TaskRunner {
         entry.local.removed = false;
         entry.is_unconfirmed = false;
         if task.desired < entry.task.desired {
-            // A late message of an old session: what shall end never shall run again.
+            // A late message from an old session. The desired state must never move backwards.
             Arc::make_mut(&mut task).desired = entry.task.desired;
         }
         let (theirs, ours) = (task.status.clone(), entry.local.status.state);
         let changed = *task != *entry.task;
         entry.task = task;
         if theirs.state > ours {
-            // The managers know a later state: this node reported it before a restart, or they gave the task up.
+            // The managers have a later task state: either this node reported it before a restart,
+            // or the managers ended the task themselves.
             entry.local.container = Container::Unknown;
             entry.local.status = theirs;
             self.track(Some(ours), self.tasks.get(&id).map(|e| e.local.status.state));
-        } else if complete && theirs.state < ours && !is_planted(Bug::ReportAckedEarly) {
+        } else if complete && theirs.state < ours && !is_injected(Bug::ReportAckedEarly) {
             let status = entry.local.status.clone();
             self.shared.outbox.put(id, status);
         }
@@ -179,7 +184,7 @@ impl TaskRunner {
         }
     }
 
-    /// Go on with a task as far as can be without waiting.
+    /// Advances a task until it has to wait.
     pub(super) fn drive(&mut self, id: TaskId, ctx: &mut Context<Self>) {
         loop {
             self.guard(id, ctx);
@@ -200,7 +205,7 @@ impl TaskRunner {
                 Next::Report(status) => self.observe(id, status, ctx),
                 Next::Do(action) => return self.begin(id, action, ctx),
                 Next::RetryAt(at) => {
-                    // A wall clock that jumps must not stretch the wait.
+                    // Cap the delay in case the wall clock jumps.
                     let delay = at.since(now).min(shoal_core::task::RETRY_DELAY_MAX);
                     entry.timer = Some(ctx.notify_later(Wake(id), delay.max(Duration::from_millis(1))));
                     return;
@@ -216,9 +221,15 @@ impl TaskRunner {
         let Some(entry) = self.tasks.get_mut(&id) else { return };
         tracing::debug!(task = %id, ?action, "step");
         let (task, controller) = (entry.task.clone(), self.controller.clone());
-        let drain_max = entry.local.status.is_unhealthy().then_some(UNHEALTHY_DRAIN_MAX);
-        entry.step =
-            Some(Step::begin((action, drain_max), self.steps, task, controller, &self.gates, ctx.address()));
+        let drain_timeout = entry.local.status.is_unhealthy().then_some(UNHEALTHY_DRAIN_TIMEOUT);
+        entry.step = Some(Step::begin(
+            (action, drain_timeout),
+            self.steps,
+            task,
+            controller,
+            &self.gates,
+            ctx.address(),
+        ));
     }
 
     pub(super) fn observe(&mut self, id: TaskId, status: TaskStatus, ctx: &mut Context<Self>) {
@@ -228,7 +239,7 @@ impl TaskRunner {
         entry.local.status = status.clone();
         entry.local.failure = None;
         if after.is_terminal() && after != before {
-            self.keep_and_report(id, status, ctx);
+            self.persist_and_report(id, status, ctx);
         } else {
             self.shared.outbox.put(id, status);
         }
@@ -237,7 +248,7 @@ impl TaskRunner {
         }
         self.track(Some(before), Some(after));
         if after.is_terminal() {
-            self.controller.forget_files(id);
+            self.controller.remove_files(id);
             self.bound_ended(ctx);
         } else {
             self.keep(id, ctx);
@@ -247,20 +258,20 @@ impl TaskRunner {
     fn forget(&mut self, id: TaskId, ctx: &mut Context<Self>) {
         if let Some(entry) = self.tasks.remove(&id) {
             self.track(Some(entry.local.status.state), None);
-            self.controller.forget_files(id);
+            self.controller.remove_files(id);
             self.shared.outbox.forget(id);
             self.drop_record(id, ctx);
             self.guard(id, ctx);
         }
     }
 
-    /// Count the tasks by what they became.
+    /// Updates the metrics for a state change. `None` means that the runner does not hold the task.
     fn track(&self, before: Option<TaskState>, after: Option<TaskState>) {
         self.shared.count(|stats| {
             stats.tasks = (stats.tasks + u64::from(before.is_none())) - u64::from(after.is_none());
             let running = |state| u64::from(state == Some(TaskState::Running));
             stats.running = (stats.running + running(after)) - running(before);
-            // Only what ended here, not what came from records or managers as ended.
+            // Do not count tasks that had already ended when they were restored or assigned.
             match (before, after) {
                 (Some(_), Some(TaskState::Complete)) => stats.completed_total += 1,
                 (Some(_), Some(TaskState::Failed)) => stats.failed_total += 1,
@@ -270,7 +281,7 @@ impl TaskRunner {
         });
     }
 
-    /// Keep no more containers of ended tasks than allowed; the oldest go.
+    /// Marks the oldest containers of ended tasks for removal if there are more than the limit.
     fn bound_ended(&mut self, ctx: &mut Context<Self>) {
         let mut ended: Vec<(Timestamp, TaskId)> = self
             .tasks
@@ -288,7 +299,7 @@ impl TaskRunner {
         for (_, id) in ended.into_iter().take(excess) {
             if let Some(entry) = self.tasks.get_mut(&id) {
                 entry.local.discard = true;
-                // Not at once: the caller is in the midst of driving a task.
+                // Defer this, because the caller is in the middle of driving a task.
                 ctx.notify(Wake(id));
             }
         }
@@ -313,20 +324,20 @@ impl TaskRunner {
     }
 }
 
-impl Actor for TaskRunner {
+impl Actor for TaskRunnerActor {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Self::Context) {
         let store = self.records.store();
-        // No message is handled before the records are read.
+        // `wait` blocks the mailbox until the records are loaded.
         async move { store.load().await }
             .into_actor(self)
             .map(|result, runner, ctx| {
                 match result {
                     Ok(stored) => runner.restore(stored, ctx),
-                    // Running containers stay until a manager sends the tasks that belong here.
+                    // Running containers are left alone until a manager sends this node's tasks.
                     Err(error) => {
-                        tracing::error!(%error, "the node's task records are unreadable; going on without")
+                        tracing::error!(%error, "failed to read task records; continuing without them")
                     }
                 }
                 actix_rt::spawn(stop_leased(
@@ -339,19 +350,19 @@ impl Actor for TaskRunner {
     }
 }
 
-impl Handler<SetComplete> for TaskRunner {
+impl Handler<SetComplete> for TaskRunnerActor {
     type Result = ();
 
     fn handle(&mut self, SetComplete(tasks): SetComplete, ctx: &mut Self::Context) {
         let wanted: std::collections::BTreeSet<TaskId> = tasks.iter().map(|task| task.id).collect();
-        let surplus = self.tasks.keys().filter(|id| !wanted.contains(id) && !is_planted(Bug::SurplusKept));
+        let surplus = self.tasks.keys().filter(|id| !wanted.contains(id) && !is_injected(Bug::SurplusKept));
         let surplus = surplus.copied().collect();
         self.allow_sweep(ctx);
         self.reassign(tasks, surplus, true, ctx);
     }
 }
 
-impl Handler<Leave> for TaskRunner {
+impl Handler<Leave> for TaskRunnerActor {
     type Result = ();
 
     fn handle(&mut self, _: Leave, ctx: &mut Self::Context) {
@@ -361,7 +372,7 @@ impl Handler<Leave> for TaskRunner {
     }
 }
 
-impl Handler<ChangeAssignments> for TaskRunner {
+impl Handler<ChangeAssignments> for TaskRunnerActor {
     type Result = ();
 
     fn handle(&mut self, message: ChangeAssignments, ctx: &mut Self::Context) {
@@ -369,7 +380,7 @@ impl Handler<ChangeAssignments> for TaskRunner {
     }
 }
 
-impl Handler<StepDone> for TaskRunner {
+impl Handler<StepDone> for TaskRunnerActor {
     type Result = ();
 
     fn handle(&mut self, done: StepDone, ctx: &mut Self::Context) {
@@ -387,7 +398,7 @@ impl Handler<StepDone> for TaskRunner {
     }
 }
 
-impl Handler<StepProgress> for TaskRunner {
+impl Handler<StepProgress> for TaskRunnerActor {
     type Result = ();
 
     fn handle(&mut self, progress: StepProgress, ctx: &mut Self::Context) {
@@ -396,14 +407,14 @@ impl Handler<StepProgress> for TaskRunner {
         if entry.step.as_ref().map(|step| step.number) != Some(progress.number) {
             return;
         }
-        entry.local.note = progress.line;
-        if let Some(status) = shoal_core::task::reworded(&entry.local, now) {
+        entry.local.progress_message = progress.line;
+        if let Some(status) = shoal_core::task::with_updated_message(&entry.local, now) {
             self.observe(progress.task_id, status, ctx);
         }
     }
 }
 
-impl Handler<Wake> for TaskRunner {
+impl Handler<Wake> for TaskRunnerActor {
     type Result = ();
 
     fn handle(&mut self, Wake(id): Wake, ctx: &mut Self::Context) {
@@ -411,7 +422,7 @@ impl Handler<Wake> for TaskRunner {
     }
 }
 
-impl Handler<Running> for TaskRunner {
+impl Handler<Running> for TaskRunnerActor {
     type Result = MessageResult<Running>;
 
     fn handle(&mut self, _: Running, _: &mut Self::Context) -> Self::Result {
@@ -427,7 +438,7 @@ impl Handler<Running> for TaskRunner {
     }
 }
 
-impl Handler<StoppedTasks> for TaskRunner {
+impl Handler<StoppedTasks> for TaskRunnerActor {
     type Result = MessageResult<StoppedTasks>;
 
     fn handle(&mut self, _: StoppedTasks, _: &mut Self::Context) -> Self::Result {
@@ -439,11 +450,11 @@ impl Handler<StoppedTasks> for TaskRunner {
     }
 }
 
-impl Handler<Shutdown> for TaskRunner {
+impl Handler<Shutdown> for TaskRunnerActor {
     type Result = ResponseActFuture<Self, ()>;
 
     fn handle(&mut self, _: Shutdown, _: &mut Self::Context) -> Self::Result {
-        // Steps are given up where they are: containers stay, and the records say how far each task got.
+        // Cancel all steps. Containers keep running, and the records store each task's progress.
         for entry in self.tasks.values_mut() {
             entry.step = None;
         }
@@ -454,7 +465,7 @@ impl Handler<Shutdown> for TaskRunner {
             if !last.is_empty()
                 && let Err(error) = store.save(last).await
             {
-                tracing::error!(%error, "the node's task records are not up to date");
+                tracing::error!(%error, "failed to write task records during shutdown");
             }
         };
         Box::pin(write.into_actor(self).map(|(), _, ctx: &mut Context<Self>| {

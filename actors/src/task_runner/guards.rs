@@ -1,4 +1,4 @@
-//! Applies the lease and the volume guard to the runner's tasks.
+//! Delays or stops tasks to enforce the at-most-one lease and the volume guard.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use actix::{AsyncContext as _, Context, Handler, Message};
 use shoal_core::model::TaskId;
 use shoal_core::task::{Lease, VolumeGuard, awaits_start};
 
-use super::actor::TaskRunner;
+use super::actor::TaskRunnerActor;
 use super::messages::Wake;
 
 const AWAITING_LEASE: &str = "waiting for a lease from the leader";
@@ -22,13 +22,13 @@ pub(super) struct Guards {
     waiting: BTreeSet<TaskId>,
 }
 
-/// The leader has granted the request that was sent at this uptime.
+/// Lease grant from the leader. Contains the runner's uptime when the request was sent.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct LeaseGranted(pub(super) Duration);
 
-impl TaskRunner {
-    /// Brings the guards up to date with a task, and decides whether it may start or go on running.
+impl TaskRunnerActor {
+    /// Updates the guards for a task and decides whether it may start or keep running.
     pub(super) fn guard(&mut self, id: TaskId, ctx: &mut Context<Self>) {
         self.enforce_lease(id, ctx);
         self.track_writer(id, ctx);
@@ -41,7 +41,7 @@ impl TaskRunner {
         entry.local.hold = self.guards.volumes.hold(&entry.task, orphans_may_run);
         if entry.local.hold.is_some() {
             self.guards.waiting.insert(id);
-            self.hurry_sweep(ctx);
+            self.schedule_early_sweep(ctx);
         } else if !self.guards.lease.allows_start(&entry.task, self.shared.uptime()) {
             entry.local.hold = Some(AWAITING_LEASE.to_owned());
         }
@@ -90,7 +90,7 @@ impl TaskRunner {
     }
 }
 
-impl Handler<LeaseGranted> for TaskRunner {
+impl Handler<LeaseGranted> for TaskRunnerActor {
     type Result = ();
 
     fn handle(&mut self, LeaseGranted(requested_at): LeaseGranted, ctx: &mut Self::Context) {

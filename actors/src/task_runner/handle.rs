@@ -1,4 +1,4 @@
-//! The way to a node's task runner, from any thread.
+//! Thread-safe handle to a node's task runner.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use shoal_core::task::{Controller, Outage};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::actor::TaskRunner;
+use super::actor::TaskRunnerActor;
 use super::guards::LeaseGranted;
 use super::messages::{ChangeAssignments, Leave, Running, RunningTask, SetComplete, Shutdown, StoppedTasks};
 use super::outage::EngineUnavailable;
@@ -21,7 +21,7 @@ use super::{Clock, Limits, Reports, Stats, TaskStore};
 #[error("the task runner has stopped")]
 pub struct RunnerStopped;
 
-/// Shared by the runner and its handles.
+/// State shared by the runner and its handles.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) outbox: Arc<Outbox>,
@@ -31,7 +31,7 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// The monotonic clock of leases.
+    /// Returns the time since the runner started, which is the monotonic clock for leases.
     pub(super) fn uptime(&self) -> Duration {
         self.started.elapsed()
     }
@@ -41,16 +41,16 @@ impl Shared {
     }
 }
 
-/// Speaks to a node's task runner. Cheap to clone.
+/// Handle to a node's task runner. Cheap to clone.
 #[derive(Clone)]
 pub struct TaskRunnerHandle {
-    addr: Addr<TaskRunner>,
+    addr: Addr<TaskRunnerActor>,
     shared: Arc<Shared>,
 }
 
 impl TaskRunnerHandle {
-    /// Start the runner on the current actix system. It loads its records before it handles any message, and goes on
-    /// with the tasks found there.
+    /// Starts the runner on the current actix system. It loads and resumes the stored tasks before
+    /// it handles any message.
     #[must_use]
     pub fn start(
         controller: Arc<dyn Controller>,
@@ -64,39 +64,40 @@ impl TaskRunnerHandle {
             needs_lease: watch::Sender::new(false),
             started: Instant::now(),
         });
-        let addr = TaskRunner::new(controller, store, clock, limits, shared.clone()).start();
+        let addr = TaskRunnerActor::new(controller, store, clock, limits, shared.clone()).start();
         Self { addr, shared }
     }
 
-    /// All tasks of this node, as a manager knows them. What is not among them is stopped and removed, and from the
-    /// first such message on containers that belong to no task are removed too.
+    /// Sets the complete list of this node's tasks. All other tasks are stopped and removed. The
+    /// first call also enables the removal of orphaned containers.
     ///
     /// # Errors
-    /// If the runner has stopped.
+    /// Returns an error if the runner has stopped.
     pub async fn set_complete(&self, tasks: Vec<Arc<Task>>) -> Result<(), RunnerStopped> {
         self.addr.send(SetComplete(tasks)).await.map_err(|_| RunnerStopped)
     }
 
-    /// The node leaves its cluster: all tasks are stopped and removed, and none is taken any more.
+    /// Stops and removes all tasks and ignores further assignments, because the node is leaving the
+    /// cluster.
     ///
     /// # Errors
-    /// If the runner has stopped.
+    /// Returns an error if the runner has stopped.
     pub async fn leave(&self) -> Result<(), RunnerStopped> {
         self.addr.send(Leave).await.map_err(|_| RunnerStopped)
     }
 
-    /// New and changed tasks, and tasks to stop and remove.
+    /// Adds or updates the tasks in `changed`, and stops and removes those in `removed`.
     ///
     /// # Errors
-    /// If the runner has stopped.
+    /// Returns an error if the runner has stopped.
     pub async fn change(&self, changed: Vec<Arc<Task>>, removed: Vec<TaskId>) -> Result<(), RunnerStopped> {
         self.addr.send(ChangeAssignments { changed, removed }).await.map_err(|_| RunnerStopped)
     }
 
-    /// The tasks whose containers run.
+    /// Returns the tasks whose containers are running.
     ///
     /// # Errors
-    /// If the runner has stopped.
+    /// Returns an error if the runner has stopped.
     pub async fn running(&self) -> Result<Vec<RunningTask>, RunnerStopped> {
         self.addr.send(Running).await.map_err(|_| RunnerStopped)
     }
@@ -104,46 +105,46 @@ impl TaskRunnerHandle {
     /// Ends the tasks that have exited or cannot start during an engine outage.
     ///
     /// # Errors
-    /// If the runner has stopped.
+    /// Returns an error if the runner has stopped.
     pub async fn engine_unavailable(&self, outage: Outage) -> Result<(), RunnerStopped> {
         self.addr.send(EngineUnavailable(outage)).await.map_err(|_| RunnerStopped)
     }
 
-    /// Waits until a task needs the lease, and returns the number of a request that is sent next.
-    /// The number is the current time, from which a granted lease counts.
+    /// Waits until a task needs the lease and returns the number for the next lease request. The
+    /// number is the runner's uptime in milliseconds. A granted lease starts at that time.
     pub async fn lease_request(&self) -> u64 {
         // `self` keeps the sender alive.
         let _ = self.shared.needs_lease.subscribe().wait_for(|is_needed| *is_needed).await;
         u64::try_from(self.shared.uptime().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Renews the lease: the leader has granted the request with this number.
+    /// Renews the lease after the leader has granted request `number`.
     ///
     /// # Errors
-    /// If the runner has stopped.
+    /// Returns an error if the runner has stopped.
     pub async fn lease_granted(&self, number: u64) -> Result<(), RunnerStopped> {
         self.addr.send(LeaseGranted(Duration::from_millis(number))).await.map_err(|_| RunnerStopped)
     }
 
-    /// The tasks that have stopped or are unhealthy, most recent first.
+    /// Returns the tasks that have stopped or are unhealthy, most recent first.
     pub(crate) async fn stopped(&self) -> Result<Vec<TaskId>, RunnerStopped> {
         self.addr.send(StoppedTasks).await.map_err(|_| RunnerStopped)
     }
 
-    /// Statuses for a new session: begins with all that were never acknowledged.
+    /// Returns a status reader for a new session. It starts with all unacknowledged statuses.
     #[must_use]
     pub fn reports(&self) -> Reports {
         Reports::new(self.shared.outbox.clone())
     }
 
-    /// The batch with this mark, and those before it, are committed.
+    /// Acknowledges that the status batch numbered `mark` and all earlier batches are committed.
     pub fn ack(&self, mark: u64) {
         self.shared.outbox.ack(mark);
     }
 
-    /// Write the records and stop. Containers go on running.
+    /// Flushes the task records and stops the runner. Containers keep running.
     pub async fn shutdown(&self) {
-        // A runner that has stopped already is what was asked for.
+        // An error means that the runner has already stopped.
         let _ = self.addr.send(Shutdown).await;
     }
 

@@ -1,33 +1,38 @@
-//! How much a task runner does at once, and how often it looks around.
+//! Concurrency limits and intervals of the task runner.
 
 use std::time::Duration;
 
-/// Bounds of a task runner.
+/// Limits and intervals of a task runner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Containers made at once. A pull gives its place away.
+    /// Maximum number of concurrent container creations. An image pull releases its permit.
     pub prepares: usize,
-    /// Containers started at once.
+    /// Maximum number of concurrent container starts.
     pub starts: usize,
-    /// Containers stopped or removed at once.
+    /// Maximum number of concurrent container stops, removals and inspections.
     pub stops: usize,
-    /// Containers of ended tasks that are kept for their logs; the oldest go first.
+    /// Maximum number of containers of ended tasks kept for their logs. The oldest are removed
+    /// first.
     pub ended_containers: usize,
-    /// Tasks that are held at most; further assignments are refused with a log line.
+    /// Maximum number of tasks. Further assignments are logged and ignored.
     pub tasks: usize,
-    /// Between two searches for containers that belong to no task.
+    /// Interval between sweeps for orphaned containers.
     pub sweep_interval: Duration,
-    /// How long changes are gathered before they are written to disk.
+    /// Delay that batches record changes into one disk write.
     pub flush_delay: Duration,
+    /// Whether templates are expanded on a separate thread instead of the actors' thread.
+    pub template_thread: bool,
 }
 
 impl Limits {
-    /// Fitting to a host: making a container waits for the engine's disk, starting one keeps two processors busy,
-    /// and more at once only makes them wait for each other.
+    /// Returns limits for a host with the given number of CPUs.
+    ///
+    /// Creating a container mostly waits for the engine's disk, while starting one is CPU-bound, so
+    /// more concurrent starts only add contention.
     #[must_use]
-    pub fn for_processors(processors: usize) -> Self {
-        let starts = processors.saturating_mul(2).clamp(4, 32);
-        Self { prepares: starts * 5, starts, ..Self::default() }
+    pub fn for_cpus(cpu_count: usize) -> Self {
+        let starts = cpu_count.saturating_mul(2).clamp(4, 32);
+        Self { prepares: starts * 5, starts, template_thread: true, ..Self::default() }
     }
 }
 
@@ -41,6 +46,7 @@ impl Default for Limits {
             tasks: 20_000,
             sweep_interval: Duration::from_secs(60),
             flush_delay: Duration::from_millis(20),
+            template_thread: false,
         }
     }
 }

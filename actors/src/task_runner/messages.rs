@@ -1,4 +1,4 @@
-//! What the task runner's mailbox takes.
+//! Messages handled by the task runner.
 
 use std::sync::Arc;
 
@@ -8,12 +8,12 @@ use shoal_core::task::{ControllerError, LocalContainer, Outcome};
 
 use super::{Change, StoreError};
 
-/// All tasks of this node: what is not among them shall go.
+/// The complete list of this node's tasks. All others are removed.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct SetComplete(pub(super) Vec<Arc<Task>>);
 
-/// All tasks shall go, and none is taken any more.
+/// Removes all tasks and ignores further assignments.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct Leave;
@@ -26,44 +26,44 @@ pub(super) struct ChangeAssignments {
     pub(super) removed: Vec<TaskId>,
 }
 
-/// The tasks whose containers run.
+/// Requests the tasks whose containers are running.
 #[derive(Message)]
 #[rtype(result = "Vec<RunningTask>")]
 pub(super) struct Running;
 
-/// The tasks that have stopped or are unhealthy, most recent first.
+/// Requests the tasks that have stopped or are unhealthy, most recent first.
 #[derive(Message)]
 #[rtype(result = "Vec<TaskId>")]
 pub(super) struct StoppedTasks;
 
-/// A task whose container runs.
+/// A task whose container is running.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunningTask {
     pub id: TaskId,
-    /// Of its main process, on this host.
+    /// Host PID of the container's main process.
     pub pid: u32,
-    /// `web.1`
+    /// Service name and slot, such as `web.1`.
     pub name: String,
-    /// Bytes of memory that it may take; 0 if nothing bounds it.
+    /// Memory limit in bytes, or 0 if unlimited.
     pub memory_max: u64,
 }
 
-/// Stop, and leave the containers running.
+/// Stops the runner and leaves the containers running.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct Shutdown;
 
-/// A step has come to its end.
+/// Outcome of a finished step.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct StepDone {
     pub(super) task_id: TaskId,
-    /// Which of the task's steps: one that was given up may still have sent this.
+    /// Step number, used to ignore late messages from cancelled steps.
     pub(super) number: u64,
     pub(super) outcome: Outcome,
 }
 
-/// A step says how far it is.
+/// Progress update from a running step.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct StepProgress {
@@ -72,22 +72,22 @@ pub(super) struct StepProgress {
     pub(super) line: String,
 }
 
-/// Look at a task again.
+/// Re-evaluates a task's next step.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct Wake(pub(super) TaskId);
 
-/// The containers that carry this node's label.
+/// Result of listing the containers that carry this node's label.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct Listed(pub(super) Result<Vec<LocalContainer>, ControllerError>);
 
-/// A container that belonged to no task is gone.
+/// An orphaned container was removed.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct OrphanRemoved(pub(super) TaskId);
 
-/// A write of the records has ended; what could not be written comes back.
+/// Result of writing the task records. An error carries the changes that were not written.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct Saved(pub(super) Result<(), (StoreError, Vec<Change>)>);

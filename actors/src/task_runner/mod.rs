@@ -1,8 +1,10 @@
-//! Runs this node's tasks: takes assignments, steps each task through the container runtime as
-//! [`shoal_core::task::step`] decides, keeps both on disk and reports how the tasks fare.
+//! Runs this node's tasks. The runner receives assignments, drives each task through the container
+//! runtime as [`shoal_core::task::step`] decides, persists tasks and statuses, and reports the
+//! statuses.
 //!
-//! It works without any manager: a restarted node goes on with what its own records say and touches no running container.
-//! Containers of unknown tasks are removed only once a manager has sent all tasks that belong here.
+//! It does not depend on a manager: a restarted node resumes from its own records and leaves
+//! running containers alone. Containers of unknown tasks are removed only after a manager has sent
+//! the node's complete task list.
 
 mod actor;
 mod guards;
@@ -21,6 +23,7 @@ mod sweep;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use actor::TaskRunnerActor;
 pub use handle::{RunnerStopped, TaskRunnerHandle};
 pub use limits::Limits;
 pub use messages::RunningTask;

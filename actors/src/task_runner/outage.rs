@@ -3,13 +3,13 @@
 use actix::{ActorFutureExt as _, Handler, Message, ResponseActFuture, WrapFuture as _};
 use shoal_core::task::{Container, Outage, end_without_engine};
 
-use super::actor::TaskRunner;
+use super::actor::TaskRunnerActor;
 
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct EngineUnavailable(pub(super) Outage);
 
-impl Handler<EngineUnavailable> for TaskRunner {
+impl Handler<EngineUnavailable> for TaskRunnerActor {
     type Result = ResponseActFuture<Self, ()>;
 
     fn handle(

@@ -1,6 +1,6 @@
-//! Statuses on their way to the managers: the latest of each task, kept until acknowledged.
+//! Queue of task statuses for the managers. Each status is kept until it is acknowledged.
 //!
-//! The bound is one status a task: a newer one takes the place of the older, which nobody needs any more.
+//! The queue holds at most one status per task, because a newer status replaces the older one.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -10,13 +10,14 @@ use shoal_core::dispatcher::shorten;
 use shoal_core::model::{TaskId, TaskStatus};
 use tokio::sync::Notify;
 
-/// Bytes of texts in a batch from which on no further status joins it: a manager takes frames of 2 MiB from a worker.
+/// Total bytes of message and error text at which a batch is full. Managers accept frames of up to
+/// 2 MiB from a worker.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Statuses to send, and the mark to acknowledge them by.
+/// Statuses to send, with the sequence number (mark) that acknowledges them.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Batch {
-    /// Hand this to `ack` once the statuses are committed.
+    /// Pass this to `ack` once the statuses are committed.
     pub mark: u64,
     /// Latest status of each task that changed.
     pub reports: Vec<(TaskId, TaskStatus)>,
@@ -24,7 +25,7 @@ pub struct Batch {
 
 #[derive(Debug, Default)]
 struct Pending {
-    /// Grows with each status put in.
+    /// Last sequence number assigned. Incremented for each new status.
     last: u64,
     by_mark: BTreeMap<u64, TaskId>,
     by_task: BTreeMap<TaskId, (u64, TaskStatus)>,
@@ -42,7 +43,7 @@ impl Outbox {
     }
 
     pub(super) fn put(&self, id: TaskId, mut status: TaskStatus) {
-        // The leader keeps no more of it.
+        // Truncate the text to the length that the leader stores.
         shorten(&mut status);
         {
             let mut pending = self.pending();
@@ -56,7 +57,7 @@ impl Outbox {
         self.changed.notify_waiters();
     }
 
-    /// The task is not ours any more: nobody wants to hear of it.
+    /// Drops the pending status of a task that is no longer assigned to this node.
     pub(super) fn forget(&self, id: TaskId) {
         let mut pending = self.pending();
         if let Some((mark, _)) = pending.by_task.remove(&id) {
@@ -93,7 +94,8 @@ impl Outbox {
     }
 }
 
-/// Reads statuses for one session with a manager: a new reader begins with all that was never acknowledged.
+/// Status reader for one session with a manager. A new reader starts with all unacknowledged
+/// statuses.
 #[derive(Debug)]
 pub struct Reports {
     outbox: Arc<Outbox>,
@@ -105,20 +107,20 @@ impl Reports {
         Self { outbox, sent: 0 }
     }
 
-    /// At most `max` statuses that this reader has not given out yet, if there are any.
+    /// Returns up to `max` statuses that this reader has not returned yet, if there are any.
     pub fn take(&mut self, max: usize) -> Option<Batch> {
         let batch = self.outbox.after(self.sent, max)?;
         self.sent = batch.mark;
         Some(batch)
     }
 
-    /// Wait for statuses. May be dropped at any point without losing one.
+    /// Waits for the next batch of statuses. Cancel safe.
     pub async fn next(&mut self, max: usize) -> Batch {
         let outbox = self.outbox.clone();
         loop {
             let changed = outbox.changed.notified();
             tokio::pin!(changed);
-            // Registered before the look, so that a status put in between is not missed.
+            // Register before checking, so that a status added in between is not missed.
             changed.as_mut().enable();
             if let Some(batch) = self.take(max) {
                 return batch;
@@ -140,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn lower_states_are_dropped_and_a_new_reader_repeats_what_was_not_acknowledged() {
+    fn new_reader_repeats_latest_unacknowledged_statuses() {
         let outbox = Arc::new(Outbox::default());
         let (a, b) = (TaskId::from_u128(1), TaskId::from_u128(2));
         outbox.put(a, status(TaskState::Accepted));
@@ -161,13 +163,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn after_all_is_acknowledged_the_last_status_of_each_task_was_sent(
-            story in prop::collection::vec((0u128..4, 0usize..8, 1usize..4, any::<bool>()), 1..60),
+        fn last_status_of_each_task_is_always_sent(
+            history in prop::collection::vec((0u128..4, 0usize..8, 1usize..4, any::<bool>()), 1..60),
         ) {
             let outbox = Arc::new(Outbox::default());
             let mut reader = Reports::new(outbox.clone());
             let (mut put, mut sent) = (BTreeMap::new(), BTreeMap::new());
-            for (id, state, max, take) in story {
+            for (id, state, max, take) in history {
                 let (id, status) = (TaskId::from_u128(id), status(TaskState::ALL[state]));
                 outbox.put(id, status.clone());
                 put.insert(id, status);

@@ -1,7 +1,9 @@
-//! Writes the records behind the runner's back: changes are gathered for some milliseconds and go to disk as one write.
+//! Write-behind cache for task records: changes are batched for a few milliseconds and written
+//! together.
 //!
-//! Only the report that a task has ended waits for its write: a node that had reported an end and lost it in a crash would go on
-//! with the task. All else that a crash loses is found again from the containers and the managers' assignments.
+//! Only the report of a terminal status waits for its write. Otherwise a node could report that a
+//! task has ended, crash, and then resume the task. Anything else lost in a crash is recovered from
+//! the containers and the managers' assignments.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,21 +12,21 @@ use std::time::Duration;
 use actix::{AsyncContext, Context, Handler, Message};
 use shoal_core::model::{TaskId, TaskStatus};
 
-use super::actor::TaskRunner;
+use super::actor::TaskRunnerActor;
 use super::messages::Saved;
 use super::{Change, StoredTask, TaskStore};
 
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
-/// Changes that are not on disk yet: one a task at most.
+/// Changes that are not yet on disk, at most one per task.
 pub(super) struct Records {
     store: Arc<dyn TaskStore>,
     changes: BTreeMap<TaskId, Change>,
-    /// Final statuses, which are reported once they are on disk.
+    /// Terminal statuses, which are reported once they are on disk.
     ended: BTreeMap<TaskId, TaskStatus>,
-    /// Those whose write is under way.
+    /// Terminal statuses that are currently being written.
     ended_now: BTreeMap<TaskId, TaskStatus>,
-    /// A write is under way, or its timer runs.
+    /// Whether a write is in progress or scheduled.
     busy: bool,
     failures: u32,
 }
@@ -54,8 +56,8 @@ impl Records {
     }
 }
 
-impl TaskRunner {
-    /// Write a task as it stands now.
+impl TaskRunnerActor {
+    /// Schedules a write of the task's current state.
     pub(super) fn keep(&mut self, id: TaskId, ctx: &mut Context<Self>) {
         let Some(entry) = self.tasks.get(&id) else { return };
         let stored = StoredTask { task: entry.task.clone(), status: entry.local.status.clone() };
@@ -63,8 +65,8 @@ impl TaskRunner {
         self.arm_flush(ctx);
     }
 
-    /// Write a task that has ended, and report its status then.
-    pub(super) fn keep_and_report(&mut self, id: TaskId, status: TaskStatus, ctx: &mut Context<Self>) {
+    /// Schedules a write of an ended task and reports its status after the write.
+    pub(super) fn persist_and_report(&mut self, id: TaskId, status: TaskStatus, ctx: &mut Context<Self>) {
         self.records.ended.insert(id, status);
         self.keep(id, ctx);
     }
@@ -87,7 +89,7 @@ impl TaskRunner {
     }
 }
 
-impl Handler<Flush> for TaskRunner {
+impl Handler<Flush> for TaskRunnerActor {
     type Result = ();
 
     fn handle(&mut self, _: Flush, ctx: &mut Self::Context) {
@@ -100,12 +102,12 @@ impl Handler<Flush> for TaskRunner {
     }
 }
 
-impl Handler<Saved> for TaskRunner {
+impl Handler<Saved> for TaskRunnerActor {
     type Result = ();
 
     fn handle(&mut self, Saved(result): Saved, ctx: &mut Self::Context) {
         self.records.busy = false;
-        // A failing disk must not hide an end for ever: it is reported all the same.
+        // Report terminal statuses even if the write failed, so that a bad disk cannot hide them.
         for (id, status) in std::mem::take(&mut self.records.ended_now) {
             if self.tasks.contains_key(&id) {
                 self.shared.outbox.put(id, status);
@@ -115,10 +117,10 @@ impl Handler<Saved> for TaskRunner {
             Ok(()) => self.records.failures = 0,
             Err((error, changes)) => {
                 self.records.failures = self.records.failures.saturating_add(1);
-                tracing::warn!(%error, failures = self.records.failures, "task records not written; trying again");
+                tracing::warn!(%error, failures = self.records.failures, "failed to write task records; retrying");
                 self.shared.count(|stats| stats.store_failures_total += 1);
                 for change in changes {
-                    // What changed since then is newer.
+                    // Do not overwrite changes made since the failed write.
                     self.records.changes.entry(change.task_id()).or_insert(change);
                 }
             }

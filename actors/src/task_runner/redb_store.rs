@@ -1,4 +1,5 @@
-//! The records in a small redb file. Registry credentials are among them, so the file is readable by its owner alone.
+//! Stores task records in a redb file. Records contain environment variables, so only the owner can
+//! read the file. Registry credentials are never written.
 
 use parking_lot::Mutex;
 use std::fs::OpenOptions;
@@ -9,21 +10,22 @@ use std::sync::Arc;
 
 use redb::backends::{FileBackend, InMemoryBackend};
 use redb::{Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
+use shoal_core::model::RegistryAuth;
 use shoal_core::task::BoxFuture;
 
 use super::{Change, StoreError, StoredTask, TaskStore};
 
-/// Key: the task's id. Value: the version of the record's shape, then the record.
+/// Maps a task ID to a format version byte followed by the encoded record.
 const TASKS: TableDefinition<'_, u128, &[u8]> = TableDefinition::new("tasks");
 const RECORD_VERSION: u8 = 1;
-/// redb's page cache; a node has few tasks and reads them once.
+/// Size of redb's page cache. It is small because a node has few tasks and reads them once.
 const CACHE_BYTES: usize = 256 << 10;
 
-/// Records in a file. Reads and writes run on the blocking pool, off the actor's thread.
+/// Task store backed by a redb file. Reads and writes run on the blocking thread pool.
 #[derive(Clone)]
 pub struct RedbTaskStore {
     path: Arc<Path>,
-    /// None after an error of the disk: redb does nothing more then until it is opened anew.
+    /// `None` after an I/O error, because redb then rejects all operations until it is reopened.
     database: Arc<Mutex<Option<Database>>>,
 }
 
@@ -34,10 +36,10 @@ impl RedbTaskStore {
     /// Checks that a copy of the file passes redb's checksums and can be read and written.
     ///
     /// # Errors
-    /// If the content is corrupt.
+    /// Returns an error if the content is corrupt.
     ///
     /// # Panics
-    /// On some corrupt content, inside redb. Call this in a separate process.
+    /// redb panics on some corrupt content, so call this in a separate process.
     pub fn verify(content: &[u8]) -> Result<(), redb::Error> {
         let copy = InMemoryBackend::new();
         copy.set_len(content.len() as u64)?;
@@ -50,10 +52,10 @@ impl RedbTaskStore {
         write_all(&database, &[(0, Some(Vec::new()))])
     }
 
-    /// Open the file, or make it.
+    /// Opens or creates the file.
     ///
     /// # Errors
-    /// If it cannot be opened, is in use or is damaged.
+    /// Returns an error if the file cannot be opened, is in use or is corrupt.
     pub fn open(path: &Path) -> io::Result<Self> {
         let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         let database = open(path).map_err(named)?;
@@ -86,14 +88,15 @@ impl RedbTaskStore {
     }
 
     fn error(&self, reason: String) -> StoreError {
-        StoreError { path: self.path.display().to_string(), words: reason }
+        StoreError { path: self.path.display().to_string(), message: reason }
     }
 }
 
 fn open(path: &Path) -> io::Result<Database> {
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
-    // redb writes its name last into a new file, and refuses one without: a disk that was full, or a crash, has ended the making of it.
+    // redb writes its magic number last and rejects a file without one. If it is missing, a crash
+    // or a full disk interrupted the file's creation, so start over.
     let mut name = [0; 8];
     if file.read_exact_at(&mut name, 0).is_ok() && name == [0; 8] {
         file.set_len(0)?;
@@ -116,11 +119,11 @@ fn read_all(database: &Database) -> Result<Vec<StoredTask>, redb::Error> {
     let mut tasks = Vec::new();
     for entry in table.iter()? {
         let (key, value) = entry?;
-        // A record that another version wrote is no loss: the managers send the task again.
+        // Records from another version can be skipped, because the managers resend the task.
         match decode(value.value()) {
             Ok(stored) => tasks.push(stored),
             Err(reason) => {
-                tracing::warn!(task = key.value(), words = reason, "unreadable task record skipped")
+                tracing::warn!(task = key.value(), message = reason, "skipping unreadable task record")
             }
         }
     }
@@ -145,14 +148,19 @@ fn write_all(database: &Database, changes: &[(u128, Option<Vec<u8>>)]) -> Result
 fn decode(bytes: &[u8]) -> Result<StoredTask, String> {
     let (version, record) = bytes.split_first().ok_or("empty record")?;
     if *version != RECORD_VERSION {
-        return Err(format!("record version {version} is not known"));
+        return Err(format!("unknown record version {version}"));
     }
     shoal_wire::codec::decode(record).map_err(|error| error.to_string())
 }
 
 fn encode(stored: &StoredTask) -> Result<Vec<u8>, String> {
+    let mut stored = stored.clone();
+    if stored.task.spec.container.options.registry_auth.is_some() {
+        let spec = Arc::make_mut(&mut Arc::make_mut(&mut stored.task).spec);
+        spec.container.options.registry_auth = Some(RegistryAuth::OMITTED);
+    }
     let mut bytes = vec![RECORD_VERSION];
-    bytes.extend(shoal_wire::codec::encode(stored).map_err(|error| error.to_string())?);
+    bytes.extend(shoal_wire::codec::encode(&stored).map_err(|error| error.to_string())?);
     Ok(bytes)
 }
 
@@ -181,7 +189,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-    use shoal_core::model::{TaskId, TaskState, TaskStatus};
+    use shoal_core::model::{Secret, TaskId, TaskState, TaskStatus};
 
     use super::super::tests::task;
     use super::*;
@@ -191,9 +199,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn records_survive_a_reopening_and_are_private() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("tasks");
+    async fn records_survive_reopen_and_file_is_private() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("tasks");
         let store = RedbTaskStore::open(&path).unwrap();
         assert_eq!(store.load().await.unwrap(), []);
         let put = |number, state| Change::Put(Box::new(stored(number, state)));
@@ -204,6 +212,19 @@ mod tests {
         let store = RedbTaskStore::open(&path).unwrap();
         assert_eq!(store.load().await.unwrap(), [stored(1, TaskState::Failed)]);
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    #[tokio::test]
+    async fn registry_credentials_are_not_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("tasks");
+        let (store, mut record) = (RedbTaskStore::open(&path).unwrap(), stored(1, TaskState::Running));
+        let spec = Arc::make_mut(&mut Arc::make_mut(&mut record.task).spec);
+        spec.container.options.registry_auth = Some(RegistryAuth(Secret(b"password".to_vec())));
+        store.save(vec![Change::Put(Box::new(record))]).await.unwrap();
+        let loaded = store.load().await.unwrap();
+        assert_eq!(loaded[0].task.spec.container.options.registry_auth, Some(RegistryAuth::OMITTED));
+        assert!(!std::fs::read(&path).unwrap().windows(8).any(|bytes| bytes == b"password"));
     }
 
     #[tokio::test]
@@ -226,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn damage_that_passes_verification_is_harmless() {
+    async fn corruption_that_passes_verification_leaves_records_intact() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tasks");
         let records: Vec<_> = (1..20).map(|number| stored(number, TaskState::Running)).collect();
@@ -250,17 +271,17 @@ mod tests {
         assert!(rejected > 0);
     }
 
-    /// A file on a disk that becomes full.
+    /// File backend that can simulate a full disk.
     #[derive(Debug)]
-    struct Filling(FileBackend, Arc<AtomicBool>);
+    struct FullDiskBackend(FileBackend, Arc<AtomicBool>);
 
-    impl Filling {
-        fn room(&self) -> io::Result<()> {
+    impl FullDiskBackend {
+        fn check_space(&self) -> io::Result<()> {
             if self.1.load(Relaxed) { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
         }
     }
 
-    impl StorageBackend for Filling {
+    impl StorageBackend for FullDiskBackend {
         fn len(&self) -> io::Result<u64> {
             self.0.len()
         }
@@ -270,7 +291,7 @@ mod tests {
         }
 
         fn set_len(&self, len: u64) -> io::Result<()> {
-            self.room()?;
+            self.check_space()?;
             self.0.set_len(len)
         }
 
@@ -279,7 +300,7 @@ mod tests {
         }
 
         fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-            self.room()?;
+            self.check_space()?;
             self.0.write(offset, data)
         }
 
@@ -289,16 +310,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn records_are_written_again_once_a_full_disk_has_space() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("tasks");
+    async fn writes_resume_after_full_disk_has_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("tasks");
         let put = |number| vec![Change::Put(Box::new(stored(number, TaskState::Running)))];
         let store = RedbTaskStore::open(&path).unwrap();
         store.save(put(1)).await.unwrap();
         drop(store.database.lock().take());
         let file = OpenOptions::new().read(true).write(true).open(&path).unwrap();
         let full = Arc::new(AtomicBool::new(false));
-        let backend = Filling(FileBackend::new(file).unwrap(), full.clone());
+        let backend = FullDiskBackend(FileBackend::new(file).unwrap(), full.clone());
         *store.database.lock() = Some(Database::builder().create_with_backend(backend).unwrap());
         full.store(true, Relaxed);
         store.save(put(2)).await.unwrap_err();
@@ -311,9 +332,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_whose_making_was_broken_off_is_made_anew() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("tasks");
+    async fn partially_created_file_is_recreated() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("tasks");
         std::fs::write(&path, vec![0; 1 << 20]).unwrap();
         assert_eq!(RedbTaskStore::open(&path).unwrap().load().await.unwrap(), []);
         std::fs::write(&path, "something else").unwrap();
@@ -321,8 +342,8 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_another_version_is_refused_by_number() {
-        assert_eq!(decode(&[9, 1, 2]).unwrap_err(), "record version 9 is not known");
+    fn unknown_record_version_is_rejected() {
+        assert_eq!(decode(&[9, 1, 2]).unwrap_err(), "unknown record version 9");
         assert!(decode(&[]).is_err());
         let bytes = encode(&stored(1, TaskState::Ready)).unwrap();
         assert_eq!(decode(&bytes).unwrap(), stored(1, TaskState::Ready));

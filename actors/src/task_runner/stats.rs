@@ -1,24 +1,24 @@
-//! What the task runner counts.
+//! Task runner metrics.
 
-/// Counters since the start, and gauges of now.
+/// Task runner metrics. The `_total` fields are counters since startup, and the rest are gauges.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Tasks held now.
+    /// Number of tasks held by the runner.
     pub tasks: u64,
-    /// Tasks in state running now.
+    /// Number of running tasks.
     pub running: u64,
-    /// Statuses that wait for their acknowledgement now.
+    /// Number of unacknowledged statuses.
     pub reports_pending: u64,
-    /// Containers made.
+    /// Containers created.
     pub prepared_total: u64,
     pub started_total: u64,
     pub stopped_total: u64,
     pub removed_total: u64,
     /// Tasks that ended with exit code 0.
     pub completed_total: u64,
-    /// Tasks that failed after their start.
+    /// Tasks that failed after starting.
     pub failed_total: u64,
-    /// Tasks that failed before their start.
+    /// Tasks that failed before starting.
     pub rejected_total: u64,
     /// Containers found running after a restart of the node.
     pub adopted_total: u64,
@@ -26,8 +26,8 @@ pub struct Stats {
     pub orphans_removed_total: u64,
     /// At-most-one tasks stopped because the lease expired.
     pub leases_expired_total: u64,
-    /// Steps that the runtime did not answer.
+    /// Steps that failed because the runtime was unavailable.
     pub runtime_unavailable_total: u64,
-    /// Writes of the node's records that failed.
+    /// Failed writes of the task records.
     pub store_failures_total: u64,
 }

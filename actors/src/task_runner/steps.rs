@@ -1,4 +1,5 @@
-//! Takes one step of one task through the container runtime: waits for its turn, bounds its time, passes progress on.
+//! Runs one step of a task on the container runtime, with a concurrency limit, a timeout and
+//! progress reports.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -12,19 +13,20 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::Limits;
-use super::actor::TaskRunner;
+use super::actor::TaskRunnerActor;
 use super::messages::{StepDone, StepProgress};
 
-/// A pull reports its progress no more often than this.
+/// Minimum interval between progress reports of an image pull.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// An unhealthy task is drained for no longer than this: its connections may never end.
-pub(super) const UNHEALTHY_DRAIN_MAX: Duration = Duration::from_secs(10);
-/// The runtime bounds its own calls; these catch one that does not.
-const START_TIME_MAX: Duration = Duration::from_secs(300);
-const STOP_TIME_MAX: Duration = Duration::from_secs(60);
-const LOOK_TIME_MAX: Duration = Duration::from_secs(120);
+/// Timeout for draining the connections of an unhealthy task, which may never close.
+pub(super) const UNHEALTHY_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for starting a container. Like the two timeouts below, it is a fallback for a runtime
+/// that fails to time out its own calls.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Turns for the steps that burden the runtime.
+/// Semaphores that limit the concurrency of expensive runtime calls.
 pub(super) struct Gates {
     prepares: Arc<Semaphore>,
     starts: Arc<Semaphore>,
@@ -33,11 +35,11 @@ pub(super) struct Gates {
 
 impl Gates {
     pub(super) fn new(limits: &Limits) -> Self {
-        let gate = |places: usize| Arc::new(Semaphore::new(places.max(1)));
+        let gate = |permits: usize| Arc::new(Semaphore::new(permits.max(1)));
         Self { prepares: gate(limits.prepares), starts: gate(limits.starts), stops: gate(limits.stops) }
     }
 
-    /// Where a removal that is no task's step queues.
+    /// Returns the semaphore for stops, which also limits the removal of orphaned containers.
     pub(super) fn stops(&self) -> Arc<Semaphore> {
         self.stops.clone()
     }
@@ -46,7 +48,8 @@ impl Gates {
         match action {
             Action::Prepare => Some(self.prepares.clone()),
             Action::Start => Some(self.starts.clone()),
-            // The leader's wait for an at-most-one task does not include time in a queue.
+            // At-most-one tasks skip the queue: the leader's lease timeout does not allow for
+            // queueing.
             Action::Stop | Action::Remove | Action::Inspect => {
                 task.spec.container.options.lease.is_none().then(|| self.stops.clone())
             }
@@ -55,7 +58,7 @@ impl Gates {
     }
 }
 
-/// A step under way; dropping it gives it up.
+/// A running step. Dropping it cancels the step.
 pub(super) struct Step {
     pub(super) action: Action,
     pub(super) number: u64,
@@ -69,14 +72,14 @@ impl Drop for Step {
 }
 
 impl Step {
-    /// Begin a step; its outcome comes as a message that carries `number`.
+    /// Spawns a step. Its outcome is sent to `runner` in a message that carries `number`.
     pub(super) fn begin(
-        (action, drain_max): (Action, Option<Duration>),
+        (action, drain_timeout): (Action, Option<Duration>),
         number: u64,
         task: Arc<Task>,
         controller: Arc<dyn Controller>,
         gates: &Gates,
-        runner: Addr<TaskRunner>,
+        runner: Addr<TaskRunnerActor>,
     ) -> Self {
         let gate = gates.of(action, &task);
         let work = actix_rt::spawn(async move {
@@ -89,7 +92,7 @@ impl Step {
                     let progress = progress(&task, number, turn, runner.clone());
                     Outcome::Prepared(controller.prepare(&task, progress).await)
                 }
-                _ => perform((action, drain_max), &task, &*controller, turn).await,
+                _ => perform((action, drain_timeout), &task, &*controller, turn).await,
             };
             runner.do_send(StepDone { task_id: task.id, number, outcome });
         });
@@ -98,28 +101,28 @@ impl Step {
 }
 
 async fn perform(
-    (action, drain_max): (Action, Option<Duration>),
+    (action, drain_timeout): (Action, Option<Duration>),
     task: &Task,
     controller: &dyn Controller,
-    _turn: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 ) -> Outcome {
-    let stop_time = task.spec.container.stop_grace().saturating_add(STOP_TIME_MAX);
+    let stop_timeout = task.spec.container.stop_grace().saturating_add(STOP_TIMEOUT);
     match action {
-        Action::Inspect => Outcome::Inspected(bounded(LOOK_TIME_MAX, controller.inspect(task.id)).await),
+        Action::Inspect => Outcome::Inspected(bounded(INSPECT_TIMEOUT, controller.inspect(task.id)).await),
         Action::Prepare => Outcome::Prepared(controller.prepare(task, Arc::new(|_| {})).await),
-        Action::Start => Outcome::Started(bounded(START_TIME_MAX, controller.start(task)).await),
+        Action::Start => Outcome::Started(bounded(START_TIMEOUT, controller.start(task)).await),
         Action::WaitHealthy => Outcome::Healthy(controller.wait_healthy(task.id).await),
         Action::Wait => Outcome::Ended(controller.wait(task.id).await),
         Action::Drain => {
             let drained = controller.drain(task);
-            match drain_max {
+            match drain_timeout {
                 Some(most) => drop(tokio::time::timeout(most, drained).await),
                 None => drained.await,
             }
             Outcome::Drained
         }
-        Action::Stop => Outcome::Stopped(bounded(stop_time, controller.stop(task)).await),
-        Action::Remove => Outcome::Removed(bounded(LOOK_TIME_MAX, controller.remove(task.id)).await),
+        Action::Stop => Outcome::Stopped(bounded(stop_timeout, controller.stop(task)).await),
+        Action::Remove => Outcome::Removed(bounded(INSPECT_TIMEOUT, controller.remove(task.id)).await),
     }
 }
 
@@ -128,16 +131,17 @@ async fn bounded<T>(
     call: impl Future<Output = Result<T, ControllerError>>,
 ) -> Result<T, ControllerError> {
     tokio::time::timeout(time, call).await.unwrap_or_else(|_| {
-        Err(ControllerError::Unavailable(format!("no answer within {} s", time.as_secs())))
+        Err(ControllerError::Unavailable(format!("no response within {} s", time.as_secs())))
     })
 }
 
-/// Progress means that the step is a long one: it gives its turn away, so that a slow registry holds up nobody else.
+/// Returns the progress callback for a prepare step. The first report releases the step's permit,
+/// so that a slow registry does not block other tasks.
 fn progress(
     task: &Task,
     number: u64,
     turn: Option<OwnedSemaphorePermit>,
-    runner: Addr<TaskRunner>,
+    runner: Addr<TaskRunnerActor>,
 ) -> Progress {
     let task_id = task.id;
     let state = Mutex::new((turn, None::<Instant>));

@@ -1,4 +1,4 @@
-//! Where a node keeps its tasks, so that it goes on after a restart without any manager.
+//! Persistent task records, which let a node resume after a restart without a manager.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -8,26 +8,26 @@ use serde::{Deserialize, Serialize};
 use shoal_core::model::{Task, TaskId, TaskStatus};
 use shoal_core::task::BoxFuture;
 
-/// The records cannot be read or written.
+/// Error reading or writing the task records.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("task records {path}: {words}")]
+#[error("task records {path}: {message}")]
 pub struct StoreError {
     pub path: String,
-    /// What went wrong.
-    pub words: String,
+    /// Description of the cause.
+    pub message: String,
 }
 
-/// A task as assigned, and how far this node got with it.
+/// A task as assigned, with its local status.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StoredTask {
     pub task: Arc<Task>,
     pub status: TaskStatus,
 }
 
-/// One change of the records.
+/// A change to the task records.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Change {
-    /// Add or replace.
+    /// Inserts or replaces a record.
     Put(Box<StoredTask>),
     Remove(TaskId),
 }
@@ -42,21 +42,22 @@ impl Change {
     }
 }
 
-/// A node's records of its tasks.
+/// Storage for a node's task records.
 pub trait TaskStore: Send + Sync + 'static {
     fn load(&self) -> BoxFuture<'_, Result<Vec<StoredTask>, StoreError>>;
-    /// Apply the changes, all or none, durably before it returns.
+    /// Applies the changes atomically. They are durable when the future completes.
     fn save(&self, changes: Vec<Change>) -> BoxFuture<'_, Result<(), StoreError>>;
 }
 
-/// Records in memory, for the simulator and tests: a clone sees the same records, as a restarted node its disk.
+/// In-memory task store for the simulator and tests. Clones share their records, so a clone can act
+/// as the disk of a restarted node.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryTaskStore {
     tasks: Arc<Mutex<BTreeMap<TaskId, StoredTask>>>,
 }
 
 impl MemoryTaskStore {
-    /// Apply the changes at once.
+    /// Applies the changes synchronously.
     pub fn apply(&self, changes: Vec<Change>) {
         let mut tasks = self.tasks.lock();
         for change in changes {

@@ -1,28 +1,31 @@
-//! Removes containers that carry this node's label and belong to no task: left by a lost folder, or made by a step that
-//! was given up. Only from the first complete set of assignments on, so that a restart without managers kills nothing.
+//! Removes orphaned containers, which carry this node's label but belong to no task. They result
+//! from a lost data directory or a cancelled step.
+//!
+//! Sweeps begin after the first complete set of assignments, so that a restart without managers
+//! kills nothing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{AsyncContext, Context, Handler, Message};
+use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::model::TaskId;
-use shoal_core::planted::{Bug, is_planted};
 use shoal_core::task::{Controller, RunState};
 use tokio::task::JoinHandle;
 
-use super::actor::TaskRunner;
+use super::actor::TaskRunnerActor;
 use super::messages::{Listed, OrphanRemoved};
 
-/// Time between two sweeps while a task waits for one.
+/// Interval between sweeps while a task is waiting for one.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Where the search for such containers stands.
+/// State of the sweep for orphaned containers.
 #[derive(Default)]
 pub(super) struct Sweep {
     allowed: bool,
     work: Option<JoinHandle<()>>,
-    /// The orphans that were running at the last listing. `None` before the first one.
+    /// Orphaned containers that were running at the last listing. `None` before the first listing.
     running: Option<BTreeSet<TaskId>>,
     is_retry_armed: bool,
 }
@@ -56,64 +59,65 @@ pub(crate) async fn stop_leased(controller: Arc<dyn Controller>, tracked: BTreeS
     }
 }
 
-impl TaskRunner {
+impl TaskRunnerActor {
     pub(super) fn arm_sweep(&self, ctx: &mut Context<Self>) {
         ctx.notify_later(SweepNow, self.limits.sweep_interval);
     }
 
-    /// A manager has sent all tasks that belong here.
+    /// Enables sweeps and starts one. Called once the node's complete task list is known.
     pub(super) fn allow_sweep(&mut self, ctx: &mut Context<Self>) {
-        self.sweep.allowed = !is_planted(Bug::OrphansKept);
-        self.look_for_orphans(ctx);
+        self.sweep.allowed = !is_injected(Bug::OrphansKept);
+        self.scan_for_orphans(ctx);
     }
 
-    /// Repeats a failed sweep soon, because a task waits for it.
-    pub(super) fn hurry_sweep(&mut self, ctx: &mut Context<Self>) {
+    /// Schedules an early sweep, because a task cannot start while orphaned containers may be
+    /// running.
+    pub(super) fn schedule_early_sweep(&mut self, ctx: &mut Context<Self>) {
         if self.sweep.orphans_may_run() && !std::mem::replace(&mut self.sweep.is_retry_armed, true) {
             ctx.run_later(RETRY_DELAY, |runner, ctx| {
                 runner.sweep.is_retry_armed = false;
                 if runner.sweep.orphans_may_run() {
-                    runner.look_for_orphans(ctx);
+                    runner.scan_for_orphans(ctx);
                     runner.wake_waiting(ctx);
                 }
             });
         }
     }
 
-    fn look_for_orphans(&mut self, ctx: &mut Context<Self>) {
-        let under_way = self.sweep.work.as_ref().is_some_and(|work| !work.is_finished());
-        if !self.sweep.allowed || under_way {
+    fn scan_for_orphans(&mut self, ctx: &mut Context<Self>) {
+        let in_progress = self.sweep.work.as_ref().is_some_and(|work| !work.is_finished());
+        if !self.sweep.allowed || in_progress {
             return;
         }
         let (controller, runner) = (self.controller.clone(), ctx.address());
         self.sweep.work = Some(actix_rt::spawn(async move {
-            if let Err(error) = controller.tidy_networks(&BTreeSet::new()).await {
-                tracing::debug!(%error, "networks cannot be looked at");
+            if let Err(error) = controller.prune_networks(&BTreeSet::new()).await {
+                tracing::debug!(%error, "failed to clean up networks");
             }
             runner.do_send(Listed(controller.list().await));
         }));
     }
 }
 
-impl Handler<SweepNow> for TaskRunner {
+impl Handler<SweepNow> for TaskRunnerActor {
     type Result = ();
 
     fn handle(&mut self, _: SweepNow, ctx: &mut Self::Context) {
-        self.look_for_orphans(ctx);
+        self.scan_for_orphans(ctx);
         self.arm_sweep(ctx);
     }
 }
 
-impl Handler<Listed> for TaskRunner {
+impl Handler<Listed> for TaskRunnerActor {
     type Result = ();
 
     fn handle(&mut self, Listed(result): Listed, ctx: &mut Self::Context) {
         let containers = match result {
             Ok(containers) => containers,
-            // The next round comes by itself.
-            Err(error) => return tracing::warn!(%error, "cannot list containers"),
+            // The next periodic sweep retries.
+            Err(error) => return tracing::warn!(%error, "failed to list containers"),
         };
-        // A task assigned after the list was made is known here by now, so its container is safe.
+        // A task assigned during the listing is in `tasks` by now, so its container is not removed.
         let orphans = containers.iter().filter(|container| !self.tasks.contains_key(&container.task_id));
         let running = orphans.clone().filter(|container| matches!(container.state, RunState::Running { .. }));
         self.sweep.running = Some(running.map(|container| container.task_id).collect());
@@ -125,18 +129,20 @@ impl Handler<Listed> for TaskRunner {
         let (controller, gate, runner) = (self.controller.clone(), self.gates.stops(), ctx.address());
         self.sweep.work = Some(actix_rt::spawn(async move {
             for id in orphans {
-                let _turn = gate.acquire().await;
-                tracing::warn!(task = %id, "removing a container that belongs to no task");
+                let _permit = gate.acquire().await;
+                tracing::warn!(task = %id, "removing orphaned container");
                 match controller.remove(id).await {
                     Ok(()) => runner.do_send(OrphanRemoved(id)),
-                    Err(error) => tracing::warn!(task = %id, %error, "cannot remove it; trying again later"),
+                    Err(error) => {
+                        tracing::warn!(task = %id, %error, "failed to remove orphaned container; will retry")
+                    }
                 }
             }
         }));
     }
 }
 
-impl Handler<OrphanRemoved> for TaskRunner {
+impl Handler<OrphanRemoved> for TaskRunnerActor {
     type Result = ();
 
     fn handle(&mut self, OrphanRemoved(id): OrphanRemoved, ctx: &mut Self::Context) {

@@ -1,4 +1,4 @@
-//! A container runtime in memory that fails and dawdles as told, and remembers what it was asked.
+//! In-memory container runtime that records its calls and can inject failures and delays.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -16,20 +16,20 @@ pub(super) struct World {
     pub(super) containers: BTreeMap<TaskId, RunState>,
     /// Every call, in order.
     pub(super) calls: Vec<(Action, TaskId)>,
-    /// Containers made for each task, ever.
+    /// Total number of containers created for each task.
     pub(super) made: BTreeMap<TaskId, u32>,
-    /// Does not answer.
+    /// Whether the runtime is unavailable.
     pub(super) down: bool,
-    /// Stops never return.
+    /// Whether stops hang forever.
     pub(super) hang_stops: bool,
-    /// Tasks that are assigned from now on have traffic that never ends.
+    /// Whether tasks assigned from now on hang forever while draining.
     pub(super) hang_drains: bool,
     pub(super) fail_removals: bool,
-    /// What a started container says of its health.
+    /// Initial health of a started container.
     pub(super) health: Option<bool>,
-    /// Why a prepare fails.
-    pub(super) refuse: Option<String>,
-    /// Lines of progress of a pull, a second each, and for which task.
+    /// If set, `prepare` fails with this message.
+    pub(super) reject: Option<String>,
+    /// Task whose image pull is slow and reports progress once per second.
     pub(super) slow_pull: Option<TaskId>,
     busy: BTreeMap<Action, usize>,
     pub(super) busy_max: BTreeMap<Action, usize>,
@@ -40,8 +40,6 @@ pub(crate) struct Fake {
     world: Arc<Mutex<World>>,
     changed: Arc<Notify>,
 }
-
-type Answer<T> = Result<T, ControllerError>;
 
 impl Fake {
     pub(super) fn world(&self) -> MutexGuard<'_, World> {
@@ -68,14 +66,14 @@ impl Fake {
         self.world().calls.iter().filter(|(_, id)| *id == task).map(|(action, _)| *action).collect()
     }
 
-    /// A call that takes a while, and fails if the runtime is away at its end.
+    /// Simulates a call that takes `time` and fails if the runtime is down at that point.
     async fn call<T>(
         &self,
         action: Action,
         task: TaskId,
         time: Duration,
-        work: impl FnOnce(&mut World) -> Answer<T>,
-    ) -> Answer<T> {
+        work: impl FnOnce(&mut World) -> Result<T, ControllerError>,
+    ) -> Result<T, ControllerError> {
         struct Busy<'a>(&'a Fake, Action);
         impl Drop for Busy<'_> {
             fn drop(&mut self) {
@@ -103,8 +101,13 @@ impl Fake {
         result
     }
 
-    /// Wait for what `look` sees; fails when the runtime goes away.
-    async fn watch<T>(&self, task: TaskId, look: impl Fn(&RunState) -> Option<T>) -> Answer<T> {
+    /// Waits until `inspect` returns a value for the container's state. Fails if the runtime goes
+    /// down.
+    async fn watch<T>(
+        &self,
+        task: TaskId,
+        inspect: impl Fn(&RunState) -> Option<T>,
+    ) -> Result<T, ControllerError> {
         loop {
             let changed = self.changed.notified();
             {
@@ -113,7 +116,7 @@ impl Fake {
                     return Err(ControllerError::Unavailable("connection reset".into()));
                 }
                 let state = world.containers.get(&task).ok_or(ControllerError::NotFound(task))?;
-                if let Some(found) = look(state) {
+                if let Some(found) = inspect(state) {
                     return Ok(found);
                 }
             }
@@ -138,11 +141,15 @@ fn ids_of(task: TaskId, state: &RunState) -> ContainerStatus {
 const MS: Duration = Duration::from_millis(1);
 
 impl Controller for Fake {
-    fn describe(&self) -> BoxFuture<'_, Answer<NodeDescription>> {
+    fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ControllerError>> {
         Box::pin(async { Ok(NodeDescription::default()) })
     }
 
-    fn prepare<'a>(&'a self, task: &'a Task, progress: Progress) -> BoxFuture<'a, Answer<ContainerStatus>> {
+    fn prepare<'a>(
+        &'a self,
+        task: &'a Task,
+        progress: Progress,
+    ) -> BoxFuture<'a, Result<ContainerStatus, ControllerError>> {
         Box::pin(async move {
             if self.world().slow_pull == Some(task.id) {
                 for second in 0..600 {
@@ -151,7 +158,7 @@ impl Controller for Fake {
                 }
             }
             self.call(Action::Prepare, task.id, 10 * MS, |world| {
-                if let Some(reason) = &world.refuse {
+                if let Some(reason) = &world.reject {
                     return Err(ControllerError::Task(reason.clone()));
                 }
                 let made = &mut world.made;
@@ -165,7 +172,7 @@ impl Controller for Fake {
         })
     }
 
-    fn start<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Answer<ContainerStatus>> {
+    fn start<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ContainerStatus, ControllerError>> {
         Box::pin(self.call(Action::Start, task.id, 200 * MS, |world| {
             let healthy = world.health;
             let state = world.containers.get_mut(&task.id).ok_or(ControllerError::NotFound(task.id))?;
@@ -175,14 +182,14 @@ impl Controller for Fake {
         }))
     }
 
-    fn wait_healthy(&self, task: TaskId) -> BoxFuture<'_, Answer<RunState>> {
+    fn wait_healthy(&self, task: TaskId) -> BoxFuture<'_, Result<RunState, ControllerError>> {
         self.world().calls.push((Action::WaitHealthy, task));
         Box::pin(self.watch(task, |state| {
             (*state != RunState::Running { healthy: Some(false) }).then(|| state.clone())
         }))
     }
 
-    fn wait(&self, task: TaskId) -> BoxFuture<'_, Answer<ExitStatus>> {
+    fn wait(&self, task: TaskId) -> BoxFuture<'_, Result<ExitStatus, ControllerError>> {
         self.world().calls.push((Action::Wait, task));
         Box::pin(self.watch(task, |state| match state {
             RunState::Exited(exit) => Some(exit.clone()),
@@ -199,7 +206,7 @@ impl Controller for Fake {
         Box::pin(std::future::pending())
     }
 
-    fn stop<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Answer<ExitStatus>> {
+    fn stop<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>> {
         Box::pin(async move {
             if self.world().hang_stops {
                 self.world().calls.push((Action::Stop, task.id));
@@ -215,7 +222,7 @@ impl Controller for Fake {
         })
     }
 
-    fn remove(&self, task: TaskId) -> BoxFuture<'_, Answer<()>> {
+    fn remove(&self, task: TaskId) -> BoxFuture<'_, Result<(), ControllerError>> {
         Box::pin(self.call(Action::Remove, task, 20 * MS, move |world| {
             if world.fail_removals {
                 return Err(ControllerError::Unavailable("device or resource busy".into()));
@@ -225,14 +232,14 @@ impl Controller for Fake {
         }))
     }
 
-    fn inspect(&self, task: TaskId) -> BoxFuture<'_, Answer<LocalContainer>> {
+    fn inspect(&self, task: TaskId) -> BoxFuture<'_, Result<LocalContainer, ControllerError>> {
         Box::pin(self.call(Action::Inspect, task, MS, move |world| {
             let state = world.containers.get(&task).ok_or(ControllerError::NotFound(task))?.clone();
             Ok(LocalContainer { task_id: task, state, status: ids(task) })
         }))
     }
 
-    fn list(&self) -> BoxFuture<'_, Answer<Vec<LocalContainer>>> {
+    fn list(&self) -> BoxFuture<'_, Result<Vec<LocalContainer>, ControllerError>> {
         Box::pin(self.call(Action::Inspect, TaskId::default(), MS, |world| {
             let all = world.containers.iter().map(|(id, state)| LocalContainer {
                 task_id: *id,

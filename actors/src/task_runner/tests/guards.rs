@@ -1,4 +1,4 @@
-//! Leases and the volume guard.
+//! Tests for at-most-one leases and the volume guard.
 
 use shoal_core::model::{Mount, MountKind};
 use shoal_core::task::{Action, RunState};
@@ -56,8 +56,9 @@ impl Node {
         node
     }
 
-    /// Asserts that task 2 starts only after task 1 has stopped.
-    async fn assert_successor_waits(&mut self, message: &str) {
+    /// Asserts that task 2 starts only after task 1 has stopped, and that its status contains
+    /// `message` while it waits.
+    async fn assert_replacement_waits(&mut self, message: &str) {
         self.pass(30).await;
         assert!(self.runs(1) && !self.runs(2));
         assert!(self.status(2).message.contains(message), "{:?}", self.status(2));
@@ -106,7 +107,7 @@ fn task_fails_when_its_lease_expires() {
 }
 
 #[test]
-fn lease_expiry_interrupts_a_drain_and_bypasses_other_stops() {
+fn lease_expiry_stops_task_despite_hung_drain_and_stop_limit() {
     run(async {
         let mut node = Node::with(Limits { stops: 1, ..Limits::default() });
         node.runner.change(tasks([2]), vec![]).await.unwrap();
@@ -141,14 +142,15 @@ fn restarted_daemon_has_three_seconds_to_renew_its_lease() {
 }
 
 #[test]
-fn task_waits_for_an_unassigned_writer_of_its_volume() {
+fn task_waits_until_removed_task_stops_writing_to_its_volume() {
     run(async {
         let mut node = Node::with_slow_writer().await;
         let new = vec![writer(2, "data", TaskState::Running), writer(3, "other", TaskState::Running)];
         node.runner.change(new, vec![id(1)]).await.unwrap();
         node.pass(5).await;
         assert!(node.runs(3));
-        node.assert_successor_waits(&format!("task {} to stop writing to volume data", task(1).name())).await;
+        node.assert_replacement_waits(&format!("task {} to stop writing to volume data", task(1).name()))
+            .await;
     });
 }
 
@@ -160,12 +162,12 @@ fn volume_guard_does_not_depend_on_the_order_of_assignments() {
         node.until_state(2, TaskState::Ready).await;
         let all = vec![writer(2, "data", TaskState::Running), writer(1, "data", TaskState::Shutdown)];
         node.runner.set_complete(all).await.unwrap();
-        node.assert_successor_waits("to stop writing").await;
+        node.assert_replacement_waits("to stop writing").await;
     });
 }
 
 #[test]
-fn running_writers_share_a_volume() {
+fn tasks_desired_running_may_write_to_same_volume() {
     run(async {
         let mut node = Node::with_slow_writer().await;
         node.runner.change(vec![writer(2, "data", TaskState::Running)], vec![]).await.unwrap();
@@ -184,12 +186,12 @@ fn volume_guard_holds_across_a_daemon_restart() {
         node.restart().await;
         node.pass(5).await;
         node.runner.set_complete(new).await.unwrap();
-        node.assert_successor_waits("to stop writing").await;
+        node.assert_replacement_waits("to stop writing").await;
     });
 }
 
 #[test]
-fn writer_waits_for_orphaned_containers() {
+fn volume_writer_waits_until_orphaned_containers_are_removed() {
     run(async {
         let mut node = Node::with_slow_writer().await;
         node.fake.alter(|world| world.fail_removals = true);
@@ -198,6 +200,6 @@ fn writer_waits_for_orphaned_containers() {
         let all = vec![writer(2, "data", TaskState::Running), Arc::new(task(3))];
         node.runner.set_complete(all).await.unwrap();
         node.until_state(3, TaskState::Running).await;
-        node.assert_successor_waits("orphaned containers").await;
+        node.assert_replacement_waits("orphaned containers").await;
     });
 }

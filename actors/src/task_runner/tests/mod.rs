@@ -1,9 +1,9 @@
-//! The task runner against a runtime in memory, in virtual time.
+//! Task runner tests with an in-memory runtime and virtual time.
 
 pub(crate) mod fake;
 mod guards;
-mod histories;
-mod stories;
+mod property;
+mod scenarios;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ fn virtual_clock() -> Clock {
     Arc::new(move || Timestamp(1_000_000).plus(begin.elapsed()))
 }
 
-/// A node: its disk and its containers outlive its runner.
+/// Test node whose store and containers survive restarts of the runner.
 struct Node {
     fake: Fake,
     store: MemoryTaskStore,
@@ -97,7 +97,7 @@ impl Node {
         self.reported.get(&id(number)).cloned().unwrap_or_default()
     }
 
-    /// Let time pass until it holds; an hour at most.
+    /// Advances time until `holds` returns `true`. Panics after one hour.
     async fn until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) {
         for _ in 0..360_000 {
             self.take_reports();
@@ -113,7 +113,7 @@ impl Node {
         self.until(&format!("{number} is {state:?}"), |node| node.state(number) == state).await;
     }
 
-    /// Let time pass, whatever happens.
+    /// Advances time while collecting reports.
     async fn pass(&mut self, seconds: u64) {
         for _ in 0..seconds * 10 {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -122,10 +122,10 @@ impl Node {
     }
 }
 
-/// Run in virtual time on an actix system.
-fn run(story: impl Future<Output = ()>) {
+/// Runs a test on an actix system with virtual time.
+fn run(scenario: impl Future<Output = ()>) {
     let system = actix::System::with_tokio_rt(|| {
         tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap()
     });
-    system.block_on(story);
+    system.block_on(scenario);
 }

@@ -1,0 +1,12 @@
+//! Durable file operations in one directory, used by the Raft log and the node's own files.
+
+pub mod corrupt;
+mod faulty;
+mod file;
+mod free_space;
+mod interface;
+
+pub use faulty::FaultyDisk;
+pub use file::FileDisk;
+pub use free_space::{is_full, retry_while_disk_full};
+pub use interface::{Disk, DiskFuture};

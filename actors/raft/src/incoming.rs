@@ -1,0 +1,185 @@
+//! Handles incoming Raft messages from other managers.
+
+use openraft::error::RaftError;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use shoal_core::model::NodeId;
+use shoal_core::version::ShoalVersion;
+use shoal_wire::v1::{Outcome, ReadIndexResponse};
+use shoal_wire::{Kind, codec};
+
+use super::error::ProposeError;
+use super::message::{self, Append, AppendReply, Chunk, ChunkReply, VoteMessage, VoteReply};
+use super::types::{TypeConfig, Vote};
+use crate::consensus::Consensus;
+use crate::election::pre_vote::{last_log_to_compare, would_grant_pre_vote};
+
+fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
+    codec::decode(body).map_err(|error| error.to_string())
+}
+
+fn write<T: Serialize>(reply: &T) -> Result<Vec<u8>, String> {
+    codec::encode(reply).map_err(|error| error.to_string())
+}
+
+/// Rejects a vote that names a node other than the sender.
+fn own_vote(from: NodeId, vote: &Vote) -> Result<(), String> {
+    if vote.leader_id.node_id == from {
+        return Ok(());
+    }
+    Err(format!("node {from} sent a message on behalf of node {}", vote.leader_id.node_id))
+}
+
+/// Returns whether the entries directly follow `prev_log_id` and are consecutive. A leader whose
+/// log is purged while it reads sends only the remainder, which openraft would append after a gap.
+fn has_no_gap(request: &AppendEntriesRequest<TypeConfig>) -> bool {
+    let first = request.prev_log_id.map_or(0, |before| before.index + 1);
+    (first..).zip(&request.entries).all(|(index, entry)| entry.log_id.index == index)
+}
+
+impl Consensus {
+    /// Handles a message. `from` must be an authenticated manager.
+    pub(super) async fn reply(&self, from: NodeId, kind: Kind, body: Vec<u8>) -> Result<Vec<u8>, String> {
+        match kind {
+            Kind::RaftAppend => self.append(from, &body).await,
+            Kind::RaftVote => self.handle_vote(from, &body).await,
+            Kind::RaftSnapshot => self.chunk(from, &body).await,
+            Kind::Propose => write(&self.handle_proposal(read(&body)?).await),
+            Kind::ReadIndex => write(&self.handle_read_index().await),
+            Kind::AddVoter | Kind::RemoveVoter => write(&self.handle_membership(kind, read(&body)?).await),
+            other => Err(format!("{other:?} is not a raft request")),
+        }
+    }
+
+    async fn append(&self, from: NodeId, body: &[u8]) -> Result<Vec<u8>, String> {
+        let (Append::V1(request) | Append::V2(request)) = read(body)?;
+        own_vote(from, &request.vote)?;
+        self.can_read(message::needs(&request.entries))?;
+        if !request.vote.committed {
+            return Err("received entries from a node that is not the leader".into());
+        }
+        if !has_no_gap(&request) {
+            return Err("the entries are not contiguous".into());
+        }
+        // Bound the number of messages that queue in openraft while it is blocked on the disk.
+        let Ok(_permit) = self.appends.try_acquire() else {
+            self.record_leader(from, &request.vote);
+            return Err("too many pending append requests".into());
+        };
+        if let Some(full) = self.health.full() {
+            return Err(full);
+        }
+        // Record the leader before openraft handles the message, because it may be blocked on the
+        // disk.
+        self.record_leader(from, &request.vote);
+        let vote = request.vote;
+        let reply = self.raft.append_entries(request).await.map_err(|error| error.to_string())?;
+        if !matches!(reply, AppendEntriesResponse::HigherVote(_)) && vote.leader_id.node_id == from {
+            self.reachability.record_leader_message(from);
+        }
+        write(&AppendReply::V1(reply))
+    }
+
+    /// Rejects data that this version cannot read, before any of it is stored.
+    fn can_read(&self, needs: ShoalVersion) -> Result<(), String> {
+        if needs <= ShoalVersion::CURRENT {
+            return Ok(());
+        }
+        let why = format!(
+            "the cluster requires {needs}, but this manager runs {}: upgrade it",
+            ShoalVersion::CURRENT
+        );
+        if self.too_old.should_log().is_some() {
+            tracing::error!(why, "this manager stopped replicating the raft log");
+        }
+        Err(why)
+    }
+
+    /// Records contact with the leader if `vote` is the committed vote that this node follows.
+    fn record_leader(&self, from: NodeId, vote: &Vote) {
+        let metrics = self.raft.metrics();
+        let current = metrics.borrow().vote;
+        if current.committed && current == *vote {
+            self.reachability.record_leader_message(from);
+        }
+    }
+
+    async fn handle_vote(&self, from: NodeId, body: &[u8]) -> Result<Vec<u8>, String> {
+        match read(body)? {
+            VoteMessage::PreVoteV1(last) => {
+                write(&VoteReply::PreVoteV1(would_grant_pre_vote(self, from, last).await))
+            }
+            VoteMessage::V1(mut request) => {
+                own_vote(from, &request.vote)?;
+                if let Some(full) = self.health.full() {
+                    return Err(full);
+                }
+                if !self.retained_vote_allows(request.last_log_id) {
+                    return Err("the candidate is missing entries that this manager previously stored".into());
+                }
+                request.last_log_id = last_log_to_compare(self, request.last_log_id).await;
+                // Record the vote before openraft decides, so that this node does not start its own
+                // election in between.
+                let before = self.reachability.voted_for(from);
+                let reply = self.raft.vote(request).await;
+                if !reply.as_ref().is_ok_and(|reply| reply.vote_granted) {
+                    self.reachability.restore_vote(before);
+                }
+                let reply = reply.map_err(|error| error.to_string())?;
+                write(&VoteReply::V1(reply))
+            }
+        }
+    }
+
+    async fn chunk(&self, from: NodeId, body: &[u8]) -> Result<Vec<u8>, String> {
+        let (Chunk::V1(request) | Chunk::V2(request)) = read(body)?;
+        own_vote(from, &request.vote)?;
+        self.can_read(message::snapshot_needs(&request))?;
+        self.record_leader(from, &request.vote);
+        let reply = match self.raft.install_snapshot(request).await {
+            Ok(reply) => Ok(reply),
+            Err(RaftError::APIError(error)) => Err(error),
+            Err(RaftError::Fatal(fatal)) => return Err(fatal.to_string()),
+        };
+        write(&ChunkReply::V1(reply))
+    }
+
+    async fn handle_read_index(&self) -> ReadIndexResponse {
+        if self.leader() != Some(self.me) {
+            return Outcome::NotLeader(self.leader());
+        }
+        match self.reads.index().await {
+            Ok(index) => Outcome::Done(index),
+            Err(Ok(again)) if again.reason.is_empty() => Outcome::NotLeader(self.leader()),
+            Err(Ok(again)) => Outcome::Unavailable(again.reason),
+            Err(Err(ProposeError::Rejected(error))) => Outcome::Rejected(error),
+            Err(Err(error)) => Outcome::Unavailable(error.to_string()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::{EntryPayload, LeaderId};
+
+    use super::*;
+    use crate::types::{Entry, LogId};
+
+    #[test]
+    fn append_with_index_gap_is_detected() {
+        let at = |index| LogId::new(LeaderId::new(1, NodeId::from(1)), index);
+        let request = |before: Option<u64>, indexes: &[u64]| AppendEntriesRequest {
+            vote: Vote::new_committed(1, NodeId::from(1)),
+            prev_log_id: before.map(at),
+            entries: indexes
+                .iter()
+                .map(|index| Entry { log_id: at(*index), payload: EntryPayload::Blank })
+                .collect(),
+            leader_commit: None,
+        };
+        let whole = |before, indexes: &[u64]| has_no_gap(&request(before, indexes));
+        assert!(whole(None, &[0, 1]) && whole(Some(7), &[8, 9]) && whole(Some(7), &[]));
+        assert!(!whole(Some(7), &[36, 37]) && !whole(None, &[1]) && !whole(Some(7), &[8, 10]));
+    }
+}

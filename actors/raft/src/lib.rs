@@ -1,0 +1,86 @@
+//! Raft consensus between managers: openraft, an on-disk log and the replicated state.
+//!
+//! [`RaftActor`] starts and stops Raft on a node. Other code proposes commands and reads the state
+//! through a [`RaftHandle`], and supplies the network as a [`RaftTransport`]. openraft's types are
+//! private to this crate.
+//!
+//! The crate adds the following to openraft 0.9:
+//!
+//! - **Group commit**: openraft appends one entry at a time and waits for the disk, so queued
+//!   proposals are batched into one entry. They share the entry's index, but each command is
+//!   accepted or rejected individually.
+//! - **Deduplication**: each proposal has an ID, and the replicated state stores the most recent
+//!   IDs. A proposal can therefore be retried safely after a leader change.
+//! - **Elections** are started by this crate instead of openraft's timer. The timeout is randomized
+//!   each time the leader is lost, and a candidate first runs a pre-vote. A manager without a
+//!   majority never increments its term, so it causes no disruption after a partition.
+//! - **Slow disks**: a manager keeps sending and receiving heartbeats while openraft waits for the
+//!   disk, so a slow fsync does not trigger an election.
+//! - **Step-down**: a leader steps down after one second without contact with a majority.
+//! - **Returning voters**: a removed voter deletes its log but retains its vote ([`retain_vote`]).
+//! - **Full disk**: writes are retried until there is space. Meanwhile the node does not
+//!   acknowledge entries, lead or vote.
+//!
+//! # Example
+//!
+//! Create a cluster with one manager and commit a command:
+//!
+//! ```no_run
+//! use shoal_core::model::NodeId;
+//! use shoal_core::store::Command;
+//! use shoal_raft::{MemoryNetwork, RaftConfig, RaftHandle};
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let id = NodeId::from_u128(1);
+//! let transport = MemoryNetwork::default().transport(id);
+//! let config = RaftConfig::new(id, "10.0.0.1:2377".to_owned(), "raft".into(), transport);
+//! let raft = RaftHandle::start(config).await?;
+//! raft.bootstrap().await?;
+//!
+//! let index = raft.propose(Command::default()).await?;
+//! assert!(raft.state().applied() >= index);
+//! raft.shutdown().await;
+//! # Ok(())
+//! # }
+//! ```
+
+mod actor;
+mod client;
+mod config;
+mod consensus;
+pub mod disk;
+mod election;
+mod error;
+#[cfg(fuzzing)]
+pub mod fuzzing;
+mod handle;
+mod health;
+mod incoming;
+mod log;
+mod membership;
+mod memory;
+mod message;
+mod network;
+mod runtime;
+mod start;
+mod stats;
+mod transport;
+mod types;
+
+#[cfg(test)]
+mod tests;
+
+pub use actor::{RaftActor, Start, Stop};
+pub use config::{RaftConfig, Timing};
+pub use consensus::Leadership;
+pub use election::retained_vote::{forget, retain_vote};
+pub use error::{KeyError, MembershipError, OpenError, ProposeError, StartError};
+pub use handle::RaftHandle;
+pub use log::frame::encryption_key_id;
+pub use log::inspect;
+pub use log::key::{DataKey, KeyId};
+pub use log::key_ring::KeyRing;
+pub use log::version_check::check_version;
+pub use memory::MemoryNetwork;
+pub use stats::{Histogram, RaftStats};
+pub use transport::{RaftTransport, TransportError};

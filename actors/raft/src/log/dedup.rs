@@ -1,0 +1,143 @@
+//! Deduplication table of recently applied proposals.
+//!
+//! When the leader fails, a manager retries its proposal under the same ID because the entry may or
+//! may not have survived. The table ensures that it is applied only once. It is part of the
+//! replicated state, so it is identical on all managers and included in snapshots.
+
+use imbl::{OrdMap, Vector};
+use serde::{Deserialize, Deserializer, Serialize};
+use shoal_core::store::ApplyError;
+
+/// Number of proposals retained. Even at 60,000 per second, this covers the 250 ms within which a
+/// proposal is retried once there is a new leader.
+const CAPACITY: usize = 16_384;
+
+type Outcome = (u64, Result<(), ApplyError>);
+
+/// Results of the most recent proposals. Clones share structure, because one is taken for each
+/// snapshot while applying is paused.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct DedupTable {
+    /// Proposal IDs and results, oldest first.
+    outcomes: Vector<(u128, Outcome)>,
+    /// Absolute position of each proposal, counted from the first one inserted.
+    positions: OrdMap<u128, u64>,
+    /// Absolute position of the oldest retained proposal.
+    first: u64,
+    /// Order-independent digest of all retained results.
+    digest: u64,
+}
+
+/// Hashes a proposal's ID, log index and success flag.
+fn digest(id: u128, (index, outcome): &Outcome) -> u64 {
+    let words = [id as u64, (id >> 64) as u64, *index, u64::from(outcome.is_ok())];
+    words.into_iter().fold(0, |sum, word| (sum ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29))
+}
+
+/// Snapshot form of the table, oldest first.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Image(#[serde(deserialize_with = "read_list")] Vector<(u128, Outcome)>);
+
+/// Deserializes through `Vec`, because `Vector` would preallocate whatever length the snapshot
+/// claims.
+fn read_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vector<(u128, Outcome)>, D::Error> {
+    Vec::deserialize(deserializer).map(Vector::from)
+}
+
+impl DedupTable {
+    pub(crate) fn get(&self, id: u128) -> Option<&Outcome> {
+        self.outcomes.get(self.at(id)?).map(|(_, outcome)| outcome)
+    }
+
+    fn at(&self, id: u128) -> Option<usize> {
+        usize::try_from(self.positions.get(&id)? - self.first).ok()
+    }
+
+    pub(crate) fn insert(&mut self, id: u128, outcome: Outcome) {
+        self.digest ^= digest(id, &outcome);
+        if let Some((_, known)) = self.at(id).and_then(|at| self.outcomes.get_mut(at)) {
+            self.digest ^= digest(id, known);
+            *known = outcome;
+            return;
+        }
+        self.positions.insert(id, self.first + self.outcomes.len() as u64);
+        self.outcomes.push_back((id, outcome));
+        while self.outcomes.len() > CAPACITY
+            && let Some((oldest, outcome)) = self.outcomes.pop_front()
+        {
+            self.digest ^= digest(oldest, &outcome);
+            self.positions.remove(&oldest);
+            self.first += 1;
+        }
+    }
+
+    /// Returns the digest of the table, which is equal on all managers at the same index.
+    pub(crate) fn digest(&self) -> u64 {
+        self.digest
+    }
+
+    pub(crate) fn image(&self) -> Image {
+        Image(self.outcomes.clone())
+    }
+}
+
+impl From<Image> for DedupTable {
+    fn from(Image(outcomes): Image) -> Self {
+        let positions = (0u64..).zip(&outcomes).map(|(position, (id, _))| (*id, position)).collect();
+        let digest = outcomes.iter().fold(0, |sum, (id, outcome)| sum ^ digest(*id, outcome));
+        Self { outcomes, positions, first: 0, digest }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_wire::codec;
+
+    use super::*;
+
+    #[test]
+    fn oversized_length_prefix_is_rejected() {
+        let claim = [&[253][..], &u64::MAX.to_le_bytes()].concat();
+        assert!(codec::decode_record::<Image>(&claim).is_err());
+    }
+
+    #[test]
+    fn oldest_entries_are_evicted_and_image_round_trips() {
+        let mut dedup = DedupTable::default();
+        for id in 0..20_000u32 {
+            dedup.insert(id.into(), (id.into(), Ok(())));
+        }
+        let again = DedupTable::from(dedup.image());
+        assert!(again.get(20_000 - CAPACITY as u128 - 1).is_none());
+        assert_eq!(again.get(19_999), Some(&(19_999, Ok(()))));
+        assert_eq!(again.digest(), dedup.digest());
+        assert_ne!(again.digest(), DedupTable::default().digest());
+        assert_eq!(again.outcomes, dedup.outcomes);
+    }
+
+    #[test]
+    fn duplicate_id_replaces_its_entry() {
+        let mut dedup = DedupTable::default();
+        for id in 0..CAPACITY as u128 + 10 {
+            dedup.insert(id, (1, Ok(())));
+        }
+        let before = dedup.digest();
+        dedup.insert(100, (2, Ok(())));
+        assert_eq!((dedup.get(100), dedup.get(101)), (Some(&(2, Ok(()))), Some(&(1, Ok(())))));
+        assert_ne!(dedup.digest(), before);
+        dedup.insert(100, (1, Ok(())));
+        assert_eq!(
+            (dedup.digest(), dedup.outcomes.len(), dedup.positions.len()),
+            (before, CAPACITY, CAPACITY)
+        );
+    }
+
+    #[test]
+    fn clone_is_unaffected_by_later_inserts() {
+        let mut dedup = DedupTable::default();
+        dedup.insert(1, (1, Ok(())));
+        let copy = dedup.clone();
+        dedup.insert(2, (2, Ok(())));
+        assert_eq!((copy.get(1), copy.get(2)), (Some(&(1, Ok(()))), None));
+    }
+}

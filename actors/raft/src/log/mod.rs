@@ -1,0 +1,16 @@
+//! Raft storage: the log, the vote, snapshots, their encryption keys, and the state machine.
+
+pub(crate) mod compaction;
+pub(crate) mod dedup;
+pub(crate) mod frame;
+pub(crate) mod index;
+pub mod inspect;
+pub(crate) mod key;
+pub(crate) mod key_ring;
+pub(crate) mod replay;
+pub(crate) mod snapshot;
+pub(crate) mod state_machine;
+pub(crate) mod store;
+pub(crate) mod version_check;
+mod vote;
+pub(crate) mod write_gate;

@@ -1,0 +1,86 @@
+//! Wire format of openraft's messages. Each message is wrapped in a versioned enum.
+
+use openraft::EntryPayload;
+use openraft::error::InstallSnapshotError;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
+    VoteRequest, VoteResponse,
+};
+use serde::{Deserialize, Serialize};
+use shoal_core::model::NodeId;
+use shoal_core::version::ShoalVersion;
+
+use super::types::{Entry, LogId, TypeConfig};
+use crate::log::snapshot;
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Append {
+    V1(AppendEntriesRequest<TypeConfig>),
+    /// Contains entries that older Shoal versions cannot read. The earliest versions reject this
+    /// variant as unknown. Later ones check the version that the entries require.
+    V2(AppendEntriesRequest<TypeConfig>),
+}
+
+impl Append {
+    pub(super) fn of(request: AppendEntriesRequest<TypeConfig>) -> Self {
+        match needs(&request.entries) {
+            ShoalVersion::EARLIEST => Self::V1(request),
+            _ => Self::V2(request),
+        }
+    }
+}
+
+/// Returns the minimum Shoal version that can read `entries`.
+pub(super) fn needs(entries: &[Entry]) -> ShoalVersion {
+    let batches = entries.iter().map(|entry| match &entry.payload {
+        EntryPayload::Normal(batch) => batch.needs(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => ShoalVersion::EARLIEST,
+    });
+    batches.max().unwrap_or_default()
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum AppendReply {
+    V1(AppendEntriesResponse<NodeId>),
+}
+
+/// A vote or pre-vote request.
+#[derive(Serialize, Deserialize)]
+pub(super) enum VoteMessage {
+    V1(VoteRequest<NodeId>),
+    /// Pre-vote request with the ID of the candidate's last log entry.
+    PreVoteV1(Option<LogId>),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum VoteReply {
+    V1(VoteResponse<NodeId>),
+    PreVoteV1(bool),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Chunk {
+    V1(InstallSnapshotRequest<TypeConfig>),
+    /// First chunk of a snapshot that older Shoal versions cannot read. See [`Append::V2`].
+    V2(InstallSnapshotRequest<TypeConfig>),
+}
+
+impl Chunk {
+    pub(super) fn of(request: InstallSnapshotRequest<TypeConfig>) -> Self {
+        match snapshot_needs(&request) {
+            ShoalVersion::EARLIEST => Self::V1(request),
+            _ => Self::V2(request),
+        }
+    }
+}
+
+/// Returns the minimum Shoal version that can read the snapshot, or `ShoalVersion::EARLIEST` if this is
+/// not the first chunk.
+pub(super) fn snapshot_needs(request: &InstallSnapshotRequest<TypeConfig>) -> ShoalVersion {
+    if request.offset == 0 { snapshot::needs(&request.data) } else { ShoalVersion::EARLIEST }
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum ChunkReply {
+    V1(Result<InstallSnapshotResponse<NodeId>, InstallSnapshotError>),
+}

@@ -1,0 +1,271 @@
+//! openraft's RPC client for another manager.
+//!
+//! openraft cancels and retries an RPC after one heartbeat interval. Here each RPC runs in its own
+//! task, and a retry waits for that task instead of resending the entries. Meanwhile, empty
+//! heartbeats keep the follower from starting an election. A large batch on a slow link or a slow
+//! follower disk therefore causes neither an election nor endless retries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable};
+use openraft::network::{Backoff, RPCOption};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
+    VoteRequest, VoteResponse,
+};
+use openraft::{RaftNetwork, RaftNetworkFactory};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use shoal_core::injected_bugs::{Bug, is_injected};
+use shoal_core::model::NodeId;
+use shoal_core::time_scale::TimeScale;
+use shoal_wire::{Kind, codec};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::message::{Append, AppendReply, Chunk, ChunkReply, VoteMessage, VoteReply};
+use super::runtime::Scope;
+use super::stats::Counters;
+use super::transport::{RaftTransport, TransportError};
+use super::types::{LogId, RaftNode, TypeConfig, Vote};
+use crate::election::reachability::PeerReachability;
+
+/// Timeout for a follower to receive and persist entries.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for an empty heartbeat.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
+
+type ReplyReceiver<T> = oneshot::Receiver<Result<T, TransportError>>;
+
+pub(super) struct Net {
+    pub(super) transport: Arc<dyn RaftTransport>,
+    pub(super) reachability: Arc<PeerReachability>,
+    pub(super) scope: Scope,
+    pub(super) counters: Arc<Counters>,
+    pub(super) time_scale: TimeScale,
+}
+
+impl Net {
+    /// Runs an RPC in its own task, so that it continues if the caller is cancelled.
+    pub(super) fn call<Q: Serialize, A: DeserializeOwned + Send + 'static>(
+        &self,
+        target: NodeId,
+        addr: &str,
+        kind: Kind,
+        request: &Q,
+        timeout: Duration,
+    ) -> ReplyReceiver<A> {
+        let (tx, rx) = oneshot::channel();
+        let body = match codec::encode(request) {
+            Ok(body) => body,
+            Err(error) => {
+                let _ = tx.send(Err(TransportError::Failed(error.to_string())));
+                return rx;
+            }
+        };
+        let called_at = Instant::now();
+        let call = self.transport.send(target, addr.to_owned(), kind, body, timeout);
+        let (reachability, counters) = (Arc::clone(&self.reachability), Arc::clone(&self.counters));
+        self.scope.spawn(async move {
+            let pending_reply = call.await.and_then(|bytes| {
+                codec::decode(&bytes).map_err(|error| TransportError::Failed(error.to_string()))
+            });
+            match &pending_reply {
+                Ok(_) => reachability.responded(target, called_at),
+                Err(_) => Counters::add(&counters.rpcs_failed, 1),
+            }
+            let _ = tx.send(pending_reply);
+        });
+        rx
+    }
+
+    /// Sends a heartbeat that carries the leader's vote but no log information.
+    pub(super) fn heartbeat(&self, target: NodeId, addr: &str, vote: Vote) -> ReplyReceiver<AppendReply> {
+        let request =
+            AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+        self.call(target, addr, Kind::RaftAppend, &Append::V1(request), HEARTBEAT_TIMEOUT)
+    }
+}
+
+/// Time to wait for a heartbeat response before sending another heartbeat.
+const HEARTBEAT_RESEND_AFTER: Duration = Duration::from_millis(100);
+/// Time after which unacknowledged entries are resent, provided that a later heartbeat got a
+/// response. Doubles with each retry.
+const APPEND_RESEND_AFTER: Duration = Duration::from_millis(300);
+
+/// A heartbeat in flight.
+struct Heartbeat {
+    at: Instant,
+    pending_reply: ReplyReceiver<AppendReply>,
+}
+
+/// An append request in flight.
+struct Inflight {
+    at: Instant,
+    vote: Vote,
+    prev: Option<LogId>,
+    last: Option<LogId>,
+    pending_reply: ReplyReceiver<AppendReply>,
+}
+
+pub(super) struct Factory(pub(super) Arc<Net>);
+
+/// RPC client for one other manager.
+pub(super) struct Client {
+    net: Arc<Net>,
+    target: NodeId,
+    addr: String,
+    inflight: Option<Inflight>,
+    heartbeat: Option<Heartbeat>,
+    rpc_timeout: Duration,
+}
+
+impl RaftNetworkFactory<TypeConfig> for Factory {
+    type Network = Client;
+
+    async fn new_client(&mut self, target: NodeId, node: &RaftNode) -> Client {
+        Client {
+            net: Arc::clone(&self.0),
+            target,
+            addr: node.addr.clone(),
+            inflight: None,
+            heartbeat: None,
+            rpc_timeout: APPEND_RESEND_AFTER,
+        }
+    }
+}
+
+type RpcError<E = openraft::error::Infallible> = RPCError<NodeId, RaftNode, RaftError<NodeId, E>>;
+
+fn unreachable<E: std::error::Error>(error: &TransportError) -> RpcError<E> {
+    // Report every failure as `Unreachable`: openraft retries other errors without backoff.
+    RPCError::Unreachable(Unreachable::new(error))
+}
+
+async fn pending_reply<T, E: std::error::Error>(rx: &mut ReplyReceiver<T>) -> Result<T, RpcError<E>> {
+    match rx.await {
+        Ok(pending_reply) => pending_reply.map_err(|error| unreachable(&error)),
+        Err(_) => Err(unreachable(&TransportError::Failed("the request was cancelled".into()))),
+    }
+}
+
+impl Client {
+    async fn heartbeat(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendEntriesResponse<NodeId>, RpcError> {
+        let rpc_timeout = self.net.time_scale.of(HEARTBEAT_RESEND_AFTER);
+        let pending = self.heartbeat.take().filter(|pending| pending.at.elapsed() < rpc_timeout);
+        let pending = pending.unwrap_or_else(|| {
+            let request = Append::V1(rpc);
+            let pending_reply =
+                self.net.call(self.target, &self.addr, Kind::RaftAppend, &request, HEARTBEAT_TIMEOUT);
+            Heartbeat { at: Instant::now(), pending_reply }
+        });
+        // If openraft cancels this future, the next heartbeat resumes waiting for the response.
+        let result = pending_reply(&mut self.heartbeat.insert(pending).pending_reply).await;
+        self.heartbeat = None;
+        result.map(|AppendReply::V1(reply)| reply)
+    }
+
+    /// Sends heartbeats to prevent an election while entries are in flight. Returns whether the
+    /// follower responded to a heartbeat sent after `since`.
+    fn heartbeat_acked(&mut self, vote: Vote, since: Instant) -> bool {
+        let mut responded = false;
+        if let Some(pending) = &mut self.heartbeat {
+            match pending.pending_reply.try_recv() {
+                Err(oneshot::error::TryRecvError::Empty)
+                    if pending.at.elapsed() < self.net.time_scale.of(HEARTBEAT_RESEND_AFTER) =>
+                {
+                    return false;
+                }
+                Ok(Ok(_)) => responded = pending.at > since,
+                _ => {}
+            }
+        }
+        let pending_reply = self.net.heartbeat(self.target, &self.addr, vote);
+        self.heartbeat = Some(Heartbeat { at: Instant::now(), pending_reply });
+        responded
+    }
+
+    /// Takes the in-flight append with the same `vote` and `prev`, unless it appears to be lost.
+    fn in_progress(&mut self, vote: Vote, prev: Option<LogId>) -> Option<Inflight> {
+        let sent = self.inflight.take().filter(|sent| sent.vote == vote && sent.prev == prev)?;
+        let acks_heartbeats = self.heartbeat_acked(vote, sent.at);
+        if acks_heartbeats && sent.at.elapsed() > self.rpc_timeout {
+            self.rpc_timeout *= 2;
+            return None;
+        }
+        Some(sent)
+    }
+}
+
+impl RaftNetwork<TypeConfig> for Client {
+    async fn append_entries(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Result<AppendEntriesResponse<NodeId>, RpcError> {
+        let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
+            return self.heartbeat(rpc).await;
+        };
+        let (vote, prev) = (rpc.vote, rpc.prev_log_id);
+        let sent = self.in_progress(vote, prev).unwrap_or_else(|| {
+            let request = Append::of(rpc);
+            let pending_reply =
+                self.net.call(self.target, &self.addr, Kind::RaftAppend, &request, APPEND_TIMEOUT);
+            Inflight { at: Instant::now(), vote, prev, last: Some(last), pending_reply }
+        });
+        let sent = self.inflight.insert(sent);
+        let sent_last = sent.last;
+        let result = pending_reply(&mut sent.pending_reply).await;
+        self.inflight = None;
+        if is_injected(Bug::SilenceCountedAsAck) && result.is_err() {
+            return Ok(AppendEntriesResponse::Success);
+        }
+        let AppendReply::V1(reply) = result?;
+        self.rpc_timeout = APPEND_RESEND_AFTER;
+        Ok(match reply {
+            // The in-flight request may have contained fewer entries than the current one.
+            AppendEntriesResponse::Success if sent_last < Some(last) => {
+                AppendEntriesResponse::PartialSuccess(sent_last)
+            }
+            other => other,
+        })
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        rpc: InstallSnapshotRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<InstallSnapshotResponse<NodeId>, RpcError<InstallSnapshotError>> {
+        let request = Chunk::of(rpc);
+        let mut rx = self.net.call(self.target, &self.addr, Kind::RaftSnapshot, &request, option.hard_ttl());
+        let ChunkReply::V1(reply) = pending_reply(&mut rx).await?;
+        reply
+            .map_err(|error| RPCError::RemoteError(RemoteError::new(self.target, RaftError::APIError(error))))
+    }
+
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<NodeId>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<NodeId>, RpcError> {
+        let request = VoteMessage::V1(rpc);
+        let mut rx = self.net.call(self.target, &self.addr, Kind::RaftVote, &request, option.hard_ttl());
+        match pending_reply(&mut rx).await? {
+            VoteReply::V1(reply) => Ok(reply),
+            VoteReply::PreVoteV1(_) => {
+                Err(unreachable(&TransportError::Failed("unexpected response type".into())))
+            }
+        }
+    }
+
+    fn backoff(&self) -> Backoff {
+        let steps = [50, 100, 200].map(Duration::from_millis);
+        let time_scale = self.net.time_scale;
+        let longest = std::iter::repeat(time_scale.of(Duration::from_millis(200)));
+        Backoff::new(steps.into_iter().map(move |step| time_scale.of(step)).chain(longest))
+    }
+}

@@ -1,0 +1,62 @@
+//! Checks that the current version can load the Raft directories of earlier versions, as recorded
+//! by `tests/record-release`.
+
+use std::path::Path;
+
+use shoal_core::model::{ContentKind, Timestamp};
+use shoal_core::store::{Command, Write};
+use shoal_core::version::ShoalVersion;
+
+use super::cluster::trace;
+use crate::{MemoryNetwork, RaftConfig, RaftHandle};
+
+const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/releases");
+
+/// Starts a manager on `dir` and waits until its whole log is applied.
+async fn start(dir: &Path, node: &str) -> RaftHandle {
+    let (network, id) = (MemoryNetwork::default(), node.trim().parse().unwrap());
+    let config = RaftConfig::new(id, "127.0.0.1:23770".into(), dir.to_owned(), network.transport(id));
+    let raft = RaftHandle::start(config).await.unwrap();
+    raft.leadership().wait_for(|now| now.is_me).await.unwrap();
+    raft.read_index().await.unwrap();
+    raft
+}
+
+#[tokio::test]
+async fn state_from_earlier_versions_is_loaded() {
+    let mut releases = 0;
+    for version_dir in std::fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path()) {
+        releases += 1;
+        let dir = tempfile::tempdir().unwrap();
+        for file in std::fs::read_dir(version_dir.join("raft")).unwrap().map(|entry| entry.unwrap()) {
+            std::fs::copy(file.path(), dir.path().join(file.file_name())).unwrap();
+        }
+        let node = std::fs::read_to_string(version_dir.join("node")).unwrap();
+        let raft = start(dir.path(), &node).await;
+        let state = raft.state();
+        let web = state.services().find(|service| service.spec.name == "web").unwrap();
+        assert_eq!(web.spec.endpoint.ports[0].published_port, 18080);
+        assert_eq!(web.spec.task.container.env, ["LATE=1"], "the change after the snapshot");
+        assert!(state.tasks_of_service(web.id).count() >= 2);
+        let secret = state.contents(ContentKind::Secret).next().unwrap();
+        assert_eq!((secret.spec.name.as_str(), secret.spec.data.0.as_slice()), ("key", &b"hello\n"[..]));
+        assert!(state.contents(ContentKind::Config).any(|config| config.spec.name == "page"));
+        assert!(state.network_named("back").is_some());
+        assert_eq!(state.nodes().next().unwrap().spec.labels["zone"], "eu");
+        assert!(state.cluster().is_some() && state.needs() <= ShoalVersion::CURRENT);
+        if state.needs() > ShoalVersion::EARLIEST {
+            let yearly = state.service_named("yearly").unwrap();
+            assert!(state.schedule(yearly.id).is_some() && state.rollout(web.id).is_some());
+        }
+        // The loaded state accepts new writes and survives a restart.
+        raft.propose(trace(7)).await.unwrap();
+        let writes = state.services().map(|service| Write::ServiceRemove(service.id)).collect();
+        raft.propose(Command { at: Timestamp(1), writes, ..Command::default() }).await.unwrap();
+        raft.shutdown().await;
+        drop(raft);
+        let raft = start(dir.path(), &node).await;
+        assert_eq!((raft.state().services().len(), raft.state().nodes().len()), (0, 2));
+        raft.shutdown().await;
+    }
+    assert!(releases > 0);
+}

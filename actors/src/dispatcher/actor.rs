@@ -1,0 +1,552 @@
+//! The dispatcher actor. While this manager is the leader, it passes messages between core's
+//! [`Dispatcher`] and the nodes' streams, and proposes its commands to Raft.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use actix::prelude::*;
+use shoal_core::dispatcher::{
+    Assignments, Change, Dispatcher, Hello, Message as ToSend, Output, ReportsOverflow, SessionError,
+    SessionId,
+};
+use shoal_core::liveness::RESTART_MAX;
+use shoal_core::mesh::Routes;
+use shoal_core::model::limits::{HOST_NAME_BYTES_MAX, LABELS_BYTES_MAX};
+use shoal_core::model::{NodeDescription, NodeId, Timestamp};
+use shoal_core::time_scale::TimeScale;
+use shoal_core::version::Feature;
+use shoal_net::limits::LogLimit;
+use shoal_net::pki::life_proof;
+use shoal_net::runtime::timer_slots;
+use shoal_net::{Endpoint, PacketWatch};
+use shoal_wire::codec;
+use shoal_wire::v1::{FromNode, ManagerAddr, NodeSignature, SessionReply, SessionRequest, ToNode};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use crate::clock::Clock;
+use crate::leader::{Committed, SetLeading, StopActor};
+use crate::metrics::definitions::DispatcherMetrics;
+use crate::peer_addresses::PeerAddresses;
+use shoal_raft::RaftHandle;
+
+use super::convert::{self, Outgoing};
+use super::probe::Challenges;
+
+pub struct DispatcherParts {
+    pub raft: RaftHandle,
+    /// The leader's clock.
+    pub clock: Clock,
+    pub addresses: PeerAddresses,
+    pub node_id: NodeId,
+    /// Provides the credentials used to verify other nodes' certificates.
+    pub endpoint: Endpoint,
+    /// Key for generating liveness challenges.
+    pub secret: [u8; 32],
+    pub metrics: DispatcherMetrics,
+    pub time_scale: TimeScale,
+    /// Whether this process has seen a leader, including itself. If not, its first term as leader
+    /// is treated as a cold start of the cluster.
+    pub has_known_leader: Arc<AtomicBool>,
+}
+
+/// Maximum number of trusted roots that a node may report.
+const ROOTS_MAX: usize = 4;
+/// Maximum total of a node's engine labels, plugins and generic resources. Each costs memory even
+/// if it is empty.
+const DESCRIPTION_ITEMS_MAX: usize = 512;
+
+/// The stream of an open session.
+struct Stream {
+    session: SessionId,
+    outbox: mpsc::Sender<Outgoing>,
+}
+
+struct Leading {
+    /// Identifies this period of leadership, so that results of work started in an earlier one are
+    /// ignored.
+    generation: u64,
+    term: u64,
+    dispatcher: Dispatcher,
+    streams: BTreeMap<NodeId, Stream>,
+    next_tick: Instant,
+    packets: PacketWatch,
+}
+
+impl Leading {
+    fn send(&mut self, node: NodeId, message: Outgoing) {
+        let Some(stream) = self.streams.get(&node) else { return };
+        if stream.outbox.try_send(message).is_err() {
+            // The node is slow or gone. Its next session starts with a full assignment set.
+            tracing::info!(%node, "closing session: the node is not reading messages fast enough");
+            self.close(node, stream.session);
+        }
+    }
+
+    fn close(&mut self, node: NodeId, session: SessionId) {
+        if self.dispatcher.close(node, session) {
+            self.streams.remove(&node);
+        }
+    }
+}
+
+/// The dispatcher actor. It is idle unless this manager is the leader.
+pub struct DispatcherActor {
+    parts: DispatcherParts,
+    leading: Option<Leading>,
+    /// The last number issued as a session ID or leadership generation.
+    counter: u64,
+    challenges: Challenges,
+    /// Nodes that recently announced a shutdown, and when. Also tracked on followers, because the
+    /// leader may be the one stopping.
+    stopping: BTreeMap<NodeId, Instant>,
+    /// Rate limit for logging rejected input.
+    rejected: LogLimit,
+}
+
+impl DispatcherActor {
+    #[must_use]
+    pub fn new(parts: DispatcherParts) -> Self {
+        let challenges = Challenges::new(&parts.secret);
+        Self {
+            parts,
+            leading: None,
+            counter: 0,
+            challenges,
+            stopping: BTreeMap::new(),
+            rejected: LogLimit::default(),
+        }
+    }
+
+    fn now(&self) -> Timestamp {
+        (self.parts.clock)()
+    }
+
+    fn leading(&mut self, generation: u64) -> Option<&mut Leading> {
+        self.leading.as_mut().filter(|leading| leading.generation == generation)
+    }
+
+    /// Returns the current leader's address for redirecting nodes, unless this manager is the
+    /// leader.
+    fn hint(&self) -> Option<ManagerAddr> {
+        let leader = self.parts.raft.leadership().borrow().leader?;
+        let addr = self.parts.addresses.addr_of(leader)?;
+        (leader != self.parts.node_id).then(|| ManagerAddr { node_id: leader, addr: addr.to_string() })
+    }
+
+    fn open(&mut self, request: OpenSession, ctx: &mut Context<Self>) -> SessionReply {
+        let OpenSession { node, source, request: SessionRequest { description, incarnation }, outbox } =
+            request;
+        let (state, now, hint) = (self.parts.raft.state(), self.now(), self.hint());
+        if state.is_removed(node) {
+            return SessionReply::Removed;
+        }
+        let Some(leading) = &mut self.leading else { return SessionReply::Elsewhere(hint) };
+        self.counter += 1;
+        let session = SessionId(self.counter);
+        let is_current = supports(&self.parts.endpoint, node, Feature::NodeConditions);
+        let hello = Hello { incarnation, description, source: Some(source), reports_engine: is_current };
+        if let Err(error) = leading.dispatcher.open(&state, node, session, hello, now) {
+            if let SessionError::Duplicate { original, .. } = error {
+                if let Some(times) = self.rejected.should_log() {
+                    tracing::warn!(%error, %source, times, "rejected a cloned node");
+                }
+                if is_current {
+                    return SessionReply::Duplicate(original);
+                }
+            }
+            tracing::debug!(%error, "rejected session");
+            return SessionReply::Elsewhere(None);
+        }
+        self.stopping.remove(&node);
+        leading.streams.insert(node, Stream { session, outbox });
+        let (generation, heartbeat) = (leading.generation, leading.dispatcher.heartbeat());
+        // Defer the initial messages so that the reply is sent first.
+        ctx.run_later(Duration::ZERO, move |actor, ctx| {
+            let state = actor.parts.raft.state();
+            if let Some(leading) = actor.leading(generation) {
+                leading.dispatcher.begin(&state, node);
+                actor.flush(ctx);
+            }
+        });
+        let heartbeat_ms = u64::try_from(heartbeat.as_millis()).unwrap_or(u64::MAX);
+        SessionReply::Open { session: session.0, heartbeat_ms }
+    }
+
+    /// Drops nodes that announced a shutdown too long ago to still be restarting.
+    fn forget_stopped(&mut self) {
+        let kept = self.parts.time_scale.of(RESTART_MAX);
+        self.stopping.retain(|_, at| at.elapsed() < kept);
+    }
+
+    fn receive(&mut self, received: Received, ctx: &mut Context<Self>) {
+        let Received { node, session, message } = received;
+        let (state, now) = (self.parts.raft.state(), self.now());
+        let Some(leading) = &mut self.leading else { return };
+        if !leading.dispatcher.is_open(node, session) {
+            return;
+        }
+        let mut reports = 0;
+        match &message {
+            FromNode::Beat(_) => drop(self.parts.metrics.heartbeats.inc()),
+            FromNode::Reports { reports: all, .. } => reports = all.len() as u64,
+            FromNode::Described(description) => {
+                if let Err(why) = check_description(description) {
+                    if let Some(times) = self.rejected.should_log() {
+                        tracing::warn!(%node, why, times, "rejected invalid node description");
+                    }
+                    return;
+                }
+            }
+            // Ignore the report, because managers never issue a certificate with this many trusted
+            // roots.
+            FromNode::Trust(trust) if trust.roots.len() > ROOTS_MAX => return,
+            _ => {}
+        }
+        let (challenges, endpoint) = (&self.challenges, &self.parts.endpoint);
+        let is_proven = |number, about, proof: &NodeSignature| {
+            let challenge = challenges.challenge(leading.generation, number, about);
+            let signer =
+                endpoint.credentials().and_then(|own| life_proof::signer(&own, &challenge, proof, now));
+            signer == Some(about)
+        };
+        let incoming = convert::incoming(message, is_proven);
+        match leading.dispatcher.receive(&state, node, incoming, now) {
+            Ok(rejected) => {
+                self.parts.metrics.reports.inc_by(reports);
+                for rejection in rejected {
+                    tracing::debug!(%node, %rejection, "rejected task report");
+                }
+            }
+            Err(ReportsOverflow) => drop(self.parts.metrics.reports_dropped.inc_by(reports)),
+        }
+        self.flush(ctx);
+    }
+
+    /// Confirms leadership with a quorum if any lease requests are waiting.
+    fn check_leases(&mut self, ctx: &mut Context<Self>) {
+        let now = self.now();
+        let Some(leading) = &mut self.leading else { return };
+        if !leading.dispatcher.begin_lease_check(now) {
+            return;
+        }
+        let (raft, generation, term) = (self.parts.raft.clone(), leading.generation, leading.term);
+        let check = async move { raft.confirm_leadership(term).await };
+        ctx.spawn(check.into_actor(self).map(move |is_leader, actor, ctx| {
+            let state = actor.parts.raft.state();
+            let Some(leading) = actor.leading(generation) else { return };
+            leading.dispatcher.end_lease_check(&state, is_leader);
+            actor.flush(ctx);
+        }));
+    }
+
+    /// Sends the dispatcher's pending messages and proposes its next batch of writes.
+    fn flush(&mut self, ctx: &mut Context<Self>) {
+        self.check_leases(ctx);
+        let (state, now) = (self.parts.raft.state(), self.now());
+        let Some(leading) = &mut self.leading else { return };
+        for output in leading.dispatcher.outputs() {
+            match output {
+                // The node is too old for CA rotation, and reconnected after the rotation began.
+                Output::Send(node, ToSend::Renew) if !can_rotate(&self.parts.endpoint, node) => {}
+                Output::Send(node, mut message) => {
+                    if let ToSend::Tasks(
+                        Assignments::Complete { tasks, .. } | Assignments::Incremental { changed: tasks, .. },
+                    ) = &mut message
+                        && self
+                            .parts
+                            .endpoint
+                            .node_version(node)
+                            .is_some_and(|runs| runs < Feature::Images.since())
+                    {
+                        shoal_core::image::downgrade(tasks);
+                    }
+                    if let ToSend::Cluster { view, .. } = &message
+                        && supports(&self.parts.endpoint, node, Feature::NodeKeys)
+                    {
+                        leading.send(node, Outgoing::Other(ToNode::ManagerKeys(view.manager_keys.clone())));
+                    }
+                    let (challenges, term) = (&self.challenges, leading.generation);
+                    let challenge = |number, about| challenges.challenge(term, number, about);
+                    for message in convert::outgoing(message, challenge) {
+                        if matches!(message, Outgoing::Tasks(_)) {
+                            self.parts.metrics.assignments.inc();
+                        }
+                        leading.send(node, message);
+                    }
+                }
+                Output::SendRoutes(nodes, routes) => {
+                    let are_changed = !matches!(routes, Routes::Complete(_));
+                    let Some(routes) = convert::routes(&routes) else { continue };
+                    for node in nodes {
+                        self.parts.metrics.routes.inc_by(u64::from(are_changed));
+                        leading.send(node, routes.clone());
+                    }
+                }
+                Output::Close(node) => drop(leading.streams.remove(&node)),
+            }
+        }
+        self.parts.metrics.sessions.set(leading.dispatcher.sessions() as i64);
+        let Some(mut batch) = leading.dispatcher.next_batch(&state, now) else { return };
+        let generation = leading.generation;
+        let (raft, commands) = (self.parts.raft.clone(), std::mem::take(&mut batch.commands));
+        let work = async move {
+            let results = futures_util::future::join_all(commands.into_iter().map(|c| raft.propose(c))).await;
+            results.into_iter().find_map(Result::err)
+        };
+        ctx.spawn(work.into_actor(self).map(move |error, actor, ctx| {
+            let state = actor.parts.raft.state();
+            let Some(leading) = actor.leading(generation) else { return };
+            if let Some(error) = &error {
+                tracing::debug!(%error, "failed to commit task reports");
+            }
+            leading.dispatcher.committed(&state, &batch, error.is_none());
+            actor.flush(ctx);
+        }));
+    }
+
+    fn tick(&mut self, ctx: &mut Context<Self>) {
+        let (state, now) = (self.parts.raft.state(), self.now());
+        let Some(leading) = &mut self.leading else { return };
+        let at = Instant::now();
+        let late = at.saturating_duration_since(leading.next_tick);
+        if self.parts.endpoint.keeps_alive() {
+            // The leader receives no packets from itself, so it counts as alive while it ticks.
+            let mut heard = self.parts.endpoint.heard(&mut leading.packets);
+            heard.insert(self.parts.node_id, at);
+            for (node, last_packet) in heard {
+                let ago = at.saturating_duration_since(last_packet);
+                leading.dispatcher.record_packets(&state, node, now.minus(ago), now);
+            }
+        }
+        let raft = &self.parts.raft;
+        // A restarted leader resumes its old term before any manager has responded. That alone does
+        // not count as having had a leader.
+        if raft.has_quorum_contact(|_| false) {
+            self.parts.has_known_leader.store(true, Ordering::Relaxed);
+        }
+        for declared in
+            leading.dispatcher.tick(&state, now, late, |is_in_contact| raft.has_quorum_contact(is_in_contact))
+        {
+            let name = state.node(declared.node).map(|node| node.name().to_owned()).unwrap_or_default();
+            tracing::warn!(node = %declared.node, name, state = ?declared.state, reason = %declared.reason, "node is unreachable");
+            self.parts.metrics.declared_down.inc();
+        }
+        leading.next_tick = timer_slots::end_of(leading.dispatcher.next_tick(now));
+        let tick = leading.next_tick.saturating_duration_since(Instant::now());
+        let generation = leading.generation;
+        self.flush(ctx);
+        ctx.run_later(tick, move |actor, ctx| {
+            if actor.leading(generation).is_some() {
+                actor.tick(ctx);
+            }
+        });
+    }
+}
+
+/// Returns whether a node is known to run a version that supports the feature.
+pub(super) fn supports(endpoint: &Endpoint, node: NodeId, feature: Feature) -> bool {
+    endpoint.node_version(node).is_some_and(|runs| runs >= feature.since())
+}
+
+/// Returns whether a node supports CA rotation. An unknown version counts as supporting it.
+fn can_rotate(endpoint: &Endpoint, node: NodeId) -> bool {
+    endpoint.node_version(node).is_none_or(|runs| runs >= Feature::CaRotation.since())
+}
+
+/// Validates a node description before it is stored. Its address is sent to every node, once per
+/// task on the described node.
+pub(super) fn check_description(description: &NodeDescription) -> Result<(), &'static str> {
+    if description.addr.parse::<SocketAddr>().is_err() {
+        return Err("address must be IP:PORT");
+    }
+    if description.hostname.len() > HOST_NAME_BYTES_MAX {
+        return Err("hostname is longer than 253 bytes");
+    }
+    let (engine, generic) = (&description.engine, &description.resources.generic);
+    if engine.labels.len() + engine.plugins.len() + generic.len() > DESCRIPTION_ITEMS_MAX {
+        return Err("more than 512 engine labels, plugins and generic resources");
+    }
+    let is_short = codec::encode(description).is_ok_and(|bytes| bytes.len() <= LABELS_BYTES_MAX);
+    if is_short { Ok(()) } else { Err("description is too large") }
+}
+
+impl Actor for DispatcherActor {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Context<Self>) {
+        ctx.set_mailbox_capacity(4096);
+    }
+}
+
+impl Handler<SetLeading> for DispatcherActor {
+    type Result = ();
+
+    fn handle(&mut self, SetLeading(term): SetLeading, ctx: &mut Context<Self>) {
+        self.parts.metrics.sessions.set(0);
+        self.leading = None;
+        let Some(term) = term else { return };
+        self.counter += 1;
+        let (state, now) = (self.parts.raft.state(), self.now());
+        let mut dispatcher = Dispatcher::new(&state, term, now, self.parts.time_scale);
+        if !self.parts.has_known_leader.load(Ordering::Relaxed) {
+            dispatcher.start_cold_start_grace(&state, now);
+        }
+        self.forget_stopped();
+        self.stopping.keys().for_each(|node| dispatcher.stops(*node));
+        self.leading = Some(Leading {
+            generation: self.counter,
+            term,
+            dispatcher,
+            streams: BTreeMap::new(),
+            next_tick: Instant::now(),
+            packets: PacketWatch::default(),
+        });
+        self.tick(ctx);
+    }
+}
+
+impl Handler<StopActor> for DispatcherActor {
+    type Result = ();
+
+    fn handle(&mut self, _: StopActor, ctx: &mut Context<Self>) {
+        self.leading = None;
+        ctx.stop();
+    }
+}
+
+impl Handler<Committed> for DispatcherActor {
+    type Result = ();
+
+    fn handle(&mut self, committed: Committed, ctx: &mut Context<Self>) {
+        let (state, now) = (self.parts.raft.state(), self.now());
+        let Some(leading) = &mut self.leading else { return };
+        let change = match &committed {
+            Committed::Missed => Change::Unknown,
+            Committed::Events(events) => Change::Events(events),
+        };
+        leading.dispatcher.observe(&state, change, now);
+        self.flush(ctx);
+    }
+}
+
+/// Announces that a node's daemon is stopping while its containers keep running.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct NodeStopping(pub NodeId);
+
+impl Handler<NodeStopping> for DispatcherActor {
+    type Result = ();
+
+    fn handle(&mut self, NodeStopping(node): NodeStopping, _: &mut Context<Self>) {
+        self.forget_stopped();
+        self.stopping.insert(node, Instant::now());
+        if let Some(leading) = &mut self.leading {
+            leading.dispatcher.stops(node);
+        }
+    }
+}
+
+/// A node's request to open a session.
+#[derive(Message)]
+#[rtype(result = "SessionReply")]
+pub(super) struct OpenSession {
+    pub(super) node: NodeId,
+    pub(super) source: SocketAddr,
+    pub(super) request: SessionRequest,
+    pub(super) outbox: mpsc::Sender<Outgoing>,
+}
+
+impl Handler<OpenSession> for DispatcherActor {
+    type Result = MessageResult<OpenSession>;
+
+    fn handle(&mut self, request: OpenSession, ctx: &mut Context<Self>) -> Self::Result {
+        MessageResult(self.open(request, ctx))
+    }
+}
+
+/// Reports that a node sent a malformed message.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub(super) struct Malformed {
+    pub(super) node: NodeId,
+    pub(super) error: String,
+}
+
+impl Handler<Malformed> for DispatcherActor {
+    type Result = ();
+
+    fn handle(&mut self, Malformed { node, error }: Malformed, _: &mut Context<Self>) {
+        if let Some(times) = self.rejected.should_log() {
+            tracing::warn!(%node, %error, times, "received malformed session message");
+        }
+    }
+}
+
+/// A message received in a node's session.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub(super) struct Received {
+    pub(super) node: NodeId,
+    pub(super) session: SessionId,
+    pub(super) message: FromNode,
+}
+
+impl Handler<Received> for DispatcherActor {
+    type Result = ();
+
+    fn handle(&mut self, message: Received, ctx: &mut Context<Self>) {
+        self.receive(message, ctx);
+    }
+}
+
+/// A session's stream has ended.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub(super) struct SessionClosed {
+    pub(super) node: NodeId,
+    pub(super) session: SessionId,
+}
+
+impl Handler<SessionClosed> for DispatcherActor {
+    type Result = ();
+
+    fn handle(&mut self, SessionClosed { node, session }: SessionClosed, _: &mut Context<Self>) {
+        let Some(leading) = &mut self.leading else { return };
+        leading.close(node, session);
+        self.parts.metrics.sessions.set(leading.dispatcher.sessions() as i64);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_core::model::EngineInfo;
+
+    use super::*;
+
+    #[test]
+    fn description_needs_valid_address_and_bounded_size() {
+        let check = |addr: &str, hostname: usize| {
+            let (addr, hostname) = (addr.to_owned(), "a".repeat(hostname));
+            check_description(&NodeDescription { addr, hostname, ..NodeDescription::default() }).is_ok()
+        };
+        assert!(check("10.0.0.1:2377", 10) && check("[2001:db8::1]:2377", 10));
+        assert!(!check("", 10) && !check("host:2377", 10) && !check(&"1".repeat(60_000), 10));
+        assert!(
+            check("10.0.0.1:2377", HOST_NAME_BYTES_MAX) && !check("10.0.0.1:2377", HOST_NAME_BYTES_MAX + 1)
+        );
+        let labels = [("label".to_owned(), "x".repeat(LABELS_BYTES_MAX))].into();
+        let engine = EngineInfo { labels, ..EngineInfo::default() };
+        let addr = "10.0.0.1:2377".to_owned();
+        let mut description = NodeDescription { addr, engine, ..NodeDescription::default() };
+        assert!(check_description(&description).is_err());
+        description.engine = Default::default();
+        description.engine.plugins = vec![Default::default(); DESCRIPTION_ITEMS_MAX];
+        assert!(check_description(&description).is_ok());
+        description.engine.labels.insert("one".into(), "more".into());
+        assert!(check_description(&description).is_err());
+    }
+}

@@ -1,0 +1,87 @@
+//! Backoff between a node's attempts to open a session.
+
+use std::time::Duration;
+
+use shoal_core::time_scale::TimeScale;
+
+const DELAY_MIN: Duration = Duration::from_millis(20);
+const DELAY_MAX: Duration = Duration::from_millis(500);
+
+/// Backoff state of a node's search for the leader. During an election managers still hint at the
+/// old leader. If every hint reset the backoff, nodes would flood the managers that are electing.
+#[derive(Debug)]
+pub(super) struct LeaderSearch {
+    min_delay: Duration,
+    longest: Duration,
+    next: Duration,
+    followed: bool,
+}
+
+impl LeaderSearch {
+    pub(super) fn new(time_scale: TimeScale) -> Self {
+        let min_delay = time_scale.of(DELAY_MIN);
+        Self { min_delay, longest: time_scale.of(DELAY_MAX), next: min_delay, followed: false }
+    }
+
+    /// Resets the backoff after a successful session.
+    pub(super) fn found(&mut self) {
+        self.next = self.min_delay;
+        self.followed = false;
+    }
+
+    /// Returns the delay before the next attempt. A `hinted` manager is tried after the minimum
+    /// delay, unless the previous attempt also followed a hint. All other delays grow
+    /// exponentially.
+    pub(super) fn pause(&mut self, hinted: bool) -> Duration {
+        self.followed = hinted && !self.followed;
+        if self.followed {
+            return self.min_delay;
+        }
+        let pause = self.next;
+        self.next = (pause * 2).min(self.longest);
+        pause
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pauses(search: &mut LeaderSearch, hints: &[bool]) -> Vec<u128> {
+        hints.iter().map(|hinted| search.pause(*hinted).as_millis()).collect()
+    }
+
+    #[test]
+    fn backoff_doubles_up_to_maximum() {
+        let mut search = LeaderSearch::new(TimeScale::default());
+        assert_eq!(pauses(&mut search, &[false; 7]), [20, 40, 80, 160, 320, 500, 500]);
+    }
+
+    #[test]
+    fn hint_is_followed_quickly_without_resetting_backoff() {
+        let mut search = LeaderSearch::new(TimeScale::default());
+        let alternating_hints = [false, true, false, true, false, true, false];
+        assert_eq!(pauses(&mut search, &alternating_hints), [20, 20, 40, 20, 80, 20, 160]);
+    }
+
+    #[test]
+    fn circular_hints_still_back_off() {
+        let mut search = LeaderSearch::new(TimeScale::default());
+        let attempts_per_minute = std::iter::from_fn(|| Some(search.pause(true)))
+            .scan(Duration::ZERO, |passed, pause| {
+                *passed += pause;
+                Some(*passed)
+            })
+            .take_while(|passed| *passed < Duration::from_secs(60))
+            .count();
+        assert!((200..260).contains(&attempts_per_minute), "{attempts_per_minute}");
+    }
+
+    #[test]
+    fn backoff_resets_after_session() {
+        let mut search = LeaderSearch::new(TimeScale::default());
+        pauses(&mut search, &[false, false, false, true]);
+        search.found();
+        assert_eq!(pauses(&mut search, &[true, false]), [20, 20]);
+    }
+}

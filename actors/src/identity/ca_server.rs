@@ -1,0 +1,375 @@
+//! Handles join and certificate renewal requests on a manager.
+
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use shoal_core::injected_bugs::{Bug, is_injected};
+use shoal_core::model::{
+    Cluster, KeyDigest, Node, NodeDescription, NodeId, NodeSpec, NodeState, NodeStatus, Role,
+};
+use shoal_core::store::{ApplyError, Command, Expect, ObjectId, State, Write};
+use shoal_core::version::{self, Feature, ShoalVersion};
+use shoal_net::Caller;
+use shoal_net::limits::RateLimiter;
+use shoal_net::pki::ca::{self, CertificateAuthority};
+use shoal_net::pki::identity::key_digest;
+use shoal_wire::v1::{JoinRejection, JoinRequest, JoinResponse, Joined, ManagerAddr, RenewRequest};
+use tokio::time::Instant;
+
+use crate::clock::Clock;
+use shoal_raft::{ProposeError, RaftHandle};
+
+const CSR_BYTES_MAX: usize = 8 << 10;
+const TEXT_BYTES_MAX: usize = 256;
+/// Time allowed for followers to apply a manager's new key before the manager uses it. If that
+/// manager is the leader, a follower without the key would reject the only node that can send it
+/// the update.
+const KEY_PROPAGATION_TIME: Duration = Duration::from_millis(300);
+/// Window for rate-limiting join requests with unknown tokens to `BAD_TOKENS_MAX` (total, per
+/// host). A 128-bit secret cannot be guessed, but each lookup costs a request to the leader.
+const BAD_TOKEN_WINDOW: Duration = Duration::from_secs(10);
+const BAD_TOKENS_MAX: (usize, usize) = (500, 20);
+
+/// Maximum number of nodes per host that have joined but not opened a session yet.
+const PENDING_JOINS_MAX: usize = 64;
+/// Window for rate-limiting joins per host. Each join is written to every manager's disk, even if
+/// the node never connects.
+const JOIN_WINDOW: Duration = Duration::from_secs(60);
+const JOINS_MAX: (usize, usize) = (usize::MAX, 128);
+/// Maximum number of attempts to admit a node while the cluster object keeps changing.
+const ADMISSIONS_MAX: usize = 10;
+/// Time after which a join that has not appeared in the state is assumed to have failed.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Nodes admitted by this manager that have not opened a session yet, by source IP, with their
+/// admission times.
+#[derive(Debug, Default)]
+struct PendingJoins(BTreeMap<IpAddr, BTreeMap<NodeId, Instant>>);
+
+impl PendingJoins {
+    /// Adds a node for this host. Returns `false` if the host already has too many.
+    fn add(&mut self, host: IpAddr, node: NodeId, state: &State) -> bool {
+        self.0.retain(|_, nodes| {
+            nodes.retain(|id, since| match state.node(*id) {
+                Some(node) => has_never_connected(node),
+                None => since.elapsed() < ADMISSION_TIMEOUT,
+            });
+            !nodes.is_empty()
+        });
+        let nodes = self.0.entry(host).or_default();
+        let fits = nodes.len() < PENDING_JOINS_MAX || nodes.contains_key(&node);
+        if fits {
+            nodes.insert(node, Instant::now());
+        }
+        fits
+    }
+}
+
+/// Returns whether a node has never opened a session, in which case it has not reported its
+/// platform.
+fn has_never_connected(node: &Node) -> bool {
+    let is_described = |description: &NodeDescription| !description.platform.os.is_empty();
+    node.status.state != NodeState::Ready && !node.description.as_ref().is_some_and(is_described)
+}
+
+/// Issues node certificates signed by the cluster CA.
+pub struct CaServer {
+    raft: RaftHandle,
+    clock: Clock,
+    bad_tokens: Mutex<RateLimiter<IpAddr>>,
+    joins: Mutex<RateLimiter<IpAddr>>,
+    awaited: Mutex<PendingJoins>,
+}
+
+impl CaServer {
+    #[must_use]
+    pub fn new(raft: RaftHandle, clock: Clock) -> Self {
+        let bad_tokens = Mutex::new(RateLimiter::new(BAD_TOKEN_WINDOW, BAD_TOKENS_MAX));
+        let joins = Mutex::new(RateLimiter::new(JOIN_WINDOW, JOINS_MAX));
+        Self { raft, clock, bad_tokens, joins, awaited: Mutex::default() }
+    }
+
+    /// Handles a join request.
+    pub async fn join(&self, request: JoinRequest, caller: &Caller) -> JoinResponse {
+        let from = caller.addr.ip();
+        check_size("csr", request.csr_der.len(), CSR_BYTES_MAX)?;
+        check_size("addr", request.addr.len(), TEXT_BYTES_MAX)?;
+        if request.addr.parse::<SocketAddr>().is_err() {
+            return Err(JoinRejection::BadCsr("invalid addr: expected IP:PORT".into()));
+        }
+        check_size("hostname", request.hostname.len(), TEXT_BYTES_MAX)?;
+        let is_known =
+            |state: &State| state.cluster().and_then(|known| role_of(known, &request.token)).is_some();
+        // The token may just have been rotated on another manager. Checking that involves the
+        // leader, so it is rate-limited.
+        if !is_known(&self.raft.state()) && !self.bad_tokens.lock().allows(from, Instant::now()) {
+            return Err(JoinRejection::TooMany);
+        }
+        let fresh = self.raft.read_index().await;
+        let state = self.raft.state();
+        let cluster = state
+            .cluster()
+            .ok_or_else(|| JoinRejection::Unavailable("the cluster is not initialized".into()))?;
+        let Some(role) = role_of(cluster, &request.token) else {
+            return Err(JoinRejection::BadToken);
+        };
+        fresh.map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
+        version::can_manage(&state, &request.hostname, caller.version).map_err(|too_old| {
+            // Builds from before the first release cannot decode `TooOld`.
+            match caller.version {
+                ShoalVersion::EARLIEST => JoinRejection::Unavailable(too_old.to_string()),
+                _ => JoinRejection::TooOld(too_old),
+            }
+        })?;
+        if !self.joins.lock().allows(from, Instant::now()) {
+            let (_, most) = JOINS_MAX;
+            let why = format!(
+                "too many join requests from {from}: the limit is {most} per {} s",
+                JOIN_WINDOW.as_secs()
+            );
+            return Err(JoinRejection::Unavailable(why));
+        }
+        // Count the node before it is committed, so that concurrent joins are limited too.
+        if !self.awaited.lock().add(from, request.node_id, &state) {
+            let why = format!(
+                "{PENDING_JOINS_MAX} nodes that joined from {from} have not connected yet: wait for \
+                 them, or remove them with `node rm`"
+            );
+            return Err(JoinRejection::Unavailable(why));
+        }
+        let joined = self.sign_and_admit(&request, role, state, caller.version).await?;
+        tracing::info!(node = %request.node_id, %role, addr = request.addr, hostname = request.hostname, "node joined");
+        Ok(joined)
+    }
+
+    /// Signs a node's certificate and admits the node, both against the same version of the cluster
+    /// object. Retries if that object changes in between, because a replaced root CA would lock the
+    /// node out.
+    async fn sign_and_admit(
+        &self,
+        request: &JoinRequest,
+        role: Role,
+        mut state: State,
+        joiner: ShoalVersion,
+    ) -> Result<Joined, JoinRejection> {
+        let mut records_key = state.records_node_keys()
+            || joiner >= Feature::NodeKeys.since() && version::is_native(&state, Feature::NodeKeys);
+        for _ in 0..ADMISSIONS_MAX {
+            let cluster = state
+                .cluster()
+                .ok_or_else(|| JoinRejection::Unavailable("the cluster is not initialized".into()))?;
+            if role_of(cluster, &request.token) != Some(role) {
+                return Err(JoinRejection::BadToken);
+            }
+            let joined = self.sign(&state, cluster, request.node_id, role, &request.csr_der)?;
+            let key = Some(issued_key(&joined)?).filter(|_| records_key);
+            match self.admit(request, role, key, cluster.meta.spec_version).await {
+                Ok(true) => return Ok(joined),
+                Ok(false) => {}
+                // A manager is too old to record the key. A later renewal records it once all
+                // managers are upgraded.
+                Err(JoinRejection::TooOld(_)) if records_key => records_key = false,
+                Err(rejection) => return Err(rejection),
+            }
+            self.raft.read_index().await.map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
+            state = self.raft.state();
+        }
+        Err(JoinRejection::Unavailable("too many concurrent cluster updates: try again".into()))
+    }
+
+    /// Adds the node to the cluster. Returns `false` if the cluster object has changed since
+    /// `version`.
+    async fn admit(
+        &self,
+        request: &JoinRequest,
+        role: Role,
+        key: Option<KeyDigest>,
+        version: u64,
+    ) -> Result<bool, JoinRejection> {
+        let now = (self.clock)();
+        let id = request.node_id;
+        let node = Node {
+            id,
+            spec: NodeSpec { role, availability: request.availability, ..NodeSpec::default() },
+            status: NodeStatus { state: NodeState::Unknown, message: "joined".into(), since: now },
+            role,
+            // Lets users identify the host even if it never opens a session.
+            description: Some(NodeDescription {
+                hostname: request.hostname.clone(),
+                addr: request.addr.clone(),
+                ..NodeDescription::default()
+            }),
+            ..Node::default()
+        };
+        let mut writes = vec![Write::NodeCreate(Box::new(node))];
+        writes.extend(key.map(|key| Write::NodeKey { node: id, proven: key, issued: key }));
+        let command = Command {
+            at: now,
+            expects: vec![
+                Expect::SpecVersion(ObjectId::Cluster, version),
+                Expect::Absent(ObjectId::Node(id)),
+            ],
+            writes,
+            ..Command::default()
+        };
+        match self.raft.propose(command).await {
+            Ok(_) => Ok(true),
+            Err(ProposeError::Rejected(ApplyError::OutOfSequence(ObjectId::Cluster))) => Ok(false),
+            // Only the key proves that this is a retry after a lost response, because node IDs are
+            // not secret.
+            Err(ProposeError::Rejected(ApplyError::Exists(_))) => {
+                self.raft
+                    .read_index()
+                    .await
+                    .map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
+                let state = self.raft.state();
+                let is_retry =
+                    state.node(id).is_some_and(|node| has_never_connected(node) && node.role == role)
+                        && state.node_keys(id).zip(key).is_some_and(|(keys, key)| keys.contains(&key));
+                if is_retry { Ok(true) } else { Err(JoinRejection::IdInUse(id)) }
+            }
+            Err(ProposeError::Rejected(ApplyError::TooOld(error))) => Err(JoinRejection::TooOld(error)),
+            Err(ProposeError::Rejected(ApplyError::NodeRemoved(id))) => Err(JoinRejection::Removed(id)),
+            Err(error) => Err(JoinRejection::Unavailable(error.to_string())),
+        }
+    }
+
+    /// Renews a node's certificate with the role that is currently in its spec.
+    pub async fn renew(&self, caller: &Caller, request: RenewRequest) -> JoinResponse {
+        check_size("csr", request.csr_der.len(), CSR_BYTES_MAX)?;
+        let (identity, proven) = caller
+            .identity
+            .zip(caller.key)
+            .ok_or_else(|| JoinRejection::Unavailable("a client certificate is required".into()))?;
+        let id = identity.node_id;
+        self.raft.read_index().await.map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
+        let state = self.raft.state();
+        let cluster = state
+            .cluster()
+            .ok_or_else(|| JoinRejection::Unavailable("the cluster is not initialized".into()))?;
+        let node = state.node(id).ok_or(JoinRejection::Removed(id))?;
+        if let Err(error) = state.verify_peer(id, &proven, Role::Worker) {
+            tracing::warn!(%error, addr = %caller.addr, "certificate renewal rejected");
+            return Err(JoinRejection::Unavailable(error.to_string()));
+        }
+        let role = if is_injected(Bug::RoleNeverChanges) { identity.role } else { node.spec.role };
+        if role == Role::Worker && (identity.role == Role::Manager || node.role == Role::Manager) {
+            // A node with a worker certificate discards its Raft log, so it must be removed from
+            // the voters first.
+            let gone = self.raft.remove_voter(id).await;
+            gone.map_err(|error| {
+                JoinRejection::Unavailable(format!("failed to remove the node from the raft voters: {error}"))
+            })?;
+        }
+        let joined = self.sign(&state, cluster, id, role, &request.csr_der)?;
+        let mut command = Command { at: (self.clock)(), ..Command::default() };
+        if node.role != role {
+            command.expects.push(Expect::SpecVersion(ObjectId::Node(id), node.meta.spec_version));
+            command.writes.push(Write::NodeRole(id, role));
+        }
+        if state.records_node_keys() {
+            command.writes.push(Write::NodeKey { node: id, proven, issued: issued_key(&joined)? });
+        }
+        if !command.writes.is_empty() {
+            self.raft
+                .propose(command)
+                .await
+                .map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
+        }
+        if identity.role == Role::Manager && state.records_node_keys() && self.raft.voters().len() > 1 {
+            tokio::time::sleep(KEY_PROPAGATION_TIME).await;
+        }
+        tracing::info!(node = %id, %role, "certificate renewed");
+        Ok(joined)
+    }
+
+    fn sign(
+        &self,
+        state: &State,
+        cluster: &Cluster,
+        node_id: NodeId,
+        role: Role,
+        csr_der: &[u8],
+    ) -> Result<Joined, JoinRejection> {
+        let bad = |error: ca::CaError| JoinRejection::BadCsr(error.to_string());
+        // During a CA rotation, certificates are issued by the next root.
+        let next = state.root_rotation().and_then(|rotation| rotation.next.as_ref());
+        let root = next.map_or(&cluster.root_ca, |next| &next.ca);
+        let ca = CertificateAuthority::load(root).map_err(bad)?;
+        let now = (self.clock)();
+        let until = now.plus(cluster.spec.ca.node_cert_expiry);
+        let identity = shoal_net::Identity { node_id, role, cluster_id: cluster.id, as_of: state.applied() };
+        let mut cert_der = ca.sign(csr_der, &identity, now, until).map_err(bad)?;
+        let managers = state
+            .nodes()
+            .filter_map(|n| Some(ManagerAddr { node_id: n.id, addr: n.manager.as_ref()?.addr.clone() }))
+            .collect();
+        let mut ca_der = cluster.root_ca.cert_der.clone();
+        if let Some(next) = next {
+            cert_der.extend(&next.cross_signed);
+            ca_der.extend(&next.ca.cert_der);
+        }
+        Ok(Joined { cluster_id: cluster.id, node_id, role, cert_der, ca_der, managers })
+    }
+}
+
+fn issued_key(joined: &Joined) -> Result<KeyDigest, JoinRejection> {
+    key_digest(&joined.cert_der).ok_or_else(|| JoinRejection::BadCsr("invalid public key".into()))
+}
+
+fn role_of(cluster: &Cluster, token: &str) -> Option<Role> {
+    let worker = ca::tokens_equal(token, &cluster.tokens.worker);
+    let manager = ca::tokens_equal(token, &cluster.tokens.manager);
+    match (worker, manager) {
+        (_, true) => Some(Role::Manager),
+        (true, false) => Some(Role::Worker),
+        (false, false) if is_injected(Bug::OldTokenAccepted) => {
+            let root = |token: &str| token.rsplit_once('-').map(|(root, _)| root.to_owned());
+            (root(token) == root(&cluster.tokens.worker)).then_some(Role::Worker)
+        }
+        (false, false) => None,
+    }
+}
+
+fn check_size(field: &str, len: usize, most: usize) -> Result<(), JoinRejection> {
+    if len > most {
+        Err(JoinRejection::BadCsr(format!("{field} is too large: {len} bytes (maximum {most})")))
+    } else {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn pending_joins_per_host_are_limited_until_first_session() {
+        let (mut state, mut awaited) = (State::default(), PendingJoins::default());
+        let hosts = [IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2])];
+        let ids: Vec<NodeId> = (0..=PENDING_JOINS_MAX as u128).map(NodeId::from_u128).collect();
+        let (last, first) = ids.split_last().unwrap();
+        assert!(first.iter().all(|id| awaited.add(hosts[0], *id, &state)));
+        assert!(!awaited.add(hosts[0], *last, &state), "those on their way into the state count");
+        assert!(awaited.add(hosts[0], first[0], &state) && awaited.add(hosts[1], *last, &state));
+
+        let mut write = |write| {
+            let command = Command { writes: vec![write], ..Command::default() };
+            state.apply(state.applied() + 1, 1, command).unwrap();
+            state.clone()
+        };
+        // The leader immediately marks a node that never connects as down.
+        let status = NodeStatus { state: NodeState::Down, ..NodeStatus::default() };
+        let joined = |id: &NodeId| Node { id: *id, status: status.clone(), ..Node::default() };
+        first.iter().for_each(|id| drop(write(Write::NodeCreate(Box::new(joined(id))))));
+        tokio::time::advance(ADMISSION_TIMEOUT).await;
+        let mut reported = NodeDescription::default();
+        assert!(!awaited.add(hosts[0], *last, &write(Write::NodeDescription(first[1], reported.clone()))));
+        reported.platform.os = "linux".into();
+        assert!(awaited.add(hosts[0], *last, &write(Write::NodeDescription(first[1], reported))));
+        assert!(awaited.add(hosts[1], *last, &State::default()));
+        assert_eq!(awaited.0.len(), 2, "{awaited:?}");
+    }
+}

@@ -1,0 +1,153 @@
+//! Prometheus metrics that the actors update. They are listed in `docs/reference/metrics.md`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64};
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::{Registry, Unit};
+use shoal_core::plan::Plan;
+
+/// Prometheus metrics of one leader reconciler.
+#[derive(Clone)]
+pub struct LeaderMetrics {
+    decisions: Counter<u64, AtomicU64>,
+    steps: Counter<u64, AtomicU64>,
+    failures: Counter<u64, AtomicU64>,
+    seconds: Histogram,
+}
+
+impl LeaderMetrics {
+    /// Creates the metrics and registers them under the reconciler's name.
+    pub fn register(registry: &mut Registry, reconciler: &str) -> Self {
+        let metrics = Self {
+            decisions: Counter::default(),
+            steps: Counter::default(),
+            failures: Counter::default(),
+            seconds: Histogram::new([0.000_01, 0.000_1, 0.001, 0.005, 0.02, 0.1, 0.5, 2.0]),
+        };
+        let name = |metric: &str| format!("shoal_{reconciler}_{metric}");
+        registry.register(
+            name("decisions"),
+            "Number of reconciler decisions made while this manager is the leader",
+            metrics.decisions.clone(),
+        );
+        registry.register(
+            name("steps"),
+            "Number of steps planned by reconciler decisions",
+            metrics.steps.clone(),
+        );
+        registry.register(
+            name("failed_proposals"),
+            "Number of plans that were not fully committed and were recomputed",
+            metrics.failures.clone(),
+        );
+        registry.register_with_unit(
+            name("decision"),
+            "Duration of reconciler decisions",
+            Unit::Seconds,
+            metrics.seconds.clone(),
+        );
+        metrics
+    }
+
+    pub(crate) fn decided(&self, took: Duration, plan: &Plan) {
+        self.decisions.inc();
+        self.steps.inc_by(plan.steps.len() as u64);
+        self.seconds.observe(took.as_secs_f64());
+    }
+
+    pub(crate) fn failed(&self) {
+        self.failures.inc();
+    }
+}
+
+#[derive(Clone, Default)]
+pub struct DispatcherMetrics {
+    pub(crate) sessions: Gauge<i64, AtomicI64>,
+    pub(crate) heartbeats: Counter<u64, AtomicU64>,
+    pub(crate) assignments: Counter<u64, AtomicU64>,
+    pub(crate) routes: Counter<u64, AtomicU64>,
+    pub(crate) reports: Counter<u64, AtomicU64>,
+    pub(crate) reports_dropped: Counter<u64, AtomicU64>,
+    pub(crate) declared_down: Counter<u64, AtomicU64>,
+}
+
+impl DispatcherMetrics {
+    pub fn register(registry: &mut Registry) -> Self {
+        let metrics = Self::default();
+        registry.register(
+            "shoal_dispatcher_sessions",
+            "Number of nodes with an open session while this manager is the leader",
+            metrics.sessions.clone(),
+        );
+        registry.register(
+            "shoal_dispatcher_heartbeats",
+            "Number of heartbeats received from nodes",
+            metrics.heartbeats.clone(),
+        );
+        registry.register(
+            "shoal_dispatcher_assignments",
+            "Number of assignment messages sent to nodes",
+            metrics.assignments.clone(),
+        );
+        registry.register(
+            "shoal_dispatcher_routes",
+            "Number of route updates sent to nodes",
+            metrics.routes.clone(),
+        );
+        registry.register(
+            "shoal_dispatcher_reports",
+            "Number of task reports received from nodes",
+            metrics.reports.clone(),
+        );
+        registry.register(
+            "shoal_dispatcher_reports_dropped",
+            "Number of task reports dropped because the queue was full; nodes resend them",
+            metrics.reports_dropped.clone(),
+        );
+        registry.register(
+            "shoal_dispatcher_nodes_silenced",
+            "Number of nodes marked down or disconnected",
+            metrics.declared_down.clone(),
+        );
+        metrics
+    }
+}
+
+/// The actors' Prometheus metrics and their registry.
+pub struct ActorMetrics {
+    registry: Arc<parking_lot::Mutex<Registry>>,
+    pub scheduler: LeaderMetrics,
+    pub orchestrator: LeaderMetrics,
+    pub dispatcher: DispatcherMetrics,
+}
+
+impl Default for ActorMetrics {
+    fn default() -> Self {
+        let mut registry = Registry::default();
+        let scheduler = LeaderMetrics::register(&mut registry, "scheduler");
+        let orchestrator = LeaderMetrics::register(&mut registry, "orchestrator");
+        let dispatcher = DispatcherMetrics::register(&mut registry);
+        Self { registry: Arc::new(parking_lot::Mutex::new(registry)), scheduler, orchestrator, dispatcher }
+    }
+}
+
+impl ActorMetrics {
+    /// Gives access to the registry so that other components can register metrics.
+    pub fn with_registry(&self, describe: impl FnOnce(&mut Registry)) {
+        describe(&mut self.registry.lock());
+    }
+
+    /// Encodes all metrics in the OpenMetrics text format.
+    #[must_use]
+    pub fn encode(&self) -> String {
+        let mut text = String::new();
+        let registry = self.registry.lock();
+        // Writing into a String cannot fail.
+        let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
+        text
+    }
+}

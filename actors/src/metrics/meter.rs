@@ -1,0 +1,96 @@
+//! Sources of a node's metrics.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use shoal_core::metrics::{Metric, NodeMetrics, REPORT_ITEMS_MAX};
+
+use super::disk_watch::DiskWatch;
+use super::sampler::Sampler;
+use super::traffic::Traffic;
+use crate::engine::EngineConnector;
+use crate::mesh::Mesh;
+use crate::task_runner::RunningTask;
+
+/// Timeout for querying the engine's data directory. The query is retried with the next sample.
+const ENGINE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A callback that supplies metrics, used by the simulator.
+pub type MetricsCallback = Arc<dyn Fn(&[RunningTask]) -> Option<NodeMetrics> + Send + Sync>;
+
+pub(crate) enum MetricsReader {
+    Host(Box<HostReader>),
+    Callback(MetricsCallback),
+}
+
+impl MetricsReader {
+    /// Returns the current metrics of the node and its tasks, or `None` if measuring fails.
+    pub(crate) async fn measure(&mut self, running: &[RunningTask]) -> Option<NodeMetrics> {
+        match self {
+            Self::Host(host) => host.measure(running).await,
+            Self::Callback(node_metrics) => node_metrics(running),
+        }
+    }
+}
+
+/// Measures this host by reading `/proc` and `/sys`.
+pub(crate) struct HostReader {
+    /// `None` while a sample is being taken on a blocking thread.
+    sampler: Option<Sampler>,
+    traffic: Traffic,
+    disks: DiskWatch,
+    /// Set until the engine has reported its data directory.
+    engine: Option<Arc<dyn EngineConnector>>,
+    mesh: Option<Arc<dyn Mesh>>,
+    measured: Instant,
+}
+
+impl HostReader {
+    /// Creates a meter that reports disk usage for `dir` and the engine's data directory.
+    pub(crate) fn new(
+        dir: PathBuf,
+        engine: Option<Arc<dyn EngineConnector>>,
+        mesh: Option<Arc<dyn Mesh>>,
+    ) -> Self {
+        Self {
+            sampler: Some(Sampler::new(Path::new("/"))),
+            traffic: Traffic::default(),
+            disks: DiskWatch::new(dir),
+            engine,
+            mesh,
+            measured: Instant::now(),
+        }
+    }
+
+    async fn measure(&mut self, running: &[RunningTask]) -> Option<NodeMetrics> {
+        if let Some(engine) = self.engine.clone()
+            && let Ok(Ok(dir)) = tokio::time::timeout(ENGINE_TIMEOUT, engine.data_root()).await
+        {
+            self.engine = None;
+            self.disks.set_engine_directory(dir);
+        }
+        let elapsed = self.measured.elapsed();
+        self.measured = Instant::now();
+        let stats = self.mesh.as_ref().map(|mesh| mesh.stats()).unwrap_or_default();
+        let traffic = self.traffic.sample(&stats.ports, elapsed);
+        // Sampling reads many small kernel files, so it runs on a blocking thread.
+        let mut sampler = self.sampler.take().unwrap_or_else(|| Sampler::new(Path::new("/")));
+        let processes: Vec<_> = running.iter().map(|task| (task.id, task.pid)).collect();
+        let measure = move || {
+            let (node, tasks) = sampler.sample(&processes, Instant::now());
+            (sampler, node, tasks)
+        };
+        let (sampler, node, mut tasks) = tokio::task::spawn_blocking(measure).await.ok()?;
+        self.sampler = Some(sampler);
+        for (id, served) in self.traffic.of_tasks(&stats.tasks, elapsed) {
+            if running.iter().any(|task| task.id == id) {
+                let used = tasks.entry(id).or_default();
+                *used = used.or(&served);
+            }
+        }
+        let tasks = tasks.into_iter().take(REPORT_ITEMS_MAX).collect();
+        let node = node.with(Metric::Disk, self.disks.check().unwrap_or(f32::NAN));
+        Some(NodeMetrics { node, tasks, traffic, ..NodeMetrics::default() })
+    }
+}

@@ -1,0 +1,95 @@
+//! Metrics collection. Each node measures itself and its tasks, stores the history on its own disk,
+//! and sends the latest samples to every manager. Any manager can therefore report service usage,
+//! and a new leader has metrics immediately.
+
+mod alert_watch;
+pub mod definitions;
+mod disk_watch;
+pub mod history;
+mod meter;
+mod recorder;
+mod sampler;
+mod traffic;
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use shoal_core::metrics::{MetricsCache, NodeMetrics, Plot, Point};
+use shoal_core::model::{NodeId, Timestamp};
+
+use crate::metrics::history::History;
+
+pub use meter::MetricsCallback;
+pub(crate) use meter::{HostReader, MetricsReader};
+pub(crate) use recorder::{Recorder, until_next};
+
+/// Maximum number of time series stored on a node's disk. There is one for the node, one per task
+/// and, on a manager, one per service. Each takes up to 900 KiB.
+const SERIES_MAX: usize = 512;
+
+/// Maximum number of points returned for one chart.
+const POINTS_MAX: usize = 1_000;
+
+/// This node's metrics history and, on a manager, the cluster-wide metrics cache.
+#[derive(Debug)]
+pub struct Metrics {
+    /// `None` if the history file could not be opened.
+    history: Option<Mutex<History>>,
+    /// If set, no other threads are used, so that simulations stay deterministic.
+    is_simulated: bool,
+    /// The latest metrics from each node. Only filled on managers.
+    cache: Mutex<MetricsCache>,
+}
+
+impl Metrics {
+    /// Opens the history file. On failure the node continues without history, because autoscaling
+    /// and full-disk detection still need current metrics.
+    pub(crate) fn open(file: &Path, is_simulated: bool) -> Arc<Self> {
+        let history = History::open(file, SERIES_MAX).inspect_err(|error| {
+            tracing::warn!(%error, file = %file.display(), "failed to open metrics history; history is disabled until the next restart");
+        });
+        Arc::new(Self { history: history.ok().map(Mutex::new), is_simulated, cache: Mutex::default() })
+    }
+
+    /// Runs blocking `work` on the history file. Returns the default value if there is no history.
+    async fn with_history<T: Default + Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&mut History) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let this = Arc::clone(self);
+        let work = move || {
+            this.history.as_ref().map_or_else(|| Ok(T::default()), |history| work(&mut history.lock()))
+        };
+        if self.is_simulated {
+            work()
+        } else {
+            tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+        }
+    }
+
+    /// Returns the latest metrics of all nodes, excluding stale ones.
+    #[must_use]
+    pub fn cache(&self, now: Timestamp) -> MetricsCache {
+        let mut cache = self.cache.lock();
+        cache.forget(now);
+        cache.clone()
+    }
+
+    /// Caches metrics received from another node.
+    pub(crate) fn take(&self, node: NodeId, node_metrics: NodeMetrics, now: Timestamp) {
+        if !self.cache.lock().take(node, node_metrics, now) {
+            tracing::debug!(%node, "rejected invalid metrics from node");
+        }
+    }
+
+    /// Reads a metric's history from this node's disk.
+    pub(crate) async fn read(self: &Arc<Self>, plot: Plot) -> io::Result<Vec<Point>> {
+        let points_max = (plot.points_max as usize).min(POINTS_MAX);
+        self.with_history(move |history| {
+            history.read(plot.subject, plot.metric, plot.from, plot.to, points_max)
+        })
+        .await
+    }
+}

@@ -1,0 +1,178 @@
+//! Implements `NodeApi`, the interface between the HTTP API and the node.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use shoal_core::attach::AttachRequest;
+use shoal_core::metrics::{MetricsCache, Plot, Point};
+use shoal_core::model::{Attachment, EngineImage, NodeId, ServiceId, UnlockKey};
+use shoal_core::store::{Command, State};
+use shoal_net::mesh::MeshStats;
+use shoal_net::transport::Window;
+
+use super::relocation::resolve_all;
+use super::{Node, propose_error};
+use crate::api::{ApiError, EventStream, Freshness, InitOptions, JoinOptions, Local, NodeApi};
+use crate::autoscaler::{self, Destinations};
+use crate::engine::EngineConnection;
+
+const READ_FRESH_TIMEOUT: Duration = Duration::from_secs(2);
+
+const OUTDATED: &str = "the managers' certificates are signed by an unknown CA: the swarm's CA was rotated after this \
+     node was removed; run \"docker swarm leave\", then join again with a token";
+
+#[async_trait]
+impl NodeApi for Node {
+    fn local(&self) -> Local {
+        let (state, error) = self.0.status.lock().clone();
+        let error = self.0.resumption.waits_for().unwrap_or(error);
+        let Some(member) = self.member() else { return Local { state, error, ..Local::default() } };
+        let identity = member.identity();
+        let error = if error.is_empty() && member.is_outdated() { OUTDATED.to_owned() } else { error };
+        Local {
+            state,
+            error,
+            node_id: Some(identity.node_id),
+            cluster_id: Some(identity.cluster_id),
+            is_manager: member.manager().is_some(),
+            addr: Some(member.addr()),
+            managers: member.addresses.managers().into_iter().map(|m| (m.node_id, m.addr)).collect(),
+            description: Some(member.description()),
+        }
+    }
+
+    async fn init(&self, options: InitOptions) -> Result<NodeId, ApiError> {
+        let node = self.clone();
+        self.on_actor_thread(async move { node.init_inner(options).await }).await
+    }
+
+    async fn join(&self, options: JoinOptions) -> Result<NodeId, ApiError> {
+        let node = self.clone();
+        self.on_actor_thread(async move { node.join_inner(options).await }).await
+    }
+
+    async fn leave(&self, force: bool) -> Result<(), ApiError> {
+        let node = self.clone();
+        self.on_actor_thread(async move { node.leave_inner(force).await }).await
+    }
+
+    async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError> {
+        let node = self.clone();
+        self.on_actor_thread(async move { node.unlock_inner(key).await }).await
+    }
+
+    async fn set_managers(&self, remotes: Vec<String>) -> Result<Vec<(NodeId, SocketAddr)>, ApiError> {
+        let (node, addrs) = (self.clone(), resolve_all(remotes).await?);
+        self.0.resumption.check_disk_space()?;
+        self.on_actor_thread(async move {
+            let _guard = node.0.lifecycle.lock().await;
+            node.require_member()?.set_manager_addresses(&addrs).await
+        })
+        .await
+    }
+
+    fn state(&self) -> Result<State, ApiError> {
+        Ok(self.require_manager()?.raft.state())
+    }
+
+    async fn read(&self) -> Result<(State, Freshness), ApiError> {
+        let raft = self.require_manager()?.raft.clone();
+        let freshness =
+            match tokio::time::timeout(self.0.time_scale.of(READ_FRESH_TIMEOUT), raft.read_index()).await {
+                Ok(Ok(_)) => Freshness::Fresh,
+                Ok(Err(error)) => Freshness::Stale(error.to_string()),
+                Err(_) => Freshness::Stale("timed out waiting for the leader to confirm the read".into()),
+            };
+        Ok((raft.state(), freshness))
+    }
+
+    async fn propose(&self, command: Command) -> Result<u64, ApiError> {
+        let raft = self.require_manager()?.raft.clone();
+        raft.propose(command).await.map_err(propose_error)
+    }
+
+    async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
+        self.require_member()?.attach(request).await
+    }
+
+    fn events(&self) -> Result<EventStream, ApiError> {
+        Ok(self.require_manager()?.raft.events())
+    }
+
+    async fn engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
+        self.open_engine(node, Window::Large).await
+    }
+
+    async fn log_engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
+        self.open_engine(node, Window::Small).await
+    }
+
+    async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError> {
+        let member = self.require_member()?;
+        match node {
+            Some(node) => Ok(member.inspect_image(node, name).await?.map(|found| found.image)),
+            None => Ok(member.find_on_managers(name).await),
+        }
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        self.manager().and_then(|m| m.raft.leadership().borrow().leader)
+    }
+
+    fn mesh(&self) -> MeshStats {
+        self.mesh_stats().unwrap_or_default()
+    }
+
+    fn node_metrics(&self) -> MetricsCache {
+        let now = (self.0.clock)();
+        self.member().and_then(|member| Some(member.node_metrics.as_ref()?.cache(now))).unwrap_or_default()
+    }
+
+    async fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64> {
+        let Some(measures) = &self.0.measures else { return BTreeMap::new() };
+        // Use the committed permissions, not those that a dry run proposes.
+        let destinations = Destinations::of(&self.state().unwrap_or_default());
+        autoscaler::numbers(&measures.query, urls.into_iter(), destinations).await
+    }
+
+    async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {
+        self.require_member()?.history(plot).await
+    }
+
+    fn reachable_managers(&self) -> Vec<NodeId> {
+        let Some(member) = self.member() else { return Vec::new() };
+        let Some(manager) = member.manager() else { return Vec::new() };
+        let by_raft = manager.raft.reachable();
+        if manager.raft.leadership().borrow().is_me {
+            return by_raft.into_iter().collect();
+        }
+        let voters = manager.raft.voters();
+        // Use the leader's view of which nodes are up. Without a leader, fall back to gossip.
+        if manager.raft.leadership().borrow().leader.is_some() {
+            let state = manager.raft.state();
+            let is_up = |id: &NodeId| state.node(*id).is_some_and(|node| node.status.is_connected());
+            return voters.into_keys().filter(is_up).collect();
+        }
+        let view = member.membership.view();
+        let alive = view.iter().filter(|m| m.alive).map(|m| m.node_id);
+        alive.chain([member.node_id()]).filter(|id| voters.contains_key(id)).collect()
+    }
+}
+
+impl Node {
+    /// Runs a membership change on the actor thread. It runs to completion even if the caller is
+    /// cancelled.
+    async fn on_actor_thread<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let (tx, rx) = tokio::sync::oneshot::channel();
+        self.0.actor_thread.spawn(async move {
+            let _ = tx.send(work.await);
+        });
+        rx.await.map_err(|_| ApiError::Internal("the node is stopping".into()))?
+    }
+}

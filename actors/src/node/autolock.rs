@@ -1,0 +1,117 @@
+//! Keeps a manager's data directory in line with the cluster's autolock setting.
+//!
+//! The unlock key encrypts one file, which holds the data keys. The node's private key is encrypted
+//! with the newest data key, or stored in plaintext on a worker.
+
+use std::io;
+use std::sync::Weak;
+use std::time::Duration;
+
+use shoal_core::model::Role;
+use shoal_net::pki::identity::Credentials;
+use shoal_raft::{KeyError, ProposeError, RaftHandle};
+use tokio::time::sleep;
+
+use super::Member;
+
+/// Initial delay before retrying a failed or unfinished change. It doubles with each attempt.
+const RETRY_MIN: Duration = Duration::from_millis(200);
+const RETRY_MAX: Duration = Duration::from_secs(5);
+
+/// Error returned when applying the autolock setting fails.
+#[derive(Debug, thiserror::Error)]
+enum LockError {
+    #[error(transparent)]
+    Read(#[from] ProposeError),
+    #[error(transparent)]
+    Keys(#[from] KeyError),
+    #[error(transparent)]
+    Identity(#[from] io::Error),
+}
+
+impl Member {
+    /// Writes the certificate and key, encrypting the key if autolock is on. The caller must hold
+    /// `writing`.
+    pub(super) async fn store_identity(&self, credentials: &Credentials) -> io::Result<()> {
+        let keys = self.lock.keys.lock().clone().filter(|keys| keys.unlock_key().is_some());
+        self.node.0.data.store(credentials, keys.as_deref()).await?;
+        *self.lock.own_key.lock() = keys.map(|keys| keys.newest_id());
+        Ok(())
+    }
+
+    /// Rewrites the node's private key in plaintext. Called after a demotion, before the data keys
+    /// are deleted.
+    pub(super) async fn unseal_identity(&self) -> io::Result<()> {
+        let _writing = self.writing.lock().await;
+        drop(self.lock.keys.lock().take());
+        if self.lock.own_key.lock().is_none() {
+            return Ok(());
+        }
+        let credentials = self.credentials.lock().clone();
+        self.store_identity(&credentials).await
+    }
+
+    /// Applies changes of the replicated unlock key for as long as this node is a manager.
+    pub(super) async fn run_autolock_loop(member: Weak<Self>, raft: RaftHandle) {
+        let (mut applied, mut delay) = (raft.applied(), RETRY_MIN);
+        loop {
+            applied.borrow_and_update();
+            let followed = match member.upgrade().filter(|member| !member.is_stopped()) {
+                Some(member) => member.apply_unlock_key(&raft).await,
+                None => return,
+            };
+            match followed {
+                Ok(true) => {
+                    delay = RETRY_MIN;
+                    if applied.changed().await.is_err() {
+                        return;
+                    }
+                    continue;
+                }
+                Ok(false) => {}
+                Err(error) => {
+                    tracing::warn!(%error, ?delay, "failed to apply the autolock setting to the data directory; retrying")
+                }
+            }
+            sleep(delay).await;
+            delay = (delay * 2).min(RETRY_MAX);
+        }
+    }
+
+    /// Applies the current unlock key. Returns `false` if old data keys are still in use and a
+    /// retry is needed.
+    async fn apply_unlock_key(&self, raft: &RaftHandle) -> Result<bool, LockError> {
+        let keys = raft.keys();
+        let wanted = || raft.state().unlock_key().cloned();
+        let changes = keys.unlock_key() != wanted();
+        if changes {
+            // After a restart the state is stale for a while and could restore an old key or
+            // disable the lock.
+            raft.read_index().await?;
+        }
+        let _writing = self.writing.lock().await;
+        // A demoted node is never locked, because its log is about to be deleted.
+        if self.identity().role != Role::Manager {
+            return Ok(true);
+        }
+        let unlock_key = wanted();
+        if changes && keys.unlock_key() != unlock_key {
+            let locked = unlock_key.is_some();
+            keys.lock(unlock_key).await?;
+            tracing::info!(locked, "data directory lock updated");
+        }
+        let under = keys.unlock_key().map(|_| keys.newest_id());
+        let own_key = *self.lock.own_key.lock();
+        if own_key != under {
+            let credentials = self.credentials.lock().clone();
+            self.store_identity(&credentials).await?;
+        }
+        if keys.has_old_keys() {
+            if !raft.uses_newest_key() {
+                return Ok(false);
+            }
+            keys.drop_old_keys().await?;
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,88 @@
+//! Connects managers to the container engine of any node.
+
+use std::time::Duration;
+
+use shoal_core::model::NodeId;
+use shoal_net::transport::Window;
+use shoal_net::transport::relay::relay;
+use shoal_net::{FrameReceiver, FrameSender, Peer};
+use shoal_wire::Kind;
+
+use super::{Member, Node};
+use crate::api::ApiError;
+use crate::engine::EngineConnection;
+
+/// Timeout for connecting to another node's engine.
+const ENGINE_OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+const ENGINE_BUFFER_BYTES: usize = 64 << 10;
+const LOG_BUFFER_BYTES: usize = 8 << 10;
+
+impl Node {
+    pub(super) async fn open_engine(
+        &self,
+        node: NodeId,
+        window: Window,
+    ) -> Result<EngineConnection, ApiError> {
+        let member = self.require_member()?;
+        if member.node_id() == node {
+            return member.local_engine().await;
+        }
+        let state = self.require_manager()?.raft.state();
+        let known = state.node(node).ok_or_else(|| ApiError::Invalid(format!("node {node} not found")))?;
+        member.engine_of(known, window).await
+    }
+}
+
+impl Member {
+    async fn local_engine(&self) -> Result<EngineConnection, ApiError> {
+        let none = || ApiError::NotReady("this node has no container engine".into());
+        let opened = self.node.0.engine.as_ref().ok_or_else(none)?.open().await;
+        opened.map_err(|error| {
+            ApiError::NotReady(format!("failed to connect to this node's container engine: {error}"))
+        })
+    }
+
+    /// Connects to another node's engine.
+    async fn engine_of(
+        &self,
+        node: &shoal_core::model::Node,
+        window: Window,
+    ) -> Result<EngineConnection, ApiError> {
+        let away = |why: String| ApiError::NotReady(format!("node {} is unreachable: {why}", node.name()));
+        let told = || node.description.as_ref()?.addr.parse().ok();
+        let addr = self.addresses.addr_of(node.id).or_else(told);
+        let peer =
+            Peer { node_id: Some(node.id), addr: addr.ok_or_else(|| away("its address is unknown".into()))? };
+        let opened = self
+            .node
+            .0
+            .endpoint
+            .open_with(&peer, Kind::Engine, Vec::new(), ENGINE_OPEN_TIMEOUT, window)
+            .await;
+        let (tx, rx) = opened.map_err(|error| away(error.to_string()))?;
+        let (first, rx) = rx.into_raw();
+        let (near, far) =
+            tokio::io::duplex(if window == Window::Small { LOG_BUFFER_BYTES } else { ENGINE_BUFFER_BYTES });
+        self.scope.spawn(relay(far, (tx.into_raw().1, rx, first)));
+        Ok(Box::new(near))
+    }
+
+    /// Relays a manager's stream to this node's engine.
+    pub(super) async fn serve_engine(&self, from: NodeId, tx: FrameSender, rx: FrameReceiver) {
+        // A certificate stays valid after a demotion, so check the current list of managers.
+        if !self.addresses.managers().iter().any(|manager| manager.node_id == from) {
+            return tracing::warn!(node = %from, "rejected engine request from a node that is not a manager");
+        }
+        match self.local_engine().await {
+            Ok(engine) => {
+                let (first, rx) = rx.into_raw();
+                tokio::select! {
+                    biased;
+                    () = self.addresses.until_not_manager(from) => tracing::info!(node = %from, "closed the engine stream of a former manager"),
+                    () = relay(engine, (tx.into_raw().1, rx, first)) => {}
+                }
+            }
+            Err(error) => tracing::info!(%error, "failed to connect a manager to the container engine"),
+        }
+    }
+}

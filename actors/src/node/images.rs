@@ -1,0 +1,153 @@
+//! The manager's side of image distribution. It looks up image names in trusted engines, and relays
+//! archives from a node that has the image to one that needs it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use shoal_core::image::{self, HOLDERS_MAX, ImageOffer, ImageRequest, Reference, TransferLimits};
+use shoal_core::model::{EngineImage, NodeId, NodeState, ResolvedImage, Task, TaskId};
+use shoal_net::transport::Tx;
+use shoal_net::{FrameReceiver, FrameSender};
+use shoal_wire::{Kind, codec};
+use tokio::time::timeout;
+
+use super::Member;
+use crate::api::{ApiError, NodeApi as _};
+use crate::engine::InspectedImage;
+
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Marker byte that precedes the archive in a response to a version 0.1 node.
+const LEGACY_FOUND: u8 = 1;
+
+impl Member {
+    /// Looks up an image name in the engine of `node`.
+    pub(super) async fn inspect_image(
+        &self,
+        node: NodeId,
+        name: &str,
+    ) -> Result<Option<InspectedImage>, ApiError> {
+        let Some(connector) = &self.node.0.engine else { return Ok(None) };
+        let engine = self.node.engine_of(node).await?;
+        let name = Reference::parse(name).exact();
+        match timeout(INSPECT_TIMEOUT, connector.inspect_image(engine, node, &name)).await {
+            Ok(inspected) => inspected.map_err(|error| ApiError::NotReady(error.to_string())),
+            Err(_) => Err(ApiError::NotReady(format!("no response within {} s", INSPECT_TIMEOUT.as_secs()))),
+        }
+    }
+
+    /// Returns the named image on this manager, or else the newest one among the other managers.
+    pub(super) async fn find_on_managers(&self, name: &str) -> Option<EngineImage> {
+        if let Ok(Some(own)) = self.inspect_image(self.node_id(), name).await {
+            return Some(own.image);
+        }
+        let state = self.manager()?.raft.state();
+        let others = state.nodes().filter(|node| node.manager.is_some() && node.id != self.node_id());
+        let ready = others.filter(|node| node.status.state == NodeState::Ready);
+        let lookups: Vec<_> = ready.map(|node| self.inspect_image(node.id, name)).collect();
+        let found = futures_util::future::join_all(lookups).await.into_iter().flatten().flatten();
+        found.max_by_key(|found| found.created).map(|found| found.image)
+    }
+
+    /// Serves [`Kind::ImageContent`].
+    pub(super) async fn serve_image(
+        &self,
+        from: NodeId,
+        body: &[u8],
+        mut tx: FrameSender,
+        rx: FrameReceiver,
+    ) -> Option<()> {
+        let request = codec::decode::<ImageRequest>(body).ok().filter(|it| it.skip.len() <= HOLDERS_MAX)?;
+        let _permit = self.image_permits.acquire(from).await?;
+        let task = self.task_on(from, request.task).await?;
+        let container = &task.spec.container;
+        let reference = Reference::parse(&container.image);
+        let on_manager = match image::resolved(container) {
+            Some(ResolvedImage::Engine(_)) => None,
+            Some(ResolvedImage::Registry(digest)) => self.find_on_managers(&reference.pinned(digest)).await,
+            Some(ResolvedImage::Unresolved) | None => self.find_on_managers(&container.image).await,
+        };
+        let state = self.manager()?.raft.state();
+        let offer = image::offer(&state, container, on_manager, from, &request.skip);
+        if offer.is_none() && image::is_source_down(&state, container) {
+            // Without a response, the receiver tries again later.
+            return None;
+        }
+        tx.send(Kind::ImageContent, codec::encode(&offer).ok()?).await.ok()?;
+        let Some(ImageOffer { id, size, holder }) = offer else { return tx.finish().await.ok() };
+        // The receiver closes the stream if it already has an image with this ID.
+        let (early, mut rx) = rx.into_raw();
+        if early.is_empty() {
+            timeout(TransferLimits::IDLE, rx.read()).await.ok()?.ok()??;
+        }
+        self.relay_image(holder, &id.to_string(), size, tx.into_raw().1).await;
+        Some(())
+    }
+
+    /// Serves [`Kind::Image`] for version 0.1 nodes. They load the archive without verifying it, so
+    /// it is taken only from a manager's engine.
+    pub(super) async fn serve_legacy_image(&self, from: NodeId, body: &[u8], tx: FrameSender) -> Option<()> {
+        let _permit = self.image_permits.acquire(from).await?;
+        let task = self.task_on(from, codec::decode(body).ok()?).await?;
+        let name = &task.spec.container.image;
+        let found = self.find_on_managers(name).await?;
+        let mut tx = tx.into_raw().1;
+        tx.write(Bytes::from_static(&[LEGACY_FOUND])).await.ok()?;
+        self.relay_image(found.node, &Reference::parse(name).exact(), Some(found.size), tx).await;
+        Some(())
+    }
+
+    /// Returns the task if it is assigned to `node` and still active.
+    async fn task_on(&self, node: NodeId, id: TaskId) -> Option<Arc<Task>> {
+        let manager = self.manager()?;
+        // This manager may not have applied the assignment yet.
+        if manager.raft.state().task(id).is_none_or(|task| task.node_id != Some(node)) {
+            manager.raft.read_index().await.ok()?;
+        }
+        manager
+            .raft
+            .state()
+            .task(id)
+            .filter(|task| task.node_id == Some(node) && task.occupies_node())
+            .cloned()
+    }
+
+    /// Copies an archive to `tx`. The stream is reset unless the holder has sent all of it.
+    async fn relay_image(&self, holder: NodeId, name: &str, size: Option<u64>, mut tx: Box<dyn Tx>) {
+        let limits = TransferLimits::for_size(size);
+        let result = timeout(limits.total, self.copy_image(holder, name, limits, &mut *tx)).await;
+        match result.map_err(|error| error.to_string()).flatten() {
+            Ok(()) => drop(tx.finish()),
+            Err(error) => {
+                tracing::info!(%holder, image = name, error, "failed to relay image");
+                tx.reset();
+            }
+        }
+    }
+
+    async fn copy_image(
+        &self,
+        holder: NodeId,
+        name: &str,
+        limits: TransferLimits,
+        tx: &mut dyn Tx,
+    ) -> Result<(), String> {
+        let connector = self.node.0.engine.as_ref().ok_or("this manager has no container engine")?;
+        let engine = self.node.engine_of(holder).await.map_err(|error| error.to_string())?;
+        // The engine cannot cancel an export, so wait for it and keep the request's permit even if
+        // the receiver has disconnected.
+        let export = timeout(limits.first_byte, connector.save_image(engine, name)).await;
+        let mut archive = export.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+        let mut sent = 0;
+        while let Some(bytes) =
+            timeout(limits.first_byte, archive.read()).await.map_err(|error| error.to_string())??
+        {
+            sent += bytes.len() as u64;
+            if sent > limits.bytes {
+                return Err(format!("the archive is larger than {} bytes", limits.bytes));
+            }
+            tx.write(bytes.into()).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,131 @@
+//! Creates a cluster, either empty or from the state of a manager that has lost its quorum.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_core::labels::FOUNDED;
+use shoal_core::model::{
+    Cluster, ClusterId, JoinTokens, ManagerStatus, Node as NodeObject, NodeId, NodeSpec, NodeState,
+    NodeStatus, Role,
+};
+use shoal_core::store::{Command, Expect, ObjectId, Write};
+use shoal_core::version::ShoalVersion;
+use shoal_net::Identity;
+use shoal_net::pki::ca::{CertificateAuthority, JoinToken, ROOT_VALIDITY};
+use shoal_net::pki::identity::{Credentials, NodeKey};
+use shoal_raft::RaftHandle;
+use shoal_wire::v1::ManagerAddr;
+
+use super::files::Saved;
+use super::join::FIRST_SESSION_TIMEOUT;
+use super::lifecycle_loop::SETTLE;
+use super::{Member, Node, internal, propose_error};
+use crate::api::{ApiError, InitOptions, LocalState};
+
+impl Node {
+    pub(super) async fn init_inner(&self, options: InitOptions) -> Result<NodeId, ApiError> {
+        self.0.resumption.check_disk_space()?;
+        let _guard = self.0.lifecycle.lock().await;
+        if options.force_new_cluster {
+            return self.force_new_cluster_now().await;
+        }
+        self.check_can_join()?;
+        self.set_status(LocalState::Pending, "");
+        let result = self.create_cluster(options).await;
+        if result.is_err() {
+            self.undo().await;
+        }
+        result
+    }
+
+    async fn create_cluster(&self, options: InitOptions) -> Result<NodeId, ApiError> {
+        self.listen(options.listen.as_deref()).await?;
+        let addr = self.advertise(options.advertise.as_deref(), None)?;
+        let now = (self.0.clock)();
+        let (node_id, cluster_id) = self.random(|rng| (NodeId::random(rng), ClusterId::random(rng)));
+        let ca = CertificateAuthority::create(cluster_id, now, now.plus(ROOT_VALIDITY)).map_err(internal)?;
+        let root_ca = ca.to_root_ca();
+        let key = NodeKey::generate().map_err(internal)?;
+        let identity = Identity { node_id, role: Role::Manager, cluster_id, as_of: 0 };
+        let csr = key.csr().map_err(internal)?;
+        let until = now.plus(options.spec.ca.node_cert_expiry);
+        let cert = ca.sign(&csr, &identity, now, until).map_err(internal)?;
+        let credentials = Credentials::new(key, cert, root_ca.cert_der.clone()).map_err(internal)?;
+        let tokens = JoinTokens {
+            worker: JoinToken::generate(&root_ca.cert_der).map_err(internal)?.to_string(),
+            manager: JoinToken::generate(&root_ca.cert_der).map_err(internal)?.to_string(),
+        };
+        let mut spec = options.spec;
+        // A cluster created by this version will not be downgraded to an older one.
+        spec.labels.insert(FOUNDED.key.into(), ShoalVersion::CURRENT.numbers());
+        let cluster = Cluster { meta: Default::default(), id: cluster_id, spec, root_ca, tokens };
+        let node = NodeObject {
+            id: node_id,
+            spec: NodeSpec { role: Role::Manager, availability: options.availability, ..NodeSpec::default() },
+            status: NodeStatus {
+                state: NodeState::Unknown,
+                message: "created the cluster".into(),
+                since: now,
+            },
+            role: Role::Manager,
+            manager: Some(ManagerStatus { addr: addr.to_string() }),
+            ..NodeObject::default()
+        };
+        let managers = vec![ManagerAddr { node_id, addr: addr.to_string() }];
+        let saved = Saved { incarnation: 1, managers, advertise: options.advertise, error: None };
+        self.0.data.enter(&saved, &credentials).await.map_err(internal)?;
+        let member = self.start_new_member(credentials, saved).await?;
+        let raft = self.open_raft(&member, false).await.map_err(internal)?;
+        raft.bootstrap().await.map_err(internal)?;
+        let manager = self.start_manager(&member, raft);
+        wait_for_leadership(&manager.raft).await?;
+        let mut writes = vec![Write::Cluster(Box::new(cluster)), Write::NodeCreate(Box::new(node))];
+        writes.extend(options.unlock_key.map(|key| Write::UnlockKey(Some(key))));
+        let expects = vec![Expect::Absent(ObjectId::Cluster)];
+        let command = Command { at: now, expects, writes, ..Command::default() };
+        manager.raft.propose(command).await.map_err(propose_error)?;
+        self.start_lifecycle(&member, SETTLE);
+        member.first_session(self.0.time_scale.of(FIRST_SESSION_TIMEOUT)).await;
+        Ok(node_id)
+    }
+
+    /// Handles `--force-new-cluster` when requested through the API.
+    async fn force_new_cluster_now(&self) -> Result<NodeId, ApiError> {
+        let member = self.member().ok_or_else(|| {
+            ApiError::Invalid("ForceNewCluster: this node is not a member of a cluster".into())
+        })?;
+        let manager = self.require_manager()?;
+        member.set_manager(None);
+        manager.stop().await;
+        let raft = self.open_raft(&member, true).await.map_err(internal)?;
+        self.start_manager(&member, raft);
+        self.forget_other_managers(&member).await?;
+        Ok(member.node_id())
+    }
+
+    pub(super) async fn forget_other_managers(&self, member: &Arc<Member>) -> Result<(), ApiError> {
+        let manager = self.require_manager()?;
+        let id = member.node_id();
+        wait_for_leadership(&manager.raft).await?;
+        let now = (self.0.clock)();
+        let state = manager.raft.state();
+        let mut writes =
+            vec![Write::NodeManager(id, Some(ManagerStatus { addr: member.addr().to_string() }))];
+        for other in state.nodes().filter(|n| n.id != id && n.spec.role == Role::Manager) {
+            let spec = NodeSpec { role: Role::Worker, ..other.spec.clone() };
+            writes.push(Write::NodeSpec(other.id, spec));
+            writes.push(Write::NodeManager(other.id, None));
+        }
+        writes.extend(state.records_node_keys().then_some(Write::NodeKeysReset));
+        let command = Command { at: now, writes, ..Command::default() };
+        manager.raft.propose(command).await.map(|_| ()).map_err(propose_error)
+    }
+}
+
+async fn wait_for_leadership(raft: &RaftHandle) -> Result<(), ApiError> {
+    let mut leadership = raft.leadership();
+    let led = async { while !leadership.borrow_and_update().is_me && leadership.changed().await.is_ok() {} };
+    tokio::time::timeout(Duration::from_secs(10), led)
+        .await
+        .map_err(|_| ApiError::NoLeader("this manager did not become the leader in time".into()))
+}

@@ -1,0 +1,138 @@
+//! Leaves the cluster, on request or after removal, and deletes the node's cluster data.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::config::MetricsConfig;
+use super::manager::Manager;
+use super::{Member, Node, internal};
+use crate::api::{ApiError, LocalState};
+use crate::task_runner::TaskRunnerHandle;
+
+/// How long a leaving node waits for its tasks to stop.
+const TASKS_STOP_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Node {
+    pub(super) async fn leave_inner(&self, force: bool) -> Result<(), ApiError> {
+        self.0.resumption.check_disk_space()?;
+        let _guard = self.0.lifecycle.lock().await;
+        if self.0.status.lock().0 == LocalState::Inactive {
+            return Err(ApiError::NotInCluster);
+        }
+        if !force && self.0.locked_start.lock().is_some() {
+            return Err(ApiError::Locked);
+        }
+        if let (Some(member), Some(manager)) = (self.member(), self.manager()) {
+            member.lifecycle_inputs.set_leaving(true);
+            let may = tokio::select! {
+                biased;
+                () = self.wait_for_stop() => Err(ApiError::Internal("the node is stopping".into())),
+                may = self.check_can_leave(&manager, force) => may,
+            };
+            may.inspect_err(|_| member.lifecycle_inputs.set_leaving(false))?;
+        }
+        if let Some(member) = self.take_member() {
+            let _ = member.runner.leave().await;
+            tokio::select! {
+                biased;
+                () = self.wait_for_stop() => {}
+                () = member.wait_for_tasks_removed() => {}
+            }
+            member.leave_host().await;
+            member.stop().await;
+        }
+        if self.0.locked_start.lock().is_some()
+            && let Some(id) = self.certified_id().await
+        {
+            self.end_tasks(id, self.open_tasks().map_err(internal)?).await;
+        }
+        self.0.endpoint.set_credentials(None);
+        self.wipe().await.map_err(internal)?;
+        *self.0.locked_start.lock() = None;
+        self.set_status(LocalState::Inactive, "");
+        Ok(())
+    }
+
+    async fn check_can_leave(&self, manager: &Arc<Manager>, force: bool) -> Result<(), ApiError> {
+        let voters = manager.raft.voters();
+        if !force {
+            let reason = if voters.len() <= 1 {
+                "Removing the last manager erases all current state of the swarm. Use `--force` to ignore this message."
+            } else {
+                "You are attempting to leave the swarm on a node that is participating as a manager. Demote it first, or use `--force` to suppress this message."
+            };
+            return Err(ApiError::Conflict(reason.into()));
+        }
+        if voters.len() > 1
+            && let Some(id) = self.member().map(|m| m.node_id())
+            && let Err(error) = manager.raft.remove_voter(id).await
+        {
+            tracing::warn!(%error, "failed to remove this node from the raft voters; leaving anyway");
+        }
+        Ok(())
+    }
+
+    /// Handles removal from the cluster: stops the tasks and reports an error until the node
+    /// leaves.
+    pub(super) async fn removed(&self, why: &str) {
+        let _guard = self.0.lifecycle.lock().await;
+        tracing::error!(why, "this node is no longer a cluster member");
+        // Set the status first, because stopping the tasks may take their whole grace period.
+        self.set_status(LocalState::Error, why);
+        if let Some(member) = self.take_member() {
+            let _ = member.runner.leave().await;
+            member.remember(|saved| saved.error = Some(why.to_owned())).await;
+            member.wait_for_tasks_removed().await;
+            member.leave_host().await;
+            member.stop().await;
+        }
+        self.0.endpoint.set_credentials(None);
+    }
+
+    /// Deletes all cluster data, starting with the Raft data.
+    pub(super) async fn wipe(&self) -> std::io::Result<()> {
+        if let Some(disk) = &self.0.storage.raft {
+            for name in disk.list().await? {
+                disk.remove(&name).await?;
+            }
+        }
+        if let Some(MetricsConfig { file, .. }) = &self.0.measures
+            && let Err(error) = std::fs::remove_file(file)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            return Err(error);
+        }
+        self.0.data.wipe().await
+    }
+}
+
+impl Member {
+    /// Removes the cluster's networks from this host. Called when the node leaves, after its tasks
+    /// have been removed.
+    async fn leave_host(&self) {
+        if let Err(error) = self.controller.leave_networks().await {
+            tracing::warn!(%error, "failed to remove cluster networks from the container engine; they will be removed \
+                 when this node next joins a cluster");
+        }
+        if let Some(mesh) = &self.mesh {
+            mesh.leave().await;
+        }
+    }
+
+    /// Waits up to a minute for the stopping tasks to be removed.
+    async fn wait_for_tasks_removed(&self) {
+        wait_for_tasks_removed(&self.runner).await;
+    }
+}
+
+/// Waits up to a minute for a runner's stopping tasks to be removed.
+pub(super) async fn wait_for_tasks_removed(runner: &TaskRunnerHandle) {
+    let idle = async {
+        while runner.stats().tasks > 0 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    if tokio::time::timeout(TASKS_STOP_TIMEOUT, idle).await.is_err() {
+        tracing::warn!("timed out waiting for tasks to stop");
+    }
+}

@@ -1,0 +1,576 @@
+//! Prometheus metrics that are collected at scrape time: Raft, store, tasks, networking and
+//! process.
+
+use std::fmt;
+use std::sync::atomic::Ordering;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _, MetricEncoder, NoLabelSet};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use shoal_core::model::{NodeCondition, NodeState, TaskState};
+use shoal_core::storage;
+use shoal_core::store::State;
+use shoal_core::task::EngineHealth;
+use shoal_net::mesh::{LATENCY_BUCKETS_US, LatencyHistogram, PortStats};
+use shoal_net::overlay::PeerStats;
+
+use super::{Node, NodeParts};
+
+pub(super) struct NodeCollector(pub(super) std::sync::Weak<NodeParts>);
+
+impl fmt::Debug for NodeCollector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("NodeCollector")
+    }
+}
+
+struct MetricsWriter<'a>(DescriptorEncoder<'a>);
+
+impl MetricsWriter<'_> {
+    fn gauge(&mut self, name: &str, help: &str, value: u64) -> fmt::Result {
+        let metric = ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
+        let encoder = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        metric.encode(encoder)
+    }
+
+    /// Encodes one metric with a series for each service, port and protocol.
+    fn by_port(
+        &mut self,
+        name: &str,
+        help: &str,
+        kind: MetricType,
+        ports: &[PortStats],
+        encode: impl Fn(&PortStats, MetricEncoder<'_>) -> fmt::Result,
+    ) -> fmt::Result {
+        if ports.is_empty() {
+            return Ok(());
+        }
+        let mut encoder = self.0.encode_descriptor(name, help, None, kind)?;
+        for port in ports {
+            let protocol = format!("{:?}", port.protocol).to_ascii_lowercase();
+            let labels = [
+                ("service", port.service.clone()),
+                ("port", port.published.to_string()),
+                ("protocol", protocol),
+            ];
+            encode(port, encoder.encode_family(&labels)?)?;
+        }
+        Ok(())
+    }
+
+    fn counter(&mut self, name: &str, help: &str, value: u64) -> fmt::Result {
+        let metric = ConstCounter::new(value);
+        let encoder = self.0.encode_descriptor(name, help, None, MetricType::Counter)?;
+        metric.encode(encoder)
+    }
+}
+
+impl Collector for NodeCollector {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let Some(inner) = self.0.upgrade() else { return Ok(()) };
+        let node = Node(inner);
+        let mut out = MetricsWriter(encoder);
+        transport(&mut out, &node)?;
+        mesh(&mut out, &node)?;
+        overlay(&mut out, &node)?;
+        names(&mut out, &node)?;
+        tasks(&mut out, &node)?;
+        engine(&mut out, &node)?;
+        images(&mut out, &node)?;
+        gossip(&mut out, &node)?;
+        raft(&mut out, &node)?;
+        let corrupt = shoal_raft::disk::corrupt::list(node.0.data.root()).count();
+        out.gauge(
+            "shoal_node_corrupt_files",
+            "Number of corrupt cache files that were set aside",
+            corrupt as u64,
+        )?;
+        process(&mut out)
+    }
+}
+
+fn transport(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let stats = node.endpoint().stats();
+    out.gauge(
+        "shoal_transport_connections",
+        "Number of open QUIC connections to other nodes",
+        stats.connections,
+    )?;
+    out.counter("shoal_transport_dialled", "Number of outgoing connections opened", stats.dialled_total)?;
+    out.counter(
+        "shoal_transport_dial_failures",
+        "Number of failed outgoing connection attempts",
+        stats.dial_failures_total,
+    )?;
+    out.counter("shoal_transport_accepted", "Number of incoming connections accepted", stats.accepted_total)?;
+    out.counter(
+        "shoal_transport_handshake_failures",
+        "Number of failed incoming handshakes",
+        stats.handshake_failures_total,
+    )?;
+    out.counter(
+        "shoal_transport_turned_away_callers",
+        "Number of connections rejected before the handshake because too many were still \
+         unauthenticated",
+        stats.shed_callers_total,
+    )?;
+    out.counter(
+        "shoal_transport_refused_callers",
+        "Number of peers rejected because of their certificate",
+        stats.rejected_callers_total,
+    )?;
+    out.counter(
+        "shoal_transport_refused_answerers",
+        "Number of peers that were contacted as managers but are not managers",
+        stats.rejected_servers_total,
+    )?;
+    out.counter(
+        "shoal_transport_refused_messages",
+        "Number of messages rejected because the sender's role does not allow them",
+        stats.rejected_messages_total,
+    )?;
+    out.counter("shoal_transport_calls", "Number of requests sent to other nodes", stats.calls_total)?;
+    out.counter(
+        "shoal_transport_call_failures",
+        "Number of requests to other nodes that received no response",
+        stats.call_failures_total,
+    )?;
+    let round_trips = node.endpoint().round_trips();
+    if !round_trips.is_empty() {
+        let help = "Round-trip time to a peer node, as measured by QUIC";
+        let name = "shoal_transport_round_trip_microseconds";
+        let mut encoder = out.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for (peer, time) in round_trips {
+            let time = i64::try_from(time.as_micros()).unwrap_or(i64::MAX);
+            ConstGauge::new(time).encode(encoder.encode_family(&[("peer", peer.to_string())])?)?;
+        }
+    }
+    out.counter("shoal_gossip_messages_sent", "Number of gossip messages sent", stats.gossip_sent_total)?;
+    out.counter(
+        "shoal_gossip_messages_received",
+        "Number of gossip messages received",
+        stats.gossip_received_total,
+    )?;
+    out.counter(
+        "shoal_gossip_messages_dropped",
+        "Number of gossip messages dropped because a queue was full",
+        stats.gossip_dropped_total,
+    )?;
+    out.counter(
+        "shoal_gossip_messages_refused",
+        "Number of gossip messages fully or partly rejected because they were invalid or the \
+         member limit was reached",
+        stats.gossip_rejected_total,
+    )
+}
+
+type PortMetricFn = fn(&PortStats) -> u64;
+
+/// Mesh counters, labeled by service and port.
+const MESH_COUNTERS: [(&str, &str, PortMetricFn); 8] = [
+    ("shoal_mesh_connections", "Number of client connections to a published port on this node", |p| {
+        p.accepted
+    }),
+    ("shoal_mesh_refused", "Number of client connections rejected because no task was available", |p| {
+        p.refused
+    }),
+    (
+        "shoal_mesh_retries",
+        "Number of failed connection attempts to a task that were retried on another task",
+        |p| p.retries,
+    ),
+    (
+        "shoal_mesh_moved_connections",
+        "Number of times a connection was moved to another task between requests",
+        |p| p.moved,
+    ),
+    (
+        "shoal_mesh_dropped_datagrams",
+        "Number of client datagrams dropped because the task read them too slowly",
+        |p| p.dropped,
+    ),
+    ("shoal_mesh_connect_microseconds", "Total time spent connecting to tasks", |p| p.connect.sum_us),
+    ("shoal_mesh_received_bytes", "Number of bytes received from clients", |p| p.bytes_in),
+    ("shoal_mesh_sent_bytes", "Number of bytes sent to clients", |p| p.bytes_out),
+];
+type PortHistogramFn = fn(&PortStats) -> &LatencyHistogram;
+
+const MESH_HISTOGRAMS: [(&str, &str, PortHistogramFn); 2] = [
+    ("shoal_mesh_connect_seconds", "Time to connect to a task", |p| &p.connect),
+    (
+        "shoal_mesh_first_byte_seconds",
+        "Time from the first byte of an HTTP/1 request to the first byte of its response",
+        |p| &p.first_byte,
+    ),
+];
+const MESH_GAUGES: [(&str, &str, PortMetricFn); 3] = [
+    ("shoal_mesh_open_connections", "Number of open client connections", |p| p.open),
+    ("shoal_mesh_backends", "Number of tasks that receive the port's traffic", |p| p.backends as u64),
+    ("shoal_mesh_port_unavailable", "Whether this node failed to listen on the port", |p| {
+        u64::from(!p.error.is_empty())
+    }),
+];
+
+fn mesh(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let Some(stats) = node.mesh_stats() else { return Ok(()) };
+    out.counter(
+        "shoal_mesh_served",
+        "Number of connections from other nodes to tasks on this node",
+        stats.served,
+    )?;
+    out.counter(
+        "shoal_mesh_served_refused",
+        "Number of connections from other nodes rejected because the task is not on this node or \
+         is stopping",
+        stats.served_rejected,
+    )?;
+    out.counter(
+        "shoal_mesh_cut_connections",
+        "Number of connections closed because their task had to stop",
+        stats.cut,
+    )?;
+    out.counter(
+        "shoal_mesh_unread_connections",
+        "Number of connections closed to free memory because the client or task stopped reading",
+        stats.unread,
+    )?;
+    out.counter(
+        "shoal_mesh_evicted_connections",
+        "Number of connections and flows evicted at the connection limit in favor of clients with \
+         fewer connections",
+        stats.evicted,
+    )?;
+    out.counter(
+        "shoal_mesh_kept_addresses",
+        "Number of connections and flows to tasks on this node that preserved the client's source \
+         address",
+        stats.kept,
+    )?;
+    for (name, help, of) in MESH_COUNTERS {
+        out.by_port(name, help, MetricType::Counter, &stats.ports, |port, encoder| {
+            ConstCounter::new(of(port)).encode(encoder)
+        })?;
+    }
+    for (name, help, of) in MESH_HISTOGRAMS {
+        out.by_port(name, help, MetricType::Histogram, &stats.ports, |port, encoder| {
+            histogram(of(port), encoder)
+        })?;
+    }
+    for (name, help, of) in MESH_GAUGES {
+        out.by_port(name, help, MetricType::Gauge, &stats.ports, |port, encoder| {
+            ConstGauge::new(i64::try_from(of(port)).unwrap_or(i64::MAX)).encode(encoder)
+        })?;
+    }
+    Ok(())
+}
+
+fn histogram(times: &LatencyHistogram, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+    let ends = LATENCY_BUCKETS_US.iter().map(|us| *us as f64 / 1e6).chain([f64::MAX]);
+    let buckets: Vec<(f64, u64)> = ends.zip(times.counts).collect();
+    encoder.encode_histogram::<NoLabelSet>(times.sum_us as f64 / 1e6, times.count(), &buckets, None)
+}
+
+type PeerMetricFn = fn(&PeerStats) -> u64;
+
+/// Overlay counters, labeled by peer node.
+const OVERLAY_COUNTERS: [(&str, &str, PeerMetricFn); 5] = [
+    (
+        "shoal_overlay_sent_packets",
+        "Number of overlay packets sent to a peer node; a large packet counts once",
+        |p| p.packets_out,
+    ),
+    ("shoal_overlay_sent_bytes", "Number of overlay bytes sent to a peer node", |p| p.bytes_out),
+    (
+        "shoal_overlay_received_packets",
+        "Number of overlay packets received from a peer node and forwarded",
+        |p| p.packets_in,
+    ),
+    (
+        "shoal_overlay_received_bytes",
+        "Number of overlay bytes received from a peer node and forwarded",
+        |p| p.bytes_in,
+    ),
+    (
+        "shoal_overlay_lost_packets",
+        "Number of overlay packets lost because the send queue was full or the peer node was \
+         unreachable",
+        |p| p.lost,
+    ),
+];
+
+fn overlay(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let Some(stats) = node.overlay_stats() else { return Ok(()) };
+    for (name, help, of) in OVERLAY_COUNTERS.iter().filter(|_| !stats.peers.is_empty()) {
+        let mut encoder = out.0.encode_descriptor(name, help, None, MetricType::Counter)?;
+        for peer in &stats.peers {
+            let labels = [("peer", peer.node.to_string())];
+            ConstCounter::new(of(peer)).encode(encoder.encode_family(&labels)?)?;
+        }
+    }
+    let help = "Number of overlay packets dropped because the destination is unknown, on another node or \
+         in another network, or the source address is spoofed";
+    let mut encoder = out.0.encode_descriptor("shoal_overlay_dropped", help, None, MetricType::Counter)?;
+    for (reason, count) in &stats.dropped {
+        ConstCounter::new(*count).encode(encoder.encode_family(&[("reason", *reason)])?)?;
+    }
+    let help = "Number of packets rejected by this host's firewall rules because they crossed networks, \
+         had a source address outside their network, were unsolicited external traffic, or left an \
+         internal network";
+    let mut encoder =
+        out.0.encode_descriptor("shoal_overlay_refused_packets", help, None, MetricType::Counter)?;
+    for (reason, count) in &stats.refused {
+        ConstCounter::new(*count).encode(encoder.encode_family(&[("reason", *reason)])?)?;
+    }
+    out.counter("shoal_overlay_malformed", "Number of malformed overlay packets received", stats.malformed)?;
+    out.gauge(
+        "shoal_overlay_unready",
+        "Whether this host's overlay firewall rules or routes are not set up correctly",
+        u64::from(!stats.error.is_empty()),
+    )
+}
+
+fn names(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let Some(stats) = node.dns_stats() else { return Ok(()) };
+    out.counter("shoal_names_queries", "Number of DNS queries received", stats.queries)?;
+    out.counter(
+        "shoal_names_answered",
+        "Number of DNS queries answered from cluster records",
+        stats.answered,
+    )?;
+    out.counter(
+        "shoal_names_forwarded",
+        "Number of DNS queries forwarded to the host's DNS servers",
+        stats.forwarded,
+    )?;
+    out.counter(
+        "shoal_names_refused",
+        "Number of DNS queries refused because the client is not in the network or the query is \
+         unsupported",
+        stats.refused,
+    )?;
+    out.counter(
+        "shoal_names_failures",
+        "Number of DNS queries that failed because no upstream server responded or too many \
+         queries were pending",
+        stats.failures,
+    )?;
+    out.counter("shoal_names_malformed", "Number of malformed DNS messages dropped", stats.malformed)?;
+    out.counter(
+        "shoal_names_refused_connections",
+        "Number of DNS TCP connections closed because the connection limit was reached",
+        stats.connections_rejected,
+    )?;
+    out.counter(
+        "shoal_names_upstream_answers",
+        "Number of responses from the host's DNS servers",
+        stats.upstream_responses,
+    )?;
+    out.counter(
+        "shoal_names_upstream_microseconds",
+        "Total time spent waiting for responses from the host's DNS servers",
+        stats.upstream_us,
+    )?;
+    let silent = stats.addresses.iter().filter(|address| !address.error.is_empty()).count();
+    out.gauge(
+        "shoal_names_unserved",
+        "Number of addresses on which the DNS server failed to listen",
+        silent as u64,
+    )
+}
+
+fn tasks(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let stats = node.task_runner().map(|r| r.stats()).unwrap_or_default();
+    out.gauge("shoal_tasks_local", "Number of tasks on this node", stats.tasks)?;
+    out.gauge("shoal_tasks_local_running", "Number of running tasks on this node", stats.running)?;
+    out.gauge(
+        "shoal_tasks_reports_pending",
+        "Number of task statuses not yet acknowledged by a manager",
+        stats.reports_pending,
+    )?;
+    out.counter("shoal_tasks_prepared", "Number of containers created", stats.prepared_total)?;
+    out.counter("shoal_tasks_started", "Number of containers started", stats.started_total)?;
+    out.counter("shoal_tasks_stopped", "Number of containers stopped on request", stats.stopped_total)?;
+    out.counter("shoal_tasks_removed", "Number of containers removed", stats.removed_total)?;
+    out.counter("shoal_tasks_completed", "Number of tasks that exited with code 0", stats.completed_total)?;
+    out.counter("shoal_tasks_failed", "Number of tasks that failed after starting", stats.failed_total)?;
+    out.counter("shoal_tasks_rejected", "Number of tasks that failed before starting", stats.rejected_total)?;
+    out.counter(
+        "shoal_tasks_adopted",
+        "Number of running containers adopted after a node restart",
+        stats.adopted_total,
+    )?;
+    out.counter(
+        "shoal_tasks_orphans_removed",
+        "Number of containers removed because no task owned them",
+        stats.orphans_removed_total,
+    )?;
+    out.counter(
+        "shoal_tasks_leases_expired",
+        "Number of at-most-one tasks stopped because the node's lease expired",
+        stats.leases_expired_total,
+    )?;
+    out.counter(
+        "shoal_tasks_runtime_unavailable",
+        "Number of task operations postponed because the container runtime was unavailable",
+        stats.runtime_unavailable_total,
+    )?;
+    out.counter(
+        "shoal_tasks_store_failures",
+        "Number of failed writes to the node's local task store",
+        stats.store_failures_total,
+    )
+}
+
+fn gossip(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let view = node.gossip();
+    let alive = view.iter().filter(|m| m.alive).count();
+    let unreachable = node.member().and_then(|member| Some(member.routing.as_ref()?.unreachable_peers()));
+    let help = "Number of nodes that host backends and do not respond to this node's probes";
+    out.gauge("shoal_gossip_unreachable_peers", help, unreachable.unwrap_or(0) as u64)?;
+    out.gauge("shoal_gossip_members", "Number of known gossip members", view.len() as u64)?;
+    out.gauge("shoal_gossip_members_alive", "Number of gossip members that are alive", alive as u64)
+}
+
+fn raft(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let Some(raft) = node.raft() else {
+        return out.gauge("shoal_raft_is_manager", "Whether this node is a Raft member", 0);
+    };
+    let stats = raft.metrics();
+    out.gauge("shoal_raft_is_manager", "Whether this node is a Raft member", 1)?;
+    out.gauge("shoal_raft_term", "Term", stats.term)?;
+    out.gauge("shoal_raft_is_leader", "Whether this node is the Raft leader", u64::from(stats.is_leader))?;
+    out.gauge("shoal_raft_last_log_index", "Index of the last entry in the Raft log", stats.last_log_index)?;
+    out.gauge(
+        "shoal_raft_applied_index",
+        "Index of the last entry applied to the state",
+        stats.applied_index,
+    )?;
+    out.gauge("shoal_raft_snapshot_index", "Index of the last entry in the snapshot", stats.snapshot_index)?;
+    out.gauge("shoal_raft_log_entries", "Number of entries in the Raft log on disk", stats.log_entries)?;
+    out.gauge("shoal_raft_log_bytes", "Size of the Raft log on disk", stats.log_bytes)?;
+    out.gauge("shoal_raft_voters", "Number of voting managers", stats.voters)?;
+    out.gauge(
+        "shoal_raft_disk_full",
+        "Whether Raft writes are blocked by a full disk",
+        u64::from(stats.disk_full.is_some()),
+    )?;
+    out.counter("shoal_raft_commits", "Number of proposals committed through this node", stats.commit.count)?;
+    out.counter(
+        "shoal_raft_commit_microseconds",
+        "Total time spent committing proposals",
+        stats.commit.sum.as_micros() as u64,
+    )?;
+    out.counter("shoal_raft_fsyncs", "Number of Raft log fsyncs", stats.fsync.count)?;
+    out.counter(
+        "shoal_raft_fsync_microseconds",
+        "Total time spent in Raft log fsyncs",
+        stats.fsync.sum.as_micros() as u64,
+    )?;
+    out.counter("shoal_raft_written_bytes", "Number of bytes written to the Raft log", stats.bytes_written)?;
+    out.counter("shoal_raft_proposals", "Number of changes proposed through this node", stats.proposals)?;
+    out.counter("shoal_raft_proposals_failed", "Number of failed proposals", stats.proposals_failed)?;
+    out.counter("shoal_raft_elections", "Number of elections started by this node", stats.elections)?;
+    out.counter("shoal_raft_snapshots_built", "Number of snapshots built", stats.snapshots_built)?;
+    out.counter(
+        "shoal_raft_snapshots_installed",
+        "Number of snapshots installed from a leader",
+        stats.snapshots_installed,
+    )?;
+    out.counter(
+        "shoal_raft_call_failures",
+        "Number of requests to other managers that received no response",
+        stats.rpcs_failed,
+    )?;
+    store(out, &raft.state())
+}
+
+fn engine(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let Some(member) = node.member() else { return Ok(()) };
+    let is_up = *member.engine.borrow() == Some(EngineHealth::Healthy);
+    out.gauge("shoal_node_engine_up", "Whether this node's container engine is available", is_up.into())
+}
+
+fn images(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let Some(member) = node.member() else { return Ok(()) };
+    let stats = &member.image_transfers;
+    for (name, help, count) in [
+        ("shoal_image_transfers", "Number of image transfers to this node that were started", &stats.started),
+        (
+            "shoal_image_transfer_failures",
+            "Number of image transfers to this node that failed",
+            &stats.failed,
+        ),
+        (
+            "shoal_image_received_bytes",
+            "Number of image archive bytes received from other nodes",
+            &stats.received_bytes,
+        ),
+    ] {
+        out.counter(name, help, count.load(Ordering::Relaxed))?;
+    }
+    Ok(())
+}
+
+fn conditions(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
+    let (name, help) = ("shoal_store_node_conditions", "Number of nodes with each condition");
+    let mut encoder = out.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    for condition in NodeCondition::ALL {
+        let nodes = state.nodes().filter(|node| node.status.conditions().contains(&condition)).count();
+        ConstGauge::new(nodes as i64).encode(encoder.encode_family(&[("condition", condition.name())])?)?;
+    }
+    Ok(())
+}
+
+fn store(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
+    let nodes = |wanted| state.nodes().filter(|n| n.status.state == wanted).count() as u64;
+    out.gauge("shoal_store_nodes", "Number of nodes in the cluster", state.nodes().len() as u64)?;
+    out.gauge("shoal_store_nodes_ready", "Number of nodes that are ready", nodes(NodeState::Ready))?;
+    out.gauge("shoal_store_nodes_down", "Number of nodes that are down", nodes(NodeState::Down))?;
+    conditions(out, state)?;
+    out.gauge("shoal_store_services", "Services", state.services().len() as u64)?;
+    out.gauge(
+        "shoal_store_tasks",
+        "Number of tasks, including terminated tasks in the task history",
+        state.tasks().len() as u64,
+    )?;
+    let of = |wanted: TaskState| state.tasks().filter(|t| t.status.state == wanted).count() as u64;
+    out.gauge(
+        "shoal_store_tasks_pending",
+        "Number of tasks waiting to be scheduled",
+        of(TaskState::New) + of(TaskState::Pending),
+    )?;
+    let running = state.tasks().filter(|task| state.is_running(task)).count();
+    out.gauge(
+        "shoal_store_tasks_running",
+        "Number of running tasks on nodes that are not down",
+        running as u64,
+    )?;
+    let waiting = state.tasks().filter(|task| storage::waits_for_volume(state, task)).count();
+    out.gauge(
+        "shoal_store_tasks_waiting_for_volume",
+        "Number of tasks that cannot run because their volume's node is unavailable or unknown",
+        waiting as u64,
+    )?;
+    let pinned = state.volumes().filter(|(_, volume)| !volume.pins.is_empty()).count();
+    out.gauge("shoal_store_volumes", "Number of volume names in the cluster", state.volumes().len() as u64)?;
+    out.gauge("shoal_store_volumes_pinned", "Number of volumes pinned to a node", pinned as u64)
+}
+
+/// Encodes process metrics from `/proc`, where available.
+fn process(out: &mut MetricsWriter<'_>) -> fmt::Result {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let field = |name: &str| {
+        let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+        line.split_whitespace().next()?.parse::<u64>().ok()
+    };
+    if let Some(kib) = field("VmRSS:") {
+        out.gauge("shoal_process_resident_memory_bytes", "Resident memory of this process", kib * 1024)?;
+    }
+    if let Some(threads) = field("Threads:") {
+        out.gauge("shoal_process_threads", "Number of threads in this process", threads)?;
+    }
+    let files = std::fs::read_dir("/proc/self/fd").map_or(0, |dir| dir.count() as u64);
+    out.gauge("shoal_process_open_files", "Number of open file descriptors in this process", files)
+}

@@ -1,0 +1,128 @@
+//! Takes on the manager role by starting Raft and the manager components, and deletes the log after
+//! a demotion.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_core::model::NodeId;
+use shoal_net::Peer;
+use shoal_raft::{RaftConfig, RaftHandle, Start, StartError, Timing};
+use shoal_wire::v1::{MembershipRequest, MembershipResponse, Outcome};
+use shoal_wire::{Kind, codec};
+
+use super::manager::{Manager, ManagerParts};
+use super::router::RaftOverEndpoint;
+use super::{Member, Node};
+use crate::autoscaler::{self, Waker};
+use crate::healer;
+
+const VOTER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Node {
+    pub(super) async fn open_raft(
+        &self,
+        member: &Arc<Member>,
+        force_new_cluster: bool,
+    ) -> Result<RaftHandle, StartError> {
+        let transport = Arc::new(RaftOverEndpoint::new(self.0.endpoint.clone(), member.addresses.clone()));
+        let addr = member.addr().to_string();
+        let mut config = RaftConfig::new(member.node_id(), addr, self.0.data.raft(), transport);
+        config.timing = Timing::at(self.0.time_scale);
+        if self.0.endpoint.keeps_alive() {
+            config.timing = config.timing.with_keep_alive();
+        }
+        config.force_new_cluster = force_new_cluster;
+        config.unlock_key = member.lock.unlock_key();
+        config.disk.clone_from(&self.0.storage.raft);
+        config.tasks = self.0.scope.child();
+        config.seed = Some(self.random(|rng| rng.next_u64()));
+        let started = self.0.consensus.send(Start(config)).await;
+        started.map_err(|error| StartError::Stopped(error.to_string()))?
+    }
+
+    pub(super) fn start_manager(&self, member: &Arc<Member>, raft: RaftHandle) -> Arc<Manager> {
+        member.lock.set_keys(raft.keys());
+        let locking = Member::run_autolock_loop(Arc::downgrade(member), raft.clone());
+        let measures = member.node_metrics.as_ref().zip(self.0.measures.as_ref());
+        let (waker, waiting) = Waker::new();
+        let loops = measures.map(|(node_metrics, measures)| {
+            let scaling = autoscaler::run(
+                raft.clone(),
+                Arc::clone(node_metrics),
+                self.0.clock.clone(),
+                Arc::clone(&measures.query),
+                waiting,
+            );
+            let healing = healer::run(
+                raft.clone(),
+                member.node_id(),
+                Arc::clone(node_metrics),
+                self.0.clock.clone(),
+                Arc::clone(&measures.send_webhook),
+                self.random(|rng| rng.next_u64()),
+            );
+            (scaling, healing)
+        });
+        let manager = Manager::start(ManagerParts {
+            node_id: member.node_id(),
+            raft,
+            consensus: self.0.consensus.clone(),
+            endpoint: self.0.endpoint.clone(),
+            addresses: member.addresses.clone(),
+            clock: self.0.clock.clone(),
+            metrics: self.0.metrics.clone(),
+            seed: self.random(|rng| rng.next_u64()),
+            scope: self.0.scope.child(),
+            time_scale: self.0.time_scale,
+            waker,
+            has_known_leader: Arc::clone(&self.0.has_known_leader),
+        });
+        manager.spawn(locking);
+        if let Some((scaling, healing)) = loops {
+            manager.spawn(scaling);
+            manager.spawn(healing);
+        }
+        member.set_manager(Some(manager.clone()));
+        manager
+    }
+
+    /// Deletes the Raft data except for the retained vote, which is needed if the node becomes a
+    /// voter again.
+    pub(super) async fn delete_raft_log(&self, member: &Member) -> std::io::Result<()> {
+        let (dir, disk, unlock_key) =
+            (self.0.data.raft(), self.0.storage.raft.as_ref(), member.lock.unlock_key());
+        shoal_raft::retain_vote(&dir, disk, member.node_id(), unlock_key.as_ref()).await?;
+        // The vote must be retained first, because a worker starts without the unlock key and could
+        // no longer read it.
+        member.unseal_identity().await?;
+        shoal_raft::forget(&dir, disk).await
+    }
+}
+
+impl Member {
+    /// Requests to become a Raft voter, trying the leader first.
+    pub(super) async fn request_voter_role(&self, node_id: NodeId, addr: &str) -> Result<(), String> {
+        let body = codec::encode(&MembershipRequest { node_id, addr: addr.to_owned() })
+            .map_err(|e| e.to_string())?;
+        let mut errors = Vec::new();
+        for (id, addr) in self.addresses.candidates().into_iter().filter(|(id, _)| *id != node_id) {
+            let peer = Peer { node_id: Some(id), addr };
+            let response =
+                self.node.0.endpoint.call(&peer, Kind::AddVoter, body.clone(), VOTER_CALL_TIMEOUT).await;
+            match response
+                .map_err(|e| e.to_string())
+                .and_then(|a| codec::decode::<MembershipResponse>(&a).map_err(|e| e.to_string()))
+            {
+                Ok(Outcome::Done(_)) => return Ok(()),
+                Ok(Outcome::NotLeader(leader)) => {
+                    self.addresses.set_leader(leader);
+                    errors.push(format!("{id} is not the leader"));
+                }
+                Ok(Outcome::Rejected(error)) => errors.push(error.to_string()),
+                Ok(Outcome::Unavailable(why) | Outcome::Conflict(why)) => errors.push(why),
+                Err(error) => errors.push(format!("{id}: {error}")),
+            }
+        }
+        Err(errors.join("; "))
+    }
+}

@@ -1,0 +1,70 @@
+//! The standalone containers that have network attachments on this host.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use shoal_core::model::AttachmentId;
+use shoal_core::task::Controller;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// Time for which the short interval applies after an attach request, which may still be granted.
+/// `FAST_POLL_AT_START` does the same after a daemon start, for requests from the previous run.
+const FAST_POLL_PERIOD: Duration = Duration::from_secs(600);
+const FAST_POLL_AT_START: Duration = Duration::from_secs(120);
+
+/// A standalone container with a network attachment on this host.
+#[derive(Default)]
+pub(crate) struct Held {
+    /// The container ID. Empty until the container is created.
+    pub(crate) container: String,
+    /// Whether host networking is set up for it.
+    pub(crate) ready: bool,
+}
+
+/// This node's local state for attached standalone containers.
+pub(crate) struct Attached {
+    pub(crate) controller: Arc<dyn Controller>,
+    /// Attachments known on this host.
+    held: Mutex<BTreeMap<AttachmentId, Held>>,
+    /// Until this time, the managers may have granted attachments that this node has not seen, so
+    /// the short interval applies.
+    start_fast_poll: Mutex<Instant>,
+    /// Wakes the reconciliation loop.
+    pub(crate) kick: Arc<Notify>,
+}
+
+impl Attached {
+    pub(crate) fn new(controller: Arc<dyn Controller>) -> Self {
+        let start_fast_poll = Mutex::new(Instant::now() + FAST_POLL_AT_START);
+        Self { controller, held: Mutex::default(), start_fast_poll, kick: Arc::default() }
+    }
+
+    pub(crate) fn is_uncertain(&self) -> bool {
+        *self.start_fast_poll.lock() > Instant::now()
+    }
+
+    /// Switches to the short reconciliation interval, because an attach request may be granted at
+    /// any time.
+    pub(crate) fn start_fast_poll(&self) {
+        let now = Instant::now();
+        let mut until = self.start_fast_poll.lock();
+        if std::mem::replace(&mut *until, now + FAST_POLL_PERIOD) <= now {
+            // Wake the loop only if it was using the long interval.
+            self.kick.notify_one();
+        }
+    }
+
+    pub(crate) fn held(&self) -> MutexGuard<'_, BTreeMap<AttachmentId, Held>> {
+        self.held.lock()
+    }
+
+    /// Triggers a reconciliation if the changed container has an attachment.
+    pub(crate) fn changed(&self, container: &str) {
+        if self.held().values().any(|held| held.container == container) {
+            self.kick.notify_one();
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! The field types of `Node` and `Member`. They do not refer to either, so the modules that
+//! implement the node's behavior can all depend on them.
+
+mod attached;
+mod image_permits;
+mod keys;
+mod lifecycle_inputs;
+mod startup;
+
+pub(super) use attached::{Attached, Held};
+pub(super) use image_permits::ImagePermits;
+pub(super) use keys::{DataDirLock, Installed};
+pub(super) use lifecycle_inputs::LifecycleInputs;
+pub(super) use startup::{LockedStart, Resumption};

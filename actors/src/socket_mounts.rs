@@ -1,0 +1,104 @@
+//! Replaces the engine's socket in the mounts of a task with a socket of this node's API.
+
+use std::path::{Component, Path, PathBuf};
+
+use shoal_core::model::{ContainerSpec, HostAccess, MountKind};
+
+/// Paths at which tools expect the engine's socket.
+const WELL_KNOWN: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+
+/// Absolute paths of the unix sockets on which a node serves Docker's API.
+#[derive(Debug, Clone)]
+pub struct ApiSockets {
+    /// Sockets with the full API. Writable mounts get the first one.
+    pub full: Vec<PathBuf>,
+    /// The socket that read-only mounts get.
+    pub read_only: PathBuf,
+    /// The socket of the container engine.
+    pub engine: PathBuf,
+}
+
+impl ApiSockets {
+    /// Rewrites the sources of bind mounts. Templates must have been expanded.
+    pub(crate) fn substitute(&self, container: &mut ContainerSpec) {
+        let wants_engine =
+            HostAccess::from_labels(&container.labels).is_ok_and(|access| access.engine_socket);
+        for mount in container.mounts.iter_mut().filter(|mount| mount.kind == MountKind::Bind) {
+            if let Some(socket) = self.replacement(Path::new(&mount.source), mount.read_only, wants_engine) {
+                mount.source = socket.to_string_lossy().into_owned();
+            }
+        }
+    }
+
+    fn replacement(&self, source: &Path, is_read_only: bool, wants_engine: bool) -> Option<&PathBuf> {
+        let is_well_known = WELL_KNOWN.iter().any(|socket| is_same_file(source, Path::new(socket)));
+        if !is_read_only {
+            return self.full.first().filter(|_| is_well_known && !wants_engine);
+        }
+        // The kernel ignores the read-only flag for sockets, so no full socket may be mounted.
+        let mut others = self.full.iter().chain([&self.engine]);
+        (is_well_known || others.any(|socket| is_same_file(source, socket))).then_some(&self.read_only)
+    }
+}
+
+/// Returns whether both paths name the same file. Compares the paths first, because the socket may
+/// not exist, and then resolves symbolic links.
+fn is_same_file(source: &Path, socket: &Path) -> bool {
+    let source = normalize(source);
+    source == normalize(socket)
+        || socket.canonicalize().is_ok_and(|socket| source.canonicalize().is_ok_and(|it| it == socket))
+}
+
+/// Resolves `.` and `..` without the file system, as the engine does.
+fn normalize(path: &Path) -> PathBuf {
+    let mut normal = PathBuf::new();
+    for component in path.components() {
+        if component == Component::ParentDir {
+            normal.pop();
+        } else {
+            normal.push(component);
+        }
+    }
+    normal
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sockets(engine: &Path) -> ApiSockets {
+        ApiSockets { full: vec!["/s/api.sock".into()], read_only: "/s/ro.sock".into(), engine: engine.into() }
+    }
+
+    #[test]
+    fn read_only_mounts_of_any_full_socket_get_the_read_only_socket() {
+        let directory = tempfile::tempdir().unwrap();
+        let (engine, link) = (directory.path().join("engine.sock"), directory.path().join("link"));
+        std::fs::write(&engine, "").unwrap();
+        std::os::unix::fs::symlink(&engine, &link).unwrap();
+        let sockets = sockets(&engine);
+        let spellings = [
+            "/var/run/docker.sock",
+            "/run/docker.sock",
+            "//var/run/./docker.sock/",
+            "/missing/../run//docker.sock",
+            "/s/api.sock",
+        ];
+        let indirect = directory.path().join("missing/../link");
+        for source in spellings.map(Path::new).into_iter().chain([&*engine, &*link, &*indirect]) {
+            for wants_engine in [false, true] {
+                let replacement = sockets.replacement(source, true, wants_engine);
+                assert_eq!(replacement, Some(&sockets.read_only), "{source:?}");
+            }
+        }
+        assert_eq!(sockets.replacement(Path::new("/srv/docker.sock"), true, false), None);
+    }
+
+    #[test]
+    fn writable_mount_gets_the_full_api_unless_it_requests_the_engine() {
+        let sockets = sockets(Path::new("/e/engine.sock"));
+        let source = Path::new("/run/../var/run/docker.sock");
+        assert_eq!(sockets.replacement(source, false, false), sockets.full.first());
+        assert_eq!(sockets.replacement(source, false, true), None);
+    }
+}
