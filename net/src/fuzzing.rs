@@ -1,12 +1,12 @@
-//! What the fuzz targets reach into: decoders of bytes that come from a socket.
+//! Fuzzing entry points for the decoders of network input.
 
 use rustls::pki_types::CertificateDer;
 use shoal_core::dns::NameTable;
 
-use crate::frame::Decoder;
-use crate::identity::Identity;
+use crate::pki::identity::Identity;
+use crate::transport::frame::Decoder;
 
-/// Frames, however the bytes are cut: the pieces are as long as the first byte says.
+/// Checks that frames decode the same in one piece and in chunks. The first byte is the chunk size.
 pub fn frames(data: &[u8]) {
     let Some((cut, bytes)) = data.split_first() else { return };
     let mut whole = Decoder::default();
@@ -18,10 +18,10 @@ pub fn frames(data: &[u8]) {
         decoder.push(piece);
         piecewise.extend(drain(&mut decoder));
     }
-    assert_eq!(at_once, piecewise, "the cuts decide what is read");
+    assert_eq!(at_once, piecewise, "the result depends on how the input is split");
 }
 
-/// Frames up to the first error.
+/// Decodes all complete frames up to the first error.
 fn drain(decoder: &mut Decoder) -> Vec<(u16, Vec<u8>)> {
     std::iter::from_fn(|| decoder.next().ok().flatten())
         .map(|frame| (frame.kind as u16, frame.body))
@@ -32,24 +32,25 @@ pub fn certificate(data: &[u8]) {
     let _ = Identity::of(&CertificateDer::from(data));
 }
 
-/// Messages of gossip, each after its length in two bytes: chitchat must survive them.
+/// Checks that chitchat survives a sequence of gossip messages, each with a two-byte length prefix.
 pub fn gossip(data: &[u8]) {
-    crate::gossip::trial::fuzz(data);
+    crate::gossip::harness::fuzz(data);
 }
 
-/// A connection of the mesh that may be HTTP: the first byte says where the client's bytes end, the second how they are cut.
+/// Fuzzes HTTP tracking on a mesh connection. The first byte splits the input into request and
+/// response bytes, and the second sets the chunk size.
 pub fn exchanges(data: &[u8]) {
     let [at, cut, bytes @ ..] = data else { return };
-    let (asked, answered) = bytes.split_at(bytes.len() * usize::from(*at) / 256);
-    crate::mesh::http::fuzz(asked, answered, usize::from(*cut));
+    let (asked, responded) = bytes.split_at(bytes.len() * usize::from(*at) / 256);
+    crate::mesh::http::fuzz(asked, responded, usize::from(*cut));
 }
 
-/// A message to the name server.
+/// Fuzzes the DNS server's handling of one message.
 pub fn names(data: &[u8], table: &NameTable) {
     crate::dns::fuzz(data, table);
 }
 
-/// Packets of a network that spans nodes; the first byte says how the stream is cut.
+/// Fuzzes the decoding of overlay network packets. The first byte sets the chunk size.
 pub fn packets(data: &[u8]) {
     let Some((cut, bytes)) = data.split_first() else { return };
     crate::overlay::fuzz(bytes, usize::from(*cut));

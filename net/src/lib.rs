@@ -1,51 +1,58 @@
-//! Everything between nodes: one UDP port, QUIC with mutual TLS, a connection for each peer and protocol.
+//! Networking between Shoal nodes, over QUIC with mutual TLS on a single UDP port.
 //!
-//! Callers give messages their meaning; [`access`] says who may send which.
+//! - `Endpoint` keeps one connection per peer and protocol and provides calls and streams. Messages
+//!   are opaque to it, and [`transport::access`] defines which roles may send which kind.
+//! - [`pki`] implements the cluster CA, node certificates and join tokens.
+//! - `gossip` tracks cluster members and their addresses.
+//! - `mesh` routes published ports to tasks, `overlay` carries cluster network packets between
+//!   hosts, and `dns` resolves service names.
+//!
+//! # Example
+//!
+//! Create a CA and issue the credentials that a node presents to its peers:
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use shoal_core::model::{ClusterId, NodeId, Role, Timestamp};
+//! use shoal_net::Identity;
+//! use shoal_net::pki::ca::CertificateAuthority;
+//! use shoal_net::pki::identity::{Credentials, NodeKey};
+//!
+//! let (cluster_id, node_id) = (ClusterId::from_u128(1), NodeId::from_u128(2));
+//! let now = Timestamp::default().plus(Duration::from_secs(1_700_000_000));
+//! let expiry = now.plus(Duration::from_secs(86_400));
+//! let ca = CertificateAuthority::create(cluster_id, now, expiry)?;
+//!
+//! let key = NodeKey::generate()?;
+//! let identity = Identity { node_id, role: Role::Worker, cluster_id, as_of: 0 };
+//! let certificate = ca.sign(&key.csr()?, &identity, now, expiry)?;
+//! let credentials = Credentials::new(key, certificate, ca.to_root_ca().cert_der)?;
+//! assert_eq!(credentials.identity().node_id, node_id);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
-pub mod access;
-mod addresses;
-pub mod admission;
-mod arrivals;
-mod bind;
-pub mod ca;
 pub mod dns;
-mod endpoint;
-mod frame;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 pub mod gossip;
-pub mod identity;
-pub mod life_proof;
-pub mod limit;
+mod host;
+pub mod limits;
 pub mod mesh;
-pub mod next_root;
-pub mod open_files;
 pub mod overlay;
-mod pool;
-mod quic;
-mod reauthentication;
-pub mod relay;
-mod rtnetlink;
-mod server;
-pub mod shares;
-mod signature;
-mod socket;
-mod stats;
-pub mod task_scope;
-mod threads;
-pub mod timer_slots;
-mod tls;
-mod tools;
+pub mod pki;
+pub mod runtime;
 pub mod transport;
 
-pub use addresses::{address_of_interface, own_addresses};
-pub use endpoint::{
+pub use host::addresses::{address_of_interface, own_addresses};
+pub use pki::identity::Identity;
+pub use pki::manager_keys::KeyCheck;
+pub use runtime::threads::{EventThread, Threads};
+pub use shoal_wire::Kind;
+pub use transport::endpoint::{
     BindError, CallError, Endpoint, EndpointConfig, Peer, RESET_KEY_BYTES, WallClock, Wire, bind_udp,
 };
-pub use frame::{Frame, FrameError, FrameReceiver, FrameSender};
-pub use identity::Identity;
-pub use pool::PacketWatch;
-pub use server::{Caller, Handler, Refusal};
-pub use shoal_wire::Kind;
-pub use stats::Stats;
-pub use threads::{EventThread, Threads};
+pub use transport::frame::{Frame, FrameError, FrameReceiver, FrameSender};
+pub use transport::pool::PacketWatch;
+pub use transport::server::{Caller, Handler, Rejection};
+pub use transport::stats::Stats;

@@ -1,4 +1,4 @@
-//! What becomes of the clients of a published port when tasks come, and when its node stops.
+//! Tests how a published port treats its clients when tasks are added and when the node shuts down.
 #![allow(clippy::unwrap_used)]
 
 mod support;
@@ -10,47 +10,47 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use shoal_core::mesh::{Backend, Options, Route, RouteChange, RouteOwner};
+use shoal_core::mesh::{Backend, Balance, Options, Route, RouteChange, RouteOwner};
 use shoal_core::model::{NodeId, PortConfig, PortMode, Protocol, Role, ServiceId, Slot, TaskId};
 use shoal_core::task::BoxFuture;
 use shoal_net::mesh::{Addresses, Config, Leader, Proxy};
-use support::{Ground, Udp, World};
+use support::{TestNetwork, Udp, World};
 
-const ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello";
-const KEPT: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";
-const ONCE: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
-/// The slow task takes so long.
+const HTTP_RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello";
+const KEEP_ALIVE_REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";
+const SINGLE_REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
+/// Response delay of the slow task.
 const SLOW: Duration = Duration::from_millis(1_500);
 const MOST: Duration = Duration::from_secs(4);
 
-/// Tasks from this number on have an address at which nothing listens.
+/// Tasks with this ID or higher get an address where nothing listens.
 const DEAF: u128 = 100;
 
-/// Other tasks answer at this machine's own address.
-struct Here;
+/// Resolves tasks with an ID below `DEAF` to 127.0.0.1, and never wakes a service.
+struct Loopback;
 
-impl Addresses for Here {
+impl Addresses for Loopback {
     fn of(&self, task: TaskId) -> BoxFuture<'_, Result<Vec<IpAddr>, String>> {
         let host = if task < TaskId::from_u128(DEAF) { 1 } else { 2 };
         Box::pin(async move { Ok(vec![Ipv4Addr::new(127, 0, 0, host).into()]) })
     }
 }
 
-impl Leader for Here {
+impl Leader for Loopback {
     fn wake(&self, _: ServiceId) -> BoxFuture<'_, Result<Option<Duration>, String>> {
         Box::pin(async { Ok(None) })
     }
 }
 
-/// Start a task that answers each request `after` a while, and nothing else. Returns its port.
+/// Starts a fake task that responds to each HTTP request after the given delay. Returns its port.
 fn task(after: Duration) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    answer(listener, after);
+    respond(listener, after);
     port
 }
 
-fn answer(listener: TcpListener, after: Duration) {
+fn respond(listener: TcpListener, after: Duration) {
     thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = stream.unwrap();
@@ -60,7 +60,7 @@ fn answer(listener: TcpListener, after: Duration) {
                     let asked = bytes[..count].windows(4).filter(|end| *end == b"\r\n\r\n").count();
                     for _ in 0..asked {
                         thread::sleep(after);
-                        stream.write_all(ANSWER).unwrap();
+                        stream.write_all(HTTP_RESPONSE).unwrap();
                     }
                     if bytes[..count].windows(5).any(|word| word == b"close") {
                         return;
@@ -71,12 +71,12 @@ fn answer(listener: TcpListener, after: Duration) {
     });
 }
 
-/// A port that is free: a listener had it, and was closed.
+/// Returns a free port, found by binding and closing a listener.
 fn free_port() -> u16 {
     TcpListener::bind("[::]:0").unwrap().local_addr().unwrap().port()
 }
 
-/// A node with one published port, and where that is.
+/// A node with one published port, reachable at `at`.
 struct Node {
     proxy: Arc<Proxy>,
     at: SocketAddr,
@@ -93,14 +93,14 @@ impl Node {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let entered = runtime.enter();
-        let world = World::new(&(Arc::new(Udp::default()) as Arc<dyn Ground>));
+        let world = World::new(&(Arc::new(Udp::default()) as Arc<dyn TestNetwork>));
         let (endpoint, peer) = world.node(1, Role::Worker);
         let node = NodeId::from_u128(1);
         let config = Config {
             node,
             endpoint,
-            addresses: Arc::new(Here),
-            leader: Arc::new(Here),
+            addresses: Arc::new(Loopback),
+            leader: Arc::new(Loopback),
             threads: 2,
             at: Vec::new(),
         };
@@ -145,7 +145,7 @@ impl Node {
         stream
     }
 
-    /// Tasks of these numbers come beside the first.
+    /// Adds tasks with the given IDs to the route, next to the first task.
     fn grow(&self, numbers: Range<u128>) {
         let first = self.route.backends.iter().next().unwrap();
         let backend = |number| Backend {
@@ -159,106 +159,110 @@ impl Node {
         self.proxy.follow(&[RouteChange { before: Some(Arc::clone(&self.route)), after: Some(route) }]);
     }
 
-    /// Begin the stop; tells how long it took.
+    /// Starts a graceful shutdown on another thread, which returns how long it took.
     fn close(&self) -> JoinHandle<Duration> {
         let (proxy, handle) = (Arc::clone(&self.proxy), self.runtime.handle().clone());
         thread::spawn(move || {
-            let begun = Instant::now();
+            let started = Instant::now();
             handle.block_on(proxy.close(MOST));
-            begun.elapsed()
+            started.elapsed()
         })
     }
 }
 
-fn ask(mut stream: &TcpStream, request: &[u8]) {
+fn request(mut stream: &TcpStream, request: &[u8]) {
     stream.write_all(request).unwrap();
 }
 
 fn is_answered(mut stream: &TcpStream) -> bool {
-    let mut bytes = vec![0; ANSWER.len()];
-    stream.read_exact(&mut bytes).is_ok_and(|()| bytes == ANSWER)
+    let mut bytes = vec![0; HTTP_RESPONSE.len()];
+    stream.read_exact(&mut bytes).is_ok_and(|()| bytes == HTTP_RESPONSE)
 }
 
-/// Whether it ends in peace.
+/// Returns whether the stream ends with a clean EOF.
 fn ends(mut stream: &TcpStream) -> bool {
     matches!(stream.read(&mut [0]), Ok(0))
 }
 
 #[test]
-fn a_task_that_has_just_started_is_waited_for_until_it_listens() {
+fn clients_wait_for_new_task_to_listen() {
     let port = free_port();
     let node = Node::start(port);
     let clients: Vec<_> = (0..8).map(|_| node.connect()).collect();
-    clients.iter().for_each(|client| ask(client, ONCE));
+    clients.iter().for_each(|client| request(client, SINGLE_REQUEST));
     thread::sleep(Duration::from_millis(500));
-    answer(TcpListener::bind(("127.0.0.1", port)).unwrap(), Duration::ZERO);
+    respond(TcpListener::bind(("127.0.0.1", port)).unwrap(), Duration::ZERO);
     assert!(clients.iter().all(|client| is_answered(client) && ends(client)));
     let stats = node.proxy.stats();
     assert_eq!(stats.ports.iter().map(|port| port.refused).sum::<u64>(), 0, "{stats:?}");
 }
 
 #[test]
-fn a_task_that_never_listens_is_not_waited_for_without_end() {
+fn client_is_reset_if_task_never_listens() {
     let port = free_port();
     let node = Node::start(port);
-    let (client, begun) = (node.connect(), Instant::now());
-    ask(&client, ONCE);
+    let (client, started) = (node.connect(), Instant::now());
+    request(&client, SINGLE_REQUEST);
     let broken = (&client).read(&mut [0]).unwrap_err();
     assert_eq!(broken.kind(), std::io::ErrorKind::ConnectionReset);
-    assert!(begun.elapsed() > Duration::from_secs(1) && begun.elapsed() < MOST * 2, "{:?}", begun.elapsed());
+    assert!(
+        started.elapsed() > Duration::from_secs(1) && started.elapsed() < MOST * 2,
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 #[test]
-fn a_stop_with_nothing_open_takes_no_time() {
+fn shutdown_without_connections_is_fast() {
     let node = Node::start(task(Duration::ZERO));
     let once = node.connect();
-    ask(&once, ONCE);
+    request(&once, SINGLE_REQUEST);
     assert!(is_answered(&once) && ends(&once));
     drop(once);
     let took = node.close().join().unwrap();
     assert!(took < MOST / 2, "{took:?}");
-    assert!(TcpStream::connect(node.at).is_err(), "the port answers still");
+    assert!(TcpStream::connect(node.at).is_err(), "the port still accepts connections");
 }
 
 #[test]
-fn requests_that_were_begun_are_answered_and_kept_connections_end_between_two() {
+fn shutdown_finishes_requests_and_closes_idle_connections() {
     let node = Node::start(task(SLOW));
     let idle = node.connect();
-    ask(&idle, KEPT);
+    request(&idle, KEEP_ALIVE_REQUEST);
     assert!(is_answered(&idle));
     let (kept, once, late) = (node.connect(), node.connect(), node.connect());
-    ask(&kept, KEPT);
-    ask(&once, ONCE);
+    request(&kept, KEEP_ALIVE_REQUEST);
+    request(&once, SINGLE_REQUEST);
     thread::sleep(SLOW / 5);
     let stop = node.close();
-    // Connected before the stop, it asks after it.
+    // This client connected before the shutdown and sends its request after it began.
     thread::sleep(SLOW / 5);
-    ask(&late, KEPT);
-    let begun = Instant::now();
-    assert!(ends(&idle), "an idle connection was broken off");
-    assert!(begun.elapsed() < SLOW / 2, "an idle connection was held: {:?}", begun.elapsed());
+    request(&late, KEEP_ALIVE_REQUEST);
+    let started = Instant::now();
+    assert!(ends(&idle), "an idle connection was reset");
+    assert!(started.elapsed() < SLOW / 2, "an idle connection was held open: {:?}", started.elapsed());
     for (what, stream) in [("kept", &kept), ("once", &once), ("late", &late)] {
-        assert!(is_answered(stream), "{what} got no answer");
-        assert!(ends(stream), "{what} did not end in peace");
+        assert!(is_answered(stream), "{what} got no response");
+        assert!(ends(stream), "{what} did not close cleanly");
     }
     let took = stop.join().unwrap();
     assert!(took > SLOW / 2 && took < MOST, "{took:?}");
 }
 
 #[test]
-fn clients_that_come_while_a_port_closes_are_answered_or_refused() {
+fn clients_during_shutdown_are_served_or_refused() {
     let node = Node::start(task(Duration::from_millis(20)));
     let at = node.at;
     let clients: Vec<_> = (0..8)
         .map(|_| {
             thread::spawn(move || {
-                let mut answered = 0;
+                let mut responded = 0;
                 while let Ok(stream) = TcpStream::connect(at) {
-                    ask(&stream, ONCE);
-                    assert!(is_answered(&stream) && ends(&stream), "lost after {answered}");
-                    answered += 1;
+                    request(&stream, SINGLE_REQUEST);
+                    assert!(is_answered(&stream) && ends(&stream), "lost after {responded}");
+                    responded += 1;
                 }
-                answered
+                responded
             })
         })
         .collect();
@@ -271,26 +275,30 @@ fn clients_that_come_while_a_port_closes_are_answered_or_refused() {
 }
 
 #[test]
-fn a_published_port_does_not_lead_to_itself() {
-    // A task that is a process shares its host's ports, and does not listen.
+fn published_port_does_not_proxy_to_itself() {
+    // Simulates a process task, which shares the host's ports and is not listening.
     let port = free_port();
     let node = Node::start_at(port, port);
-    ask(&node.connect(), ONCE);
+    request(&node.connect(), SINGLE_REQUEST);
     thread::sleep(Duration::from_millis(300));
-    // The first client is the one that waited for the port.
+    // The first accepted connection is the readiness check in `start_at`.
     assert_eq!(node.proxy.stats().ports[0].accepted, 2);
 }
 
 #[test]
-fn what_does_not_end_is_broken_off_in_time() {
+fn shutdown_resets_remaining_connections_at_deadline() {
     let node = Node::start(task(Duration::ZERO));
     let (silent, other) = (node.connect(), node.connect());
-    ask(&other, b"no HTTP at all\r\n");
+    request(&other, b"no HTTP at all\r\n");
     thread::sleep(Duration::from_millis(100));
     let stop = node.close();
-    let begun = Instant::now();
-    assert!(ends(&silent), "who never asked was broken off");
-    assert!(begun.elapsed() < MOST / 2, "who never asked was held: {:?}", begun.elapsed());
+    let started = Instant::now();
+    assert!(ends(&silent), "a client that sent nothing was reset");
+    assert!(
+        started.elapsed() < MOST / 2,
+        "a client that sent nothing was held open: {:?}",
+        started.elapsed()
+    );
     let broken = (&other).read(&mut [0]).unwrap_err();
     assert_eq!(broken.kind(), std::io::ErrorKind::ConnectionReset);
     let took = stop.join().unwrap();
@@ -298,12 +306,12 @@ fn what_does_not_end_is_broken_off_in_time() {
 }
 
 #[test]
-fn a_new_task_gets_its_share_of_kept_connections_and_each_answer_is_counted() {
+fn keep_alive_connections_rebalance_to_new_task() {
     let node = Node::start(task(Duration::ZERO));
     let clients: Vec<_> = (0..8).map(|_| node.connect()).collect();
     let round = || {
         for client in &clients {
-            ask(client, KEPT);
+            request(client, KEEP_ALIVE_REQUEST);
             assert!(is_answered(client));
             thread::sleep(Duration::from_millis(150));
         }
@@ -314,22 +322,23 @@ fn a_new_task_gets_its_share_of_kept_connections_and_each_answer_is_counted() {
     round();
     let port = round();
     assert_eq!(port.moved, 4);
-    // An answer is counted after its client has it.
-    assert!((31..=32).contains(&port.answers), "{port:?}");
+    // A response is counted after it is sent, so the last one may be missing.
+    assert!((31..=32).contains(&port.responses), "{port:?}");
 }
 
 #[test]
-fn a_client_gets_to_an_old_task_past_many_new_ones_that_take_long_to_listen() {
-    let node = Node::start(task(Duration::ZERO));
-    // With this connection the old task is the last choice.
+fn client_falls_back_to_old_task_when_new_ones_refuse() {
+    let mut node = Node::start(task(Duration::ZERO));
+    Arc::make_mut(&mut node.route).options.balance = Balance::LeastConnections;
+    // This connection makes the old task the last choice under least-connections.
     let kept = node.connect();
-    ask(&kept, KEPT);
+    request(&kept, KEEP_ALIVE_REQUEST);
     assert!(is_answered(&kept));
     node.grow(DEAF..DEAF + 15);
-    // Until they are not young any more, and not waited for.
+    // Wait out the startup period, during which clients would wait for the new tasks.
     thread::sleep(Duration::from_secs(10));
     let client = node.connect();
-    ask(&client, ONCE);
+    request(&client, SINGLE_REQUEST);
     assert!(is_answered(&client));
     assert_eq!(node.proxy.stats().ports[0].retries, 15);
 }

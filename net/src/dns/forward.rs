@@ -1,4 +1,5 @@
-//! Questions that are handed on to the host's name servers, or to the container's own, and come back as they are.
+//! Forwards DNS queries to the host's or the container's upstream servers, and relays the responses
+//! unchanged.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -12,46 +13,46 @@ use super::message::{self, Question};
 use super::stats::count;
 use super::{Shared, Transport};
 
-/// Each name server is asked so often, those that answer nothing.
+/// Number of attempts for each upstream server that does not respond.
 const TRIES: usize = 2;
-/// Room for an answer over UDP, more if the question says so.
-const UDP_ANSWER_BYTES: usize = 4096;
+/// Minimum receive buffer size for a UDP response. The query may advertise a larger size.
+const UDP_RESPONSE_BYTES: usize = 4096;
 
-/// The answer of other name servers, or that there is none.
+/// Returns the upstream response to `question`, or SERVFAIL if there is none.
 pub(super) async fn forward(shared: &Shared, question: &Question) -> Vec<u8> {
-    if let Some(answer) = ask_all(shared, question).await {
+    if let Some(answer) = query_upstreams(shared, question).await {
         return answer;
     }
     count(&shared.stats.failures);
     question.failure(ResponseCode::ServFail)
 }
 
-async fn ask_all(shared: &Shared, question: &Question) -> Option<Vec<u8>> {
-    let preferred = shared.preferred.read().get(&question.asked_by()).cloned();
+async fn query_upstreams(shared: &Shared, question: &Question) -> Option<Vec<u8>> {
+    let preferred = shared.preferred.read().get(&question.client_ip()).cloned();
     let is_host = preferred.is_none();
     let mut servers =
         preferred.map_or_else(|| shared.upstreams.servers(&shared.own()), |servers| servers.to_vec());
     if !servers.is_empty() {
         count(&shared.stats.forwarded);
     }
-    let mut unhelpful = None;
+    let mut error_response = None;
     for _ in 0..TRIES {
         let mut silent = Vec::new();
         for server in servers {
-            let begun = Instant::now();
-            match timeout(shared.bounds.upstream_timeout, ask(server, question)).await {
+            let started = Instant::now();
+            match timeout(shared.bounds.upstream_timeout, query(server, question)).await {
                 Ok(Ok(answer)) => {
-                    shared.stats.upstream(begun.elapsed());
-                    if !message::is_no_help(&answer) {
+                    shared.stats.upstream(started.elapsed());
+                    if !message::should_try_next_server(&answer) {
                         if is_host {
                             shared.upstreams.prefer(server);
                         }
                         return Some(answer);
                     }
-                    unhelpful = Some(answer);
+                    error_response = Some(answer);
                 }
                 Ok(Err(error)) => {
-                    tracing::debug!(%server, %error, "a name server of the host cannot be asked");
+                    tracing::debug!(%server, %error, "failed to query upstream DNS server");
                     silent.push(server);
                 }
                 Err(_) => silent.push(server),
@@ -59,18 +60,18 @@ async fn ask_all(shared: &Shared, question: &Question) -> Option<Vec<u8>> {
         }
         servers = silent;
     }
-    unhelpful
+    error_response
 }
 
-async fn ask(server: SocketAddr, question: &Question) -> io::Result<Vec<u8>> {
+async fn query(server: SocketAddr, question: &Question) -> io::Result<Vec<u8>> {
     match question.transport() {
-        Transport::Udp => ask_udp(server, question).await,
-        Transport::Tcp => ask_tcp(server, question).await,
+        Transport::Udp => query_udp(server, question).await,
+        Transport::Tcp => query_tcp(server, question).await,
     }
 }
 
-async fn ask_udp(server: SocketAddr, question: &Question) -> io::Result<Vec<u8>> {
-    // A port of its own for each question: nobody who does not see it can answer.
+async fn query_udp(server: SocketAddr, question: &Question) -> io::Result<Vec<u8>> {
+    // Use a fresh source port for each query, so that off-path attackers cannot spoof a response.
     let any = match server {
         SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
@@ -78,7 +79,7 @@ async fn ask_udp(server: SocketAddr, question: &Question) -> io::Result<Vec<u8>>
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(question.bytes()).await?;
-    let mut answer = vec![0; UDP_ANSWER_BYTES.max(question.answer_bytes_max())];
+    let mut answer = vec![0; UDP_RESPONSE_BYTES.max(question.response_bytes_max())];
     loop {
         let length = socket.recv(&mut answer).await?;
         if question.is_answered_by(&answer[..length]) {
@@ -88,18 +89,18 @@ async fn ask_udp(server: SocketAddr, question: &Question) -> io::Result<Vec<u8>>
     }
 }
 
-async fn ask_tcp(server: SocketAddr, question: &Question) -> io::Result<Vec<u8>> {
+async fn query_tcp(server: SocketAddr, question: &Question) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
     write_message(&mut stream, question.bytes()).await?;
     let answer = read_message(&mut stream).await?;
     if question.is_answered_by(&answer) {
         Ok(answer)
     } else {
-        Err(io::Error::new(io::ErrorKind::InvalidData, "it answers another question"))
+        Err(io::Error::new(io::ErrorKind::InvalidData, "DNS response does not match the query"))
     }
 }
 
-/// A message on a connection, after its length.
+/// Reads a length-prefixed DNS message from a TCP stream.
 pub(super) async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let length = stream.read_u16().await?;
     let mut message = vec![0; length.into()];
@@ -107,7 +108,7 @@ pub(super) async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> io::R
     Ok(message)
 }
 
-/// Write a message, and its length before it.
+/// Writes a length-prefixed DNS message to a TCP stream.
 pub(super) async fn write_message(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     let mut bytes = Vec::with_capacity(message.len() + 2);

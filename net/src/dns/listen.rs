@@ -1,4 +1,4 @@
-//! Sockets at which names are asked for: UDP and TCP at each address.
+//! The DNS server's UDP and TCP listeners, one pair per address.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,38 +16,39 @@ use tokio::time::timeout;
 
 use super::forward::{forward, read_message, write_message};
 use super::stats::{AddressStats, count};
-use super::{Place, Shared, Step, Transport};
+use super::{ListenAddress, Shared, Step, Transport};
 
 const BACKLOG: i32 = 256;
-/// Tries to listen at an address are this far apart, at first and at most.
+/// Initial and maximum delay between attempts to bind an address.
 const BIND_RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(15));
 /// Pause after a failed accept or receive, so that the loop does not spin.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Longer questions are cut over UDP, and so malformed.
-const UDP_QUESTION_BYTES_MAX: usize = 4096;
+/// Receive buffer size for UDP queries. Longer ones are truncated and treated as malformed.
+const UDP_QUERY_BYTES_MAX: usize = 4096;
 
-struct Listening {
-    place: Place,
+struct ActiveListener {
+    listen_address: ListenAddress,
     task: AbortHandle,
     error: Arc<Mutex<String>>,
 }
 
-/// All addresses that are listened at.
+/// The listeners for all served addresses.
 pub(super) struct Listeners {
-    /// None once it has ended.
+    /// `None` after shutdown.
     handle: Option<Handle>,
     gateway_port: u16,
     outside: Option<(IpAddr, u16)>,
-    at: BTreeMap<IpAddr, Listening>,
+    at: BTreeMap<IpAddr, ActiveListener>,
 }
 
 impl Listeners {
-    /// `outside` has its own port.
+    /// `outside` is the address and port for clients outside the cluster's networks.
     pub(super) fn new(handle: Handle, gateway_port: u16, outside: Option<(IpAddr, u16)>) -> Self {
         Self { handle: Some(handle), gateway_port, outside, at: BTreeMap::new() }
     }
 
-    /// Listen at these addresses and at the one for programs outside, and at no others. Returns all of them.
+    /// Starts and stops listeners so that exactly `gateways` and the outside address are served.
+    /// Returns the served addresses.
     pub(super) fn follow(
         &mut self,
         shared: &Arc<Shared>,
@@ -55,39 +56,39 @@ impl Listeners {
     ) -> BTreeSet<IpAddr> {
         let gateways = gateways.into_iter().map(|(address, network)| (address, Some(network)));
         let outside = self.outside.iter().map(|(address, _)| (*address, None));
-        let places: BTreeMap<IpAddr, Option<Arc<NetworkInfo>>> = gateways.chain(outside).collect();
+        let listen_addresses: BTreeMap<IpAddr, Option<Arc<NetworkInfo>>> = gateways.chain(outside).collect();
         self.at.retain(|address, listening| {
-            let stays = places.get(address) == Some(&listening.place.network);
-            if !stays {
+            let is_kept = listen_addresses.get(address) == Some(&listening.listen_address.network);
+            if !is_kept {
                 listening.task.abort();
             }
-            stays
+            is_kept
         });
         let Some(handle) = &self.handle else { return BTreeSet::new() };
-        for (address, network) in places {
+        for (address, network) in listen_addresses {
             self.at.entry(address).or_insert_with(|| {
                 let port = match (&network, self.outside) {
                     (None, Some((_, port))) => port,
                     _ => self.gateway_port,
                 };
-                let (place, error) = (Place { address, network }, Arc::default());
-                let serve = serve(Arc::clone(shared), place.clone(), port, Arc::clone(&error));
-                Listening { place, task: handle.spawn(serve).abort_handle(), error }
+                let (listen_address, error) = (ListenAddress { address, network }, Arc::default());
+                let serve = serve(Arc::clone(shared), listen_address.clone(), port, Arc::clone(&error));
+                ActiveListener { listen_address, task: handle.spawn(serve).abort_handle(), error }
             });
         }
         self.at.keys().copied().collect()
     }
 
     pub(super) fn stats(&self) -> Vec<AddressStats> {
-        let stats = |(address, listening): (&IpAddr, &Listening)| AddressStats {
+        let stats = |(address, listening): (&IpAddr, &ActiveListener)| AddressStats {
             address: *address,
-            network: listening.place.network.as_ref().map(|network| network.id),
+            network: listening.listen_address.network.as_ref().map(|network| network.id),
             error: listening.error.lock().clone(),
         };
         self.at.iter().map(stats).collect()
     }
 
-    /// Listen nowhere, for good.
+    /// Stops all listeners permanently.
     pub(super) fn end(&mut self) {
         self.handle = None;
         for (_, listening) in std::mem::take(&mut self.at) {
@@ -96,27 +97,27 @@ impl Listeners {
     }
 }
 
-/// Serve names at an address until the task that runs this is ended.
-async fn serve(shared: Arc<Shared>, place: Place, port: u16, error: Arc<Mutex<String>>) {
-    let at = SocketAddr::new(place.address, port);
-    let (datagrams, connections) = patiently(at, &error).await;
+/// Serves DNS on one address until the task is aborted.
+async fn serve(shared: Arc<Shared>, listen_address: ListenAddress, port: u16, error: Arc<Mutex<String>>) {
+    let at = SocketAddr::new(listen_address.address, port);
+    let (datagrams, connections) = bind_with_retry(at, &error).await;
     tokio::join!(
-        serve_datagrams(&shared, &place, datagrams),
-        serve_connections(&shared, &place, connections)
+        serve_datagrams(&shared, &listen_address, datagrams),
+        serve_connections(&shared, &listen_address, connections)
     );
 }
 
-/// Bind an address; while it is in use, try again and again.
-async fn patiently(at: SocketAddr, error: &Mutex<String>) -> (UdpSocket, TcpListener) {
-    let describe = |cause: &io::Error, again_in: Duration| {
-        tracing::warn!(%at, error = %cause, ?again_in, "names cannot be served at an address");
+/// Binds UDP and TCP sockets to `at`, retrying until it succeeds.
+async fn bind_with_retry(at: SocketAddr, error: &Mutex<String>) -> (UdpSocket, TcpListener) {
+    let describe = |cause: &io::Error, retry_in: Duration| {
+        tracing::warn!(%at, error = %cause, ?retry_in, "failed to bind DNS listener");
         format!("{at}: {cause}")
     };
     let bind = || bind_udp(at).and_then(|udp| Ok((udp, bind_tcp(at)?)));
-    crate::bind::patiently(BIND_RETRY, error, bind, describe).await
+    crate::host::bind::bind_with_retry(BIND_RETRY, error, bind, describe).await
 }
 
-/// A socket at an address that may be there only later.
+/// Creates a socket that can bind to `at` before that address is assigned to an interface.
 fn socket(at: SocketAddr, kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(at), kind, None)?;
     socket.set_nonblocking(true)?;
@@ -143,25 +144,25 @@ fn bind_tcp(at: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-async fn serve_datagrams(shared: &Arc<Shared>, place: &Place, socket: UdpSocket) {
+async fn serve_datagrams(shared: &Arc<Shared>, listen_address: &ListenAddress, socket: UdpSocket) {
     let socket = Arc::new(socket);
-    let mut buffer = vec![0; UDP_QUESTION_BYTES_MAX];
+    let mut buffer = vec![0; UDP_QUERY_BYTES_MAX];
     let mut scope = JoinSet::new();
     loop {
         while scope.try_join_next().is_some() {}
         let (length, from) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
-                tracing::debug!(at = %place.address, %error, "no question received");
+                tracing::debug!(at = %listen_address.address, %error, "failed to receive DNS query");
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }
         };
-        match shared.take(place, &buffer[..length], from, Transport::Udp) {
+        match shared.take(listen_address, &buffer[..length], from, Transport::Udp) {
             Step::Drop => {}
-            // Where there is no room the answer is lost, as UDP allows.
+            // Drop the response if the send buffer is full, which UDP permits.
             Step::Send(reply) => drop(socket.try_send_to(&reply, from)),
-            // So many at once as are allowed.
+            // The permit `taken` bounds the number of these tasks.
             Step::Forward(question, taken) => {
                 let (shared, socket) = (Arc::clone(shared), Arc::clone(&socket));
                 scope.spawn(async move {
@@ -174,43 +175,43 @@ async fn serve_datagrams(shared: &Arc<Shared>, place: &Place, socket: UdpSocket)
     }
 }
 
-async fn serve_connections(shared: &Arc<Shared>, place: &Place, listener: TcpListener) {
+async fn serve_connections(shared: &Arc<Shared>, listen_address: &ListenAddress, listener: TcpListener) {
     let mut scope = JoinSet::new();
     loop {
         while scope.try_join_next().is_some() {}
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::debug!(at = %place.address, %error, "no connection accepted");
+                tracing::debug!(at = %listen_address.address, %error, "failed to accept DNS connection");
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }
         };
         let Some(taken) = shared.connections.take(from.ip()) else {
-            count(&shared.stats.connections_refused);
+            count(&shared.stats.connections_rejected);
             continue;
         };
-        let (shared, place) = (Arc::clone(shared), place.clone());
+        let (shared, listen_address) = (Arc::clone(shared), listen_address.clone());
         scope.spawn(async move {
-            if let Err(error) = serve_connection(&shared, &place, stream, from).await {
-                tracing::debug!(%from, %error, "a connection for names ended");
+            if let Err(error) = serve_connection(&shared, &listen_address, stream, from).await {
+                tracing::debug!(%from, %error, "DNS connection failed");
             }
             drop(taken);
         });
     }
 }
 
-/// One question after the other.
+/// Serves the queries on a TCP connection sequentially.
 async fn serve_connection(
     shared: &Shared,
-    place: &Place,
+    listen_address: &ListenAddress,
     mut stream: TcpStream,
     from: SocketAddr,
 ) -> io::Result<()> {
     let idle = shared.bounds.idle;
     loop {
         let question = timeout(idle, read_message(&mut stream)).await??;
-        let answer = match shared.take(place, &question, from, Transport::Tcp) {
+        let answer = match shared.take(listen_address, &question, from, Transport::Tcp) {
             Step::Drop => return Ok(()),
             Step::Send(reply) => reply,
             Step::Forward(question, _taken) => forward(shared, &question).await,

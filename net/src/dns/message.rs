@@ -1,4 +1,4 @@
-//! Questions and answers as bytes. Nothing here does IO.
+//! Parses DNS queries and encodes responses, without doing I/O.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,27 +11,28 @@ use hickory_server::server::Request;
 use hickory_server::zone_handler::MessageResponseBuilder;
 use shoal_core::dns::{Answer, NameTable, QueryKind, Scope};
 
-/// Bytes of a message's head.
+/// Size of a DNS message header.
 pub(super) const HEAD_BYTES: usize = 12;
-/// Answers over UDP are no longer, whatever is asked for: what is longer may be lost in pieces.
+/// Maximum size of a UDP response, regardless of what the client advertises. Larger ones may be
+/// fragmented and lost.
 const UDP_BYTES_MAX: u16 = 1232;
-/// Records that may come with a question.
+/// Maximum number of resource records in a query.
 const RECORDS_MAX: u16 = 8;
-/// Seconds for which an answer may be kept.
+/// TTL of returned records, in seconds.
 const TTL: u32 = 1;
 
-/// What a question came over: it bounds the answer's size.
+/// The transport of a query, which limits the size of the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Transport {
     Udp,
     Tcp,
 }
 
-/// A message that was read.
+/// The result of parsing a DNS message.
 pub(super) enum Read {
-    /// No question: to be dropped.
+    /// Not a valid query. The message should be dropped.
     Malformed,
-    /// Not supported: this is the reply.
+    /// An unsupported request, with the error response to send.
     Refused(Vec<u8>),
     Question(Box<Question>),
 }
@@ -43,25 +44,26 @@ pub(super) struct Question {
     kind: RecordType,
 }
 
-/// What is to be done with a question.
+/// The result of resolving a query locally.
 pub(super) enum Reply {
     Known(Vec<u8>),
-    /// The host's name servers are to be asked.
+    /// The query must be forwarded to an upstream server.
     Forward,
 }
 
-/// Read a message.
+/// Parses and validates a DNS message.
 pub(super) fn read(bytes: &[u8], from: SocketAddr, transport: Transport) -> Read {
     let Some((head, _)) = bytes.split_first_chunk::<HEAD_BYTES>() else { return Read::Malformed };
     let [id0, id1, flags, _, counts @ ..] = head;
     let [questions, answers, authorities, more] =
         [0, 2, 4, 6].map(|at| u16::from_be_bytes([counts[at], counts[at + 1]]));
-    let is_answer = flags & 0x80 != 0;
-    if is_answer {
+    let is_response = flags & 0x80 != 0;
+    if is_response {
         return Read::Malformed;
     }
     if flags & 0x78 != 0 {
-        // No query, and so of another shape: its head is answered, with its operation.
+        // Other opcodes have a different format, so respond with only a header that echoes the
+        // opcode.
         let [flags, code] = [0x80 | flags & 0x79, ResponseCode::NotImp.low()];
         return Read::Refused(vec![*id0, *id1, flags, code, 0, 0, 0, 0, 0, 0, 0, 0]);
     }
@@ -89,8 +91,8 @@ impl Question {
         self.request.as_slice()
     }
 
-    /// The address that the question came from.
-    pub(super) fn asked_by(&self) -> IpAddr {
+    /// Returns the query's source address.
+    pub(super) fn client_ip(&self) -> IpAddr {
         self.request.src().ip()
     }
 
@@ -98,8 +100,8 @@ impl Question {
         self.transport
     }
 
-    /// Bytes that the client accepts over UDP.
-    pub(super) fn answer_bytes_max(&self) -> usize {
+    /// Returns the maximum UDP response size that the client accepts.
+    pub(super) fn response_bytes_max(&self) -> usize {
         self.request.max_payload().into()
     }
 
@@ -115,18 +117,18 @@ impl Question {
         let (mut answers, mut more) = (Vec::new(), Vec::new());
         let mut code = ResponseCode::NoError;
         match table.answer(scope, &self.name.to_ascii(), kind, turn) {
-            Answer::NotOurs => return Reply::Forward,
+            Answer::NotClusterName => return Reply::Forward,
             Answer::NoSuchName => code = ResponseCode::NXDomain,
             Answer::Empty => {}
             Answer::Addresses(addresses) => {
                 answers.extend(addresses.into_iter().map(|address| record(&self.name, data(address))));
             }
-            Answer::Places(places) => {
-                for place in places {
-                    let Some(target) = absolute(&place.target) else { continue };
-                    let addresses = place.addresses.into_iter();
+            Answer::SrvTargets(srv_targets) => {
+                for srv_target in srv_targets {
+                    let Some(target) = absolute(&srv_target.target) else { continue };
+                    let addresses = srv_target.addresses.into_iter();
                     more.extend(addresses.map(|address| record(&target, data(address))));
-                    answers.push(record(&self.name, RData::SRV(SRV::new(0, 0, place.port, target))));
+                    answers.push(record(&self.name, RData::SRV(SRV::new(0, 0, srv_target.port, target))));
                 }
             }
             Answer::Names(names) => {
@@ -137,7 +139,7 @@ impl Question {
         Reply::Known(self.reply(code, true, &answers, &more))
     }
 
-    /// The answer that it fails, or is refused.
+    /// Encodes an error response with the given code.
     pub(super) fn failure(&self, code: ResponseCode) -> Vec<u8> {
         self.reply(code, false, &[], &[])
     }
@@ -164,13 +166,13 @@ impl Question {
         match response.destructive_emit(&mut encoder) {
             Ok(_) => bytes,
             Err(error) => {
-                tracing::debug!(name = %self.name, %error, "an answer cannot be written");
+                tracing::debug!(name = %self.name, %error, "failed to encode DNS response");
                 self.bare(ResponseCode::ServFail)
             }
         }
     }
 
-    /// A head alone.
+    /// Encodes a response that consists of only a header.
     fn bare(&self, code: ResponseCode) -> Vec<u8> {
         let mut head = vec![0; HEAD_BYTES];
         head[..2].copy_from_slice(&self.request.metadata.id.to_be_bytes());
@@ -179,20 +181,20 @@ impl Question {
         head
     }
 
-    /// Whether these bytes answer it.
+    /// Returns whether `bytes` is a response to this query.
     pub(super) fn is_answered_by(&self, bytes: &[u8]) -> bool {
         let Some((head, rest)) = bytes.split_first_chunk::<HEAD_BYTES>() else { return false };
-        let is_answer = head[..2] == self.request.metadata.id.to_be_bytes() && head[2] & 0x80 != 0;
+        let is_response = head[..2] == self.request.metadata.id.to_be_bytes() && head[2] & 0x80 != 0;
         let asked = self.request.queries.as_bytes();
-        // Names come back in any case of letters. A failure may leave the question out.
+        // Servers may change the case of names, and error responses may omit the question section.
         let repeats = rest.get(..asked.len()).is_some_and(|repeated| repeated.eq_ignore_ascii_case(asked));
-        let leaves_out = head[4..6] == [0, 0] && head[3] & 0x0f != 0;
-        is_answer && (leaves_out || head[4..6] == [0, 1] && repeats)
+        let omits_question = head[4..6] == [0, 0] && head[3] & 0x0f != 0;
+        is_response && (omits_question || head[4..6] == [0, 1] && repeats)
     }
 }
 
-/// Whether the answer is a failure, so that another name server may know more.
-pub(super) fn is_no_help(answer: &[u8]) -> bool {
+/// Returns whether `answer` is an error for which the next upstream server should be tried.
+pub(super) fn should_try_next_server(answer: &[u8]) -> bool {
     let code = answer.get(3).map_or(0, |byte| byte & 0x0f);
     let is = |other: ResponseCode| code == other.low();
     is(ResponseCode::ServFail) || is(ResponseCode::Refused) || is(ResponseCode::NotImp)
@@ -215,21 +217,23 @@ fn absolute(name: &str) -> Option<Name> {
     Some(name)
 }
 
-/// Whatever the bytes are: nothing panics, and each answer is well-formed and fits its question.
+/// Checks that arbitrary input causes no panic, and that every response is well-formed and matches
+/// its query.
 #[cfg(any(fuzzing, test))]
 pub(crate) fn fuzz(bytes: &[u8], table: &NameTable) {
     let from = SocketAddr::from(([10, 0, 0, 2], 1));
     for transport in [Transport::Udp, Transport::Tcp] {
         let Read::Question(question) = read(bytes, from, transport) else { continue };
-        assert!(!question.is_answered_by(bytes), "a question is no answer");
+        assert!(!question.is_answered_by(bytes), "a query was accepted as its own response");
         let replies =
             [question.answer(table, &Scope::All, 1), Reply::Known(question.failure(ResponseCode::ServFail))];
         for reply in replies {
             let Reply::Known(reply) = reply else { continue };
-            assert!(question.is_answered_by(&reply), "an answer to another question");
+            assert!(question.is_answered_by(&reply), "the response does not match the query");
             let most = if transport == Transport::Udp { UDP_BYTES_MAX } else { u16::MAX };
-            assert!(reply.len() <= usize::from(most), "an answer of {} bytes", reply.len());
-            hickory_server::proto::op::Message::from_vec(&reply).expect("an answer reads");
+            assert!(reply.len() <= usize::from(most), "response too large: {} bytes", reply.len());
+            hickory_server::proto::op::Message::from_vec(&reply)
+                .expect("the response is a valid DNS message");
         }
     }
 }

@@ -1,9 +1,9 @@
-//! The name server of a node: its containers ask it at the gateway of each of their networks, and programs of the host at a
-//! configured address.
+//! The node's DNS server.
 //!
-//! Core resolves the cluster's names; this carries questions and answers. Questions for other names are forwarded to the
-//! host's own name servers unchanged. All of it runs on one thread of its own, so that neither names nor anything else wait
-//! for each other.
+//! Containers query it at the gateway of each of their networks, and programs on the host can use a
+//! configured address. `shoal_core` resolves cluster names, and this module handles the protocol.
+//! Other queries are forwarded unchanged to the host's DNS servers. The server has its own thread,
+//! so DNS and other work do not delay each other.
 
 mod forward;
 mod listen;
@@ -15,6 +15,7 @@ mod tests;
 
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -31,31 +32,32 @@ use message::{Question, Read, Reply, Transport};
 use resolv::Upstreams;
 use stats::count;
 
-use crate::limit::{Limit, Taken};
-use crate::threads::EventThread;
+use crate::limits::{ConcurrencyLimit, Permit};
+use crate::runtime::threads::EventThread;
 
-pub use stats::{AddressStats, NameStats};
+pub use stats::{AddressStats, DnsStats};
 
 #[cfg(fuzzing)]
 pub(crate) use message::fuzz;
 
 const PORT: u16 = 53;
-/// Port at which names are served at gateways. The kernel's rules lead there what containers send to port 53, which is left to others:
-/// a service may publish that port of the host's.
+/// Port on which DNS is served at gateways. Kernel rules redirect containers' port 53 traffic to
+/// it, which leaves port 53 on the host free for services to publish.
 pub(crate) const GATEWAY_PORT: u16 = 15_353;
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Port that is listened on at gateways.
+    /// Listen port at network gateways.
     pub gateway_port: u16,
-    /// Port that is listened on for programs outside.
+    /// Listen port at the `outside` address.
     pub outside_port: u16,
-    /// Address at which programs outside the cluster's networks ask, if they may: they see all networks.
+    /// Optional listen address for clients outside the cluster's networks. They can resolve names
+    /// in all networks.
     pub outside: Option<IpAddr>,
-    /// File with the host's own name servers.
+    /// Path of the file that lists the host's upstream DNS servers.
     pub resolv_conf: PathBuf,
-    /// Port at which these are asked.
+    /// Port of the upstream servers.
     pub upstream_port: u16,
 }
 
@@ -71,20 +73,20 @@ impl Default for Config {
     }
 }
 
-/// Limits, so that no client takes the server from others or holds it for ever.
+/// Limits that keep one client from monopolizing the server.
 #[derive(Debug, Clone, Copy)]
-struct Bounds {
-    /// Questions that are handed on at once, in all and by one source.
+struct Limits {
+    /// Maximum number of concurrent forwarded queries, in total and per source address.
     forwards: (usize, usize),
-    /// TCP connections at once, in all and by one source.
+    /// Maximum number of TCP connections, in total and per source address.
     connections: (usize, usize),
-    /// A connection on which nothing is asked for so long is closed.
+    /// Idle timeout for TCP connections.
     idle: Duration,
-    /// Time for a name server of the host to answer.
+    /// Timeout for a response from an upstream server.
     upstream_timeout: Duration,
 }
 
-impl Default for Bounds {
+impl Default for Limits {
     fn default() -> Self {
         Self {
             forwards: (512, 64),
@@ -97,51 +99,52 @@ impl Default for Bounds {
 
 struct Shared {
     table: RwLock<Arc<NameTable>>,
-    /// The addresses that this server listens at.
+    /// The server's own listen addresses.
     own: RwLock<Arc<BTreeSet<IpAddr>>>,
     upstreams: Upstreams,
-    /// Name servers of their own that containers have, by the containers' addresses.
+    /// Custom upstream servers, by container address.
     preferred: RwLock<BTreeMap<IpAddr, Arc<[SocketAddr]>>>,
     upstream_port: u16,
-    bounds: Bounds,
-    forwards: Arc<Limit<IpAddr>>,
-    connections: Arc<Limit<IpAddr>>,
+    bounds: Limits,
+    forwards: Arc<ConcurrencyLimit<IpAddr>>,
+    connections: Arc<ConcurrencyLimit<IpAddr>>,
     turn: AtomicU64,
     stats: stats::Counters,
 }
 
-/// An address at which names are asked for, and by whom.
+/// A listen address and the network that it serves.
 #[derive(Debug, Clone, PartialEq)]
-struct Place {
+struct ListenAddress {
     address: IpAddr,
-    /// The network whose gateway it is; none if it is for programs outside.
+    /// The network whose gateway this is, or `None` for the outside address.
     network: Option<Arc<NetworkInfo>>,
 }
 
-impl Place {
-    /// What a client may see here; none if it must not ask here.
+impl ListenAddress {
+    /// Returns the scope of names that `source` may resolve, or `None` if it may not use this
+    /// address.
     fn scope(&self, table: &NameTable, source: IpAddr) -> Option<Scope> {
         match &self.network {
             Some(network) => network.contains(source).then(|| table.scope(source, network.id)),
-            None => (source == self.address || is_near(source)).then_some(Scope::All),
+            None => (source == self.address || is_private(source)).then_some(Scope::All),
         }
     }
 }
 
-/// Whether the address is of this host or of a private network: names are not served to the whole world.
-fn is_near(address: IpAddr) -> bool {
+/// Returns whether `address` is loopback, private or link-local. Public addresses are not served.
+fn is_private(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => v4.is_loopback() || v4.is_private() || v4.is_link_local(),
         IpAddr::V6(v6) => v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local(),
     }
 }
 
-/// What is to be done with bytes that came.
+/// The action to take for a received message.
 enum Step {
     Drop,
     Send(Vec<u8>),
-    /// To be handed on, which the second part allows.
-    Forward(Box<Question>, Taken<IpAddr>),
+    /// Forward the query while holding the permit.
+    Forward(Box<Question>, Permit<IpAddr>),
 }
 
 impl Shared {
@@ -153,8 +156,14 @@ impl Shared {
         self.own.read().clone()
     }
 
-    /// Answer, if it can be done at once.
-    fn take(&self, place: &Place, bytes: &[u8], from: SocketAddr, transport: Transport) -> Step {
+    /// Decides how to handle a message, building the response if no upstream query is needed.
+    fn take(
+        &self,
+        listen_address: &ListenAddress,
+        bytes: &[u8],
+        from: SocketAddr,
+        transport: Transport,
+    ) -> Step {
         let question = match message::read(bytes, from, transport) {
             Read::Malformed => {
                 count(&self.stats.malformed);
@@ -169,14 +178,24 @@ impl Shared {
         };
         count(&self.stats.queries);
         let table = self.table();
-        let Some(scope) = place.scope(&table, from.ip()) else {
+        let Some(scope) = listen_address.scope(&table, from.ip()) else {
             count(&self.stats.refused);
             return Step::Send(question.failure(ResponseCode::Refused));
         };
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
+        // The counter rotates the order of the returned addresses. It is hashed because resolvers
+        // alternate A and AAAA queries: with a plain counter and an even number of tasks, half of
+        // them would never come first.
+        let count_so_far = self.turn.fetch_add(1, Ordering::Relaxed);
+        let turn = BuildHasherDefault::<DefaultHasher>::new().hash_one(count_so_far);
         if let Reply::Known(reply) = question.answer(&table, &scope, turn) {
             count(&self.stats.answered);
             return Step::Send(reply);
+        }
+        if listen_address.network.as_ref().is_some_and(|network| !table.may_forward(from.ip(), network)) {
+            count(&self.stats.refused);
+            // Queries from an internal network are not forwarded. Unlike NXDOMAIN, SERVFAIL makes
+            // the engine try the container's next DNS server.
+            return Step::Send(question.failure(ResponseCode::ServFail));
         }
         match self.forwards.take(from.ip()) {
             Some(taken) => Step::Forward(question, taken),
@@ -188,23 +207,23 @@ impl Shared {
     }
 }
 
-/// A node's name server. It ends when [`NameServer::stop`] is called or it is dropped.
-pub struct NameServer {
+/// A node's DNS server. It stops when [`DnsServer::stop`] is called or it is dropped.
+pub struct DnsServer {
     shared: Arc<Shared>,
     listeners: Mutex<Listeners>,
     thread: Mutex<Option<EventThread>>,
 }
 
-impl NameServer {
-    /// A thread that serves names, at no gateway yet, and that knows none.
+impl DnsServer {
+    /// Starts the server thread, with no gateways and an empty name table.
     ///
     /// # Errors
-    /// If the system gives no thread.
+    /// Fails if the thread cannot be started.
     pub fn start(config: Config) -> io::Result<Self> {
-        Self::start_within(config, Bounds::default())
+        Self::start_with_limits(config, Limits::default())
     }
 
-    fn start_within(config: Config, bounds: Bounds) -> io::Result<Self> {
+    fn start_with_limits(config: Config, bounds: Limits) -> io::Result<Self> {
         let Config { gateway_port, outside_port, outside, resolv_conf, upstream_port } = config;
         let thread = EventThread::start("names")?;
         let shared = Arc::new(Shared {
@@ -214,8 +233,8 @@ impl NameServer {
             preferred: RwLock::default(),
             upstream_port,
             bounds,
-            forwards: Arc::new(Limit::new(bounds.forwards)),
-            connections: Arc::new(Limit::new(bounds.connections)),
+            forwards: Arc::new(ConcurrencyLimit::new(bounds.forwards)),
+            connections: Arc::new(ConcurrencyLimit::new(bounds.connections)),
             turn: AtomicU64::new(0),
             stats: stats::Counters::default(),
         });
@@ -229,22 +248,22 @@ impl NameServer {
         Ok(server)
     }
 
-    /// Serve names at these gateways of this node, each to those inside of its network, and at no others.
+    /// Sets the gateway addresses to listen on. Each one only serves clients in its own network.
     ///
-    /// An address that is not there yet is served as soon as it is.
+    /// An address that is not assigned to an interface yet is served as soon as it is.
     pub fn set_addresses(&self, gateways: BTreeMap<IpAddr, Arc<NetworkInfo>>) {
         let mut listeners = self.listeners.lock();
         let own = listeners.follow(&self.shared, gateways);
         *self.shared.own.write() = Arc::new(own);
     }
 
-    /// Answer by this table from now on.
+    /// Replaces the name table.
     pub fn set_table(&self, table: Arc<NameTable>) {
         *self.shared.table.write() = table;
     }
 
-    /// Ask these name servers, and not the host's, for names that nobody here has, where one of these addresses asks. Without servers the
-    /// host's are asked again.
+    /// Forwards external queries from `clients` to `servers` instead of the host's DNS servers. An
+    /// empty `servers` restores the default.
     pub fn prefer(&self, clients: impl IntoIterator<Item = IpAddr>, servers: &[IpAddr]) {
         let servers = servers.iter().map(|server| SocketAddr::new(*server, self.shared.upstream_port));
         let servers: Arc<[SocketAddr]> = servers.collect();
@@ -259,22 +278,22 @@ impl NameServer {
     }
 
     #[must_use]
-    pub fn stats(&self) -> NameStats {
+    pub fn stats(&self) -> DnsStats {
         let listeners = self.listeners.lock();
         self.shared.stats.read(listeners.stats())
     }
 
-    /// Close all sockets. They are closed once this returns, and it serves nothing any more.
+    /// Stops the server. All sockets are closed when this returns.
     pub fn stop(&self) {
         self.listeners.lock().end();
         let thread = self.thread.lock().take();
         if thread.is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the name server's thread panicked");
+            tracing::error!("DNS server thread panicked");
         }
     }
 }
 
-impl Drop for NameServer {
+impl Drop for DnsServer {
     fn drop(&mut self) {
         self.stop();
     }

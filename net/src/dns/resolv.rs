@@ -1,4 +1,4 @@
-//! The host's own name servers, as `/etc/resolv.conf` says.
+//! Reads the host's upstream DNS servers from `/etc/resolv.conf`.
 
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -12,17 +12,17 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// More are not looked at, as everywhere.
+/// Maximum number of `nameserver` lines used, as in the C library's resolver.
 const SERVERS_MAX: usize = 3;
-/// A longer file is cut.
+/// Maximum number of bytes read from the file.
 const FILE_BYTES_MAX: u64 = 64 << 10;
-/// Whether the file changed is looked at so often at most, and it is read anew so often at least.
-const LOOK: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// Minimum interval between checks for changes, and the age at which the file is reread regardless.
+const RELOAD_INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
-/// Tells one content of the file from another.
-type Stamp = Option<(u64, i64, i64, u64)>;
+/// Detects changes to the file: (inode, mtime seconds, mtime nanoseconds, size).
+type FileVersion = Option<(u64, i64, i64, u64)>;
 
-/// Name servers of the host. They are looked for when they are needed: an idle server reads nothing.
+/// The host's upstream DNS servers. They are loaded on demand, so an idle server does no file I/O.
 pub(super) struct Upstreams {
     path: PathBuf,
     port: u16,
@@ -32,10 +32,10 @@ pub(super) struct Upstreams {
 #[derive(Default)]
 struct State {
     servers: Arc<[SocketAddr]>,
-    /// Where the next question begins: at the one that answered last.
+    /// Index of the server that last responded, which is tried first.
     first: usize,
-    stamp: Stamp,
-    looked: Option<Instant>,
+    stamp: FileVersion,
+    last_check: Option<Instant>,
     read: Option<Instant>,
 }
 
@@ -44,15 +44,16 @@ impl Upstreams {
         Self { path, port, state: Mutex::default() }
     }
 
-    /// The servers to ask, in order, without this one, which has the addresses `own`.
+    /// Returns the servers in the order in which to try them, excluding this server's `own`
+    /// addresses.
     pub(super) fn servers(&self, own: &BTreeSet<IpAddr>) -> Vec<SocketAddr> {
         let mut state = self.state.lock();
         let is_old = |at: Option<Instant>, age| at.is_none_or(|at| at.elapsed() >= age);
-        if is_old(state.looked, LOOK.0) {
+        if is_old(state.last_check, RELOAD_INTERVALS.0) {
             let now = Instant::now();
-            state.looked = Some(now);
+            state.last_check = Some(now);
             let stamp = self.stamp();
-            if stamp != state.stamp || is_old(state.read, LOOK.1) {
+            if stamp != state.stamp || is_old(state.read, RELOAD_INTERVALS.1) {
                 (state.stamp, state.read) = (stamp, Some(now));
                 let servers: Arc<[SocketAddr]> = servers(&self.read(), self.port).into();
                 if servers != state.servers {
@@ -66,7 +67,7 @@ impl Upstreams {
         servers
     }
 
-    /// This one answered.
+    /// Makes `server` the first one to try, after it has responded.
     pub(super) fn prefer(&self, server: SocketAddr) {
         let mut state = self.state.lock();
         if let Some(at) = state.servers.iter().position(|known| *known == server) {
@@ -74,7 +75,7 @@ impl Upstreams {
         }
     }
 
-    fn stamp(&self) -> Stamp {
+    fn stamp(&self) -> FileVersion {
         let meta = fs::metadata(&self.path).ok()?;
         Some((meta.ino(), meta.mtime(), meta.mtime_nsec(), meta.len()))
     }
@@ -84,13 +85,13 @@ impl Upstreams {
         let read =
             fs::File::open(&self.path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
         if let Err(error) = read {
-            tracing::warn!(path = %self.path.display(), %error, "the host's name servers are not known");
+            tracing::warn!(path = %self.path.display(), %error, "failed to read the host's DNS configuration");
         }
         String::from_utf8_lossy(&bytes).into_owned()
     }
 }
 
-/// The name servers that the file says.
+/// Parses the `nameserver` lines of a `resolv.conf` file.
 fn servers(text: &str, port: u16) -> Vec<SocketAddr> {
     let server = |line: &str| {
         let mut words = line.split_ascii_whitespace();
@@ -114,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_servers_are_read_as_they_are_written() {
+    fn nameserver_lines_are_parsed() {
         let text = "# nameserver 1.1.1.1\nsearch example.com\n nameserver\t10.0.0.53 \nnameserver ::1 # here\nnameserver\n\
                     nameserver nonsense\nnameservers 9.9.9.9\nnameserver fe80::1%3\nnameserver 10.0.0.54\n";
         let expected = ["10.0.0.53:53", "[::1]:53", "[fe80::1%3]:53"].map(|text| text.parse().unwrap());
@@ -127,23 +128,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_changed_file_is_read_again_and_who_answered_comes_first() {
+    async fn resolv_conf_is_reloaded_and_last_responder_is_tried_first() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("resolv.conf");
         let upstreams = Upstreams::new(path.clone(), 53);
         let none = BTreeSet::new();
         assert!(upstreams.servers(&none).is_empty());
         fs::write(&path, "nameserver 10.0.0.1\nnameserver 10.0.0.2\n").unwrap();
-        // Not within a second.
+        // The file is checked at most once per second.
         assert!(upstreams.servers(&none).is_empty());
-        tokio::time::advance(LOOK.0).await;
+        tokio::time::advance(RELOAD_INTERVALS.0).await;
         let [one, two] = ["10.0.0.1:53", "10.0.0.2:53"].map(|text| text.parse().unwrap());
         assert_eq!(upstreams.servers(&none), [one, two]);
         upstreams.prefer(two);
         assert_eq!(upstreams.servers(&none), [two, one]);
         assert_eq!(upstreams.servers(&BTreeSet::from([two.ip()])), [one]);
         fs::remove_file(&path).unwrap();
-        tokio::time::advance(LOOK.0).await;
+        tokio::time::advance(RELOAD_INTERVALS.0).await;
         assert!(upstreams.servers(&none).is_empty());
     }
 }

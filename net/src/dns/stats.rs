@@ -1,4 +1,4 @@
-//! What the name server did, counted.
+//! DNS server statistics.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,46 +6,46 @@ use std::time::Duration;
 
 use shoal_core::model::NetworkId;
 
-use crate::stats::add;
-pub(super) use crate::stats::count;
+use crate::transport::stats::add;
+pub(super) use crate::transport::stats::count;
 
-/// An address at which names are asked for.
+/// The status of one listen address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressStats {
-    /// The address.
     pub address: IpAddr,
-    /// The network whose gateway it is; none if programs outside ask there.
+    /// The network whose gateway this is, or `None` for the outside address.
     pub network: Option<NetworkId>,
-    /// Why it cannot be listened on; empty if it can.
+    /// The last bind error, or empty if the address is bound.
     pub error: String,
 }
 
-/// Figures of this node's name server.
+/// Statistics of this node's DNS server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NameStats {
-    /// By address.
+pub struct DnsStats {
+    /// The status of each listen address.
     pub addresses: Vec<AddressStats>,
-    /// Questions that were read.
+    /// Well-formed queries received.
     pub queries: u64,
-    /// Of those, answered from what is known of the cluster.
+    /// Queries answered from the cluster's name table.
     pub answered: u64,
-    /// Of those, handed on to the host's name servers.
+    /// Queries forwarded to an upstream server.
     pub forwarded: u64,
-    /// Of those, refused: whoever asked is not in the network, or asked for what is not done here.
+    /// Queries rejected because the client is not permitted or the request is unsupported.
     pub refused: u64,
-    /// Of those, failed: no name server of the host answered, or too many were asked already.
+    /// Queries that failed because no upstream server responded or the forwarding limit was
+    /// reached.
     pub failures: u64,
-    /// Messages that are no questions; they were dropped.
+    /// Messages dropped because they were not valid queries.
     pub malformed: u64,
-    /// TCP connections that were closed at once because there were too many.
-    pub connections_refused: u64,
-    /// Answers by the host's name servers.
-    pub upstream_answers: u64,
-    /// Time until they came, in all, in microseconds.
+    /// TCP connections closed immediately because of the connection limit.
+    pub connections_rejected: u64,
+    /// Responses received from upstream servers.
+    pub upstream_responses: u64,
+    /// Total latency of the upstream responses, in microseconds.
     pub upstream_us: u64,
 }
 
-/// Figures as they are counted.
+/// The atomic counters behind `DnsStats`.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     pub(super) queries: AtomicU64,
@@ -54,21 +54,21 @@ pub(super) struct Counters {
     pub(super) refused: AtomicU64,
     pub(super) failures: AtomicU64,
     pub(super) malformed: AtomicU64,
-    pub(super) connections_refused: AtomicU64,
-    upstream_answers: AtomicU64,
+    pub(super) connections_rejected: AtomicU64,
+    upstream_responses: AtomicU64,
     upstream_us: AtomicU64,
 }
 
 impl Counters {
-    /// A name server of the host answered after so long.
+    /// Records an upstream response and its latency.
     pub(super) fn upstream(&self, took: Duration) {
-        count(&self.upstream_answers);
+        count(&self.upstream_responses);
         add(&self.upstream_us, u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
     }
 
-    pub(super) fn read(&self, addresses: Vec<AddressStats>) -> NameStats {
+    pub(super) fn read(&self, addresses: Vec<AddressStats>) -> DnsStats {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        NameStats {
+        DnsStats {
             addresses,
             queries: get(&self.queries),
             answered: get(&self.answered),
@@ -76,8 +76,8 @@ impl Counters {
             refused: get(&self.refused),
             failures: get(&self.failures),
             malformed: get(&self.malformed),
-            connections_refused: get(&self.connections_refused),
-            upstream_answers: get(&self.upstream_answers),
+            connections_rejected: get(&self.connections_rejected),
+            upstream_responses: get(&self.upstream_responses),
             upstream_us: get(&self.upstream_us),
         }
     }

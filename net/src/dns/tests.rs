@@ -18,9 +18,10 @@ use super::forward::{read_message, write_message};
 use super::*;
 
 const PORT: u16 = 20053;
-const SOON: Duration = Duration::from_secs(10);
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Every test has networks of its own, on loopback: number `n` is `127.n.0.0/24`, whose containers begin at `.5`.
+/// Returns `127.<network>.0.<host>`. Tests use separate loopback networks, in which container
+/// addresses start at `.5`.
 fn ip(network: u8, host: u8) -> IpAddr {
     Ipv4Addr::new(127, network, 0, host).into()
 }
@@ -37,7 +38,7 @@ fn network(number: u8) -> Arc<NetworkInfo> {
     })
 }
 
-/// A service with tasks in a network.
+/// Builds the route of a service with `tasks` tasks in network `number`.
 fn route(number: u8, name: &str, virt: Option<u8>, tasks: u8) -> Route {
     let id = NetworkId::from_u128(number.into());
     let task = |host: u8| Backend {
@@ -74,24 +75,24 @@ fn table(routes: impl IntoIterator<Item = Route>) -> Arc<NameTable> {
     Arc::new(NameTable::new(&routes.collect::<BTreeMap<_, _>>()))
 }
 
-/// `web` has a virtual address and two tasks, `many` is 200 tasks.
+/// Returns a table in which `web` has a virtual IP and two tasks, and `many` has 200 tasks.
 fn example(number: u8) -> Arc<NameTable> {
     table([route(number, "web", Some(4), 2), route(number, "many", None, 200)])
 }
 
-/// A server at a network's gateway, which hands on to these.
-struct Served {
-    server: NameServer,
+/// A DNS server that listens at a network's gateway and has its own `resolv.conf`.
+struct TestServer {
+    server: DnsServer,
     network: u8,
     dir: TempDir,
 }
 
-impl Served {
+impl TestServer {
     async fn new(network: u8, upstreams: &[IpAddr]) -> Self {
-        Self::within(network, upstreams, Bounds::default()).await
+        Self::within(network, upstreams, Limits::default()).await
     }
 
-    async fn within(number: u8, upstreams: &[IpAddr], bounds: Bounds) -> Self {
+    async fn within(number: u8, upstreams: &[IpAddr], bounds: Limits) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("resolv.conf");
         let lines = upstreams.iter().map(|address| format!("nameserver {address}\n"));
@@ -103,7 +104,7 @@ impl Served {
             resolv_conf: path,
             upstream_port: PORT,
         };
-        let server = NameServer::start_within(config, bounds).unwrap();
+        let server = DnsServer::start_with_limits(config, bounds).unwrap();
         server.set_addresses(BTreeMap::from([(ip(number, 1), network(number))]));
         server.set_table(example(number));
         let served = Self { server, network: number, dir };
@@ -111,14 +112,14 @@ impl Served {
         served
     }
 
-    /// Wait until an address is listened at.
+    /// Waits until the server listens on `address`.
     async fn is_up(&self, address: IpAddr) {
         let up = async {
             while TcpStream::connect((address, PORT)).await.is_err() {
                 sleep(Duration::from_millis(5)).await;
             }
         };
-        timeout(SOON, up).await.expect("it listens");
+        timeout(TEST_TIMEOUT, up).await.expect("the server is listening");
     }
 
     async fn client(&self) -> Client {
@@ -130,14 +131,14 @@ impl Served {
     }
 }
 
-/// A connection of a container.
+/// Opens a TCP connection to `server` from the container address `from`.
 async fn connect(from: IpAddr, server: IpAddr) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind((from, 0).into()).unwrap();
     socket.connect((server, PORT).into()).await.unwrap()
 }
 
-/// A container that asks.
+/// A UDP DNS client bound to a container address.
 struct Client(UdpSocket);
 
 impl Client {
@@ -147,16 +148,16 @@ impl Client {
         Self(socket)
     }
 
-    async fn ask(&self, bytes: &[u8]) -> Option<Vec<u8>> {
+    async fn query(&self, bytes: &[u8]) -> Option<Vec<u8>> {
         self.0.send(bytes).await.unwrap();
         let mut answer = vec![0; 65_535];
-        let length = timeout(SOON, self.0.recv(&mut answer)).await.ok()?.unwrap();
+        let length = timeout(TEST_TIMEOUT, self.0.recv(&mut answer)).await.ok()?.unwrap();
         answer.truncate(length);
         Some(answer)
     }
 
     async fn answer(&self, name: &str, kind: RecordType) -> Message {
-        let bytes = self.ask(&question(7, name, kind)).await.expect("an answer");
+        let bytes = self.query(&question(7, name, kind)).await.expect("a response");
         Message::from_vec(&bytes).unwrap()
     }
 }
@@ -172,10 +173,10 @@ fn question(id: u16, name: &str, kind: RecordType) -> Vec<u8> {
     asked(id, name, kind).to_vec().unwrap()
 }
 
-fn with_room(id: u16, name: &str, room: u16) -> Vec<u8> {
+fn with_max_payload(id: u16, name: &str, max_payload: u16) -> Vec<u8> {
     let mut message = asked(id, name, RecordType::A);
     let mut edns = Edns::new();
-    edns.set_max_payload(room);
+    edns.set_max_payload(max_payload);
     message.set_edns(edns);
     message.to_vec().unwrap()
 }
@@ -189,18 +190,18 @@ fn addresses(message: &Message) -> Vec<IpAddr> {
     message.answers.iter().filter_map(|record| address(&record.data)).collect()
 }
 
-/// What an upstream does with a question.
+/// The behavior of a mock upstream server.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Upstream {
-    /// An answer, after others that are none.
+    /// Sends a valid response, preceded over UDP by several invalid ones.
     Answers,
     Truncates,
     Fails,
     Silent,
 }
 
-/// The answer of an upstream: bytes that nobody else would write.
-fn upstream_answer(question: &[u8], upstream: Upstream) -> Vec<u8> {
+/// Builds an upstream response with a marker suffix, to detect any re-encoding.
+fn upstream_response(question: &[u8], upstream: Upstream) -> Vec<u8> {
     let mut answer = question.to_vec();
     answer[2] |= if upstream == Upstream::Truncates { 0x82 } else { 0x80 };
     answer[3] = if upstream == Upstream::Fails { 0x82 } else { 0x80 };
@@ -218,7 +219,7 @@ async fn upstream(at: IpAddr, upstream: Upstream) {
             if upstream == Upstream::Silent {
                 continue;
             }
-            let answer = upstream_answer(&buffer[..length], upstream);
+            let answer = upstream_response(&buffer[..length], upstream);
             let mut other = answer.clone();
             other[0] ^= 1;
             for bytes in [&other[..], b"nonsense", &buffer[..length], &answer] {
@@ -231,15 +232,15 @@ async fn upstream(at: IpAddr, upstream: Upstream) {
             let (mut stream, _) = connections.accept().await.unwrap();
             let Ok(question) = read_message(&mut stream).await else { continue };
             if upstream != Upstream::Silent {
-                write_message(&mut stream, &upstream_answer(&question, upstream)).await.unwrap();
+                write_message(&mut stream, &upstream_response(&question, upstream)).await.unwrap();
             }
         }
     });
 }
 
 #[tokio::test]
-async fn names_of_the_cluster_are_answered_over_udp_and_tcp() {
-    let served = Served::new(10, &[]).await;
+async fn cluster_names_resolve_over_udp_and_tcp() {
+    let served = TestServer::new(10, &[]).await;
     let client = served.client().await;
     let web = client.answer("WeB.", RecordType::A).await;
     assert_eq!(addresses(&web), [ip(10, 4)]);
@@ -251,14 +252,14 @@ async fn names_of_the_cluster_are_answered_over_udp_and_tcp() {
     assert!(six.answers.is_empty() && six.metadata.response_code == ResponseCode::NoError);
     let srv = client.answer("_http._tcp.web.net10.", RecordType::SRV).await;
     assert_eq!((srv.answers.len(), srv.additionals.len()), (2, 2));
-    let RData::SRV(place) = &srv.answers[0].data else { panic!("no place: {srv:?}") };
-    assert_eq!((place.port, &place.target), (80, &srv.additionals[0].name));
+    let RData::SRV(srv_target) = &srv.answers[0].data else { panic!("expected an SRV record: {srv:?}") };
+    assert_eq!((srv_target.port, &srv_target.target), (80, &srv.additionals[0].name));
     let ptr = client.answer("4.0.10.127.in-addr.arpa.", RecordType::PTR).await;
     assert_eq!(ptr.answers[0].data.to_string(), "web.net10.");
-    let nobody = client.answer("250.0.10.127.in-addr.arpa.", RecordType::PTR).await;
-    assert_eq!(nobody.metadata.response_code, ResponseCode::NXDomain);
+    let unknown = client.answer("250.0.10.127.in-addr.arpa.", RecordType::PTR).await;
+    assert_eq!(unknown.metadata.response_code, ResponseCode::NXDomain);
 
-    // One connection, several questions.
+    // Pipeline several queries on one connection.
     let mut stream = served.tcp().await;
     for id in 1..4 {
         write_message(&mut stream, &question(id, "tasks.web.", RecordType::A)).await.unwrap();
@@ -276,16 +277,16 @@ async fn names_of_the_cluster_are_answered_over_udp_and_tcp() {
 }
 
 #[tokio::test]
-async fn large_answers_are_cut_to_what_is_wanted_and_whole_over_tcp() {
-    let served = Served::new(11, &[]).await;
+async fn large_response_is_truncated_over_udp_but_not_tcp() {
+    let served = TestServer::new(11, &[]).await;
     let client = served.client().await;
     for (bytes, most) in [
         (question(1, "many.", RecordType::A), 512),
-        (with_room(1, "many.", 100), 512),
-        (with_room(1, "many.", 900), 900),
-        (with_room(1, "many.", 65_000), 1232),
+        (with_max_payload(1, "many.", 100), 512),
+        (with_max_payload(1, "many.", 900), 900),
+        (with_max_payload(1, "many.", 65_000), 1232),
     ] {
-        let answer = client.ask(&bytes).await.unwrap();
+        let answer = client.query(&bytes).await.unwrap();
         assert!(answer.len() <= most && answer.len() > most - 100, "{} of {most}", answer.len());
         let answer = Message::from_vec(&answer).unwrap();
         assert!(answer.metadata.truncation && addresses(&answer).len() > 10);
@@ -295,130 +296,158 @@ async fn large_answers_are_cut_to_what_is_wanted_and_whole_over_tcp() {
     let answer = Message::from_vec(&read_message(&mut stream).await.unwrap()).unwrap();
     assert!(!answer.metadata.truncation);
     assert_eq!(addresses(&answer).len(), 200);
-    // A client that states its limit gets the server's.
-    let answer = Message::from_vec(&client.ask(&with_room(1, "web.", 4096)).await.unwrap()).unwrap();
+    // The response to an EDNS query advertises the server's own limit.
+    let answer = Message::from_vec(&client.query(&with_max_payload(1, "web.", 4096)).await.unwrap()).unwrap();
     assert_eq!(answer.edns.unwrap().max_payload(), 1232);
 }
 
 #[tokio::test]
-async fn what_is_not_ours_is_handed_on_and_comes_back_as_it_is() {
+async fn external_queries_are_forwarded_unchanged() {
     upstream(ip(12, 200), Upstream::Answers).await;
-    let served = Served::new(12, &[ip(12, 200)]).await;
+    let served = TestServer::new(12, &[ip(12, 200)]).await;
     let client = served.client().await;
-    let mut bytes = with_room(99, "example.com.", 4096);
-    assert_eq!(client.ask(&bytes).await.unwrap(), upstream_answer(&bytes, Upstream::Answers));
-    // In whatever letters.
+    let mut bytes = with_max_payload(99, "example.com.", 4096);
+    assert_eq!(client.query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Answers));
+    // The name's letter case does not matter.
     bytes[13] = b'E';
-    assert_eq!(client.ask(&bytes).await.unwrap(), upstream_answer(&bytes, Upstream::Answers));
+    assert_eq!(client.query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Answers));
     let mut stream = served.tcp().await;
     write_message(&mut stream, &bytes).await.unwrap();
-    assert_eq!(read_message(&mut stream).await.unwrap(), upstream_answer(&bytes, Upstream::Answers));
+    assert_eq!(read_message(&mut stream).await.unwrap(), upstream_response(&bytes, Upstream::Answers));
     let stats = served.server.stats();
-    assert_eq!((stats.queries, stats.forwarded, stats.upstream_answers, stats.answered), (3, 3, 3, 0));
+    assert_eq!((stats.queries, stats.forwarded, stats.upstream_responses, stats.answered), (3, 3, 3, 0));
     assert!(stats.upstream_us > 0 && stats.failures == 0);
 }
 
 #[tokio::test]
-async fn a_name_server_that_is_silent_or_fails_is_passed_over() {
+async fn internal_network_resolves_only_cluster_names() {
+    upstream(ip(61, 200), Upstream::Answers).await;
+    let served = TestServer::new(61, &[ip(61, 200)]).await;
+    let internal = Arc::new(NetworkInfo { internal: true, ..(*network(62)).clone() });
+    served.server.set_addresses(BTreeMap::from([(ip(62, 1), internal)]));
+    served.server.set_table(example(62));
+    served.is_up(ip(62, 1)).await;
+    let client = Client::new(ip(62, 5), ip(62, 1)).await;
+    assert_eq!(addresses(&client.answer("web.", RecordType::A).await), [ip(62, 4)]);
+    let foreign = client.answer("example.com.", RecordType::A).await;
+    assert_eq!(
+        (foreign.metadata.response_code, served.server.stats().forwarded),
+        (ResponseCode::ServFail, 0)
+    );
+}
+
+#[tokio::test]
+async fn address_order_rotates_when_a_and_aaaa_queries_alternate() {
+    let served = TestServer::new(63, &[]).await;
+    let (client, mut first) = (served.client().await, BTreeSet::new());
+    for _ in 0..20 {
+        first.insert(addresses(&client.answer("tasks.web.", RecordType::A).await)[0]);
+        client.answer("tasks.web.", RecordType::AAAA).await;
+    }
+    assert_eq!(first.len(), 2);
+}
+
+#[tokio::test]
+async fn silent_or_failing_upstream_is_skipped() {
     upstream(ip(13, 200), Upstream::Silent).await;
     upstream(ip(13, 202), Upstream::Truncates).await;
-    let bounds = Bounds { upstream_timeout: Duration::from_millis(200), ..Bounds::default() };
-    // At the second nobody listens.
-    let served = Served::within(13, &[ip(13, 200), ip(13, 201), ip(13, 202)], bounds).await;
+    let bounds = Limits { upstream_timeout: Duration::from_millis(200), ..Limits::default() };
+    // Nothing listens on the second address.
+    let served = TestServer::within(13, &[ip(13, 200), ip(13, 201), ip(13, 202)], bounds).await;
     let client = served.client().await;
     let bytes = question(5, "example.com.", RecordType::A);
-    let begun = Instant::now();
-    assert_eq!(client.ask(&bytes).await.unwrap(), upstream_answer(&bytes, Upstream::Truncates));
-    assert!(begun.elapsed() >= bounds.upstream_timeout);
-    // The one that answered comes first from now on.
-    let begun = Instant::now();
+    let started = Instant::now();
+    assert_eq!(client.query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Truncates));
+    assert!(started.elapsed() >= bounds.upstream_timeout);
+    // The server that responded is now tried first.
+    let started = Instant::now();
     for _ in 0..5 {
-        client.ask(&bytes).await.unwrap();
+        client.query(&bytes).await.unwrap();
     }
-    assert!(begun.elapsed() < bounds.upstream_timeout, "{:?}", begun.elapsed());
+    assert!(started.elapsed() < bounds.upstream_timeout, "{:?}", started.elapsed());
 
     upstream(ip(14, 200), Upstream::Fails).await;
     upstream(ip(14, 201), Upstream::Silent).await;
-    let served = Served::within(14, &[ip(14, 200), ip(14, 201)], bounds).await;
+    let served = TestServer::within(14, &[ip(14, 200), ip(14, 201)], bounds).await;
     let client = served.client().await;
-    // Its failure is passed on if no other server answers, after the silent one has had its tries.
-    let begun = Instant::now();
-    assert_eq!(client.ask(&bytes).await.unwrap(), upstream_answer(&bytes, Upstream::Fails));
-    assert!(begun.elapsed() >= bounds.upstream_timeout * 2);
-    assert_eq!(served.server.stats().upstream_answers, 1);
+    // The failure is relayed once all attempts on the silent server have timed out.
+    let started = Instant::now();
+    assert_eq!(client.query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Fails));
+    assert!(started.elapsed() >= bounds.upstream_timeout * 2);
+    assert_eq!(served.server.stats().upstream_responses, 1);
 }
 
 #[tokio::test]
-async fn a_container_with_name_servers_of_its_own_asks_those_and_no_others() {
+async fn custom_upstreams_apply_only_to_their_container() {
     upstream(ip(22, 200), Upstream::Answers).await;
     upstream(ip(22, 201), Upstream::Truncates).await;
-    let served = Served::new(22, &[ip(22, 200)]).await;
+    let served = TestServer::new(22, &[ip(22, 200)]).await;
     let client = served.client().await;
     let bytes = question(5, "example.com.", RecordType::A);
     served.server.prefer([ip(22, 5)], &[ip(22, 201)]);
-    assert_eq!(client.ask(&bytes).await.unwrap(), upstream_answer(&bytes, Upstream::Truncates));
+    assert_eq!(client.query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Truncates));
     let other = Client::new(ip(22, 6), ip(22, 1)).await;
-    assert_eq!(other.ask(&bytes).await.unwrap(), upstream_answer(&bytes, Upstream::Answers));
+    assert_eq!(other.query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Answers));
     served.server.prefer([ip(22, 5)], &[]);
-    assert_eq!(client.ask(&bytes).await.unwrap(), upstream_answer(&bytes, Upstream::Answers));
+    assert_eq!(client.query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Answers));
 }
 
 #[tokio::test]
-async fn without_a_name_server_of_the_host_a_question_fails_at_once() {
-    // Ourselves alone: that would go round for ever.
-    let served = Served::new(15, &[ip(15, 1)]).await;
+async fn query_fails_immediately_without_upstream() {
+    // The only upstream is the server itself, which must be skipped to avoid a loop.
+    let served = TestServer::new(15, &[ip(15, 1)]).await;
     let client = served.client().await;
     client.answer("web.", RecordType::A).await;
-    let begun = Instant::now();
+    let started = Instant::now();
     let answer = client.answer("example.com.", RecordType::A).await;
     assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
-    assert!(begun.elapsed() < Duration::from_millis(200), "{:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_millis(200), "{:?}", started.elapsed());
     let stats = served.server.stats();
     assert_eq!((stats.failures, stats.forwarded), (1, 0));
-    // One that is written there later is asked.
+    // An upstream that is added later is used.
     upstream(ip(15, 200), Upstream::Answers).await;
     std::fs::write(served.dir.path().join("resolv.conf"), "nameserver 127.15.0.200\n").unwrap();
     sleep(Duration::from_millis(1100)).await;
     let bytes = question(1, "example.com.", RecordType::A);
-    assert_eq!(client.ask(&bytes).await.unwrap(), upstream_answer(&bytes, Upstream::Answers));
+    assert_eq!(client.query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Answers));
 }
 
 #[tokio::test]
-async fn one_source_cannot_hold_all_that_may_be_handed_on() {
+async fn forwarded_queries_are_limited_per_source_and_in_total() {
     upstream(ip(16, 200), Upstream::Silent).await;
     let bounds =
-        Bounds { upstream_timeout: Duration::from_millis(300), forwards: (3, 2), ..Bounds::default() };
-    let served = Served::within(16, &[ip(16, 200)], bounds).await;
+        Limits { upstream_timeout: Duration::from_millis(300), forwards: (3, 2), ..Limits::default() };
+    let served = TestServer::within(16, &[ip(16, 200)], bounds).await;
     let bytes = question(1, "example.com.", RecordType::A);
     let (client, other) = (served.client().await, Client::new(ip(16, 6), ip(16, 1)).await);
     for _ in 0..2 {
         client.0.send(&bytes).await.unwrap();
     }
-    let begun = Instant::now();
-    let answer = Message::from_vec(&client.ask(&bytes).await.unwrap()).unwrap();
+    let started = Instant::now();
+    let answer = Message::from_vec(&client.query(&bytes).await.unwrap()).unwrap();
     assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
-    assert!(begun.elapsed() < bounds.upstream_timeout, "{:?}", begun.elapsed());
-    // Another has its share, and then all of it is taken. Names of the cluster are answered all the time.
+    assert!(started.elapsed() < bounds.upstream_timeout, "{:?}", started.elapsed());
+    // A second client uses up the total limit. Cluster names still resolve.
     other.0.send(&bytes).await.unwrap();
     let third = Client::new(ip(16, 7), ip(16, 1)).await;
-    assert!(third.ask(&bytes).await.is_some());
+    assert!(third.query(&bytes).await.is_some());
     assert_eq!(addresses(&third.answer("web.", RecordType::A).await), [ip(16, 4)]);
-    assert!(begun.elapsed() < bounds.upstream_timeout, "{:?}", begun.elapsed());
+    assert!(started.elapsed() < bounds.upstream_timeout, "{:?}", started.elapsed());
     for client in [&client, &client, &other] {
         let mut buffer = [0; 512];
-        timeout(SOON, client.0.recv(&mut buffer)).await.unwrap().unwrap();
+        timeout(TEST_TIMEOUT, client.0.recv(&mut buffer)).await.unwrap().unwrap();
     }
     assert_eq!(served.server.stats().failures, 5);
 }
 
 #[tokio::test]
-async fn only_the_networks_own_containers_are_answered() {
-    let served = Served::new(17, &[]).await;
+async fn gateway_serves_only_its_own_network() {
+    let served = TestServer::new(17, &[]).await;
     let outsider = Client::new(ip(18, 5), ip(17, 1)).await;
     let answer = outsider.answer("web.", RecordType::A).await;
     assert_eq!((answer.metadata.response_code, answer.answers.len()), (ResponseCode::Refused, 0));
     assert_eq!(served.server.stats().refused, 1);
-    // A service of another network is not seen.
+    // Services in other networks are not visible.
     served.server.set_table(table([route(17, "web", Some(4), 1), route(18, "other", Some(4), 1)]));
     let client = served.client().await;
     assert_eq!(client.answer("other.", RecordType::A).await.metadata.response_code, ResponseCode::ServFail);
@@ -426,7 +455,7 @@ async fn only_the_networks_own_containers_are_answered() {
 }
 
 #[tokio::test]
-async fn programs_outside_see_all_networks() {
+async fn outside_address_resolves_names_in_all_networks() {
     let config = Config {
         gateway_port: PORT,
         outside_port: PORT,
@@ -434,22 +463,22 @@ async fn programs_outside_see_all_networks() {
         resolv_conf: "/dev/null".into(),
         ..Config::default()
     };
-    let server = NameServer::start(config).unwrap();
+    let server = DnsServer::start(config).unwrap();
     server.set_table(table([route(19, "web", Some(4), 1), route(20, "other", Some(4), 1)]));
-    let served = Served { server, network: 19, dir: tempfile::tempdir().unwrap() };
+    let served = TestServer { server, network: 19, dir: tempfile::tempdir().unwrap() };
     served.is_up(ip(19, 53)).await;
     let client = Client::new(ip(21, 5), ip(19, 53)).await;
     assert_eq!(addresses(&client.answer("web.", RecordType::A).await), [ip(19, 4)]);
     assert_eq!(addresses(&client.answer("other.net20.", RecordType::A).await), [ip(20, 4)]);
     for (near, address) in [(true, "10.1.2.3"), (false, "9.9.9.9"), (true, "fd00::1"), (false, "2001:db8::1")]
     {
-        assert_eq!(is_near(address.parse().unwrap()), near, "{address}");
+        assert_eq!(is_private(address.parse().unwrap()), near, "{address}");
     }
 }
 
 #[tokio::test]
-async fn what_is_no_question_is_dropped_and_what_is_not_supported_is_refused() {
-    let served = Served::new(22, &[]).await;
+async fn malformed_queries_are_dropped_and_unsupported_rejected() {
+    let served = TestServer::new(122, &[]).await;
     let client = served.client().await;
     let good = question(1, "web.", RecordType::A);
     let mut answer = good.clone();
@@ -464,8 +493,8 @@ async fn what_is_no_question_is_dropped_and_what_is_not_supported_is_refused() {
     for bytes in bad {
         client.0.send(bytes).await.unwrap();
     }
-    // All before this have been looked at.
-    assert_eq!(addresses(&client.answer("web.", RecordType::A).await), [ip(22, 4)]);
+    // Once this query gets a response, all earlier datagrams have been processed.
+    assert_eq!(addresses(&client.answer("web.", RecordType::A).await), [ip(122, 4)]);
     assert_eq!(served.server.stats().malformed, 8);
 
     let mut update = good.clone();
@@ -475,49 +504,49 @@ async fn what_is_no_question_is_dropped_and_what_is_not_supported_is_refused() {
     chaos[last] = 3;
     let transfer = question(1, "web.", RecordType::AXFR);
     for bytes in [update, chaos, transfer] {
-        let reply = client.ask(&bytes).await.unwrap();
+        let reply = client.query(&bytes).await.unwrap();
         assert_eq!((&reply[..2], reply[2] & 0xf8, reply[3] & 0x0f), (&bytes[..2], 0x80 | bytes[2] & 0x78, 4));
     }
     let mut newer = asked(1, "web.", RecordType::A);
     let mut edns = Edns::new();
     edns.set_version(1);
     newer.set_edns(edns);
-    let reply = client.ask(&newer.to_vec().unwrap()).await.unwrap();
+    let reply = client.query(&newer.to_vec().unwrap()).await.unwrap();
     let code = Message::from_vec(&reply).unwrap().metadata.response_code;
     assert_eq!(u16::from(code), u16::from(ResponseCode::BADVERS));
     assert_eq!(served.server.stats().refused, 4);
-    // A connection on which there is no question is closed.
+    // A malformed message closes a TCP connection.
     let mut stream = served.tcp().await;
     write_message(&mut stream, b"nonsense").await.unwrap();
-    assert!(timeout(SOON, read_message(&mut stream)).await.unwrap().is_err());
+    assert!(timeout(TEST_TIMEOUT, read_message(&mut stream)).await.unwrap().is_err());
 }
 
 #[tokio::test]
-async fn connections_are_bounded_and_idle_ones_closed() {
-    let bounds = Bounds { connections: (3, 2), idle: Duration::from_millis(500), ..Bounds::default() };
-    let served = Served::within(23, &[], bounds).await;
+async fn tcp_connections_are_limited_and_idle_ones_closed() {
+    let bounds = Limits { connections: (3, 2), idle: Duration::from_millis(500), ..Limits::default() };
+    let served = TestServer::within(23, &[], bounds).await;
     sleep(bounds.idle).await;
     let from = |host| connect(ip(23, host), ip(23, 1));
     let works = async |stream: &mut TcpStream| {
         let asked = write_message(stream, &question(1, "web.", RecordType::A)).await;
-        asked.is_ok() && timeout(SOON, read_message(stream)).await.unwrap().is_ok()
+        asked.is_ok() && timeout(TEST_TIMEOUT, read_message(stream)).await.unwrap().is_ok()
     };
     let (mut one, mut two, mut three) = (from(5).await, from(5).await, from(5).await);
     assert!(works(&mut one).await && works(&mut two).await && !works(&mut three).await);
     let (mut four, mut five) = (from(6).await, from(7).await);
     assert!(works(&mut four).await && !works(&mut five).await);
-    let closed = timeout(SOON, read_message(&mut one)).await.unwrap();
+    let closed = timeout(TEST_TIMEOUT, read_message(&mut one)).await.unwrap();
     assert!(closed.is_err());
     sleep(bounds.idle).await;
     let mut six = from(5).await;
     assert!(works(&mut six).await);
-    assert_eq!(served.server.stats().connections_refused, 2);
+    assert_eq!(served.server.stats().connections_rejected, 2);
 }
 
 #[tokio::test]
-async fn addresses_come_and_go() {
-    let served = Served::new(24, &[]).await;
-    // One is in use, one is not of this host.
+async fn listen_addresses_can_be_added_and_removed() {
+    let served = TestServer::new(24, &[]).await;
+    // One address is in use, and another is not assigned to this host.
     let taken = UdpSocket::bind((ip(25, 1), PORT)).await.unwrap();
     let elsewhere: IpAddr = [192, 0, 2, 1].into();
     let gateways = [(ip(24, 1), network(24)), (ip(25, 1), network(25)), (elsewhere, network(26))];
@@ -531,7 +560,7 @@ async fn addresses_come_and_go() {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(SOON, fails).await.unwrap();
+    timeout(TEST_TIMEOUT, fails).await.unwrap();
     assert_eq!(errors(), [ip(25, 1)]);
     drop(taken);
     served.is_up(ip(25, 1)).await;
@@ -546,17 +575,17 @@ async fn addresses_come_and_go() {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(SOON, gone).await.unwrap();
+    timeout(TEST_TIMEOUT, gone).await.unwrap();
     assert_eq!(addresses(&client.answer("web.", RecordType::A).await), [ip(25, 4)]);
 }
 
 #[tokio::test]
-async fn a_stopped_server_leaves_nothing_behind() {
-    let served = Served::new(27, &[]).await;
+async fn stop_closes_all_sockets() {
+    let served = TestServer::new(27, &[]).await;
     let mut stream = served.tcp().await;
     served.server.stop();
     let _udp = UdpSocket::bind((ip(27, 1), PORT)).await.unwrap();
-    assert!(timeout(SOON, read_message(&mut stream)).await.unwrap().is_err());
+    assert!(timeout(TEST_TIMEOUT, read_message(&mut stream)).await.unwrap().is_err());
     assert!(TcpStream::connect((ip(27, 1), PORT)).await.is_err());
     // Calls after the stop do nothing.
     served.server.set_addresses(BTreeMap::from([(ip(27, 1), network(27))]));
@@ -565,10 +594,10 @@ async fn a_stopped_server_leaves_nothing_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_who_ask_at_once_each_have_their_answer() {
+async fn concurrent_clients_get_their_own_responses() {
     upstream(ip(28, 200), Upstream::Answers).await;
-    let served = Arc::new(Served::new(28, &[ip(28, 200)]).await);
-    let ask = |host: u8| {
+    let served = Arc::new(TestServer::new(28, &[ip(28, 200)]).await);
+    let query = |host: u8| {
         let served = Arc::clone(&served);
         async move {
             let client = Client::new(ip(28, host), ip(28, 1)).await;
@@ -576,8 +605,8 @@ async fn many_who_ask_at_once_each_have_their_answer() {
                 match id % 4 {
                     0 => {
                         let bytes = question(id, "example.com.", RecordType::A);
-                        let answer = client.ask(&bytes).await.expect("an answer");
-                        assert_eq!(answer, upstream_answer(&bytes, Upstream::Answers));
+                        let answer = client.query(&bytes).await.expect("a response");
+                        assert_eq!(answer, upstream_response(&bytes, Upstream::Answers));
                     }
                     1 if id % 5 == 0 => {
                         let mut stream = connect(ip(28, host), ip(28, 1)).await;
@@ -587,7 +616,7 @@ async fn many_who_ask_at_once_each_have_their_answer() {
                     }
                     _ => {
                         let bytes =
-                            client.ask(&question(id, "web.", RecordType::A)).await.expect("an answer");
+                            client.query(&question(id, "web.", RecordType::A)).await.expect("a response");
                         let answer = Message::from_vec(&bytes).unwrap();
                         assert_eq!((answer.metadata.id, addresses(&answer)), (id, vec![ip(28, 4)]));
                     }
@@ -598,7 +627,7 @@ async fn many_who_ask_at_once_each_have_their_answer() {
             }
         }
     };
-    let all: Vec<_> = (30..60).map(|host| tokio::spawn(ask(host))).collect();
+    let all: Vec<_> = (30..60).map(|host| tokio::spawn(query(host))).collect();
     for one in all {
         one.await.unwrap();
     }
@@ -607,7 +636,7 @@ async fn many_who_ask_at_once_each_have_their_answer() {
     assert_eq!(stats.answered, 2250);
 }
 
-/// Questions as they come, and what becomes of them when bytes change.
+/// Generates random bytes and valid queries, which may be corrupted or truncated.
 fn any_bytes() -> impl Strategy<Value = Vec<u8>> {
     let name = prop::sample::select(vec![
         "web.",
@@ -627,9 +656,9 @@ fn any_bytes() -> impl Strategy<Value = Vec<u8>> {
         RecordType::TXT,
     ]);
     let good = (any::<u16>(), name, kind).prop_map(|(id, name, kind)| question(id, name, kind));
-    let room = any::<u16>().prop_map(|room| with_room(1, "many.", room));
+    let max_payload = any::<u16>().prop_map(|max_payload| with_max_payload(1, "many.", max_payload));
     let changes = prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4);
-    let changed = (prop_oneof![good, room], changes, any::<prop::sample::Index>(), any::<bool>());
+    let changed = (prop_oneof![good, max_payload], changes, any::<prop::sample::Index>(), any::<bool>());
     prop_oneof![
         1 => prop::collection::vec(any::<u8>(), 0..600),
         4 => changed.prop_map(|(mut bytes, changes, cut, cuts)| {
@@ -649,7 +678,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn whatever_comes_nothing_breaks(bytes in any_bytes()) {
+    fn arbitrary_messages_do_not_panic(bytes in any_bytes()) {
         message::fuzz(&bytes, &example(29));
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps dead members in the view after chitchat has forgotten them. Pure.
+//! Keeps dead members in the membership view after chitchat has deleted them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,18 +8,21 @@ use tokio::time::Instant;
 
 use super::Member;
 
-/// Members in a view.
+/// View size at which no more dead members are retained.
 const MEMBERS_MAX: usize = 1_000;
-/// Time for which a member stays in the view after it was last alive.
-const KEPT: Duration = Duration::from_secs(24 * 3600);
+/// How long a member stays in the view after it was last alive.
+const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
-/// When each member was last alive. Chitchat has an entry for every incarnation, and so must forget the dead soon; here a node has one
-/// entry, however often it was started.
+/// The time at which each member was last alive.
+///
+/// Chitchat stores every incarnation and must therefore delete dead ones quickly. This map has one
+/// entry per node, regardless of restarts.
 #[derive(Debug, Default)]
 pub(super) struct DeadMembers(BTreeMap<NodeId, Instant>);
 
 impl DeadMembers {
-    /// The view that follows on the view `before`, when chitchat knows these members.
+    /// Builds the next view from chitchat's current `members` and the recently dead members of the
+    /// previous view `before`.
     pub(super) fn complete(
         &mut self,
         mut members: BTreeMap<NodeId, Member>,
@@ -30,7 +33,7 @@ impl DeadMembers {
         for member in members.values().filter(|member| member.alive) {
             self.0.insert(member.node_id, now);
         }
-        self.0.retain(|_, last_alive| now.duration_since(*last_alive) < KEPT);
+        self.0.retain(|_, last_alive| now.duration_since(*last_alive) < RETENTION);
         for member in before.iter().filter(|member| !is_dropped(member)) {
             let is_kept = members.len() < MEMBERS_MAX && self.0.contains_key(&member.node_id);
             if is_kept && !members.contains_key(&member.node_id) {
@@ -38,7 +41,7 @@ impl DeadMembers {
                 members.insert(member.node_id, dead);
             }
         }
-        // A member that is missing in this view cannot be in the next one.
+        // A member that is missing from this view cannot be carried over into the next.
         self.0.retain(|node, _| members.contains_key(node));
         members.into_values().collect()
     }
@@ -61,7 +64,7 @@ mod tests {
         }
     }
 
-    /// A view as numbers, with whether each member is alive and forgotten.
+    /// Summarizes a view as (node number, alive, forgotten).
     fn seen(view: &[Member]) -> Vec<(u128, bool, bool)> {
         view.iter().map(|member| (member.node_id.as_u128(), member.alive, member.forgotten)).collect()
     }
@@ -71,20 +74,20 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_member_stays_for_a_day_and_one_that_was_never_alive_goes_with_chitchat() {
-        let (mut dead, began) = (DeadMembers::default(), Instant::now());
+    fn dead_member_is_kept_for_a_day_if_it_was_ever_alive() {
+        let (mut dead, started_at) = (DeadMembers::default(), Instant::now());
         let all = known([member(1, true), member(2, true), member(3, false)]);
-        let first = dead.complete(all, &[], began, |_| false);
+        let first = dead.complete(all, &[], started_at, |_| false);
         let later = |dead: &mut DeadMembers, before: &[Member], after| {
-            dead.complete(known([member(1, true)]), before, began + after, |_| false)
+            dead.complete(known([member(1, true)]), before, started_at + after, |_| false)
         };
-        let second = later(&mut dead, &first, KEPT / 2);
+        let second = later(&mut dead, &first, RETENTION / 2);
         assert_eq!(seen(&second), [(1, true, false), (2, false, true)]);
-        assert_eq!(seen(&later(&mut dead, &second, KEPT)), [(1, true, false)]);
+        assert_eq!(seen(&later(&mut dead, &second, RETENTION)), [(1, true, false)]);
     }
 
     #[test]
-    fn who_comes_back_is_what_chitchat_says_even_if_that_is_an_earlier_incarnation() {
+    fn returning_member_replaces_dead_entry_of_any_incarnation() {
         let (mut dead, now) = (DeadMembers::default(), Instant::now());
         let first = dead.complete(known([Member { incarnation: 9, ..member(2, true) }]), &[], now, |_| false);
         let second = dead.complete(known([]), &first, now, |_| false);
@@ -93,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_member_is_not_kept() {
+    fn removed_member_is_not_kept() {
         let (mut dead, now) = (DeadMembers::default(), Instant::now());
         let first = dead.complete(known([member(2, true), member(3, true)]), &[], now, |_| false);
         let second = dead.complete(known([]), &first, now, |member| member.node_id == NodeId::from_u128(2));
@@ -101,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_view_stays_below_its_limit() {
+    fn view_size_stays_within_limit() {
         let (mut dead, now) = (DeadMembers::default(), Instant::now());
         let many = |from: u128, to: u128| known((from..to).map(|number| member(number, true)));
         let mut view = Vec::new();

@@ -1,4 +1,5 @@
-//! What a node says of itself in gossip: that it lives, where it is, and its role. It signs that, so that nobody else can say it.
+//! A node's gossip entry, which announces its liveness, address and role. The node signs it so that
+//! other nodes cannot forge it.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
@@ -7,29 +8,30 @@ use shoal_core::model::{Role, Timestamp};
 use shoal_wire::codec;
 use shoal_wire::v1::NodeSignature;
 
-use crate::identity::Credentials;
-use crate::signature;
+use crate::pki::identity::Credentials;
+use crate::pki::signature;
 
-/// The one key that nodes set.
+/// The only chitchat key that nodes set.
 pub(super) const KEY: &str = "entry";
-/// The longest text of an entry: most of it is a certificate.
+/// Maximum size of an entry's text, most of which is a certificate.
 pub(super) const TEXT_BYTES_MAX: usize = 4 << 10;
 
 const CONTEXT: &[u8] = b"shoal: a node's entry in gossip";
 
-/// What is signed: the node, its incarnation and address, and the version, which grows as long as the node lives.
-fn words(id: &ChitchatId, version: u64) -> Vec<u8> {
+/// Returns the bytes to sign: the node's ID, incarnation and address, and the entry's version. The
+/// version increases while the node is alive.
+fn signed_bytes(id: &ChitchatId, version: u64) -> Vec<u8> {
     [id.serialize_to_vec(), version.to_le_bytes().to_vec()].concat()
 }
 
-/// The entry of the node that has these credentials, as text.
+/// Signs an entry with `credentials` and returns it as `<role> <base64 signature>`.
 pub(super) fn write(credentials: &Credentials, id: &ChitchatId, version: u64) -> Option<String> {
-    let signed = signature::sign(credentials, CONTEXT, &words(id, version))?;
+    let signed = signature::sign(credentials, CONTEXT, &signed_bytes(id, version))?;
     let signed = BASE64.encode(codec::encode(&signed).ok()?);
     Some(format!("{} {signed}", credentials.identity().role))
 }
 
-/// The role that an entry names.
+/// Returns the role that an entry claims.
 pub(super) fn role(text: &str) -> Option<Role> {
     match text.split_once(' ')?.0 {
         "manager" => Some(Role::Manager),
@@ -42,7 +44,8 @@ fn signed(text: &str) -> Option<NodeSignature> {
     codec::decode(&BASE64.decode(text.split_once(' ')?.1).ok()?).ok()
 }
 
-/// Whether this text is the word of that node. `before` is an earlier entry of it.
+/// Returns whether `text` was signed by the node in `id` and states its true role. If the
+/// certificate is the same as in the earlier entry `before`, it is not verified again.
 pub(super) fn is_genuine(
     own: &Credentials,
     id: &ChitchatId,
@@ -53,7 +56,7 @@ pub(super) fn is_genuine(
 ) -> bool {
     let Some(new) = signed(text) else { return false };
     let before = before.and_then(signed).map(|before| before.certificate);
-    let signer = signature::signer(own, CONTEXT, &words(id, version), &new, before.as_deref(), now);
+    let signer = signature::signer(own, CONTEXT, &signed_bytes(id, version), &new, before.as_deref(), now);
     signer.is_some_and(|signer| signer.node_id.to_string() == *id.node_id && role(text) == Some(signer.role))
 }
 
@@ -64,22 +67,22 @@ mod tests {
     use shoal_core::model::{ClusterId, NodeId};
 
     use super::*;
-    use crate::ca::CertificateAuthority;
-    use crate::identity::{Identity, NodeKey};
+    use crate::pki::ca::CertificateAuthority;
+    use crate::pki::identity::{Identity, NodeKey};
 
     const NOW: Timestamp = Timestamp(1_800_000_000_000);
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
-    fn authority() -> CertificateAuthority {
+    fn ca() -> CertificateAuthority {
         CertificateAuthority::create(ClusterId::from_u128(5), NOW, NOW.plus(DAY * 365)).unwrap()
     }
 
-    fn credentials(authority: &CertificateAuthority, number: u128, role: Role) -> Credentials {
+    fn credentials(ca: &CertificateAuthority, number: u128, role: Role) -> Credentials {
         let (node_id, cluster_id) = (NodeId::from_u128(number), ClusterId::from_u128(5));
         let key = NodeKey::generate().unwrap();
         let identity = Identity { node_id, role, cluster_id, as_of: 1 };
-        let certificate = authority.sign(&key.csr().unwrap(), &identity, NOW, NOW.plus(DAY)).unwrap();
-        Credentials::new(key, certificate, authority.to_root_ca().cert_der).unwrap()
+        let certificate = ca.sign(&key.csr().unwrap(), &identity, NOW, NOW.plus(DAY)).unwrap();
+        Credentials::new(key, certificate, ca.to_root_ca().cert_der).unwrap()
     }
 
     fn id(number: u128, incarnation: u64, port: u16) -> ChitchatId {
@@ -87,8 +90,8 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_itself_can_say_where_it_is_and_what() {
-        let ours = authority();
+    fn entry_is_valid_only_if_signed_by_its_node() {
+        let ours = ca();
         let reader = credentials(&ours, 1, Role::Worker);
         let two = credentials(&ours, 2, Role::Worker);
         let text = write(&two, &id(2, 7, 9), 4).unwrap();
@@ -102,25 +105,25 @@ mod tests {
         }
         assert!(
             !genuine(&id(2, 7, 9), 4, &text.replace("worker", "manager")),
-            "a role that it does not have"
+            "a role that the certificate does not grant"
         );
-        let of_another = write(&credentials(&ours, 3, Role::Manager), &id(2, 7, 9), 4).unwrap();
-        assert!(!genuine(&id(2, 7, 9), 4, &of_another), "signed by another node");
-        let stranger = write(&credentials(&authority(), 2, Role::Worker), &id(2, 7, 9), 4).unwrap();
-        assert!(!genuine(&id(2, 7, 9), 4, &stranger), "another authority's");
+        let signed_by_other = write(&credentials(&ours, 3, Role::Manager), &id(2, 7, 9), 4).unwrap();
+        assert!(!genuine(&id(2, 7, 9), 4, &signed_by_other), "signed by another node");
+        let foreign_signed = write(&credentials(&ca(), 2, Role::Worker), &id(2, 7, 9), 4).unwrap();
+        assert!(!genuine(&id(2, 7, 9), 4, &foreign_signed), "issued by another CA");
         for garbage in ["", "worker", "worker ", "worker AAAA", "worker !", &text[..text.len() / 2]] {
             assert!(!genuine(&id(2, 7, 9), 4, garbage), "{garbage}");
         }
     }
 
     #[test]
-    fn a_certificate_that_is_known_is_not_verified_again_but_the_signature_is() {
-        let ours = authority();
+    fn known_certificate_is_not_reverified_but_signature_is() {
+        let ours = ca();
         let (reader, two) = (credentials(&ours, 1, Role::Worker), credentials(&ours, 2, Role::Worker));
         let (first, second) = (write(&two, &id(2, 7, 9), 4).unwrap(), write(&two, &id(2, 7, 9), 5).unwrap());
         let later = NOW.plus(DAY * 2);
         let genuine = |text: &str, before| is_genuine(&reader, &id(2, 7, 9), 5, text, before, later);
-        assert!(!genuine(&second, None), "its certificate has expired");
+        assert!(!genuine(&second, None), "expired certificate");
         assert!(genuine(&second, Some(&first)));
         assert!(!genuine(&first, Some(&first)), "the entry of another version");
     }

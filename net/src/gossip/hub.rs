@@ -1,5 +1,7 @@
-//! The connections that carry gossip: a datagram where the message fits, a stream of its own where not. Sending never
-//! waits for a dial.
+//! Manages the connections that carry gossip.
+//!
+//! A message is sent as a datagram if it fits, and on its own stream otherwise. Sending never
+//! blocks on a dial.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -15,22 +17,24 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::message::MESSAGE_BYTES_MAX;
-use crate::addresses::canonical;
-use crate::endpoint::{Endpoint, EndpointState, Peer};
-use crate::limit::Rate;
-use crate::server::identity_of;
-use crate::stats::count;
+use crate::host::addresses::canonical;
+use crate::limits::RateLimiter;
 use crate::transport::Connection;
+use crate::transport::endpoint::{Endpoint, EndpointState, Peer};
+use crate::transport::server::identity_of;
+use crate::transport::stats::count;
 
-/// Messages that wait for a dial; older ones are dropped, newer gossip says more.
+/// Maximum number of messages queued during a dial. The oldest are dropped, as newer gossip
+/// supersedes them.
 const WAITING_MAX: usize = 4;
-/// Received messages that wait for chitchat.
+/// Maximum number of received messages queued for chitchat.
 const RECEIVED_MAX: usize = 1024;
 const STREAM_TIMEOUT: Duration = Duration::from_secs(3);
-const STREAMS_AT_ONCE_MAX: usize = 32;
+const CONCURRENT_STREAMS_MAX: usize = 16;
 
-/// Messages from one node within a second. A node sends some in each round; more would only take this node's time.
-const OF_ONE_MAX: (usize, usize) = (usize::MAX, 200);
+/// Maximum number of received messages per second, as (total, per node). An honest node sends only
+/// a few per round.
+const MESSAGE_RATE_MAX: (usize, usize) = (usize::MAX, 200);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// An accepted gossip connection.
@@ -42,8 +46,8 @@ pub(crate) struct Inbound {
 
 /// A received message.
 #[derive(Debug)]
-pub(super) struct Letter {
-    /// Whose certificate its connection has.
+pub(super) struct ReceivedMessage {
+    /// The sender, as authenticated by the connection's certificate.
     pub(super) from: NodeId,
     pub(super) addr: SocketAddr,
     pub(super) bytes: Bytes,
@@ -59,30 +63,30 @@ struct Link {
 pub(super) struct Hub {
     pub(super) inner: Arc<EndpointState>,
     links: Mutex<BTreeMap<SocketAddr, Link>>,
-    received: mpsc::Sender<Letter>,
-    rate: Mutex<Rate<NodeId>>,
+    received: mpsc::Sender<ReceivedMessage>,
+    rate: Mutex<RateLimiter<NodeId>>,
 }
 
 impl EndpointState {
-    /// Hand an accepted gossip connection to gossip, if it runs.
+    /// Passes an accepted gossip connection to the hub, if gossip is running.
     pub(crate) fn gossip_accepted(&self, connection: &dyn Connection, addr: SocketAddr) {
         let (Some(quic), Some(identity)) = (connection.quic().cloned(), identity_of(connection)) else {
             return;
         };
         let inbox = self.inbox.lock().clone();
         if let Some(inbox) = inbox {
-            // Full: the peer's messages are lost, as on a busy wire.
+            // If the queue is full, the peer's messages are lost, which gossip tolerates.
             let _ = inbox.try_send(Inbound { connection: quic, from: identity.node_id, addr });
         }
     }
 }
 
 impl Hub {
-    pub(super) fn start(endpoint: &Endpoint) -> (Arc<Self>, mpsc::Receiver<Letter>) {
+    pub(super) fn start(endpoint: &Endpoint) -> (Arc<Self>, mpsc::Receiver<ReceivedMessage>) {
         let (received, queue) = mpsc::channel(RECEIVED_MAX);
         let (inbox, mut accepted) = mpsc::channel::<Inbound>(256);
         *endpoint.0.inbox.lock() = Some(inbox);
-        let rate = Mutex::new(Rate::new(SECOND, OF_ONE_MAX));
+        let rate = Mutex::new(RateLimiter::new(SECOND, MESSAGE_RATE_MAX));
         let hub = Arc::new(Self { inner: endpoint.0.clone(), links: Mutex::default(), received, rate });
         let weak = Arc::downgrade(&hub);
         endpoint.0.scope.spawn(async move {
@@ -98,7 +102,7 @@ impl Hub {
         self.links.lock()
     }
 
-    /// Use a connection for sending, and read from it until it closes.
+    /// Registers a connection for sending and reads from it until it closes.
     fn adopt(self: &Arc<Self>, connection: quinn::Connection, from: NodeId, addr: SocketAddr) {
         let waiting = {
             let mut links = self.links();
@@ -125,12 +129,12 @@ impl Hub {
     }
 
     async fn read(self: &Arc<Self>, connection: &quinn::Connection, from: NodeId, addr: SocketAddr) {
-        let streams = Arc::new(tokio::sync::Semaphore::new(STREAMS_AT_ONCE_MAX));
+        let streams = Arc::new(tokio::sync::Semaphore::new(CONCURRENT_STREAMS_MAX));
         loop {
             tokio::select! {
                 biased;
                 datagram = connection.read_datagram() => match datagram {
-                    Ok(bytes) => self.deliver(Letter { from, addr, bytes }),
+                    Ok(bytes) => self.deliver(ReceivedMessage { from, addr, bytes }),
                     Err(_) => return,
                 },
                 stream = connection.accept_uni() => {
@@ -140,7 +144,7 @@ impl Hub {
                     self.inner.scope.spawn(async move {
                         let whole = tokio::time::timeout(STREAM_TIMEOUT, stream.read_to_end(MESSAGE_BYTES_MAX)).await;
                         if let Ok(Ok(bytes)) = whole {
-                            hub.deliver(Letter { from, addr, bytes: bytes.into() });
+                            hub.deliver(ReceivedMessage { from, addr, bytes: bytes.into() });
                         }
                         drop(permit);
                     });
@@ -149,10 +153,10 @@ impl Hub {
         }
     }
 
-    fn deliver(&self, letter: Letter) {
+    fn deliver(&self, datagram: ReceivedMessage) {
         count(&self.inner.counters.gossip_received_total);
-        let is_allowed = self.rate.lock().allows(letter.from, Instant::now());
-        if !is_allowed || self.received.try_send(letter).is_err() {
+        let is_allowed = self.rate.lock().allows(datagram.from, Instant::now());
+        if !is_allowed || self.received.try_send(datagram).is_err() {
             count(&self.inner.counters.gossip_dropped_total);
         }
     }
@@ -208,7 +212,7 @@ impl Hub {
                 _ => drop(self.links().remove(&to)),
             },
             Err(error) => {
-                tracing::trace!(%to, %error, "gossip finds nobody");
+                tracing::trace!(%to, %error, "failed to connect to gossip peer");
                 self.links().remove(&to);
             }
         }

@@ -1,4 +1,4 @@
-//! A member of the gossip: chitchat, tuned, and its view kept at hand.
+//! Runs this node's chitchat instance and maintains a cached membership view.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,47 +19,53 @@ use super::hub::Hub;
 use super::neighbours::Neighbourhood;
 use super::transport::{HubTransport, Incoming};
 use super::{Member, Membership, View, entry};
-use crate::endpoint::Endpoint;
-use crate::identity::Credentials;
-use crate::task_scope::Scope;
-use crate::timer_slots;
+use crate::pki::identity::Credentials;
+use crate::runtime::task_scope::Scope;
+use crate::runtime::timer_slots;
+use crate::transport::endpoint::Endpoint;
 
-/// Time between two rounds. Gossip tells where nodes are, for those that cannot ask the leader. Whether one is down is found out in
-/// minutes only, as nothing depends on it.
-pub const GOSSIP_EVERY: Duration = Duration::from_secs(3);
-/// Rounds between two versions of a node's own entry, by which the others know that it lives. Each of them verifies a signature.
-const ROUNDS_OF_ENTRY: u32 = 5;
-/// So many rounds after its start a node signs its entry in each: the others take it for alive once they have seen some versions.
+/// Interval between gossip rounds. Gossip provides addresses to nodes that cannot reach the leader.
+/// It may take minutes to detect a failure, which is acceptable because nothing depends on its
+/// failure detection.
+pub const GOSSIP_INTERVAL: Duration = Duration::from_secs(3);
+/// Number of rounds between new versions of a node's entry, which act as its heartbeat. Each
+/// version costs every recipient a signature check.
+const ROUNDS_PER_ENTRY: u32 = 5;
+/// Number of initial rounds in which a node signs a new entry every round. Peers only consider it
+/// alive after they have seen several versions.
 const FIRST_ROUNDS: u32 = 5;
-/// A node is missed when it has been silent for so many times the mean time between two versions of its entry.
+/// A node is considered dead once its silence exceeds this multiple of the mean interval between
+/// its entries.
 const PHI_THRESHOLD: f64 = 3.0;
 const SAMPLES: usize = 20;
-/// So many times the time between two versions may pass before one comes, and the time still counts into the mean. Where there are
-/// thousands of nodes, hardly anybody else keeps the same neighbours, and a node hears of each only when the two happen to meet.
+/// Longest gap between a node's entries that the failure detector still samples, in entry
+/// intervals. It is long because with thousands of nodes few peers share a neighbor, so a
+/// neighbor's entries mostly arrive through occasional direct contact.
 const ENTRIES_MISSED_MAX: u32 = 10;
-/// Chitchat leaves a dead incarnation out of its digests after half of this time, and forgets it after all of it. Short, because each
-/// start of a node leaves a dead incarnation behind, and a digest has room for some 930 incarnations only. Nobody needs it for
-/// longer: the view keeps dead members for a day by itself.
-const DEAD_KEPT: Duration = Duration::from_secs(120);
+/// How long chitchat retains a dead incarnation. It is omitted from digests after half this time.
+///
+/// This is short because every restart leaves a dead incarnation, and a digest only holds
+/// about 930. The view separately keeps dead members for a day.
+const DEAD_RETENTION: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone)]
 pub struct GossipConfig {
-    /// Sign what the node says of itself. Messages of other clusters than theirs are refused.
+    /// Used to sign this node's entry. Messages from other clusters are rejected.
     pub credentials: Arc<Credentials>,
-    /// Grows with each start.
+    /// A number that increases with each start of the node.
     pub incarnation: u64,
-    /// Address of its endpoint, for the others.
+    /// The address that this node advertises.
     pub addr: SocketAddr,
-    /// Nodes to begin with.
+    /// Addresses of the initial peers.
     pub seeds: Vec<SocketAddr>,
-    /// Time between two rounds: [`GOSSIP_EVERY`], or less in tests.
+    /// Interval between rounds: [`GOSSIP_INTERVAL`], or less in tests.
     pub every: Duration,
-    /// Scales all times.
+    /// Scale factor for all intervals and timeouts.
     pub time_scale: TimeScale,
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("gossip cannot start: {0}")]
+#[error("failed to start gossip: {0}")]
 pub struct GossipError(String);
 
 struct Gossip {
@@ -68,11 +74,11 @@ struct Gossip {
     handle: Arc<ChitchatHandle>,
 }
 
-/// Chitchat's settings for rounds of this length. A node's entry is its heartbeat.
+/// Builds chitchat's configuration. The failure detector uses a node's entry as its heartbeat.
 pub(super) fn chitchat_config(config: &GossipConfig) -> ChitchatConfig {
     let every = config.time_scale.of(config.every);
     let identity = config.credentials.identity();
-    let between_entries = every * ROUNDS_OF_ENTRY;
+    let entry_interval = every * ROUNDS_PER_ENTRY;
     ChitchatConfig {
         chitchat_id: ChitchatId {
             node_id: identity.node_id.to_string().into(),
@@ -86,9 +92,9 @@ pub(super) fn chitchat_config(config: &GossipConfig) -> ChitchatConfig {
         failure_detector_config: FailureDetectorConfig::new(
             PHI_THRESHOLD,
             SAMPLES,
-            between_entries * ENTRIES_MISSED_MAX,
-            between_entries,
-            config.time_scale.of(DEAD_KEPT),
+            entry_interval * ENTRIES_MISSED_MAX,
+            entry_interval,
+            config.time_scale.of(DEAD_RETENTION),
         ),
         marked_for_deletion_grace_period: Duration::from_secs(3600),
         catchup_callback: None,
@@ -96,25 +102,27 @@ pub(super) fn chitchat_config(config: &GossipConfig) -> ChitchatConfig {
     }
 }
 
-/// Whether a node signs its entry anew in this round after its start.
+/// Returns whether a node signs a new entry in the given round since its start.
 pub(super) const fn is_entry_due(round: u32) -> bool {
-    round <= FIRST_ROUNDS || round.is_multiple_of(ROUNDS_OF_ENTRY)
+    round <= FIRST_ROUNDS || round.is_multiple_of(ROUNDS_PER_ENTRY)
 }
 
-/// Sign the next version of this node's entry.
+/// Signs and publishes the next version of this node's entry.
 pub(super) fn renew_entry(chitchat: &mut Chitchat, credentials: &Credentials) {
     let id = chitchat.self_chitchat_id().clone();
     let own = chitchat.self_node_state();
     match entry::write(credentials, &id, own.max_version() + 1) {
         Some(text) => own.set(entry::KEY, text),
-        None => tracing::error!("the key of this node's certificate cannot sign: gossip does not tell of it"),
+        None => tracing::error!(
+            "failed to sign gossip entry with the node key; this node's certificate is not announced"
+        ),
     }
 }
 
-/// Join the gossip.
+/// Starts gossiping and returns the membership handle.
 ///
 /// # Errors
-/// If chitchat cannot be started.
+/// Fails if chitchat cannot be started.
 pub async fn start(
     endpoint: &Endpoint,
     config: GossipConfig,
@@ -151,7 +159,7 @@ struct Keeper {
     view: Arc<Mutex<View>>,
     credentials: watch::Receiver<Arc<Credentials>>,
     dead: DeadMembers,
-    /// Attempts to reach members that chitchat has forgotten.
+    /// Round-robin index into the members that chitchat has forgotten.
     attempts: usize,
 }
 
@@ -191,7 +199,7 @@ impl Keeper {
 
     fn update_view(&mut self, mut members: BTreeMap<NodeId, Member>, neighbours: &Neighbourhood) {
         let mut known = self.view.lock();
-        // A worker that is too far is not followed any more, and so would look dead.
+        // Workers outside the neighborhood are no longer tracked and would wrongly appear dead.
         let is_far =
             |member: &Member| member.role == Role::Worker && !neighbours.holds(&member.node_id.to_string());
         let is_dropped = |member: &Member| self.endpoint.is_banned(member.node_id) || is_far(member);
@@ -205,8 +213,8 @@ impl Keeper {
         }
     }
 
-    /// Gossip with the next member that chitchat has forgotten. Without that, two parts of a cluster that were partitioned for longer
-    /// than [`DEAD_KEPT`] might not find each other again.
+    /// Gossips with the next member that chitchat has forgotten. Otherwise, a partition that lasts
+    /// longer than [`DEAD_RETENTION`] might never heal.
     fn reconnect(&mut self) {
         let view = self.view.lock().clone();
         let forgotten: Vec<_> = view.iter().filter(|member| member.forgotten).collect();
@@ -218,12 +226,12 @@ impl Keeper {
     }
 }
 
-/// All members that chitchat knows, the newest incarnation of each.
+/// Returns the newest incarnation of each member that chitchat knows.
 pub(super) fn members(chitchat: &Chitchat) -> BTreeMap<NodeId, Member> {
     let live: BTreeSet<&ChitchatId> = chitchat.live_nodes().collect();
-    // Those that digests leave out already.
+    // Dead members that are already omitted from digests.
     let forgotten: BTreeSet<&ChitchatId> = chitchat.scheduled_for_deletion_nodes().collect();
-    // In order, so that a node's newest incarnation comes last.
+    // The states are sorted, so each node's newest incarnation comes last and wins.
     let members = chitchat.node_states().iter().filter_map(|(id, state)| {
         let member = Member {
             node_id: id.node_id.parse().ok()?,

@@ -1,4 +1,4 @@
-//! Reads chitchat's messages, without believing any of it. Pure.
+//! Parses untrusted messages in chitchat's wire format, and writes their sanitized replacements.
 
 use std::collections::BTreeMap;
 
@@ -6,38 +6,40 @@ use chitchat::{ChitchatId, Deserializable, Serializable as _};
 use shoal_core::model::NodeId;
 use zstd::bulk::Decompressor;
 
-use super::check::Refusal;
+use super::check::Rejection;
 use super::entry;
 
-/// The longest message that chitchat writes: its limit for a datagram, which does not count the head.
+/// Maximum size of a chitchat message: its datagram limit plus the header, which that limit
+/// excludes.
 pub(super) const MESSAGE_BYTES_MAX: usize = 65_507 + HEAD_BYTES;
-/// Magic number, version and kind.
+/// Size of the header: magic number, version and message kind.
 const HEAD_BYTES: usize = 4;
 const SYN: u8 = 0;
 const SYN_ACK: u8 = 1;
 const ACK: u8 = 2;
 const BAD_CLUSTER: u8 = 3;
 
-/// Heartbeat and last garbage-collected version, which follow the id in a digest's entry, before the greatest version.
+/// Size of the heartbeat and last garbage-collected version in a digest entry, which are skipped.
 const UNREAD_BYTES: usize = 2 * 8;
-/// Reached after a thousand changes a second for nine thousand years. Chitchat's next version after `u64::MAX` would overflow.
+/// Maximum accepted version, far enough from `u64::MAX` that chitchat cannot overflow. Reaching it
+/// would take 9,000 years at 1,000 changes per second.
 const VERSION_MAX: u64 = 1 << 48;
-/// Read of a delta once it is decompressed; the rest comes again with the next exchange. Without a limit, one message could take
-/// gigabytes of memory.
+/// Limit on the decompressed size of a delta, which could otherwise reach gigabytes. The remainder
+/// is skipped and arrives again in the next exchange.
 const DELTA_BYTES_MAX: usize = 1 << 20;
-/// Entries in a delta. No node knows more incarnations than fit into a digest.
-const SAID_MAX: usize = 1_000;
+/// Maximum number of entries in a delta. No node tracks more incarnations than fit in a digest.
+const DELTA_ENTRIES_MAX: usize = 1_000;
 
-/// Kinds of a delta's blocks.
+/// Tags of the blocks in a delta.
 const NO_MORE_BLOCKS: u8 = 0;
 const COMPRESSED: u8 = 1;
 const PLAIN: u8 = 2;
 
-/// Kinds of the operations within the blocks.
+/// Tags of the operations within a block.
 const NODE: u8 = 0;
 const KEY_VALUE: u8 = 1;
 
-/// The three messages of an exchange, the last of which has no digest.
+/// The three messages of a gossip exchange. `Ack` carries no digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Syn,
@@ -45,38 +47,38 @@ pub(super) enum Kind {
     Ack,
 }
 
-/// What a message says that an incarnation has said of itself.
+/// An unverified entry from a delta, with the incarnation that it claims to describe.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Said {
+pub(super) struct DeltaEntry {
     pub(super) node: NodeId,
     pub(super) id: ChitchatId,
     pub(super) version: u64,
     pub(super) text: String,
 }
 
-/// A message as read.
+/// A parsed but unverified gossip message.
 #[derive(Debug)]
 pub(super) struct Received {
     pub(super) kind: Kind,
-    /// The incarnations that the sender says it knows, each with the version of its entry.
+    /// The digest: the incarnations that the sender claims to know, with their entry versions.
     pub(super) listed: BTreeMap<ChitchatId, u64>,
-    pub(super) said: Vec<Said>,
+    pub(super) announced: Vec<DeltaEntry>,
 }
 
 impl Received {
-    /// Read a message of this cluster's gossip.
-    pub(super) fn read(bytes: &[u8], cluster: &str) -> Result<Self, Refusal> {
-        let (head, mut rest) = bytes.split_first_chunk::<HEAD_BYTES>().ok_or(Refusal::Malformed)?;
+    /// Parses a message, rejecting it if it belongs to a cluster other than `cluster`.
+    pub(super) fn read(bytes: &[u8], cluster: &str) -> Result<Self, Rejection> {
+        let (head, mut rest) = bytes.split_first_chunk::<HEAD_BYTES>().ok_or(Rejection::Malformed)?;
         if head[..HEAD_BYTES - 1] != HEAD {
-            return Err(Refusal::Malformed);
+            return Err(Rejection::Malformed);
         }
         let rest = &mut rest;
         let kind = match head[HEAD_BYTES - 1] {
             SYN => Kind::Syn,
             SYN_ACK => Kind::SynAck,
             ACK => Kind::Ack,
-            BAD_CLUSTER => return Err(Refusal::OtherCluster),
-            _ => return Err(Refusal::Malformed),
+            BAD_CLUSTER => return Err(Rejection::OtherCluster),
+            _ => return Err(Rejection::Malformed),
         };
         let mut listed = BTreeMap::new();
         if kind != Kind::Ack {
@@ -87,18 +89,18 @@ impl Received {
             }
         }
         if kind == Kind::Syn && read::<String>(rest)? != cluster {
-            return Err(Refusal::OtherCluster);
+            return Err(Rejection::OtherCluster);
         }
-        let said = if kind == Kind::Syn { Vec::new() } else { said(rest)? };
-        Ok(Self { kind, listed, said })
+        let announced = if kind == Kind::Syn { Vec::new() } else { announced(rest)? };
+        Ok(Self { kind, listed, announced })
     }
 }
 
 /// Magic number and version.
 const HEAD: [u8; HEAD_BYTES - 1] = [0x53, 0xb0, 0];
 
-/// What chitchat is given in place of a digest and a delta that it received: which incarnations the sender has, with the heartbeat and
-/// the version of each one's entry.
+/// Encodes the message that chitchat gets instead of the received one. It has a digest of the (ID,
+/// heartbeat, version) `entries` and no delta.
 pub(super) fn write(kind: Kind, cluster: &str, entries: &[(&ChitchatId, u64, u64)]) -> Vec<u8> {
     let kind = if kind == Kind::Syn { SYN } else { SYN_ACK };
     let mut bytes = [&HEAD[..], &[kind]].concat();
@@ -115,52 +117,52 @@ pub(super) fn write(kind: Kind, cluster: &str, entries: &[(&ChitchatId, u64, u64
     bytes
 }
 
-/// Read the next value.
-fn read<T: Deserializable>(bytes: &mut &[u8]) -> Result<T, Refusal> {
-    T::deserialize(bytes).map_err(|_| Refusal::Malformed)
+/// Reads the next value.
+fn read<T: Deserializable>(bytes: &mut &[u8]) -> Result<T, Rejection> {
+    T::deserialize(bytes).map_err(|_| Rejection::Malformed)
 }
 
-/// Take the next `len` bytes.
-fn split<'a>(bytes: &mut &'a [u8], len: usize) -> Result<&'a [u8], Refusal> {
-    let (first, rest) = bytes.split_at_checked(len).ok_or(Refusal::Malformed)?;
+/// Splits off the next `len` bytes.
+fn split<'a>(bytes: &mut &'a [u8], len: usize) -> Result<&'a [u8], Rejection> {
+    let (first, rest) = bytes.split_at_checked(len).ok_or(Rejection::Malformed)?;
     *bytes = rest;
     Ok(first)
 }
 
-/// Read the id of an incarnation.
-fn incarnation(bytes: &mut &[u8]) -> Result<(NodeId, ChitchatId), Refusal> {
+/// Reads the ID of an incarnation.
+fn incarnation(bytes: &mut &[u8]) -> Result<(NodeId, ChitchatId), Rejection> {
     let id: ChitchatId = read(bytes)?;
-    let node: NodeId = id.node_id.parse().map_err(|_| Refusal::Malformed)?;
-    // One node has one name.
-    if node.to_string() == *id.node_id { Ok((node, id)) } else { Err(Refusal::Malformed) }
+    let node: NodeId = id.node_id.parse().map_err(|_| Rejection::Malformed)?;
+    // Require the canonical form, so that a node cannot appear under several IDs.
+    if node.to_string() == *id.node_id { Ok((node, id)) } else { Err(Rejection::Malformed) }
 }
 
-fn text<'a>(rest: &mut &'a [u8]) -> Result<&'a str, Refusal> {
+fn text<'a>(rest: &mut &'a [u8]) -> Result<&'a str, Rejection> {
     let len = read::<u16>(rest)?;
-    str::from_utf8(split(rest, usize::from(len))?).map_err(|_| Refusal::Malformed)
+    str::from_utf8(split(rest, usize::from(len))?).map_err(|_| Rejection::Malformed)
 }
 
-/// Read a delta.
-fn said(rest: &mut &[u8]) -> Result<Vec<Said>, Refusal> {
+/// Reads the entries of a delta.
+fn announced(rest: &mut &[u8]) -> Result<Vec<DeltaEntry>, Rejection> {
     let (bytes, whole) = unpack(rest)?;
-    let (mut said, mut of, mut rest) = (Vec::new(), None, &bytes[..]);
+    let (mut announced, mut of, mut rest) = (Vec::new(), None, &bytes[..]);
     while !rest.is_empty() {
-        if said.len() > SAID_MAX {
-            return Err(Refusal::Malformed);
+        if announced.len() > DELTA_ENTRIES_MAX {
+            return Err(Rejection::Malformed);
         }
         match operation(&mut rest, &mut of) {
-            Ok(next) => said.extend(next),
-            // The last one is cut short.
-            Err(Refusal::Malformed) if !whole => break,
-            Err(refusal) => return Err(refusal),
+            Ok(next) => announced.extend(next),
+            // The size limit truncated the last operation.
+            Err(Rejection::Malformed) if !whole => break,
+            Err(rejection) => return Err(rejection),
         }
     }
-    Ok(said)
+    Ok(announced)
 }
 
-/// The operations in a delta's blocks as bytes, and whether these are all.
-fn unpack(rest: &mut &[u8]) -> Result<(Vec<u8>, bool), Refusal> {
-    let mut decompressor = Decompressor::new().map_err(|_| Refusal::Malformed)?;
+/// Decompresses a delta's blocks. Returns the bytes and whether they are complete.
+fn unpack(rest: &mut &[u8]) -> Result<(Vec<u8>, bool), Rejection> {
+    let mut decompressor = Decompressor::new().map_err(|_| Rejection::Malformed)?;
     let (mut bytes, mut buffer, mut whole) = (Vec::new(), vec![0; usize::from(u16::MAX)], true);
     loop {
         let kind = read::<u8>(rest)?;
@@ -174,33 +176,37 @@ fn unpack(rest: &mut &[u8]) -> Result<(Vec<u8>, bool), Refusal> {
             COMPRESSED | PLAIN if !whole => {}
             COMPRESSED => {
                 let len = decompressor.decompress_to_buffer(block, &mut buffer[..]);
-                bytes.extend_from_slice(&buffer[..len.map_err(|_| Refusal::Malformed)?]);
+                bytes.extend_from_slice(&buffer[..len.map_err(|_| Rejection::Malformed)?]);
             }
             PLAIN => bytes.extend_from_slice(block),
-            _ => return Err(Refusal::Malformed),
+            _ => return Err(Rejection::Malformed),
         }
     }
 }
 
-/// Read the next operation, which begins what an incarnation said, or is that. None says more than one entry, whose version is its own.
-fn operation(rest: &mut &[u8], of: &mut Option<(NodeId, ChitchatId)>) -> Result<Option<Said>, Refusal> {
+/// Reads one operation: a node header, which sets `of`, or that node's entry. Only one entry may
+/// follow each header.
+fn operation(
+    rest: &mut &[u8],
+    of: &mut Option<(NodeId, ChitchatId)>,
+) -> Result<Option<DeltaEntry>, Rejection> {
     match read::<u8>(rest)? {
         NODE => {
             *of = Some(incarnation(rest)?);
-            // The last garbage-collected version, and the one from which on the delta has all changes.
+            // Skip the last garbage-collected version and the version at which the delta starts.
             split(rest, 2 * 8)?;
             Ok(None)
         }
         KEY_VALUE => {
             let (key, value) = (text(rest)?, text(rest)?);
             let (version, status): (u64, u8) = (read(rest)?, read(rest)?);
-            let (node, id) = of.take().ok_or(Refusal::Malformed)?;
+            let (node, id) = of.take().ok_or(Rejection::Malformed)?;
             let is_entry = key == entry::KEY && status == 0 && (1..=VERSION_MAX).contains(&version);
             if !is_entry || value.len() > entry::TEXT_BYTES_MAX {
-                return Err(Refusal::Malformed);
+                return Err(Rejection::Malformed);
             }
-            Ok(Some(Said { node, id, version, text: value.to_owned() }))
+            Ok(Some(DeltaEntry { node, id, version, text: value.to_owned() }))
         }
-        _ => Err(Refusal::Malformed),
+        _ => Err(Rejection::Malformed),
     }
 }

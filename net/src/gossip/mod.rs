@@ -1,11 +1,11 @@
-//! Membership by gossip among all nodes: chitchat over this endpoint's connections. Behind a trait, so that
-//! large simulations can put a model in its place.
+//! Gossip-based membership, implemented with chitchat over the endpoint's connections. The
+//! `Membership` trait lets large simulations substitute a model.
 
 mod check;
-#[cfg(test)]
-mod crowd;
 mod dead_members;
 mod entry;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod harness;
 mod hub;
 mod member;
 mod message;
@@ -15,12 +15,12 @@ mod message;
 mod messages;
 mod neighbours;
 #[cfg(test)]
+mod scale_tests;
+#[cfg(test)]
 mod tests;
 mod transport;
-#[cfg(any(test, fuzzing))]
-pub(crate) mod trial;
 
-pub use member::{GOSSIP_EVERY, GossipConfig, GossipError, start};
+pub use member::{GOSSIP_INTERVAL, GossipConfig, GossipError, start};
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,28 +29,29 @@ use shoal_core::model::{NodeId, Role};
 use shoal_core::task::BoxFuture;
 use tokio::sync::mpsc;
 
-use crate::identity::Credentials;
+use crate::pki::identity::Credentials;
 
 pub(crate) use hub::Inbound;
 
-/// Where the endpoint puts accepted gossip connections.
+/// The channel through which the endpoint delivers accepted gossip connections.
 pub(crate) type Inbox = mpsc::Sender<Inbound>;
 
-/// A node as gossip knows it, by what the node itself has signed.
+/// A cluster member, as described by its own signed gossip entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Member {
     pub node_id: NodeId,
-    /// Grows with each start of the node.
+    /// A number that increases with each start of the node.
     pub incarnation: u64,
     pub addr: SocketAddr,
-    /// Whether the failure detector takes it for alive.
+    /// Whether the failure detector considers it alive.
     pub alive: bool,
-    /// Whether it has been dead for so long that digests leave it out. Nodes that were started since do not know it.
+    /// Whether it has been dead long enough to be omitted from digests. Nodes started since then do
+    /// not know about it.
     pub forgotten: bool,
     pub role: Role,
 }
 
-/// All members, ordered by node id.
+/// All members, sorted by node ID.
 pub type View = Arc<[Member]>;
 
 #[must_use]
@@ -58,12 +59,14 @@ pub fn find(view: &[Member], node: NodeId) -> Option<&Member> {
     view.binary_search_by_key(&node, |member| member.node_id).ok().map(|at| &view[at])
 }
 
-/// The members of the cluster that this node gossips of: all managers and, in a large cluster, some of the workers.
+/// The members that this node tracks through gossip: all managers and, in a large cluster, a subset
+/// of the workers.
 pub trait Membership: Send + Sync + 'static {
-    /// This node has a new certificate, which may name another role.
+    /// Updates this node's credentials after a renewal, which may have changed its role.
     fn renewed(&self, credentials: Arc<Credentials>);
-    /// All known nodes by id, this one too, and dead ones for a day unless they are removed from the cluster. The same slice as
-    /// long as nothing changes.
+    /// Returns all known members, including this node, sorted by ID. Dead members stay for a day
+    /// unless they are removed from the cluster. The same slice is returned until something
+    /// changes.
     fn view(&self) -> View;
     /// Starts a gossip exchange with an address that may not be in the view.
     fn contact(&self, _addr: SocketAddr) {}

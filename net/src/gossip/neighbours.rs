@@ -1,23 +1,27 @@
-//! Which nodes a node keeps in gossip, where there are many: a digest has room for some 930 only, and costs each node more with each
-//! other. Pure.
+//! Selects the nodes that each node tracks in a large cluster. A digest only holds about 930
+//! entries, and each one adds cost.
 //!
-//! Every node keeps all managers, and of the other nodes those that are nearest to it. How near two nodes are says nothing about any
-//! third, so that the nodes of a rack or of an hour do not end up knowing only each other.
+//! Every node tracks all managers and its nearest other nodes by a hash-based distance. The
+//! distances of different pairs are independent, so nodes in the same rack or of the same age do
+//! not form isolated cliques.
 
-/// Others that a node keeps, besides the managers. Half of all nodes can fail at once, and those that are left still find each other.
-/// With more of them a node would meet each too rarely to know whether it lives.
+/// Number of neighbors per node, in addition to the managers. It is enough for the cluster to stay
+/// connected if half of the nodes fail. With more, a node would contact each too rarely to track
+/// its liveness.
 pub(super) const NEIGHBOURS_MAX: usize = 32;
 
-/// A node and those that are nearest to it, of the nodes that it knows. Nodes are given by their ids, as text.
+/// The nearest neighbors of one node among the nodes that it knows. Nodes are identified by ID
+/// strings.
 #[derive(Debug, Clone)]
 pub(super) struct Neighbourhood {
     of: u64,
-    /// The least distances, in order.
+    /// The smallest distances, in ascending order.
     nearest: Vec<u64>,
 }
 
 impl Neighbourhood {
-    /// That of a node, which both it and others can tell from the nodes that it knows.
+    /// Computes the neighborhood of the node `of`. Any peer gets the same result from the same
+    /// `known` nodes.
     pub(super) fn new<'a>(of: &str, known: impl IntoIterator<Item = &'a str>) -> Self {
         let of = hash(of);
         let others = known.into_iter().map(hash).filter(|other| *other != of);
@@ -28,7 +32,7 @@ impl Neighbourhood {
         Self { of, nearest }
     }
 
-    /// The node gets to know another one.
+    /// Adds a newly discovered node.
     pub(super) fn add(&mut self, other: &str) {
         let distance = distance(self.of, hash(other));
         if let Err(at) = self.nearest.binary_search(&distance) {
@@ -37,7 +41,7 @@ impl Neighbourhood {
         }
     }
 
-    /// Whether the node keeps this one, even if it is no manager.
+    /// Returns whether `other` is near enough to be tracked even if it is not a manager.
     pub(super) fn holds(&self, other: &str) -> bool {
         let other = hash(other);
         let farthest = self.nearest.get(NEIGHBOURS_MAX - 1);
@@ -45,7 +49,7 @@ impl Neighbourhood {
     }
 }
 
-/// Of eight bytes at a time: each message of gossip names some hundred nodes.
+/// Hashes a node ID eight bytes at a time. Speed matters, as a message can contain hundreds of IDs.
 fn hash(node: &str) -> u64 {
     node.as_bytes().chunks(8).fold(0, |hash, bytes| {
         let word = bytes.iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
@@ -53,12 +57,12 @@ fn hash(node: &str) -> u64 {
     })
 }
 
-/// The same for both nodes, and as good as random.
+/// Returns a symmetric, pseudo-random distance.
 fn distance(one: u64, other: u64) -> u64 {
     mix(one ^ other)
 }
 
-/// The end of SplitMix64: each bit of the result depends on all.
+/// The SplitMix64 finalizer: every output bit depends on every input bit.
 fn mix(mixed: u64) -> u64 {
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -77,34 +81,34 @@ mod tests {
         (0..count).map(|number| NodeId::from_u128(number).to_string()).collect()
     }
 
-    /// The numbers of those that a node keeps, of so many.
+    /// Returns the indices in `ids` of the neighbors of node `of`.
     fn held(of: usize, ids: &[String]) -> BTreeSet<usize> {
         let neighbourhood = Neighbourhood::new(&ids[of], ids.iter().map(String::as_str));
         (0..ids.len()).filter(|other| *other != of && neighbourhood.holds(&ids[*other])).collect()
     }
 
     #[test]
-    fn in_a_small_cluster_all_are_neighbours() {
+    fn all_nodes_are_neighbors_in_small_cluster() {
         let ids = ids(33);
         assert_eq!(held(3, &ids[..32]).len(), 31);
         let neighbourhood = Neighbourhood::new(&ids[3], ids[..32].iter().map(String::as_str));
-        assert!(neighbourhood.holds(&ids[32]), "there is room for more");
+        assert!(neighbourhood.holds(&ids[32]), "there is spare capacity");
     }
 
     #[test]
-    fn in_a_large_one_each_has_others_and_nobody_has_none() {
+    fn neighbors_are_evenly_spread_in_large_cluster() {
         let ids = ids(2_000);
         let all: Vec<_> = (0..2_000).map(|of| held(of, &ids)).collect();
         assert!(all.iter().all(|held| held.len() == NEIGHBOURS_MAX));
         let known_by = |other| all.iter().filter(|held| held.contains(&other)).count();
         let (least, most) = (0..2_000).map(known_by).fold((usize::MAX, 0), |(a, b), n| (a.min(n), b.max(n)));
-        assert!(least >= 12 && most <= 64, "from {least} to {most} nodes know one");
-        // What the nearest of a node hold is not what it holds.
+        assert!(least >= 12 && most <= 64, "each node is known to between {least} and {most} others");
+        // A node's neighbors must share few neighbors with it.
         let shared = all[0].iter().map(|other| all[*other].intersection(&all[0]).count());
-        assert!(shared.sum::<usize>() < NEIGHBOURS_MAX * 8, "nodes know only each other");
+        assert!(shared.sum::<usize>() < NEIGHBOURS_MAX * 8, "the nodes form isolated groups");
     }
     #[test]
-    fn who_is_met_later_counts_as_if_known_from_the_beginning() {
+    fn incremental_add_matches_bulk_construction() {
         let ids = ids(300);
         let mut neighbourhood = Neighbourhood::new(&ids[0], []);
         ids[1..].iter().for_each(|id| neighbourhood.add(id));

@@ -12,73 +12,78 @@ use chitchat::transport::{Socket, Transport};
 use chitchat::{Chitchat, ChitchatId, ChitchatMessage, Serializable as _};
 use tokio::sync::{mpsc, watch};
 
-use super::check::{Refusal, Rules, take};
+use super::check::{Rejection, Rules, take};
 use super::entry;
-use super::hub::{Hub, Letter};
-use super::message::{Received, Said};
-use crate::identity::Credentials;
-use crate::limit::LogLimit;
-use crate::stats::count;
+use super::hub::{Hub, ReceivedMessage};
+use super::message::{DeltaEntry, Received};
+use crate::limits::LogLimit;
+use crate::pki::identity::Credentials;
+use crate::transport::stats::count;
 
-/// Least time between two log lines about a cluster that is too large for gossip: each message shows it again.
-const FULL_LOGGED_EVERY: Duration = Duration::from_secs(3600);
+/// Minimum interval between log messages about a full digest, which every message would trigger.
+const FULL_DIGEST_LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Chitchat, as its server shares it.
+/// The chitchat state, shared with chitchat's server task.
 pub(super) type Shared = Arc<tokio::sync::Mutex<Chitchat>>;
 
-/// Received messages that wait for chitchat.
+/// The queue of received messages that await validation.
 pub(super) struct Incoming {
-    queue: mpsc::Receiver<Letter>,
-    /// The first message, once it was taken from the queue.
-    next: Option<Letter>,
-    /// None until chitchat has started, which opens its transport first.
+    queue: mpsc::Receiver<ReceivedMessage>,
+    /// The dequeued message, stored here for cancel safety.
+    next: Option<ReceivedMessage>,
+    /// `None` until chitchat has started, because it opens its transport first.
     chitchat: watch::Receiver<Option<Shared>>,
 }
 
 impl Incoming {
-    pub(super) fn new(queue: mpsc::Receiver<Letter>, chitchat: watch::Receiver<Option<Shared>>) -> Self {
+    pub(super) fn new(
+        queue: mpsc::Receiver<ReceivedMessage>,
+        chitchat: watch::Receiver<Option<Shared>>,
+    ) -> Self {
         Self { queue, next: None, chitchat }
     }
 
-    /// The next message that chitchat should answer to, with its sender's address. What it proves is taken into chitchat's state
-    /// on the way, and `refused` is told of each message of which a part is not believed. No message is lost if this is dropped while it
-    /// waits, as chitchat's server does for each round of gossip.
+    /// Returns the next sanitized message for chitchat, with the sender's address.
+    ///
+    /// Merges verified entries into chitchat's state, and calls `rejected` for each message that is
+    /// partly or fully rejected. This method must be cancel safe, because chitchat's server drops
+    /// the future on every gossip round.
     pub(super) async fn next(
         &mut self,
         rules: &Rules<'_>,
-        mut refused: impl FnMut(SocketAddr, Refusal) + Send,
+        mut rejected: impl FnMut(SocketAddr, Rejection) + Send,
     ) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         loop {
             if self.next.is_none() {
                 self.next = Some(self.queue.recv().await.context("gossip has stopped")?);
             }
             let chitchat = self.chitchat.wait_for(Option::is_some).await?.clone();
-            let chitchat = chitchat.context("gossip has not begun")?;
+            let chitchat = chitchat.context("gossip has not started")?;
             let mut chitchat = chitchat.lock().await;
-            let letter = self.next.take().context("no message")?;
-            let (message, refusal) = match Received::read(&letter.bytes, chitchat.cluster_id()) {
-                Ok(received) => take(&received, letter.from, &mut chitchat, rules),
-                Err(refusal) => (None, Some(refusal)),
+            let datagram = self.next.take().context("no message")?;
+            let (message, rejection) = match Received::read(&datagram.bytes, chitchat.cluster_id()) {
+                Ok(received) => take(&received, datagram.from, &mut chitchat, rules),
+                Err(rejection) => (None, Some(rejection)),
             };
-            if let Some(refusal) = refusal {
-                refused(letter.addr, refusal);
+            if let Some(rejection) = rejection {
+                rejected(datagram.addr, rejection);
             }
             if let Some(message) = message {
-                return Ok((letter.addr, message));
+                return Ok((datagram.addr, message));
             }
         }
     }
 }
 
-/// Incarnations whose certificate was verified by the roots that are trusted now: a certificate is not verified again with each entry, but
-/// those of a root that was replaced count no more.
+/// Cache of the incarnations whose certificates were verified against the current roots. It avoids
+/// a check for every entry and is cleared when the roots change.
 #[derive(Default)]
 struct Verified {
     roots: Vec<u8>,
     incarnations: BTreeSet<ChitchatId>,
 }
 
-/// More than there are: then some are gone.
+/// Maximum number of cached incarnations. The cache is cleared when full.
 const VERIFIED_MAX: usize = 4_096;
 
 impl Verified {
@@ -90,43 +95,43 @@ impl Verified {
     }
 }
 
-/// Chitchat opens its transport once.
+/// A chitchat transport that can only be opened once.
 pub(super) struct HubTransport(Mutex<Option<HubSocket>>);
 
 impl HubTransport {
     pub(super) fn new(hub: Arc<Hub>, incoming: Incoming) -> Self {
-        let (refusals, verified) = (Refusals::default(), Mutex::default());
-        Self(Mutex::new(Some(HubSocket { hub, incoming, refusals, verified })))
+        let (rejections, verified) = (Rejections::default(), Mutex::default());
+        Self(Mutex::new(Some(HubSocket { hub, incoming, rejections, verified })))
     }
 }
 
-/// The open transport.
+/// The socket through which chitchat sends and receives messages.
 struct HubSocket {
     hub: Arc<Hub>,
     incoming: Incoming,
-    refusals: Refusals,
+    rejections: Rejections,
     verified: Mutex<Verified>,
 }
 
-struct Refusals {
-    refused: LogLimit,
+struct Rejections {
+    rejected: LogLimit,
     full: LogLimit,
 }
 
-impl Default for Refusals {
+impl Default for Rejections {
     fn default() -> Self {
-        Self { refused: LogLimit::default(), full: LogLimit::new(FULL_LOGGED_EVERY) }
+        Self { rejected: LogLimit::default(), full: LogLimit::new(FULL_DIGEST_LOG_INTERVAL) }
     }
 }
 
-impl Refusals {
-    fn log(&self, addr: SocketAddr, refusal: Refusal) {
-        if refusal == Refusal::Full {
-            if self.full.happened().is_some() {
-                tracing::error!(%refusal, "gossip takes no further members");
+impl Rejections {
+    fn log(&self, addr: SocketAddr, rejection: Rejection) {
+        if rejection == Rejection::Full {
+            if self.full.should_log().is_some() {
+                tracing::error!(%rejection, "gossip cannot accept more members");
             }
-        } else if let Some(messages) = self.refused.happened() {
-            tracing::warn!(%addr, %refusal, messages, "gossip refused");
+        } else if let Some(messages) = self.rejected.should_log() {
+            tracing::warn!(%addr, %rejection, messages, "rejected gossip message");
         }
     }
 }
@@ -135,7 +140,7 @@ impl Refusals {
 impl Transport for HubTransport {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let taken = self.0.lock().take();
-        Ok(Box::new(taken.context("gossip's transport is open already")?))
+        Ok(Box::new(taken.context("the gossip transport is already open")?))
     }
 }
 
@@ -147,23 +152,29 @@ impl Socket for HubSocket {
     }
 
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
-        let Self { hub, incoming, refusals, verified } = self;
+        let Self { hub, incoming, rejections, verified } = self;
         let state = &hub.inner;
-        let is_genuine = |said: &Said, before: Option<&str>| {
+        let is_genuine = |announced: &DeltaEntry, before: Option<&str>| {
             let Some(own) = state.credentials() else { return false };
-            let before = before.filter(|_| verified.lock().has(&own, &said.id));
-            let is_genuine =
-                entry::is_genuine(&own, &said.id, said.version, &said.text, before, (state.clock)());
+            let before = before.filter(|_| verified.lock().has(&own, &announced.id));
+            let is_genuine = entry::is_genuine(
+                &own,
+                &announced.id,
+                announced.version,
+                &announced.text,
+                before,
+                (state.clock)(),
+            );
             if is_genuine {
-                verified.lock().incarnations.insert(said.id.clone());
+                verified.lock().incarnations.insert(announced.id.clone());
             }
             is_genuine
         };
         let rules = Rules { is_removed: &|node| state.is_banned(node), is_genuine: &is_genuine };
-        let refused = |addr, refusal| {
-            count(&state.counters.gossip_refused_total);
-            refusals.log(addr, refusal);
+        let rejected = |addr, rejection| {
+            count(&state.counters.gossip_rejected_total);
+            rejections.log(addr, rejection);
         };
-        incoming.next(&rules, refused).await
+        incoming.next(&rules, rejected).await
     }
 }

@@ -1,4 +1,4 @@
-//! A client's connection to a published port: which task gets it, and what is tried until one takes it.
+//! Handles a client connection to a published port: selects a task and retries until one accepts.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_core::mesh::{Backend, Load, Route, RouteOwner, choose};
+use shoal_core::mesh::{Backend, Balance, Load, Route, RouteOwner, SelectionCause, choose};
 use shoal_core::model::{Protocol, ServiceId, TaskId};
-use shoal_wire::v1::{ConnectRequest, connect_answer};
+use shoal_wire::v1::{ConnectRequest, connect_status};
 use shoal_wire::{Kind, codec};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
@@ -17,38 +17,40 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::copy::{self, ByteCounts, Ended, Watch};
-use super::flows::Counted;
-use super::places::ConnectionPlace;
+use super::flows::ConnectionGuard;
+use super::permits::ConnectionPermit;
 use super::stats::{PortCounters, add};
 use super::table::{BindAddress, Published};
 use super::upstream::Upstream;
-use super::wake::{self, Sleepers};
-use super::{Shared, header};
+use super::wake::{self, WakeRequests};
+use super::{Shared, proxy_protocol};
 use crate::transport::{Rx, Tx};
 use crate::{CallError, Peer};
 
-/// A task must have taken the connection within this, where there are others.
-const CONNECT_MAX: Duration = Duration::from_millis(1_500);
-/// The only task that is left is given longer: where its queue is full the system tries again after 1 s, and after 3.
-pub(super) const CONNECT_LAST_MAX: Duration = Duration::from_secs(8);
-/// Clients of a service without tasks wait so long where no leader can be asked whether one comes.
-const LEADERLESS_MAX: Duration = Duration::from_secs(10);
-/// Tasks tried for one connection.
+/// Connect timeout when other tasks are left to try.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Connect timeout for the last remaining task. If its accept queue is full, the kernel retransmits
+/// the SYN after 1 s and 3 s.
+pub(super) const LAST_CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long clients of a service without tasks wait if no leader can confirm that one is starting.
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of failed attempts per connection.
 const TRIES_MAX: usize = 8;
-/// A connection that no task takes waits this long where one is about to: a replacement, if all tasks are draining, or a
-/// new task that does not listen yet.
-const TAKEOVER_MAX: Duration = Duration::from_secs(3);
-/// A task that does not listen yet is tried again after this, and after twice as long each time, up to the second value.
+/// How long a connection waits for a task that is about to become available: the replacement for
+/// draining tasks, or a new task that is not listening yet.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Initial and maximum delay of the exponential backoff for a task that is not listening yet.
 const LISTEN_RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// The connection to a task: a socket, or a stream to its node and the bytes that came on it already.
+/// A connection to a task: a local socket, or a stream to the task's node with the bytes already
+/// received.
 pub(super) enum Destination<L> {
     Local(L),
     Remote(Box<dyn Tx>, Box<dyn Rx>, Bytes),
 }
 
-/// A socket to a task of this node.
+/// A socket connected to a task on this node.
 pub(super) trait Local: Sized + Send {
     const PROTOCOL: Protocol;
 
@@ -77,7 +79,7 @@ impl Local for TcpStream {
         // On the same host the kernel reports a dead peer, so no keep-alive is needed.
         stream.set_nodelay(true)?;
         if route.options.proxy_header {
-            copy::write_all(&stream, &header::proxy_v2(request.client, request.server)).await?;
+            copy::write_all(&stream, &proxy_protocol::proxy_v2(request.client, request.server)).await?;
         }
         Ok(stream)
     }
@@ -97,12 +99,13 @@ impl Local for Box<Upstream> {
     }
 }
 
-/// A non-blocking socket of an address's family.
+/// Creates a non-blocking socket for the address family of `addr`.
 pub(super) fn socket(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
     Socket::new(Domain::for_address(addr), kind.nonblocking(), None)
 }
 
-/// Connect a socket. On the same host the handshake is mostly done when the call returns: then nothing is waited for.
+/// Connects `socket` to `addr`. A local handshake usually completes within the system call, so this
+/// rarely needs to wait.
 pub(super) async fn begin(socket: Socket, addr: SocketAddr) -> io::Result<TcpStream> {
     if let Err(error) = socket.connect(&addr.into())
         && error.raw_os_error() != Some(libc::EINPROGRESS)
@@ -120,25 +123,25 @@ pub(super) async fn begin(socket: Socket, addr: SocketAddr) -> io::Result<TcpStr
     Ok(stream)
 }
 
-/// Why a task did not take a connection.
+/// The reason a task did not accept a connection.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Refused {
-    /// It is about to stop.
+pub(super) enum ConnectFailure {
+    /// The task is about to stop.
     Draining,
-    /// It does not answer.
+    /// Connecting to the task failed.
     Failed(String),
-    /// Its node does not answer.
+    /// The task's node is unreachable.
     Silent(String),
 }
 
-/// Set options on a listening socket: all that it accepts inherit them.
+/// Sets socket options on a listener, which accepted connections inherit.
 pub(super) fn prepare(listener: &TcpListener) -> io::Result<()> {
     let socket = socket2::SockRef::from(listener);
     socket.set_tcp_nodelay(true)?;
     socket.set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(KEEPALIVE))
 }
 
-/// Close at once, with a reset: the client sees a refusal, not an empty answer.
+/// Makes the close send a TCP reset, so that the client sees an error instead of an empty response.
 pub(super) fn reset(stream: &TcpStream) {
     let _ = socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }
@@ -147,22 +150,22 @@ pub(super) fn reset(stream: &TcpStream) {
 pub(super) struct Client {
     pub(super) stream: TcpStream,
     pub(super) from: SocketAddr,
-    /// Counts it among the connections that may be open at once.
-    pub(super) place: ConnectionPlace,
+    /// The connection's permit from the connection limit.
+    pub(super) permit: ConnectionPermit,
 }
 
-/// Serve a client's connection to its end, or until another client needs its place.
+/// Serves a client connection until it ends or is evicted.
 pub(super) async fn serve(
     shared: Arc<Shared>,
     bind_address: BindAddress,
     counters: Arc<PortCounters>,
     client: Client,
 ) {
-    let Client { stream, from, mut place } = client;
+    let Client { stream, from, mut permit } = client;
     tokio::select! {
         biased;
         () = relay(shared, bind_address, counters, stream, from) => {}
-        () = place.evicted() => {}
+        () = permit.evicted() => {}
     }
 }
 
@@ -178,25 +181,39 @@ async fn relay(
     let bytes = ByteCounts { there: &counters.bytes_in, back: &counters.bytes_out };
     let _open = Open::new(&counters);
     let watch = Watch::of(Arc::clone(&counters));
-    let is_relieved = |counted: &Counted| {
-        shared.table().at(bind_address).is_some_and(|port| counted.is_relieved(&port.route.backends))
+    let should_migrate = |counted: &ConnectionGuard| {
+        let table = shared.table();
+        let Some(Published { route, .. }) = table.at(bind_address) else { return false };
+        let balance = route.options.balance;
+        watch.set_rebalance_each_response(balance == Balance::PerRequest);
+        if balance == Balance::PerRequest {
+            return route.backends.len() > 1 && counters.rotation.may_move(Instant::now());
+        }
+        let candidates = route.backends.iter().map(|backend| &**backend);
+        counted.should_migrate(
+            candidates.filter(|backend| balance != Balance::Local || backend.node == shared.node),
+        )
     };
-    let mut is_new = true;
+    let mut previous = None;
     loop {
-        let has_tasks = shared.table().at(bind_address).is_some_and(|port| !port.route.backends.is_empty());
-        if !has_tasks && !wake::asks(&stream, is_new).await {
+        let has_tasks = shared.table().at(bind_address).is_some_and(|port| {
+            watch.set_rebalance_each_response(port.route.options.balance == Balance::PerRequest);
+            !port.route.backends.is_empty()
+        });
+        if !has_tasks && !wake::should_wake(&stream, previous.is_none()).await {
             return;
         }
-        is_new = false;
-        let began = Instant::now();
+        let turn = previous.map_or_else(|| counters.rotation.next_turn(), SelectionCause::MovingFrom);
+        let started_at = Instant::now();
         let Some((mut upstream, mut counted)) =
-            find::<TcpStream>(&shared, bind_address, &counters, from, server).await
+            find::<TcpStream>(&shared, bind_address, &counters, turn, from, server).await
         else {
             add(&counters.refused, 1);
             return reset(&stream);
         };
-        counters.connect.record(began.elapsed());
-        // A task elsewhere is counted by its own node.
+        counters.connect.record(started_at.elapsed());
+        previous = Some(counted.task());
+        // Traffic to a remote task is counted by that task's node.
         let task = matches!(upstream, Destination::Local(_)).then(|| shared.stats.task(counted.task()));
         let _open = task.as_deref().map(Open::new);
         watch.count_for(task.clone());
@@ -207,7 +224,7 @@ async fn relay(
             &mut counted,
             &watch,
             bytes,
-            is_relieved,
+            should_migrate,
         )
         .await
         {
@@ -218,7 +235,7 @@ async fn relay(
     }
 }
 
-/// Counts a connection as open.
+/// Guard that counts a connection as open.
 pub(super) struct Open<'a>(&'a PortCounters);
 
 impl<'a> Open<'a> {
@@ -234,26 +251,27 @@ impl Drop for Open<'_> {
     }
 }
 
-/// What a connection that no task takes may still wait for.
-struct Patience {
-    begun: Instant,
+/// Retry state of a connection that no task has accepted yet.
+struct RetryState {
+    started: Instant,
     until: Instant,
-    /// The service slept, and its first task is awaited.
+    /// Whether the connection is waiting for the first task of a service that has none, such as one
+    /// scaled to zero.
     held: bool,
-    /// A task is draining: new routes will name its replacement any moment.
+    /// Whether a task was draining, in which case a replacement should appear in the routes soon.
     draining: bool,
-    /// Tasks that were tried, and started so lately that they may not listen yet.
+    /// Tasks that failed but started so recently that they may not be listening yet.
     young: Vec<TaskId>,
-    /// They are asked again after this.
+    /// Delay before retrying the tasks in `young`.
     pause: Duration,
 }
 
-impl Patience {
+impl RetryState {
     fn new() -> Self {
-        let begun = Instant::now();
+        let started = Instant::now();
         Self {
-            begun,
-            until: begun + TAKEOVER_MAX,
+            started,
+            until: started + TAKEOVER_TIMEOUT,
             held: false,
             draining: false,
             young: Vec::new(),
@@ -261,28 +279,29 @@ impl Patience {
         }
     }
 
-    /// The service has no task that takes traffic. Returns true once it may have one; false if the leader starts none, or not in time.
-    async fn wait_for_first(
+    /// Waits for a service without backends to get its first one. Returns `true` to retry, or
+    /// `false` if the leader will not start a task or the deadline has passed.
+    async fn wait_for_first_backend(
         &mut self,
         changed: &mut watch::Receiver<u64>,
-        sleepers: &Sleepers,
+        wake_requests: &WakeRequests,
         service: ServiceId,
     ) -> bool {
-        let Some(hold) = sleepers.hold(service, LEADERLESS_MAX).await else { return false };
-        (self.held, self.until) = (true, self.until.max(self.begun + hold));
-        let _ = timeout_at(self.until.min(Instant::now() + wake::ASK_EVERY), changed.changed()).await;
+        let Some(hold) = wake_requests.hold(service, LEADERLESS_TIMEOUT).await else { return false };
+        (self.held, self.until) = (true, self.until.max(self.started + hold));
+        let _ = timeout_at(self.until.min(Instant::now() + wake::REQUEST_INTERVAL), changed.changed()).await;
         Instant::now() < self.until
     }
 
-    /// Returns true once another try may succeed; false if there is nothing to wait for, or no more time. Removes tasks
-    /// that may listen by then from `tried`.
+    /// Waits until a retry may succeed, and removes recently started tasks from `tried`. Returns
+    /// `false` if there is nothing to wait for or the deadline has passed.
     async fn wait(&mut self, changed: &mut watch::Receiver<u64>, tried: &mut Vec<TaskId>) -> bool {
-        let again_at = match (self.young.is_empty(), self.draining) {
+        let retry_at = match (self.young.is_empty(), self.draining) {
             (true, false) => return false,
             (true, true) => self.until,
             (false, _) => self.until.min(Instant::now() + self.pause),
         };
-        let _ = timeout_at(again_at, changed.changed()).await;
+        let _ = timeout_at(retry_at, changed.changed()).await;
         tried.retain(|task| !self.young.contains(task));
         self.young.clear();
         self.pause = LISTEN_RETRY.1.min(self.pause * 2);
@@ -290,18 +309,18 @@ impl Patience {
     }
 }
 
-/// Connect to the least loaded task that takes the connection; none if no task does.
+/// Connects to the next task that accepts the connection. Returns `None` if no task does.
 pub(super) async fn find<L: Local>(
     shared: &Arc<Shared>,
     bind_address: BindAddress,
     counters: &PortCounters,
+    turn: SelectionCause,
     client: SocketAddr,
     server: SocketAddr,
-) -> Option<(Destination<L>, Counted)> {
+) -> Option<(Destination<L>, ConnectionGuard)> {
     let mut tried: Vec<TaskId> = Vec::new();
-    let (mut tries, mut patience) = (0, Patience::new());
+    let (mut tries, mut retry) = (0, RetryState::new());
     let mut changed = shared.changed.subscribe();
-    let turn = counters.accepted.load(Ordering::Relaxed) as usize;
     while tries < TRIES_MAX {
         changed.mark_unchanged();
         let table = shared.table();
@@ -310,14 +329,14 @@ pub(super) async fn find<L: Local>(
             let (open, failed) = shared.flows.load(backend.task, backend.node);
             Load { open, failed, tried: tried.contains(&backend.task) }
         };
-        let Some(backend) = choose(&route.backends, load, shared.node, turn) else {
-            let goes_on = match route.owner {
+        let Some(backend) = choose(route, load, shared.node, turn) else {
+            let should_continue = match route.owner {
                 RouteOwner::Service(service) if route.backends.is_empty() => {
-                    patience.wait_for_first(&mut changed, &shared.sleepers, service).await
+                    retry.wait_for_first_backend(&mut changed, &shared.wake_requests, service).await
                 }
                 _ => false,
             };
-            if !goes_on && !patience.wait(&mut changed, &mut tried).await {
+            if !should_continue && !retry.wait(&mut changed, &mut tried).await {
                 return None;
             }
             continue;
@@ -329,25 +348,26 @@ pub(super) async fn find<L: Local>(
             client,
             server,
         };
-        // By datagrams nobody notices a full queue.
+        // UDP has no accept queue, so it does not need the longer timeout.
         let is_last = tried.len() + 1 >= route.backends.len() && bind_address.protocol == Protocol::Tcp;
-        let within = if is_last { CONNECT_LAST_MAX } else { CONNECT_MAX };
+        let within = if is_last { LAST_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
         match connect(shared, route, backend, &request, within).await {
             Ok(found) => return Some(found),
-            Err(Refused::Draining) => patience.draining = true,
-            Err(Refused::Failed(why)) => {
-                tracing::debug!(task = %backend.task, why, "a task did not take a connection");
+            Err(ConnectFailure::Draining) => retry.draining = true,
+            Err(ConnectFailure::Failed(why)) => {
+                tracing::debug!(task = %backend.task, why, "failed to connect to task");
                 shared.flows.failed(backend.task);
-                if patience.held || shared.flows.is_young(backend.task) {
-                    patience.young.push(backend.task);
+                if retry.held || shared.flows.is_starting(backend.task) {
+                    retry.young.push(backend.task);
                 } else if !shared.flows.is_new(backend.task) {
-                    // However many new tasks do not listen yet, the client gets to an old one that does.
+                    // Failures of new tasks do not count toward `TRIES_MAX`, so that the client
+                    // still gets to try an older task.
                     tries += 1;
                 }
             }
-            Err(Refused::Silent(why)) => {
+            Err(ConnectFailure::Silent(why)) => {
                 tries += 1;
-                tracing::debug!(node = %backend.node, why, "a node did not take a connection");
+                tracing::debug!(node = %backend.node, why, "failed to connect to node");
                 shared.flows.silent(backend.node);
             }
         }
@@ -363,58 +383,64 @@ async fn connect<L: Local>(
     backend: &Backend,
     request: &ConnectRequest,
     within: Duration,
-) -> Result<(Destination<L>, Counted), Refused> {
-    let counted = shared.flows.enter(backend.task).map_err(|_| Refused::Draining)?;
+) -> Result<(Destination<L>, ConnectionGuard), ConnectFailure> {
+    let counted = shared.flows.enter(backend.task).map_err(|_| ConnectFailure::Draining)?;
     if backend.node == shared.node {
-        return Ok((Destination::Local(connect_here(shared, route, request, within).await?), counted));
+        return Ok((Destination::Local(connect_local(shared, route, request, within).await?), counted));
     }
-    let addr =
-        backend.addr.parse().map_err(|_| Refused::Silent(format!("{:?} is no address", backend.addr)))?;
+    let addr = backend
+        .addr
+        .parse()
+        .map_err(|_| ConnectFailure::Silent(format!("invalid address {:?}", backend.addr)))?;
     let peer = Peer { node_id: Some(backend.node), addr };
-    let body = codec::encode(request).map_err(|error| Refused::Failed(error.to_string()))?;
+    let body = codec::encode(request).map_err(|error| ConnectFailure::Failed(error.to_string()))?;
     let open = async {
         let opened = shared.endpoint.open_raw(&peer, Kind::Connect, body, within).await;
         let (tx, mut rx, mut first) = opened.map_err(|error| match error {
-            CallError::NotAllowed(why) | CallError::Refused(why) => Refused::Failed(why),
-            other => Refused::Silent(other.to_string()),
+            CallError::NotAllowed(why) | CallError::Rejected(why) => ConnectFailure::Failed(why),
+            other => ConnectFailure::Silent(other.to_string()),
         })?;
         if first.is_empty() {
-            let read = rx.read().await.map_err(Refused::Silent)?;
-            first =
-                read.filter(|bytes| !bytes.is_empty()).ok_or_else(|| Refused::Failed("no answer".into()))?;
+            let read = rx.read().await.map_err(ConnectFailure::Silent)?;
+            first = read
+                .filter(|bytes| !bytes.is_empty())
+                .ok_or_else(|| ConnectFailure::Failed("no response".into()))?;
         }
-        shared.flows.answers(backend.node);
+        shared.flows.record_response(backend.node);
         match first.split_to(1)[0] {
-            connect_answer::CONNECTED => Ok(Destination::Remote(tx, rx, first)),
-            connect_answer::DRAINING => Err(Refused::Draining),
-            _ => Err(Refused::Failed("its node could not connect to it".into())),
+            connect_status::CONNECTED => Ok(Destination::Remote(tx, rx, first)),
+            connect_status::DRAINING => Err(ConnectFailure::Draining),
+            _ => Err(ConnectFailure::Failed("the task's node failed to connect to the task".into())),
         }
     };
-    let late = |_| Refused::Silent("no answer in time".into());
+    let late = |_| ConnectFailure::Silent("timed out waiting for a response".into());
     Ok((timeout(within, open).await.map_err(late)??, counted))
 }
 
-/// Connect to a task of this node.
-pub(super) async fn connect_here<L: Local>(
+/// Connects to a task on this node.
+pub(super) async fn connect_local<L: Local>(
     shared: &Shared,
     route: &Route,
     request: &ConnectRequest,
     within: Duration,
-) -> Result<L, Refused> {
+) -> Result<L, ConnectFailure> {
     let open = async {
         let ip = shared.address(request.task).await?;
         let addr = SocketAddr::new(ip, request.port);
-        if shared.open_ports.lead_back(L::PROTOCOL, addr) {
-            return Err(format!("port {} of this host is the published one, and no task's", request.port));
+        if shared.open_ports.would_loop(L::PROTOCOL, addr) {
+            return Err(format!(
+                "port {} on this host is the published port, not a task's port",
+                request.port
+            ));
         }
         L::connect(shared, addr, route, request).await.map_err(|error| error.to_string())
     };
-    let result = timeout(within, open).await.unwrap_or_else(|_| Err("it does not answer in time".into()));
+    let result = timeout(within, open).await.unwrap_or_else(|_| Err("connection timed out".into()));
     let counters = shared.stats.task(request.task);
     add(if result.is_ok() { &counters.accepted } else { &counters.refused }, 1);
     result.map_err(|why| {
-        shared.doubt_address(request.task);
-        Refused::Failed(why)
+        shared.evict_stale_address(request.task);
+        ConnectFailure::Failed(why)
     })
 }
 
@@ -426,42 +452,46 @@ mod tests {
     const TWO: TaskId = TaskId::from_u128(2);
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_waited_for_where_nothing_is_to_come() {
+    async fn retry_gives_up_at_once_without_draining_or_starting_tasks() {
         let (_sender, mut changed) = watch::channel(0);
-        let (begun, mut tried) = (Instant::now(), vec![ONE]);
-        assert!(!Patience::new().wait(&mut changed, &mut tried).await);
-        assert_eq!((begun.elapsed(), tried), (Duration::ZERO, vec![ONE]));
+        let (started, mut tried) = (Instant::now(), vec![ONE]);
+        assert!(!RetryState::new().wait(&mut changed, &mut tried).await);
+        assert_eq!((started.elapsed(), tried), (Duration::ZERO, vec![ONE]));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_replacement_is_waited_for_until_the_routes_change() {
+    async fn client_of_draining_task_waits_for_new_routes_until_deadline() {
         let (sender, mut changed) = watch::channel(0);
-        let (begun, mut tried) = (Instant::now(), vec![ONE]);
-        let mut patience = Patience { draining: true, ..Patience::new() };
+        let (started, mut tried) = (Instant::now(), vec![ONE]);
+        let mut retry = RetryState { draining: true, ..RetryState::new() };
         sender.send_replace(1);
-        assert!(patience.wait(&mut changed, &mut tried).await);
-        assert_eq!((begun.elapsed(), &tried), (Duration::ZERO, &vec![ONE]), "the routes had changed already");
-        assert!(!patience.wait(&mut changed, &mut tried).await);
-        assert_eq!(begun.elapsed(), TAKEOVER_MAX);
+        assert!(retry.wait(&mut changed, &mut tried).await);
+        assert_eq!(
+            (started.elapsed(), &tried),
+            (Duration::ZERO, &vec![ONE]),
+            "the routes had changed already"
+        );
+        assert!(!retry.wait(&mut changed, &mut tried).await);
+        assert_eq!(started.elapsed(), TAKEOVER_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_that_may_not_listen_yet_is_tried_again_and_again_for_a_while() {
+    async fn starting_task_is_retried_with_backoff_until_deadline() {
         let (_sender, mut changed) = watch::channel(0);
-        let (begun, mut patience, mut times) = (Instant::now(), Patience::new(), 0);
+        let (started, mut retry, mut times) = (Instant::now(), RetryState::new(), 0);
         loop {
             let mut tried = vec![ONE, TWO];
-            patience.young.push(TWO);
+            retry.young.push(TWO);
             let before = Instant::now();
-            let goes_on = patience.wait(&mut changed, &mut tried).await;
+            let should_continue = retry.wait(&mut changed, &mut tried).await;
             assert!(before.elapsed() <= LISTEN_RETRY.1);
-            if !goes_on {
+            if !should_continue {
                 break;
             }
-            assert_eq!(tried, [ONE], "it is not asked again");
+            assert_eq!(tried, [ONE], "the backend is not retried");
             times += 1;
         }
-        assert_eq!(begun.elapsed(), TAKEOVER_MAX);
+        assert_eq!(started.elapsed(), TAKEOVER_TIMEOUT);
         assert!((10..20).contains(&times), "{times} times");
     }
 }

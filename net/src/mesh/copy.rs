@@ -1,5 +1,6 @@
-//! Moves bytes both ways between a socket and a socket or a stream. A side that has finished is finished on the other side
-//! too, one that broke is broken; an idle connection holds no buffer.
+//! Relays bytes in both directions between a socket and another socket or a stream.
+//!
+//! Half-closes and resets are propagated to the other side. An idle connection holds no buffer.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::cell::RefCell;
@@ -20,31 +21,31 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::client::{Destination, Open, reset};
-use super::flows::{Counted, DrainSignal};
+use super::flows::{ConnectionGuard, DrainSignal};
 use super::http::{Exchanges, Side};
 use super::splice;
 use super::stats::{PortCounters, add};
-use super::unread::Unread;
+use super::unread::UnreadLimit;
 use crate::transport::{Rx, Tx};
 
 const BUFFER_BYTES: usize = 64 << 10;
-/// Once its node closes, a client that has not asked for anything yet has so long to do it.
-const FIRST_MAX: Duration = Duration::from_secs(1);
-/// A kept connection that is in use looks so often whether a new task should take it over.
-const REVIEW_EVERY: Duration = Duration::from_secs(1);
-/// Buffers that a thread keeps for the next connections.
-const SPARE_MAX: usize = 64;
+/// Time that a connected client has to send its first request once this node starts shutting down.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which an active keep-alive connection checks whether it should move to a new task.
+const REBALANCE_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of buffers in each thread's pool.
+const POOL_SIZE_MAX: usize = 64;
 
 thread_local! {
-    static SPARE: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
+    static POOL: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// A buffer that goes back to its thread's spare ones.
+/// A buffer that returns to its thread's pool on drop.
 struct Buffer(Vec<u8>);
 
 impl Buffer {
     fn take() -> Self {
-        let spare = SPARE.with_borrow_mut(Vec::pop);
+        let spare = POOL.with_borrow_mut(Vec::pop);
         Self(spare.unwrap_or_else(|| vec![0; BUFFER_BYTES]))
     }
 }
@@ -52,15 +53,15 @@ impl Buffer {
 impl Drop for Buffer {
     fn drop(&mut self) {
         let buffer = std::mem::take(&mut self.0);
-        SPARE.with_borrow_mut(|spare| {
-            if spare.len() < SPARE_MAX {
+        POOL.with_borrow_mut(|spare| {
+            if spare.len() < POOL_SIZE_MAX {
                 spare.push(buffer);
             }
         });
     }
 }
 
-/// Where bytes are counted, by direction.
+/// The byte counters for both directions.
 #[derive(Clone, Copy)]
 pub(super) struct ByteCounts<'a> {
     /// From the client to the task.
@@ -69,9 +70,9 @@ pub(super) struct ByteCounts<'a> {
     pub(super) back: &'a AtomicU64,
 }
 
-/// Write all of it.
+/// Writes all of `bytes`.
 pub(super) async fn write_all(to: &TcpStream, mut bytes: &[u8]) -> io::Result<()> {
-    // Tokio does not know yet that a socket which was just connected is writable: send without asking it.
+    // Try a direct send first. Tokio has not yet registered a newly connected socket as writable.
     if !bytes.is_empty() {
         match socket2::SockRef::from(to).send_with_flags(bytes, libc::MSG_NOSIGNAL) {
             Ok(written) => bytes = &bytes[written..],
@@ -90,15 +91,16 @@ pub(super) async fn write_all(to: &TcpStream, mut bytes: &[u8]) -> io::Result<()
     Ok(())
 }
 
-/// Read what has come; none at the end. No buffer is held while nothing comes.
+/// Reads the available bytes, or returns `None` at EOF. Holds no buffer while waiting.
 async fn read(from: &mut ReadHalf<'_>) -> io::Result<Option<(Buffer, usize)>> {
     loop {
         from.readable().await?;
-        // Tokio also answers `Pending` once the task's budget is used up: without this line the loop would spin.
+        // `poll_read` also returns `Pending` when the task's budget is exhausted. Yield here, or
+        // the loop would spin.
         tokio::task::consume_budget().await;
         let mut buffer = Buffer::take();
-        // Not `try_read`: after a read that does not fill the buffer, `poll_read` knows that the socket is empty without
-        // another one.
+        // Unlike `try_read`, `poll_read` clears the readiness after a short read, which saves a
+        // system call.
         let mut into = ReadBuf::new(&mut buffer.0);
         match poll_fn(|cx| Poll::Ready(Pin::new(&mut *from).poll_read(cx, &mut into))).await {
             Poll::Ready(result) => result?,
@@ -111,7 +113,8 @@ async fn read(from: &mut ReadHalf<'_>) -> io::Result<Option<(Buffer, usize)>> {
     }
 }
 
-/// Shut down sending to a side, since the other one has finished. The second time the close that follows does that.
+/// Propagates a half-close to `stream`. Skipped for the second direction, since the socket is
+/// closed next.
 fn finish(stream: &WriteHalf<'_>, over: &AtomicBool) {
     if !over.swap(true, Ordering::Relaxed) {
         let stream: &TcpStream = stream.as_ref();
@@ -119,49 +122,55 @@ fn finish(stream: &WriteHalf<'_>, over: &AtomicBool) {
     }
 }
 
-/// How a connection's part with one task ended.
+/// How the relay between a client and one task ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ended {
-    /// Both have finished.
+    /// Both sides finished normally.
     Done,
-    /// One broke, or the task must stop: the client is broken off, too.
+    /// One side failed or the task must stop. The client connection is reset.
     Broken,
-    /// The task takes traffic no more or has too much of it, and nothing is under way: another may go on.
+    /// The connection is idle and should move, because its task is draining or has too much of the
+    /// load.
     Reusable,
-    /// This node takes traffic no more, and nothing is under way.
+    /// This node is shutting down and the connection is idle.
     Closed,
 }
 
-/// What is under way on a connection.
+/// A snapshot of a connection's activity.
 struct Rest {
-    /// Nothing: it is between two exchanges.
+    /// The connection is between two HTTP exchanges.
     is_idle: bool,
-    /// Nothing, and there never was anything.
+    /// The connection is idle and has never carried a request.
     is_fresh: bool,
-    /// Nothing, and nothing will be: a side has finished, and the other one need not say so, too.
+    /// One side has finished and every request has its response, so there is no need to wait for
+    /// the other side.
     is_over: bool,
 }
 
-/// Follows the HTTP exchanges on a connection, which may go on with another task between two of them.
+/// Tracks the HTTP exchanges on a connection, so that it can move to another task between two of
+/// them.
 #[derive(Debug, Default)]
 pub(super) struct Watch {
     followed: Mutex<Followed>,
-    /// Notified when nothing is under way any more.
+    /// Notified when the connection becomes idle.
     idle: Notify,
-    /// The same, but once in [`REVIEW_EVERY`] at most.
-    review: Notify,
-    /// Where the time to the first byte of an answer is counted.
+    /// Notified when the connection becomes idle and should check whether to move to another task.
+    /// This happens at most once per [`REBALANCE_INTERVAL`], unless `rebalances_each_response` is set.
+    rebalance: Notify,
+    rebalances_each_response: AtomicBool,
+    /// The port's counters for responses and time to first byte.
     counters: Option<Arc<PortCounters>>,
 }
 
 #[derive(Debug, Default)]
 struct Followed {
     exchanges: Exchanges,
-    /// Since when an answer is waited for of which nothing has come.
-    asked_at: Option<Instant>,
-    /// None until the first answer has ended.
-    reviewed_at: Option<Instant>,
-    /// Of the task that has the connection, if that is one of this node.
+    /// Start time of the request that is waiting for its first response byte.
+    requested_at: Option<Instant>,
+    /// Time of the last check for a move to another task. `None` until the first response has
+    /// ended.
+    rebalance_checked_at: Option<Instant>,
+    /// Counters of the connected task, if it runs on this node.
     task: Option<Arc<PortCounters>>,
 }
 
@@ -174,30 +183,35 @@ impl Followed {
 }
 
 impl Watch {
-    /// Of a connection to a published port.
+    /// Creates a tracker that reports to the counters of a published port.
     pub(super) fn of(counters: Arc<PortCounters>) -> Self {
         Self { counters: Some(counters), ..Self::default() }
     }
 
-    /// What passes from now on is counted for this task, too.
+    /// Also adds subsequent traffic to the given task's counters.
     pub(super) fn count_for(&self, task: Option<Arc<PortCounters>>) {
         self.lock().task = task;
+    }
+
+    pub(super) fn set_rebalance_each_response(&self, is_enabled: bool) {
+        self.rebalances_each_response.store(is_enabled, Ordering::Relaxed);
     }
 
     fn lock(&self) -> MutexGuard<'_, Followed> {
         self.followed.lock()
     }
 
-    fn asked(&self, bytes: &[u8]) {
+    fn on_request_bytes(&self, bytes: &[u8]) {
         let mut followed = self.lock();
         if followed.exchanges.is_idle() {
-            followed.asked_at = Some(Instant::now());
+            followed.requested_at = Some(Instant::now());
         }
-        followed.exchanges.asked(bytes);
+        followed.exchanges.on_request_bytes(bytes);
         followed.count(Side::Client, bytes.len() as u64);
     }
 
-    /// With `finished`, one side has shut down its sending.
+    /// Returns whether the connection is idle, unused or finished. Pass `finished = true` once one
+    /// side has half-closed.
     fn rest(&self, finished: bool) -> Rest {
         let followed = self.lock();
         let exchanges = &followed.exchanges;
@@ -208,7 +222,7 @@ impl Watch {
         }
     }
 
-    /// Shut down sending to a side, since the other one has finished.
+    /// Propagates a half-close to `stream` and wakes the task that waits for idleness.
     fn finish(&self, stream: &WriteHalf<'_>, over: &AtomicBool) {
         finish(stream, over);
         self.idle.notify_one();
@@ -224,49 +238,53 @@ impl Watch {
         followed.count(side, count);
     }
 
-    fn answered(&self, bytes: &[u8]) {
+    fn on_response(&self, bytes: &[u8]) {
         let mut followed = self.lock();
-        followed.exchanges.answered(bytes);
+        followed.exchanges.on_response(bytes);
         followed.count(Side::Task, bytes.len() as u64);
-        // Without HTTP it is not known which bytes are an answer.
+        // Responses cannot be identified in non-HTTP traffic.
         if followed.exchanges.is_opaque() {
             return;
         }
         let now = Instant::now();
-        let asked_at = followed.asked_at.take_if(|_| !bytes.is_empty());
-        let answers = followed.exchanges.take_answers();
+        let requested_at = followed.requested_at.take_if(|_| !bytes.is_empty());
+        let responses = followed.exchanges.take_response_counts();
         for counters in self.counters.iter().chain(&followed.task) {
-            if let Some(asked_at) = asked_at {
-                counters.first_byte.record(now - asked_at);
+            if let Some(requested_at) = requested_at {
+                counters.first_byte.record(now - requested_at);
             }
-            add(&counters.answers, answers.all);
-            add(&counters.errors, answers.errors);
+            add(&counters.responses, responses.all);
+            add(&counters.errors, responses.errors);
         }
         if followed.exchanges.is_idle() {
             self.idle.notify_one();
-            if !bytes.is_empty() && now - *followed.reviewed_at.get_or_insert(now) >= REVIEW_EVERY {
-                followed.reviewed_at = Some(now);
-                self.review.notify_one();
+            if !bytes.is_empty()
+                && (self.rebalances_each_response.load(Ordering::Relaxed)
+                    || now - *followed.rebalance_checked_at.get_or_insert(now) >= REBALANCE_INTERVAL)
+            {
+                followed.rebalance_checked_at = Some(now);
+                self.rebalance.notify_one();
             }
         }
     }
 }
 
-/// Pass on what came from one side, unless the client breaks off meanwhile: the other side may take nothing for as long as it likes.
-/// What a task said before it broke off is still passed on.
+/// Awaits a write of data read from `from`. Fails early if the client resets, because the receiver
+/// may block indefinitely. Data that a task sent before a reset is still delivered.
 async fn pass<T, E>(
     from: &ReadHalf<'_>,
     side: Side,
-    passing: impl Future<Output = Result<T, E>>,
+    transfer: impl Future<Output = Result<T, E>>,
 ) -> Result<T, ()> {
     tokio::select! {
         biased;
-        passed = passing => passed.map_err(|_| ()),
+        passed = transfer => passed.map_err(|_| ()),
         _ = from.ready(Interest::ERROR), if side == Side::Client => Err(()),
     }
 }
 
-/// From socket to socket. The kernel splices bulk, except for bytes that the HTTP parser must see.
+/// Copies one direction between two sockets. Bulk data is spliced in the kernel, except for bytes
+/// that the HTTP parser must see.
 async fn between(
     mut from: ReadHalf<'_>,
     to: WriteHalf<'_>,
@@ -293,14 +311,15 @@ async fn between(
         }
         let Some((buffer, count)) = read(&mut from).await.map_err(|_| ())? else { break };
         let bytes = &buffer.0[..count];
-        // A request is parsed before it is sent, since it begins an exchange; an answer after it, since it may end one.
+        // Parse a request before sending it, since it starts an exchange. Parse a response
+        // afterwards, since it may end one.
         if side == Side::Client {
-            watch.asked(bytes);
+            watch.on_request_bytes(bytes);
         }
         pass(&from, side, write_all(to.as_ref(), bytes)).await?;
         add(counter, count as u64);
         if side == Side::Task {
-            watch.answered(bytes);
+            watch.on_response(bytes);
         }
         bulk = count == BUFFER_BYTES;
     }
@@ -318,8 +337,8 @@ async fn to_stream(
 ) -> Result<(), ()> {
     while let Some((buffer, count)) = read(&mut from).await.map_err(|_| ())? {
         match side {
-            Side::Client => watch.asked(&buffer.0[..count]),
-            Side::Task => watch.answered(&buffer.0[..count]),
+            Side::Client => watch.on_request_bytes(&buffer.0[..count]),
+            Side::Task => watch.on_response(&buffer.0[..count]),
         }
         let bytes = Bytes::copy_from_slice(&buffer.0[..count]);
         drop(buffer);
@@ -330,12 +349,13 @@ async fn to_stream(
     tx.finish().map_err(|_| ())
 }
 
-/// With `given_up`, which returns once the other node has given the connection up.
+/// Copies from a stream to a socket. `given_up` resolves when the other node abandons the
+/// connection.
 async fn from_stream(
     (first, rx): (Bytes, &mut dyn Rx),
     side: Side,
     to: WriteHalf<'_>,
-    (unread, mut given_up): (&Unread, BoxFuture<'static, ()>),
+    (unread, mut given_up): (&UnreadLimit, BoxFuture<'static, ()>),
     watch: &Watch,
     counter: &AtomicU64,
     over: &AtomicBool,
@@ -343,12 +363,12 @@ async fn from_stream(
     let mut next = Some(first);
     while let Some(bytes) = next {
         if side == Side::Client && !bytes.is_empty() {
-            watch.asked(&bytes);
+            watch.on_request_bytes(&bytes);
         }
         unread.write(to.as_ref(), &bytes, &mut given_up).await?;
         add(counter, bytes.len() as u64);
         if side == Side::Task {
-            watch.answered(&bytes);
+            watch.on_response(&bytes);
         }
         next = rx.read().await.map_err(|_| ())?;
     }
@@ -356,23 +376,24 @@ async fn from_stream(
     Ok(())
 }
 
-/// Returns when the connection has to leave its task: at once, or when nothing is under way.
+/// Resolves when the connection must leave its task: immediately on abort, otherwise once it is
+/// idle.
 async fn leave(
-    counted: &mut Counted,
+    counted: &mut ConnectionGuard,
     watch: &Watch,
     over: &AtomicBool,
-    is_relieved: impl Fn(&Counted) -> bool,
+    should_migrate: impl Fn(&ConnectionGuard) -> bool,
 ) -> Ended {
     let mut signal = counted.signal();
-    // Until when a client may begin though the node closes.
-    let mut first_by = None;
+    // Deadline for the client's first request during shutdown.
+    let mut first_request_deadline = None;
     loop {
         if signal == DrainSignal::Active {
             tokio::select! {
                 biased;
                 next = counted.next_signal() => signal = next,
-                () = watch.review.notified() => {
-                    if !over.load(Ordering::Relaxed) && watch.rest(false).is_idle && is_relieved(counted) {
+                () = watch.rebalance.notified() => {
+                    if !over.load(Ordering::Relaxed) && watch.rest(false).is_idle && should_migrate(counted) {
                         return Ended::Reusable;
                     }
                 }
@@ -385,9 +406,10 @@ async fn leave(
             DrainSignal::Draining if rest.is_idle => return Ended::Reusable,
             DrainSignal::Active | DrainSignal::Draining => {}
             DrainSignal::Closing => {
-                let first_by = *first_by.get_or_insert_with(|| Instant::now() + FIRST_MAX);
-                let is_waited_for = rest.is_fresh && Instant::now() < first_by;
-                if rest.is_over || rest.is_idle && !is_waited_for {
+                let first_request_deadline =
+                    *first_request_deadline.get_or_insert_with(|| Instant::now() + FIRST_REQUEST_TIMEOUT);
+                let awaits_first_request = rest.is_fresh && Instant::now() < first_request_deadline;
+                if rest.is_over || rest.is_idle && !awaits_first_request {
                     return Ended::Closed;
                 }
             }
@@ -396,12 +418,12 @@ async fn leave(
             biased;
             next = counted.next_signal() => signal = next,
             () = watch.idle.notified() => {}
-            () = until(first_by.filter(|_| rest.is_fresh)) => {}
+            () = until(first_request_deadline.filter(|_| rest.is_fresh)) => {}
         }
     }
 }
 
-/// Returns at this time; never if there is none.
+/// Sleeps until `time`, or forever if it is `None`.
 async fn until(time: Option<Instant>) {
     match time {
         Some(time) => tokio::time::sleep_until(time).await,
@@ -409,16 +431,16 @@ async fn until(time: Option<Instant>) {
     }
 }
 
-/// Between a client and a task, until both have finished, one broke, the task must stop, or another may go on.
-/// `is_relieved` is asked now and then between two exchanges whether another should.
+/// Relays between a client and a task until both finish, one fails, the task must stop, or the
+/// connection can move. `should_migrate` is called periodically between exchanges to decide on a move.
 pub(super) async fn client(
-    unread: &Unread,
+    unread: &UnreadLimit,
     socket: &mut TcpStream,
     upstream: &mut Destination<TcpStream>,
-    counted: &mut Counted,
+    counted: &mut ConnectionGuard,
     watch: &Watch,
     bytes: ByteCounts<'_>,
-    is_relieved: impl Fn(&Counted) -> bool,
+    should_migrate: impl Fn(&ConnectionGuard) -> bool,
 ) -> Ended {
     let (read, write) = socket.split();
     let over = AtomicBool::new(false);
@@ -432,7 +454,8 @@ pub(super) async fn client(
                 )
             }
             Destination::Remote(tx, rx, first) => {
-                // A task that has ended may have answered all the same: its client gets that, however slowly.
+                // A task may respond and then exit. Deliver that response however slowly the client
+                // reads.
                 let unread = (unread, Box::pin(std::future::pending()) as BoxFuture<'static, ()>);
                 tokio::try_join!(
                     to_stream(read, Side::Client, &mut **tx, watch, bytes.there, &over),
@@ -452,29 +475,29 @@ pub(super) async fn client(
     let ended = tokio::select! {
         biased;
         result = both => if result.is_ok() { Ended::Done } else { Ended::Broken },
-        ended = leave(counted, watch, &over, is_relieved) => ended,
+        ended = leave(counted, watch, &over, should_migrate) => ended,
     };
     match (ended, upstream) {
         (Ended::Done, _) => {}
         (_, Destination::Local(task)) => reset(task),
         (Ended::Broken, Destination::Remote(tx, ..)) => tx.reset(),
-        // It has nothing under way: a plain end is enough.
+        // The connection is idle, so a normal close is enough.
         (Ended::Reusable | Ended::Closed, Destination::Remote(tx, ..)) => drop(tx.finish()),
     }
     ended
 }
 
-/// Between a task of this node and the stream of another node, whose client it is.
+/// Relays between a local task and a stream from the node that the client connected to.
 pub(super) async fn far(
-    unread: &Unread,
+    unread: &UnreadLimit,
     mut task: TcpStream,
     mut tx: Box<dyn Tx>,
     mut rx: Box<dyn Rx>,
     first: Bytes,
-    mut counted: Counted,
+    mut counted: ConnectionGuard,
     counters: Arc<PortCounters>,
 ) {
-    // Here the exchanges are only counted: it is the client's node that moves a connection between two of them.
+    // Exchanges are only counted here. Moving the connection is up to the client's node.
     let (none, watch, over) = (AtomicU64::default(), Watch::default(), AtomicBool::new(false));
     let _open = Open::new(&counters);
     watch.count_for(Some(Arc::clone(&counters)));

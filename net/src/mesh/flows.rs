@@ -1,42 +1,43 @@
-//! Counts the open connections of each task: that decides where the next one goes, and when a task may be stopped.
+//! Tracks each task's open connections, for load balancing and for draining before a stop.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::mesh::{Backends, Load, is_relieved_by};
+use shoal_core::mesh::{Backend, Load, should_move_to};
 use shoal_core::model::{NodeId, TaskId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::table::BackendChanges;
 
-/// A backend that failed is avoided for so long.
-const FAILED_FOR: Duration = Duration::from_secs(2);
-/// A task that drained is remembered for so long, for nodes whose routes still name it.
-const DRAINED_FOR: Duration = Duration::from_secs(600);
-/// A task that began to take traffic so lately may not listen yet.
-const YOUNG_FOR: Duration = Duration::from_secs(10);
-/// For so long kept connections of other tasks move to it: a program without a health check may take a while to listen.
-const NEW_FOR: Duration = Duration::from_secs(120);
-/// Tasks remembered at least before the old ones are looked through.
+/// How long a failed backend is avoided.
+const FAILURE_COOLDOWN: Duration = Duration::from_secs(2);
+/// How long a drained task is remembered, in case other nodes still route to it.
+const DRAINED_RETENTION: Duration = Duration::from_secs(600);
+/// Startup period during which a newly added task may not be listening yet.
+const STARTUP_PERIOD: Duration = Duration::from_secs(10);
+/// How long a task counts as new, during which keep-alive connections migrate to it. It is long
+/// because a task without a health check may be slow to start listening.
+const REBALANCE_PERIOD: Duration = Duration::from_secs(120);
+/// Minimum number of tracked tasks before stale entries are pruned.
 const PRUNE_AT: usize = 1024;
 
-/// Tells the connections of a task whether they may go on.
+/// Signals to a task's connections whether they may continue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DrainSignal {
     #[default]
     Active,
-    /// The task takes no more traffic: connections between two exchanges may go to another.
+    /// The task accepts no new traffic. Idle connections should move to another task.
     Draining,
-    /// This node takes no more traffic: connections between two exchanges end.
+    /// This node is shutting down. Idle connections should close.
     Closing,
-    /// The time to drain is over: all connections are broken off.
+    /// The drain timeout has expired. All connections are reset.
     Abort,
 }
 
-/// What is known of a task's connections.
+/// The connection state of one task.
 #[derive(Debug)]
 struct Flow {
     open: watch::Sender<u32>,
@@ -57,8 +58,8 @@ impl Default for Flow {
 }
 
 impl Flow {
-    /// Signal its connections. After `Closing` only `Abort` changes anything.
-    fn tell(&self, signal: DrainSignal) {
+    /// Signals the task's connections. After `Closing`, only `Abort` has an effect.
+    fn send_signal(&self, signal: DrainSignal) {
         self.signal.send_if_modified(|now| {
             let is_new = *now != signal && (*now < DrainSignal::Closing || *now < signal);
             if is_new {
@@ -70,8 +71,8 @@ impl Flow {
 
     fn matters(&self) -> bool {
         *self.open.borrow() > 0
-            || self.draining.is_some_and(|since| since.elapsed() < DRAINED_FOR)
-            || self.failed_at.is_some_and(|at| at.elapsed() < FAILED_FOR)
+            || self.draining.is_some_and(|since| since.elapsed() < DRAINED_RETENTION)
+            || self.failed_at.is_some_and(|at| at.elapsed() < FAILURE_COOLDOWN)
     }
 }
 
@@ -79,62 +80,63 @@ impl Flow {
 struct FlowsState {
     tasks: BTreeMap<TaskId, Flow>,
     nodes: BTreeMap<NodeId, Instant>,
-    /// Tasks that began to take traffic lately, and when.
+    /// Recently added tasks and the time of their addition.
     young: BTreeMap<TaskId, Instant>,
-    /// When the last of them did.
+    /// The latest time in `young`.
     newest: Option<Instant>,
-    /// The old ones are looked through once there are so many tasks.
+    /// Number of tracked tasks at which stale entries are next pruned.
     prune_at: usize,
-    /// This node takes no more traffic.
+    /// Whether this node is shutting down.
     closing: bool,
 }
 
 impl FlowsState {
     fn is_new(&self, task: TaskId) -> bool {
-        self.young.get(&task).is_some_and(|since| since.elapsed() < NEW_FOR)
+        self.young.get(&task).is_some_and(|since| since.elapsed() < REBALANCE_PERIOD)
     }
 
     fn load(&self, task: TaskId, node: NodeId) -> (u32, bool) {
-        let lately = |at: Option<Instant>| at.is_some_and(|at| at.elapsed() < FAILED_FOR);
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| at.elapsed() < FAILURE_COOLDOWN);
         let flow = self.tasks.get(&task);
-        let failed = lately(flow.and_then(|flow| flow.failed_at)) || lately(self.nodes.get(&node).copied());
+        let failed =
+            is_recent(flow.and_then(|flow| flow.failed_at)) || is_recent(self.nodes.get(&node).copied());
         (flow.map_or(0, |flow| *flow.open.borrow()), failed)
     }
 }
 
-/// All of this node's connections, by task.
+/// All mesh connections on this node, by task.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Flows(Arc<Mutex<FlowsState>>);
 
-/// The task takes nothing new.
+/// Error returned when a task accepts no new connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Draining;
 
-/// Counts a connection as open until this is dropped.
+/// Guard that counts a connection as open and receives its drain signals.
 #[derive(Debug)]
-pub(super) struct Counted {
+pub(super) struct ConnectionGuard {
     flows: Flows,
     task: TaskId,
     signal: watch::Receiver<DrainSignal>,
 }
 
-impl Counted {
+impl ConnectionGuard {
     pub(super) const fn task(&self) -> TaskId {
         self.task
     }
 
-    /// Whether one of these backends is new, and should take this connection over.
-    pub(super) fn is_relieved(&self, backends: &Backends) -> bool {
+    /// Returns whether one of `backends` is new and should take over this connection.
+    pub(super) fn should_migrate<'a>(&self, backends: impl Iterator<Item = &'a Backend>) -> bool {
         let inner = self.flows.lock();
-        // Each busy connection asks each second, and mostly no task is new.
-        if inner.newest.is_none_or(|since| since.elapsed() >= NEW_FOR) {
+        // Fast path: every busy connection calls this once per second, and usually no task is new.
+        if inner.newest.is_none_or(|since| since.elapsed() >= REBALANCE_PERIOD) {
             return false;
         }
         let open = inner.tasks.get(&self.task).map_or(0, |flow| *flow.open.borrow());
-        let mut new = backends.iter().filter(|backend| inner.is_new(backend.task));
+        let mut new = backends.filter(|backend| inner.is_new(backend.task));
         new.any(|backend| {
             let (theirs, failed) = inner.load(backend.task, backend.node);
-            is_relieved_by(open, Load { open: theirs, failed, tried: false })
+            should_move_to(open, Load { open: theirs, failed, tried: false })
         })
     }
 
@@ -142,7 +144,7 @@ impl Counted {
         *self.signal.borrow()
     }
 
-    /// The next signal, once there is one.
+    /// Waits for the signal to change and returns it.
     pub(super) async fn next_signal(&mut self) -> DrainSignal {
         if self.signal.changed().await.is_err() {
             return std::future::pending().await;
@@ -150,17 +152,17 @@ impl Counted {
         *self.signal.borrow_and_update()
     }
 
-    /// Returns when the connection is to be broken off.
+    /// Resolves when the connection must be aborted.
     pub(super) async fn cut(&mut self) {
         self.reached(DrainSignal::Abort).await;
     }
 
-    /// Returns when its node takes no more traffic, or it is to be broken off.
+    /// Resolves when this node is shutting down or the connection must be aborted.
     pub(super) async fn closed(&mut self) {
         self.reached(DrainSignal::Closing).await;
     }
 
-    /// Returns once the signal is at least this strong.
+    /// Resolves once the signal is `least` or stronger.
     async fn reached(&mut self, least: DrainSignal) {
         if self.signal.wait_for(|signal| *signal >= least).await.is_err() {
             std::future::pending::<()>().await;
@@ -168,7 +170,7 @@ impl Counted {
     }
 }
 
-impl Drop for Counted {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let mut inner = self.flows.lock();
         let Some(flow) = inner.tasks.get_mut(&self.task) else { return };
@@ -184,12 +186,12 @@ impl Flows {
         self.0.lock()
     }
 
-    /// Count a connection to a task, unless that takes nothing new.
-    pub(super) fn enter(&self, task: TaskId) -> Result<Counted, Draining> {
+    /// Registers a connection to `task`. Fails if the task is draining.
+    pub(super) fn enter(&self, task: TaskId) -> Result<ConnectionGuard, Draining> {
         let mut inner = self.lock();
         if inner.tasks.len() >= inner.prune_at.max(PRUNE_AT) {
             inner.tasks.retain(|_, flow| flow.matters());
-            // Where most matter, the next look is worth it only when there are many more.
+            // Doubling the threshold amortizes the cost when most entries are still needed.
             inner.prune_at = inner.tasks.len() * 2;
         }
         let closing = inner.closing;
@@ -198,62 +200,63 @@ impl Flows {
             return Err(Draining);
         }
         if closing {
-            flow.tell(DrainSignal::Closing);
+            flow.send_signal(DrainSignal::Closing);
         }
         flow.open.send_modify(|open| *open += 1);
-        Ok(Counted { flows: self.clone(), task, signal: flow.signal.subscribe() })
+        Ok(ConnectionGuard { flows: self.clone(), task, signal: flow.signal.subscribe() })
     }
 
-    /// Whether a task takes nothing new.
+    /// Returns whether `task` is draining.
     pub(super) fn is_draining(&self, task: TaskId) -> bool {
         self.lock().tasks.get(&task).is_some_and(|flow| flow.draining.is_some())
     }
 
-    /// Tell connections whose task takes traffic no more, and remember which tasks begin to.
+    /// Signals the connections of added and removed backends, and records the added ones as new.
     pub(super) fn follow(&self, changes: &BackendChanges) {
         let mut inner = self.lock();
-        inner.young.retain(|id, since| since.elapsed() < NEW_FOR && !changes.removed.contains(id));
+        inner.young.retain(|id, since| since.elapsed() < REBALANCE_PERIOD && !changes.removed.contains(id));
         inner.young.extend(changes.added.iter().map(|id| (*id, Instant::now())));
         inner.newest = inner.young.values().max().copied();
         let draining = changes.removed.iter().map(|id| (id, DrainSignal::Draining));
         for (id, signal) in draining.chain(changes.added.iter().map(|id| (id, DrainSignal::Active))) {
             if let Some(flow) = inner.tasks.get(id) {
-                flow.tell(signal);
+                flow.send_signal(signal);
             }
         }
     }
 
-    /// Open connections of a task, and whether one to it or its node failed lately.
+    /// Returns the task's number of open connections, and whether it or its node failed recently.
     pub(super) fn load(&self, task: TaskId, node: NodeId) -> (u32, bool) {
         self.lock().load(task, node)
     }
 
-    /// Whether a task began to take traffic so lately that it may not listen yet.
-    pub(super) fn is_young(&self, task: TaskId) -> bool {
-        self.lock().young.get(&task).is_some_and(|since| since.elapsed() < YOUNG_FOR)
+    /// Returns whether `task` was added so recently that it may not be listening yet.
+    pub(super) fn is_starting(&self, task: TaskId) -> bool {
+        self.lock().young.get(&task).is_some_and(|since| since.elapsed() < STARTUP_PERIOD)
     }
 
-    /// Whether kept connections of other tasks still move to it.
+    /// Returns whether keep-alive connections should still migrate to `task`.
     pub(super) fn is_new(&self, task: TaskId) -> bool {
         self.lock().is_new(task)
     }
 
-    /// A connection to a task could not be made.
+    /// Records a failure to connect to `task`.
     pub(super) fn failed(&self, task: TaskId) {
         self.lock().tasks.entry(task).or_default().failed_at = Some(Instant::now());
     }
 
-    /// A node does not answer.
+    /// Records that `node` did not respond.
     pub(super) fn silent(&self, node: NodeId) {
         self.lock().nodes.insert(node, Instant::now());
     }
 
-    /// A node answers.
-    pub(super) fn answers(&self, node: NodeId) {
+    /// Clears the recorded failure of `node`.
+    pub(super) fn record_response(&self, node: NodeId) {
         self.lock().nodes.remove(&node);
     }
 
-    /// Let a task take nothing new. Returns what ends with its last connection, and how many there are.
+    /// Stops new connections to `task`. Returns a future that resolves when its last connection
+    /// ends, and the current number of connections.
     pub(super) fn drain(&self, task: TaskId) -> (impl Future<Output = ()> + use<>, u32) {
         let mut inner = self.lock();
         let flow = inner.tasks.entry(task).or_default();
@@ -266,30 +269,30 @@ impl Flows {
         (idle, count)
     }
 
-    /// Break off all connections of a task. Returns how many.
+    /// Aborts all connections to `task` and returns their number.
     pub(super) fn cut(&self, task: TaskId) -> u32 {
         let inner = self.lock();
         let Some(flow) = inner.tasks.get(&task) else { return 0 };
-        flow.tell(DrainSignal::Abort);
+        flow.send_signal(DrainSignal::Abort);
         *flow.open.borrow()
     }
 
-    /// This node takes no more traffic: all connections get the signal, later ones, too.
+    /// Signals shutdown to all current and future connections.
     pub(super) fn close(&self) {
         let mut inner = self.lock();
         inner.closing = true;
-        inner.tasks.values().for_each(|flow| flow.tell(DrainSignal::Closing));
+        inner.tasks.values().for_each(|flow| flow.send_signal(DrainSignal::Closing));
     }
 
-    /// Whether this node takes no more traffic.
+    /// Returns whether this node is shutting down.
     pub(super) fn is_closing(&self) -> bool {
         self.lock().closing
     }
 
-    /// Break off all connections. Returns how many.
-    pub(super) fn cut_all(&self) -> u32 {
+    /// Aborts all connections and returns their number.
+    pub(super) fn abort_all(&self) -> u32 {
         let inner = self.lock();
-        inner.tasks.values().for_each(|flow| flow.tell(DrainSignal::Abort));
+        inner.tasks.values().for_each(|flow| flow.send_signal(DrainSignal::Abort));
         inner.tasks.values().map(|flow| *flow.open.borrow()).sum()
     }
 }
@@ -302,7 +305,7 @@ mod tests {
     const NODE: NodeId = NodeId::from_u128(2);
 
     #[tokio::test(start_paused = true)]
-    async fn a_drain_ends_with_the_last_connection_and_lets_nobody_in() {
+    async fn drain_rejects_new_connections_and_waits_for_open_ones() {
         let flows = Flows::default();
         let (one, two) = (flows.enter(TASK).unwrap(), flows.enter(TASK).unwrap());
         let (idle, open) = flows.drain(TASK);
@@ -312,11 +315,11 @@ mod tests {
         assert!(tokio::time::timeout(Duration::from_secs(5), &mut idle).await.is_err());
         drop(two);
         idle.await.unwrap();
-        assert!(flows.enter(TASK).is_err(), "it was let in again once it was idle");
+        assert!(flows.enter(TASK).is_err(), "a connection was accepted after the drain finished");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_closes_tells_all_connections_and_takes_nothing_back() {
+    async fn closing_signal_reaches_all_connections_and_is_final() {
         let flows = Flows::default();
         let mut before = flows.enter(TASK).unwrap();
         flows.close();
@@ -325,28 +328,28 @@ mod tests {
         let after = flows.enter(TASK).unwrap();
         assert_eq!((before.signal(), after.signal()), (DrainSignal::Closing, DrainSignal::Closing));
         flows.follow(&BackendChanges { removed: [TASK].into(), ..BackendChanges::default() });
-        assert_eq!(after.signal(), DrainSignal::Closing, "a task that leaves changes nothing");
-        assert_eq!(flows.cut_all(), 2);
+        assert_eq!(after.signal(), DrainSignal::Closing, "removing a task does not change the signal");
+        assert_eq!(flows.abort_all(), 2);
         before.cut().await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_is_young_for_a_while_after_it_came() {
+    async fn added_task_counts_as_starting_until_timeout_or_removal() {
         let flows = Flows::default();
-        assert!(!flows.is_young(TASK), "no route named it");
+        assert!(!flows.is_starting(TASK), "the task is not in any route");
         flows.follow(&BackendChanges { added: [TASK].into(), ..BackendChanges::default() });
-        tokio::time::advance(YOUNG_FOR / 2).await;
+        tokio::time::advance(STARTUP_PERIOD / 2).await;
         flows.follow(&BackendChanges::default());
-        assert!(flows.is_young(TASK));
-        tokio::time::advance(YOUNG_FOR / 2).await;
-        assert!(!flows.is_young(TASK));
+        assert!(flows.is_starting(TASK));
+        tokio::time::advance(STARTUP_PERIOD / 2).await;
+        assert!(!flows.is_starting(TASK));
         flows.follow(&BackendChanges { added: [TASK].into(), ..BackendChanges::default() });
         flows.follow(&BackendChanges { removed: [TASK].into(), ..BackendChanges::default() });
-        assert!(!flows.is_young(TASK) && flows.lock().young.is_empty());
+        assert!(!flows.is_starting(TASK) && flows.lock().young.is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_cut_gets_the_signal_and_a_failure_is_soon_forgotten() {
+    async fn abort_reaches_connections_and_recorded_failures_expire() {
         let flows = Flows::default();
         let mut one = flows.enter(TASK).unwrap();
         assert!(tokio::time::timeout(Duration::from_secs(1), one.cut()).await.is_err());
@@ -354,13 +357,13 @@ mod tests {
         one.cut().await;
         flows.failed(TASK);
         assert_eq!(flows.load(TASK, NODE), (1, true));
-        tokio::time::advance(FAILED_FOR).await;
+        tokio::time::advance(FAILURE_COOLDOWN).await;
         assert_eq!(flows.load(TASK, NODE), (1, false));
         flows.silent(NODE);
         assert_eq!(flows.load(TASK, NODE), (1, true));
-        flows.answers(NODE);
+        flows.record_response(NODE);
         assert_eq!(flows.load(TASK, NODE), (1, false));
         drop(one);
-        assert!(flows.lock().tasks.is_empty(), "what does not matter is kept");
+        assert!(flows.lock().tasks.is_empty(), "an unused entry was retained");
     }
 }

@@ -1,41 +1,41 @@
-//! Follows HTTP/1 messages on a connection, without changing a byte, to know when it is between two exchanges: then its
-//! task may be another from the next request on, and neither end notices.
+//! Passively parses HTTP/1 traffic to detect when a connection is between two exchanges. At that
+//! point, it can move to another task without either end noticing.
 //!
-//! Whatever is not surely HTTP/1 is opaque, and stays with its task.
+//! Any traffic that is not clearly HTTP/1 is treated as opaque and stays with its task.
 
 use std::collections::VecDeque;
 
-/// A longer head is not looked at.
+/// Maximum size of a message head. A longer one makes the connection opaque.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 const HEADERS_MAX: usize = 64;
-/// Requests without an answer; with more the connection is opaque.
+/// Maximum number of pipelined requests. More make the connection opaque.
 const PIPELINE_MAX: usize = 64;
 
-/// Where one direction is within its messages.
+/// The parser state of one direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum At {
-    /// Before or in a head.
+    /// Before or inside a message head.
     Head,
-    /// So many bytes of a body are to come.
+    /// In a fixed-length body, with the number of remaining bytes.
     Body(u64),
-    /// In a body of chunks.
+    /// In a chunked body.
     Chunks(Chunk),
-    /// A body that ends with the connection.
+    /// In a body that ends when the connection closes.
     UntilClose,
 }
 
-/// Where a body of chunks is.
+/// The parser state within a chunked body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Chunk {
-    /// In the line with its size; whether its digits have ended.
+    /// In the chunk size line, with the size so far and whether its digits have ended.
     Size(u64, bool),
-    /// So many bytes, and the line's end, are to come.
+    /// In the chunk data, with the number of remaining bytes including the final CRLF.
     Data(u64),
-    /// In the trailer's lines; how many bytes the present line has.
+    /// In the trailer, with the length of the current line.
     Trailer(u32),
 }
 
-/// The methods that decide whether an answer has a body.
+/// The request methods that affect whether a response has a body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Method {
     Head,
@@ -43,7 +43,7 @@ enum Method {
     Other,
 }
 
-/// The body that a head announces.
+/// The body length declared by a message head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Length {
     None,
@@ -51,11 +51,11 @@ enum Length {
     Chunked,
 }
 
-/// It is not HTTP/1, or nothing that is understood here.
+/// Error for traffic that is not HTTP/1 or is not supported by this parser.
 #[derive(Debug, PartialEq, Eq)]
 struct Opaque;
 
-/// A head with its length; none if more of it is to come.
+/// The length and contents of a parsed head, or `None` if it is incomplete.
 type Parsed<T> = Result<Option<(usize, T)>, Opaque>;
 
 #[derive(Debug)]
@@ -71,11 +71,12 @@ impl Default for Direction {
 }
 
 impl Direction {
-    fn is_between(&self) -> bool {
+    fn is_between_messages(&self) -> bool {
         self.at == At::Head && self.head.is_empty()
     }
 
-    /// How many of the next bytes cannot change the state: those of a body, except its last one.
+    /// Returns how many upcoming bytes can be skipped without parsing: all but the last byte of the
+    /// current body or chunk, or `u64::MAX` if the body ends when the connection closes.
     fn unseen(&self) -> u64 {
         match self.at {
             At::Body(left) | At::Chunks(Chunk::Data(left)) => left.saturating_sub(1),
@@ -84,14 +85,15 @@ impl Direction {
         }
     }
 
-    /// So many of them passed.
+    /// Advances past `count` skipped body bytes.
     fn skip(&mut self, count: u64) {
         if let At::Body(left) | At::Chunks(Chunk::Data(left)) = &mut self.at {
             *left = left.saturating_sub(count);
         }
     }
 
-    /// Take a body's part from the front of `bytes`. Returns what is left, and whether the body has ended.
+    /// Consumes body bytes from the front of `bytes`. Returns the remainder and whether the body
+    /// ended.
     fn body<'a>(&mut self, mut bytes: &'a [u8]) -> Result<(&'a [u8], bool), Opaque> {
         match self.at {
             At::Head => return Ok((bytes, true)),
@@ -143,7 +145,8 @@ impl Direction {
         Ok((bytes, false))
     }
 
-    /// Take a head from the front of `bytes`, if it is there whole. `parse` tells its length, or none if more is needed.
+    /// Consumes a head from the front of `bytes`, buffering it while incomplete. Returns the
+    /// remainder and, once the head is complete, the result of `parse`.
     fn head<'a, T>(
         &mut self,
         bytes: &'a [u8],
@@ -174,66 +177,71 @@ pub(super) enum Side {
     Task,
 }
 
-/// Follows both directions of a connection.
+/// Tracks the HTTP exchanges in both directions of a connection.
 #[derive(Debug, Default)]
 pub(super) struct Exchanges {
     requests: Direction,
-    answers: Direction,
-    /// Requests whose answer has not ended.
+    responses: Direction,
+    /// The methods of requests whose responses are not complete.
     waiting: VecDeque<Method>,
-    /// One end said that the connection ends with this exchange: the task's end of it is part of the answer.
+    /// Whether either side declared this exchange the last. The task's close is then part of the
+    /// response.
     last: bool,
-    /// The client asked for something.
-    begun: bool,
+    /// Whether the client has sent any data.
+    started: bool,
     opaque: bool,
-    counts: Answers,
+    counts: ResponseCounts,
 }
 
-/// Final answers whose heads have passed.
+/// Counts of final (non-1xx) responses.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Answers {
+pub(super) struct ResponseCounts {
     pub(super) all: u64,
-    /// With a status from 500 on.
+    /// Responses with a status of 500 or above.
     pub(super) errors: u64,
 }
 
 impl Exchanges {
-    /// The answers since the last call.
-    pub(super) fn take_answers(&mut self) -> Answers {
+    /// Returns and resets the response counts.
+    pub(super) fn take_response_counts(&mut self) -> ResponseCounts {
         std::mem::take(&mut self.counts)
     }
 
-    /// Whether nothing is under way: no request without its whole answer, no byte of the next.
+    /// Returns whether the connection is between exchanges and can be reused for another request.
     pub(super) fn is_idle(&self) -> bool {
         !self.last && self.is_answered()
     }
 
-    /// Whether every request has its whole answer, but for the end of the connection if that is part of it.
+    /// Returns whether every request has a complete response, even if the connection is about to
+    /// close. Always `false` for an opaque connection.
     pub(super) fn is_answered(&self) -> bool {
-        !self.opaque && self.waiting.is_empty() && self.requests.is_between() && self.answers.is_between()
+        !self.opaque
+            && self.waiting.is_empty()
+            && self.requests.is_between_messages()
+            && self.responses.is_between_messages()
     }
 
-    /// Whether it is idle because nothing has been asked at all.
+    /// Returns whether the connection is idle and the client has never sent data.
     pub(super) fn is_fresh(&self) -> bool {
-        self.is_idle() && !self.begun
+        self.is_idle() && !self.started
     }
 
-    /// Whether it is not parsed, or no longer.
+    /// Returns whether parsing was abandoned because the traffic is not plain HTTP/1.
     pub(super) fn is_opaque(&self) -> bool {
         self.opaque
     }
 
-    /// The client sent this.
-    pub(super) fn asked(&mut self, bytes: &[u8]) {
-        self.begun = true;
-        if !self.opaque && self.try_asked(bytes).is_err() {
+    /// Processes bytes sent by the client.
+    pub(super) fn on_request_bytes(&mut self, bytes: &[u8]) {
+        self.started = true;
+        if !self.opaque && self.parse_request_bytes(bytes).is_err() {
             self.give_up();
         }
     }
 
-    /// The task sent this.
-    pub(super) fn answered(&mut self, bytes: &[u8]) {
-        if !self.opaque && self.try_answered(bytes).is_err() {
+    /// Processes bytes sent by the task.
+    pub(super) fn on_response(&mut self, bytes: &[u8]) {
+        if !self.opaque && self.parse_response_bytes(bytes).is_err() {
             self.give_up();
         }
     }
@@ -241,16 +249,17 @@ impl Exchanges {
     fn direction(&mut self, side: Side) -> &mut Direction {
         match side {
             Side::Client => &mut self.requests,
-            Side::Task => &mut self.answers,
+            Side::Task => &mut self.responses,
         }
     }
 
-    /// How many of this side's next bytes need not be parsed, if they are [`skipped`](Self::skipped) instead.
+    /// Returns how many upcoming bytes from `side` can be [`skipped`](Self::skipped) instead of
+    /// parsed.
     pub(super) fn unseen(&mut self, side: Side) -> u64 {
         if self.opaque { u64::MAX } else { self.direction(side).unseen() }
     }
 
-    /// So many of them passed.
+    /// Records that `count` bytes from `side` were relayed without parsing.
     pub(super) fn skipped(&mut self, side: Side, count: u64) {
         self.direction(side).skip(count);
     }
@@ -259,7 +268,7 @@ impl Exchanges {
         *self = Self { opaque: true, ..Self::default() };
     }
 
-    fn try_asked(&mut self, mut bytes: &[u8]) -> Result<(), Opaque> {
+    fn parse_request_bytes(&mut self, mut bytes: &[u8]) -> Result<(), Opaque> {
         while !bytes.is_empty() {
             if self.requests.at != At::Head {
                 bytes = self.requests.body(bytes)?.0;
@@ -282,10 +291,10 @@ impl Exchanges {
         Ok(())
     }
 
-    fn try_answered(&mut self, mut bytes: &[u8]) -> Result<(), Opaque> {
+    fn parse_response_bytes(&mut self, mut bytes: &[u8]) -> Result<(), Opaque> {
         while !bytes.is_empty() {
-            if self.answers.at != At::Head {
-                let (rest, ended) = self.answers.body(bytes)?;
+            if self.responses.at != At::Head {
+                let (rest, ended) = self.responses.body(bytes)?;
                 bytes = rest;
                 if ended {
                     self.waiting.pop_front();
@@ -293,7 +302,7 @@ impl Exchanges {
                 continue;
             }
             let method = *self.waiting.front().ok_or(Opaque)?;
-            let (rest, head) = self.answers.head(bytes, response)?;
+            let (rest, head) = self.responses.head(bytes, response)?;
             bytes = rest;
             let Some((status, length, keeps)) = head else { continue };
             self.counts.all += u64::from(status >= 200);
@@ -304,14 +313,14 @@ impl Exchanges {
                 return Err(Opaque);
             }
             let bodiless = method == Method::Head || matches!(status, 100..=199 | 204 | 304);
-            self.answers.at = match length {
+            self.responses.at = match length {
                 _ if bodiless => At::Head,
                 Length::Bytes(0) => At::Head,
                 Length::Bytes(count) => At::Body(count),
                 Length::Chunked => At::Chunks(Chunk::Size(0, false)),
                 Length::None => At::UntilClose,
             };
-            if self.answers.at == At::Head && status >= 200 {
+            if self.responses.at == At::Head && status >= 200 {
                 self.waiting.pop_front();
             }
         }
@@ -331,7 +340,7 @@ fn length(headers: &[httparse::Header<'_>]) -> Result<Length, Opaque> {
         } else if header.name.eq_ignore_ascii_case("content-length") && found != Length::Chunked {
             let value = std::str::from_utf8(header.value).map_err(|_| Opaque)?.trim();
             let count = value.parse().map_err(|_| Opaque)?;
-            // Two lengths that differ are an attempt at request smuggling.
+            // Conflicting lengths indicate request smuggling.
             if found != Length::None && found != Length::Bytes(count) {
                 return Err(Opaque);
             }
@@ -341,7 +350,7 @@ fn length(headers: &[httparse::Header<'_>]) -> Result<Length, Opaque> {
     Ok(found)
 }
 
-/// Whether the connection goes on after the message, as its version and its headers say.
+/// Returns whether the connection stays open after a message with this version and these headers.
 fn keeps(version: Option<u8>, headers: &[httparse::Header<'_>]) -> bool {
     let values = headers.iter().filter(|header| header.name.eq_ignore_ascii_case("connection"));
     let tokens: Vec<&str> = values
@@ -381,15 +390,15 @@ fn response(bytes: &[u8]) -> Parsed<(u16, Length, bool)> {
     }
 }
 
-/// Both directions of a connection, however the bytes are cut.
+/// Checks that parsing in chunks of `cut` bytes gives the same idle state as parsing in one piece.
 #[cfg(fuzzing)]
-pub(crate) fn fuzz(asked: &[u8], answered: &[u8], cut: usize) {
+pub(crate) fn fuzz(on_request_bytes: &[u8], on_response: &[u8], cut: usize) {
     let (mut whole, mut pieces) = (Exchanges::default(), Exchanges::default());
-    whole.asked(asked);
-    whole.answered(answered);
-    asked.chunks(cut.max(1)).for_each(|piece| pieces.asked(piece));
-    answered.chunks(cut.max(1)).for_each(|piece| pieces.answered(piece));
-    assert_eq!(whole.is_idle(), pieces.is_idle(), "the cuts decide what is seen");
+    whole.on_request_bytes(on_request_bytes);
+    whole.on_response(on_response);
+    on_request_bytes.chunks(cut.max(1)).for_each(|piece| pieces.on_request_bytes(piece));
+    on_response.chunks(cut.max(1)).for_each(|piece| pieces.on_response(piece));
+    assert_eq!(whole.is_idle(), pieces.is_idle(), "the result depends on how the input is split");
 }
 
 #[cfg(test)]
@@ -398,13 +407,13 @@ mod tests {
 
     use super::*;
 
-    /// Feed in pieces of this size; whether it was idle after each piece.
-    fn idle_after(exchanges: &mut Exchanges, asks: bool, text: &str, piece: usize) -> Vec<bool> {
+    /// Feeds `text` in chunks of `piece` bytes. Returns whether the connection was idle after each.
+    fn idle_after(exchanges: &mut Exchanges, is_request: bool, text: &str, piece: usize) -> Vec<bool> {
         let feed = |bytes: &[u8]| {
-            if asks {
-                exchanges.asked(bytes)
+            if is_request {
+                exchanges.on_request_bytes(bytes)
             } else {
-                exchanges.answered(bytes)
+                exchanges.on_response(bytes)
             }
             exchanges.is_idle()
         };
@@ -414,17 +423,17 @@ mod tests {
     const GET: &str = "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
 
     #[test]
-    fn a_connection_is_idle_between_exchanges_and_at_no_other_time() {
+    fn connection_is_idle_only_between_exchanges() {
         let plain = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello";
         let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5;a=b\r\nhello\r\n1F\r\n0123456789012345678901234567890\r\n0\r\nX: y\r\n\r\n";
         let post = "POST /x HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n0\r\n\r\n";
-        let patience = "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 201 Created\r\nContent-Length: 0\r\n\r\n";
+        let interim = "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 201 Created\r\nContent-Length: 0\r\n\r\n";
         let head = "HEAD / HTTP/1.1\r\n\r\n";
-        for (request, answer) in [
+        for (request, response) in [
             (GET, plain),
             (GET, chunked),
             (post, plain),
-            (post, patience),
+            (post, interim),
             (head, "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n"),
             (GET, "HTTP/1.1 304 Not Modified\r\n\r\n"),
         ] {
@@ -436,11 +445,11 @@ mod tests {
                         idle_after(&mut exchanges, true, request, piece).iter().all(|idle| !idle),
                         "{request}"
                     );
-                    let idle = idle_after(&mut exchanges, false, answer, piece);
+                    let idle = idle_after(&mut exchanges, false, response, piece);
                     let (last, before) = idle.split_last().unwrap();
                     assert!(
                         *last && before.iter().all(|idle| !idle),
-                        "{answer:?} in pieces of {piece}: {idle:?}"
+                        "{response:?} in pieces of {piece}: {idle:?}"
                     );
                 }
             }
@@ -448,49 +457,49 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_a_body_need_not_be_seen_but_for_its_last() {
+    fn body_bytes_except_last_can_be_skipped() {
         let mut exchanges = Exchanges::default();
         assert_eq!(exchanges.unseen(Side::Client), 0);
-        exchanges.asked(b"POST / HTTP/1.1\r\nContent-Length: 1000000\r\n\r\nab");
+        exchanges.on_request_bytes(b"POST / HTTP/1.1\r\nContent-Length: 1000000\r\n\r\nab");
         assert_eq!(exchanges.unseen(Side::Client), 999_997);
         exchanges.skipped(Side::Client, 999_990);
-        exchanges.asked(b"1234567");
+        exchanges.on_request_bytes(b"1234567");
         assert_eq!(exchanges.unseen(Side::Client), 0);
-        exchanges.asked(b"8");
-        exchanges.answered(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nff");
+        exchanges.on_request_bytes(b"8");
+        exchanges.on_response(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nff");
         assert_eq!(exchanges.unseen(Side::Task), 0);
-        exchanges.answered(b"\r\n");
+        exchanges.on_response(b"\r\n");
         assert_eq!(exchanges.unseen(Side::Task), 256);
         exchanges.skipped(Side::Task, 255);
-        exchanges.answered(b"\r\n0\r\n\r\n");
+        exchanges.on_response(b"\r\n0\r\n\r\n");
         assert!(exchanges.is_idle());
-        exchanges.asked(GET.as_bytes());
-        exchanges.answered(b"HTTP/1.1 200 OK\r\n\r\nuntil it closes");
+        exchanges.on_request_bytes(GET.as_bytes());
+        exchanges.on_response(b"HTTP/1.1 200 OK\r\n\r\nuntil it closes");
         exchanges.skipped(Side::Task, 1 << 40);
         assert_eq!(exchanges.unseen(Side::Task), u64::MAX);
         assert!(!exchanges.is_idle());
-        exchanges.asked(b"no HTTP");
-        exchanges.asked(b" at all\r\n");
+        exchanges.on_request_bytes(b"no HTTP");
+        exchanges.on_request_bytes(b" at all\r\n");
         assert_eq!((exchanges.unseen(Side::Client), exchanges.unseen(Side::Task)), (u64::MAX, u64::MAX));
     }
 
     #[test]
-    fn two_requests_at_once_are_both_waited_for() {
+    fn pipelined_connection_is_idle_after_last_response() {
         let mut exchanges = Exchanges::default();
-        exchanges.asked(format!("{GET}{GET}").as_bytes());
-        exchanges.answered(b"HTTP/1.1 204 No Content\r\n\r\n");
+        exchanges.on_request_bytes(format!("{GET}{GET}").as_bytes());
+        exchanges.on_response(b"HTTP/1.1 204 No Content\r\n\r\n");
         assert!(!exchanges.is_idle());
-        exchanges.answered(b"HTTP/1.1 204 No Content\r\n\r\n");
+        exchanges.on_response(b"HTTP/1.1 204 No Content\r\n\r\n");
         assert!(exchanges.is_idle());
     }
 
     #[test]
-    fn what_is_no_http_or_stops_being_it_is_never_idle() {
-        let never = |asked: &[u8], answered: &[u8]| {
+    fn non_http_or_upgraded_connection_is_never_idle() {
+        let never = |on_request_bytes: &[u8], on_response: &[u8]| {
             let mut exchanges = Exchanges::default();
-            exchanges.asked(asked);
-            exchanges.answered(answered);
-            assert!(!exchanges.is_idle(), "{asked:?} {answered:?}");
+            exchanges.on_request_bytes(on_request_bytes);
+            exchanges.on_response(on_response);
+            assert!(!exchanges.is_idle(), "{on_request_bytes:?} {on_response:?}");
         };
         never(b"\x16\x03\x01\x02\x00\x01", b"");
         never(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b"");
@@ -506,47 +515,47 @@ mod tests {
     }
 
     #[test]
-    fn an_exchange_that_ends_with_its_connection_is_not_between_two() {
-        let answer = |version: &str, header: &str| {
+    fn connection_without_keep_alive_is_not_idle() {
+        let response = |version: &str, header: &str| {
             format!("HTTP/1.{version} 200 OK\r\n{header}Content-Length: 5\r\n\r\nhello")
         };
-        let ask = |version: &str, header: &str| format!("GET / HTTP/1.{version}\r\n{header}\r\n");
-        for (asked, answered, idle) in [
-            (ask("1", ""), answer("1", ""), true),
-            (ask("1", "Connection: close\r\n"), answer("1", ""), false),
-            (ask("1", ""), answer("1", "Connection: x, Close\r\n"), false),
-            (ask("0", ""), answer("1", ""), false),
-            (ask("0", "Connection: Keep-Alive\r\n"), answer("1", "Connection: keep-alive\r\n"), true),
-            (ask("0", "Connection: keep-alive\r\n"), answer("0", ""), false),
+        let request = |version: &str, header: &str| format!("GET / HTTP/1.{version}\r\n{header}\r\n");
+        for (on_request_bytes, on_response, idle) in [
+            (request("1", ""), response("1", ""), true),
+            (request("1", "Connection: close\r\n"), response("1", ""), false),
+            (request("1", ""), response("1", "Connection: x, Close\r\n"), false),
+            (request("0", ""), response("1", ""), false),
+            (request("0", "Connection: Keep-Alive\r\n"), response("1", "Connection: keep-alive\r\n"), true),
+            (request("0", "Connection: keep-alive\r\n"), response("0", ""), false),
         ] {
             let mut exchanges = Exchanges::default();
-            exchanges.asked(asked.as_bytes());
-            exchanges.answered(answered.as_bytes());
-            assert_eq!(exchanges.is_idle(), idle, "{asked:?} {answered:?}");
+            exchanges.on_request_bytes(on_request_bytes.as_bytes());
+            exchanges.on_response(on_response.as_bytes());
+            assert_eq!(exchanges.is_idle(), idle, "{on_request_bytes:?} {on_response:?}");
         }
     }
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_never_panic_nor_grow(turns: Vec<(bool, Vec<u8>)>, prefix in 0usize..3) {
+        fn arbitrary_bytes_never_panic_or_exceed_head_limit(turns: Vec<(bool, Vec<u8>)>, prefix in 0usize..3) {
             let mut exchanges = Exchanges::default();
-            if prefix > 0 { exchanges.asked(b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n"); }
-            if prefix > 1 { exchanges.answered(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"); }
-            for (asks, bytes) in turns {
-                if asks { exchanges.asked(&bytes) } else { exchanges.answered(&bytes) }
+            if prefix > 0 { exchanges.on_request_bytes(b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n"); }
+            if prefix > 1 { exchanges.on_response(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"); }
+            for (is_request, bytes) in turns {
+                if is_request { exchanges.on_request_bytes(&bytes) } else { exchanges.on_response(&bytes) }
             }
             prop_assert!(exchanges.requests.head.len() <= HEAD_BYTES_MAX + 1);
         }
     }
 
     #[test]
-    fn answers_that_come_in_one_piece_are_all_counted() {
+    fn pipelined_responses_in_one_read_are_all_counted() {
         let mut exchanges = Exchanges::default();
-        exchanges.asked(&b"GET / HTTP/1.1\r\n\r\n".repeat(3));
-        let answers =
+        exchanges.on_request_bytes(&b"GET / HTTP/1.1\r\n\r\n".repeat(3));
+        let responses =
             [100, 200, 503, 404].map(|status| format!("HTTP/1.1 {status} X\r\nContent-Length: 0\r\n\r\n"));
-        exchanges.answered(answers.concat().as_bytes());
-        assert_eq!(exchanges.take_answers(), Answers { all: 3, errors: 1 });
-        assert_eq!(exchanges.take_answers(), Answers::default());
+        exchanges.on_response(responses.concat().as_bytes());
+        assert_eq!(exchanges.take_response_counts(), ResponseCounts { all: 3, errors: 1 });
+        assert_eq!(exchanges.take_response_counts(), ResponseCounts::default());
     }
 }

@@ -1,4 +1,4 @@
-//! Listeners: for each published port, at the addresses of this host that it names, as the table says.
+//! Manages the listeners for the published ports in the routing table.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::mesh::{RouteChange, RouteOwner, at_host};
+use shoal_core::mesh::{RouteChange, RouteOwner, addresses_to_bind};
 use shoal_core::model::Protocol;
 use socket2::SockFilter;
 use tokio::net::{TcpListener, TcpSocket};
@@ -23,17 +23,18 @@ use super::{Shared, client, udp};
 use crate::own_addresses;
 
 const BACKLOG: u32 = 4096;
-/// Tries to listen on a port that is in use are this far apart, at first and at most.
+/// Initial and maximum delay between attempts to bind a port that is in use.
 const BIND_RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(15));
-/// Pause after a failed accept (no descriptor left), so that the loop does not spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// When a port closes, clients whose handshake has begun have this long to be accepted.
-const LAST_MAX: Duration = Duration::from_millis(100);
+/// Delay after a failed accept, such as when out of file descriptors, to avoid a busy loop.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long a closing listener keeps accepting connections whose handshakes are already in
+/// progress.
+const FINAL_ACCEPT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// An address of this host, or all of them.
+/// A local address, or `None` for all addresses.
 type Address = Option<IpAddr>;
 
-/// Ports that are open here, each with the number of its sockets.
+/// The number of open listening sockets for each port.
 #[derive(Debug, Default)]
 pub(super) struct OpenPorts(Mutex<BTreeMap<(Protocol, u16), usize>>);
 
@@ -43,13 +44,14 @@ impl OpenPorts {
         OpenPort { all: self, port: (protocol, number) }
     }
 
-    /// Whether who connects to this address comes back here: a task that is a process shares its host's ports, and does not listen on this one.
-    pub(super) fn lead_back(&self, protocol: Protocol, addr: SocketAddr) -> bool {
+    /// Returns whether connecting to `addr` would loop back into the mesh. This can happen for a
+    /// plain-process task, which shares the host's ports.
+    pub(super) fn would_loop(&self, protocol: Protocol, addr: SocketAddr) -> bool {
         addr.ip().is_loopback() && self.0.lock().contains_key(&(protocol, addr.port()))
     }
 }
 
-/// Counts a socket for as long as it lives.
+/// Guard that counts a listening socket as open.
 struct OpenPort<'a> {
     all: &'a OpenPorts,
     port: (Protocol, u16),
@@ -65,13 +67,13 @@ impl Drop for OpenPort<'_> {
     }
 }
 
-/// The listeners at one address: a task on each thread.
-struct Listening {
+/// The listeners for one bind address: one Tokio task per thread, each with its last bind error.
+struct ActiveListener {
     service: RouteOwner,
     tasks: Vec<(JoinHandle<()>, Arc<Mutex<String>>)>,
 }
 
-impl Listening {
+impl ActiveListener {
     fn end(&self) {
         self.tasks.iter().for_each(|(task, _)| task.abort());
     }
@@ -82,23 +84,23 @@ impl Listening {
     }
 }
 
-/// A published port and where it is listened on here.
+/// A published port and its local bind addresses.
 struct Row {
     port: Port,
     stats: PortStats,
     bind_addresses: Vec<BindAddress>,
 }
 
-/// All ports that are listened on.
+/// The listeners for all published ports.
 pub(super) struct Listeners {
     threads: Vec<Handle>,
-    /// Addresses for ports that name none.
+    /// Default bind addresses, for ports that specify none.
     at: Vec<Address>,
-    /// The addresses of this host, as last read.
+    /// This host's addresses, as last read.
     own: Vec<IpAddr>,
-    listening: BTreeMap<BindAddress, Listening>,
+    listening: BTreeMap<BindAddress, ActiveListener>,
     rows: Vec<Row>,
-    /// No port is listened on any more.
+    /// Whether the mesh has shut down, so that no new listeners may start.
     closed: bool,
 }
 
@@ -108,12 +110,13 @@ impl Listeners {
         Self { threads, at, own: Vec::new(), listening: BTreeMap::new(), rows: Vec::new(), closed: false }
     }
 
-    /// Whether a port names addresses: then those of this host matter.
-    pub(super) fn name_addresses(&self) -> bool {
+    /// Returns whether any port is restricted to specific addresses and so depends on the host's
+    /// addresses.
+    pub(super) fn has_address_filters(&self) -> bool {
         self.rows.iter().any(|row| !row.stats.at.is_empty())
     }
 
-    /// Listen on the table's ports, and on no others.
+    /// Starts and stops listeners to match the ports in `table`.
     pub(super) fn follow(&mut self, shared: &Arc<Shared>, table: &Table) {
         if self.closed {
             return;
@@ -121,7 +124,7 @@ impl Listeners {
         if table.published().any(|(_, _, published)| !published.at.is_empty()) {
             match own_addresses() {
                 Ok(own) => self.own = own,
-                Err(error) => tracing::warn!(%error, "this host does not tell its addresses"),
+                Err(error) => tracing::warn!(%error, "failed to list host addresses"),
             }
         }
         let rows = rows(table, &self.at, &self.own);
@@ -130,29 +133,30 @@ impl Listeners {
             .flat_map(|row| row.bind_addresses.iter().map(|address| (*address, row.port)))
             .collect();
         self.listening.retain(|bind_address, listening| {
-            let stays = wanted.get(bind_address).is_some_and(|port| port.2 == listening.service);
-            if !stays {
+            let is_kept = wanted.get(bind_address).is_some_and(|port| port.2 == listening.service);
+            if !is_kept {
                 listening.end();
             }
-            stays
+            is_kept
         });
         shared.stats.keep(&rows.iter().map(|row| row.port).collect());
         for (bind_address, port) in wanted {
             self.listening.entry(bind_address).or_insert_with(|| {
-                // Each thread listens for itself: the kernel shares the clients out among them.
+                // Each thread has its own `SO_REUSEPORT` socket, and the kernel balances clients
+                // across them.
                 let listen = |thread: &Handle| {
                     let (error, counters) = (Arc::default(), shared.stats.port(port));
                     let task = listen(Arc::clone(shared), bind_address, counters, Arc::clone(&error));
                     (thread.spawn(task), error)
                 };
-                Listening { service: port.2, tasks: self.threads.iter().map(listen).collect() }
+                ActiveListener { service: port.2, tasks: self.threads.iter().map(listen).collect() }
             });
         }
         self.rows = rows;
     }
 
-    /// Take in changes that leave ports as they are.
-    pub(super) fn follow_tasks(&mut self, changes: &[RouteChange]) {
+    /// Updates the backend counts after route changes that do not affect ports.
+    pub(super) fn apply_task_changes(&mut self, changes: &[RouteChange]) {
         for route in changes.iter().filter_map(|change| change.after.as_ref()) {
             for row in self.rows.iter_mut().filter(|row| row.port.2 == route.owner) {
                 row.stats.backends = route.backends.len();
@@ -160,15 +164,15 @@ impl Listeners {
         }
     }
 
-    /// Listen on no port any more. Returns what ends once the last connections of clients have been taken in; flows of
-    /// datagrams go on until [`clear`](Self::clear).
+    /// Stops accepting TCP clients. Returns handles that finish once the pending connections have
+    /// been accepted. UDP flows continue until [`clear`](Self::clear).
     pub(super) fn close(&mut self, shared: &Shared) -> Vec<JoinHandle<()>> {
         self.closed = true;
         shared.closing.send_replace(true);
         let (ports, datagrams) = std::mem::take(&mut self.listening)
             .into_iter()
             .partition(|(address, _)| address.protocol == Protocol::Tcp);
-        let ports: BTreeMap<BindAddress, Listening> = ports;
+        let ports: BTreeMap<BindAddress, ActiveListener> = ports;
         self.listening = datagrams;
         ports.into_values().flat_map(|listening| listening.tasks).map(|(task, _)| task).collect()
     }
@@ -184,8 +188,8 @@ impl Listeners {
     pub(super) fn stats(&self) -> Vec<(Port, PortStats)> {
         let stats = |row: &Row| {
             let listening = row.bind_addresses.iter().filter_map(|address| self.listening.get(address));
-            // All threads of an address say the same.
-            let errors: BTreeSet<String> = listening.flat_map(Listening::errors).collect();
+            // Deduplicate, since all threads report the same error for an address.
+            let errors: BTreeSet<String> = listening.flat_map(ActiveListener::errors).collect();
             let error = errors.into_iter().collect::<Vec<_>>().join("; ");
             (row.port, PortStats { error, ..row.stats.clone() })
         };
@@ -193,19 +197,20 @@ impl Listeners {
     }
 }
 
-/// Whether a change leaves the service's name and its ports as they are: then nobody need listen anew.
-pub(super) fn is_of_tasks(change: &RouteChange) -> bool {
+/// Returns whether a change keeps the service's name and ports, so that its listeners are
+/// unaffected.
+pub(super) fn affects_only_tasks(change: &RouteChange) -> bool {
     let (Some(before), Some(after)) = (&change.before, &change.after) else { return false };
     before.name == after.name && before.ports == after.ports
 }
 
-/// The ports of a table, each with the addresses of this host at which it is listened on.
+/// Returns the published ports in `table` with their local bind addresses.
 fn rows(table: &Table, at: &[Address], own: &[IpAddr]) -> Vec<Row> {
     let row = |(protocol, number, published): (Protocol, u16, &Published)| {
         let addresses = if published.at.is_empty() {
             at.to_vec()
         } else {
-            at_host(&published.at, own).into_iter().map(Some).collect()
+            addresses_to_bind(&published.at, own).into_iter().map(Some).collect()
         };
         let route = &published.route;
         let all = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
@@ -240,39 +245,39 @@ async fn listen(
             tokio::select! {
                 biased;
                 () = closes(&mut closing) => {}
-                listener = patiently(bind_address, &error, bind) => {
+                listener = bind_with_retry(bind_address, &error, bind) => {
                     let _open = open();
                     accept(&shared, bind_address, &counters, listener, closing).await;
                 }
             }
         }
         Protocol::Udp => {
-            let socket = patiently(bind_address, &error, udp::Socket::bind).await;
+            let socket = bind_with_retry(bind_address, &error, udp::Socket::bind).await;
             let _open = open();
             udp::serve(Arc::clone(&shared), bind_address, counters, socket).await;
         }
         Protocol::Sctp => {
-            *error.lock() = "SCTP does not go through the mesh".into();
+            *error.lock() = "the routing mesh does not support SCTP".into();
         }
     }
 }
 
-/// Bind a port; while it is in use, try again and again.
-async fn patiently<T>(
+/// Binds a port, retrying with backoff until it succeeds.
+async fn bind_with_retry<T>(
     bind_address: BindAddress,
     error: &Mutex<String>,
     bind: impl Fn(Address, u16) -> io::Result<T>,
 ) -> T {
     let port = bind_address.number;
-    let place = bind_address.address.map_or_else(|| "this host".to_owned(), |at| at.to_string());
-    let describe = |cause: &io::Error, again_in: Duration| {
-        tracing::warn!(port, error = %cause, ?again_in, "a published port cannot be listened on");
-        format!("port {port} of {place}: {cause}")
+    let address = bind_address.address.map_or_else(|| "this host".to_owned(), |at| at.to_string());
+    let describe = |cause: &io::Error, retry_in: Duration| {
+        tracing::warn!(port, error = %cause, ?retry_in, "failed to listen on published port");
+        format!("port {port} of {address}: {cause}")
     };
-    crate::bind::patiently(BIND_RETRY, error, || bind(bind_address.address, port), describe).await
+    crate::host::bind::bind_with_retry(BIND_RETRY, error, || bind(bind_address.address, port), describe).await
 }
 
-/// Accept clients until this part of the mesh closes.
+/// Accepts clients until the mesh shuts down.
 async fn accept(
     shared: &Arc<Shared>,
     bind_address: BindAddress,
@@ -283,20 +288,21 @@ async fn accept(
     let accept_one = async || match listener.accept().await {
         Ok((stream, from)) => {
             add(&counters.accepted, 1);
-            // The place is taken before this future ends, so that a stop that waits for all places misses no client.
-            let Some(place) = shared.places.connection(from.ip().into()) else {
+            // Take the permit before spawning, so that a shutdown that waits for all permits cannot
+            // miss this client.
+            let Some(permit) = shared.permits.connection(from.ip().into()) else {
                 add(&counters.refused, 1);
                 return client::reset(&stream);
             };
-            let client = client::Client { stream, from, place };
+            let client = client::Client { stream, from, permit };
             tokio::spawn(client::serve(Arc::clone(shared), bind_address, Arc::clone(counters), client));
         }
         Err(error) => {
-            tracing::debug!(port = bind_address.number, %error, "no connection accepted");
-            tokio::time::sleep(ACCEPT_PAUSE).await;
+            tracing::debug!(port = bind_address.number, %error, "failed to accept connection");
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
         }
     };
-    // Waited for once, and not anew for each client.
+    // Created once, to avoid registering a new waiter for each client.
     let mut closes = pin!(closes(&mut closing));
     loop {
         tokio::select! {
@@ -306,30 +312,33 @@ async fn accept(
         }
     }
     if let Err(error) = drop_syns(&listener) {
-        tracing::debug!(port = bind_address.number, %error, "clients may begin to the very end");
+        tracing::debug!(port = bind_address.number, %error, "failed to block new connections before closing listener");
     }
     let last = async {
         loop {
             accept_one().await;
         }
     };
-    let _ = timeout(LAST_MAX, last).await;
+    let _ = timeout(FINAL_ACCEPT_TIMEOUT, last).await;
 }
 
-/// Returns once this part of the mesh closes.
+/// Resolves when the mesh starts shutting down.
 async fn closes(closing: &mut watch::Receiver<bool>) {
     let _ = closing.wait_for(|closing| *closing).await;
 }
 
-/// An instruction of a BPF filter.
+/// Builds a classic BPF instruction.
 pub(super) fn step(code: u32, yes: u8, no: u8, value: u32) -> SockFilter {
     SockFilter::new(u16::try_from(code).unwrap_or_default(), yes, no, value)
 }
 
-/// Have the kernel drop SYN packets. Closing a listener resets connections that are not accepted yet, so there must be none
-/// by then. A client whose SYN was dropped sends it again, and is refused once the port is closed.
+/// Attaches a filter that drops SYN packets.
+///
+/// Closing a listener resets connections that have not been accepted, so the accept queue must
+/// drain first. A client whose SYN was dropped retransmits it and is refused once the port is
+/// closed.
 fn drop_syns(listener: &TcpListener) -> io::Result<()> {
-    /// The offset of TCP's flags, the mask of SYN and ACK, and SYN alone.
+    /// The offset of the TCP flags byte, the mask for SYN and ACK, and the value for a plain SYN.
     const FLAGS: (u32, u32, u32) = (13, 0x12, 0x02);
     socket2::SockRef::from(listener).attach_filter(&[
         step(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, 0, FLAGS.0),
@@ -340,7 +349,7 @@ fn drop_syns(listener: &TcpListener) -> io::Result<()> {
     ])
 }
 
-/// Listen on one address, or on all of IPv6 and IPv4.
+/// Binds a TCP listener to `at`, or to all IPv4 and IPv6 addresses if it is `None`.
 fn bind(at: Address, port: u16) -> io::Result<TcpListener> {
     let on = |ip: IpAddr, only_v6: bool| {
         let socket = if ip.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
@@ -357,8 +366,10 @@ fn bind(at: Address, port: u16) -> io::Result<TcpListener> {
     on_all(at, on)
 }
 
-/// Bind one address, or all of both families, or all of IPv4 where there is no IPv6. A given IPv6 address, even `::`, takes
-/// no IPv4.
+/// Calls `on` with the address to bind and the `IPV6_V6ONLY` flag.
+///
+/// `None` binds both families, falling back to IPv4 if IPv6 is unavailable. An explicit IPv6
+/// address, even `::`, does not accept IPv4.
 pub(super) fn on_all<T>(at: Address, on: impl Fn(IpAddr, bool) -> io::Result<T>) -> io::Result<T> {
     match at {
         Some(at) => on(at, at.is_ipv6()),

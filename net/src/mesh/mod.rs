@@ -1,19 +1,21 @@
-//! The routing mesh: published ports on this node, and the way from them to a task on any node.
+//! The routing mesh, which proxies this node's published ports to tasks on any node.
 //!
-//! A client's connection is given to the least loaded task that takes traffic. If the task is here its container is
-//! connected to; if it is elsewhere the bytes travel on a stream to its node, which connects. A connection that cannot be
-//! made is tried elsewhere before the client notices. A task that is about to stop takes nothing new, says so to whoever
-//! asks, and is stopped once what it has is done: that is decided on its own node, so no other node can hold it up.
+//! Each client connection goes to the next available task: directly to a local container, or over a
+//! stream to the task's node. A failed connect is transparently retried on another task.
+//!
+//! A task that is about to stop is drained: it rejects new connections and stops once the open ones
+//! have finished. Its own node decides this, so no other node can delay the stop.
 
 mod client;
 mod copy;
-mod far;
 mod flows;
-mod header;
 pub(crate) mod http;
+mod inbound;
 mod listen;
-mod places;
-mod refuse;
+mod permits;
+mod proxy_protocol;
+mod reject;
+mod rotation;
 mod splice;
 mod stats;
 mod table;
@@ -34,30 +36,31 @@ use shoal_core::model::{NodeId, Task, TaskId};
 use shoal_core::task::BoxFuture;
 use tokio::sync::watch;
 
-use crate::limit::Limit;
-use crate::threads::Threads;
-use crate::{Endpoint, FrameReceiver, FrameSender, open_files};
+use crate::limits::ConcurrencyLimit;
+use crate::limits::open_files;
+use crate::runtime::threads::Threads;
+use crate::{Endpoint, FrameReceiver, FrameSender};
 use flows::Flows;
 use listen::Listeners;
-use places::Places;
+use permits::Permits;
 use table::Table;
-use unread::Unread;
+use unread::UnreadLimit;
 
-pub use stats::{MeshStats, PortStats, TIMES_US, Times};
+pub use stats::{LATENCY_BUCKETS_US, LatencyHistogram, MeshStats, PortStats};
 pub use wake::Leader;
 
-/// An address that this host gets or loses is noticed within this.
-const ADDRESSES_EVERY: Duration = Duration::from_secs(2);
-/// Connections for other nodes that may wait for a route at once, in all and for each node.
+/// Interval for checking for changes to this host's addresses.
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of connections from other nodes that wait for a route, in total and per node.
 const AWAITED_ROUTES_MAX: (usize, usize) = (8_192, 1_024);
-/// A task's address is not looked up again sooner.
-const ADDRESS_HOLDS: Duration = Duration::from_secs(1);
-/// Connections that are broken off close their sockets within this.
-const CUT_MAX: Duration = Duration::from_millis(200);
+/// Minimum age of a task's cached address before a failed connect can evict it.
+const ADDRESS_AGE_MIN: Duration = Duration::from_secs(1);
+/// How long to wait for aborted connections to close their sockets.
+const ABORT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Finds the addresses of this host's containers.
+/// Resolves the addresses of local containers.
 pub trait Addresses: Send + Sync + 'static {
-    /// The addresses of the task's container that this host reaches.
+    /// Returns the addresses of the task's container that are reachable from this host.
     fn of(&self, task: TaskId) -> BoxFuture<'_, Result<Vec<IpAddr>, String>>;
 }
 
@@ -66,9 +69,9 @@ pub struct Config {
     pub endpoint: Endpoint,
     pub addresses: Arc<dyn Addresses>,
     pub leader: Arc<dyn Leader>,
-    /// Threads that carry traffic: its own, so that no traffic holds up consensus and heartbeats.
+    /// Number of dedicated traffic threads, which keep traffic from delaying Raft and heartbeats.
     pub threads: usize,
-    /// Addresses of this host at which ports are listened on; none means all.
+    /// Default bind addresses for published ports. Empty means all addresses.
     pub at: Vec<IpAddr>,
 }
 
@@ -77,22 +80,25 @@ pub(crate) struct Shared {
     endpoint: Endpoint,
     addresses: Arc<dyn Addresses>,
     table: RwLock<Arc<Table>>,
-    /// Counts the changes of the table.
+    /// Incremented on each change of `table`.
     changed: watch::Sender<u64>,
-    /// Ports are about to be closed.
+    /// Set when the mesh starts shutting down.
     closing: watch::Sender<bool>,
     flows: Flows,
-    /// Where local tasks answer, as last seen, and when.
+    /// Cached addresses of local tasks, with the time of each lookup.
     known: Mutex<BTreeMap<TaskId, (IpAddr, Instant)>>,
-    /// How traffic of this node's tasks is treated, though their service may be gone.
+    /// Traffic options of local tasks, retained even if their service is removed.
     options: Mutex<BTreeMap<TaskId, Options>>,
-    places: Places,
-    /// Connections for other nodes whose route is not known here yet.
-    awaited_routes: Arc<Limit<NodeId>>,
-    unread: Unread,
+    permits: Permits,
+    /// Limits the connections from other nodes that wait for a route.
+    awaited_routes: Arc<ConcurrencyLimit<NodeId>>,
+    /// Limits, per node, the responses to connection requests that the requesting node has not read
+    /// yet.
+    unread_responses: Arc<ConcurrencyLimit<NodeId>>,
+    unread: UnreadLimit,
     clients: Arc<transparent_proxy::TransparentProxy>,
-    refusals: refuse::Refusals,
-    sleepers: wake::Sleepers,
+    rejections: reject::Rejections,
+    wake_requests: wake::WakeRequests,
     open_ports: listen::OpenPorts,
     stats: stats::Counters,
 }
@@ -102,29 +108,32 @@ impl Shared {
         self.table.read().clone()
     }
 
-    /// Where a task of this node answers.
+    /// Returns the address of a local task, from the cache if possible.
     async fn address(&self, task: TaskId) -> Result<IpAddr, String> {
         let known = self.known.lock().get(&task).copied();
         if let Some((addr, _)) = known {
             return Ok(addr);
         }
         let found = self.addresses.of(task).await?;
-        let addr = found.first().copied().ok_or("its container has no address that this host reaches")?;
+        let addr = found
+            .first()
+            .copied()
+            .ok_or("the task's container has no address that is reachable from this host")?;
         self.known.lock().insert(task, (addr, Instant::now()));
         Ok(addr)
     }
 
-    /// A task did not answer at its address: it may have another one by now. Looks it up again, but not each time.
-    fn doubt_address(&self, task: TaskId) {
+    /// Evicts a task's cached address after a failed connect, unless it was looked up recently.
+    fn evict_stale_address(&self, task: TaskId) {
         let mut known = self.known.lock();
-        if known.get(&task).is_some_and(|(_, seen)| seen.elapsed() >= ADDRESS_HOLDS) {
+        if known.get(&task).is_some_and(|(_, seen)| seen.elapsed() >= ADDRESS_AGE_MIN) {
             known.remove(&task);
         }
     }
 
-    /// Whether nothing is published and no connection is open.
+    /// Returns whether no port is published and no connection is open.
     fn is_idle(&self) -> bool {
-        self.table().published().next().is_none() && self.places.is_idle() && !self.clients.has_flows()
+        self.table().published().next().is_none() && self.permits.is_idle() && !self.clients.has_flows()
     }
 
     fn forget_address(&self, task: TaskId) {
@@ -132,7 +141,7 @@ impl Shared {
     }
 }
 
-/// A node's part of the mesh. It ends when [`Proxy::stop`] is called or the last copy is dropped.
+/// This node's routing mesh proxy. It stops when [`Proxy::stop`] is called or it is dropped.
 pub struct Proxy {
     shared: Arc<Shared>,
     listeners: Arc<Mutex<Listeners>>,
@@ -140,10 +149,10 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Threads for the traffic, and no port yet.
+    /// Starts the traffic threads, with no published ports.
     ///
     /// # Errors
-    /// If the system gives no threads.
+    /// Fails if the threads cannot be started.
     pub fn start(config: Config) -> std::io::Result<Self> {
         let threads = Threads::start("mesh", config.threads)?;
         let shared = Arc::new(Shared {
@@ -156,21 +165,22 @@ impl Proxy {
             flows: Flows::default(),
             known: Mutex::default(),
             options: Mutex::default(),
-            places: Places::new(open_files::of_mesh()),
-            awaited_routes: Arc::new(Limit::new(AWAITED_ROUTES_MAX)),
-            unread: Unread::of_this_host(),
+            permits: Permits::new(open_files::mesh_budget()),
+            awaited_routes: Arc::new(ConcurrencyLimit::new(AWAITED_ROUTES_MAX)),
+            unread_responses: Arc::new(ConcurrencyLimit::new(crate::transport::access::UNFINISHED_MAX)),
+            unread: UnreadLimit::from_host_memory(),
             clients: Arc::default(),
-            refusals: refuse::Refusals::default(),
-            sleepers: wake::Sleepers::new(config.leader),
+            rejections: reject::Rejections::default(),
+            wake_requests: wake::WakeRequests::new(config.leader),
             open_ports: listen::OpenPorts::default(),
             stats: stats::Counters::default(),
         });
         let listeners = Arc::new(Mutex::new(Listeners::new(threads.all(), config.at)));
-        threads.next().spawn(keep_addresses(Arc::downgrade(&shared), Arc::downgrade(&listeners)));
+        threads.next().spawn(watch_addresses(Arc::downgrade(&shared), Arc::downgrade(&listeners)));
         Ok(Self { shared, listeners, threads })
     }
 
-    /// Apply changes of the routes.
+    /// Applies route changes.
     pub fn follow(&self, changes: &[RouteChange]) {
         let mut listeners = self.listeners.lock();
         let (table, changed, options) = self.shared.table().with(changes, self.shared.node);
@@ -178,49 +188,52 @@ impl Proxy {
         self.shared.options.lock().extend(options);
         *self.shared.table.write() = Arc::clone(&table);
         self.shared.changed.send_modify(|count| *count += 1);
-        self.shared.sleepers.keep(|service| table.has(RouteOwner::Service(service)));
-        self.shared.stats.keep_tasks(|task| table.is_here(task));
-        // After the table: a connection that leaves a task must not find it there again.
+        self.shared.wake_requests.keep(|service| table.has(RouteOwner::Service(service)));
+        self.shared.stats.retain_tasks(|task| table.is_local(task));
+        // Signal after updating the table, so that a connection that leaves a task cannot pick it
+        // again.
         self.shared.flows.follow(&changed);
-        if changes.iter().all(listen::is_of_tasks) {
-            listeners.follow_tasks(changes);
+        if changes.iter().all(listen::affects_only_tasks) {
+            listeners.apply_task_changes(changes);
         } else {
             listeners.follow(&self.shared, &table);
         }
     }
 
-    /// Give a task of this node no more traffic; returns once what it has is done, or has had its time and was broken off.
+    /// Stops new traffic to a local task and waits for its connections to finish. Aborts those that
+    /// remain after the drain timeout.
     pub async fn drain(&self, task: &Task) {
         let most = self.options(task.id).drain;
         let (idle, open) = self.shared.flows.drain(task.id);
         if open > 0 {
-            tracing::debug!(task = %task.id, open, "its connections may end");
+            tracing::debug!(task = %task.id, open, "draining connections");
         }
         if tokio::time::timeout(most, idle).await.is_err() {
             let broken = self.shared.flows.cut(task.id);
-            tracing::info!(task = %task.id, broken, ?most, "connections had their time and were broken off");
+            tracing::info!(task = %task.id, broken, ?most, "drain timed out; closed remaining connections");
             stats::add(&self.shared.stats.cut, broken.into());
-            // What was cut closes at once: wait, so that the container's stop does not race it.
+            // Wait for the aborted connections to close, so that they do not race with the
+            // container's stop.
             let (idle, _) = self.shared.flows.drain(task.id);
             let _ = tokio::time::timeout(Duration::from_secs(1), idle).await;
         }
         self.shared.forget_address(task.id);
     }
 
-    /// How a task's traffic is treated, as its service says or last said.
+    /// Returns a task's traffic options, as last set by its service.
     #[must_use]
     pub fn options(&self, task: TaskId) -> Options {
         let options = self.shared.options.lock();
         options.get(&task).copied().unwrap_or_default()
     }
 
-    /// A task of this node is gone, however it ended.
+    /// Removes the state of a local task that has ended.
     pub fn forget(&self, task: TaskId) {
         self.shared.options.lock().remove(&task);
         self.shared.forget_address(task);
     }
 
-    /// Serve a stream by which another node connects to a task here.
+    /// Serves a stream on which another node connects to a local task.
     pub fn serve(
         &self,
         from: NodeId,
@@ -229,8 +242,8 @@ impl Proxy {
         rx: FrameReceiver,
     ) -> BoxFuture<'static, ()> {
         let shared = Arc::clone(&self.shared);
-        // Not awaited: that would wake the caller's thread once for each stream.
-        self.threads.next().spawn(far::serve(shared, from, body, tx, rx));
+        // Not awaited, to avoid waking the caller's thread for each stream.
+        self.threads.next().spawn(inbound::serve(shared, from, body, tx, rx));
         Box::pin(std::future::ready(()))
     }
 
@@ -240,14 +253,14 @@ impl Proxy {
         let kept = self.shared.clients.kept.load(std::sync::atomic::Ordering::Relaxed);
         MeshStats {
             kept,
-            unread: self.shared.unread.broken_off(),
-            evicted: self.shared.places.evicted(),
+            unread: self.shared.unread.aborted(),
+            evicted: self.shared.permits.evicted(),
             ..self.shared.stats.read(listeners.stats())
         }
     }
 
-    /// Take no more clients, and let what is under way end: a request is answered, and a connection between two of them ends.
-    /// What has not ended within `most` is broken off.
+    /// Shuts down gracefully: stops accepting clients, completes requests in progress and closes
+    /// idle connections. Aborts any that remain after `most`.
     pub async fn close(&self, most: Duration) {
         let ports = {
             let mut listeners = self.listeners.lock();
@@ -258,37 +271,37 @@ impl Proxy {
             for port in ports {
                 let _ = port.await;
             }
-            self.shared.places.empty().await;
+            self.shared.permits.empty().await;
         };
         if tokio::time::timeout(most, over).await.is_err() {
-            let broken = self.shared.flows.cut_all();
-            tracing::info!(broken, ?most, "connections had their time and were broken off: this node stops");
-            let _ = tokio::time::timeout(CUT_MAX, self.shared.places.empty()).await;
+            let broken = self.shared.flows.abort_all();
+            tracing::info!(broken, ?most, "drain timed out during shutdown; closed remaining connections");
+            let _ = tokio::time::timeout(ABORT_TIMEOUT, self.shared.permits.empty()).await;
         }
         self.stop();
     }
 
-    /// The node leaves its cluster: nothing of the mesh stays on this host.
+    /// Removes the mesh's kernel rules from this host when the node leaves its cluster.
     pub async fn leave(&self) {
         self.shared.clients.remove().await;
     }
 
-    /// Close all ports and connections.
+    /// Closes all ports and connections immediately.
     pub fn stop(&self) {
         self.listeners.lock().clear();
         self.threads.stop();
     }
 }
 
-/// Look again and again which addresses this host has, as long as a port names some, and whether it still needs the rules that
-/// keep clients' addresses.
-async fn keep_addresses(shared: Weak<Shared>, listeners: Weak<Mutex<Listeners>>) {
+/// Periodically updates the listeners for changes to the host's addresses, and removes the
+/// transparent proxy rules while the mesh is idle.
+async fn watch_addresses(shared: Weak<Shared>, listeners: Weak<Mutex<Listeners>>) {
     loop {
-        tokio::time::sleep(ADDRESSES_EVERY).await;
+        tokio::time::sleep(ADDRESS_POLL_INTERVAL).await;
         let (Some(shared), Some(listeners)) = (shared.upgrade(), listeners.upgrade()) else { return };
         {
             let mut listeners = listeners.lock();
-            if listeners.name_addresses() {
+            if listeners.has_address_filters() {
                 let table = shared.table();
                 listeners.follow(&shared, &table);
             }

@@ -1,4 +1,4 @@
-//! Bytes from socket to socket that never enter this process: the kernel moves them through a pipe.
+//! Zero-copy transfer between sockets, using `splice(2)` and a pipe.
 
 use std::cell::RefCell;
 use std::io;
@@ -8,16 +8,16 @@ use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
-/// What a pipe holds, if the system allows it.
+/// Requested pipe capacity. The system may not grant it.
 const PIPE_BYTES: usize = 256 << 10;
-/// Pipes that a thread keeps for the next bytes.
-const SPARE_MAX: usize = 16;
+/// Maximum number of pipes in each thread's pool.
+const POOL_SIZE_MAX: usize = 16;
 
 thread_local! {
-    static SPARE: RefCell<Vec<Pipe>> = const { RefCell::new(Vec::new()) };
+    static POOL: RefCell<Vec<Pipe>> = const { RefCell::new(Vec::new()) };
 }
 
-/// An empty pipe, whenever it is not being used.
+/// A pipe. It must be empty when it is returned to the pool.
 struct Pipe {
     read: OwnedFd,
     write: OwnedFd,
@@ -25,26 +25,28 @@ struct Pipe {
 
 impl Pipe {
     fn take() -> io::Result<Self> {
-        if let Some(spare) = SPARE.with_borrow_mut(Vec::pop) {
+        if let Some(spare) = POOL.with_borrow_mut(Vec::pop) {
             return Ok(spare);
         }
         let (read, write) = pipe_with(PipeFlags::NONBLOCK | PipeFlags::CLOEXEC)?;
-        // A smaller one does as well, only with more steps.
+        // Ignore failures: a smaller pipe only needs more system calls.
         let _ = fcntl_setpipe_size(&write, PIPE_BYTES);
         Ok(Self { read, write })
     }
 
     fn release(self) {
-        SPARE.with_borrow_mut(|spare| {
-            if spare.len() < SPARE_MAX {
+        POOL.with_borrow_mut(|spare| {
+            if spare.len() < POOL_SIZE_MAX {
                 spare.push(self);
             }
         });
     }
 }
 
-/// Move what has come, so many bytes at most, and all of that to the other side. Returns how many, 0 at the end, or nothing
-/// if none are there after all. No pipe is held while there is nothing to move.
+/// Moves up to `most` available bytes from `from` to `to`.
+///
+/// Returns the count, which is 0 at EOF, or `None` if no data was available. No pipe is held while
+/// waiting for input.
 pub(super) async fn pass(from: &TcpStream, to: &TcpStream, most: u64) -> io::Result<Option<u64>> {
     let pipe = Pipe::take()?;
     let most = usize::try_from(most).unwrap_or(usize::MAX).min(PIPE_BYTES);
@@ -84,7 +86,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bytes_pass_whole_and_in_order_up_to_the_bound_and_then_the_end() {
+    async fn splice_preserves_data_and_respects_limit() {
         let ((mut client, from), (to, mut server)) = (pair().await, pair().await);
         let sent: Vec<u8> = (0..3_000_000u32).map(|number| (number % 251) as u8).collect();
         let all = sent.clone();
@@ -115,7 +117,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_side_that_broke_is_an_error() {
+    async fn splice_to_reset_socket_fails() {
         let ((mut client, from), (to, server)) = (pair().await, pair().await);
         socket2::SockRef::from(&server).set_linger(Some(std::time::Duration::ZERO)).unwrap();
         drop(server);

@@ -1,4 +1,4 @@
-//! What the mesh did, counted.
+//! Routing mesh statistics.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,85 +11,87 @@ use ipnet::IpNet;
 use shoal_core::mesh::RouteOwner;
 use shoal_core::model::{Protocol, TaskId};
 
-pub(super) use crate::stats::add;
+use super::rotation::Rotation;
+pub(super) use crate::transport::stats::add;
 
-/// Where the buckets of times end, in microseconds; one more has what took longer.
-pub const TIMES_US: [u64; 11] =
+/// Inclusive upper bounds of the histogram buckets, in microseconds. A final bucket counts longer
+/// durations.
+pub const LATENCY_BUCKETS_US: [u64; 11] =
     [100, 250, 500, 1_000, 2_500, 5_000, 10_000, 50_000, 250_000, 1_000_000, 5_000_000];
 
 /// A histogram of durations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Times {
-    /// By bucket.
-    pub counts: [u64; TIMES_US.len() + 1],
-    /// In all, in microseconds.
+pub struct LatencyHistogram {
+    /// Number of samples in each bucket.
+    pub counts: [u64; LATENCY_BUCKETS_US.len() + 1],
+    /// Sum of all samples, in microseconds.
     pub sum_us: u64,
 }
 
-impl Times {
-    /// Number of durations.
+impl LatencyHistogram {
+    /// Returns the total number of samples.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 }
 
-/// Times, as they are counted.
+/// The atomic counters behind `LatencyHistogram`.
 #[derive(Debug, Default)]
 pub(super) struct Histogram {
-    counts: [AtomicU64; TIMES_US.len() + 1],
+    counts: [AtomicU64; LATENCY_BUCKETS_US.len() + 1],
     sum_us: AtomicU64,
 }
 
 impl Histogram {
     pub(super) fn record(&self, took: Duration) {
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        add(&self.counts[TIMES_US.partition_point(|end| *end < us)], 1);
+        add(&self.counts[LATENCY_BUCKETS_US.partition_point(|end| *end < us)], 1);
         add(&self.sum_us, us);
     }
 
-    pub(super) fn read(&self) -> Times {
+    pub(super) fn read(&self) -> LatencyHistogram {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        Times { counts: self.counts.each_ref().map(get), sum_us: get(&self.sum_us) }
+        LatencyHistogram { counts: self.counts.each_ref().map(get), sum_us: get(&self.sum_us) }
     }
 }
 
-/// Figures of one published port on this node, since it was published.
+/// Statistics of one published port on this node, since it was published.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PortStats {
     /// The service's name.
     pub service: String,
     pub protocol: Protocol,
     pub published: u16,
-    /// The port in its containers.
+    /// The target port in the service's containers.
     pub target: u16,
-    /// The ranges that the addresses of hosts lie in at which it shall be listened on; none for all.
+    /// The address ranges to which the port is restricted. Empty means all addresses.
     pub at: Vec<IpNet>,
-    /// The addresses of this host at which it is; the unspecified one stands for all of a family.
+    /// The local bind addresses. An unspecified address stands for all addresses of its family.
     pub here: Vec<IpAddr>,
-    /// Tasks that take its traffic.
+    /// Number of tasks that receive the port's traffic.
     pub backends: usize,
-    /// Why it cannot be listened on here; empty if it can.
+    /// The current bind errors, or empty if there are none.
     pub error: String,
-    /// Connections that clients opened.
+    /// Connections accepted from clients.
     pub accepted: u64,
-    /// Of those, open now.
+    /// Connections that are currently open.
     pub open: u64,
-    /// Of those, refused because no task could take them.
+    /// Connections reset because no task accepted them or the connection limit was reached.
     pub refused: u64,
-    /// Tries that failed before a task was found.
+    /// Failed attempts to connect to a task.
     pub retries: u64,
-    /// Times that a connection went on with another task, between two exchanges.
+    /// Moves of keep-alive connections to another task.
     pub moved: u64,
-    /// Datagrams of clients that were dropped because their task took them too slowly.
+    /// Client datagrams dropped because the task read too slowly.
     pub dropped: u64,
-    /// Time until a task was connected.
-    pub connect: Times,
-    /// Time from the first byte of a request to the first of its answer, where HTTP/1 is followed.
-    pub first_byte: Times,
-    /// Answers where HTTP/1 is followed.
-    pub answers: u64,
-    /// Of those, with a status from 500 on.
+    /// Time taken to connect to a task.
+    pub connect: LatencyHistogram,
+    /// Time from the first byte of an HTTP/1 request to the first byte of its response.
+    pub first_byte: LatencyHistogram,
+    /// HTTP/1 responses.
+    pub responses: u64,
+    /// HTTP/1 responses with a status of 500 or above.
     pub errors: u64,
     /// Bytes from clients.
     pub bytes_in: u64,
@@ -97,27 +99,29 @@ pub struct PortStats {
     pub bytes_out: u64,
 }
 
-/// Figures of this node's part of the mesh.
+/// Statistics of the routing mesh on this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MeshStats {
     pub ports: Vec<PortStats>,
-    /// What tasks of this node served at all their published ports, whichever node the clients came to: only the counters are filled in.
+    /// Traffic served by each local task, across all published ports and entry nodes. Only the
+    /// counters are set.
     pub tasks: Vec<(TaskId, PortStats)>,
-    /// Connections that other nodes made to tasks here.
+    /// Connection requests from other nodes for local tasks.
     pub served: u64,
-    /// Of those, asked for what is not here or takes nothing new.
-    pub served_refused: u64,
-    /// Connections broken off because their task had to stop.
+    /// Connection requests from other nodes that were rejected, for example because the task was
+    /// unknown or draining.
+    pub served_rejected: u64,
+    /// Connections aborted because they were still open when their task's drain timeout expired.
     pub cut: u64,
-    /// Connections broken off because their client or task took nothing for long, and others needed the memory.
+    /// Stalled connections aborted to free buffer memory for others.
     pub unread: u64,
-    /// Connections and flows broken off because all places were taken, and others had fewer.
+    /// Connections and flows evicted at the limit in favor of other sources.
     pub evicted: u64,
-    /// Connections and flows that were made to tasks here under their client's own address.
+    /// Connections and flows to local tasks that preserved the client's source address.
     pub kept: u64,
 }
 
-/// Figures of a port, as they are counted.
+/// The live counters of a port or a local task.
 #[derive(Debug, Default)]
 pub(super) struct PortCounters {
     pub(super) accepted: AtomicU64,
@@ -128,19 +132,20 @@ pub(super) struct PortCounters {
     pub(super) dropped: AtomicU64,
     pub(super) connect: Histogram,
     pub(super) first_byte: Histogram,
-    pub(super) answers: AtomicU64,
+    pub(super) responses: AtomicU64,
     pub(super) errors: AtomicU64,
     pub(super) bytes_in: AtomicU64,
     pub(super) bytes_out: AtomicU64,
+    pub(super) rotation: Rotation,
 }
 
-/// A published port as it is counted: whatever becomes of its addresses.
+/// The key for a published port's counters. It is independent of the bind addresses.
 pub(super) type Port = (Protocol, u16, RouteOwner);
 
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     pub(super) served: AtomicU64,
-    pub(super) served_refused: AtomicU64,
+    pub(super) served_rejected: AtomicU64,
     pub(super) cut: AtomicU64,
     ports: Mutex<BTreeMap<Port, Arc<PortCounters>>>,
     tasks: Mutex<BTreeMap<TaskId, Arc<PortCounters>>>,
@@ -151,17 +156,17 @@ impl Counters {
         self.ports.lock().entry(port).or_default().clone()
     }
 
-    /// Of a task of this node.
+    /// Returns the counters of a local task.
     pub(super) fn task(&self, task: TaskId) -> Arc<PortCounters> {
         self.tasks.lock().entry(task).or_default().clone()
     }
 
-    /// Only these tasks take traffic still.
-    pub(super) fn keep_tasks(&self, is_kept: impl Fn(TaskId) -> bool) {
+    /// Drops the counters of tasks for which `is_kept` returns `false`.
+    pub(super) fn retain_tasks(&self, is_kept: impl Fn(TaskId) -> bool) {
         self.tasks.lock().retain(|task, _| is_kept(*task));
     }
 
-    /// Only these ports are published still.
+    /// Drops the counters of ports that are not in `ports`.
     pub(super) fn keep(&self, ports: &BTreeSet<Port>) {
         let mut all = self.ports.lock();
         all.retain(|port, _| ports.contains(port));
@@ -178,7 +183,7 @@ impl Counters {
             dropped: get(&counted.dropped),
             connect: counted.connect.read(),
             first_byte: counted.first_byte.read(),
-            answers: get(&counted.answers),
+            responses: get(&counted.responses),
             errors: get(&counted.errors),
             bytes_in: get(&counted.bytes_in),
             bytes_out: get(&counted.bytes_out),
@@ -193,7 +198,7 @@ impl Counters {
             evicted: 0,
             ports: ports.into_iter().map(|(port, stats)| count(&self.port(port), stats)).collect(),
             served: get(&self.served),
-            served_refused: get(&self.served_refused),
+            served_rejected: get(&self.served_rejected),
             cut: get(&self.cut),
         }
     }
@@ -206,14 +211,13 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Each time is in the one bucket that it belongs to.
         #[test]
-        fn times_are_counted_where_they_belong(all in prop::collection::vec(0u64..20_000_000, 0..50)) {
+        fn histogram_counts_each_sample_in_correct_bucket(all in prop::collection::vec(0u64..20_000_000, 0..50)) {
             let histogram = Histogram::default();
             all.iter().for_each(|us| histogram.record(Duration::from_micros(*us)));
             let times = histogram.read();
             prop_assert_eq!((times.count(), times.sum_us), (all.len() as u64, all.iter().sum()));
-            for (at, end) in TIMES_US.iter().enumerate() {
+            for (at, end) in LATENCY_BUCKETS_US.iter().enumerate() {
                 let within = times.counts[..=at].iter().sum::<u64>();
                 prop_assert_eq!(within, all.iter().filter(|us| *us <= end).count() as u64);
             }

@@ -1,4 +1,4 @@
-//! What this node knows of all routes, by service and by port.
+//! This node's table of mesh routes, indexed by owner and by published port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,13 +12,13 @@ use shoal_core::model::{NodeId, Protocol, TaskId};
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Published {
     pub(super) route: Arc<Route>,
-    /// The port in its containers.
+    /// Target port inside the service's containers.
     pub(super) target: u16,
-    /// The ranges that the addresses of hosts lie in at which it is listened on; none for all.
+    /// Host address ranges that the port listens on. Empty means all addresses.
     pub(super) at: Vec<IpNet>,
 }
 
-/// A port at one address of this host, or at all of them.
+/// A port on one address of this host, or on all addresses if `address` is `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BindAddress {
     pub(super) protocol: Protocol,
@@ -26,17 +26,19 @@ pub(super) struct BindAddress {
     pub(super) address: Option<IpAddr>,
 }
 
-/// All routes. Immutable: a change makes a new table.
+/// Immutable snapshot of all routes. Each update creates a new table.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Table {
     routes: BTreeMap<RouteOwner, Arc<Route>>,
-    /// The tasks on this node that take traffic: each connection from another node names one.
+    /// Local tasks that accept traffic. Used to look up the task named by a connection from another
+    /// node.
     here: BTreeMap<TaskId, RouteOwner>,
-    /// By protocol and number: services that share one listen at different addresses.
+    /// Published ports by protocol and number. Services can share a port if they bind different
+    /// addresses.
     ports: BTreeMap<(Protocol, u16), Vec<Published>>,
 }
 
-/// Tasks that stopped taking traffic, and that began to.
+/// Tasks that a table update removed from or added to load balancing.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct BackendChanges {
     pub(super) removed: BTreeSet<TaskId>,
@@ -56,7 +58,8 @@ impl BackendChanges {
 }
 
 impl Table {
-    /// A changed copy, the tasks that begin or stop to take traffic, and the options of this node's tasks.
+    /// Applies `changes` to a copy of the table. Returns the copy, the added and removed backends,
+    /// and the options of the affected tasks on node `here`.
     pub(super) fn with(
         &self,
         changes: &[RouteChange],
@@ -65,11 +68,11 @@ impl Table {
         let (mut table, mut backends) = (self.clone(), BackendChanges::default());
         for change in changes {
             backends.record(change);
-            // Withdraw the route that this table has: `change.before` may be another one.
+            // Remove the route stored in this table, which may differ from `change.before`.
             let service = change.after.as_ref().or(change.before.as_ref()).map(|route| route.owner);
             let known = service.and_then(|service| table.routes.remove(&service));
             let change = RouteChange { before: known, after: change.after.clone() };
-            table.follow_tasks(&change, here);
+            table.apply_task_changes(&change, here);
             if let Some(known) = &change.before {
                 table.withdraw(known);
             }
@@ -82,7 +85,7 @@ impl Table {
         (table, backends, options)
     }
 
-    fn follow_tasks(&mut self, change: &RouteChange, here: NodeId) {
+    fn apply_task_changes(&mut self, change: &RouteChange, here: NodeId) {
         let Some(route) = change.after.as_ref().or(change.before.as_ref()) else { return };
         for backend in change.backends() {
             if let Some(gone) = backend.before.filter(|gone| gone.node == here) {
@@ -99,9 +102,9 @@ impl Table {
             let (route, at) = (Arc::clone(route), port.at.clone());
             let published = Published { route, target: port.target_port, at };
             let all = self.ports.entry((port.protocol, port.published_port)).or_default();
-            // In the order of services, so that it does not matter which came first.
-            let place = all.partition_point(|other| other.route.owner <= published.route.owner);
-            all.insert(place, published);
+            // Sort by owner so that the result does not depend on the order of updates.
+            let position = all.partition_point(|other| other.route.owner <= published.route.owner);
+            all.insert(position, published);
         }
     }
 
@@ -116,7 +119,7 @@ impl Table {
         }
     }
 
-    /// The port that is published at this address.
+    /// Returns the published port that listens on `bind_address`.
     pub(super) fn at(&self, bind_address: BindAddress) -> Option<&Published> {
         let has = |published: &&Published| match bind_address.address {
             Some(ip) => published.at.is_empty() || published.at.iter().any(|net| net.contains(&ip)),
@@ -129,8 +132,8 @@ impl Table {
         self.routes.contains_key(&owner)
     }
 
-    /// Whether it is a task of this node that takes traffic.
-    pub(super) fn is_here(&self, task: TaskId) -> bool {
+    /// Returns whether `task` runs on this node and accepts traffic.
+    pub(super) fn is_local(&self, task: TaskId) -> bool {
         self.here.contains_key(&task)
     }
 
@@ -140,7 +143,7 @@ impl Table {
         })
     }
 
-    /// The route by which a task of this node takes traffic at this port of its container.
+    /// Returns the route of a local task, if the route targets the given container port.
     pub(super) fn serving(&self, task: TaskId, protocol: Protocol, port: u16) -> Option<&Arc<Route>> {
         let route = self.routes.get(self.here.get(&task)?)?;
         route.ports.iter().any(|p| p.protocol == protocol && p.target_port == port).then_some(route)
@@ -156,7 +159,7 @@ mod tests {
 
     const HERE: NodeId = NodeId::from_u128(1);
 
-    /// A service with a task here and one elsewhere for each of its ports.
+    /// Builds a service route with one local and one remote task per port.
     fn route(service: u128, ports: &[u16]) -> Arc<Route> {
         let task = |(node, port): (u128, &u16)| Backend {
             task: TaskId::from_u128(service << 64 | u128::from(*port) << 8 | node),
@@ -184,13 +187,14 @@ mod tests {
     }
 
     #[test]
-    fn a_table_that_followed_changes_is_one_made_of_what_is_left() {
-        // Each of these is what becomes of a service, whatever it was before: two share a port, one moves, one leaves.
-        let story: [(u128, &[u16]); 7] =
+    fn incrementally_updated_table_matches_rebuilt_table() {
+        // Each entry replaces a service's ports. The cases cover a shared port, a changed port and
+        // a removed service.
+        let history: [(u128, &[u16]); 7] =
             [(2, &[80, 81]), (1, &[80]), (3, &[82]), (2, &[80]), (3, &[83]), (1, &[]), (1, &[80, 84])];
         let mut routes: BTreeMap<RouteOwner, Arc<Route>> = BTreeMap::new();
         let mut table = Table::default();
-        for (service, ports) in story {
+        for (service, ports) in history {
             let after = Some(route(service, ports)).filter(|route| !route.ports.is_empty());
             let id = RouteOwner::Service(ServiceId::from_u128(service));
             let before = match &after {

@@ -1,8 +1,8 @@
-//! Keeps the client's address: connects to a task of this host under it.
+//! Preserves client source addresses by connecting to local tasks from transparent sockets.
 //!
-//! The task's answers then go to an address that is not this host's; a rule finds the socket that they belong to, and marks
-//! them to be taken in here all the same. Where a host cannot do that, or a task's answers take another way, connections
-//! are made under the host's own address.
+//! The task's replies are then addressed to a non-local IP. An nftables rule matches them to the
+//! transparent socket and marks them for local delivery. If the host does not support this, or the
+//! task's replies take another route, the host's own address is used instead.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,89 +23,96 @@ use tokio::time::{Instant, timeout};
 use super::client;
 use super::stats::add;
 use super::upstream::HostPorts;
-use crate::addresses::{all_addresses, canonical};
-use crate::rtnetlink::{FAMILIES, Route, Rtnetlink, Target};
-use crate::tools::run;
+use crate::host::addresses::{all_addresses, canonical};
+use crate::host::rtnetlink::{FAMILIES, Route, Rtnetlink, Target};
+use crate::host::tools::run;
 
-/// Marks what belongs to such a socket, and the routing table that takes it in.
+/// Packet mark for transparent sockets, also used as the ID of their routing table.
 const MARK: u32 = 5301;
 const RULES: &str = "shoal_clients";
-/// A task on this very host answers within this, or not at all.
-const ANSWER_MAX: Duration = Duration::from_millis(300);
-/// What was found out about a task holds for so long.
-const FOUND_FOR: Duration = Duration::from_secs(60);
-/// Findings remembered before the old ones are looked through.
-const FOUND_MAX: usize = 1024;
-/// The addresses of this host are read no more often.
-const OWN_EVERY: Duration = Duration::from_secs(2);
-/// The rules are put back no more often.
-const PUT_BACK_EVERY: Duration = Duration::from_secs(5);
+/// Timeout for connecting to a local task from the client's address. A local task responds within
+/// this time or not at all.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long the choice between the client's and the host's source address is cached for a task.
+const SOURCE_CACHE_TTL: Duration = Duration::from_secs(60);
+/// Size at which expired entries are pruned from the cache of source address choices.
+const SOURCE_CACHE_MAX: usize = 1024;
+/// Minimum interval between reloads of this host's addresses.
+const ADDRESS_RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+/// Minimum interval between reinstalls of the kernel rules.
+const REINSTALL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Whose address a task is asked under.
+/// Source address used when connecting to a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SourceAddress {
-    /// Its client's.
+    /// The original client's address.
     Client,
-    /// This host's.
+    /// This host's address.
     Host,
 }
 
-/// What is known of this host's ability.
+/// Opens transparent sockets and manages the kernel rules that they need.
 #[derive(Debug, Default)]
 pub(super) struct TransparentProxy {
     ready: Mutex<Arc<OnceCell<bool>>>,
     put_back: tokio::sync::Mutex<Option<Instant>>,
-    /// Whether the rules are known to be gone from this host. An earlier life of the node may have left them.
+    /// Whether the rules are known to be absent. Starts as `false` because a previous run may have
+    /// left them behind.
     is_clean: AtomicBool,
-    /// What tasks are to be asked under, where that was found out. A task may answer connections, and datagrams by another way.
+    /// Cached source address to use for each task. Keyed by protocol too, because TCP and UDP
+    /// replies may take different routes.
     found: Mutex<BTreeMap<(TaskId, Protocol), (SourceAddress, Instant)>>,
-    /// Clients and containers with a flow between them.
+    /// Client and container address pairs of the open UDP flows.
     flows: Mutex<BTreeSet<(SocketAddr, SocketAddr)>>,
-    /// This host's addresses, and when they were read.
+    /// This host's addresses and the time they were loaded.
     own: Mutex<Option<(Instant, BTreeSet<IpAddr>)>>,
-    /// Ports of flows under this host's address.
+    /// Limits the ephemeral ports used by flows that send from the host's address.
     pub(super) ports: HostPorts,
-    /// Connections and flows that were made under their client's address.
+    /// Number of connections and flows that preserved the client address.
     pub(super) kept: AtomicU64,
 }
 
-/// A flow's socket under its client's address. No other has the same two ends: one of them would get the answers of both.
+/// A UDP socket bound to the client's address. Only one may exist per pair of client and container
+/// address, because otherwise one socket would receive the replies for both.
 #[derive(Debug)]
 pub(super) struct TransparentSocket {
     pub(super) socket: UdpSocket,
-    _ends: Ends,
+    _endpoints: Endpoints,
 }
 
 #[cfg(test)]
 impl TransparentSocket {
-    /// One that needs nothing of the host.
+    /// Wraps an ordinary socket, so that tests need no kernel setup.
     pub(super) fn of(clients: &Arc<TransparentProxy>, socket: UdpSocket) -> Self {
         let ends = (socket.local_addr().unwrap(), socket.peer_addr().unwrap());
-        Self { socket, _ends: Ends(Arc::clone(clients), ends) }
+        Self { socket, _endpoints: Endpoints(Arc::clone(clients), ends) }
     }
 }
 
 #[derive(Debug)]
-struct Ends(Arc<TransparentProxy>, (SocketAddr, SocketAddr));
+struct Endpoints(Arc<TransparentProxy>, (SocketAddr, SocketAddr));
 
-impl Drop for Ends {
+impl Drop for Endpoints {
     fn drop(&mut self) {
         self.0.flows.lock().remove(&self.1);
     }
 }
 
-/// Whether a connection from this client to this address of a container can be made under the client's.
+/// Returns whether the client's address can be used as the source towards `container`. `server` is
+/// the local address that the client connected to.
 fn fits(client: SocketAddr, server: SocketAddr, container: SocketAddr) -> bool {
     let (client, server) = (client.ip().to_canonical(), server.ip().to_canonical());
-    // A client of this host needs no disguise, and nobody answers to what never leaves a host.
+    // A client on this host needs no address spoofing, and loopback or unspecified addresses cannot
+    // be routed between host and container.
     client != server
         && client.is_ipv4() == container.is_ipv4()
         && ![client, container.ip()].iter().any(|ip| ip.is_loopback() || ip.is_unspecified())
-        && !are_near(client, container.ip())
+        && !on_same_bridge(client, container.ip())
 }
 
-/// Whether both may well be on one bridge: the task would then answer its client directly, who knows of nothing.
-fn are_near(client: IpAddr, container: IpAddr) -> bool {
+/// Returns whether both addresses are likely on the same bridge. The task would then reply directly
+/// to the client, bypassing the proxy.
+fn on_same_bridge(client: IpAddr, container: IpAddr) -> bool {
     match (client, container) {
         (IpAddr::V4(a), IpAddr::V4(b)) => a.octets()[..2] == b.octets()[..2],
         (IpAddr::V6(a), IpAddr::V6(b)) => a.octets()[..8] == b.octets()[..8],
@@ -114,7 +121,7 @@ fn are_near(client: IpAddr, container: IpAddr) -> bool {
 }
 
 impl TransparentProxy {
-    /// Connect to a task under its client's address. None if that cannot be done here.
+    /// Connects to a task from the client's address. Returns `None` if that is not possible.
     pub(super) async fn connect(
         &self,
         task: TaskId,
@@ -122,16 +129,16 @@ impl TransparentProxy {
         client: SocketAddr,
         server: SocketAddr,
     ) -> Option<TcpStream> {
-        if !self.can(task, Protocol::Tcp, container, client, server).await {
+        if !self.can_use_client_address(task, Protocol::Tcp, container, client, server).await {
             return None;
         }
-        let stream = match timeout(ANSWER_MAX, open(container, canonical(client))).await {
+        let stream = match timeout(RESPONSE_TIMEOUT, open(container, canonical(client))).await {
             Ok(Ok(stream)) => stream,
-            // The task refuses, whoever asks; or the client has the same connection open by another node.
+            // The connect failed outright, so this is not a problem with the return path.
             Ok(Err(_)) => return None,
             Err(_) => {
-                tracing::debug!(%task, "a task does not answer its client's address: it is asked under this host's");
-                self.note(task, Protocol::Tcp, SourceAddress::Host);
+                tracing::debug!(%task, "task does not respond to the client's source address; using the host's address");
+                self.record_source(task, Protocol::Tcp, SourceAddress::Host);
                 self.put_back().await;
                 return None;
             }
@@ -140,7 +147,8 @@ impl TransparentProxy {
         Some(stream)
     }
 
-    /// A socket for a flow to a task under its client's address. None if that cannot be done here.
+    /// Opens a UDP socket to a task from the client's address. Returns `None` if that is not
+    /// possible.
     pub(super) async fn flow(
         self: &Arc<Self>,
         task: TaskId,
@@ -148,7 +156,7 @@ impl TransparentProxy {
         client: SocketAddr,
         server: SocketAddr,
     ) -> Option<TransparentSocket> {
-        if !self.can(task, Protocol::Udp, container, client, server).await {
+        if !self.can_use_client_address(task, Protocol::Udp, container, client, server).await {
             return None;
         }
         let client = canonical(client);
@@ -156,14 +164,15 @@ impl TransparentProxy {
         if !self.flows.lock().insert(ends) {
             return None;
         }
-        let ends = Ends(Arc::clone(self), ends);
-        // Who refuses is this host: a program of it has the port, or the client is one of them.
+        let ends = Endpoints(Arc::clone(self), ends);
+        // Failures here are local: another program uses the port, or the client itself is a local
+        // program.
         let socket = open_flow(container, client).ok()?;
         add(&self.kept, 1);
-        Some(TransparentSocket { socket, _ends: ends })
+        Some(TransparentSocket { socket, _endpoints: ends })
     }
 
-    async fn can(
+    async fn can_use_client_address(
         &self,
         task: TaskId,
         protocol: Protocol,
@@ -177,20 +186,20 @@ impl TransparentProxy {
             && self.is_ready().await
     }
 
-    /// Whether this host has the address. Who calls, or another node, may name any: a socket under one of these would take the port from
-    /// the host's own programs.
+    /// Returns whether `ip` belongs to this host. Clients and other nodes can claim any source
+    /// address, and binding a local one would steal ports from the host's own programs.
     fn is_own(&self, ip: IpAddr) -> bool {
         let mut own = self.own.lock();
-        if own.as_ref().is_none_or(|(read, _)| read.elapsed() >= OWN_EVERY) {
+        if own.as_ref().is_none_or(|(read, _)| read.elapsed() >= ADDRESS_RELOAD_INTERVAL) {
             *own = all_addresses().ok().map(|all| (Instant::now(), all));
         }
         own.as_ref().is_none_or(|(_, all)| all.contains(&ip))
     }
 
-    /// Somebody may have removed the rules.
+    /// Reinstalls the kernel rules in case another program removed them. Rate limited.
     pub(super) async fn put_back(&self) {
         let mut last = self.put_back.lock().await;
-        if last.is_some_and(|last| last.elapsed() < PUT_BACK_EVERY) {
+        if last.is_some_and(|last| last.elapsed() < REINSTALL_INTERVAL) {
             return;
         }
         self.is_clean.store(false, Ordering::Relaxed);
@@ -198,12 +207,12 @@ impl TransparentProxy {
         *last = Some(Instant::now());
     }
 
-    /// Whether datagrams go to and fro under a client's address.
+    /// Returns whether any UDP flow is using a client's address.
     pub(super) fn has_flows(&self) -> bool {
         !self.flows.lock().is_empty()
     }
 
-    /// Nothing needs the rules: they go, and come back with the next connection that does.
+    /// Removes the kernel rules. The next connection that needs them reinstalls them.
     pub(super) async fn remove(&self) {
         let mut last = self.put_back.lock().await;
         *last = None;
@@ -215,8 +224,8 @@ impl TransparentProxy {
     }
 
     #[cfg(test)]
-    pub(super) async fn rules_were_put_back(&self) {
-        *self.put_back.lock().await = Some(Instant::now() + PUT_BACK_EVERY * 1000);
+    pub(super) async fn rules_reinstalled(&self) {
+        *self.put_back.lock().await = Some(Instant::now() + REINSTALL_INTERVAL * 1000);
     }
 
     async fn is_ready(&self) -> bool {
@@ -228,7 +237,10 @@ impl TransparentProxy {
             match prepared.map_err(|error| error.to_string()).and_then(|result| result) {
                 Ok(()) => true,
                 Err(why) => {
-                    tracing::info!(why, "tasks see this host's address in place of their clients'");
+                    tracing::info!(
+                        why,
+                        "cannot preserve client addresses; tasks see the host's address instead"
+                    );
                     false
                 }
             }
@@ -236,24 +248,25 @@ impl TransparentProxy {
         *prepared.await
     }
 
-    /// What a task is to be asked under, if that was found out lately.
+    /// Returns the cached source address for a task, unless it has expired.
     pub(super) fn found(&self, task: TaskId, protocol: Protocol) -> Option<SourceAddress> {
         let found = self.found.lock();
         let (source, since) = found.get(&(task, protocol))?;
-        (since.elapsed() < FOUND_FOR).then_some(*source)
+        (since.elapsed() < SOURCE_CACHE_TTL).then_some(*source)
     }
 
-    pub(super) fn note(&self, task: TaskId, protocol: Protocol, source: SourceAddress) {
+    pub(super) fn record_source(&self, task: TaskId, protocol: Protocol, source: SourceAddress) {
         let mut found = self.found.lock();
-        if found.len() >= FOUND_MAX {
-            found.retain(|_, (_, since)| since.elapsed() < FOUND_FOR);
+        if found.len() >= SOURCE_CACHE_MAX {
+            found.retain(|_, (_, since)| since.elapsed() < SOURCE_CACHE_TTL);
         }
         found.insert((task, protocol), (source, Instant::now()));
     }
 }
 
-/// Lead packets of such sockets into this host, and what ICMP says about theirs. Who asks for the state of any has all of them
-/// whole, though they came in pieces: only so their sockets are found.
+/// Installs the rules that deliver packets for transparent sockets, and related ICMP messages, to
+/// this host. The `ct state` rule enables defragmentation, without which fragments cannot be
+/// matched to their socket.
 fn prepare() -> Result<(), String> {
     let rules = format!(
         "add table inet {RULES}\ndelete table inet {RULES}\ntable inet {RULES} {{\n  chain whole {{\n    ct state established\n  }}\n  \
@@ -267,7 +280,7 @@ fn prepare() -> Result<(), String> {
         let family = everything.family();
         let added =
             kernel.add_rule(family, MARK, Some(MARK)).and_then(|()| kernel.replace_route(&everything, MARK));
-        // A host may have no IPv6 at all.
+        // Ignore IPv6 errors, because the host may not support IPv6.
         if family == AddressFamily::Inet {
             added.map_err(|error| format!("routing table {MARK}: {error}"))?;
         }
@@ -275,7 +288,7 @@ fn prepare() -> Result<(), String> {
     Ok(())
 }
 
-/// Undo what [`prepare`] did, whenever that was.
+/// Removes the rules installed by [`prepare`], including those from a previous run.
 fn remove() {
     let _ = run("nft", &["-f", "-"], &format!("add table inet {RULES}\ndelete table inet {RULES}\n"));
     if let Ok(kernel) = Rtnetlink::open() {
@@ -284,8 +297,18 @@ fn remove() {
 }
 
 async fn open(container: SocketAddr, client: SocketAddr) -> io::Result<TcpStream> {
+    match open_from(client, container).await {
+        // A keep-alive connection can return to a task while its previous socket is still closing.
+        Err(error) if matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::AddrNotAvailable) => {
+            open_from(SocketAddr::new(client.ip(), 0), container).await
+        }
+        opened => opened,
+    }
+}
+
+async fn open_from(client: SocketAddr, container: SocketAddr) -> io::Result<TcpStream> {
     let socket = client::socket(client, Type::STREAM)?;
-    pretend(&socket, client)?;
+    set_transparent(&socket, client)?;
     socket.set_reuse_address(true)?;
     socket.bind(&client.into())?;
     client::begin(socket, container).await
@@ -293,18 +316,18 @@ async fn open(container: SocketAddr, client: SocketAddr) -> io::Result<TcpStream
 
 fn open_flow(container: SocketAddr, client: SocketAddr) -> io::Result<UdpSocket> {
     let socket = client::socket(client, Type::DGRAM)?;
-    pretend(&socket, client)?;
+    set_transparent(&socket, client)?;
     // A client may have flows to several tasks here.
     socket.set_reuse_address(true)?;
-    // Its port may be one that is published here.
+    // The client's port may equal a port that is published on this host.
     socket.set_reuse_port(true)?;
     socket.bind(&client.into())?;
     socket.connect(&container.into())?;
     UdpSocket::from_std(socket.into())
 }
 
-/// Let a socket be bound to an address that is not this host's.
-fn pretend(socket: &Socket, client: SocketAddr) -> io::Result<()> {
+/// Sets `IP_TRANSPARENT` so that the socket can bind to a non-local address.
+fn set_transparent(socket: &Socket, client: SocketAddr) -> io::Result<()> {
     if client.is_ipv4() { socket.set_ip_transparent_v4(true) } else { socket.set_ip_transparent_v6(true) }
 }
 
@@ -313,13 +336,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_client_has_an_address_of_this_host() {
+    fn host_addresses_are_recognized_as_own() {
         let proxy = TransparentProxy::default();
         assert!(proxy.is_own(IpAddr::from([127, 0, 0, 1])) && !proxy.is_own(IpAddr::from([192, 0, 2, 7])));
     }
 
     #[test]
-    fn only_a_client_from_elsewhere_is_worth_a_disguise() {
+    fn client_address_is_preserved_only_for_remote_clients() {
         let to = |text: &str| text.parse::<SocketAddr>().unwrap();
         let server = to("10.0.0.1:8080");
         let cases = [

@@ -1,4 +1,5 @@
-//! UDP through the mesh: a flow for each client, to one task until it falls silent or the task takes traffic no more.
+//! UDP forwarding in the routing mesh. Each client gets a flow, which stays with one task until the
+//! flow is idle or the task stops accepting traffic.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -15,37 +16,38 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep_until};
 
 use super::client::{self, Destination, Open};
-use super::flows::{Counted, DrainSignal};
-use super::places::FlowPlace;
+use super::flows::{ConnectionGuard, DrainSignal};
+use super::permits::FlowPermit;
 use super::stats::{PortCounters, add};
 use super::table::BindAddress;
-use super::unread::Unread;
+use super::unread::UnreadLimit;
 use super::upstream::Upstream;
 use super::{Shared, listen};
-use crate::limit::{EvictablePlace, EvictingLimit, evicted};
+use crate::limits::{EvictablePermit, EvictingLimit, evicted};
 use crate::transport::{Rx, Tx};
 
-/// A flow in which nothing passes for so long has ended.
+/// Idle timeout for an established flow.
 const IDLE_MAX: Duration = Duration::from_secs(180);
-/// The same before its client has gone on after an answer: a single packet from a forged address begins one.
-const NEW_MAX: Duration = Duration::from_secs(30);
-/// A flow whose task takes traffic no more ends once nothing has passed for so long, or after so long at most.
-const LEAVING: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
-/// Datagrams of a client that may wait, and their bytes; further ones are dropped, as UDP allows.
+/// Idle timeout until the client has sent again after a reply. It is shorter because a single
+/// spoofed packet can create a flow.
+const NEW_FLOW_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Idle timeout and maximum remaining lifetime, in that order, of a flow whose task is draining.
+const DRAINING_TIMEOUTS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
+/// Per-client queue limit in datagrams and in bytes. Excess datagrams are dropped.
 const QUEUE: (usize, usize) = (64, 256 << 10);
-/// A flow ends whose task, or the node that has it, takes nothing for so long.
-const UNTAKEN_MAX: Duration = Duration::from_secs(5);
+/// Timeout for a blocked write to the task or to the peer node. The flow ends when it expires.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const DATAGRAM_BYTES_MAX: usize = 65_535;
 const LENGTH_BYTES: usize = 2;
 
-/// The published port itself.
+/// The listening socket of a published UDP port.
 pub(super) struct Socket {
     socket: UdpSocket,
     state: UdpSocketState,
 }
 
 impl Socket {
-    /// On one address of this host, or on all.
+    /// Binds to the address `at`, or to all addresses if it is `None`.
     pub(super) fn bind(at: Option<IpAddr>, port: u16) -> io::Result<Self> {
         let socket: std::net::UdpSocket = listen::on_all(at, |ip, only_v6| {
             let addr = SocketAddr::new(ip, port);
@@ -63,7 +65,7 @@ impl Socket {
         Ok(Self { socket: UdpSocket::from_std(socket)?, state })
     }
 
-    /// Datagrams from one client, which came to one address.
+    /// Receives a batch of datagrams that share a source and a destination address.
     async fn receive(&self, buffer: &mut [u8]) -> io::Result<RecvMeta> {
         let mut meta = [RecvMeta::default()];
         let receive = || {
@@ -74,7 +76,7 @@ impl Socket {
         Ok(meta[0])
     }
 
-    /// Answer a client from the address that it asked.
+    /// Sends a reply to a client. `from` is the address that the client sent its request to.
     async fn send(&self, client: SocketAddr, from: Option<IpAddr>, contents: &[u8]) -> io::Result<()> {
         let transmit =
             Transmit { destination: client, ecn: None, contents, segment_size: None, src_ip: from };
@@ -83,7 +85,7 @@ impl Socket {
     }
 }
 
-/// Answers may be larger than a packet of the way: fragments are better than silence.
+/// Allows IP fragmentation, so that replies larger than the path MTU are not lost.
 fn allow_fragments(socket: &std::net::UdpSocket) {
     use std::os::fd::AsRawFd as _;
     let no = libc::IP_PMTUDISC_DONT;
@@ -91,39 +93,40 @@ fn allow_fragments(socket: &std::net::UdpSocket) {
     for (level, name) in
         [(libc::IPPROTO_IP, libc::IP_MTU_DISCOVER), (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER)]
     {
-        // SAFETY: an open socket, and a valid value with its size. Where the socket is not of that family nothing is set.
+        // SAFETY: the socket is open and the value pointer and size are valid. The call has no
+        // effect if the socket is of another address family.
         unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const no).cast(), size) };
     }
 }
 
-/// A datagram that waits for its flow, and its part of the room there.
+/// A queued datagram and the permit for its bytes in the queue.
 type Waiting = (Bytes, OwnedSemaphorePermit);
 
-/// Where datagrams of a client wait.
+/// Bounded queue of datagrams from one client.
 struct Queue {
     tx: mpsc::Sender<Waiting>,
-    /// In bytes.
-    room: Arc<Semaphore>,
+    /// Free capacity in bytes.
+    permits: Arc<Semaphore>,
 }
 
 impl Queue {
     fn new() -> (Self, mpsc::Receiver<Waiting>) {
         let (tx, rx) = mpsc::channel(QUEUE.0);
-        (Self { tx, room: Arc::new(Semaphore::new(QUEUE.1)) }, rx)
+        (Self { tx, permits: Arc::new(Semaphore::new(QUEUE.1)) }, rx)
     }
 
-    /// Whether there was room for it.
+    /// Enqueues a datagram. Returns `false` if the queue is full or closed.
     fn push(&self, datagram: Bytes) -> bool {
         let bytes = u32::try_from(datagram.len()).unwrap_or(u32::MAX);
-        let room = Arc::clone(&self.room).try_acquire_many_owned(bytes);
-        room.is_ok_and(|room| self.tx.try_send((datagram, room)).is_ok())
+        let permits = Arc::clone(&self.permits).try_acquire_many_owned(bytes);
+        permits.is_ok_and(|permits| self.tx.try_send((datagram, permits)).is_ok())
     }
 }
 
-/// The flows of a port, by client and the address that it asked.
+/// The flows of a port, keyed by client address and destination IP.
 type Flows = Arc<Mutex<BTreeMap<(SocketAddr, Option<IpAddr>), Queue>>>;
 
-/// Serve a port until the task that runs this is ended.
+/// Serves a published UDP port until the future is dropped.
 pub(super) async fn serve(
     shared: Arc<Shared>,
     bind_address: BindAddress,
@@ -138,7 +141,7 @@ pub(super) async fn serve(
         let meta = match socket.receive(&mut buffer).await {
             Ok(meta) => meta,
             Err(error) => {
-                tracing::debug!(port = bind_address.number, %error, "no datagram received");
+                tracing::debug!(port = bind_address.number, %error, "failed to receive datagram");
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 continue;
             }
@@ -148,8 +151,8 @@ pub(super) async fn serve(
             let key = (meta.addr, meta.dst_ip);
             let mut all = flows.lock();
             let datagram = Bytes::copy_from_slice(datagram);
-            let Some(datagram) = pass_on(&all, key, datagram, &counters) else { continue };
-            let Some(place) = shared.places.flow(meta.addr.ip()) else {
+            let Some(datagram) = enqueue(&all, key, datagram, &counters) else { continue };
+            let Some(permit) = shared.permits.flow(meta.addr.ip()) else {
                 add(&counters.refused, 1);
                 continue;
             };
@@ -158,7 +161,7 @@ pub(super) async fn serve(
             all.insert(key, queue);
             add(&counters.accepted, 1);
             let client =
-                Client { socket: Arc::clone(&socket), addr: meta.addr, asked: meta.dst_ip, rx, place };
+                Client { socket: Arc::clone(&socket), addr: meta.addr, dst_ip: meta.dst_ip, rx, permit };
             let (shared, counters, flows) = (Arc::clone(&shared), Arc::clone(&counters), Arc::clone(&flows));
             scope.spawn(async move {
                 flow(&shared, bind_address, &counters, client, &flows, key).await;
@@ -167,9 +170,9 @@ pub(super) async fn serve(
     }
 }
 
-/// Hand a datagram to its flow; returns it if there is none. What its task does not take fast enough is dropped, and
-/// counted.
-fn pass_on(
+/// Queues a datagram for its flow, or returns it if there is no open flow. If the queue is full,
+/// the datagram is dropped and counted.
+fn enqueue(
     flows: &BTreeMap<(SocketAddr, Option<IpAddr>), Queue>,
     key: (SocketAddr, Option<IpAddr>),
     datagram: Bytes,
@@ -185,9 +188,9 @@ fn pass_on(
 struct Client {
     socket: Arc<Socket>,
     addr: SocketAddr,
-    asked: Option<IpAddr>,
+    dst_ip: Option<IpAddr>,
     rx: mpsc::Receiver<Waiting>,
-    place: FlowPlace,
+    permit: FlowPermit,
 }
 
 async fn flow(
@@ -200,28 +203,31 @@ async fn flow(
 ) {
     let _open = Open::new(counters);
     let server =
-        SocketAddr::new(client.asked.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), bind_address.number);
+        SocketAddr::new(client.dst_ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), bind_address.number);
     loop {
-        let began = Instant::now();
+        let started_at = Instant::now();
+        let turn = counters.rotation.next_turn();
         let found = tokio::select! {
             biased;
-            () = client.place.lost() => break,
-            found = client::find::<Box<Upstream>>(shared, bind_address, counters, client.addr, server) => found,
+            () = client.permit.lost() => break,
+            found = client::find::<Box<Upstream>>(shared, bind_address, counters, turn, client.addr, server) => found,
         };
         let Some((way, counted)) = found else {
             add(&counters.refused, 1);
             let length = client.rx.try_recv().map_or(0, |(datagram, _)| datagram.len());
-            shared.refusals.tell(client.addr, client.asked, bind_address.number, length);
+            shared.rejections.send_rejection(client.addr, client.dst_ip, bind_address.number, length);
             break;
         };
-        counters.connect.record(began.elapsed());
-        match relay(&mut client, way, &shared.unread, counted, counters).await {
+        counters.connect.record(started_at.elapsed());
+        let served = matches!(way, Destination::Local(_)).then(|| shared.stats.task(counted.task()));
+        match relay(&mut client, way, &shared.unread, counted, counters, served.as_deref()).await {
             Ended::Silent => break,
-            // What the client sent meanwhile goes to the next task.
+            // Datagrams queued in the meantime go to the next task.
             Ended::Left => add(&counters.moved, 1),
         }
     }
-    // No datagram is put into a queue that nobody reads: it is closed under the lock.
+    // Close the queue while holding the lock, so that no datagram is pushed to a queue without a
+    // reader.
     let mut all = flows.lock();
     client.rx.close();
     if all.get(&key).is_some_and(|flow| flow.tx.is_closed()) {
@@ -229,29 +235,29 @@ async fn flow(
     }
 }
 
-/// Why a flow does not go on with its task.
+/// Reason why a flow stopped relaying to its task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Ended {
-    /// Nothing passes, or the way is broken.
+    /// The flow timed out or was evicted, or the path to the task failed.
     Silent,
-    /// The task takes traffic no more, and the client goes on.
+    /// The task stopped accepting traffic while the client is still active.
     Left,
 }
 
-/// When a flow ends if nothing more passes.
+/// Expiry timer of a flow: an idle timeout, plus a hard deadline once the task is draining.
 struct Deadline {
     quiet: Duration,
     passed: Instant,
-    at_last: Option<Instant>,
+    hard_deadline: Option<Instant>,
 }
 
 impl Deadline {
     fn new(is_kept: bool) -> Self {
-        let quiet = if is_kept { IDLE_MAX } else { NEW_MAX };
-        Self { quiet, passed: Instant::now(), at_last: None }
+        let quiet = if is_kept { IDLE_MAX } else { NEW_FLOW_IDLE_TIMEOUT };
+        Self { quiet, passed: Instant::now(), hard_deadline: None }
     }
 
-    /// The client went on after an answer: the flow may rest for longer from now on.
+    /// Switches to the longer idle timeout of an established flow, unless the task is draining.
     fn keep(&mut self) {
         if !self.is_leaving() {
             self.quiet = IDLE_MAX;
@@ -263,35 +269,40 @@ impl Deadline {
     }
 
     fn leave(&mut self) {
-        self.quiet = LEAVING.0;
-        self.at_last.get_or_insert_with(|| Instant::now() + LEAVING.1);
+        self.quiet = DRAINING_TIMEOUTS.0;
+        self.hard_deadline.get_or_insert_with(|| Instant::now() + DRAINING_TIMEOUTS.1);
     }
 
     fn is_leaving(&self) -> bool {
-        self.at_last.is_some()
+        self.hard_deadline.is_some()
     }
 
     fn at(&self) -> Instant {
         let quiet = self.passed + self.quiet;
-        self.at_last.map_or(quiet, |last| last.min(quiet))
+        self.hard_deadline.map_or(quiet, |last| last.min(quiet))
     }
 
-    /// Why the flow ends now that the deadline has come: one that leaves while something passes goes on elsewhere.
+    /// Returns the outcome once the deadline has passed. A flow that is still active at the drain
+    /// deadline moves to another task.
     fn ended(&self) -> Ended {
-        let is_busy = self.at_last.is_some_and(|last| last < self.passed + self.quiet);
+        let is_busy = self.hard_deadline.is_some_and(|last| last < self.passed + self.quiet);
         if is_busy { Ended::Left } else { Ended::Silent }
     }
 }
 
+/// Relays datagrams between a client and one task. `served` holds the task's counters if it runs on
+/// this node.
 async fn relay(
     client: &mut Client,
     way: Destination<Box<Upstream>>,
-    unread: &Unread,
-    mut counted: Counted,
+    unread: &UnreadLimit,
+    mut counted: ConnectionGuard,
     counters: &PortCounters,
+    served: Option<&PortCounters>,
 ) -> Ended {
+    let _open = served.map(Open::new);
     let mut signal = counted.signal();
-    let (mut deadline, mut is_answered) = (Deadline::new(client.place.is_kept()), false);
+    let (mut deadline, mut is_answered) = (Deadline::new(client.permit.is_kept()), false);
     let mut task = match way {
         Destination::Local(upstream) => Task::Local(upstream),
         Destination::Remote(tx, rx, first) => Task::Remote(tx, Datagrams::new(rx, first, unread)),
@@ -302,38 +313,40 @@ async fn relay(
             () = std::future::ready(()), if signal == DrainSignal::Abort => return Ended::Left,
             () = std::future::ready(()), if signal == DrainSignal::Draining && !deadline.is_leaving() => deadline.leave(),
             next = counted.next_signal() => signal = next,
-            () = client.place.lost() => return Ended::Silent,
+            () = client.permit.lost() => return Ended::Silent,
             () = sleep_until(deadline.at()) => return deadline.ended(),
             Some((datagram, _room)) = client.rx.recv() => {
                 deadline.pass();
                 if is_answered {
-                    client.place.keep();
+                    client.permit.keep();
                     deadline.keep();
                 }
-                let untaken = Instant::now() + UNTAKEN_MAX;
+                served.inspect(|served| add(&served.bytes_in, datagram.len() as u64));
+                let write_deadline = Instant::now() + WRITE_TIMEOUT;
                 tokio::select! {
                     biased;
                     sent = task.send(datagram) => if sent.is_err() { return Ended::Silent },
                     () = counted.cut() => return Ended::Left,
-                    () = client.place.lost() => return Ended::Silent,
-                    () = sleep_until(untaken) => return Ended::Silent,
+                    () = client.permit.lost() => return Ended::Silent,
+                    () = sleep_until(write_deadline) => return Ended::Silent,
                 }
             }
             received = task.receive() => {
-                // A socket tells here what its peer refused; a stream that broke is over.
+                // A socket error or a closed stream ends the flow.
                 let Ok(Some(datagram)) = received else { return Ended::Silent };
                 deadline.pass();
                 is_answered = true;
                 add(&counters.bytes_out, datagram.len() as u64);
-                if client.socket.send(client.addr, client.asked, &datagram).await.is_err() {
-                    tracing::debug!(client = %client.addr, "an answer could not be sent");
+                served.inspect(|served| add(&served.bytes_out, datagram.len() as u64));
+                if client.socket.send(client.addr, client.dst_ip, &datagram).await.is_err() {
+                    tracing::debug!(client = %client.addr, "failed to send datagram to client");
                 }
             }
         }
     }
 }
 
-/// The way of datagrams to a task.
+/// Transport to a task: a local socket or a stream to another node.
 enum Task {
     Local(Box<Upstream>),
     Remote(Box<dyn Tx>, Datagrams),
@@ -350,7 +363,7 @@ impl Task {
         }
     }
 
-    /// The next datagram; none at the end. Nothing is lost if this is dropped while it waits.
+    /// Receives the next datagram, or `None` at the end of the stream. Cancel safe.
     async fn receive(&mut self) -> Result<Option<Bytes>, ()> {
         match self {
             Self::Local(upstream) => upstream.receive().await.map(Some).map_err(|_| ()),
@@ -359,7 +372,7 @@ impl Task {
     }
 }
 
-/// A datagram on a stream: its length, then its bytes.
+/// Frames a datagram for a stream by prefixing its length as a big-endian `u16`.
 fn framed(datagram: &[u8]) -> Bytes {
     let datagram = &datagram[..datagram.len().min(DATAGRAM_BYTES_MAX)];
     let mut bytes = BytesMut::with_capacity(LENGTH_BYTES + datagram.len());
@@ -368,34 +381,34 @@ fn framed(datagram: &[u8]) -> Bytes {
     bytes.freeze()
 }
 
-/// Datagrams that come on a stream.
+/// Reads length-prefixed datagrams from a stream.
 struct Datagrams {
     rx: Box<dyn Rx>,
     buffer: BytesMut,
     limit: Arc<EvictingLimit>,
-    /// Held while a part of a datagram is kept.
-    begun: Option<EvictablePlace>,
+    /// Permit held while a partial datagram is buffered.
+    started: Option<EvictablePermit>,
 }
 
 impl Datagrams {
-    fn new(rx: Box<dyn Rx>, first: Bytes, unread: &Unread) -> Self {
-        Self { rx, buffer: BytesMut::from(&first[..]), limit: Arc::clone(&unread.datagrams), begun: None }
+    fn new(rx: Box<dyn Rx>, first: Bytes, unread: &UnreadLimit) -> Self {
+        Self { rx, buffer: BytesMut::from(&first[..]), limit: Arc::clone(&unread.datagrams), started: None }
     }
 
-    /// The next one; none at the end. Nothing is lost if this is dropped while it waits.
+    /// Returns the next datagram, or `None` at the end of the stream. Cancel safe.
     async fn next(&mut self) -> Result<Option<Bytes>, String> {
         loop {
-            if let Some(datagram) = unframed(&mut self.buffer) {
-                self.begun = None;
+            if let Some(datagram) = take_datagram(&mut self.buffer) {
+                self.started = None;
                 return Ok(Some(datagram));
             }
-            if !self.buffer.is_empty() && self.begun.is_none() {
-                self.begun = Some(self.limit.take());
+            if !self.buffer.is_empty() && self.started.is_none() {
+                self.started = Some(self.limit.take());
             }
             let read = tokio::select! {
                 biased;
                 read = self.rx.read() => read?,
-                () = evicted(self.begun.as_ref()) => return Err("others need the memory".to_owned()),
+                () = evicted(self.started.as_ref()) => return Err("flow evicted to free memory".to_owned()),
             };
             match read {
                 Some(bytes) => self.buffer.extend_from_slice(&bytes),
@@ -405,8 +418,8 @@ impl Datagrams {
     }
 }
 
-/// Take a datagram from the front, if it is there whole.
-fn unframed(buffer: &mut BytesMut) -> Option<Bytes> {
+/// Removes and returns the first datagram in `buffer`, if it is complete.
+fn take_datagram(buffer: &mut BytesMut) -> Option<Bytes> {
     let head: [u8; LENGTH_BYTES] = buffer.first_chunk().copied()?;
     let length = usize::from(u16::from_be_bytes(head));
     if buffer.len() < LENGTH_BYTES + length {
@@ -416,32 +429,38 @@ fn unframed(buffer: &mut BytesMut) -> Option<Bytes> {
     Some(buffer.split_to(length).freeze())
 }
 
-/// Between a task of this node and the stream of another node, which has the client.
+/// Relays datagrams between a local task and a stream from the client's ingress node.
 pub(super) async fn far(
-    unread: &Unread,
+    unread: &UnreadLimit,
     mut upstream: Box<Upstream>,
     mut tx: Box<dyn Tx>,
     rx: Box<dyn Rx>,
     first: Bytes,
-    mut counted: Counted,
+    mut counted: ConnectionGuard,
+    served: &PortCounters,
 ) {
+    let _open = Open::new(served);
     let mut datagrams = Datagrams::new(rx, first, unread);
     loop {
         tokio::select! {
             biased;
             () = counted.closed() => return tx.reset(),
             datagram = datagrams.next() => match datagram {
-                Ok(Some(datagram)) => upstream.send(&datagram).await,
-                // The client's node decides when the flow ends.
+                Ok(Some(datagram)) => {
+                    add(&served.bytes_in, datagram.len() as u64);
+                    upstream.send(&datagram).await;
+                }
+                // The ingress node decides when the flow ends.
                 Ok(None) | Err(_) => return,
             },
             received = upstream.receive() => {
                 let Ok(datagram) = received else { return };
+                add(&served.bytes_out, datagram.len() as u64);
                 tokio::select! {
                     biased;
                     sent = tx.write(framed(&datagram)) => if sent.is_err() { return },
                     () = counted.closed() => return tx.reset(),
-                    () = tokio::time::sleep(UNTAKEN_MAX) => return tx.reset(),
+                    () = tokio::time::sleep(WRITE_TIMEOUT) => return tx.reset(),
                 }
             }
         }
@@ -456,13 +475,13 @@ mod tests {
     use shoal_core::task::BoxFuture;
 
     use super::super::flows::Flows as TaskFlows;
-    use super::super::places::Places;
-    use super::super::unread::DATAGRAMS_PART as MEMORY_PART;
+    use super::super::permits::Permits;
+    use super::super::unread::DATAGRAMS_DIVISOR as MEMORY_DIVISOR;
     use super::*;
 
     proptest! {
         #[test]
-        fn datagrams_come_out_as_they_went_in(
+        fn datagram_framing_round_trips(
             datagrams in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..10),
             piece in 1usize..50,
         ) {
@@ -470,7 +489,7 @@ mod tests {
             let (mut buffer, mut out) = (BytesMut::new(), Vec::new());
             for bytes in bytes.chunks(piece) {
                 buffer.extend_from_slice(bytes);
-                while let Some(datagram) = unframed(&mut buffer) {
+                while let Some(datagram) = take_datagram(&mut buffer) {
                     out.push(datagram.to_vec());
                 }
             }
@@ -479,13 +498,13 @@ mod tests {
     }
 
     #[test]
-    fn what_a_flow_does_not_take_is_dropped_and_counted() {
+    fn datagrams_over_queue_limit_are_dropped_and_counted() {
         let counters = PortCounters::default();
         let key = (SocketAddr::from(([192, 0, 2, 1], 7)), None);
         let (queue, mut rx) = Queue::new();
         let flows = BTreeMap::from([(key, queue)]);
         let dropped = || counters.dropped.load(std::sync::atomic::Ordering::Relaxed);
-        let pass = |datagram: &Bytes| pass_on(&flows, key, datagram.clone(), &counters);
+        let pass = |datagram: &Bytes| enqueue(&flows, key, datagram.clone(), &counters);
         let (short, long) = (Bytes::from_static(b"a"), Bytes::from(vec![0; QUEUE.1 / 4]));
         assert!((0..QUEUE.0 + 2).all(|_| pass(&short).is_none()));
         assert_eq!(dropped(), 2, "too many");
@@ -493,11 +512,11 @@ mod tests {
         assert!((0..7).all(|_| pass(&long).is_none()));
         assert_eq!(dropped(), 5, "too long together");
         drop(rx);
-        // Of a flow that has ended nothing is lost: it is for the next one.
+        // A datagram for a closed flow is returned so that it can start a new flow.
         assert_eq!((pass(&short), dropped()), (Some(short.clone()), 5));
     }
 
-    /// A stream whose other end neither reads nor writes.
+    /// A stream whose peer neither reads nor writes.
     #[derive(Debug)]
     struct Stuck;
 
@@ -524,8 +543,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_flow_whose_task_takes_nothing_ends_soon_and_at_once_where_others_need_its_place() {
-        let (places, flows) = (Places::new(4), TaskFlows::default());
+    async fn blocked_flow_ends_on_timeout_or_eviction() {
+        let (permits, flows) = (Permits::new(4), TaskFlows::default());
         for is_needed in [false, true] {
             let (queue, rx) = Queue::new();
             assert!(queue.push(Bytes::from_static(b"never taken")));
@@ -533,29 +552,30 @@ mod tests {
             let mut client = Client {
                 socket: Arc::new(Socket::bind(Some(at), 0).unwrap()),
                 addr: (at, 9).into(),
-                asked: None,
+                dst_ip: None,
                 rx,
-                place: places.flow(at).unwrap(),
+                permit: permits.flow(at).unwrap(),
             };
             let way = Destination::Remote(Box::new(Stuck), Box::new(Stuck), Bytes::new());
             let counted = flows.enter(TaskId::from_u128(1)).unwrap();
-            let (began, counters) = (Instant::now(), PortCounters::default());
+            let (started_at, counters) = (Instant::now(), PortCounters::default());
             let others = async {
-                tokio::time::sleep(UNTAKEN_MAX / 5).await;
-                if is_needed { places.flow(at) } else { None }
+                tokio::time::sleep(WRITE_TIMEOUT / 5).await;
+                if is_needed { permits.flow(at) } else { None }
             };
-            let unread = Unread::new(1 << 30);
-            let (ended, _other) = tokio::join!(relay(&mut client, way, &unread, counted, &counters), others);
-            let most = if is_needed { UNTAKEN_MAX / 2 } else { UNTAKEN_MAX * 2 };
-            assert!(ended == Ended::Silent && began.elapsed() < most, "{:?}", began.elapsed());
+            let unread = UnreadLimit::new(1 << 30);
+            let (ended, _other) =
+                tokio::join!(relay(&mut client, way, &unread, counted, &counters, None), others);
+            let most = if is_needed { WRITE_TIMEOUT / 2 } else { WRITE_TIMEOUT * 2 };
+            assert!(ended == Ended::Silent && started_at.elapsed() < most, "{:?}", started_at.elapsed());
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn of_datagrams_that_are_never_whole_only_so_many_are_kept() {
-        let unread = Unread::new(2 * MEMORY_PART * DATAGRAM_BYTES_MAX as u64);
-        let begun = || Datagrams::new(Box::new(Stuck), Bytes::from_static(&[1, 0, 7]), &unread);
-        let (mut first, mut second, mut third) = (begun(), begun(), begun());
+    async fn oldest_partial_datagram_is_evicted_at_limit() {
+        let unread = UnreadLimit::new(2 * MEMORY_DIVISOR * DATAGRAM_BYTES_MAX as u64);
+        let started = || Datagrams::new(Box::new(Stuck), Bytes::from_static(&[1, 0, 7]), &unread);
+        let (mut first, mut second, mut third) = (started(), started(), started());
         assert!(first.next().now_or_never().is_none() && second.next().now_or_never().is_none());
         assert!(third.next().now_or_never().is_none());
         assert_eq!(first.next().now_or_never().map(|ended| ended.is_err()), Some(true));
@@ -563,26 +583,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_flow_ends_when_it_falls_silent_and_sooner_when_its_task_leaves() {
+    async fn flow_deadline_tracks_idleness_and_draining() {
         let mut deadline = Deadline::new(false);
-        assert_eq!(deadline.at() - Instant::now(), NEW_MAX);
+        assert_eq!(deadline.at() - Instant::now(), NEW_FLOW_IDLE_TIMEOUT);
         deadline.keep();
         assert_eq!(deadline.at() - Instant::now(), IDLE_MAX);
         tokio::time::advance(IDLE_MAX / 2).await;
         deadline.pass();
         assert_eq!(deadline.at() - Instant::now(), IDLE_MAX);
         deadline.leave();
-        assert_eq!((deadline.at() - Instant::now(), deadline.ended()), (LEAVING.0, Ended::Silent));
-        let last = Instant::now() + LEAVING.1;
+        assert_eq!((deadline.at() - Instant::now(), deadline.ended()), (DRAINING_TIMEOUTS.0, Ended::Silent));
+        let last = Instant::now() + DRAINING_TIMEOUTS.1;
         for _ in 0..100 {
-            tokio::time::advance(LEAVING.0 / 2).await;
+            tokio::time::advance(DRAINING_TIMEOUTS.0 / 2).await;
             deadline.pass();
             deadline.leave();
         }
         assert_eq!(
             (deadline.at(), deadline.ended()),
             (last, Ended::Left),
-            "what passes still goes on elsewhere"
+            "active traffic still moves to another task"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! What another node has sent and a client, or a task, does not take.
+//! Limits the memory held for data from other nodes that a client or task is not reading.
 
 use std::future::{Future as _, poll_fn};
 use std::pin::pin;
@@ -12,49 +12,50 @@ use tokio::net::TcpStream;
 use super::copy::write_all;
 use super::stats::add;
 use super::udp::DATAGRAM_BYTES_MAX;
-use crate::limit::EvictingLimit;
-use crate::quic::STREAM_BYTES;
+use crate::limits::EvictingLimit;
+use crate::transport::quic::STREAM_BYTES;
 
-/// One part of the host's memory in so many is for it.
-const MEMORY_PART: u64 = 4;
-/// And one for datagrams of which a part has come.
-pub(super) const DATAGRAMS_PART: u64 = 16;
+/// Unread stream data may use `1 / MEMORY_DIVISOR` of host memory.
+const MEMORY_DIVISOR: u64 = 4;
+/// Partially received datagrams may use `1 / DATAGRAMS_DIVISOR` of host memory.
+pub(super) const DATAGRAMS_DIVISOR: u64 = 16;
 
-/// Connections whose socket takes no more of what came on their stream. QUIC holds that, up to [`STREAM_BYTES`] for each, so whoever
-/// has taken nothing for the longest is broken off where memory would run out.
+/// Limits the number of connections blocked on a socket write. QUIC buffers up to [`STREAM_BYTES`]
+/// for each one, so the connection blocked for the longest is aborted when the limit is reached.
 #[derive(Debug)]
-pub(super) struct Unread {
+pub(super) struct UnreadLimit {
     limit: Arc<EvictingLimit>,
-    /// Flows of datagrams that wait for the rest of one.
+    /// Limit for UDP flows that hold a partial datagram.
     pub(super) datagrams: Arc<EvictingLimit>,
-    broken_off: AtomicU64,
+    aborted: AtomicU64,
 }
 
-impl Unread {
-    /// On a host with so many bytes of memory.
+impl UnreadLimit {
+    /// Creates the limits for a host with `memory` bytes of RAM.
     pub(super) fn new(memory: u64) -> Self {
         let limit = |part: u64, bytes: u64| {
             Arc::new(EvictingLimit::new(usize::try_from(memory / part / bytes).unwrap_or(usize::MAX)))
         };
         Self {
-            limit: limit(MEMORY_PART, STREAM_BYTES.into()),
-            datagrams: limit(DATAGRAMS_PART, DATAGRAM_BYTES_MAX as u64),
-            broken_off: AtomicU64::default(),
+            limit: limit(MEMORY_DIVISOR, STREAM_BYTES.into()),
+            datagrams: limit(DATAGRAMS_DIVISOR, DATAGRAM_BYTES_MAX as u64),
+            aborted: AtomicU64::default(),
         }
     }
 
-    pub(super) fn of_this_host() -> Self {
+    pub(super) fn from_host_memory() -> Self {
         let info = rustix::system::sysinfo();
-        #[allow(clippy::useless_conversion, reason = "its fields have 32 bits on some processors")]
+        #[allow(clippy::useless_conversion, reason = "the fields are 32 bits wide on some architectures")]
         Self::new(u64::from(info.totalram).saturating_mul(info.mem_unit.into()))
     }
 
-    /// How many connections were broken off.
-    pub(super) fn broken_off(&self) -> u64 {
-        self.broken_off.load(Ordering::Relaxed)
+    /// Returns the number of connections aborted to free memory.
+    pub(super) fn aborted(&self) -> u64 {
+        self.aborted.load(Ordering::Relaxed)
     }
 
-    /// Write all of it, unless the other node gives the connection up meanwhile, or others need the memory.
+    /// Writes all of `bytes`. Fails if the peer node aborts the connection or the connection is
+    /// evicted to free memory.
     pub(super) async fn write(
         &self,
         to: &TcpStream,
@@ -65,13 +66,13 @@ impl Unread {
         if let Poll::Ready(written) = poll_fn(|cx| Poll::Ready(writing.as_mut().poll(cx))).await {
             return written.map_err(|_| ());
         }
-        let place = self.limit.take();
+        let permit = self.limit.take();
         tokio::select! {
             biased;
             written = writing => written.map_err(|_| ()),
             () = given_up => Err(()),
-            () = place.evicted() => {
-                add(&self.broken_off, 1);
+            () = permit.evicted() => {
+                add(&self.aborted, 1);
                 Err(())
             }
         }

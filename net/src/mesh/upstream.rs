@@ -1,8 +1,10 @@
-//! A flow's sockets to a task of this host: under its client's address, and under the host's if no answer comes that way.
+//! UDP sockets from a flow to a local task. They use the client's source address and fall back to
+//! the host's if no replies arrive.
 //!
-//! Sending a datagram does not show whether an answer can come back: only a client that goes on without one shows that it
-//! may not. Some tasks never answer, and need the address to tell their clients apart: a flow that gets no answer under the
-//! host's address either goes back to its client's.
+//! A successful send does not prove that replies can get back. The only sign of a broken return
+//! path is a client that keeps sending without a reply. However, some tasks never reply and need
+//! the source address to distinguish clients. So if the host's address gets no reply either, the
+//! flow switches back to the client's.
 
 use std::cell::RefCell;
 use std::io;
@@ -17,63 +19,66 @@ use tokio::time::Instant;
 
 use super::transparent_proxy::{SourceAddress, TransparentProxy, TransparentSocket};
 use super::udp::DATAGRAM_BYTES_MAX;
-use crate::limit::{EvictablePlace, EvictingLimit, evicted};
+use crate::limits::{EvictablePermit, EvictingLimit, evicted};
 
-/// A client that still sends this long after the first datagram that got no answer tries the other address.
-const SILENT_MAX: Duration = Duration::from_secs(2);
-/// Each time that this was in vain it is tried again after so many times as long.
-const LATER: u32 = 30;
+/// How long a flow can send without getting a reply before it switches to the other source address.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Factor by which the wait before trying the host's address grows each time that address gets no
+/// reply.
+const BACKOFF_FACTOR: u32 = 30;
 
-/// Whose address a flow has.
+/// State machine that selects a flow's source address.
 #[derive(Debug)]
 struct SourceProbe {
     source: SourceAddress,
-    /// Since when the client has sent without an answer.
+    /// Time of the first datagram without a reply.
     since: Option<Instant>,
-    /// How long it does so under its own address.
-    patience: Duration,
-    /// An answer came, or there is no choice.
+    /// How long to wait for a reply on the client's address before switching.
+    reply_timeout: Duration,
+    /// Whether the choice is final, because a reply arrived or only the host's address is
+    /// available.
     settled: bool,
 }
 
 impl SourceProbe {
     fn new(source: SourceAddress) -> Self {
-        Self { source, since: None, patience: SILENT_MAX, settled: source == SourceAddress::Host }
+        Self { source, since: None, reply_timeout: REPLY_TIMEOUT, settled: source == SourceAddress::Host }
     }
 
-    /// The client sends. Whether it got no answer for so long that something is to be done.
-    fn sends(&mut self) -> bool {
+    /// Records a datagram from the client. Returns whether the wait for a reply has timed out.
+    fn record_send(&mut self) -> bool {
         if self.settled {
             return false;
         }
-        let most = if self.source == SourceAddress::Client { self.patience } else { SILENT_MAX };
+        let most = if self.source == SourceAddress::Client { self.reply_timeout } else { REPLY_TIMEOUT };
         self.since.get_or_insert_with(Instant::now).elapsed() >= most
     }
 
-    /// Go on under the other address.
+    /// Switches to the other source address.
     fn turn(&mut self) {
         self.source = match self.source {
             SourceAddress::Client => SourceAddress::Host,
             SourceAddress::Host => {
-                self.patience = self.patience.saturating_mul(LATER);
+                self.reply_timeout = self.reply_timeout.saturating_mul(BACKOFF_FACTOR);
                 SourceAddress::Client
             }
         };
         self.wait();
     }
 
-    /// Go on as before, for as long again.
+    /// Restarts the timeout without switching addresses.
     fn wait(&mut self) {
         self.since = Some(Instant::now());
     }
 
-    /// Nobody listens yet: that is no silence.
+    /// Clears the timeout after an ICMP refusal, which only means that the task is not listening
+    /// yet.
     fn refused(&mut self) {
         self.since = None;
     }
 
-    /// An answer came. Whether that settles which address it is.
-    fn answered(&mut self, source: SourceAddress) -> bool {
+    /// Records a reply on `source`. Returns whether this reply made the choice final.
+    fn on_response(&mut self, source: SourceAddress) -> bool {
         if self.settled {
             return false;
         }
@@ -82,34 +87,34 @@ impl SourceProbe {
     }
 }
 
-/// One port in so many of those that the kernel gives to calls may be a flow's: the others are for the host's own programs.
-const PORTS_PART: usize = 4;
-/// The kernel's default.
+/// Flows may use `1 / PORTS_DIVISOR` of the ephemeral ports. The rest are left for other programs.
+const PORTS_DIVISOR: usize = 4;
+/// Size of the default Linux ephemeral port range.
 const PORTS: usize = 28_232;
 
-/// Counts flows under this host's address: each has a port there.
+/// Limits the flows that use the host's address, since each occupies an ephemeral port.
 #[derive(Debug, Default)]
 pub(super) struct HostPorts(OnceLock<Arc<EvictingLimit>>);
 
 impl HostPorts {
-    fn take(&self) -> EvictablePlace {
+    fn take(&self) -> EvictablePermit {
         let limit = self.0.get_or_init(|| {
             let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
             let ends: Vec<usize> = range.split_whitespace().filter_map(|end| end.parse().ok()).collect();
             let ports = if let [first, last] = ends[..] { last.saturating_sub(first) + 1 } else { PORTS };
-            Arc::new(EvictingLimit::new(ports / PORTS_PART))
+            Arc::new(EvictingLimit::new(ports / PORTS_DIVISOR))
         });
         limit.take()
     }
 }
 
-/// A flow's socket under this host's address.
+/// A flow's socket bound to the host's address.
 struct HostSocket {
     socket: UdpSocket,
-    port: EvictablePlace,
+    port: EvictablePermit,
 }
 
-/// A flow's sockets to a task. Once there are two, both are kept: an answer may be late.
+/// A flow's sockets to a task. After a switch both sockets stay open to receive late replies.
 pub(super) struct Upstream {
     clients: Arc<TransparentProxy>,
     task: TaskId,
@@ -120,7 +125,7 @@ pub(super) struct Upstream {
 }
 
 impl Upstream {
-    /// By the socket `transparent`, or under the host's address.
+    /// Uses the `transparent` socket if given, and otherwise connects from the host's address.
     pub(super) async fn open(
         clients: &Arc<TransparentProxy>,
         task: TaskId,
@@ -149,11 +154,11 @@ impl Upstream {
     }
 
     pub(super) async fn send(&mut self, datagram: &[u8]) {
-        if self.probe.sends() {
+        if self.probe.record_send() {
             self.turn().await;
         }
         let Some(socket) = self.socket(self.probe.source) else { return };
-        // That an earlier one was refused, by ICMP, is told now and in place of this one: it is sent again.
+        // An ICMP refusal of an earlier datagram fails this send without transmitting, so retry.
         if let Err(error) = socket.send(datagram).await
             && error.kind() == io::ErrorKind::ConnectionRefused
         {
@@ -162,16 +167,16 @@ impl Upstream {
         }
     }
 
-    /// The next datagram of the task. Nothing is lost if this is dropped while it waits.
+    /// Receives the next datagram from the task. Cancel safe.
     pub(super) async fn receive(&mut self) -> io::Result<Bytes> {
         loop {
             for source in [SourceAddress::Client, SourceAddress::Host] {
-                match self.socket(source).map(receive_now) {
-                    // Before it was connected anybody could reach it.
+                match self.socket(source).map(try_receive) {
+                    // Ignore other senders, whose datagrams may have been queued before `connect`.
                     Some(Ok((_, from))) if (from.ip(), from.port()) != (self.addr.ip(), self.addr.port()) => {
                     }
                     Some(Ok((datagram, _))) => {
-                        self.answered(source);
+                        self.on_response(source);
                         return Ok(datagram);
                     }
                     Some(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
@@ -185,22 +190,25 @@ impl Upstream {
                 biased;
                 ready = readable(self.socket(SourceAddress::Client)) => ready?,
                 ready = readable(self.socket(SourceAddress::Host)) => ready?,
-                () = evicted(self.direct.as_ref().map(|direct| &direct.port)) => return Err(io::Error::other("another flow needs its port")),
+                () = evicted(self.direct.as_ref().map(|direct| &direct.port)) => return Err(io::Error::other("flow evicted to free its port")),
             }
         }
     }
 
-    /// The client got no answer: try the other address.
+    /// Switches the source address after a reply timeout, unless the task's cached choice matches
+    /// the current address.
     async fn turn(&mut self) {
         let found = self.clients.found(self.task, Protocol::Udp);
         match self.probe.source {
-            // Other flows get answers under the host's address.
+            // Other flows get replies on the host's address.
             SourceAddress::Host if found == Some(SourceAddress::Host) => return self.probe.wait(),
-            SourceAddress::Host => self.clients.note(self.task, Protocol::Udp, SourceAddress::Client),
+            SourceAddress::Host => {
+                self.clients.record_source(self.task, Protocol::Udp, SourceAddress::Client)
+            }
             SourceAddress::Client => {
                 let clients = Arc::clone(&self.clients);
                 tokio::spawn(async move { clients.put_back().await });
-                // Other flows get answers under the client's address, or found that none come under either.
+                // Other flows get replies on the client's address, or got none on either address.
                 if found == Some(SourceAddress::Client) {
                     return self.probe.wait();
                 }
@@ -215,21 +223,23 @@ impl Upstream {
         self.probe.turn();
     }
 
-    fn answered(&mut self, source: SourceAddress) {
-        if !self.probe.answered(source) {
+    fn on_response(&mut self, source: SourceAddress) {
+        if !self.probe.on_response(source) {
             return;
         }
-        self.clients.note(self.task, Protocol::Udp, source);
+        self.clients.record_source(self.task, Protocol::Udp, source);
         if source == SourceAddress::Host {
-            tracing::debug!(task = %self.task, "a task does not answer datagrams of its client's address: it is asked under this host's");
+            tracing::debug!(task = %self.task, "task does not respond to datagrams from the client's source address; using the \
+                 host's address");
         }
     }
 }
 
-/// A datagram that is there already, and who sent it.
-fn receive_now(socket: &UdpSocket) -> io::Result<(Bytes, SocketAddr)> {
+/// Returns a pending datagram and its sender without blocking.
+fn try_receive(socket: &UdpSocket) -> io::Result<(Bytes, SocketAddr)> {
     thread_local! {
-        /// For all flows: one each would take gigabytes where there are many.
+        /// Receive buffer shared by all flows on this thread, because one per flow could add up to
+        /// gigabytes.
         static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; DATAGRAM_BYTES_MAX]);
     }
     BUFFER.with_borrow_mut(|buffer| {
@@ -238,7 +248,7 @@ fn receive_now(socket: &UdpSocket) -> io::Result<(Bytes, SocketAddr)> {
     })
 }
 
-/// Returns when there is something to receive; never without a socket.
+/// Waits until the socket is readable. Never completes if `socket` is `None`.
 async fn readable(socket: Option<&UdpSocket>) -> io::Result<()> {
     match socket {
         Some(socket) => socket.readable().await,
@@ -246,7 +256,7 @@ async fn readable(socket: Option<&UdpSocket>) -> io::Result<()> {
     }
 }
 
-/// A socket of this host to a task's address.
+/// Connects a UDP socket to a task from the host's address.
 async fn connect(clients: &TransparentProxy, addr: SocketAddr) -> io::Result<HostSocket> {
     let port = clients.ports.take();
     let any: IpAddr =
@@ -265,69 +275,76 @@ mod tests {
     const SHORT: Duration = Duration::from_millis(1);
 
     #[tokio::test(start_paused = true)]
-    async fn a_flow_that_is_answered_keeps_its_address() {
+    async fn flow_with_reply_keeps_its_source_address() {
         let mut probe = SourceProbe::new(SourceAddress::Client);
-        assert!(!probe.sends());
-        advance(SILENT_MAX - SHORT).await;
-        assert!(!probe.sends());
-        assert!(probe.answered(SourceAddress::Client));
-        advance(SILENT_MAX * LATER).await;
-        assert!(!probe.sends() && !probe.answered(SourceAddress::Host), "it was settled");
+        assert!(!probe.record_send());
+        advance(REPLY_TIMEOUT - SHORT).await;
+        assert!(!probe.record_send());
+        assert!(probe.on_response(SourceAddress::Client));
+        advance(REPLY_TIMEOUT * BACKOFF_FACTOR).await;
+        assert!(
+            !probe.record_send() && !probe.on_response(SourceAddress::Host),
+            "the probe had already been resolved"
+        );
         assert_eq!(probe.source, SourceAddress::Client);
         let mut direct = SourceProbe::new(SourceAddress::Host);
-        assert!(!direct.sends() && !direct.answered(SourceAddress::Host), "there was nothing to settle");
-        advance(SILENT_MAX * LATER).await;
-        assert!(!direct.sends());
+        assert!(
+            !direct.record_send() && !direct.on_response(SourceAddress::Host),
+            "there was no probe to resolve"
+        );
+        advance(REPLY_TIMEOUT * BACKOFF_FACTOR).await;
+        assert!(!direct.record_send());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_goes_on_without_an_answer_tries_the_other_address() {
+    async fn flow_without_reply_switches_source_address() {
         let mut probe = SourceProbe::new(SourceAddress::Client);
-        assert!(!probe.sends());
-        advance(SILENT_MAX).await;
-        assert!(probe.sends());
+        assert!(!probe.record_send());
+        advance(REPLY_TIMEOUT).await;
+        assert!(probe.record_send());
         probe.turn();
         assert_eq!(probe.source, SourceAddress::Host);
-        assert!(!probe.sends());
-        assert!(probe.answered(SourceAddress::Host));
-        advance(SILENT_MAX).await;
-        assert!(!probe.sends(), "it was settled");
+        assert!(!probe.record_send());
+        assert!(probe.on_response(SourceAddress::Host));
+        advance(REPLY_TIMEOUT).await;
+        assert!(!probe.record_send(), "the probe had already been resolved");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_that_answers_nobody_sees_its_clients() {
+    async fn task_that_never_replies_mostly_sees_client_address() {
         let mut probe = SourceProbe::new(SourceAddress::Client);
         let (mut as_client, mut as_host) = (0, 0);
         for _ in 0..3_000 {
-            if probe.sends() {
+            if probe.record_send() {
                 probe.turn();
             }
             match probe.source {
                 SourceAddress::Client => as_client += 1,
                 SourceAddress::Host => as_host += 1,
             }
-            advance(SILENT_MAX / 4).await;
+            advance(REPLY_TIMEOUT / 4).await;
         }
         assert_eq!(
             (as_client, as_host),
             (2_992, 8),
-            "25 minutes, and the host's address twice for two seconds"
+            "25 minutes, with two 2-second probes using the host's address"
         );
-        assert!(probe.answered(SourceAddress::Client), "a late answer counts");
+        assert!(probe.on_response(SourceAddress::Client), "a late response counts");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_refusal_is_no_silence() {
+    async fn icmp_refusal_resets_reply_timeout() {
         let mut probe = SourceProbe::new(SourceAddress::Client);
         for _ in 0..10 {
-            assert!(!probe.sends());
-            advance(SILENT_MAX / 2).await;
+            assert!(!probe.record_send());
+            advance(REPLY_TIMEOUT / 2).await;
             probe.refused();
         }
         assert_eq!(probe.source, SourceAddress::Client);
     }
 
-    /// A task, and a flow to it under another address of this host.
+    /// Returns a socket that acts as the task, and a flow to it with 127.0.0.2 as the client
+    /// address.
     async fn flow(clients: &Arc<TransparentProxy>, id: TaskId) -> (UdpSocket, Upstream) {
         let task = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let addr = task.local_addr().unwrap();
@@ -344,18 +361,18 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_found_out_holds_for_others() {
+    async fn probe_result_is_shared_between_flows() {
         let (clients, id) = (Arc::<TransparentProxy>::default(), TaskId::from_u128(1));
-        // Nothing of this host is to be touched.
-        clients.rules_were_put_back().await;
+        // Prevent the test from changing the host's kernel rules.
+        clients.rules_reinstalled().await;
         let (task, mut upstream) = flow(&clients, id).await;
         let first = seen(&task, &mut upstream).await;
         assert_eq!(first.ip().to_string(), "127.0.0.2");
-        advance(SILENT_MAX).await;
+        advance(REPLY_TIMEOUT).await;
         let second = seen(&task, &mut upstream).await;
         assert_eq!(second.ip().to_string(), "127.0.0.1", "the host's address is tried");
         assert_eq!(clients.found(id, Protocol::Udp), None);
-        // An answer to what was sent before is not lost, and settles it.
+        // A late reply on the first socket is delivered and makes the choice final.
         task.send_to(b"late", first).await.unwrap();
         assert_eq!(upstream.receive().await.unwrap(), "late");
         assert_eq!(clients.found(id, Protocol::Udp), Some(SourceAddress::Client));
@@ -363,25 +380,25 @@ mod tests {
         assert_eq!(upstream.receive().await.unwrap(), "later");
         assert_eq!(seen(&task, &mut upstream).await, first);
 
-        // Where others are answered a flow goes on as it is.
+        // A new flow does not switch, because another flow got a reply on the client's address.
         let (task, mut other) = flow(&clients, id).await;
         let first = seen(&task, &mut other).await;
-        advance(SILENT_MAX).await;
+        advance(REPLY_TIMEOUT).await;
         assert_eq!(seen(&task, &mut other).await, first);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_that_answers_the_host_alone_is_remembered() {
+    async fn reply_on_host_address_is_cached_for_udp_only() {
         let (clients, id) = (Arc::<TransparentProxy>::default(), TaskId::from_u128(1));
-        clients.rules_were_put_back().await;
+        clients.rules_reinstalled().await;
         let (task, mut upstream) = flow(&clients, id).await;
         seen(&task, &mut upstream).await;
-        advance(SILENT_MAX).await;
+        advance(REPLY_TIMEOUT).await;
         let direct = seen(&task, &mut upstream).await;
         task.send_to(b"here", direct).await.unwrap();
         assert_eq!(upstream.receive().await.unwrap(), "here");
         assert_eq!(clients.found(id, Protocol::Udp), Some(SourceAddress::Host));
-        assert_eq!(clients.found(id, Protocol::Tcp), None, "connections find their way by themselves");
+        assert_eq!(clients.found(id, Protocol::Tcp), None, "TCP connections probe independently");
         assert_eq!(seen(&task, &mut upstream).await, direct);
     }
 }

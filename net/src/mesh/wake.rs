@@ -1,4 +1,5 @@
-//! Services that sleep while nobody uses them: their published ports stay open, and the first client wakes them.
+//! Wakes services that are scaled to zero. Their published ports stay open, and the first client
+//! triggers the start of a task.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -10,75 +11,81 @@ use shoal_core::task::BoxFuture;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-/// While clients wait the leader is asked this often: by then it may be another one, which knows nothing of them.
-pub(super) const ASK_EVERY: Duration = Duration::from_secs(1);
-/// The same while no leader answers.
-const ASK_AGAIN: Duration = Duration::from_millis(250);
-/// A new client says something within this, or waits for its server to begin. Who only looks whether a port is open is gone by then.
-const GREETING_MAX: Duration = Duration::from_millis(100);
-/// A connection that was used, and whose service sleeps by now, is kept for another request so long.
+/// Interval between wake requests while clients wait. The request is repeated because a newly
+/// elected leader has no record of the waiting clients.
+pub(super) const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
+/// Retry interval while the leader is unreachable.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Time to wait for a new client's first byte. A port scanner has disconnected by then, so a silent
+/// client is assumed to wait for the server's greeting.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long a keep-alive connection waits for its next request after the service has scaled to
+/// zero.
 const KEPT_MAX: Duration = Duration::from_secs(60);
 
-/// Starts the first task of a service.
+/// Sends wake requests to the cluster leader.
 pub trait Leader: Send + Sync + 'static {
-    /// A client waits for a task of this service, which has none. Returns for how long it may; none if no task will come.
+    /// Requests a first task for `service` because a client is waiting. Returns how long the client
+    /// may wait, or `None` if no task will be started.
     ///
     /// # Errors
-    /// If no leader can be asked.
+    /// Returns an error if the leader is unreachable.
     fn wake(&self, service: ServiceId) -> BoxFuture<'_, Result<Option<Duration>, String>>;
 }
 
-/// What the leader said last of a service.
+/// The leader's cached response to a wake request.
 #[derive(Debug, Default)]
-struct Answer {
-    /// When it holds no more.
+struct CachedResponse {
+    /// Expiry time of the cached response.
     until: Option<Instant>,
     hold: Option<Duration>,
 }
 
-/// Services that clients waited for.
-pub(super) struct Sleepers {
+/// Sends and caches wake requests for services with waiting clients.
+pub(super) struct WakeRequests {
     leader: Arc<dyn Leader>,
-    /// Each has a lock of its own: the leader is asked once for all clients.
-    answers: Mutex<BTreeMap<ServiceId, Arc<tokio::sync::Mutex<Answer>>>>,
+    /// Each service has its own lock, so that concurrent clients share one request to the leader.
+    responses: Mutex<BTreeMap<ServiceId, Arc<tokio::sync::Mutex<CachedResponse>>>>,
 }
 
-impl Sleepers {
+impl WakeRequests {
     pub(super) fn new(leader: Arc<dyn Leader>) -> Self {
-        Self { leader, answers: Mutex::default() }
+        Self { leader, responses: Mutex::default() }
     }
 
-    /// How long a client of a service without tasks may wait for one, since it came; `unknown` where no leader ever said.
+    /// Returns how long after its arrival a client may wait for the service's first task. Falls
+    /// back to `unknown` if the leader is unreachable and no wait time is cached.
     pub(super) async fn hold(&self, service: ServiceId, unknown: Duration) -> Option<Duration> {
-        let answer = Arc::clone(self.answers.lock().entry(service).or_default());
-        let mut answer = answer.lock().await;
-        if answer.until.is_some_and(|until| Instant::now() < until) {
-            return answer.hold;
+        let response = Arc::clone(self.responses.lock().entry(service).or_default());
+        let mut response = response.lock().await;
+        if response.until.is_some_and(|until| Instant::now() < until) {
+            return response.hold;
         }
         let holds = match self.leader.wake(service).await {
             Ok(hold) => {
-                answer.hold = hold;
-                ASK_EVERY
+                response.hold = hold;
+                REQUEST_INTERVAL
             }
             Err(why) => {
-                tracing::debug!(%service, why, "no leader can be asked for a task");
-                answer.hold.get_or_insert(unknown);
-                ASK_AGAIN
+                tracing::debug!(%service, why, "failed to send wake-up request to the leader");
+                response.hold.get_or_insert(unknown);
+                RETRY_INTERVAL
             }
         };
-        answer.until = Some(Instant::now() + holds);
-        answer.hold
+        response.until = Some(Instant::now() + holds);
+        response.hold
     }
 
-    /// Forget services that are there no more.
-    pub(super) fn keep(&self, is_there: impl Fn(ServiceId) -> bool) {
-        self.answers.lock().retain(|service, _| is_there(*service));
+    /// Drops the cached responses of removed services.
+    pub(super) fn keep(&self, exists: impl Fn(ServiceId) -> bool) {
+        self.responses.lock().retain(|service, _| exists(*service));
     }
 }
 
-/// Whether a client whose service has no task wants something of it.
-pub(super) async fn asks(client: &TcpStream, is_new: bool) -> bool {
-    let most = if is_new { GREETING_MAX } else { KEPT_MAX };
+/// Returns whether this client should wake the service. It does if it sends data, or if it is a new
+/// client that stays connected for `FIRST_BYTE_TIMEOUT`.
+pub(super) async fn should_wake(client: &TcpStream, is_new: bool) -> bool {
+    let most = if is_new { FIRST_BYTE_TIMEOUT } else { KEPT_MAX };
     match timeout(most, client.peek(&mut [0])).await {
         Ok(seen) => seen.is_ok_and(|bytes| bytes > 0),
         Err(_) => is_new,
@@ -97,45 +104,45 @@ mod tests {
     const WEB: ServiceId = ServiceId::from_u128(1);
     const UNKNOWN: Duration = Duration::from_secs(3);
 
-    /// Takes a while to answer, and counts how often it was asked.
+    /// Fake leader that responds after a delay and counts requests.
     #[derive(Default)]
-    struct Asked {
+    struct FakeLeader {
         times: AtomicUsize,
-        answer: Mutex<Option<Option<Duration>>>,
+        response: Mutex<Option<Option<Duration>>>,
     }
 
-    impl Leader for Asked {
+    impl Leader for FakeLeader {
         fn wake(&self, _: ServiceId) -> BoxFuture<'_, Result<Option<Duration>, String>> {
             Box::pin(async {
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 self.times.fetch_add(1, Ordering::Relaxed);
-                self.answer.lock().ok_or_else(|| "nobody leads".to_owned())
+                self.response.lock().ok_or_else(|| "no leader".to_owned())
             })
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_leader_is_asked_once_a_second_for_all_clients() {
-        let leader = Arc::new(Asked::default());
-        let (sleepers, hold) = (Sleepers::new(leader.clone()), Duration::from_secs(30));
-        let all = || futures_util::future::join_all((0..100).map(|_| sleepers.hold(WEB, UNKNOWN)));
-        assert_eq!(all().await, [Some(UNKNOWN); 100], "a leader is elected within this");
-        *leader.answer.lock() = Some(Some(hold));
+    async fn concurrent_clients_share_cached_wake_request() {
+        let leader = Arc::new(FakeLeader::default());
+        let (wake_requests, hold) = (WakeRequests::new(leader.clone()), Duration::from_secs(30));
+        let all = || futures_util::future::join_all((0..100).map(|_| wake_requests.hold(WEB, UNKNOWN)));
+        assert_eq!(all().await, [Some(UNKNOWN); 100], "long enough for a leader election");
+        *leader.response.lock() = Some(Some(hold));
         assert_eq!((all().await, leader.times.load(Ordering::Relaxed)), (vec![Some(UNKNOWN); 100], 1));
-        tokio::time::advance(ASK_AGAIN).await;
+        tokio::time::advance(RETRY_INTERVAL).await;
         assert_eq!((all().await, leader.times.load(Ordering::Relaxed)), (vec![Some(hold); 100], 2));
-        *leader.answer.lock() = None;
-        tokio::time::advance(ASK_EVERY).await;
-        assert_eq!(all().await, [Some(hold); 100], "the last leader said so");
-        *leader.answer.lock() = Some(None);
-        tokio::time::advance(ASK_EVERY).await;
+        *leader.response.lock() = None;
+        tokio::time::advance(REQUEST_INTERVAL).await;
+        assert_eq!(all().await, [Some(hold); 100], "the previous leader's response is cached");
+        *leader.response.lock() = Some(None);
+        tokio::time::advance(REQUEST_INTERVAL).await;
         assert_eq!(all().await, [None; 100]);
-        sleepers.keep(|service| service != WEB);
-        assert!(sleepers.answers.lock().is_empty());
+        wake_requests.keep(|service| service != WEB);
+        assert!(wake_requests.responses.lock().is_empty());
     }
 
     #[tokio::test]
-    async fn who_only_looks_whether_a_port_is_open_wakes_nobody() {
+    async fn port_scan_does_not_wake_service() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let connect = || async {
             let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -143,13 +150,13 @@ mod tests {
         };
         let (scanner, accepted) = connect().await;
         drop(scanner);
-        assert!(!asks(&accepted, true).await);
+        assert!(!should_wake(&accepted, true).await);
         let (mut client, accepted) = connect().await;
-        assert!(asks(&accepted, true).await, "it waits for the server's greeting");
+        assert!(should_wake(&accepted, true).await, "the client waits for the server's greeting");
         client.write_all(b"GET").await.unwrap();
-        assert!(asks(&accepted, true).await && asks(&accepted, false).await);
+        assert!(should_wake(&accepted, true).await && should_wake(&accepted, false).await);
         let (client, accepted) = connect().await;
         drop(client);
-        assert!(!asks(&accepted, false).await);
+        assert!(!should_wake(&accepted, false).await);
     }
 }

@@ -1,8 +1,10 @@
-//! The kernel's connection tracking: to which task a virtual address was translated when a flow began. A TCP connection
-//! keeps that task to its end; UDP has no end, so that a task which takes no more traffic would keep the flows of busy
-//! senders for good. Those are deleted here, and the next datagram is translated to another task.
+//! Deletes stale UDP entries from the kernel's connection tracking table.
 //!
-//! Two netlink messages are needed: list all flows, and delete one.
+//! Conntrack pins each flow to the task that its virtual IP was first translated to. TCP
+//! connections eventually close, but a busy UDP sender would stay pinned to a removed task forever.
+//! Once the entry is deleted, the next datagram goes to another task.
+//!
+//! Only two netlink requests are used: dump all flows and delete a flow.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,16 +13,16 @@ use std::time::{Duration, Instant};
 use socket2::Socket;
 
 use super::netlink::{
-    ACKNOWLEDGE, BODY_AT, BUFFER_BYTES, DUMP, ERROR, REQUEST, aligned, attribute, error, message,
+    ACKNOWLEDGE, ATTRIBUTES_OFFSET, BUFFER_BYTES, DUMP, ERROR, REQUEST, aligned, attribute, error, message,
     next_attribute, next_message, open, read_dump, receive,
 };
 
-/// Listing and deleting must be done within this; what is left then is for the next time.
-const TIME_MAX: Duration = Duration::from_secs(3);
-/// Flows that are looked at, and that are deleted, at once.
+/// Time limit for one pass of listing and deleting. Remaining flows are left for the next pass.
+const PASS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of conntrack entries examined per pass.
 const FLOWS_MAX: usize = 1 << 20;
-const FORGET_MAX: usize = 16_384;
-/// A flow's attributes, by which it is deleted, have no more than this.
+const DELETIONS_MAX: usize = 16_384;
+/// Maximum size of the attributes that identify a flow in a delete request.
 const NAME_BYTES_MAX: usize = 512;
 
 const SUBSYSTEM: u16 = 1 << 8;
@@ -43,25 +45,25 @@ const PROTOCOL_NUMBER: u16 = 1;
 #[derive(Debug, PartialEq, Eq)]
 struct Flow {
     family: u8,
-    /// Where its sender sends to.
+    /// Original destination address.
     to: IpAddr,
-    /// The task's address, to which that was translated.
-    answered_by: IpAddr,
-    /// The attributes by which the kernel knows it.
+    /// Task address that the destination was translated to.
+    reply_source: IpAddr,
+    /// Raw netlink attributes that identify the flow to the kernel.
     name: Vec<u8>,
 }
 
-/// Delete the UDP flows that are stale by the address that their sender uses, and the task's that it was translated to.
-/// Returns how many.
+/// Deletes the UDP flows for which `is_stale(original destination, task address)` is true. Returns
+/// the number deleted.
 ///
 /// # Errors
-/// If the kernel lists no flows, or deletes none.
+/// Returns an error if listing or deleting flows fails.
 pub(super) fn forget(is_stale: impl Fn(IpAddr, IpAddr) -> bool) -> io::Result<usize> {
-    let until = Instant::now() + TIME_MAX;
+    let until = Instant::now() + PASS_TIMEOUT;
     let socket = open()?;
     let mut stale = Vec::new();
     all(&socket, until, |flow| {
-        if stale.len() < FORGET_MAX && is_stale(flow.to, flow.answered_by) {
+        if stale.len() < DELETIONS_MAX && is_stale(flow.to, flow.reply_source) {
             stale.push(flow);
         }
     })?;
@@ -70,12 +72,13 @@ pub(super) fn forget(is_stale: impl Fn(IpAddr, IpAddr) -> bool) -> io::Result<us
         if Instant::now() > until {
             break;
         }
-        forgotten += usize::from(forget_one(&socket, flow)?);
+        forgotten += usize::from(delete_flow(&socket, flow)?);
     }
     Ok(forgotten)
 }
 
-/// Visit each UDP flow, of both families at once: the kernel walks its whole table for each request.
+/// Visits every UDP flow. Dumps IPv4 and IPv6 together because the kernel walks its whole table for
+/// each request.
 fn all(socket: &Socket, until: Instant, mut visit: impl FnMut(Flow)) -> io::Result<()> {
     socket.send(&message(GET, REQUEST | DUMP, ANY_FAMILY, &[]))?;
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -92,13 +95,13 @@ fn all(socket: &Socket, until: Instant, mut visit: impl FnMut(Flow)) -> io::Resu
             return Ok(());
         }
         if count == 0 || seen > FLOWS_MAX || Instant::now() > until {
-            return Err(io::Error::other("the kernel has too many flows to look at"));
+            return Err(io::Error::other("too many conntrack entries to scan"));
         }
     }
 }
 
-/// Returns whether it was there still.
-fn forget_one(socket: &Socket, flow: &Flow) -> io::Result<bool> {
+/// Deletes a flow. Returns whether it still existed.
+fn delete_flow(socket: &Socket, flow: &Flow) -> io::Result<bool> {
     socket.send(&message(DELETE, REQUEST | ACKNOWLEDGE, flow.family, &flow.name))?;
     let mut buffer = vec![0; BUFFER_BYTES];
     let count = receive(socket, &mut buffer)?;
@@ -107,13 +110,13 @@ fn forget_one(socket: &Socket, flow: &Flow) -> io::Result<bool> {
         if kind == ERROR {
             return match error(body) {
                 Ok(()) => Ok(true),
-                // It ended by itself.
+                // The flow has already expired.
                 Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
                 Err(error) => Err(error),
             };
         }
     }
-    Err(io::Error::other("the kernel did not say whether a flow is forgotten"))
+    Err(io::Error::other("the kernel did not acknowledge the deletion of a conntrack entry"))
 }
 
 fn address(tuple: &[u8], which: [u16; 2]) -> Option<IpAddr> {
@@ -123,9 +126,9 @@ fn address(tuple: &[u8], which: [u16; 2]) -> Option<IpAddr> {
     v4.map(IpAddr::from).or_else(|| v6().map(IpAddr::from))
 }
 
-/// Read a flow, if it is one of datagrams and whole.
+/// Parses a flow. Returns `None` if it is malformed or not UDP.
 fn read_flow(body: &[u8]) -> Option<Flow> {
-    let (family, mut rest) = (*body.first()?, body.get(BODY_AT..)?);
+    let (family, mut rest) = (*body.first()?, body.get(ATTRIBUTES_OFFSET..)?);
     let (mut original, mut reply, mut name) = (None, None, Vec::new());
     while let Some((number, content, whole)) = next_attribute(&mut rest) {
         match number {
@@ -142,7 +145,7 @@ fn read_flow(body: &[u8]) -> Option<Flow> {
     let protocol = attribute(attribute(original, TUPLE_PROTOCOL)?, PROTOCOL_NUMBER)?;
     let is_udp = protocol.first().is_some_and(|number| i32::from(*number) == libc::IPPROTO_UDP);
     let flow =
-        Flow { family, to: address(original, DESTINATION)?, answered_by: address(reply, SOURCE)?, name };
+        Flow { family, to: address(original, DESTINATION)?, reply_source: address(reply, SOURCE)?, name };
     Some(flow).filter(|flow| is_udp && flow.name.len() <= NAME_BYTES_MAX)
 }
 
@@ -150,52 +153,56 @@ fn read_flow(body: &[u8]) -> Option<Flow> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::netlink::{DONE, attribute_of};
+    use super::super::netlink::{DONE, encode_attribute};
     use super::*;
 
     const NESTED: u16 = 1 << 15;
 
     fn tuple(number: u16, from: [u8; 4], to: [u8; 4], protocol: u8) -> Vec<u8> {
-        let addresses = [attribute_of(SOURCE[0], &from), attribute_of(DESTINATION[0], &to)].concat();
-        let protocol =
-            [attribute_of(PROTOCOL_NUMBER, &[protocol]), attribute_of(2, &[1, 2]), attribute_of(3, &[0, 53])]
-                .concat();
+        let addresses = [encode_attribute(SOURCE[0], &from), encode_attribute(DESTINATION[0], &to)].concat();
+        let protocol = [
+            encode_attribute(PROTOCOL_NUMBER, &[protocol]),
+            encode_attribute(2, &[1, 2]),
+            encode_attribute(3, &[0, 53]),
+        ]
+        .concat();
         let inner = [
-            attribute_of(TUPLE_ADDRESSES | NESTED, &addresses),
-            attribute_of(TUPLE_PROTOCOL | NESTED, &protocol),
+            encode_attribute(TUPLE_ADDRESSES | NESTED, &addresses),
+            encode_attribute(TUPLE_PROTOCOL | NESTED, &protocol),
         ];
-        attribute_of(number | NESTED, &inner.concat())
+        encode_attribute(number | NESTED, &inner.concat())
     }
 
     fn flow(protocol: u8) -> Vec<u8> {
         let attributes = [
             tuple(TUPLE_ORIGINAL, [10, 0, 0, 9], [10, 0, 0, 2], protocol),
             tuple(TUPLE_REPLY, [10, 0, 0, 3], [10, 0, 0, 9], protocol),
-            attribute_of(3, &[0, 0, 1, 0x8e]),
-            attribute_of(ID, &[1, 2, 3, 4]),
+            encode_attribute(3, &[0, 0, 1, 0x8e]),
+            encode_attribute(ID, &[1, 2, 3, 4]),
         ];
         message(NEW, 0, 2, &attributes.concat())
     }
 
     #[test]
-    fn a_flow_is_read_and_named_as_the_kernel_lists_it() {
+    fn udp_flow_is_parsed_and_tcp_flow_is_skipped() {
         let bytes = [flow(17), flow(6), message(DONE, 0, 0, &[])].concat();
         let mut rest = &bytes[..];
         let (kind, body) = next_message(&mut rest).unwrap();
         let read = read_flow(body).unwrap();
         assert_eq!((kind, read.family), (NEW, 2));
-        assert_eq!((read.to, read.answered_by), (IpAddr::from([10, 0, 0, 2]), IpAddr::from([10, 0, 0, 3])));
-        let name = [tuple(TUPLE_ORIGINAL, [10, 0, 0, 9], [10, 0, 0, 2], 17), attribute_of(ID, &[1, 2, 3, 4])]
-            .concat();
+        assert_eq!((read.to, read.reply_source), (IpAddr::from([10, 0, 0, 2]), IpAddr::from([10, 0, 0, 3])));
+        let name =
+            [tuple(TUPLE_ORIGINAL, [10, 0, 0, 9], [10, 0, 0, 2], 17), encode_attribute(ID, &[1, 2, 3, 4])]
+                .concat();
         assert_eq!(read.name, name);
         let (_, tcp) = next_message(&mut rest).unwrap();
-        assert_eq!(read_flow(tcp), None, "a connection of TCP goes on");
+        assert_eq!(read_flow(tcp), None, "TCP connections are not affected");
         assert_eq!(next_message(&mut rest).map(|(kind, _)| kind), Some(DONE));
         assert_eq!(next_message(&mut rest), None);
     }
 
     #[test]
-    fn errors_of_the_kernel_are_read() {
+    fn netlink_errors_are_parsed() {
         assert!(error(&0i32.to_ne_bytes()).is_ok());
         let absent = error(&(-libc::ENOENT).to_ne_bytes()).unwrap_err();
         assert_eq!(absent.raw_os_error(), Some(libc::ENOENT));
@@ -204,10 +211,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_comes_is_read_without_a_panic_and_to_its_end(mut bytes: Vec<u8>, at in 0usize..300, with: u8) {
+        fn parsing_arbitrary_bytes_terminates_without_panic(mut bytes: Vec<u8>, at in 0usize..300, with: u8) {
             let mut changed = flow(17);
-            let place = at % changed.len();
-            changed[place] = with;
+            let position = at % changed.len();
+            changed[position] = with;
             bytes.extend(changed.iter().copied());
             for bytes in [&bytes, &changed] {
                 let mut rest = &bytes[..];

@@ -1,4 +1,5 @@
-//! Puts a network's rules, routes and neighbours into the kernel, and looks whether they are still there.
+//! Installs overlay rules, routes and proxy neighbour entries in the kernel and restores them if
+//! they are removed.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -8,55 +9,64 @@ use std::sync::Arc;
 
 use shoal_core::model::BRIDGE_PREFIX;
 
+use super::drop_counters::RefusedPacketCounts;
 use super::generation;
 use super::nft_rules::{RULES, Rules, TABLE};
-use super::refused_packet_counts::Refused;
-use crate::rtnetlink::{FAMILIES, Route, Rtnetlink};
-use crate::tools::run;
+use crate::host::rtnetlink::{FAMILIES, Route, Rtnetlink};
+use crate::host::tools::run;
 
-/// What is in the kernel, as far as it was put there from here.
+/// Tracks the kernel state that this process has installed.
 #[derive(Debug, Default)]
 pub(super) struct Kernel {
-    refused: Arc<Refused>,
-    /// None if they are not known.
+    refused: Arc<RefusedPacketCounts>,
+    /// The installed rules, or `None` if unknown.
     rules: Option<Rules>,
-    /// What the rules of this host were at when ours were written or last found untouched: it grows with every change of any of them.
+    /// Generation ID of the host's ruleset when Shoal's table was last written or verified.
     generation: Option<u32>,
-    /// How `nft` shows our table as it was written, once it was asked: it changes if somebody else changes it.
+    /// Cached `nft list` output of the table as written, used to detect changes by other programs.
     shown: Option<String>,
     routes: BTreeSet<Route>,
     neighbours: BTreeSet<(String, IpAddr)>,
-    /// Whether it is known to have nothing of ours. An earlier life of this program may have left something.
+    /// Whether the kernel is known to hold no Shoal state. Starts as `false` because a previous run
+    /// may have left some.
     is_clean: bool,
 }
 
 impl Kernel {
-    /// Nothing was put there yet; told is what its rules refuse.
-    pub(super) fn new(refused: Arc<Refused>) -> Self {
+    /// Creates a tracker with nothing installed. `refused` accumulates the rules' drop counters.
+    pub(super) fn new(refused: Arc<RefusedPacketCounts>) -> Self {
         Self { refused, ..Self::default() }
     }
 
-    /// Make the kernel's rules and routes these. With `look`, do not trust that what was put there is still there.
-    pub(super) fn put(&mut self, rules: Rules, routes: &BTreeSet<Route>, look: bool) -> Result<(), String> {
+    /// Applies `rules` and `routes`. If `recheck` is set, first verifies that the installed state is
+    /// still present.
+    pub(super) fn put(
+        &mut self,
+        rules: Rules,
+        routes: &BTreeSet<Route>,
+        recheck: bool,
+    ) -> Result<(), String> {
         self.is_clean = false;
-        if look && self.rules.is_some() && !self.are_untouched() {
+        if recheck && self.rules.is_some() && !self.rules_unchanged() {
             self.rules = None;
         }
         if self.rules.as_ref() != Some(&rules) {
             let change = self.rules.take().and_then(|known| rules.change(&known));
-            // What somebody else took away cannot be changed: then all of it is written anew.
+            // An incremental update fails if another program removed part of the table. Rewrite the
+            // whole table in that case.
             if change.is_none_or(|change| run("nft", &["-f", "-"], &change).is_err()) {
                 self.refused.across(|| run("nft", &["-f", "-"], &rules.whole()))?;
             }
             self.rules = Some(rules);
             (self.generation, self.shown) = (generation(), None);
         }
-        self.put_routes(routes, look)
+        self.set_routes(routes, recheck)
     }
 
-    /// Whether our table is as it was written. To show it takes long where there are many services, so that is done only where the
-    /// number, which does not tell whose rules were changed, is not enough, and not when a change has just been written.
-    fn are_untouched(&mut self) -> bool {
+    /// Returns whether Shoal's table is unchanged since it was written. Listing is slow with many
+    /// services, so it runs only to take a baseline and when the host-wide generation ID has
+    /// changed or is unavailable.
+    fn rules_unchanged(&mut self) -> bool {
         let now = generation();
         let is_same = now == self.generation;
         match &self.shown {
@@ -76,51 +86,51 @@ impl Kernel {
         true
     }
 
-    /// Let bridges answer for these addresses, each with its bridge, and for no others.
-    pub(super) fn put_neighbours(
+    /// Sets the proxy NDP entries to exactly the `wanted` bridge and address pairs.
+    pub(super) fn set_neighbours(
         &mut self,
         wanted: &BTreeSet<(String, IpAddr)>,
-        look: bool,
+        recheck: bool,
     ) -> Result<(), String> {
         if wanted.is_empty() && self.neighbours.is_empty() {
             return Ok(());
         }
         let kernel = Rtnetlink::open().map_err(reason("rtnetlink"))?;
-        if look {
+        if recheck {
             let proxied = kernel.proxied().map_err(reason("neighbours"))?;
             self.neighbours =
                 proxied.into_iter().filter(|(device, _)| device.starts_with(BRIDGE_PREFIX)).collect();
         }
         for (bridge, address) in self.neighbours.difference(wanted) {
-            // What went with its bridge is no mistake.
+            // Ignore errors: the entry may have been removed with its bridge.
             let _ = kernel.delete_proxied(bridge, *address);
         }
         for (bridge, address) in wanted.difference(&self.neighbours) {
             kernel
                 .add_proxied(bridge, *address)
-                .map_err(|error| format!("neighbour {address} on {bridge}: {error}"))?;
+                .map_err(|error| format!("failed to add proxy neighbor {address} on {bridge}: {error}"))?;
         }
         self.neighbours.clone_from(wanted);
         Ok(())
     }
 
-    fn put_routes(&mut self, wanted: &BTreeSet<Route>, look: bool) -> Result<(), String> {
-        if *wanted == self.routes && (!look || wanted.is_empty()) {
+    fn set_routes(&mut self, wanted: &BTreeSet<Route>, recheck: bool) -> Result<(), String> {
+        if *wanted == self.routes && (!recheck || wanted.is_empty()) {
             return Ok(());
         }
         let kernel = Rtnetlink::open().map_err(reason("rtnetlink"))?;
         for family in FAMILIES {
             let has_any = |routes: &BTreeSet<Route>| routes.iter().any(|route| route.family() == family);
-            if has_any(wanted) && (look || !has_any(&self.routes)) {
-                kernel.add_rule(family, TABLE, None).map_err(reason("the rule for our routing table"))?;
-                // An earlier life of this program may have left others.
+            if has_any(wanted) && (recheck || !has_any(&self.routes)) {
+                kernel.add_rule(family, TABLE, None).map_err(reason("failed to add routing rule"))?;
+                // A previous run may have left routes behind.
                 let known = kernel.routes(family, TABLE).map_err(reason("routes"))?;
                 self.routes.retain(|route| route.family() != family);
                 self.routes.extend(known);
             }
         }
         for route in self.routes.difference(wanted) {
-            // What went with its device is no mistake.
+            // Ignore errors: the route may have been removed with its device.
             let _ = kernel.delete_route(route, TABLE);
         }
         let known = std::mem::take(&mut self.routes);
@@ -131,7 +141,7 @@ impl Kernel {
         Ok(())
     }
 
-    /// Take away what was put there, by this life of the program or an earlier one.
+    /// Removes Shoal's rules and routes, including those from a previous run.
     pub(super) fn clear(&mut self) {
         if self.is_clean {
             return;
@@ -150,7 +160,7 @@ impl Kernel {
     }
 }
 
-/// Whether this host has a bridge of any network.
+/// Returns whether any overlay network bridge exists on this host.
 pub(super) fn has_bridges() -> bool {
     let all = std::fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
     let mut names = all.map(|entry| entry.file_name());
@@ -162,17 +172,16 @@ fn reason(what: &str) -> impl Fn(io::Error) -> String {
 }
 
 fn show() -> Option<String> {
-    // Without what is counted: that changes by itself.
+    // `--stateless` omits counter values, which change with traffic.
     run("nft", &["--stateless", "list", "table", "inet", RULES], "").ok()
 }
 
 fn generation() -> Option<u32> {
-    let told = generation::of_rules();
-    told.inspect_err(|error| tracing::debug!(%error, "the kernel does not tell how often its rules changed"))
-        .ok()
+    let result = generation::current_generation();
+    result.inspect_err(|error| tracing::debug!(%error, "failed to read nftables ruleset generation")).ok()
 }
 
-/// How a bridge has to be: it answers for addresses that are elsewhere, at once, and sends nobody another way.
+/// Configures a bridge to proxy ARP and NDP without delay and to send no ICMP redirects.
 pub(super) fn prepare_bridge(bridge: &str, hairpin: bool, ipv6: bool) -> Result<(), String> {
     let conf = format!("/proc/sys/net/ipv4/conf/{bridge}");
     write(&format!("{conf}/proxy_arp"), "1")?;
@@ -183,10 +192,11 @@ pub(super) fn prepare_bridge(bridge: &str, hairpin: bool, ipv6: bool) -> Result<
         write(&format!("/proc/sys/net/ipv6/neigh/{bridge}/proxy_delay"), "0")?;
     }
     if hairpin {
-        // A task that asks itself by a virtual address: the flag goes with each start of its container.
+        // Hairpin mode lets a task reach itself through a virtual IP. The flag is lost on each
+        // container start.
         let kernel = Rtnetlink::open().map_err(reason("rtnetlink"))?;
-        for port in kernel.ports(bridge).map_err(reason("ports of bridges"))? {
-            // A container that is just gone took its port along.
+        for port in kernel.ports(bridge).map_err(reason("failed to list bridge ports"))? {
+            // Ignore errors: the port may have been removed with its container.
             let _ = kernel.set_hairpin(port);
         }
     }
@@ -200,12 +210,12 @@ fn write(path: &str, value: &str) -> Result<(), String> {
     std::fs::write(path, value).map_err(|error| format!("{path}: {error}"))
 }
 
-/// Whether this host has the device.
+/// Returns whether the network device exists on this host.
 pub(super) fn exists(device: &str) -> bool {
     Path::new("/proc/sys/net/ipv4/conf").join(device).exists()
 }
 
-/// Whether bridges pass what they carry through the rules of IP.
+/// Returns whether bridged traffic passes through netfilter (`bridge-nf-call-iptables`).
 pub(super) fn bridge_filter() -> bool {
     let flag = std::fs::read_to_string("/proc/sys/net/bridge/bridge-nf-call-iptables");
     flag.is_ok_and(|flag| flag.trim() == "1")

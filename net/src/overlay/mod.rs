@@ -1,18 +1,19 @@
-//! Networks that span nodes, on this one: the tunnel to other hosts, and the rules and routes of this host's kernel.
+//! This node's side of the overlay networks: the tunnel to other hosts, and kernel rules and
+//! routes.
 //!
-//! On a host a network is a bridge, which the container engine makes. This module adds what the bridge does not do: it
-//! routes the network's other addresses into a device whose packets travel to the node that has them, over the same QUIC as
-//! everything else, and it keeps the rules that translate a virtual address to a task's. Rules and routes live in tables of
-//! their own, are changed in one step, and are put back if somebody removes them. They stay while this program restarts.
+//! On each host, a network is a bridge created by the container engine. This module routes the
+//! network's remote addresses into a TUN device, whose packets travel over QUIC to the right node.
+//! It also maintains the NAT rules from virtual IPs to tasks. Rules and routes have dedicated
+//! tables, are updated atomically and are restored if removed. They persist across daemon restarts.
 
 mod conntrack;
+mod drop_counters;
 mod firewall;
 mod generation;
 mod host;
 mod netlink;
 mod nft_rules;
 mod packet;
-mod refused_packet_counts;
 mod tunnel;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -30,107 +31,114 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tun_rs::DeviceBuilder;
 
-use crate::task_scope::Scope;
-use crate::threads::Threads;
+use crate::runtime::task_scope::Scope;
+use crate::runtime::threads::Threads;
 use crate::{Endpoint, FrameReceiver, FrameSender};
+use drop_counters::RefusedPacketCounts;
 use firewall::Firewall;
 use host::Kernel;
-use nft_rules::{DEVICE, Here};
-use refused_packet_counts::Refused;
+use nft_rules::{DEVICE, LocalNetworks};
 use tunnel::Shared;
 
 #[cfg(fuzzing)]
 pub(crate) use tunnel::fuzz;
 
 /// How often to check that rules and routes are still in the kernel.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// Pause before rules and routes that the kernel refused are tried again.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay before retrying after rules or routes could not be applied.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Looks at the kernel's flows after a task left: at once, and when the rules are looked at next.
-const FLOW_LOOKS: u8 = 2;
-/// Rules that take longer than this are followed by a pause that is as long, up to a limit: they leave half of a processor to others.
-const PUT_SHORT: Duration = Duration::from_millis(20);
-const PUT_PAUSE_MAX: Duration = Duration::from_millis(250);
-/// A task waits so long at most for its networks.
-const READY_MAX: Duration = Duration::from_secs(20);
-/// As bridges have it: the tunnel takes packets of any size, so nothing needs to be smaller.
+/// Number of conntrack scans after a backend is removed: one immediately and one on the next pass.
+const CONNTRACK_SCANS: u8 = 2;
+/// A kernel update that takes longer than this is followed by a pause of the same length (at most
+/// `UPDATE_PAUSE_MAX`), which limits updates to about half a CPU.
+const SLOW_UPDATE_THRESHOLD: Duration = Duration::from_millis(20);
+const UPDATE_PAUSE_MAX: Duration = Duration::from_millis(250);
+/// Maximum time that a task waits for its networks to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
+/// MTU of the TUN device, equal to that of the bridges. The tunnel carries packets of any size, so
+/// it need not be smaller.
 const MTU: u16 = 1500;
 
 pub struct Config {
     pub node: NodeId,
     pub endpoint: Endpoint,
-    /// Whether all nodes share this host and its engine, as in a cluster for trying out: every task is then on it.
+    /// Whether all nodes share this host and its engine, as in a local trial cluster. All tasks are
+    /// then local.
     pub one_host: bool,
-    /// Called with the networks that have tasks here, whenever they change.
-    pub networks_here: NetworksHere,
+    /// Called whenever the set of networks with local tasks changes.
+    pub local_networks: LocalNetworksCallback,
 }
 
-pub type NetworksHere = Box<dyn Fn(&BTreeMap<NetworkId, Arc<NetworkInfo>>) + Send + Sync>;
+pub type LocalNetworksCallback = Box<dyn Fn(&BTreeMap<NetworkId, Arc<NetworkInfo>>) + Send + Sync>;
 
-/// Figures of the tunnel to one node.
+/// Statistics of the tunnel to one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerStats {
     pub node: NodeId,
-    /// Packets sent to it.
+    /// Packets sent to the node.
     pub packets_out: u64,
-    /// Their bytes.
+    /// Bytes sent to the node.
     pub bytes_out: u64,
-    /// Packets that came from it and were passed on.
+    /// Packets received from the node and delivered.
     pub packets_in: u64,
-    /// Their bytes.
+    /// Bytes received from the node and delivered.
     pub bytes_in: u64,
-    /// Packets dropped because the queue was full or the node did not answer.
+    /// Packets dropped because the queue was full or the node was unreachable.
     pub lost: u64,
 }
 
-/// Figures of this node's part of the networks.
+/// Overlay network statistics of this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OverlayStats {
     pub peers: Vec<PeerStats>,
-    /// Packets that were not passed on, by reason.
+    /// Packets dropped by the tunnel, by reason.
     pub dropped: Vec<(&'static str, u64)>,
-    /// Packets that the kernel's rules refused, by reason.
+    /// Packets dropped by the kernel rules, by reason.
     pub refused: Vec<(&'static str, u64)>,
-    /// Bytes that are no IP packet.
+    /// Number of malformed packets and rejected tunnel streams.
     pub malformed: u64,
-    /// Why rules and routes are not as they should be; empty if they are.
+    /// Current error in applying rules and routes, or empty if there is none.
     pub error: String,
 }
 
-/// What the kernel's rules and routes are made from.
+/// Input from which the kernel rules and routes are derived.
 #[derive(Debug, Default)]
 struct DesiredState {
-    /// Tasks and other containers of this node, from before they start until they are removed.
+    /// Network attachments of local tasks and standalone containers, from before their start until
+    /// their removal.
     tasks: BTreeMap<TaskId, Vec<TaskNetwork>>,
-    /// All networks that there are services in.
+    /// All networks that appear in routes.
     networks: BTreeMap<NetworkId, Arc<NetworkInfo>>,
     table: Arc<OverlayTable>,
-    /// Whether routes have come from the leader. Until then the kernel keeps the rules of the program's last run.
+    /// Whether routes have arrived from the leader. Until then, the rules from the previous run
+    /// stay in place.
     informed: bool,
-    /// Counts the changes.
+    /// Sequence number, incremented on every change.
     number: u64,
-    /// Counts those of containers here, whose bridges have to be made ready.
+    /// Incremented when a local container is attached or started, so that its bridge gets
+    /// configured.
     containers: u64,
-    /// Whether the node leaves its cluster: nothing shall be left.
+    /// Whether the node is leaving the cluster, so that all kernel state must be removed.
     leave: bool,
     stop: bool,
 }
 
-/// How far the kernel has the desired state.
+/// Result of the last attempt to apply the desired state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Done {
-    /// Number of the desired state that was last applied, or failed to be.
+    /// Sequence number of the desired state that was attempted.
     number: u64,
-    /// Why it could not be applied; empty if it was.
+    /// Error that affects all networks, or empty if there is none.
     error: String,
-    /// Networks that could not be made ready, and why. The others do not wait for them.
+    /// Errors of networks whose setup failed. They do not block other networks.
     unready: BTreeMap<NetworkId, String>,
-    /// Reported, but does not prevent tasks from starting.
+    /// Error from updating the host firewall. It is reported but does not prevent tasks from
+    /// starting.
     firewall_error: Option<String>,
 }
 
 impl Done {
-    /// The first error that concerns these networks.
+    /// Returns the first error that affects any of `networks`.
     fn error_of<'a>(&'a self, mut networks: impl Iterator<Item = &'a NetworkId>) -> Option<&'a String> {
         let error = Some(&self.error).filter(|error| !error.is_empty());
         error.or_else(|| networks.find_map(|network| self.unready.get(network)))
@@ -140,20 +148,21 @@ impl Done {
 struct OverlayState {
     shared: Arc<Shared>,
     one_host: bool,
-    networks_here: NetworksHere,
+    local_networks: LocalNetworksCallback,
     desired: Mutex<DesiredState>,
     kick: Condvar,
     done: watch::Sender<Done>,
-    refused: Arc<Refused>,
-    /// The tasks that pass packets, on QUIC's thread, since packets come and go by QUIC.
+    refused: Arc<RefusedPacketCounts>,
+    /// Owns the packet forwarding tasks. They run on the QUIC thread, since every packet passes
+    /// through QUIC.
     scope: Scope,
-    began: Instant,
+    started_at: Instant,
     thread: Handle,
-    /// Runs them if QUIC has no thread.
+    /// Dedicated thread for packet forwarding, used only if QUIC has no thread of its own.
     _own: Option<Threads>,
 }
 
-/// A node's part of the networks.
+/// Handle to this node's overlay networking.
 pub struct Overlay(Arc<OverlayState>);
 
 impl OverlayState {
@@ -161,29 +170,29 @@ impl OverlayState {
         self.desired.lock()
     }
 
-    /// Run until this ends.
+    /// Spawns a task on the forwarding thread. It is aborted when the overlay stops.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Option<JoinHandle<()>> {
         let _inside = self.thread.enter();
         self.scope.spawn(task)
     }
 
-    /// Let packets pass as this table says.
+    /// Installs a new table for the tunnel and drops peers that it no longer lists.
     fn set_table(&self, desired: &mut DesiredState, table: OverlayTable) {
         desired.table = Arc::new(table);
         self.shared.prune(&desired.table);
         *self.shared.table.write() = Arc::clone(&desired.table);
     }
 
-    /// Forget addresses that were given up long ago.
-    fn forget_past(&self, desired: &mut DesiredState) {
-        if desired.table.has_past() {
+    /// Expires released addresses whose grace period has ended.
+    fn expire_released(&self, desired: &mut DesiredState) {
+        if desired.table.has_released() {
             let mut table = (*desired.table).clone();
-            table.pass_to(self.began.elapsed());
+            table.advance_to(self.started_at.elapsed());
             self.set_table(desired, table);
         }
     }
 
-    /// Change the desired state. Returns its number.
+    /// Modifies the desired state and wakes the reconciler thread. Returns the new sequence number.
     fn change(&self, change: impl FnOnce(&mut DesiredState)) -> u64 {
         let mut desired = self.desired();
         change(&mut desired);
@@ -194,10 +203,11 @@ impl OverlayState {
 }
 
 impl Overlay {
-    /// Begins without networks: nothing of the host is touched before the first task of one.
+    /// Starts the overlay with no networks. No rules or devices are created until a task uses a
+    /// network.
     ///
     /// # Errors
-    /// If the system gives no threads.
+    /// Returns an error if a thread cannot be spawned.
     pub fn start(config: Config) -> std::io::Result<Self> {
         let quic = config.endpoint.thread();
         let own = if quic.is_none() { Some(Threads::start("networks", 1)?) } else { None };
@@ -205,13 +215,13 @@ impl Overlay {
         let inner = Arc::new(OverlayState {
             shared: Arc::new(Shared::new(config.node, config.endpoint)),
             one_host: config.one_host,
-            networks_here: config.networks_here,
+            local_networks: config.local_networks,
             desired: Mutex::default(),
             kick: Condvar::new(),
             done: watch::Sender::default(),
             refused: Arc::default(),
             scope: Scope::new(),
-            began: Instant::now(),
+            started_at: Instant::now(),
             thread: thread.ok_or(std::io::ErrorKind::NotFound)?,
             _own: own,
         });
@@ -220,7 +230,7 @@ impl Overlay {
         Ok(Self(inner))
     }
 
-    /// Apply changes of the routes.
+    /// Applies route changes.
     pub fn follow(&self, changes: &[RouteChange]) {
         let inner = &self.0;
         let ours = |change: &&RouteChange| {
@@ -234,54 +244,58 @@ impl Overlay {
         inner.change(|desired| {
             desired.informed = true;
             let mut table = (*desired.table).clone();
-            table.pass_to(inner.began.elapsed());
+            table.advance_to(inner.started_at.elapsed());
             changes.iter().for_each(|change| table.follow(change));
             inner.set_table(desired, table);
-            for place in changes.iter().filter_map(|change| change.after.as_ref()).flat_map(|r| &r.networks) {
-                desired.networks.insert(place.network.id, Arc::clone(&place.network));
+            for membership in
+                changes.iter().filter_map(|change| change.after.as_ref()).flat_map(|r| &r.networks)
+            {
+                desired.networks.insert(membership.network.id, Arc::clone(&membership.network));
             }
         });
     }
 
-    /// Make this host ready for a task or another container in networks, whose bridges are there already.
+    /// Prepares this host for a task or standalone container on the given networks. Their bridges
+    /// must already exist.
     ///
     /// # Errors
-    /// Says what this host lacks.
-    pub async fn attach(&self, task: TaskId, places: &[TaskNetwork]) -> Result<(), String> {
-        if places.is_empty() {
+    /// Returns the reason if setup fails or times out.
+    pub async fn attach(&self, task: TaskId, endpoints: &[TaskNetwork]) -> Result<(), String> {
+        if endpoints.is_empty() {
             return Ok(());
         }
         let mut done = self.0.done.subscribe();
         let number = self.0.change(|desired| {
             desired.containers += 1;
-            desired.tasks.insert(task, places.to_vec());
+            desired.tasks.insert(task, endpoints.to_vec());
         });
         let ready = done.wait_for(|done| done.number >= number);
-        match tokio::time::timeout(READY_MAX, ready).await {
+        match tokio::time::timeout(READY_TIMEOUT, ready).await {
             Ok(Ok(done)) => {
-                let error = done.error_of(places.iter().map(|place| &place.network.id));
+                let error = done.error_of(endpoints.iter().map(|membership| &membership.network.id));
                 error.map_or(Ok(()), |error| Err(error.clone()))
             }
             Ok(Err(_)) => Err("this node is stopping".into()),
-            Err(_) => Err(format!("networks were not ready within {} s", READY_MAX.as_secs())),
+            Err(_) => Err(format!("networks were not ready within {} s", READY_TIMEOUT.as_secs())),
         }
     }
 
-    /// A task's container has started: its port of the bridge is there only now.
+    /// Signals that a task's container has started, so its bridge port now exists and can be
+    /// configured.
     pub fn started(&self, task: &Task) {
         if !task.networks.is_empty() {
             self.0.change(|desired| desired.containers += 1);
         }
     }
 
-    /// A task's container is gone.
+    /// Removes the attachments of a task whose container was removed.
     pub fn detach(&self, task: TaskId) {
         if self.0.desired().tasks.contains_key(&task) {
             self.0.change(|desired| drop(desired.tasks.remove(&task)));
         }
     }
 
-    /// Serve a stream of packets from another node.
+    /// Serves a tunnel stream from another node.
     pub fn serve(&self, from: NodeId, tx: FrameSender, rx: FrameReceiver) -> BoxFuture<'static, ()> {
         let served = self.0.spawn(tunnel::ingress(Arc::clone(&self.0.shared), from, tx, rx));
         Box::pin(async move {
@@ -321,8 +335,8 @@ impl Overlay {
         }
     }
 
-    /// The node leaves its cluster, and its tasks are gone: take all rules and routes away, unless this host has bridges of
-    /// another node still.
+    /// Removes all rules and routes when the node leaves the cluster, after its tasks are gone.
+    /// Keeps them if overlay bridges remain, for example those of another node on this host.
     pub async fn leave(&self) {
         let mut done = self.0.done.subscribe();
         let number = self.0.change(|desired| {
@@ -330,12 +344,13 @@ impl Overlay {
             desired.leave = true;
         });
         let left = done.wait_for(|done| done.number >= number);
-        if !matches!(tokio::time::timeout(READY_MAX, left).await, Ok(Ok(_))) {
-            tracing::warn!("the rules of networks are not known to be gone from this host");
+        if !matches!(tokio::time::timeout(READY_TIMEOUT, left).await, Ok(Ok(_))) {
+            tracing::warn!("failed to confirm removal of overlay network rules from this host");
         }
     }
 
-    /// Pass no more packets between hosts. Rules and routes stay: what the kernel carries by itself goes on.
+    /// Stops forwarding packets between hosts. Rules and routes stay, so host-local traffic
+    /// continues.
     pub fn stop(&self) {
         self.0.change(|desired| desired.stop = true);
         self.0.scope.abort();
@@ -348,7 +363,7 @@ impl Drop for Overlay {
     }
 }
 
-/// Apply the desired state to the kernel, until it is to stop.
+/// Reconciles the kernel with the desired state until the overlay is stopped.
 fn keep(inner: &Arc<OverlayState>) {
     let mut kernel = Kernel::new(Arc::clone(&inner.refused));
     let (mut followed, mut prepared) = (0, 0);
@@ -356,20 +371,21 @@ fn keep(inner: &Arc<OverlayState>) {
     let mut known = BTreeMap::new();
     let mut unready = BTreeMap::new();
     let mut flows = Flows::default();
-    // Rules of an earlier run may have been changed since.
-    let mut look = true;
-    let mut last_look = Instant::now();
+    // Verify the kernel state on the first pass, because rules from a previous run may have been
+    // modified.
+    let mut recheck = true;
+    let mut last_check = Instant::now();
     let mut firewall = Firewall::default();
     loop {
         let mut desired = inner.desired();
         if desired.number == followed && !desired.stop {
-            let pause = if failed { RETRY_AFTER } else { LOOK_EVERY.saturating_sub(last_look.elapsed()) };
-            look |= inner.kick.wait_for(&mut desired, pause).timed_out();
+            let pause = if failed { RETRY_AFTER } else { POLL_INTERVAL.saturating_sub(last_check.elapsed()) };
+            recheck |= inner.kick.wait_for(&mut desired, pause).timed_out();
         }
         // A steady stream of changes must not postpone the periodic check.
-        look |= last_look.elapsed() >= LOOK_EVERY;
-        if look {
-            last_look = Instant::now();
+        recheck |= last_check.elapsed() >= POLL_INTERVAL;
+        if recheck {
+            last_check = Instant::now();
         }
         if desired.stop {
             return;
@@ -386,35 +402,36 @@ fn keep(inner: &Arc<OverlayState>) {
             inner.done.send_replace(Done { number, ..Done::default() });
             continue;
         }
-        inner.forget_past(&mut desired);
+        inner.expire_released(&mut desired);
         let (number, containers) = (desired.number, desired.containers);
         let (table, mut here, informed) =
             (Arc::clone(&desired.table), here(inner, &desired), desired.informed);
         drop(desired);
-        // What changes elsewhere leaves bridges as they are.
-        let is_ready = !look && containers == prepared && known == here.networks;
-        // Before the first task starts: a dropped packet may be retransmitted only much later.
+        // Changes on other nodes do not require reconfiguring the bridges.
+        let is_ready = !recheck && containers == prepared && known == here.networks;
+        // Sync the firewall before the first task starts, because a dropped packet may be
+        // retransmitted only much later.
         if here.networks.is_empty() {
             firewall.error = None;
-        } else if look || known.is_empty() {
+        } else if recheck || known.is_empty() {
             firewall.sync();
         }
         if known != here.networks {
             known.clone_from(&here.networks);
-            (inner.networks_here)(&known);
+            (inner.local_networks)(&known);
         }
         if number > 0 && !is_ready {
             unready.clear();
         }
         let result = if number == 0 || is_ready { Ok(()) } else { ready(inner, &here, &mut unready) };
-        let begun = Instant::now();
-        // The kernel takes rules and routes whole or not at all: leave out networks without a bridge.
-        here.leave_out(&unready);
+        let started = Instant::now();
+        // Updates are all-or-nothing, so exclude networks whose bridge is not ready.
+        here.exclude(&unready);
         prepared = containers;
         let result = match result {
             Ok(()) if informed => {
                 let has_networks = !here.networks.is_empty();
-                let done = put(inner, &mut kernel, here, &table, look);
+                let done = put(inner, &mut kernel, here, &table, recheck);
                 if done.is_ok() && has_networks {
                     flows.follow(&table);
                 }
@@ -429,74 +446,84 @@ fn keep(inner: &Arc<OverlayState>) {
             firewall_error: firewall.error.clone(),
         };
         failed = done.error_of(done.unready.keys()).is_some();
-        look = failed;
+        recheck = failed;
         if let Some(why) = done.error_of(done.unready.keys())
             && inner.done.borrow().error_of(done.unready.keys()) != Some(why)
         {
-            tracing::warn!(why, again_in = ?RETRY_AFTER, "networks are not as they should be on this host");
+            tracing::warn!(why, retry_in = ?RETRY_AFTER, "failed to configure overlay networks on this host");
         }
         followed = number;
         inner.done.send_replace(done);
-        // Those of thousands of tasks take a while each time: what changes meanwhile is put together.
-        let took = begun.elapsed();
-        if took > PUT_SHORT {
-            std::thread::sleep(took.min(PUT_PAUSE_MAX));
+        // With thousands of tasks each update is slow. Pausing batches the changes that arrive
+        // meanwhile.
+        let took = started.elapsed();
+        if took > SLOW_UPDATE_THRESHOLD {
+            std::thread::sleep(took.min(UPDATE_PAUSE_MAX));
         }
     }
 }
 
-/// Sees to it that datagrams leave tasks that take traffic no more.
+/// Moves UDP flows away from tasks that no longer accept traffic.
 struct Flows {
-    /// The table at the last look at the kernel's flows.
+    /// The table as of the previous call to `follow`.
     known: Arc<OverlayTable>,
-    /// Looks that remain: a datagram that was on its way while the rules changed makes a flow a moment later.
-    looks: u8,
+    /// Remaining conntrack scans. Scans are repeated because a datagram in flight during a rule
+    /// change can create its flow slightly later.
+    scans_left: u8,
 }
 
 impl Default for Flows {
     fn default() -> Self {
-        // Tasks may have left while this program did not run.
-        Self { known: Arc::default(), looks: 1 }
+        // Scan once at startup, because tasks may have been removed while the daemon was down.
+        Self { known: Arc::default(), scans_left: 1 }
     }
 }
 
 impl Flows {
-    /// The rules send no new flow to tasks that left the table: move the flows that they still have.
+    /// Deletes the conntrack entries of backends removed from `table`. The rules only redirect new
+    /// flows.
     fn follow(&mut self, table: &Arc<OverlayTable>) {
         if !Arc::ptr_eq(&self.known, table) {
             if table.lacks_backend_of(&self.known) {
-                self.looks = FLOW_LOOKS;
+                self.scans_left = CONNTRACK_SCANS;
             }
             self.known = Arc::clone(table);
         }
-        if self.looks == 0 {
+        if self.scans_left == 0 {
             return;
         }
-        self.looks -= 1;
+        self.scans_left -= 1;
         match conntrack::forget(|to, task| table.has_left(to, task)) {
             Ok(0) => {}
-            Ok(moved) => tracing::debug!(moved, "flows of datagrams leave tasks that take traffic no more"),
+            Ok(moved) => {
+                tracing::debug!(moved, "moved UDP flows away from tasks that no longer accept traffic")
+            }
             Err(error) => {
-                tracing::info!(%error, "the kernel does not let flows of datagrams be moved: they end with their task");
+                tracing::info!(%error, "failed to move UDP flows; they will end when their task stops");
             }
         }
     }
 }
 
-/// The networks and addresses on this host: of its own tasks, and of those that the table places here, if their bridge
-/// exists.
-fn here(inner: &OverlayState, desired: &DesiredState) -> Here {
-    let mut here = Here { bridge_filter: host::bridge_filter(), ..Here::default() };
-    for place in desired.tasks.values().flatten() {
-        here.networks.insert(place.network.id, Arc::clone(&place.network));
-        here.addresses.extend(place.addresses.iter().map(|ip| (*ip, place.network.id)));
+/// Collects the networks and addresses on this host: those of attached tasks, plus those that the
+/// table assigns to this host and whose bridge exists.
+fn here(inner: &OverlayState, desired: &DesiredState) -> LocalNetworks {
+    let round_robin_offset = inner.shared.here.as_u128() as u16;
+    let mut here = LocalNetworks {
+        bridge_filter: host::bridge_filter(),
+        round_robin_offset,
+        ..LocalNetworks::default()
+    };
+    for membership in desired.tasks.values().flatten() {
+        here.networks.insert(membership.network.id, Arc::clone(&membership.network));
+        here.addresses.extend(membership.addresses.iter().map(|ip| (*ip, membership.network.id)));
     }
     let mut bridges: BTreeMap<NetworkId, bool> = BTreeMap::new();
-    for (address, place) in desired.table.places() {
-        if place.node != inner.shared.here && !inner.one_host {
+    for (address, membership) in desired.table.endpoints() {
+        if membership.node != inner.shared.here && !inner.one_host {
             continue;
         }
-        let Some(network) = desired.networks.get(&place.network) else { continue };
+        let Some(network) = desired.networks.get(&membership.network) else { continue };
         let there = bridges.entry(network.id).or_insert_with(|| host::exists(&network.bridge()));
         if *there {
             here.networks.entry(network.id).or_insert_with(|| Arc::clone(network));
@@ -506,10 +533,11 @@ fn here(inner: &OverlayState, desired: &DesiredState) -> Here {
     here
 }
 
-/// Make bridges and the device as they have to be. One network that cannot be made ready holds up no other.
+/// Configures the bridges and the TUN device. Failed networks are recorded in `unready` and do not
+/// block the others.
 fn ready(
     inner: &Arc<OverlayState>,
-    here: &Here,
+    here: &LocalNetworks,
     unready: &mut BTreeMap<NetworkId, String>,
 ) -> Result<(), String> {
     for network in here.networks.values() {
@@ -517,7 +545,7 @@ fn ready(
         let prepared = if host::exists(&bridge) {
             host::prepare_bridge(&bridge, here.bridge_filter, network.has_ipv6())
         } else {
-            Err(format!("its bridge {bridge} is not there"))
+            Err(format!("bridge {bridge} does not exist"))
         };
         if let Err(why) = prepared {
             unready.insert(network.id, format!("network {}: {why}", network.name));
@@ -529,42 +557,45 @@ fn ready(
     Ok(())
 }
 
-/// Give the kernel its rules and routes.
+/// Installs the rules, routes and neighbour entries in the kernel.
 fn put(
     inner: &OverlayState,
     kernel: &mut Kernel,
-    mut here: Here,
+    mut here: LocalNetworks,
     table: &OverlayTable,
-    look: bool,
+    recheck: bool,
 ) -> Result<(), String> {
     if here.networks.is_empty() {
-        // With the last network all of it goes, and what an earlier run left.
+        // No networks remain, so remove everything, including leftovers from a previous run.
         kernel.clear();
         return Ok(());
     }
     here.device = !inner.one_host;
-    kernel.put(nft_rules::rules(&here, table), &nft_rules::routes(&here, table), look)?;
-    kernel.put_neighbours(&nft_rules::neighbours(&here, table), look)
+    kernel.put(nft_rules::rules(&here, table), &nft_rules::routes(&here, table), recheck)?;
+    kernel.set_neighbours(&nft_rules::neighbours(&here, table), recheck)
 }
 
-/// Open the device that leads to other hosts, if it is not yet.
+/// Opens the TUN device for traffic to other hosts, unless it is already open.
 fn device(inner: &Arc<OverlayState>) -> Result<(), String> {
     let is_open = || inner.shared.device.read().is_some();
     if is_open() && host::exists(DEVICE) {
         return Ok(());
     }
-    // Must be made within the runtime that reads its packets.
+    // The device must be created inside the runtime that reads from it.
     let _inside = inner.thread.enter();
     let device = DeviceBuilder::new().name(DEVICE).mtu(MTU).offload(true).build_async();
     let device = device.map_err(|error| {
-        format!("no device for packets between hosts ({error}): /dev/net/tun and the right to administer networks are needed")
+        format!(
+            "failed to create the overlay tunnel device ({error}): /dev/net/tun and CAP_NET_ADMIN \
+             are required"
+        )
     })?;
     let device = Arc::new(device);
     *inner.shared.device.write() = Some(Arc::clone(&device));
     let shared = Arc::clone(&inner.shared);
     inner.spawn(async move {
         let error = tunnel::egress(Arc::clone(&shared), device).await;
-        tracing::warn!(%error, "the device for packets between hosts is gone");
+        tracing::warn!(%error, "lost the overlay tunnel device");
         shared.device.write().take();
     });
     Ok(())
@@ -594,7 +625,7 @@ mod tests {
         })
     }
 
-    /// A new service in a network, its virtual address being this.
+    /// Builds a change that adds a service with the virtual IP `address` and the given backends.
     pub(super) fn change(service: u128, address: &str, backends: &[&str]) -> RouteChange {
         let number: u128 = address.split('.').nth(1).unwrap().parse().unwrap();
         let network = info(number);

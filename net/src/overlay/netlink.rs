@@ -1,23 +1,23 @@
-//! Netlink messages to the kernel's packet filter (`NETLINK_NETFILTER`), and their attributes.
+//! Encodes and parses netfilter netlink (`NETLINK_NETFILTER`) messages and attributes.
 
 use std::io::{self, Read as _};
 use std::time::Duration;
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::rtnetlink::uninterrupted;
+use crate::host::rtnetlink::retry_on_eintr;
 
-/// The kernel answers within this.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
-/// The kernel's messages come in pieces no larger than this.
+/// Read timeout for kernel responses.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Receive buffer size, enough for any single read from the kernel.
 pub(super) const BUFFER_BYTES: usize = 64 << 10;
 
 const NETLINK_HEADER_BYTES: usize = 16;
-/// Bytes of family, version and resource, which begin a message's body; its attributes follow.
-pub(super) const BODY_AT: usize = 4;
-const HEADER_BYTES: usize = NETLINK_HEADER_BYTES + BODY_AT;
+/// Offset of the attributes in a message body, after the family, version and resource ID.
+pub(super) const ATTRIBUTES_OFFSET: usize = 4;
+const HEADER_BYTES: usize = NETLINK_HEADER_BYTES + ATTRIBUTES_OFFSET;
 pub(super) const ATTRIBUTE_HEADER_BYTES: usize = 4;
-/// The bits of an attribute's type that are its number.
+/// Mask that strips the flag bits from an attribute type.
 const ATTRIBUTE_NUMBER: u16 = 0x3fff;
 
 pub(super) const ERROR: u16 = 2;
@@ -29,12 +29,12 @@ pub(super) const DUMP: u16 = 0x300;
 pub(super) fn open() -> io::Result<Socket> {
     let protocol = Protocol::from(libc::NETLINK_NETFILTER);
     let socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW.cloexec(), Some(protocol))?;
-    socket.set_read_timeout(Some(ANSWER_MAX))?;
+    socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     Ok(socket)
 }
 
 pub(super) fn receive(mut socket: &Socket, buffer: &mut [u8]) -> io::Result<usize> {
-    uninterrupted(|| socket.read(buffer))
+    retry_on_eintr(|| socket.read(buffer))
 }
 
 pub(super) fn message(kind: u16, flags: u16, family: u8, attributes: &[u8]) -> Vec<u8> {
@@ -53,7 +53,8 @@ pub(super) fn aligned(length: usize) -> usize {
     length.next_multiple_of(4)
 }
 
-/// Take a message from the front: its kind and what is behind netlink's own header.
+/// Consumes the next message from `rest`. Returns its type and the payload after the netlink
+/// header.
 pub(super) fn next_message<'a>(rest: &mut &'a [u8]) -> Option<(u16, &'a [u8])> {
     let length = usize::try_from(u32::from_ne_bytes(*rest.first_chunk()?)).ok()?;
     let message = rest.get(..length).filter(|message| message.len() >= NETLINK_HEADER_BYTES)?;
@@ -61,16 +62,17 @@ pub(super) fn next_message<'a>(rest: &mut &'a [u8]) -> Option<(u16, &'a [u8])> {
     Some((u16::from_ne_bytes([message[4], message[5]]), &message[NETLINK_HEADER_BYTES..]))
 }
 
-/// Read the code of an error message; 0 is success.
+/// Converts the code of a netlink error message to a result. Code 0 is an acknowledgement.
 pub(super) fn error(body: &[u8]) -> io::Result<()> {
     match body.first_chunk().map(|code| i32::from_ne_bytes(*code)) {
         Some(0) => Ok(()),
         Some(code) => Err(io::Error::from_raw_os_error(code.saturating_neg())),
-        None => Err(io::Error::other("the kernel's answer is cut off")),
+        None => Err(io::Error::other("truncated netlink response")),
     }
 }
 
-/// Visit each message in one piece of a dump, by its kind and body. Returns whether it is the last piece.
+/// Calls `visit` with the type and body of each message in one chunk of a dump. Returns whether the
+/// dump is complete.
 pub(super) fn read_dump(mut piece: &[u8], mut visit: impl FnMut(u16, &[u8])) -> io::Result<bool> {
     while let Some((kind, body)) = next_message(&mut piece) {
         match kind {
@@ -82,8 +84,8 @@ pub(super) fn read_dump(mut piece: &[u8], mut visit: impl FnMut(u16, &[u8])) -> 
     Ok(false)
 }
 
-/// An attribute, as it stands in a message.
-pub(super) fn attribute_of(number: u16, content: &[u8]) -> Vec<u8> {
+/// Encodes an attribute with its header and padding.
+pub(super) fn encode_attribute(number: u16, content: &[u8]) -> Vec<u8> {
     let length = u16::try_from(ATTRIBUTE_HEADER_BYTES + content.len()).unwrap_or(u16::MAX);
     let mut bytes = [length.to_ne_bytes(), number.to_ne_bytes()].concat();
     bytes.extend(content);
@@ -91,7 +93,8 @@ pub(super) fn attribute_of(number: u16, content: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Take an attribute from the front: its number, its content, and all of it.
+/// Consumes the next attribute from `rest`. Returns its type, its payload and its raw bytes
+/// including the header.
 pub(super) fn next_attribute<'a>(rest: &mut &'a [u8]) -> Option<(u16, &'a [u8], &'a [u8])> {
     let head: [u8; ATTRIBUTE_HEADER_BYTES] = *rest.first_chunk()?;
     let length = usize::from(u16::from_ne_bytes([head[0], head[1]]));

@@ -1,4 +1,5 @@
-//! Rules, as text for `nft`, routes and neighbours that this host shall have: a pure function of what is here and what is known.
+//! Pure functions that compute this host's nftables rules, routes and neighbour entries from the
+//! local state and the overlay table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -8,33 +9,37 @@ use std::sync::Arc;
 use shoal_core::model::{BRIDGE_PREFIX, NetworkId, NetworkInfo};
 use shoal_core::overlay::OverlayTable;
 
-use super::refused_packet_counts::Why;
+use super::drop_counters::DropReason;
 use crate::dns::GATEWAY_PORT;
-use crate::rtnetlink::{Route, Target};
+use crate::host::rtnetlink::{Route, Target};
 
-/// The device that leads to other nodes.
+/// Name of the TUN device that carries packets to other nodes.
 pub(super) const DEVICE: &str = shoal_core::model::TUNNEL_DEVICE;
-/// Our routing table and the priority of the rule that leads to it: after the host's own addresses, before its routes.
+/// ID of Shoal's routing table and priority of its policy rule, which comes after the `local` table
+/// and before `main`.
 pub(super) const TABLE: u32 = 5300;
-/// Our table of rules.
+/// Name of Shoal's nftables table.
 pub(super) const RULES: &str = "shoal";
 
-/// What is on this host.
+/// The networks and addresses present on this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Here {
-    /// Networks with tasks here.
+pub(super) struct LocalNetworks {
+    /// Networks with local tasks.
     pub(super) networks: BTreeMap<NetworkId, Arc<NetworkInfo>>,
-    /// Addresses of tasks here, each with its network.
+    /// Addresses of local tasks and their networks.
     pub(super) addresses: BTreeMap<IpAddr, NetworkId>,
-    /// Whether bridges pass what they carry through the rules of IP.
+    /// Whether bridged traffic passes through netfilter.
     pub(super) bridge_filter: bool,
-    /// Whether there is a way to other hosts.
+    /// Whether the tunnel device to other hosts is in use.
     pub(super) device: bool,
+    /// Starting offset for round-robin load balancing of virtual IPs. It differs between nodes, so
+    /// that their first connections do not all go to the same task.
+    pub(super) round_robin_offset: u16,
 }
 
-impl Here {
-    /// Go on as if these networks had no tasks here.
-    pub(super) fn leave_out(&mut self, networks: &BTreeMap<NetworkId, String>) {
+impl LocalNetworks {
+    /// Removes the given networks and their addresses.
+    pub(super) fn exclude(&mut self, networks: &BTreeMap<NetworkId, String>) {
         self.networks.retain(|network, _| !networks.contains_key(network));
         self.addresses.retain(|_, network| !networks.contains_key(network));
     }
@@ -42,39 +47,44 @@ impl Here {
     fn bridges(&self) -> impl Iterator<Item = (String, &Arc<NetworkInfo>)> {
         self.networks.values().map(|network| (network.bridge(), network))
     }
+
+    fn internal_bridges(&self) -> impl Iterator<Item = (String, &Arc<NetworkInfo>)> {
+        self.bridges().filter(|(_, network)| network.internal)
+    }
 }
 
 fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-/// What is said once for each family of addresses.
+/// nftables syntax for one address family.
 struct Family {
     v4: bool,
     /// `ip` or `ip6`.
-    word: &'static str,
-    /// The type of its addresses in sets.
+    keyword: &'static str,
+    /// Address type used in set declarations.
     kind: &'static str,
 }
 
 const FAMILIES: [Family; 2] = [
-    Family { v4: true, word: "ip", kind: "ipv4_addr" },
-    Family { v4: false, word: "ip6", kind: "ipv6_addr" },
+    Family { v4: true, keyword: "ip", kind: "ipv4_addr" },
+    Family { v4: false, keyword: "ip6", kind: "ipv6_addr" },
 ];
 
-/// Our table of rules. What follows tasks is kept apart, so that a change of one costs no more than that, however many there are.
+/// Shoal's nftables table. Sets and chains that depend on tasks are stored separately, so that they
+/// can be updated incrementally.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Rules {
-    /// By name: what a set is, and what is in it, each with what it leads to.
+    /// Sets and maps by name, each with its type and elements. Element values are empty for sets.
     sets: BTreeMap<String, (String, BTreeMap<String, String>)>,
-    /// By name: the only rule of a chain.
+    /// Chains by name, each with its single rule.
     chains: BTreeMap<String, String>,
-    /// All that is asked first.
+    /// The counters and base chains. A change here requires rewriting the whole table.
     base: String,
 }
 
 impl Rules {
-    /// The whole table, replacing the one before in one step.
+    /// Returns an `nft` script that atomically replaces the whole table.
     pub(super) fn whole(&self) -> String {
         let mut text = format!("add table inet {RULES}\ndelete table inet {RULES}\ntable inet {RULES} {{\n");
         for (name, (kind, elements)) in &self.sets {
@@ -88,7 +98,8 @@ impl Rules {
         text + &self.base + "}\n"
     }
 
-    /// What makes these of the ones before, in one step; none if that needs the whole table.
+    /// Returns an `nft` script that atomically turns `before` into these rules, or `None` if the
+    /// whole table must be replaced.
     pub(super) fn change(&self, before: &Self) -> Option<String> {
         if self.base != before.base {
             return None;
@@ -101,9 +112,9 @@ impl Rules {
             }
         }
         for (name, (_, elements)) in &self.sets {
-            // The sets themselves are always the same.
+            // Every `Rules` value declares the same sets.
             let had = &before.sets.get(name)?.1;
-            // A map or a set is an element's in the same words.
+            // Element commands take the bare name, without the `map` or `set` keyword.
             let name = name.split(' ').next_back().unwrap_or_default();
             let gone: Vec<&String> = had.keys().filter(|key| elements.get(*key) != had.get(*key)).collect();
             let new = elements.iter().filter(|(key, to)| had.get(*key) != Some(to));
@@ -122,25 +133,26 @@ impl Rules {
     }
 }
 
-/// The rules for what is here.
-pub(super) fn rules(here: &Here, table: &OverlayTable) -> Rules {
+/// Builds the nftables rules for this host.
+pub(super) fn rules(here: &LocalNetworks, table: &OverlayTable) -> Rules {
     let mut rules = Rules::default();
-    let virtuals: Vec<_> =
-        table.virtuals().filter(|(_, behind)| here.networks.contains_key(&behind.network)).collect();
+    let vips: Vec<_> =
+        table.vips().filter(|(_, behind)| here.networks.contains_key(&behind.network)).collect();
     for family in &FAMILIES {
-        let Family { word, kind, v4 } = family;
+        let Family { keyword, kind, v4 } = family;
         let mut leads = BTreeMap::new();
         let mut dead = BTreeMap::new();
-        for (address, behind) in virtuals.iter().filter(|(address, _)| address.is_ipv4() == *v4) {
+        for (address, behind) in vips.iter().filter(|(address, _)| address.is_ipv4() == *v4) {
             if behind.backends.is_empty() {
                 dead.insert(address.to_string(), String::new());
                 continue;
             }
             let name = format!("virtual_{}", address.to_string().replace(['.', ':'], "_"));
             leads.insert(address.to_string(), format!(" : goto {name}"));
-            let turns = behind.backends.iter().enumerate().map(|(turn, ip)| format!("{turn} : {ip}"));
             let count = behind.backends.len();
-            let rule = format!("dnat {word} to numgen random mod {count} map {{ {} }}", list(turns));
+            let backends = behind.backends.iter().cycle().skip(usize::from(here.round_robin_offset) % count);
+            let turns = backends.take(count).enumerate().map(|(turn, ip)| format!("{turn} : {ip}"));
+            let rule = format!("dnat {keyword} to numgen inc mod {count} map {{ {} }}", list(turns));
             rules.chains.insert(name, rule);
         }
         let plain = |keys: Vec<String>| keys.into_iter().map(|key| (key, String::new())).collect();
@@ -151,14 +163,14 @@ pub(super) fn rules(here: &Here, table: &OverlayTable) -> Rules {
             pools.filter(|subnet| subnet.addr().is_ipv4() == *v4).map(|subnet| subnet.to_string()).collect()
         };
         let mut set = |name: String, kind: String, elements| drop(rules.sets.insert(name, (kind, elements)));
-        set(format!("map {word}_virtual"), format!("{kind} : verdict"), leads);
-        set(format!("set {word}_dead"), (*kind).to_owned(), dead);
-        set(format!("set {word}_self"), format!("{kind} . {kind}"), plain(own.collect()));
-        set(format!("set {word}_all"), format!("{kind}; flags interval"), plain(subnets(false)));
-        set(format!("set {word}_open"), format!("{kind}; flags interval"), plain(subnets(true)));
+        set(format!("map {keyword}_virtual"), format!("{kind} : verdict"), leads);
+        set(format!("set {keyword}_dead"), (*kind).to_owned(), dead);
+        set(format!("set {keyword}_self"), format!("{kind} . {kind}"), plain(own.collect()));
+        set(format!("set {keyword}_all"), format!("{kind}; flags interval"), plain(subnets(false)));
+        set(format!("set {keyword}_open"), format!("{kind}; flags interval"), plain(subnets(true)));
     }
-    rules.base = counters() + &before_routing(here) + &after_routing(here) + &forwarded(here);
-    // Whom a virtual address stands for is not the sender's concern.
+    rules.base = counters() + &prerouting_rules(here) + &postrouting_rules(here) + &forwarded(here);
+    // Drop ICMP redirects, which would reveal the backend behind a virtual IP to the sender.
     let _ = write!(
         rules.base,
         "  chain output {{\n    type filter hook output priority 0; policy accept;\n    oifname \"{BRIDGE_PREFIX}*\" \
@@ -168,113 +180,147 @@ pub(super) fn rules(here: &Here, table: &OverlayTable) -> Rules {
 }
 
 fn counters() -> String {
-    Why::ALL.map(|why| format!("  counter {} {{ packets 0 bytes 0 }}\n", why.counter())).concat()
+    DropReason::ALL.map(|why| format!("  counter {} {{ packets 0 bytes 0 }}\n", why.counter())).concat()
 }
 
-/// The end of a rule that refuses for this reason.
-fn refuse(why: Why) -> String {
+/// Returns the rule suffix that counts a packet under `why` and drops it.
+fn reject(why: DropReason) -> String {
     format!("counter name \"{}\" drop", why.counter())
 }
 
-fn before_routing(here: &Here) -> String {
+fn prerouting_rules(here: &LocalNetworks) -> String {
     let mut text =
         "  chain prerouting {\n    type nat hook prerouting priority -110; policy accept;\n".to_owned();
-    // Names are asked for at port 53 of a gateway, and served at another: the host's own port 53 is left to whoever publishes it.
+    // Redirect DNS queries from the gateway's port 53 to another port, so that the host's port 53
+    // stays free for publishing.
     for (bridge, network) in here.bridges() {
         for pool in &network.pools {
-            let word = if pool.gateway.is_ipv4() { "ip" } else { "ip6" };
+            let keyword = if pool.gateway.is_ipv4() { "ip" } else { "ip6" };
             for protocol in ["udp", "tcp"] {
                 let _ = writeln!(
                     text,
-                    "    iifname \"{bridge}\" {word} daddr {} {protocol} dport 53 redirect to :{GATEWAY_PORT}",
+                    "    iifname \"{bridge}\" {keyword} daddr {} {protocol} dport 53 redirect to :{GATEWAY_PORT}",
                     pool.gateway
                 );
             }
         }
     }
-    for Family { word, .. } in &FAMILIES {
-        let _ = writeln!(text, "    iifname \"{BRIDGE_PREFIX}*\" {word} daddr vmap @{word}_virtual");
+    for Family { keyword, .. } in &FAMILIES {
+        let _ = writeln!(text, "    iifname \"{BRIDGE_PREFIX}*\" {keyword} daddr vmap @{keyword}_virtual");
     }
     text + "  }\n"
 }
 
-fn after_routing(here: &Here) -> String {
+fn postrouting_rules(here: &LocalNetworks) -> String {
     let mut text =
         "  chain postrouting {\n    type nat hook postrouting priority 90; policy accept;\n".to_owned();
-    for Family { word, v4, .. } in &FAMILIES {
-        // A task that asks itself by a virtual address has to see somebody else answer.
-        let _ = writeln!(text, "    ct status dnat {word} saddr . {word} daddr @{word}_self masquerade");
+    for Family { keyword, v4, .. } in &FAMILIES {
+        // Masquerade when a task reaches itself through a virtual IP, or its reply would bypass
+        // NAT.
+        let _ =
+            writeln!(text, "    ct status dnat {keyword} saddr . {keyword} daddr @{keyword}_self masquerade");
         if !here.bridge_filter {
-            // Two tasks on one bridge answer each other directly, past the rules: the answer has to come back here.
+            // Without bridge filtering, replies between tasks on one bridge bypass NAT.
+            // Masquerading routes them through the host.
             for (bridge, network) in here.bridges() {
                 for pool in network.pools.iter().filter(|pool| pool.subnet.addr().is_ipv4() == *v4) {
                     let _ = writeln!(
                         text,
-                        "    ct status dnat {word} saddr {} oifname \"{bridge}\" masquerade",
+                        "    ct status dnat {keyword} saddr {} oifname \"{bridge}\" masquerade",
                         pool.subnet
                     );
                 }
             }
         }
-        // Outside nobody knows the way back to a task.
+        // Masquerade outbound traffic, because external hosts have no route to task addresses.
         let _ = writeln!(
             text,
-            "    {word} saddr @{word}_open oifname != \"{BRIDGE_PREFIX}*\" oifname != \"{DEVICE}\" masquerade"
+            "    {keyword} saddr @{keyword}_open oifname != \"{BRIDGE_PREFIX}*\" oifname != \"{DEVICE}\" masquerade"
         );
     }
     text + "  }\n"
 }
 
-fn forwarded(here: &Here) -> String {
+/// Builds the input rules for internal networks. They may only reach the DNS server on their host
+/// and reply to connections that the host opened, such as those of published ports.
+fn input_from_internal(here: &LocalNetworks) -> String {
+    let mut text = String::new();
+    for (bridge, network) in here.internal_bridges() {
+        let from = format!("    iifname \"{bridge}\"");
+        let _ = writeln!(text, "{from} ct direction reply accept");
+        let _ = writeln!(text, "{from} ct state related accept");
+        let _ = writeln!(text, "{from} icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept");
+        for gateway in network.pools.iter().map(|pool| pool.gateway) {
+            let keyword = if gateway.is_ipv4() { "ip" } else { "ip6" };
+            for protocol in ["udp", "tcp"] {
+                let dns = format!("{keyword} daddr {gateway} {protocol} dport {GATEWAY_PORT} ct status dnat");
+                let _ = writeln!(text, "{from} {dns} accept");
+            }
+        }
+        let _ = writeln!(text, "{from} {}", reject(DropReason::Leaving));
+    }
+    text
+}
+
+fn forwarded(here: &LocalNetworks) -> String {
     let mut text = String::new();
     let mut dead = String::new();
-    for Family { word, .. } in &FAMILIES {
-        let _ = writeln!(dead, "    {word} daddr @{word}_dead meta l4proto tcp reject with tcp reset");
-        let _ = writeln!(dead, "    {word} daddr @{word}_dead reject");
+    for Family { keyword, .. } in &FAMILIES {
+        let _ = writeln!(dead, "    {keyword} daddr @{keyword}_dead meta l4proto tcp reject with tcp reset");
+        let _ = writeln!(dead, "    {keyword} daddr @{keyword}_dead reject");
     }
-    // A virtual address that nobody stands behind is this host's own as far as the kernel knows.
+    // The input chain also rejects virtual IPs without backends, because the kernel treats them as
+    // local addresses.
     let _ = write!(
         text,
-        "  chain input {{\n    type filter hook input priority -10; policy accept;\n{dead}  }}\n  chain forward \
-         {{\n    type filter hook forward priority -10; policy accept;\n{dead}"
+        "  chain input {{\n    type filter hook input priority -10; policy accept;\n{dead}{}  }}\n  chain forward \
+         {{\n    type filter hook forward priority -10; policy accept;\n{dead}",
+        input_from_internal(here)
     );
-    let (crossing, foreign) = (refuse(Why::Crossing), refuse(Why::Foreign));
+    let (crossing, foreign) = (reject(DropReason::CrossNetwork), reject(DropReason::Foreign));
     for (bridge, network) in here.bridges() {
-        // Networks are islands: nothing goes from one to another, nor out under a borrowed address.
+        // Isolate networks: drop traffic between bridges and traffic with a spoofed source address.
         let _ = writeln!(
             text,
             "    iifname \"{bridge}\" oifname \"{BRIDGE_PREFIX}*\" oifname != \"{bridge}\" {crossing}"
         );
         for pool in &network.pools {
-            let word = if pool.subnet.addr().is_ipv4() { "ip" } else { "ip6" };
-            let link_local = if word == "ip6" { " ip6 saddr != fe80::/10" } else { "" };
+            let keyword = if pool.subnet.addr().is_ipv4() { "ip" } else { "ip6" };
+            let link_local = if keyword == "ip6" { " ip6 saddr != fe80::/10" } else { "" };
             let subnet = pool.subnet;
-            let _ = writeln!(text, "    iifname \"{bridge}\" {word} saddr != {subnet}{link_local} {foreign}");
+            let _ =
+                writeln!(text, "    iifname \"{bridge}\" {keyword} saddr != {subnet}{link_local} {foreign}");
         }
     }
-    // What nobody inside asked for comes in by a published port or by the tunnel.
+    // The engine has similar rules, but a firewall reload removes them.
+    for (bridge, _) in here.internal_bridges() {
+        let leaves = format!("iifname \"{bridge}\" oifname != \"{bridge}\" oifname != \"{DEVICE}\"");
+        let _ = writeln!(text, "    {leaves} {}", reject(DropReason::Leaving));
+    }
+    // New inbound connections are allowed only through a published port or the tunnel.
     text.push_str("    ct state established,related accept\n    ct status dnat accept\n");
-    for Family { word, .. } in &FAMILIES {
+    for Family { keyword, .. } in &FAMILIES {
         let _ = writeln!(
             text,
-            "    iifname != \"{BRIDGE_PREFIX}*\" iifname != \"{DEVICE}\" {word} daddr @{word}_all {}",
-            refuse(Why::Entering)
+            "    iifname != \"{BRIDGE_PREFIX}*\" iifname != \"{DEVICE}\" {keyword} daddr @{keyword}_all {}",
+            reject(DropReason::Entering)
         );
     }
     text + "  }\n"
 }
 
-/// The routes of our table.
-pub(super) fn routes(here: &Here, table: &OverlayTable) -> BTreeSet<Route> {
+/// Computes the routes for Shoal's routing table.
+pub(super) fn routes(here: &LocalNetworks, table: &OverlayTable) -> BTreeSet<Route> {
     let mut routes = BTreeSet::new();
     for (address, network) in &here.addresses {
         if let Some(network) = here.networks.get(network) {
             routes.insert(Route { destination: (*address).into(), target: Target::Device(network.bridge()) });
         }
     }
-    for (address, behind) in table.virtuals() {
+    for (address, behind) in table.vips() {
         if here.networks.contains_key(&behind.network) {
-            // The host answers for it, so that what is sent to it comes by the rules.
+            // A local route makes the host respond to ARP for the virtual IP, so its traffic passes
+            // through the NAT rules.
             routes.insert(Route { destination: address.into(), target: Target::Local });
         }
     }
@@ -286,10 +332,11 @@ pub(super) fn routes(here: &Here, table: &OverlayTable) -> BTreeSet<Route> {
     routes
 }
 
-/// Addresses of IPv6 that a bridge answers for, each with the bridge: of IPv4 it answers for all that it routes elsewhere.
-pub(super) fn neighbours(here: &Here, table: &OverlayTable) -> BTreeSet<(String, IpAddr)> {
-    let places = table.reachable().map(|(address, place)| (address, place.network));
-    let all = places.chain(table.virtuals().map(|(address, behind)| (address, behind.network)));
+/// Returns the bridge and address pairs that need proxy NDP entries. IPv4 needs none, because proxy
+/// ARP covers all addresses routed elsewhere.
+pub(super) fn neighbours(here: &LocalNetworks, table: &OverlayTable) -> BTreeSet<(String, IpAddr)> {
+    let endpoints = table.reachable().map(|(address, endpoint)| (address, endpoint.network));
+    let all = endpoints.chain(table.vips().map(|(address, behind)| (address, behind.network)));
     let elsewhere = all.filter(|(address, _)| address.is_ipv6() && !here.addresses.contains_key(address));
     elsewhere.filter_map(|(address, id)| Some((here.networks.get(&id)?.bridge(), address))).collect()
 }
@@ -301,33 +348,40 @@ mod tests {
     use super::super::tests::{change, info, ip};
     use super::*;
 
-    fn here(bridge_filter: bool) -> Here {
+    fn here(bridge_filter: bool) -> LocalNetworks {
         let network = info(1);
-        Here {
+        LocalNetworks {
             addresses: BTreeMap::from([(ip("10.1.0.3"), network.id)]),
             networks: BTreeMap::from([(network.id, network)]),
             bridge_filter,
             device: true,
+            round_robin_offset: 0,
         }
     }
 
+    fn internal() -> LocalNetworks {
+        let network = NetworkInfo { internal: true, ..(*info(1)).clone() };
+        LocalNetworks { networks: BTreeMap::from([(network.id, Arc::new(network))]), ..here(true) }
+    }
+
     #[test]
-    fn a_virtual_address_leads_to_its_backends_and_one_without_is_refused() {
+    fn virtual_ip_maps_to_backends_or_is_rejected() {
         let mut table = OverlayTable::default();
         table.follow(&change(1, "10.1.0.2", &["10.1.0.3", "10.1.0.4"]));
         table.follow(&change(2, "10.1.0.9", &[]));
         let text = rules(&here(true), &table).whole();
-        assert!(text.contains("dnat ip to numgen random mod 2 map { 0 : 10.1.0.3, 1 : 10.1.0.4 }"), "{text}");
+        assert!(text.contains("dnat ip to numgen inc mod 2 map { 0 : 10.1.0.3, 1 : 10.1.0.4 }"), "{text}");
         assert!(text.contains("set ip_dead { type ipv4_addr; elements = { 10.1.0.9 } }"), "{text}");
         assert!(text.contains("elements = { 10.1.0.3 . 10.1.0.3 }"), "{text}");
         assert!(!text.contains("ct status dnat ip saddr 10.1.0.0/16 oifname"), "{text}");
         assert!(text.contains("ip daddr 10.1.0.1 udp dport 53 redirect to :"), "{text}");
-        let text = rules(&here(false), &table).whole();
+        let text = rules(&LocalNetworks { round_robin_offset: 3, ..here(false) }, &table).whole();
+        assert!(text.contains("map { 0 : 10.1.0.4, 1 : 10.1.0.3 }"), "{text}");
         assert!(text.contains("ct status dnat ip saddr 10.1.0.0/16 oifname \"shl-"), "{text}");
     }
 
     #[test]
-    fn a_change_says_what_differs_and_no_more() {
+    fn incremental_update_contains_only_differences() {
         let mut table = OverlayTable::default();
         for (service, address, tasks) in [
             (1, "10.1.0.2", &["10.1.0.3", "10.1.0.4"][..]),
@@ -345,10 +399,10 @@ mod tests {
         let lines = [
             "add chain inet shoal virtual_10_1_0_2",
             "flush chain inet shoal virtual_10_1_0_2",
-            "add rule inet shoal virtual_10_1_0_2 dnat ip to numgen random mod 1 map { 0 : 10.1.0.4 }",
+            "add rule inet shoal virtual_10_1_0_2 dnat ip to numgen inc mod 1 map { 0 : 10.1.0.4 }",
             "add chain inet shoal virtual_10_1_0_9",
             "flush chain inet shoal virtual_10_1_0_9",
-            "add rule inet shoal virtual_10_1_0_9 dnat ip to numgen random mod 1 map { 0 : 10.1.0.5 }",
+            "add rule inet shoal virtual_10_1_0_9 dnat ip to numgen inc mod 1 map { 0 : 10.1.0.5 }",
             "delete element inet shoal ip_virtual { 10.1.0.7 }",
             "add element inet shoal ip_virtual { 10.1.0.9 : goto virtual_10_1_0_9 }",
             "delete element inet shoal ip_dead { 10.1.0.9 }",
@@ -356,17 +410,17 @@ mod tests {
             "flush chain inet shoal virtual_10_1_0_7",
             "delete chain inet shoal virtual_10_1_0_7",
         ];
-        let said = after.change(&before).unwrap();
-        assert_eq!(said.lines().collect::<Vec<_>>(), lines);
-        // Another network changes what is asked first.
-        let more = Here { networks: BTreeMap::new(), ..here(true) };
+        let output = after.change(&before).unwrap();
+        assert_eq!(output.lines().collect::<Vec<_>>(), lines);
+        // A different set of networks changes the base chains, which requires a full rewrite.
+        let more = LocalNetworks { networks: BTreeMap::new(), ..here(true) };
         assert_eq!(rules(&more, &table).change(&after), None);
     }
 
     #[test]
-    fn what_is_refused_is_counted_by_reason() {
-        let text = rules(&here(true), &OverlayTable::default()).whole();
-        for why in Why::ALL {
+    fn drop_rules_are_counted_by_reason() {
+        let text = rules(&internal(), &OverlayTable::default()).whole();
+        for why in DropReason::ALL {
             let name = why.counter();
             assert!(text.contains(&format!("  counter {name} {{ packets 0 bytes 0 }}")), "{text}");
             assert!(text.contains(&format!(" counter name \"{name}\" drop")), "{text}");
@@ -376,26 +430,27 @@ mod tests {
     }
 
     #[test]
-    fn networks_that_are_not_here_leave_no_trace() {
+    fn networks_without_local_tasks_add_no_rules_or_routes() {
         let mut table = OverlayTable::default();
         table.follow(&change(2, "10.1.0.9", &["10.1.0.8"]));
-        let elsewhere = Here { networks: BTreeMap::new(), ..here(true) };
+        let elsewhere = LocalNetworks { networks: BTreeMap::new(), ..here(true) };
         assert!(!rules(&elsewhere, &table).whole().contains("10.1.0.8"));
         assert_eq!(routes(&elsewhere, &table), BTreeSet::new());
     }
 
     #[test]
-    fn an_internal_network_does_not_get_out() {
-        let mut inside = (*info(1)).clone();
-        inside.internal = true;
-        let here = Here { networks: BTreeMap::from([(inside.id, Arc::new(inside))]), ..here(true) };
-        let text = rules(&here, &OverlayTable::default()).whole();
+    fn internal_network_blocks_outbound_traffic() {
+        assert!(!rules(&here(true), &OverlayTable::default()).whole().contains("name \"refused_leaving"));
+        let text = rules(&internal(), &OverlayTable::default()).whole();
+        let (input, forward) = text.split_once("chain input").unwrap().1.split_once("chain forward").unwrap();
+        assert!(input.contains("ip daddr 10.1.0.1 udp dport 15353 ct status dnat accept"), "{input}");
+        assert!([input, forward].iter().all(|chain| chain.contains(&reject(DropReason::Leaving))), "{text}");
         assert!(text.contains("set ip_open { type ipv4_addr; flags interval; }"), "{text}");
         assert!(text.contains("set ip_all { type ipv4_addr; flags interval; elements = { 10.1.0.0/16 } }"));
     }
 
     #[test]
-    fn routes_lead_to_tasks_here_to_virtual_addresses_and_to_the_rest() {
+    fn routes_cover_local_tasks_virtual_ips_and_subnets() {
         let mut table = OverlayTable::default();
         table.follow(&change(1, "10.1.0.2", &["10.1.0.3"]));
         let mut here = here(true);

@@ -1,25 +1,25 @@
-//! What is read of a packet before it is passed on: where it comes from, where it goes, and which flow it is of.
+//! Extracts the source address, destination address and flow hash from an IP packet.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Bytes of the virtio header that the kernel puts before each packet.
+/// Size of the virtio header that the kernel prepends to each packet.
 pub(super) const VIRTIO_HEADER: usize = 10;
-/// The largest packet with its header.
+/// Maximum packet size, including the virtio header.
 pub(super) const PACKET_MAX: usize = VIRTIO_HEADER + 65_535;
-/// Bytes of the length before each packet on a stream.
+/// Size of the length prefix before each packet on a stream.
 pub(super) const LENGTH: usize = 4;
 
-/// A packet's addresses and its flow.
+/// A packet's addresses and flow hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Ends {
+pub(super) struct Endpoints {
     pub(super) from: IpAddr,
     pub(super) to: IpAddr,
-    /// Equal for all packets of a flow, one way.
+    /// Hash that is equal for all packets in one direction of a flow.
     pub(super) flow: u32,
 }
 
-/// Read a packet behind its virtio header. None if it is not an IP packet.
-pub(super) fn ends(bytes: &[u8]) -> Option<Ends> {
+/// Parses a packet that starts with a virtio header. Returns `None` if it is not an IP packet.
+pub(super) fn ends(bytes: &[u8]) -> Option<Endpoints> {
     let packet = bytes.get(VIRTIO_HEADER..)?;
     match packet.first()? >> 4 {
         4 => {
@@ -30,10 +30,11 @@ pub(super) fn ends(bytes: &[u8]) -> Option<Ends> {
             if length < header.len() {
                 return None;
             }
-            // Later fragments carry no ports, and their first does: all of a packet go by their addresses alone.
+            // Only the first fragment has ports, so fragments are hashed without them to stay in
+            // one flow.
             let fragment = u16::from_be_bytes([header[6], header[7]]) & 0x3fff != 0;
             let ports = if fragment { None } else { packet.get(length..length + 4) };
-            Some(Ends {
+            Some(Endpoints {
                 from: from.into(),
                 to: to.into(),
                 flow: hash(&[&header[9..10], &header[12..20], ports.unwrap_or_default()]),
@@ -44,7 +45,7 @@ pub(super) fn ends(bytes: &[u8]) -> Option<Ends> {
             let from = Ipv6Addr::from(*header[8..24].first_chunk::<16>()?);
             let to = Ipv6Addr::from(*header[24..40].first_chunk::<16>()?);
             let ports = packet.get(40..44).filter(|_| matches!(header[6], 6 | 17));
-            Some(Ends {
+            Some(Endpoints {
                 from: from.into(),
                 to: to.into(),
                 flow: hash(&[&header[6..7], &header[8..40], ports.unwrap_or_default()]),
@@ -54,7 +55,7 @@ pub(super) fn ends(bytes: &[u8]) -> Option<Ends> {
     }
 }
 
-/// FNV-1a.
+/// Computes a 32-bit FNV-1a hash of `fields` and folds the high bits into the low ones.
 fn hash(fields: &[&[u8]]) -> u32 {
     let bytes = fields.iter().flat_map(|field| field.iter());
     let hash = bytes.fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
@@ -76,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packets_ends_are_read_and_its_flow_goes_by_its_ports() {
+    fn addresses_are_parsed_and_flow_hash_uses_ports() {
         let one = ends(&v4(6, 1000)).unwrap();
         assert_eq!((one.from, one.to), ("10.1.0.1".parse().unwrap(), "10.1.0.2".parse().unwrap()));
         assert_ne!(one.flow, ends(&v4(6, 1001)).unwrap().flow);
@@ -88,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_packet_is_none() {
+    fn malformed_packet_is_rejected() {
         for bytes in [&[][..], &[0; VIRTIO_HEADER], &[0; 30], &v4(6, 1)[..20]] {
             assert_eq!(ends(bytes), None);
         }

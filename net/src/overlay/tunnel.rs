@@ -1,7 +1,8 @@
-//! The tunnel between hosts: packets from the kernel's device to streams to other nodes, and back.
+//! The overlay tunnel, which forwards packets between the TUN device and streams to other nodes.
 //!
-//! A packet may be as long as 64 KiB: the kernel neither cuts it nor sums it up before it is on the far host's bridge. Each
-//! flow keeps to one of a few streams, so that its packets stay in order and no flow waits for all others.
+//! Packets can be up to 64 KiB, because segmentation and checksumming are deferred to the receiving
+//! host. Each flow is hashed to one of a few streams, which preserves packet order and limits
+//! head-of-line blocking.
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::collections::BTreeMap;
@@ -20,35 +21,36 @@ use tokio::time::timeout;
 use tun_rs::AsyncDevice;
 
 use super::packet::{LENGTH, PACKET_MAX, VIRTIO_HEADER, ends};
-use crate::limit::{Limit, LogLimit};
-use crate::stats::{add, count};
+use crate::limits::{ConcurrencyLimit, LogLimit};
+use crate::transport::stats::{add, count};
 use crate::transport::{Rx, Tx};
 use crate::{Endpoint, FrameReceiver, FrameSender, Peer};
 
-/// Streams to each node.
+/// Number of outgoing streams per peer.
 const STREAMS: usize = 8;
-/// Streams of another node at once: those that it gave up may be read to their end beside new ones. Each may hold a part of a packet.
+/// Maximum number of incoming streams per peer, each of which can buffer a partial packet. Higher
+/// than `STREAMS`, because abandoned streams may still be open alongside their replacements.
 const STREAMS_MAX: usize = 4 * STREAMS;
-/// Batches that wait for a stream; further packets are dropped, as any network does.
+/// Maximum number of queued batches per stream. Further packets are dropped.
 const WAITING_MAX: usize = 64;
-/// A batch holds about so many bytes at most.
+/// Approximate maximum size of a batch.
 const BATCH_BYTES: usize = 256 << 10;
-/// Packets taken from the device before others have a turn.
+/// Maximum number of packets read from the device before yielding.
 const BATCH_PACKETS: usize = 256;
-const CONNECT_MAX: Duration = Duration::from_millis(1_500);
-/// Between two tries to reach a node, growing.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Initial and maximum backoff between connection attempts.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-/// A stream that nothing uses is closed.
+/// Idle time after which a stream is closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// Figures of the tunnel to one node.
+/// Counters of the tunnel to one node.
 #[derive(Debug, Default)]
 pub(super) struct PeerCounters {
     pub(super) packets_out: AtomicU64,
     pub(super) bytes_out: AtomicU64,
     pub(super) packets_in: AtomicU64,
     pub(super) bytes_in: AtomicU64,
-    /// Packets dropped because the queue was full or the node did not answer.
+    /// Packets dropped because the queue was full or the node was unreachable.
     pub(super) lost: AtomicU64,
 }
 
@@ -70,22 +72,22 @@ impl Counters {
     }
 }
 
-/// What both directions share.
+/// State shared by ingress and egress.
 pub(super) struct Shared {
     pub(super) here: NodeId,
     pub(super) endpoint: Endpoint,
     pub(super) table: RwLock<Arc<OverlayTable>>,
     pub(super) counters: Counters,
-    /// None until the first network has a task here.
+    /// The TUN device. `None` until a network has a local task.
     pub(super) device: RwLock<Option<Arc<AsyncDevice>>>,
-    peers: Mutex<BTreeMap<NodeId, Arc<PeerWay>>>,
-    /// Streams of other nodes.
-    streams: Arc<Limit<NodeId>>,
+    peers: Mutex<BTreeMap<NodeId, Arc<PeerTunnel>>>,
+    /// Limits the incoming streams per node.
+    streams: Arc<ConcurrencyLimit<NodeId>>,
     refused: LogLimit,
 }
 
-/// The tunnel to a node.
-struct PeerWay {
+/// The outgoing tunnel to one node.
+struct PeerTunnel {
     addr: Mutex<SocketAddr>,
     streams: Vec<mpsc::Sender<(u64, Bytes)>>,
     counters: Arc<PeerCounters>,
@@ -100,7 +102,7 @@ impl Shared {
             counters: Counters::default(),
             device: RwLock::new(None),
             peers: Mutex::default(),
-            streams: Arc::new(Limit::new((usize::MAX, STREAMS_MAX))),
+            streams: Arc::new(ConcurrencyLimit::new((usize::MAX, STREAMS_MAX))),
             refused: LogLimit::default(),
         }
     }
@@ -109,30 +111,30 @@ impl Shared {
         self.table.read().clone()
     }
 
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<PeerWay>>> {
+    fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<PeerTunnel>>> {
         self.peers.lock()
     }
 
-    fn peer(self: &Arc<Self>, node: NodeId, addr: SocketAddr) -> Arc<PeerWay> {
+    fn peer(self: &Arc<Self>, node: NodeId, addr: SocketAddr) -> Arc<PeerTunnel> {
         let mut peers = self.peers();
-        let way = peers.entry(node).or_insert_with(|| {
+        let tunnel = peers.entry(node).or_insert_with(|| {
             let counters = self.counters.peer(node);
             let (senders, receivers): (Vec<_>, Vec<_>) =
                 (0..STREAMS).map(|_| mpsc::channel(WAITING_MAX)).unzip();
-            let way = Arc::new(PeerWay { addr: Mutex::new(addr), streams: senders, counters });
+            let tunnel = Arc::new(PeerTunnel { addr: Mutex::new(addr), streams: senders, counters });
             for receiver in receivers {
-                let sending = send(Arc::downgrade(self), node, Arc::downgrade(&way), receiver);
+                let sending = send(Arc::downgrade(self), node, Arc::downgrade(&tunnel), receiver);
                 Handle::current().spawn(sending);
             }
-            way
+            tunnel
         });
-        *way.addr.lock() = addr;
-        Arc::clone(way)
+        *tunnel.addr.lock() = addr;
+        Arc::clone(tunnel)
     }
 
-    /// Forget the tunnels to nodes without addresses in the table.
+    /// Drops the tunnels and counters of nodes that have no addresses in `table`.
     pub(super) fn prune(&self, table: &OverlayTable) {
-        let nodes = table.reachable().map(|(_, place)| place.node);
+        let nodes = table.reachable().map(|(_, destination)| destination.node);
         let nodes: std::collections::BTreeSet<NodeId> = nodes.collect();
         self.peers().retain(|node, _| nodes.contains(node));
         let mut counters = self.counters.peers.lock();
@@ -140,7 +142,7 @@ impl Shared {
     }
 }
 
-/// Take packets from the device until it fails.
+/// Forwards packets from the device to other nodes until a read fails. Returns the error.
 pub(super) async fn egress(shared: Arc<Shared>, device: Arc<AsyncDevice>) -> std::io::Error {
     let mut buffer = vec![0; PACKET_MAX];
     let mut batches: Vec<Batch> = Vec::new();
@@ -156,7 +158,7 @@ pub(super) async fn egress(shared: Arc<Shared>, device: Arc<AsyncDevice>) -> std
             }
             match device.try_recv(&mut buffer) {
                 Ok(next) => length = next,
-                // Nothing more for now; a failure comes again with the next wait.
+                // No more packets are ready. A real error will surface again in the next `recv`.
                 Err(_) => break,
             }
         }
@@ -167,9 +169,9 @@ pub(super) async fn egress(shared: Arc<Shared>, device: Arc<AsyncDevice>) -> std
     }
 }
 
-/// Packets for one stream.
+/// Length-prefixed packets to be sent on one stream.
 struct Batch {
-    way: Arc<PeerWay>,
+    tunnel: Arc<PeerTunnel>,
     node: NodeId,
     stream: usize,
     packets: u64,
@@ -178,52 +180,58 @@ struct Batch {
 
 impl Batch {
     fn pass(self) {
-        let Self { way, stream, packets, bytes, .. } = self;
+        let Self { tunnel, stream, packets, bytes, .. } = self;
         let (length, bytes) = (bytes.len() as u64, bytes.freeze());
-        match way.streams[stream].try_send((packets, bytes)) {
+        match tunnel.streams[stream].try_send((packets, bytes)) {
             Ok(()) => {
-                add(&way.counters.packets_out, packets);
-                add(&way.counters.bytes_out, length);
+                add(&tunnel.counters.packets_out, packets);
+                add(&tunnel.counters.bytes_out, length);
             }
-            Err(_) => add(&way.counters.lost, packets),
+            Err(_) => add(&tunnel.counters.lost, packets),
         }
     }
 }
 
 fn pack(shared: &Arc<Shared>, table: &OverlayTable, packet: &[u8], batches: &mut Vec<Batch>) {
     let Some(ends) = ends(packet) else { return count(&shared.counters.malformed) };
-    let place = match table.egress(shared.here, ends.from, ends.to) {
-        Ok(place) => place,
+    let destination = match table.egress(shared.here, ends.from, ends.to) {
+        Ok(destination) => destination,
         Err(why) => return shared.counters.drop(why),
     };
     let stream = ends.flow as usize % STREAMS;
-    let open = batches.iter().position(|batch| batch.node == place.node && batch.stream == stream);
+    let open = batches.iter().position(|batch| batch.node == destination.node && batch.stream == stream);
     let at = open.filter(|at| batches[*at].bytes.len() + packet.len() < BATCH_BYTES);
     let at = match (at, open) {
         (Some(at), _) => at,
         (None, full) => {
-            let Ok(addr) = place.addr.parse() else { return shared.counters.drop(Dropped::Nobody) };
+            let Ok(addr) = destination.addr.parse() else { return shared.counters.drop(Dropped::Unassigned) };
             if let Some(full) = full {
                 batches.swap_remove(full).pass();
             }
-            let way = shared.peer(place.node, addr);
-            batches.push(Batch { way, node: place.node, stream, packets: 0, bytes: BytesMut::new() });
+            let tunnel = shared.peer(destination.node, addr);
+            batches.push(Batch {
+                tunnel,
+                node: destination.node,
+                stream,
+                packets: 0,
+                bytes: BytesMut::new(),
+            });
             batches.len() - 1
         }
     };
     let batch = &mut batches[at];
-    // No packet is longer than the buffer that it was read into.
+    // Cannot overflow, because the packet fit into the read buffer.
     let length = u32::try_from(packet.len()).unwrap_or_default();
     batch.bytes.extend_from_slice(&length.to_be_bytes());
     batch.bytes.extend_from_slice(packet);
     batch.packets += 1;
 }
 
-/// Send what comes for one stream to a node, opening it as it is needed.
+/// Sends queued batches to `node` on one stream, which is opened on demand.
 async fn send(
     shared: std::sync::Weak<Shared>,
     node: NodeId,
-    way: std::sync::Weak<PeerWay>,
+    tunnel: std::sync::Weak<PeerTunnel>,
     mut batches: mpsc::Receiver<(u64, Bytes)>,
 ) {
     let mut stream: Option<(Box<dyn Tx>, Box<dyn Rx>)> = None;
@@ -237,23 +245,23 @@ async fn send(
                 continue;
             }
         };
-        let (Some(shared), Some(way)) = (shared.upgrade(), way.upgrade()) else { return };
+        let (Some(shared), Some(tunnel)) = (shared.upgrade(), tunnel.upgrade()) else { return };
         if stream.is_none() {
-            let addr = *way.addr.lock();
+            let addr = *tunnel.addr.lock();
             let peer = Peer { node_id: Some(node), addr };
-            match shared.endpoint.open_raw(&peer, Kind::Packets, Vec::new(), CONNECT_MAX).await {
+            match shared.endpoint.open_raw(&peer, Kind::Packets, Vec::new(), CONNECT_TIMEOUT).await {
                 Ok((tx, rx, _)) => {
                     retry = RETRY.0;
                     stream = Some((tx, rx));
                 }
                 Err(error) => {
-                    tracing::debug!(%node, %error, "no way to a node for packets");
-                    add(&way.counters.lost, packets);
-                    // What is queued behind it is too old by then: drop it, too.
+                    tracing::debug!(%node, %error, "failed to open tunnel to node");
+                    add(&tunnel.counters.lost, packets);
+                    // Batches queued during the backoff are stale, so drop them too.
                     tokio::time::sleep(retry).await;
                     retry = (retry * 2).min(RETRY.1);
                     while let Ok((packets, _)) = batches.try_recv() {
-                        add(&way.counters.lost, packets);
+                        add(&tunnel.counters.lost, packets);
                     }
                     continue;
                 }
@@ -262,24 +270,24 @@ async fn send(
         if let Some((tx, _)) = &mut stream
             && let Err(why) = tx.write(bytes).await
         {
-            tracing::debug!(%node, why, "the way to a node broke");
-            add(&way.counters.lost, packets);
+            tracing::debug!(%node, why, "lost tunnel to node");
+            add(&tunnel.counters.lost, packets);
             stream = None;
         }
     }
 }
 
-/// Pass on what another node sends, until it ends.
+/// Writes packets from another node's stream to the device until the stream ends.
 pub(super) async fn ingress(shared: Arc<Shared>, from: NodeId, tx: FrameSender, rx: FrameReceiver) {
     let (_, mut tx) = tx.into_raw();
-    let refuse = |why: &str| {
+    let reject = |why: &str| {
         count(&shared.counters.malformed);
-        if let Some(times) = shared.refused.happened() {
-            tracing::warn!(node = %from, why, times, "packets of a node refused");
+        if let Some(times) = shared.refused.should_log() {
+            tracing::warn!(node = %from, why, times, "rejected tunnel packets from node");
         }
     };
     let Some(_stream) = shared.streams.take(from) else {
-        refuse("too many streams");
+        reject("too many streams");
         return tx.reset();
     };
     let counters = shared.counters.peer(from);
@@ -290,7 +298,7 @@ pub(super) async fn ingress(shared: Arc<Shared>, from: NodeId, tx: FrameSender, 
         let mut bytes = &bytes[..];
         while let Some(packet) = packets.next(&mut bytes) {
             let Ok(packet) = packet else {
-                refuse("it is no packet");
+                reject("malformed packet");
                 return tx.reset();
             };
             pass(&shared, &counters, from, packet).await;
@@ -299,22 +307,23 @@ pub(super) async fn ingress(shared: Arc<Shared>, from: NodeId, tx: FrameSender, 
     }
 }
 
-/// Takes packets out of bytes as they come. One that came whole is not copied.
+/// Incremental decoder for length-prefixed packets. Copies only packets that span several reads.
 #[derive(Debug, Default)]
 struct Packets {
-    /// A packet of which a part has come, with its length.
-    begun: Vec<u8>,
-    /// The packet in `begun` was taken.
+    /// Buffered partial packet, including its length prefix.
+    started: Vec<u8>,
+    /// Whether the packet in `started` has been returned and can be cleared.
     taken: bool,
 }
 
 impl Packets {
-    /// The next packet, if it is there whole; what is not is kept. Takes from the front of `bytes`.
+    /// Consumes input from `bytes` and returns the next complete packet. A partial packet is
+    /// buffered.
     fn next<'p, 'b: 'p>(&'p mut self, bytes: &mut &'b [u8]) -> Option<Result<&'p [u8], ()>> {
         if std::mem::take(&mut self.taken) {
-            self.begun.clear();
+            self.started.clear();
         }
-        if self.begun.is_empty()
+        if self.started.is_empty()
             && let Some(length) = length(bytes)
         {
             let Ok(length) = length else { return Some(Err(())) };
@@ -328,26 +337,26 @@ impl Packets {
             if part.is_empty() {
                 return None;
             }
-            self.begun.extend_from_slice(part);
+            self.started.extend_from_slice(part);
             *bytes = rest;
             if self.missing().is_err() {
                 return Some(Err(()));
             }
         }
         self.taken = true;
-        Some(Ok(&self.begun[LENGTH..]))
+        Some(Ok(&self.started[LENGTH..]))
     }
 
-    /// How much of the packet, or of its length, is to come.
+    /// Returns the number of bytes needed to complete the length prefix or the packet.
     fn missing(&self) -> Result<usize, ()> {
-        match length(&self.begun) {
-            None => Ok(LENGTH - self.begun.len()),
-            Some(length) => Ok(LENGTH + length? - self.begun.len()),
+        match length(&self.started) {
+            None => Ok(LENGTH - self.started.len()),
+            Some(length) => Ok(LENGTH + length? - self.started.len()),
         }
     }
 }
 
-/// The length of the packet that these bytes begin with, once it is there.
+/// Parses the length prefix. Returns `None` if it is incomplete and an error if it is out of range.
 fn length(bytes: &[u8]) -> Option<Result<usize, ()>> {
     let length = u32::from_be_bytes(*bytes.first_chunk::<LENGTH>()?) as usize;
     Some(if (VIRTIO_HEADER..=PACKET_MAX).contains(&length) { Ok(length) } else { Err(()) })
@@ -365,12 +374,12 @@ async fn pass(shared: &Shared, counters: &PeerCounters, from: NodeId, packet: &[
             count(&counters.packets_in);
             add(&counters.bytes_in, packet.len() as u64);
         }
-        // The kernel refuses packets that contradict their virtio header.
+        // The kernel rejects packets that are inconsistent with their virtio header.
         Err(_) => count(&shared.counters.malformed),
     }
 }
 
-/// Packets of another node, in pieces of this many bytes.
+/// Fuzz target that decodes `data` as a tunnel stream in chunks of `cut` bytes.
 #[cfg(fuzzing)]
 pub(crate) fn fuzz(data: &[u8], cut: usize) {
     let mut packets = Packets::default();
@@ -379,7 +388,7 @@ pub(crate) fn fuzz(data: &[u8], cut: usize) {
             let Ok(packet) = packet else { return };
             let _ = ends(packet);
         }
-        assert!(bytes.is_empty(), "what is no whole packet is kept");
+        assert!(bytes.is_empty(), "an incomplete packet must be buffered");
     }
 }
 
@@ -388,7 +397,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_come_whole_and_in_order_however_they_were_cut() {
+    fn packets_are_reassembled_for_any_chunk_size() {
         let packets: Vec<Vec<u8>> =
             [10, 60, 11, 5000, 1500].iter().map(|length| (0..*length).map(|at| at as u8).collect()).collect();
         let sent: Vec<u8> = packets
@@ -396,26 +405,26 @@ mod tests {
             .flat_map(|packet| [&(packet.len() as u32).to_be_bytes()[..], packet].concat())
             .collect();
         for cut in [1, 2, 3, 5, 14, 64, 65, 1000, 5100, sent.len()] {
-            let (mut taker, mut taken) = (Packets::default(), Vec::new());
+            let (mut decoder, mut taken) = (Packets::default(), Vec::new());
             for mut bytes in sent.chunks(cut) {
-                while let Some(packet) = taker.next(&mut bytes) {
+                while let Some(packet) = decoder.next(&mut bytes) {
                     taken.push(packet.unwrap().to_vec());
                 }
-                assert!(bytes.is_empty(), "what is no whole packet is kept");
+                assert!(bytes.is_empty(), "an incomplete packet remains in the buffer");
             }
             assert!(taken == packets, "cut at {cut}");
         }
     }
 
     #[test]
-    fn what_is_longer_or_shorter_than_any_packet_is_refused() {
+    fn out_of_range_packet_length_is_rejected() {
         for length in [0, 9, PACKET_MAX as u32 + 1, u32::MAX] {
             for cut in [1, 4, 100] {
                 let sent = [&length.to_be_bytes()[..], &[0; 96]].concat();
-                let mut taker = Packets::default();
+                let mut decoder = Packets::default();
                 let mut refused = false;
                 for mut bytes in sent.chunks(cut) {
-                    refused |= taker.next(&mut bytes) == Some(Err(()));
+                    refused |= decoder.next(&mut bytes) == Some(Err(()));
                 }
                 assert!(refused, "{length}, cut at {cut}");
             }

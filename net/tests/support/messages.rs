@@ -1,16 +1,16 @@
-//! Gossip as chitchat writes it, byte by byte: whoever has a worker's certificate can send this and worse.
+//! Builds raw chitchat gossip messages, as an attacker with a worker certificate could.
 
-/// A string, after its length.
+/// Encodes a length-prefixed string.
 fn text(text: &str) -> Vec<u8> {
     [&(text.len() as u16).to_le_bytes(), text.as_bytes()].concat()
 }
 
-/// An incarnation of a node, at 127.0.0.1 and this port.
+/// Encodes the ID of a node incarnation at 127.0.0.1 and `port`.
 pub fn id(node: &str, incarnation: u64, port: u16) -> Vec<u8> {
     [&*text(node), &incarnation.to_le_bytes(), &[4, 127, 0, 0, 1], &port.to_le_bytes()].concat()
 }
 
-/// An incarnation's entry in a digest.
+/// Encodes one digest entry.
 pub fn entry(id: &[u8], heartbeat: u64, max_version: u64) -> Vec<u8> {
     [id, &heartbeat.to_le_bytes(), &0u64.to_le_bytes(), &max_version.to_le_bytes()].concat()
 }
@@ -23,27 +23,27 @@ fn message(kind: u8, body: &[Vec<u8>]) -> Vec<u8> {
     [&45_139u16.to_le_bytes(), &[0, kind][..], &body.concat()].concat()
 }
 
-/// The first of the three messages of an exchange: a digest, which the other end answers.
+/// Encodes a SYN, the first message of an exchange, which carries a digest.
 pub fn syn(cluster: &str, entries: &[Vec<u8>]) -> Vec<u8> {
     message(0, &[digest(entries), text(cluster)])
 }
 
-/// The second: a digest and a delta.
+/// Encodes a SYN-ACK, the second message, which carries a digest and a delta.
 pub fn syn_ack(entries: &[Vec<u8>], delta: &[u8]) -> Vec<u8> {
     message(1, &[digest(entries), delta.to_vec()])
 }
 
-/// The third: a delta.
+/// Encodes an ACK, the third message, which carries a delta.
 pub fn ack(delta: &[u8]) -> Vec<u8> {
     message(2, &[delta.to_vec()])
 }
 
-/// The answer to a node of another cluster.
+/// Encodes the response sent to a node of another cluster.
 pub fn bad_cluster() -> Vec<u8> {
     message(3, &[])
 }
 
-/// A delta of these operations, in a block that is not compressed.
+/// Encodes a delta of `operations` in uncompressed blocks.
 pub fn delta(operations: &[Vec<u8>]) -> Vec<u8> {
     let operations = operations.concat();
     let mut delta = Vec::new();
@@ -56,17 +56,17 @@ pub fn delta(operations: &[Vec<u8>]) -> Vec<u8> {
     delta
 }
 
-/// Begins an incarnation's part of a delta.
+/// Encodes the operation that starts an incarnation's section of a delta.
 pub fn node(id: &[u8], last_gc_version: u64, from_version: u64) -> Vec<u8> {
     [&[0], id, &last_gc_version.to_le_bytes(), &from_version.to_le_bytes()].concat()
 }
 
-/// A key, its value and its version; `status` is 0 unless it is deleted.
+/// Encodes a key-value operation. `status` is 0 unless the key is deleted.
 pub fn key(key: &str, value: &str, version: u64, status: u8) -> Vec<u8> {
     [&[1][..], &text(key), &text(value), &version.to_le_bytes(), &[status]].concat()
 }
 
-/// The greatest version of the incarnation.
+/// Encodes the operation that sets the incarnation's maximum version.
 pub fn max_version(version: u64) -> Vec<u8> {
     [&[2][..], &version.to_le_bytes()].concat()
 }

@@ -1,4 +1,4 @@
-//! Nodes with real certificates, on any transport.
+//! Test nodes with real certificates that run on any transport.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
 pub mod messages;
@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use shoal_core::model::{ClusterId, NextRoot, NodeId, Role, Timestamp};
 use shoal_core::task::BoxFuture;
-use shoal_net::ca::{CertificateAuthority, ca_digest};
 use shoal_net::gossip::{self, GossipConfig, Membership};
-use shoal_net::identity::{Credentials, NodeKey};
-use shoal_net::task_scope::Scope;
+use shoal_net::pki::ca::{CertificateAuthority, ca_digest};
+use shoal_net::pki::identity::{Credentials, NodeKey};
+use shoal_net::runtime::task_scope::Scope;
 use shoal_net::transport::Transport;
 use shoal_net::*;
 use shoal_wire::Kind;
@@ -25,28 +25,29 @@ pub const DAY: u64 = 24 * 3_600_000;
 pub const CLUSTER: ClusterId = ClusterId::from_u128(1);
 pub const WAIT: Duration = Duration::from_secs(3);
 
-/// Makes a node a member of the gossip.
+/// Function that joins a node to the gossip membership.
 pub type Join = Arc<dyn Fn(GossipConfig) -> Arc<dyn Membership>>;
 
 /// The transport under test.
-pub trait Ground: Send + Sync + 'static {
-    /// A transport for an endpoint at this address, or at any.
+pub trait TestNetwork: Send + Sync + 'static {
+    /// Creates a transport bound to `at`, or to any free address.
     fn wire(&self, at: Option<SocketAddr>) -> Wire;
-    /// The process at this address is killed, with all that it `held`. Returns once another can listen there.
+    /// Simulates killing the process at `at`, which owns the resources in `held`. Completes when
+    /// the address can be bound again.
     fn killed(&self, at: SocketAddr, held: Box<dyn Any>) -> BoxFuture<'_, ()>;
-    /// An address at which nobody answers.
-    fn hole(&self) -> SocketAddr;
-    /// A model that replaces gossip, if there is one.
+    /// Returns an address that never responds.
+    fn blackhole_addr(&self) -> SocketAddr;
+    /// Returns the simulated membership that replaces gossip, if any.
     fn membership(&self) -> Option<Join> {
         None
     }
 }
 
-/// UDP on this machine.
+/// Real UDP sockets on localhost.
 #[derive(Default)]
 pub struct Udp(Mutex<Vec<UdpSocket>>);
 
-impl Ground for Udp {
+impl TestNetwork for Udp {
     fn wire(&self, at: Option<SocketAddr>) -> Wire {
         let at = at.unwrap_or_else(|| "127.0.0.1:0".parse().unwrap());
         bind_udp(at).unwrap()
@@ -61,7 +62,7 @@ impl Ground for Udp {
         })
     }
 
-    fn hole(&self) -> SocketAddr {
+    fn blackhole_addr(&self) -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let at = socket.local_addr().unwrap();
         self.0.lock().push(socket);
@@ -69,14 +70,14 @@ impl Ground for Udp {
     }
 }
 
-/// Answers with what it was asked; a session echoes its frames.
+/// Handler that echoes request bodies and stream frames.
 pub struct Echo;
 
-/// Asks from which state the caller's certificate was made, instead of an echo.
+/// Request body that makes `Echo` return the `as_of` index of the caller's certificate.
 pub const AS_OF: &[u8] = b"as of";
 
 impl Handler for Echo {
-    fn call(&self, from: Caller, _: Kind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Refusal>> {
+    fn call(&self, from: Caller, _: Kind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Rejection>> {
         let as_of = from.identity.map_or(0, |identity| identity.as_of);
         Box::pin(async move { Ok(if body == AS_OF { as_of.to_be_bytes().to_vec() } else { body }) })
     }
@@ -104,16 +105,16 @@ impl Handler for Echo {
 
 pub struct World {
     pub ca: CertificateAuthority,
-    ground: Arc<dyn Ground>,
+    test_net: Arc<dyn TestNetwork>,
 }
 
 impl World {
-    pub fn new(ground: &Arc<dyn Ground>) -> Self {
+    pub fn new(test_net: &Arc<dyn TestNetwork>) -> Self {
         let ca = CertificateAuthority::create(CLUSTER, Timestamp(NOW), Timestamp(NOW + 9999 * DAY)).unwrap();
-        Self { ca, ground: Arc::clone(ground) }
+        Self { ca, test_net: Arc::clone(test_net) }
     }
 
-    /// By which a joining node knows this authority.
+    /// Returns the root certificate digest that joining nodes pin.
     pub fn pin(&self) -> [u8; 32] {
         ca_digest(&self.ca.to_root_ca().cert_der)
     }
@@ -122,7 +123,7 @@ impl World {
         self.credentials_as_of(id, role, 1)
     }
 
-    /// Credentials that were made from the state at this index.
+    /// Issues credentials that reflect the cluster state at index `as_of`.
     pub fn credentials_as_of(&self, id: u128, role: Role, as_of: u64) -> Arc<Credentials> {
         let identity = Identity { node_id: NodeId::from_u128(id), role, cluster_id: CLUSTER, as_of };
         self.sign(&identity, NOW - DAY, NOW + DAY)
@@ -146,13 +147,14 @@ impl World {
         Arc::new(Credentials::new(key, cert, self.ca.to_root_ca().cert_der).unwrap())
     }
 
-    /// A manager's credentials of the root that takes the place of this world's, during the rotation or after it.
+    /// Issues manager credentials from the next root, as during a CA rotation or, if `is_over`,
+    /// after it.
     pub fn moved(&self, next: &NextRoot, is_over: bool, id: u128) -> Arc<Credentials> {
-        let authority = CertificateAuthority::load(&next.ca).unwrap();
+        let ca = CertificateAuthority::load(&next.ca).unwrap();
         let (key, node_id) = (NodeKey::generate().unwrap(), NodeId::from_u128(id));
         let identity = Identity { node_id, role: Role::Manager, cluster_id: CLUSTER, as_of: 1 };
         let (from, until) = (Timestamp(NOW - DAY), Timestamp(NOW + DAY));
-        let mut certs = authority.sign(&key.csr().unwrap(), &identity, from, until).unwrap();
+        let mut certs = ca.sign(&key.csr().unwrap(), &identity, from, until).unwrap();
         let mut roots = next.ca.cert_der.clone();
         if !is_over {
             certs.extend(&next.cross_signed);
@@ -161,15 +163,16 @@ impl World {
         Arc::new(Credentials::new(key, certs, roots).unwrap())
     }
 
-    /// Make the endpoint a member of the gossip.
+    /// Joins `endpoint` to the gossip membership.
     pub async fn member(&self, endpoint: &Endpoint, config: GossipConfig) -> Arc<dyn Membership> {
-        match self.ground.membership() {
+        match self.test_net.membership() {
             Some(join) => join(config),
             None => gossip::start(endpoint, config, &Scope::new()).await.unwrap(),
         }
     }
 
-    /// Credentials signed by this authority, but trusting another's root: an intruder that dials `there`.
+    /// Issues credentials that are signed by this CA but trust the root of `there`, as an intruder
+    /// would use.
     pub fn forged(&self, there: &Self, id: u128, role: Role) -> Arc<Credentials> {
         let key = NodeKey::generate().unwrap();
         let identity = Identity { node_id: NodeId::from_u128(id), role, cluster_id: CLUSTER, as_of: 1 };
@@ -200,12 +203,12 @@ impl World {
         (endpoint, Peer { node_id, addr })
     }
 
-    /// A transport alone, without an endpoint on it.
+    /// Creates a bare transport without an endpoint.
     pub fn transport(&self, scope: Scope, credentials: Option<&Arc<Credentials>>) -> Arc<dyn Transport> {
         self.transport_from(None, scope, credentials)
     }
 
-    /// The same, at this address.
+    /// Creates a bare transport bound to `at`.
     pub fn transport_from(
         &self,
         at: Option<SocketAddr>,
@@ -217,12 +220,12 @@ impl World {
         transport
     }
 
-    fn config(
+    pub fn config(
         &self,
         at: Option<SocketAddr>,
         reset_key: Option<[u8; RESET_KEY_BYTES]>,
         scope: Scope,
     ) -> EndpointConfig {
-        EndpointConfig { reset_key, wire: self.ground.wire(at), scope, clock: Arc::new(|| Timestamp(NOW)) }
+        EndpointConfig { reset_key, wire: self.test_net.wire(at), scope, clock: Arc::new(|| Timestamp(NOW)) }
     }
 }

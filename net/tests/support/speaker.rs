@@ -1,4 +1,5 @@
-//! Speaks to a node without being one: with a certificate that was stolen, or with none. Tests of `net` and whole clusters share it.
+//! A raw protocol client that acts as an attacker with a stolen certificate or none. Shared by the
+//! `net` tests and the cluster tests.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,43 +7,44 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use shoal_core::model::{NodeId, Role};
-use shoal_net::identity::Credentials;
-use shoal_net::transport::{Connection, Dial, Expected, Proof, Transport};
+use shoal_core::version::ShoalVersion;
+use shoal_net::pki::identity::Credentials;
+use shoal_net::transport::{Connection, Dial, ExpectedPeer, Proof, Transport};
 use shoal_wire::v1::Hello;
 use shoal_wire::{Kind, Protocol, codec};
 use tokio::time::timeout;
 
-/// Answers are awaited for so long.
+/// Timeout for responses.
 const WAIT: Duration = Duration::from_secs(3);
-/// What is sent and not read for so long is not read at all.
-const UNREAD: Duration = Duration::from_millis(300);
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+/// A write that blocks for this long is assumed to block forever.
+const BLOCKED_AFTER: Duration = Duration::from_millis(300);
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// The head of a frame of this length, and what there is of its body.
+/// Encodes a frame header that declares `length`, followed by `body`, which may be shorter.
 fn frame(kind: Kind, length: usize, body: &[u8]) -> Bytes {
     let length = u32::try_from(length).unwrap().to_be_bytes();
     [&length[..], &(kind as u16).to_be_bytes(), body].concat().into()
 }
 
-/// A connection that was greeted and let in.
+/// A connection that has completed the hello exchange.
 pub struct Speaker {
     pub connection: Arc<dyn Connection>,
-    /// Holds the connection.
+    /// Keeps the connection's transport alive.
     _transport: Arc<dyn Transport>,
 }
 
 impl Speaker {
-    /// None if it is not let in.
-    async fn greet(transport: Arc<dyn Transport>, dial: Dial, us: Option<NodeId>) -> Option<Self> {
+    /// Dials and sends a hello. Returns `None` if the node rejects the connection.
+    async fn exchange_hello(transport: Arc<dyn Transport>, dial: Dial, us: Option<NodeId>) -> Option<Self> {
         let connection = transport.dial(dial).await.ok()?;
-        let hello = codec::encode(&Hello { node_id: us, minor: 0 }).unwrap();
+        let hello = codec::encode(&Hello { node_id: us, minor: ShoalVersion::CURRENT.number() }).unwrap();
         let (mut tx, mut rx) = connection.open().await.ok()?;
         tx.write(frame(Kind::Hello, hello.len(), &hello)).await.ok()?;
         tx.finish().ok()?;
         (*rx.read().await.ok()??.first()? == 0).then_some(Self { connection, _transport: transport })
     }
 
-    /// Speak this protocol with this certificate.
+    /// Connects with `credentials` using `protocol`.
     pub async fn member(
         transport: Arc<dyn Transport>,
         credentials: Arc<Credentials>,
@@ -50,17 +52,18 @@ impl Speaker {
         addr: SocketAddr,
     ) -> Option<Self> {
         let us = credentials.identity().node_id;
-        let (expected, proof) = (Expected::Any, Proof::Certificate(credentials));
-        Self::greet(transport, Dial { addr, protocol, expected, proof }, Some(us)).await
+        let (expected, proof) = (ExpectedPeer::Any, Proof::Certificate(credentials));
+        Self::exchange_hello(transport, Dial { addr, protocol, expected, proof }, Some(us)).await
     }
 
-    /// Ask to join, without a certificate.
+    /// Connects with the join protocol and no certificate.
     pub async fn join(transport: Arc<dyn Transport>, pin: [u8; 32], addr: SocketAddr) -> Option<Self> {
-        let (expected, proof) = (Expected::Role(Role::Manager), Proof::Pinned(pin));
-        Self::greet(transport, Dial { addr, protocol: Protocol::Join, expected, proof }, None).await
+        let (expected, proof) = (ExpectedPeer::Role(Role::Manager), Proof::Pinned(pin));
+        Self::exchange_hello(transport, Dial { addr, protocol: Protocol::Join, expected, proof }, None).await
     }
 
-    /// Send a message of gossip as a node does: a datagram where it fits. Whether it could be sent.
+    /// Sends a gossip message as a node would, in a datagram if it fits and otherwise on a stream.
+    /// Returns whether it was sent.
     pub async fn send(&self, message: Vec<u8>) -> bool {
         let connection = self.connection.quic().unwrap();
         if connection.max_datagram_size().is_some_and(|most| message.len() <= most) {
@@ -74,29 +77,36 @@ impl Speaker {
         timeout(WAIT, sent).await.is_ok_and(|sent| sent.is_some())
     }
 
-    /// The next message of gossip that the node sends.
-    pub async fn answer(&self) -> Option<Vec<u8>> {
+    /// Receives the next gossip message from the node.
+    pub async fn response(&self) -> Option<Vec<u8>> {
         let connection = self.connection.quic().unwrap();
-        let answer = async {
+        let response = async {
             tokio::select! {
                 biased;
                 datagram = connection.read_datagram() => Some(datagram.ok()?.to_vec()),
-                stream = connection.accept_uni() => stream.ok()?.read_to_end(ANSWER_BYTES_MAX).await.ok(),
+                stream = connection.accept_uni() => stream.ok()?.read_to_end(RESPONSE_BYTES_MAX).await.ok(),
             }
         };
-        timeout(WAIT, answer).await.ok().flatten()
+        timeout(WAIT, response).await.ok().flatten()
     }
 
-    /// Send on as many streams as it may, but no more than `most`, each the head of a frame of this length and all of its body but the last
-    /// byte. Returns how many bytes were taken; they are held until this is dropped.
+    /// Sends a request and returns its stream without reading the response.
+    pub async fn request(&self, kind: Kind, body: &[u8]) -> shoal_net::transport::Stream {
+        let (mut tx, rx) = self.connection.open().await.unwrap();
+        tx.write(frame(kind, body.len(), body)).await.unwrap();
+        (tx, rx)
+    }
+
+    /// Opens up to `most` streams and sends on each a frame of `length` bytes without its last
+    /// byte. Returns the number of bytes accepted and a guard that keeps the streams open.
     pub async fn hoard(&self, kind: Kind, length: usize, most: usize) -> (usize, impl Sized + use<>) {
         let (mut streams, mut taken) = (Vec::new(), 0);
         while streams.len() < most
-            && let Ok(Ok((mut tx, rx))) = timeout(UNREAD, self.connection.open()).await
+            && let Ok(Ok((mut tx, rx))) = timeout(BLOCKED_AFTER, self.connection.open()).await
         {
             let message = frame(kind, length, &vec![0; length - 1]);
             for part in message.chunks(1 << 10) {
-                match timeout(UNREAD, tx.write(message.slice_ref(part))).await {
+                match timeout(BLOCKED_AFTER, tx.write(message.slice_ref(part))).await {
                     Ok(Ok(())) => taken += part.len(),
                     _ => break,
                 }

@@ -1,56 +1,60 @@
-//! One codec for everything: bincode 2 (serde), little endian, variable integers, with a limit on each read.
+//! The codec for all messages and stored data: bincode 2 via serde, little endian, with
+//! variable-length integers and a size limit on every decode.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The largest message.
+/// Maximum size of a message.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
-/// The largest snapshot or persisted record.
+/// Maximum size of a snapshot or persisted record.
 pub const RECORD_BYTES_MAX: usize = 1 << 30;
 
-/// Bytes are not what they should be.
+/// Failure to encode or decode a value.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
-    /// Malformed, or over the limit.
+    /// The input is malformed or exceeds the size limit.
     #[error("malformed {what}: {source}")]
     Decode { what: &'static str, source: bincode::error::DecodeError },
-    /// There are bytes behind the message.
-    #[error("malformed {what}: {extra} bytes too many")]
+    /// The input has trailing bytes after the message.
+    #[error("malformed {what}: {extra} trailing bytes")]
     Trailing { what: &'static str, extra: usize },
-    #[error("cannot encode {what}: {source}")]
+    /// The message exceeds a limit of its type.
+    #[error("invalid {what}: expected at most {most} {unit}")]
+    TooLarge { what: &'static str, most: usize, unit: &'static str },
+    #[error("failed to encode {what}: {source}")]
     Encode { what: &'static str, source: bincode::error::EncodeError },
 }
 
-/// Write a value.
+/// Encodes a value.
 ///
 /// # Errors
-/// If the value's own `Serialize` fails.
+/// Returns an error if the value's `Serialize` implementation fails.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
     bincode::serde::encode_to_vec(value, bincode::config::standard())
         .map_err(|source| CodecError::Encode { what: std::any::type_name::<T>(), source })
 }
 
-/// Read a message: at most [`MESSAGE_BYTES_MAX`], nothing behind it.
+/// Decodes a message of at most [`MESSAGE_BYTES_MAX`] bytes.
 ///
 /// # Errors
-/// If the bytes are malformed, too many, or claim more than the limit.
+/// Returns an error if the input is malformed, has trailing bytes or exceeds the limit.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     read::<T, MESSAGE_BYTES_MAX>(bytes)
 }
 
-/// Read a persisted record or a snapshot: at most [`RECORD_BYTES_MAX`].
+/// Decodes a persisted record or snapshot of at most [`RECORD_BYTES_MAX`] bytes.
 ///
 /// # Errors
-/// As [`decode`].
+/// Same as [`decode`].
 pub fn decode_record<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     read::<T, RECORD_BYTES_MAX>(bytes)
 }
 
-/// Read what a persisted record begins with, whatever follows.
+/// Decodes a value from the start of `bytes` and ignores the rest.
 ///
 /// # Errors
-/// If the beginning is malformed.
-pub fn decode_beginning<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+/// Returns an error if that prefix is malformed.
+pub fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     let config = bincode::config::standard().with_limit::<MESSAGE_BYTES_MAX>();
     let decoded = bincode::serde::decode_from_slice(bytes, config);
     decoded
@@ -85,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn trailing_bytes_are_refused() {
+    fn trailing_bytes_are_rejected() {
         let mut bytes = encode(&7u32).unwrap();
         bytes.push(0);
         assert!(matches!(decode::<u32>(&bytes), Err(CodecError::Trailing { extra: 1, .. })));

@@ -1,8 +1,28 @@
-//! Wire and persisted types of Shoal: protocols and their versions, message kinds, codec, limits.
-//! No IO here.
+//! Shoal's wire and storage formats. This crate performs no I/O.
 //!
-//! The model's structs travel as they are in `v1`; the golden bytes in the tests notice when one of
-//! them changes, and then `v1` keeps a copy of the old shape with conversions.
+//! - `Protocol` and `Kind` list the protocols between nodes and their message kinds.
+//! - `codec` encodes and decodes values with size limits.
+//! - `v1` defines the messages.
+//!
+//! `v1` serializes the model's structs directly. Golden-byte tests detect when one of them changes,
+//! and `v1` must then keep a copy of the old layout with conversions.
+//!
+//! # Example
+//!
+//! ```
+//! use shoal_core::model::NodeId;
+//! use shoal_wire::codec;
+//! use shoal_wire::v1::ManagerAddr;
+//!
+//! let manager = ManagerAddr { node_id: NodeId::from_u128(1), addr: "10.0.0.1:2377".into() };
+//! let mut bytes = codec::encode(&manager)?;
+//! assert_eq!(codec::decode::<ManagerAddr>(&bytes)?, manager);
+//!
+//! // Trailing bytes are rejected.
+//! bytes.push(0);
+//! assert!(codec::decode::<ManagerAddr>(&bytes).is_err());
+//! # Ok::<(), codec::CodecError>(())
+//! ```
 
 pub mod codec;
 mod protocol;

@@ -1,21 +1,21 @@
-//! Protocols by ALPN, and the kinds of messages in each.
+//! The protocols negotiated with ALPN, and the message kinds of each.
 
-/// A protocol between nodes: each has connections of its own.
+/// A protocol between nodes. Each protocol uses separate connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Protocol {
-    /// Joining and renewing: the one protocol that answers callers without a certificate.
+    /// Joining and certificate renewal. The only protocol open to callers without a certificate.
     Join,
     /// Consensus between managers.
     Raft,
     /// Proposals and membership changes, from manager to leader.
     Control,
-    /// Sessions: from every node to the leader.
+    /// Dispatcher sessions from every node to the leader.
     Dispatch,
-    /// Membership, among all nodes.
+    /// Membership gossip between all nodes.
     Gossip,
-    /// Traffic of published ports, among all nodes.
+    /// Routing mesh traffic of published ports, between all nodes.
     Mesh,
-    /// Packets of networks that span nodes.
+    /// Overlay network packets.
     Overlay,
 }
 
@@ -23,7 +23,7 @@ impl Protocol {
     pub const ALL: [Self; 7] =
         [Self::Join, Self::Raft, Self::Control, Self::Dispatch, Self::Gossip, Self::Mesh, Self::Overlay];
 
-    /// Names with their major version as offered in TLS, newest first.
+    /// Returns the ALPN names, which include the major version, newest first.
     #[must_use]
     pub const fn alpn(self) -> &'static [&'static str] {
         match self {
@@ -37,7 +37,7 @@ impl Protocol {
         }
     }
 
-    /// The protocol that this name belongs to.
+    /// Returns the protocol with the given ALPN name.
     #[must_use]
     pub fn from_alpn(name: &[u8]) -> Option<Self> {
         Self::ALL.into_iter().find(|p| p.alpn().iter().any(|known| known.as_bytes() == name))
@@ -46,7 +46,8 @@ impl Protocol {
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $tag:literal in $protocol:ident),* $(,)?) => {
-        /// The kind of a message. Numbers are never used again.
+        /// Message kind. Each variant documents its bodies as `request → response`. Tag numbers
+        /// must never be reused.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(u16)]
         pub enum Kind { $($(#[$doc])* $name = $tag),* }
@@ -54,13 +55,13 @@ macro_rules! kinds {
         impl Kind {
             pub const ALL: &'static [Self] = &[$(Self::$name),*];
 
-            /// The protocol that it belongs to.
+            /// Returns the protocol that carries this kind.
             #[must_use]
             pub const fn protocol(self) -> Protocol {
                 match self { $(Self::$name => Protocol::$protocol),* }
             }
 
-            /// The kind of this number, if it is known.
+            /// Returns the kind with the given tag, if there is one.
             #[must_use]
             pub const fn from_tag(tag: u16) -> Option<Self> {
                 match tag { $($tag => Some(Self::$name),)* _ => None }
@@ -75,13 +76,14 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// The first message on every connection: who speaks (v1::Hello), answered by the same.
+    /// v1::Hello → v1::Hello. The first message on every connection. Identifies the sender.
     Hello = 1 in Join,
-    /// v1::JoinRequest → v1::JoinResponse.
+    /// v1::JoinRequest → v1::JoinResponse. Requests a first certificate with a join token.
     Join = 2 in Join,
-    /// v1::RenewRequest → v1::JoinResponse; needs a certificate.
+    /// v1::RenewRequest → v1::JoinResponse. Renews the caller's certificate, which it must present.
     Renew = 3 in Join,
-    /// On any connection: v1::NodeSignature → v1::NodeSignature. The ends prove by newer certificates that they are still who they were.
+    /// v1::NodeSignature → v1::NodeSignature. Reauthenticates both ends with newer certificates.
+    /// Valid on any connection.
     Reauthenticate = 4 in Join,
     /// openraft's append-entries.
     RaftAppend = 16 in Raft,
@@ -89,13 +91,13 @@ kinds! {
     RaftVote = 17 in Raft,
     /// openraft's snapshot, in chunks.
     RaftSnapshot = 18 in Raft,
-    /// v1::ProposeRequest → v1::ProposeResponse.
+    /// v1::ProposeRequest → v1::ProposeResponse. Submits a command for the leader to commit.
     Propose = 32 in Control,
-    /// () → v1::ReadIndexResponse.
+    /// () → v1::ReadIndexResponse. Fetches the log index for a linearizable read.
     ReadIndex = 33 in Control,
-    /// v1::MembershipRequest → v1::MembershipResponse: a manager becomes a voter in raft.
+    /// v1::MembershipRequest → v1::MembershipResponse. Adds a manager to the Raft voters.
     AddVoter = 34 in Control,
-    /// v1::MembershipRequest → v1::MembershipResponse: a manager is a voter no longer.
+    /// v1::MembershipRequest → v1::MembershipResponse. Removes a manager from the Raft voters.
     RemoveVoter = 35 in Control,
     /// A stream: v1::SessionRequest, then v1::ToNode frames one way and v1::FromNode the other.
     Session = 48 in Dispatch,
@@ -103,33 +105,44 @@ kinds! {
     ToNode = 49 in Dispatch,
     /// Frame of a session: v1::FromNode.
     FromNode = 50 in Dispatch,
-    /// Frame of a session: the mesh's routes, from the leader.
+    /// Frame of a session: mesh routes sent by the leader.
     Routes = 51 in Dispatch,
-    /// v1::AttachRequest → v1::AttachResponse: a node's containers that are no tasks, in networks; any manager answers.
+    /// v1::AttachRequest → v1::AttachResponse. Manages the network attachments of a node's
+    /// standalone containers. Served by any manager.
     Attach = 52 in Dispatch,
-    /// () → (): a node tells each manager that it stops, and that its containers run on.
+    /// () → (). Notifies each manager that the node's daemon is stopping while its containers keep
+    /// running.
     Stopping = 53 in Dispatch,
-    /// v1::InputRequest → v1::InputResponse: what a task of the calling node is given; any manager answers.
+    /// v1::InputRequest → v1::InputResponse. Fetches inputs, such as secrets and configs, for one
+    /// of the caller's tasks. Served by any manager.
     Input = 54 in Dispatch,
-    /// A stream: the id of a task of the calling node whose image that lacks, answered by an archive with it, or nothing; any manager answers.
+    /// A stream: a task ID, then the manager's image archive, if any. Sent only by version 0.1.
     Image = 55 in Dispatch,
-    /// v1::NodeFigures → (): what a node measured, to each manager.
-    Figures = 56 in Dispatch,
-    /// v1::WakeRequest → v1::WakeResponse: a client waits for the first task of a service; the leader alone answers.
+    /// v1::NodeMetrics → (). Reports a node's metrics to each manager.
+    Metrics = 56 in Dispatch,
+    /// v1::WakeRequest → v1::WakeResponse. Wakes a service that is scaled to zero. Served only by
+    /// the leader.
     Wake = 57 in Dispatch,
-    /// A stream or datagram with chitchat's own bytes.
+    /// A stream to a manager: ImageRequest, then a frame with an optional ImageOffer. If the caller
+    /// sends one byte, the archive follows.
+    ImageContent = 60 in Dispatch,
+    /// A stream or datagram that carries a raw chitchat message.
     Gossip = 64 in Gossip,
-    /// v1::LifeQuestion → v1::NodeSignature. Since 0.2 also () → v1::PeerStatus.
+    /// v1::LivenessChallenge → v1::NodeSignature. Checks that a node is alive. Since version 0.2,
+    /// an empty request returns v1::PeerStatus.
     Probe = 65 in Gossip,
     /// () → v1::Instance. Detects cloned nodes.
     Instance = 70 in Gossip,
-    /// A stream: v1::ConnectRequest, answered by one of v1::connect_answer, then the connection's own bytes both ways.
+    /// A stream: v1::ConnectRequest, a v1::connect_status status byte, then the proxied
+    /// connection's bytes in both directions.
     Connect = 80 in Mesh,
-    /// A stream that managers alone open: HTTP to the callee's container engine, and back.
+    /// A stream that carries HTTP to and from the callee's container engine. Only managers may open
+    /// it.
     Engine = 81 in Mesh,
-    /// v1::Plot → points: managers alone ask a node for its history.
+    /// v1::Plot → data points. Queries a node's metrics history. Only managers may send it.
     History = 82 in Mesh,
-    /// A stream, one way: packets, each with its length (u32) and its virtio header before it.
+    /// A one-way stream of overlay packets. Each has a `u32` length prefix, followed by its virtio
+    /// header and the IP packet.
     Packets = 96 in Overlay,
 }
 
@@ -138,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_is_found_by_its_number() {
+    fn kind_tags_round_trip() {
         for kind in Kind::ALL {
             assert_eq!(Kind::from_tag(*kind as u16), Some(*kind));
         }
@@ -146,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn every_protocol_is_found_by_its_name() {
+    fn protocol_alpn_names_round_trip() {
         for protocol in Protocol::ALL {
             for name in protocol.alpn() {
                 assert_eq!(Protocol::from_alpn(name.as_bytes()), Some(protocol));

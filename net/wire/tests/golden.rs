@@ -1,7 +1,8 @@
-//! Golden bytes: what version 1 looks like on the wire and on disk. A change of the model that changes them
-//! breaks running clusters: give `v1` a copy of the old shape instead, with conversions.
+//! Golden-byte tests for the version 1 wire and storage formats. A model change that alters these
+//! bytes breaks running clusters. Keep a copy of the old layout in `v1`, with conversions, instead.
 //!
-//! `GOLDEN=write cargo test -p shoal-wire --test golden` writes the file anew, for messages that were added.
+//! After adding a message, regenerate the file with `GOLDEN=write cargo test -p shoal-wire --test
+//! golden`.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -9,16 +10,17 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::attach::Wanted;
-use shoal_core::figures::{Figure, Sample, Subject};
-use shoal_core::mesh::{Backend, Options, Route, RouteNetwork, RouteOwner, Routes};
+use shoal_core::alerts::{Alert, AlertId, AlertKind};
+use shoal_core::attach::NetworkRequest;
+use shoal_core::image::{ImageOffer, ImageRequest};
+use shoal_core::mesh::{Backend, Balance, Options, Route, RouteNetwork, RouteOwner, Routes};
+use shoal_core::metrics::{Metric, Sample, Subject};
 use shoal_core::model::*;
-use shoal_core::release::{self, Release, TooOld};
 use shoal_core::store::{
     ApplyError, Command, Expect, Extra, NewTask, ObjectId, RootChange, State, StateV1, Write,
 };
 use shoal_core::task::Input;
-use shoal_core::trends::{Trend, TrendId, TrendKind};
+use shoal_core::version::{self, ShoalVersion, TooOld};
 use shoal_wire::codec;
 use shoal_wire::v1::*;
 
@@ -199,7 +201,7 @@ fn cluster() -> Cluster {
     Cluster {
         meta: Meta::default(),
         id: ClusterId::from_u128(1),
-        // A default may change; the bytes of what is written may not.
+        // Set explicitly, so that changing the default does not change the golden bytes.
         spec: ClusterSpec {
             dispatcher: DispatcherSpec { heartbeat_period: Duration::from_millis(300) },
             ..ClusterSpec::default()
@@ -209,7 +211,7 @@ fn cluster() -> Cluster {
     }
 }
 
-/// A command with every kind of write.
+/// Builds a command with the basic cluster, node, service and task writes.
 fn command() -> Command {
     let object = Node { id: node(2), description: Some(description()), ..Node::default() };
     Command {
@@ -244,7 +246,7 @@ fn command() -> Command {
     }
 }
 
-/// The command above, and one that removes what it made.
+/// Builds a state from `command()`, plus a network, a removed node and an attachment.
 fn state() -> State {
     let mut state = State::default();
     state
@@ -320,7 +322,12 @@ fn route() -> Route {
         owner: RouteOwner::Service(ServiceId::from_u128(6)),
         name: "web".into(),
         ports: vec![PortConfig { mode: PortMode::Ingress, ..port() }],
-        options: Options { drain: Duration::from_secs(45), proxy_header: true },
+        options: Options {
+            drain: Duration::from_secs(45),
+            is_drain_set: true,
+            proxy_header: true,
+            balance: Balance::RoundRobin,
+        },
         backends: vec![backend(5)].into(),
         networks: vec![RouteNetwork {
             network: Arc::new(network().info()),
@@ -328,6 +335,27 @@ fn route() -> Route {
             addresses: vec!["10.128.0.2".parse().unwrap()],
         }],
         others: vec![backend(6)].into(),
+    }
+}
+
+#[test]
+fn version_0_1_can_decode_options_with_any_balancing_mode() {
+    for balance in [Balance::RoundRobin, Balance::PerRequest, Balance::LeastConnections, Balance::Local] {
+        let options = Options { balance, ..route().options };
+        let bytes = codec::encode(&options).unwrap();
+        assert_eq!(codec::decode::<Options>(&bytes).unwrap(), options);
+        let (drain, proxy_header): (Duration, bool) = codec::decode(&bytes).unwrap();
+        assert_eq!((drain.as_millis(), proxy_header), (45_000, true));
+    }
+}
+
+#[test]
+fn explicit_default_drain_timeout_survives_encoding() {
+    for is_drain_set in [false, true] {
+        let options = Options { is_drain_set, balance: Balance::Local, ..Options::default() };
+        let bytes = codec::encode(&options).unwrap();
+        assert_eq!(codec::decode::<Options>(&bytes).unwrap(), options);
+        assert_eq!(codec::decode::<(Duration, bool)>(&bytes).unwrap().0.as_millis(), 60_000);
     }
 }
 
@@ -346,7 +374,7 @@ fn enter() -> AttachRequest {
     AttachRequest::Attach {
         id: AttachmentId::from_u128(10),
         container: (String::new(), "box".into()),
-        networks: vec![Wanted { network: "back".into(), aliases: vec!["www".into()] }],
+        networks: vec![NetworkRequest { network: "back".into(), aliases: vec!["www".into()] }],
     }
 }
 
@@ -391,39 +419,40 @@ fn of_service() -> Command {
     Command { writes: vec![Write::TaskOfService(task), cleared], ..Command::default() }
 }
 
-fn of_former() -> Command {
+fn former_voter_command() -> Command {
     let writes = of_service().writes.into_iter().filter_map(|write| match write {
-        Write::TaskOfService(task) => Some(Write::TaskOfFormer(task)),
+        Write::TaskOfService(task) => Some(Write::TaskOfPrevious(task)),
         _ => None,
     });
     Command { writes: writes.collect(), ..Command::default() }
 }
 
-fn figures() -> NodeFigures {
-    let sample = Sample::default().with(Figure::Cpu, 1.5).with(Figure::Restarts, 2.0);
-    let trend = Trend {
-        id: TrendId { subject: Subject::Node(node(2)), kind: TrendKind::Disk },
+fn metrics() -> NodeMetrics {
+    let sample = Sample::default().with(Metric::Cpu, 1.5).with(Metric::Restarts, 2.0);
+    let alert = Alert {
+        id: AlertId { subject: Subject::Node(node(2)), kind: AlertKind::Disk },
         name: "h".into(),
         since: Timestamp(1),
-        judged_at: Timestamp(2),
+        evaluated_at: Timestamp(2),
         limit_at: Some(Timestamp(3)),
         per_second: 0.5,
     };
-    NodeFigures {
+    NodeMetrics {
         node: sample,
         tasks: vec![(TaskId::from_u128(7), sample)],
         traffic: vec![("web".into(), sample)],
-        trends: vec![trend],
+        alerts: vec![alert],
     }
 }
 
-/// What was done by whom, and a task that takes another's place.
-fn noted() -> Command {
+/// Builds a command with an audit entry for each kind of author, and a replacement task.
+fn audited_command() -> Command {
     let service = ObjectId::Service(ServiceId::from_u128(6));
     let client = Author::Client { name: "eva".into(), node: "h1".into() };
     let authors = [Author::Cluster, Author::Rule(Rule::Memory), Author::Rule(Rule::Errors), client];
-    let note = |by| Write::Note(service, Box::new(Note { by, what: "replicas 1 -> 2".into() }));
-    let successor = NewTask {
+    let audit_entry =
+        |by| Write::AuditEntry(service, Box::new(AuditEntry { by, description: "replicas 1 -> 2".into() }));
+    let replacement_task = NewTask {
         id: TaskId::from_u128(7),
         service: ServiceId::from_u128(6),
         slot: Slot::Replica(1),
@@ -433,13 +462,14 @@ fn noted() -> Command {
         attempts: 0,
         message: "waits".into(),
     };
-    let succeed = Write::Succeed(TaskId::from_u128(5), successor);
-    Command { writes: authors.into_iter().map(note).chain([succeed]).collect(), ..Command::default() }
+    let succeed = Write::TaskReplace(TaskId::from_u128(5), replacement_task);
+    Command { writes: authors.into_iter().map(audit_entry).chain([succeed]).collect(), ..Command::default() }
 }
 
 fn changed() -> State {
     let mut state = State::default();
-    let writes = noted().writes.into_iter().filter(|write| matches!(write, Write::Note(..))).collect();
+    let writes =
+        audited_command().writes.into_iter().filter(|write| matches!(write, Write::AuditEntry(..))).collect();
     state.apply(1, 1, Command { at: Timestamp(9), writes, ..Command::default() }).unwrap();
     state
 }
@@ -450,8 +480,8 @@ fn scale() -> Command {
 }
 
 fn plot() -> Plot {
-    let (subject, figure) = (Subject::Node(node(2)), Figure::Latency);
-    Plot { subject, figure, from: Timestamp(1), to: Timestamp(9), points_max: 400 }
+    let (subject, metric) = (Subject::Node(node(2)), Metric::Latency);
+    Plot { subject, metric, from: Timestamp(1), to: Timestamp(9), points_max: 400 }
 }
 
 fn trust() -> NodeTrust {
@@ -476,7 +506,7 @@ fn rotation() -> Command {
     Command { at: Timestamp(9), writes, ..Command::default() }
 }
 
-/// A state in the midst of a rotation, with a node that is behind.
+/// Builds a state during a CA rotation, in which one node has not yet renewed.
 fn rotated() -> State {
     let mut state = State::default();
     let nodes = [node(1), node(3)].map(|id| Write::NodeCreate(Box::new(Node { id, ..Node::default() })));
@@ -514,7 +544,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ],
         ..Command::default()
     };
-    let of_role = Command { expects: vec![Expect::Role(node(2), Role::Manager)], ..Command::default() };
+    let expects_role = Command { expects: vec![Expect::Role(node(2), Role::Manager)], ..Command::default() };
     let reports = FromNode::Reports {
         number: 4,
         reports: vec![TaskReport { task_id: TaskId::from_u128(5), status: task().status }],
@@ -525,17 +555,17 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         Assignments::Incremental { sequence: 2, changed: vec![], removed: vec![TaskId::from_u128(5)] };
     let tasks = [Arc::new(task())];
     let update = TaskUpdate {
-        extent: Extent::LastPart,
+        extent: UpdateScope::LastPart,
         tasks: TaskBundle::from_iter(&tasks),
         removed: vec![TaskId::from_u128(5)],
     };
     vec![
         ("hello", bytes(&Hello { node_id: Some(node(2)), minor: 0 })),
         ("join response", bytes(&JoinResponse::Ok(joined))),
-        ("join refusal", bytes(&JoinResponse::Err(JoinRefusal::TooMany))),
+        ("join refusal", bytes(&JoinResponse::Err(JoinRejection::TooMany))),
         ("renew request", bytes(&RenewRequest { csr_der: vec![1, 2] })),
         ("propose request", bytes(&ProposeRequest { id: 11, command: command() })),
-        ("propose expectation of a role", bytes(&ProposeRequest { id: 14, command: of_role })),
+        ("propose expectation of a role", bytes(&ProposeRequest { id: 14, command: expects_role })),
         (
             "propose networks",
             bytes(&ProposeRequest {
@@ -552,7 +582,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("propose contents", bytes(&ProposeRequest { id: 15, command: contents() })),
         ("propose removals", bytes(&ProposeRequest { id: 12, command: removes })),
         ("propose expectations", bytes(&ProposeRequest { id: 13, command: tied })),
-        ("propose response", bytes(&ProposeResponse::Refused(ApplyError::NameTaken("web".into())))),
+        ("propose response", bytes(&ProposeResponse::Rejected(ApplyError::NameTaken("web".into())))),
         ("seat request", bytes(&MembershipRequest { node_id: node(2), addr: "10.0.0.2:2377".into() })),
         ("session request", bytes(&SessionRequest { description: description(), incarnation: 3 })),
         ("session open", bytes(&ToNode::Reply(SessionReply::Open { session: 1, heartbeat_ms: 300 }))),
@@ -580,7 +610,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ),
         ("routes patched", bytes(&patched())),
         ("connect request", bytes(&connect())),
-        ("port taken", bytes(&ProposeResponse::Refused(taken()))),
+        ("port taken", bytes(&ProposeResponse::Rejected(taken()))),
         ("attach list", bytes(&AttachRequest::List)),
         ("attach enter", bytes(&enter())),
         (
@@ -599,7 +629,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ),
         ("attach response", bytes(&AttachResponse::Done(vec![Arc::new(attachment())]))),
         ("propose attachments", bytes(&ProposeRequest { id: 15, command: attachments() })),
-        ("not attachable", bytes(&ProposeResponse::Refused(ApplyError::NotAttachable("back".into())))),
+        ("not attachable", bytes(&ProposeResponse::Rejected(ApplyError::NotAttachable("back".into())))),
         ("propose task of a service", bytes(&ProposeRequest { id: 16, command: of_service() })),
         ("tasks", bytes(&ToNode::Tasks(update))),
         ("networks removed", bytes(&ToNode::NetworksRemoved(vec![NetworkId::from_u128(9)]))),
@@ -610,7 +640,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
                 number: 7,
                 node: node(2),
                 addr: "10.0.0.2:2377".into(),
-                question: [9; 16],
+                challenge: [9; 16],
                 within_ms: 200,
             }),
         ),
@@ -623,17 +653,20 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("propose an unlock key", bytes(&ProposeRequest { id: 17, command: unlock_keys() })),
         ("unlock key in a snapshot", bytes(&Extra::UnlockKey(UnlockKey::new([7; 32])))),
         ("propose rollouts", bytes(&ProposeRequest { id: 17, command: rollouts() })),
-        ("join refused, too old", bytes(&JoinResponse::Err(JoinRefusal::TooOld(too_old())))),
+        ("join refused, too old", bytes(&JoinResponse::Err(JoinRejection::TooOld(too_old())))),
         ("renew", bytes(&ToNode::Renew)),
         ("trust", bytes(&FromNode::Trust(trust()))),
         ("propose a rotation", bytes(&ProposeRequest { id: 17, command: rotation() })),
         ("rotation in a snapshot", bytes(&rotated().extras())),
-        ("propose a task of the former release", bytes(&ProposeRequest { id: 17, command: of_former() })),
+        (
+            "propose a task of the former release",
+            bytes(&ProposeRequest { id: 17, command: former_voter_command() }),
+        ),
         ("replaced runs", bytes(&SkipReason::Replaced)),
-        ("figures", bytes(&figures())),
+        ("figures", bytes(&metrics())),
         ("plot", bytes(&plot())),
         ("propose a scale", bytes(&ProposeRequest { id: 17, command: scale() })),
-        ("propose notes and a successor", bytes(&ProposeRequest { id: 17, command: noted() })),
+        ("propose notes and a successor", bytes(&ProposeRequest { id: 17, command: audited_command() })),
         ("notes in a snapshot", bytes(&changed().extras())),
         (
             "peer status",
@@ -645,9 +678,27 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("renew lease", bytes(&FromNode::RenewLease(7))),
         ("lease granted", bytes(&ToNode::LeaseGranted(7))),
         ("container options with a lease", bytes(&leased())),
+        ("container options with images", bytes(&with_images())),
+        ("image request", bytes(&ImageRequest { task: TaskId::from_u128(5), skip: vec![node(2)] })),
+        ("image offer", bytes(&Some(ImageOffer { id: Digest([1; 32]), size: Some(9), holder: node(2) }))),
+        ("registry credentials request", bytes(&InputRequest::RegistryAuth(TaskId::from_u128(5)))),
+        ("registry credentials", bytes(&Input::RegistryAuth(Some(RegistryAuth(Secret(vec![1])))))),
         ("propose volumes and a stop", bytes(&ProposeRequest { id: 17, command: volumes() })),
         ("volumes in a snapshot", bytes(&volume_extras())),
+        ("container options with a notation", bytes(&with_notation())),
+        ("propose node keys", bytes(&ProposeRequest { id: 17, command: node_key_writes() })),
+        ("node keys in a snapshot", bytes(&Extra::NodeKeys(node(2), node_keys()))),
+        ("manager keys", bytes(&ToNode::ManagerKeys(vec![(node(2), node_keys())]))),
     ]
+}
+
+fn node_keys() -> NodeKeys {
+    NodeKeys::new([1; 32]).renewed([1; 32], [2; 32]).unwrap()
+}
+
+fn node_key_writes() -> Command {
+    let renewal = Write::NodeKey { node: node(2), proven: [1; 32], issued: [2; 32] };
+    Command { writes: vec![renewal, Write::NodeKeysReset], ..Command::default() }
 }
 
 fn scopes() -> [(String, VolumeScope); 2] {
@@ -656,6 +707,17 @@ fn scopes() -> [(String, VolumeScope); 2] {
 
 fn leased() -> ContainerOptions {
     ContainerOptions { lease: Some(Duration::from_secs(15)), ..ContainerOptions::default() }
+}
+
+fn with_images() -> [ContainerOptions; 3] {
+    let local = EngineImage { node: node(1), id: Digest([1; 32]), digest: Some(Digest([2; 32])), size: 9 };
+    [ResolvedImage::Registry(Digest([2; 32])), ResolvedImage::Engine(local), ResolvedImage::Unresolved]
+        .map(|image| ContainerOptions { image: Some(image), ..ContainerOptions::default() })
+}
+
+fn with_notation() -> ContainerOptions {
+    let field = FieldOverride { pointer: "/a".into(), rendered: Some("{}".into()), written: "null".into() };
+    ContainerOptions { notation: Notation { overrides: vec![field] }, ..ContainerOptions::default() }
 }
 
 fn stop_record() -> StopRecord {
@@ -697,11 +759,11 @@ fn unlock_keys() -> Command {
 }
 
 fn too_old() -> TooOld {
-    let state = State::default().needing(Release::new(0, 1));
-    release::can_manage(&state, "h2", Release::EARLIEST).unwrap_err()
+    let state = State::default().needing(ShoalVersion::new(0, 1));
+    version::can_manage(&state, "h2", ShoalVersion::EARLIEST).unwrap_err()
 }
 
-/// Releases side by side, in each stage, and what an update waits for then.
+/// Builds a command with each canary and blue-green rollout stage and each pending promotion.
 fn rollouts() -> Command {
     let id = ServiceId::from_u128(6);
     let since = Timestamp(5);
@@ -711,7 +773,7 @@ fn rollouts() -> Command {
         RolloutStage::BlueLive { promoted: true },
         RolloutStage::GreenLive { since },
     ];
-    let rollout = |stage| Write::Rollout(id, Some(Rollout { old_from: 1, old_until: 7, release: 9, stage }));
+    let rollout = |stage| Write::Rollout(id, Some(Rollout { old_from: 1, old_until: 7, revision: 9, stage }));
     let awaits = [Promotion::Step { step: 1, steps: 3 }, Promotion::Switch].map(|promotion| {
         Write::ServiceUpdate(id, Some(UpdateStatus::new(UpdateState::AwaitsPromotion(promotion), since)))
     });
@@ -751,6 +813,8 @@ fn options() -> ContainerOptions {
         SeLinux { disable: true, user: "u".into(), role: "r".into(), kind: "t".into(), level: "l".into() };
     ContainerOptions {
         lease: None,
+        image: None,
+        notation: Notation::default(),
         registry_auth: Some(RegistryAuth(Secret(vec![1, 2, 3]))),
         grants: vec![grant],
         oom_score_adj: -5,
@@ -761,14 +825,17 @@ fn options() -> ContainerOptions {
         selinux: Some(selinux),
         no_new_privileges: true,
         mounts: [("/data".into(), mount)].into(),
-        names_restart_window: true,
+        has_explicit_restart_window: true,
     }
 }
 
 #[test]
-fn options_read_back_and_credentials_alone_are_written_as_before_there_were_options() {
+fn container_options_round_trip_and_keep_legacy_encoding() {
     assert_eq!(codec::decode::<ContainerOptions>(&bytes(&options())).unwrap(), options());
     assert_eq!(codec::decode::<ContainerOptions>(&bytes(&leased())).unwrap(), leased());
+    assert_eq!(codec::decode::<[ContainerOptions; 3]>(&bytes(&with_images())).unwrap(), with_images());
+    let read = codec::decode::<ContainerOptions>(&bytes(&with_notation())).unwrap();
+    assert_eq!(read.notation.overrides, with_notation().notation.overrides);
     assert_eq!(codec::decode::<ContainerStatus>(&bytes(&with_port())).unwrap(), with_port());
     for registry_auth in [None, Some(RegistryAuth(Secret(vec![1, 2, 3])))] {
         let alone = ContainerOptions { registry_auth: registry_auth.clone(), ..ContainerOptions::default() };
@@ -777,7 +844,8 @@ fn options_read_back_and_credentials_alone_are_written_as_before_there_were_opti
     }
 }
 
-/// Only the leader makes patches, so this one is read: of a route, a task that takes traffic now, and one that is gone.
+/// Builds a route patch that adds one backend and removes another. It is decoded from bytes because
+/// only the leader can construct patches.
 fn patched() -> Routes {
     let changed = vec![(backend(5), true)];
     let patch = (RouteOwner::Service(ServiceId::from_u128(6)), changed, vec![TaskId::from_u128(3)]);
@@ -793,7 +861,7 @@ fn bytes<T: serde::Serialize>(value: &T) -> Vec<u8> {
 }
 
 #[test]
-fn every_message_and_record_has_the_bytes_that_it_always_had() {
+fn encodings_match_golden_bytes() {
     let mut text = String::new();
     for (name, bytes) in samples() {
         let hex = bytes.iter().fold(String::new(), |mut hex, b| {
@@ -808,19 +876,19 @@ fn every_message_and_record_has_the_bytes_that_it_always_had() {
     }
     let known = std::fs::read_to_string(FILE).unwrap();
     for (now, known) in text.lines().zip(known.lines()) {
-        assert_eq!(now, known, "the shape of version 1 changed");
+        assert_eq!(now, known, "the version 1 encoding changed");
     }
     assert_eq!(text.lines().count(), known.lines().count());
 }
 
 #[test]
-fn a_state_reads_back_from_its_golden_bytes() {
+fn state_round_trips() {
     let state = state();
     assert_eq!(codec::decode_record::<State>(&bytes(&state)).unwrap(), state);
 }
 
 #[test]
-fn a_snapshot_of_before_each_specification_was_stored_once_is_still_read() {
+fn legacy_snapshot_without_shared_specs_is_decoded() {
     let hex = include_str!("golden/state-v1.txt").trim();
     let bytes: Vec<u8> =
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
@@ -831,12 +899,15 @@ fn a_snapshot_of_before_each_specification_was_stored_once_is_still_read() {
     assert_eq!((old.applied(), old.cluster()), (now.applied(), now.cluster()));
     let task = old.task(TaskId::from_u128(5)).unwrap();
     assert!(Arc::ptr_eq(&task.spec, &old.service(task.service_id).unwrap().spec.task));
-    assert!(old.may_have_bridge(NetworkId::from_u128(9), node(2)), "where its tasks are");
+    assert!(
+        old.may_have_bridge(NetworkId::from_u128(9), node(2)),
+        "a node with tasks in the network may have its bridge"
+    );
 }
 
-/// What a command's writes cost is known before they are written.
+/// Checks that `bytes_max`, which estimates a write's size before encoding, is an upper bound.
 #[test]
-fn no_write_is_larger_than_it_says() {
+fn encoded_write_never_exceeds_bytes_max() {
     let texts = |length: usize| {
         let text = "w".repeat(length);
         let status = TaskStatus {

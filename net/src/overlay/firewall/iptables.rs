@@ -1,18 +1,22 @@
 //! Exceptions in the iptables chains that ufw and the engine use.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use shoal_core::model::{BRIDGE_PREFIX, TUNNEL_DEVICE};
 
 use crate::dns::GATEWAY_PORT;
-use crate::tools::run;
+use crate::host::tools::run;
 
 const TOOLS: [&str; 2] = ["iptables", "ip6tables"];
+/// Time for the engine to finish changing the rules of a container.
+const RECHECK_DELAY: Duration = Duration::from_millis(500);
 
 /// Every filter rule that Shoal may add, as `iptables -S` prints it, and whether it is needed.
 fn filter_rules(listing: &str) -> Vec<(String, bool)> {
     let bridges = format!("{BRIDGE_PREFIX}+");
-    // Missing after a flush, and when the engine does not use iptables for this address family.
+    // The jump to `DOCKER-USER` is missing after a flush, and when the engine does not use iptables
+    // for this address family.
     let has_engine_rules = listing.lines().any(|line| line == "-A FORWARD -j DOCKER-USER");
     let mut rules = Vec::new();
     for protocol in ["udp", "tcp"] {
@@ -29,8 +33,9 @@ fn filter_rules(listing: &str) -> Vec<(String, bool)> {
     rules
 }
 
-/// The equivalent of the engine's `trusted_host_interfaces` option, for bridges that lack it.
-/// Options cannot be changed, and recreating a bridge would disconnect its containers.
+/// Returns a `raw` table rule that accepts packets from the tunnel. It replaces the engine's
+/// `trusted_host_interfaces` option on bridges created without it: options cannot be changed, and
+/// recreating a bridge would disconnect its containers.
 fn raw_rule() -> String {
     format!("PREROUTING -i {TUNNEL_DEVICE} -j ACCEPT")
 }
@@ -80,7 +85,18 @@ impl Table {
     }
 }
 
-/// Attempts every change and returns the first error.
+/// Returns the `raw` table if it lacks [`raw_rule`] and keeps dropping tunnel packets.
+fn table_needing_raw_rule(mut read: impl FnMut() -> Option<Table>) -> Option<Table> {
+    let needs_rule = |raw: &Table| !raw.listing.contains(&raw_rule()) && drops_tunnel_packets(&raw.listing);
+    read().filter(needs_rule)?;
+    // When a container stops, the engine deletes its accept rule before its drop rule. In between,
+    // the bridge looks like one without the option.
+    std::thread::sleep(RECHECK_DELAY);
+    read().filter(needs_rule)
+}
+
+/// Adds the missing iptables exceptions and deletes obsolete ones. Continues after a failure and
+/// returns the first error.
 pub(super) fn sync() -> Result<(), String> {
     let mut results = Vec::new();
     for tool in TOOLS {
@@ -89,7 +105,7 @@ pub(super) fn sync() -> Result<(), String> {
                 .extend(filter_rules(&filter.listing).iter().map(|(rule, needed)| filter.set(rule, *needed)));
         }
         // Once added, the rule stays: the bridge's next container needs it too.
-        if let Some(raw) = Table::read(tool, "raw").filter(|raw| drops_tunnel_packets(&raw.listing)) {
+        if let Some(raw) = table_needing_raw_rule(|| Table::read(tool, "raw")) {
             results.push(raw.set(&raw_rule(), true));
         }
     }
@@ -118,6 +134,18 @@ mod tests {
         let (intact, flushed) = ("-N DOCKER-USER\n-A FORWARD -j DOCKER-USER\n", "-N DOCKER-USER\n");
         assert!(uses(intact, "DOCKER-USER") && !uses(intact, "FORWARD"));
         assert!(uses(flushed, "FORWARD") && !uses(flushed, "DOCKER-USER"));
+    }
+
+    #[test]
+    fn stopping_container_causes_no_raw_exception() {
+        let needs_rule = |listings: [&str; 2]| {
+            let tables = listings.map(|text| Table { tool: "iptables", name: "raw", listing: text.into() });
+            let mut tables = tables.into_iter();
+            table_needing_raw_rule(|| tables.next()).is_some()
+        };
+        let drop = "-A PREROUTING -d 10.128.0.3/32 ! -i shl-a -j DROP\n";
+        assert!(!needs_rule([drop, ""]));
+        assert!(needs_rule([drop, drop]));
     }
 
     #[test]

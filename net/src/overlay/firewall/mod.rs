@@ -25,14 +25,14 @@ impl Firewall {
         {
             tracing::warn!(
                 error,
-                "failed to allow overlay traffic in the host firewall; add the rules in docs/firewalls.md"
+                "failed to allow overlay traffic in the host firewall; add the rules in docs/operations/firewalls.md"
             );
         }
         self.error = error;
     }
 
     fn sync_nftables(&mut self) -> Result<(), String> {
-        let generation = generation::of_rules().ok();
+        let generation = generation::current_generation().ok();
         if generation.is_none() || generation != self.generation {
             nftables::sync()?;
             self.generation = generation;

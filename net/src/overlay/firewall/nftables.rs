@@ -5,22 +5,22 @@ use std::collections::BTreeSet;
 use shoal_core::model::{BRIDGE_PREFIX, TUNNEL_DEVICE};
 
 use crate::dns::GATEWAY_PORT;
+use crate::host::tools::run;
 use crate::overlay::nft_rules::RULES;
-use crate::tools::run;
 
 const COMMENT: &str = "comment \"shoal overlay\"";
 const FIREWALLD: &str = "inet firewalld";
 
 /// A chain in the output of `nft list`.
 struct Chain<'a> {
-    /// Family and name.
+    /// The table's family and name, such as `inet filter`.
     table: &'a str,
     name: &'a str,
     lines: Vec<&'a str>,
 }
 
 impl Chain<'_> {
-    /// The hook of a firewall's input or forward chain.
+    /// Returns `input` or `forward` if this is a firewall chain that Shoal may modify.
     fn hook(&self) -> Option<&str> {
         let (family, table) = self.table.split_once(' ')?;
         // A native rule in one of these tables would make it unreadable for iptables.
@@ -54,7 +54,8 @@ impl Chain<'_> {
         }
     }
 
-    /// The commands that replace Shoal's rules in this chain. Empty if they are complete.
+    /// Returns the commands that replace Shoal's rules in this chain with `exceptions`. Returns no
+    /// commands if the chain already has that number of Shoal rules.
     fn commands(&self, exceptions: &[String]) -> Vec<String> {
         let Self { table, name, lines } = self;
         let handles: Vec<_> =

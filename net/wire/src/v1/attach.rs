@@ -1,4 +1,4 @@
-//! Containers of a node that are no tasks, in networks.
+//! Messages for attaching standalone containers to overlay networks.
 
 use std::sync::Arc;
 
@@ -6,8 +6,8 @@ use shoal_core::model::Attachment;
 
 use super::Outcome;
 
-/// A request of the node that its certificate names, for its own containers.
+/// Attachment request for the caller's own containers. The caller is identified by its certificate.
 pub use shoal_core::attach::AttachRequest;
 
-/// The places that were asked for, as they are now.
+/// The current state of the requested attachments.
 pub type AttachResponse = Outcome<Vec<Arc<Attachment>>>;

@@ -1,44 +1,45 @@
-//! Between managers.
+//! Messages between managers.
 
 use serde::{Deserialize, Serialize};
 use shoal_core::model::NodeId;
 use shoal_core::store::{ApplyError, Command};
 
-/// Asks the leader to commit a command.
+/// Request for the leader to commit a command.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ProposeRequest {
-    /// Names the proposal: sent twice, it is applied once.
+    /// Deduplication ID. A proposal that is sent twice is applied once.
     pub id: u128,
     pub command: Command,
 }
 
-/// The answer of a manager that was asked to change or read the state.
+/// A manager's response to a request that reads or changes the cluster state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome<T> {
     Done(T),
-    /// The callee does not lead. Names the leader, if it knows one.
+    /// The callee is not the leader. Contains the leader's ID, if known.
     NotLeader(Option<NodeId>),
-    /// Refused for good.
-    Refused(ApplyError),
-    /// It cannot be done now: no quorum, overloaded. Whether it will be committed is unknown.
+    /// The request was rejected permanently.
+    Rejected(ApplyError),
+    /// Temporary failure, such as lost quorum or overload. The change may or may not be committed.
     Unavailable(String),
-    /// It cannot be done as things are (quorum would be lost, last manager, too large). Nothing was done.
+    /// The request was not applied, for example because it would lose quorum, remove the last
+    /// manager or exceed a size limit.
     Conflict(String),
 }
 
-/// Index of the committed entry.
+/// Response to a proposal, with the log index of the committed entry.
 pub type ProposeResponse = Outcome<u64>;
 
-/// Index that a reader must have applied to read no older than this moment.
+/// Log index that a reader must have applied for a linearizable read.
 pub type ReadIndexResponse = Outcome<u64>;
 
-/// A change of raft's voters.
+/// Request to add or remove a Raft voter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipRequest {
     pub node_id: NodeId,
-    /// Address of its endpoint.
+    /// Address of the node's endpoint.
     pub addr: String,
 }
 
-/// Index of the membership that has (or no longer has) it.
+/// Log index of the membership entry that includes the change.
 pub type MembershipResponse = Outcome<u64>;

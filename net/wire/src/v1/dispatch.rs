@@ -1,4 +1,4 @@
-//! Sessions between every node and the leader.
+//! Messages of the dispatcher session between each node and the leader.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -6,11 +6,14 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use shoal_core::model::{
-    NetworkId, NodeDescription, NodeId, NodeTrust, Role, Task, TaskBundle, TaskId, TaskStatus, VolumeScope,
+    NetworkId, NodeDescription, NodeId, NodeKeys, NodeTrust, Role, Task, TaskBundle, TaskId, TaskStatus,
+    VolumeScope,
 };
 use shoal_core::task::EngineHealth;
 
-/// A manager and where it is.
+use crate::codec::{self, CodecError};
+
+/// A manager's node ID and address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ManagerAddr {
     pub node_id: NodeId,
@@ -18,24 +21,25 @@ pub struct ManagerAddr {
     pub addr: String,
 }
 
-/// Opens a session.
+/// Request to open a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionRequest {
     pub description: NodeDescription,
-    /// Grows with each start of the node, so that a late old session never replaces a newer one.
+    /// Increases with each start of the node, so that a delayed old session never replaces a newer
+    /// one.
     pub incarnation: u64,
 }
 
-/// Answer to a session's opening.
+/// Response to a `SessionRequest`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionReply {
     Open {
-        /// Names the session.
+        /// Session ID.
         session: u64,
-        /// Milliseconds between two heartbeats.
+        /// Heartbeat interval in milliseconds.
         heartbeat_ms: u64,
     },
-    /// The callee does not lead; ask this one.
+    /// The callee is not the leader. Contains the manager to try instead, if known.
     Elsewhere(Option<ManagerAddr>),
     /// The node was removed from the cluster.
     Removed,
@@ -46,24 +50,19 @@ pub enum SessionReply {
 /// Identifies a running daemon, as opposed to the node identity in its data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Instance {
-    /// Random, and never stored.
+    /// Random ID of the daemon process. It is never stored, so a clone gets a different one.
     pub id: u64,
     /// Whether the daemon has a session with a leader.
     pub has_session: bool,
 }
 
-/// Tasks of a node.
+/// Task assignments for a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Assignments {
-    /// All of them: the node removes what is not here.
-    Complete {
-        /// Number of this message.
-        sequence: u64,
-        tasks: Vec<Arc<Task>>,
-    },
+    /// The full set of tasks. The node removes any task that is not listed.
+    Complete { sequence: u64, tasks: Vec<Arc<Task>> },
     /// Changes since message `sequence - 1`.
     Incremental {
-        /// Number of this message.
         sequence: u64,
         /// New and changed tasks.
         changed: Vec<Arc<Task>>,
@@ -72,79 +71,86 @@ pub enum Assignments {
     },
 }
 
-/// What becomes of tasks that a message does not name.
+/// How a `TaskUpdate` affects the tasks that it does not list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Extent {
-    /// They stay as they are.
+pub enum UpdateScope {
+    /// An incremental update. Unlisted tasks are unchanged.
     Changes,
-    /// This is a part of all tasks of the node: others follow.
+    /// One part of the full task set. More parts follow.
     Part,
-    /// This is the last part: the node removes what was in none of them.
+    /// The last part of the full set. The node removes tasks that were in none of the parts.
     LastPart,
 }
 
-/// Tasks of a node, each specification once, as many as one frame takes.
+/// One frame of task assignments. Specs shared by several tasks are sent once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskUpdate {
-    /// What becomes of the tasks that it does not name.
-    pub extent: Extent,
-    /// New and changed tasks, or all of them.
+    /// Whether this is an incremental update or a part of the full set.
+    pub extent: UpdateScope,
+    /// New and changed tasks, or a part of the full set.
     pub tasks: TaskBundle,
     /// Tasks to remove.
     pub removed: Vec<TaskId>,
 }
 
-/// What a node signs to prove that it lives. Drawn by the leader for each question.
-pub type LifeQuestion = [u8; 16];
+/// Random nonce that a node signs to prove that it is alive. The leader generates one per probe.
+pub type LivenessChallenge = [u8; 16];
 
-/// What a node has signed. Others may pass it on, and can change nothing of it.
+/// A node's signature and certificate. Other nodes can relay it but not alter it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeSignature {
-    /// The node's certificate, DER, and the cross-signed one of its root if it needs that.
+    /// The node's certificate in DER, followed by the cross-signed root if needed.
     pub certificate: Vec<u8>,
-    /// Ed25519, by the key of the certificate.
+    /// Ed25519 signature made with the certificate's key.
     pub signature: Vec<u8>,
 }
 
-/// From the leader to the node.
+/// Session message from the leader to a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ToNode {
-    /// First message.
+    /// The first message of a session.
     Reply(SessionReply),
-    /// Answer to a heartbeat.
+    /// Heartbeat acknowledgement.
     Beat(u64),
     Assignments(Assignments),
-    /// Managers as they are now, and the role that the node shall have: it renews its certificate if that differs.
+    /// The current managers and the node's desired role. The node renews its certificate if the
+    /// role differs.
     Cluster {
         managers: Vec<ManagerAddr>,
-        /// Wanted role.
+        /// The node's desired role.
         role: Role,
-        /// Nodes that were removed: no connection with them any more.
+        /// Removed nodes, whose connections must be rejected.
         removed: Vec<NodeId>,
     },
-    /// Reports up to this number are committed.
+    /// Acknowledges that the task reports up to this sequence number are committed.
     Acknowledged(u64),
-    /// The session ends: the leader steps down or stops. Ask this one, or anyone.
+    /// The leader is stepping down or stopping. The node should reconnect to the given manager, or
+    /// to any.
     Closed(Option<ManagerAddr>),
-    /// Tasks. Replaces `Assignments`, which repeats specifications and cannot be split.
+    /// Task assignments. Supersedes `Assignments`, which repeats specs and cannot be split.
     Tasks(TaskUpdate),
-    /// Networks that were removed. Their address ranges are not used again until the node has sent `NetworksCleared`.
+    /// Removed networks. Their subnets are not reused until the node has sent `NetworksCleared`.
     NetworksRemoved(Vec<NetworkId>),
-    /// The leader does not hear another node: ask it, and report its answer by `Probed`.
+    /// Requests an indirect probe of a node that the leader cannot reach. The result is reported
+    /// with `Probed`.
     Probe {
-        /// Names the question.
+        /// Probe ID.
         number: u64,
         node: NodeId,
         /// `ip:port`.
         addr: String,
-        question: LifeQuestion,
-        /// Milliseconds after which no answer is an answer.
+        challenge: LivenessChallenge,
+        /// Probe timeout in milliseconds.
         within_ms: u64,
     },
-    /// Renew the certificate now: the cluster's root is being replaced. From then on the node tells by `Trust` what it has.
+    /// Requests an immediate certificate renewal for a CA rotation. The node then reports its state
+    /// with `Trust`.
     Renew,
-    /// Grants the `RenewLease` with this number. Since version 0.2.
+    /// Grants the `FromNode::RenewLease` request with this number. Since version 0.2.
     LeaseGranted(u64),
+    /// The recorded public keys of the managers. Sent before each `Cluster` message. Since version
+    /// 0.2.
+    ManagerKeys(Vec<(NodeId, NodeKeys)>),
 }
 
 /// The status of a task.
@@ -154,38 +160,92 @@ pub struct TaskReport {
     pub status: TaskStatus,
 }
 
-/// From the node to the leader.
+/// Session message from a node to the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromNode {
-    /// Alive; counts up.
+    /// Heartbeat with an increasing sequence number.
     Beat(u64),
-    /// Reports, numbered.
+    /// A batch of task status reports.
     Reports {
-        /// Number of this message, acknowledged once committed.
+        /// Sequence number, acknowledged once the reports are committed.
         number: u64,
         reports: Vec<TaskReport>,
     },
     /// The node's description changed.
     Described(NodeDescription),
-    /// The node stops: it is not lost, but its tasks stay unless it drains.
+    /// The daemon is stopping, so the node should not be treated as lost. Its tasks stay unless it
+    /// is drained.
     Leaving,
-    /// The node's host has nothing of these removed networks.
+    /// Confirms that the node has cleaned up these removed networks.
     NetworksCleared(Vec<NetworkId>),
-    /// What another node answered; none if it did not.
+    /// Result of an indirect probe. `proof` is `None` if the probed node did not respond.
     Probed {
-        /// Of the question.
+        /// ID of the probe.
         number: u64,
         node: NodeId,
         proof: Option<NodeSignature>,
     },
-    /// By what the node proves itself and verifies others. Sent when the leader has said `Renew` in this session, and after each change: earlier
-    /// releases do not know it.
+    /// The node's certificate issuer and trusted roots. Sent after `Renew` and after each later
+    /// change. Not sent before `Renew` in a session, because older versions cannot decode it.
     Trust(NodeTrust),
-    /// Sent when the session opens and after each change. Since version 0.2.
+    /// Health of the node's container engine. Sent when the session opens and after each change.
+    /// Since version 0.2.
     Engine(EngineHealth),
     /// All named volumes. Sent when the session opens and after each change. Since version 0.2.
     Volumes(BTreeMap<String, VolumeScope>),
-    /// Sent every second while the node has at-most-one tasks. The number is opaque to the leader.
-    /// Since version 0.2.
+    /// Requests a lease renewal. Sent every second while the node has at-most-one tasks. The number
+    /// is opaque to the leader. Since version 0.2.
     RenewLease(u64),
+}
+
+impl FromNode {
+    /// Maximum number of task reports in one message.
+    pub const REPORTS_MAX: usize = 1_000;
+    /// Maximum encoded size of any message other than `Reports`.
+    pub const BYTES_MAX: usize = 192 << 10;
+
+    /// Decodes a message after checking its size. A list of tiny items takes up to 30 times its
+    /// encoded size in memory, so the limit on frames is not enough.
+    ///
+    /// # Errors
+    /// Returns an error if the message is malformed or exceeds [`Self::REPORTS_MAX`] or
+    /// [`Self::BYTES_MAX`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        /// The start of an encoded [`FromNode::Reports`].
+        #[derive(Deserialize)]
+        enum Prefix {
+            Beat,
+            Reports { _number: u64, count: usize },
+        }
+        let (size, most, unit) = match codec::decode_prefix(bytes) {
+            Ok(Prefix::Reports { count, .. }) => (count, Self::REPORTS_MAX, "task reports"),
+            Ok(Prefix::Beat) | Err(_) => (bytes.len(), Self::BYTES_MAX, "bytes"),
+        };
+        if size > most {
+            return Err(CodecError::TooLarge { what: "session message", most, unit });
+        }
+        codec::decode(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oversized_session_messages_are_rejected() {
+        let reports = |count, text| {
+            let status = TaskStatus { message: "x".repeat(text), ..TaskStatus::default() };
+            let report = TaskReport { task_id: TaskId::from_u128(1), status };
+            FromNode::Reports { number: u64::MAX, reports: vec![report; count] }
+        };
+        let cleared = |count| FromNode::NetworksCleared(vec![NetworkId::from_u128(1); count]);
+        let decode = |message: &FromNode| FromNode::decode(&codec::encode(message).unwrap());
+        for message in [FromNode::Beat(1), reports(FromNode::REPORTS_MAX, 1_000), cleared(1_000)] {
+            assert_eq!(decode(&message).unwrap(), message);
+        }
+        for message in [reports(FromNode::REPORTS_MAX + 1, 0), cleared(FromNode::BYTES_MAX)] {
+            assert!(matches!(decode(&message), Err(CodecError::TooLarge { .. })));
+        }
+    }
 }

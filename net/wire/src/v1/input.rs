@@ -1,10 +1,11 @@
-//! What a task is given, beside its specification.
+//! Messages for task inputs that are not part of the spec, such as secrets and configs.
 
 use shoal_core::task::Input;
 
 use super::Outcome;
 
-/// A request of the node that its certificate names, for one of its own tasks.
+/// Request for an input of one of the caller's own tasks. The caller is identified by its
+/// certificate.
 pub use shoal_core::task::InputRequest;
 
 pub type InputResponse = Outcome<Input>;

@@ -1,37 +1,37 @@
-//! Joining and renewing.
+//! Messages for joining a cluster and renewing certificates.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use shoal_core::model::{ClusterId, NodeId, Role};
-use shoal_core::release::TooOld;
+use shoal_core::version::TooOld;
 
 use super::ManagerAddr;
 
-/// The first message on every connection, both ways. In TLS 1.3 a client's `connect` can succeed before
-/// the server has looked at its certificate: only the answer to this tells.
+/// The first message in both directions on every connection. In TLS 1.3, `connect` can succeed
+/// before the server has checked the client's certificate, so only the reply confirms acceptance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The sender; none without a certificate.
+    /// The sender's ID, or `None` if it has no certificate.
     pub node_id: Option<NodeId>,
-    /// Its release, as [`shoal_core::release::Release::number`] has it.
+    /// The sender's Shoal version, encoded by [`shoal_core::version::ShoalVersion::number`].
     pub minor: u16,
 }
 
-/// Asks for a certificate with a token.
+/// Request for a node certificate, authorized by a join token.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
     /// The whole join token.
     pub token: String,
     /// Certificate signing request, DER.
     pub csr_der: Vec<u8>,
-    /// Makes a repeated request (an answer was lost) give the same node.
+    /// Chosen by the joining node, so that a retry after a lost response yields the same node.
     pub node_id: NodeId,
-    /// Whether it shall take tasks at once: see `Availability`.
+    /// Initial availability of the node.
     pub availability: shoal_core::model::Availability,
-    /// Address at which it listens.
+    /// Address at which the node listens.
     pub addr: String,
-    /// Name of its host, for messages.
+    /// The node's hostname, used in messages.
     pub hostname: String,
 }
 
@@ -41,54 +41,57 @@ impl fmt::Debug for JoinRequest {
     }
 }
 
-/// Asks for a new certificate over the old one, for the role that the cluster wants the node to have now.
+/// Request for a new certificate for the node's desired role, authorized by its current
+/// certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenewRequest {
     /// Certificate signing request, DER.
     pub csr_der: Vec<u8>,
 }
 
-/// A certificate and what else a node needs.
+/// A node's new certificate and the cluster information that it needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
     pub cluster_id: ClusterId,
     pub node_id: NodeId,
     pub role: Role,
-    /// Its certificate, DER. While the root is being replaced, the next root's cross-signed certificate follows.
+    /// The node's certificate in DER. During a CA rotation, the next root's cross-signed
+    /// certificate follows.
     pub cert_der: Vec<u8>,
-    /// The root certificate, DER. While it is being replaced, the next one follows.
+    /// The root certificate in DER. During a CA rotation, the next root follows.
     pub ca_der: Vec<u8>,
     /// Managers to connect to.
     pub managers: Vec<ManagerAddr>,
 }
 
-/// Why no certificate was issued.
+/// Reason why no certificate was issued.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum JoinRefusal {
-    /// Token wrong or rotated away.
+pub enum JoinRejection {
+    /// The token is wrong or has been rotated.
     #[error(
-        "the join token is not valid (rotated, or for another cluster): ask a manager for `swarm join-token`"
+        "the join token is not valid (it was rotated or belongs to another cluster): run `swarm \
+         join-token` on a manager to get the current one"
     )]
     BadToken,
-    /// CSR malformed.
+    /// The certificate signing request is malformed.
     #[error("the certificate signing request is malformed: {0}")]
     BadCsr(String),
-    /// Node was removed.
+    /// The node was removed from the cluster.
     #[error("node {0} was removed from this cluster: leave, then join again with a token")]
     Removed(NodeId),
-    /// Try another manager, or later.
-    #[error("cannot issue a certificate now: {0}")]
+    /// Temporary failure. Retry later or with another manager.
+    #[error("temporarily unable to issue a certificate: {0}")]
     Unavailable(String),
     /// The node id in the request belongs to another node.
-    #[error("node {0} is a member already")]
-    Taken(NodeId),
-    /// Too many attempts.
-    #[error("too many attempts: wait a little")]
+    #[error("node {0} is already a member of this cluster")]
+    IdInUse(NodeId),
+    /// The caller made too many attempts and is rate limited.
+    #[error("too many attempts: try again later")]
     TooMany,
-    /// The program cannot read what this cluster has.
+    /// The node's Shoal version is too old for this cluster.
     #[error(transparent)]
     TooOld(TooOld),
 }
 
-/// Answer to both requests.
-pub type JoinResponse = Result<Joined, JoinRefusal>;
+/// Response to `JoinRequest` and `RenewRequest`.
+pub type JoinResponse = Result<Joined, JoinRejection>;

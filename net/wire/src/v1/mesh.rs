@@ -1,24 +1,25 @@
-//! Traffic of published ports between nodes.
+//! Messages of the routing mesh, which carries published port traffic between nodes.
 
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use shoal_core::model::{NodeId, Protocol, ServiceId, TaskId};
 
-/// Asks a node to connect to one of its tasks.
+/// Request for a node to connect to one of its tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectRequest {
     pub task: TaskId,
-    /// The port in its container.
+    /// Target port inside the task's container.
     pub port: u16,
     pub protocol: Protocol,
     /// The client that connected to the published port.
     pub client: SocketAddr,
-    /// The address that it connected to.
+    /// The address that the client connected to.
     pub server: SocketAddr,
 }
 
-/// Asks for a task of a service that has none: a client waits at one of its published ports.
+/// Request to start a task for a service that has none, because a client is waiting on a published
+/// port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WakeRequest {
     pub service: ServiceId,
@@ -26,7 +27,7 @@ pub struct WakeRequest {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WakeResponse {
-    /// So long the client may wait, in milliseconds; 0 if no task will come.
+    /// How long the client may wait, in milliseconds. 0 means that no task will be started.
     pub hold_ms: u32,
 }
 
@@ -46,12 +47,12 @@ impl PeerStatus {
     pub const BYTES_MAX: usize = 40 << 10;
 }
 
-/// The first byte of the answer.
-pub mod connect_answer {
-    /// Connected: from here on the bytes are the connection's.
+/// Status byte that starts the response to a `ConnectRequest`.
+pub mod connect_status {
+    /// Connected. All following bytes belong to the proxied connection.
     pub const CONNECTED: u8 = 0;
-    /// The task does not answer, or there is no such task.
+    /// The task does not exist or did not accept the connection.
     pub const FAILED: u8 = 1;
-    /// The task is about to stop and takes nothing new.
+    /// The task is draining and accepts no new connections.
     pub const DRAINING: u8 = 2;
 }

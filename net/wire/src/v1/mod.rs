@@ -3,20 +3,20 @@
 mod attach;
 mod control;
 mod dispatch;
-mod figures;
 mod input;
 mod join;
 mod mesh;
+mod metrics;
 
 pub use attach::{AttachRequest, AttachResponse};
 pub use control::{
     MembershipRequest, MembershipResponse, Outcome, ProposeRequest, ProposeResponse, ReadIndexResponse,
 };
 pub use dispatch::{
-    Assignments, Extent, FromNode, Instance, LifeQuestion, ManagerAddr, NodeSignature, SessionReply,
-    SessionRequest, TaskReport, TaskUpdate, ToNode,
+    Assignments, FromNode, Instance, LivenessChallenge, ManagerAddr, NodeSignature, SessionReply,
+    SessionRequest, TaskReport, TaskUpdate, ToNode, UpdateScope,
 };
-pub use figures::{NodeFigures, Plot};
 pub use input::{InputRequest, InputResponse};
-pub use join::{Hello, JoinRefusal, JoinRequest, JoinResponse, Joined, RenewRequest};
-pub use mesh::{ConnectRequest, PeerStatus, WakeRequest, WakeResponse, connect_answer};
+pub use join::{Hello, JoinRejection, JoinRequest, JoinResponse, Joined, RenewRequest};
+pub use mesh::{ConnectRequest, PeerStatus, WakeRequest, WakeResponse, connect_status};
+pub use metrics::{NodeMetrics, Plot};

@@ -1,0 +1,60 @@
+//! Helpers for listing and normalizing this host's IP addresses.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use nix::ifaddrs::getifaddrs;
+use nix::sys::socket::SockaddrStorage;
+use shoal_core::model::BRIDGE_PREFIX;
+
+/// Returns this host's addresses, except for IPv6 link-local ones and those of cluster network
+/// bridges.
+///
+/// # Errors
+/// Fails if the network interfaces cannot be listed.
+pub fn own_addresses() -> io::Result<Vec<IpAddr>> {
+    let all = getifaddrs()?.filter(|found| !found.interface_name.starts_with(BRIDGE_PREFIX));
+    let all = all.filter_map(|found| ip(found.address.as_ref()?));
+    let mut found: Vec<IpAddr> =
+        all.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())).collect();
+    found.sort_unstable();
+    found.dedup();
+    Ok(found)
+}
+
+/// Returns an address of the interface `name`, preferring IPv4. Ignores IPv6 link-local addresses.
+#[must_use]
+pub fn address_of_interface(name: &str) -> Option<IpAddr> {
+    let found = getifaddrs().ok()?.filter(|found| found.interface_name == name);
+    let mut found: Vec<IpAddr> = found.filter_map(|found| ip(found.address.as_ref()?)).collect();
+    found.retain(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
+    found.sort_unstable();
+    found.first().copied()
+}
+
+/// Returns the addresses of all interfaces, unfiltered.
+pub(crate) fn all_addresses() -> io::Result<BTreeSet<IpAddr>> {
+    Ok(getifaddrs()?.filter_map(|found| ip(found.address.as_ref()?)).collect())
+}
+
+fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
+    let v4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
+    v4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))
+}
+
+/// Converts an IPv4-mapped IPv6 address, as reported by dual-stack sockets, to plain IPv4.
+pub(crate) fn canonical(addr: SocketAddr) -> SocketAddr {
+    SocketAddr::new(addr.ip().to_canonical(), addr.port())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_addresses_include_loopback() {
+        let own = own_addresses().unwrap();
+        assert!(own.contains(&IpAddr::from([127, 0, 0, 1])), "{own:?}");
+    }
+}

@@ -1,0 +1,6 @@
+//! Access to the host's addresses, sockets, routes and firewall tools.
+
+pub(crate) mod addresses;
+pub(crate) mod bind;
+pub(crate) mod rtnetlink;
+pub(crate) mod tools;

@@ -1,0 +1,325 @@
+//! Connection pool with one slot per peer and protocol. Connections are also tracked by node, so
+//! that those of a removed node can be closed.
+
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::ops::Deref;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use shoal_core::model::{KeyDigest, NodeId};
+use shoal_wire::Protocol;
+use tokio::time::Instant;
+
+use crate::transport::server::{close, identity_of, key_of};
+use crate::transport::{Connection, Window};
+
+/// Base backoff after a failed dial, doubled for each failure up to `BACKOFF_MAX`. Calls fail
+/// immediately during the backoff.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// Slot count at which unused slots are pruned.
+const SLOTS_MAX: usize = 4096;
+/// Reference count of an idle connection: one in `Pool` and one in `Tracked`.
+const IDLE_REF_COUNT: usize = 2;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Key {
+    pub(crate) node_id: Option<NodeId>,
+    pub(crate) addr: SocketAddr,
+    pub(crate) protocol: Protocol,
+    pub(crate) window: Window,
+}
+
+/// A pooled connection, or the last dial failure. The slot's lock is held while dialing, so each
+/// peer and protocol has at most one dial in progress.
+#[derive(Debug, Default)]
+pub(crate) struct Slot {
+    pub(crate) connection: Option<Arc<dyn Connection>>,
+    /// The peer's node ID and the key that it used in the handshake.
+    pub(crate) peer: Option<(NodeId, KeyDigest)>,
+    failure: Option<(Instant, String)>,
+    failures: u32,
+}
+
+impl Slot {
+    /// Returns the connection if it is still open.
+    pub(crate) fn open(&self) -> Option<Arc<dyn Connection>> {
+        self.connection.clone().filter(|c| c.closed().is_none())
+    }
+
+    /// Returns the last dial error while the backoff is in effect.
+    pub(crate) fn backoff_error(&self) -> Option<String> {
+        let (at, why) = self.failure.as_ref()?;
+        let wait = BACKOFF_MIN.saturating_mul(1 << self.failures.min(6)).min(BACKOFF_MAX);
+        (at.elapsed() < wait).then(|| why.clone())
+    }
+
+    pub(crate) fn failed(&mut self, why: String) {
+        self.failures = self.failures.saturating_add(1);
+        self.failure = Some((Instant::now(), why));
+    }
+
+    pub(crate) fn connected(&mut self, connection: Arc<dyn Connection>) {
+        let peer = identity_of(&*connection).map(|identity| identity.node_id).zip(key_of(&*connection));
+        *self = Self { connection: Some(connection), peer, failure: None, failures: 0 };
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Pool(Mutex<BTreeMap<Key, Arc<tokio::sync::Mutex<Slot>>>>);
+
+impl Pool {
+    pub(crate) fn slot(&self, key: Key) -> Arc<tokio::sync::Mutex<Slot>> {
+        let mut slots = self.0.lock();
+        if slots.len() >= SLOTS_MAX && !slots.contains_key(&key) {
+            slots.retain(|_, slot| {
+                Arc::strong_count(slot) > 1 || slot.try_lock().is_ok_and(|s| s.open().is_some())
+            });
+        }
+        slots.entry(key).or_default().clone()
+    }
+
+    pub(crate) fn clear(&self) {
+        self.0.lock().clear();
+    }
+
+    /// Closes the idle connections of `protocol`.
+    pub(crate) fn close_unused(&self, protocol: Protocol) {
+        let slots = self.0.lock();
+        for slot in slots.iter().filter(|(key, _)| key.protocol == protocol).map(|(_, slot)| slot) {
+            // A caller that is dialing holds the lock, and one about to open a stream holds a
+            // reference.
+            let Ok(mut slot) = slot.try_lock() else { continue };
+            let is_unused = |connection: &mut Arc<dyn Connection>| {
+                Arc::strong_count(connection) <= IDLE_REF_COUNT && !connection.is_used()
+            };
+            if let Some(connection) = slot.connection.take_if(is_unused) {
+                connection.close(close::DONE, "unused");
+            }
+        }
+    }
+}
+
+/// Outgoing connections per node, oldest first. They provide a verified address for each node.
+#[derive(Debug, Default)]
+pub(crate) struct Proven(Mutex<BTreeMap<NodeId, Vec<Weak<dyn Connection>>>>);
+
+impl Proven {
+    pub(crate) fn add(&self, node: NodeId, connection: &Arc<dyn Connection>) {
+        let mut proven = self.0.lock();
+        proven.retain(|_, connections| {
+            connections.retain(|connection| connection.strong_count() > 0);
+            !connections.is_empty()
+        });
+        proven.entry(node).or_default().push(Arc::downgrade(connection));
+    }
+
+    /// Forgets an address at which the node no longer responds. Idle connections to it may stay
+    /// open for many seconds, and would hide the node's new address.
+    pub(crate) fn remove(&self, node: NodeId, addr: SocketAddr) {
+        if let Some(connections) = self.0.lock().get_mut(&node) {
+            connections.retain(|connection| connection.upgrade().is_some_and(|it| it.remote() != addr));
+        }
+    }
+
+    pub(crate) fn addr_of(&self, node: NodeId) -> Option<SocketAddr> {
+        let proven = self.0.lock();
+        let mut open = proven.get(&node)?.iter().rev().filter_map(Weak::upgrade);
+        open.find(|connection| connection.closed().is_none()).map(|connection| connection.remote())
+    }
+}
+
+/// Maximum connections per node and protocol. Allows one from each side, another after certificate
+/// renewal, and a few broken ones not yet detected.
+const PER_NODE_MAX: usize = 8;
+
+/// Received packet counts by connection ID, as of the previous check.
+#[derive(Debug, Default)]
+pub struct PacketWatch(BTreeMap<usize, u64>);
+
+/// Open connections by node, both those we opened and those we accepted.
+#[derive(Debug, Default)]
+pub(crate) struct Tracked(Mutex<Connections>);
+
+/// Connections by node. The key is `None` for clients without a certificate.
+type Connections = BTreeMap<Option<NodeId>, Vec<TrackedConnection>>;
+
+/// A connection and the peer's certificate chain as concatenated DER.
+pub(crate) type Shown = (Arc<dyn Connection>, Option<Vec<u8>>);
+
+/// Which end opened a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Opened {
+    Locally,
+    ByPeer,
+    /// Opened by a peer whose key is not registered for its node ID.
+    ByImpostor,
+}
+
+#[derive(Debug)]
+struct TrackedConnection {
+    connection: Arc<dyn Connection>,
+    opened: Opened,
+    /// Peer certificates from reauthentication, which supersede those of the handshake.
+    proven: Option<Vec<u8>>,
+}
+
+impl Deref for TrackedConnection {
+    type Target = Arc<dyn Connection>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.connection
+    }
+}
+
+impl Tracked {
+    fn lock(&self) -> parking_lot::MutexGuard<'_, Connections> {
+        self.0.lock()
+    }
+
+    pub(crate) fn add(&self, node: Option<NodeId>, connection: &Arc<dyn Connection>, opened: Opened) {
+        let mut tracked = self.lock();
+        let list = tracked.entry(node).or_default();
+        list.retain(|c| c.closed().is_none());
+        let protocol = connection.protocol();
+        // An impostor must not evict the connections of the real node.
+        let competes = |other: &TrackedConnection| {
+            other.protocol() == protocol
+                && (other.opened == Opened::ByImpostor) == (opened == Opened::ByImpostor)
+        };
+        let mut same = list.iter().enumerate().filter(|(_, other)| competes(other));
+        let (oldest, count) = (same.next().map(|(position, _)| position), same.count() + 1);
+        if let Some(oldest) = oldest.filter(|_| count >= PER_NODE_MAX && node.is_some()) {
+            list.remove(oldest).close(close::STALE, "too many connections for one node");
+        }
+        list.push(TrackedConnection { connection: connection.clone(), opened, proven: None });
+    }
+
+    /// Looks up a connection by ID.
+    pub(crate) fn find(&self, id: usize) -> Option<Arc<dyn Connection>> {
+        let tracked = self.lock();
+        let found = tracked.values().flatten().find(|known| known.id() == id);
+        found.map(|known| known.connection.clone())
+    }
+
+    /// Returns the open outgoing connections to other nodes.
+    pub(crate) fn dialled(&self) -> Vec<Arc<dyn Connection>> {
+        let tracked = self.lock();
+        let known = tracked.iter().filter(|(node, _)| node.is_some()).flat_map(|(_, list)| list);
+        let open = known.filter(|known| known.opened == Opened::Locally && known.closed().is_none());
+        open.map(|known| known.connection.clone()).collect()
+    }
+
+    /// Records the certificates that the peer presented during reauthentication.
+    pub(crate) fn set_proven(&self, id: usize, certificates: Vec<u8>) {
+        // Both ends of a node's connection to itself may have the same ID.
+        for known in self.lock().values_mut().flatten().filter(|known| known.id() == id) {
+            known.proven = Some(certificates.clone());
+        }
+    }
+
+    /// Returns the open connections with nodes, each with the peer's latest certificates.
+    pub(crate) fn shown(&self) -> Vec<Shown> {
+        let tracked = self.lock();
+        let known = tracked.iter().filter(|(node, _)| node.is_some()).flat_map(|(_, list)| list);
+        let open = known.filter(|known| known.closed().is_none());
+        open.map(|known| (known.connection.clone(), known.proven.clone().or_else(|| known.certificates())))
+            .collect()
+    }
+
+    /// Returns the nodes from which packets have arrived since the last call with `watch`, each
+    /// with the time of its latest packet.
+    pub(crate) fn heard(&self, watch: &mut PacketWatch) -> BTreeMap<NodeId, Instant> {
+        let before = std::mem::take(&mut watch.0);
+        let (mut heard, now) = (BTreeMap::new(), Instant::now());
+        for (node, connections) in &*self.lock() {
+            let Some(node) = node else { continue };
+            for connection in connections.iter().filter(|connection| connection.closed().is_none()) {
+                let (id, packets) = (connection.id(), connection.heard());
+                if before.get(&id).is_none_or(|known| *known < packets) {
+                    let last = connection.last_packet().unwrap_or(now);
+                    heard.entry(*node).and_modify(|at| *at = last.max(*at)).or_insert(last);
+                }
+                watch.0.insert(id, packets);
+            }
+        }
+        heard
+    }
+
+    /// Returns the nodes that have an open mesh or overlay connection on which no packet has
+    /// arrived for longer than `limit`.
+    pub(crate) fn silent_data_peers(&self, limit: Duration) -> Vec<NodeId> {
+        let is_silent = |connection: &TrackedConnection| {
+            connection.last_packet().is_some_and(|at| at.elapsed() > limit)
+                && connection.closed().is_none()
+                && matches!(connection.protocol(), Some(Protocol::Mesh | Protocol::Overlay))
+        };
+        self.lock()
+            .iter()
+            .filter(|(_, list)| list.iter().any(is_silent))
+            .filter_map(|(node, _)| *node)
+            .collect()
+    }
+
+    /// Returns the lowest round-trip time to each node across its connections.
+    pub(crate) fn round_trips(&self) -> Vec<(NodeId, Duration)> {
+        let fastest = |list: &Vec<TrackedConnection>| {
+            list.iter()
+                .filter(|connection| connection.closed().is_none())
+                .filter_map(|connection| connection.round_trip())
+                .min()
+        };
+        self.lock().iter().filter_map(|(node, list)| Some(((*node)?, fastest(list)?))).collect()
+    }
+
+    /// Closes connections that were replaced after a certificate renewal, once they have had no
+    /// streams for two consecutive checks. `unused` carries the IDs of idle connections between
+    /// checks. Returns how many remain to be closed. Gossip connections are left to the idle
+    /// timeout.
+    pub(crate) fn retire(&self, unused: &mut BTreeSet<usize>) -> usize {
+        let before = std::mem::take(unused);
+        let mut left = 0;
+        let mut tracked = self.lock();
+        for connections in tracked.values_mut() {
+            connections.retain(|TrackedConnection { connection, .. }| {
+                if connection.closed().is_some() {
+                    return false;
+                }
+                // The pool, calls and `serve` each hold a reference, so a count of 1 means that
+                // none of them uses the connection.
+                let is_replaced =
+                    Arc::strong_count(connection) == 1 && connection.protocol() != Some(Protocol::Gossip);
+                if !is_replaced {
+                    return true;
+                }
+                let is_unused = !connection.is_used();
+                if is_unused && before.contains(&connection.id()) {
+                    connection.close(close::DONE, "renewed");
+                    return false;
+                }
+                if is_unused {
+                    unused.insert(connection.id());
+                }
+                left += 1;
+                true
+            });
+        }
+        tracked.retain(|_, connections| !connections.is_empty());
+        left
+    }
+
+    pub(crate) fn close(&self, nodes: impl Fn(Option<NodeId>) -> bool, code: u32, why: &str) {
+        let mut tracked = self.lock();
+        tracked.retain(|node, list| {
+            let closes = nodes(*node);
+            if closes {
+                for connection in list.iter() {
+                    connection.close(code, why);
+                }
+            }
+            !closes
+        });
+    }
+}

@@ -1,0 +1,436 @@
+//! Accepts connections, authenticates and authorizes peers, and dispatches their requests to the
+//! handler.
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use shoal_core::injected_bugs::{Bug, is_injected};
+use shoal_core::model::{KeyDigest, NodeId, Role};
+use shoal_core::task::BoxFuture;
+use shoal_core::version::ShoalVersion;
+use shoal_wire::v1::Hello;
+use shoal_wire::{Kind, Protocol, codec};
+use tokio::runtime::Handle;
+
+use crate::limits::{ConcurrencyLimit, LogLimit};
+use crate::pki::identity::{Credentials, Identity, key_digest};
+use crate::pki::manager_keys::KeyCheck;
+use crate::transport::access;
+use crate::transport::endpoint::EndpointState;
+use crate::transport::frame::{Frame, FrameReceiver, FrameSender};
+use crate::transport::pool::Opened;
+use crate::transport::stats::count;
+use crate::transport::{Connection, IncomingConnection, PresentedCertificate, Stream, Tx};
+
+/// Timeout for the TLS handshake, and again for the caller's hello.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time for a caller to read a response.
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Size above which a response counts against [`access::UNREAD_RESPONSES_MAX`] until it is read.
+const LARGE_RESPONSE_BYTES: usize = 16 << 10;
+const HELLO_BYTES_MAX: usize = 1 << 10;
+/// Maximum lifetime of a connection without a certificate. Long enough to join the cluster.
+const ANONYMOUS_LIFETIME_MAX: Duration = Duration::from_secs(15);
+
+/// QUIC application error codes for closing a connection.
+pub(crate) mod close {
+    pub(crate) const DONE: u32 = 0;
+    pub(crate) const REMOVED: u32 = 1;
+    pub(crate) const NOT_ALLOWED: u32 = 2;
+    pub(crate) const STALE: u32 = 3;
+}
+
+/// Status byte that precedes a response body.
+pub(crate) mod response {
+    pub(crate) const DONE: u8 = 0;
+    pub(crate) const REJECTED: u8 = 1;
+    pub(crate) const NOT_ALLOWED: u8 = 2;
+}
+
+#[derive(Debug, Clone)]
+pub struct Caller {
+    /// Identity from the verified certificate, or `None` if the caller has no certificate.
+    pub identity: Option<Identity>,
+    /// Digest of the certificate's public key.
+    pub key: Option<KeyDigest>,
+    pub addr: SocketAddr,
+    /// The caller's Shoal version.
+    pub version: ShoalVersion,
+}
+
+impl Caller {
+    fn role(&self) -> Option<Role> {
+        self.identity.as_ref().map(|i| i.role)
+    }
+}
+
+/// Reason for rejecting a call. The text is sent to the caller.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rejection(pub String);
+
+impl Rejection {
+    pub fn new(why: impl Into<String>) -> Self {
+        Self(why.into())
+    }
+}
+
+/// Handles calls and streams. The server has already checked that the caller may send the message
+/// kind.
+pub trait Handler: Send + Sync + 'static {
+    /// Handles a request and returns the response body.
+    fn call(&self, from: Caller, kind: Kind, body: Vec<u8>)
+    -> BoxFuture<'static, Result<Vec<u8>, Rejection>>;
+
+    /// Serves a bidirectional stream of frames until the future completes. For [`Kind::Connect`],
+    /// the success status is sent together with the handler's first bytes.
+    fn stream(
+        &self,
+        from: Caller,
+        kind: Kind,
+        body: Vec<u8>,
+        tx: FrameSender,
+        rx: FrameReceiver,
+    ) -> BoxFuture<'static, ()>;
+
+    /// Checks whether `key` belongs to the manager `node`. Called before sending a request that
+    /// only managers may respond to, and for incoming connections between managers.
+    fn check_manager(&self, _node: NodeId, _key: &KeyDigest) -> KeyCheck {
+        KeyCheck::Accepted
+    }
+
+    /// Returns whether `key` is not among the keys recorded for `node`. Such a caller does not
+    /// count against that node's limits.
+    fn is_impostor(&self, _node: NodeId, _key: &KeyDigest) -> bool {
+        false
+    }
+}
+
+/// Close reason sent to peers when this node leaves the cluster.
+pub(crate) const LEFT: &str = "left the cluster";
+
+const REMOVED: &str = "the node was removed from the cluster";
+
+/// Rate limits for logging rejections.
+#[derive(Debug, Default)]
+pub(crate) struct Rejected {
+    callers: LogLimit,
+    messages: LogLimit,
+    calls: LogLimit,
+}
+
+/// Returns whether `kind` opens a stream rather than a single call.
+pub(crate) const fn is_stream(kind: Kind) -> bool {
+    matches!(
+        kind,
+        Kind::Session | Kind::Connect | Kind::Packets | Kind::Engine | Kind::Image | Kind::ImageContent
+    )
+}
+
+pub(crate) fn identity_of(connection: &dyn Connection) -> Option<Identity> {
+    match connection.presented() {
+        PresentedCertificate::Identity(identity) => Some(identity),
+        PresentedCertificate::Nothing | PresentedCertificate::NoIdentity => None,
+    }
+}
+
+pub(crate) fn key_of(connection: &dyn Connection) -> Option<KeyDigest> {
+    key_digest(&connection.certificates()?)
+}
+
+pub(crate) async fn accept_all(inner: Arc<EndpointState>) {
+    while let Some(incoming) = inner.transport.accept(&inner.admission).await {
+        let task = serve(inner.clone(), incoming);
+        inner.scope.spawn(task);
+    }
+}
+
+async fn serve(inner: Arc<EndpointState>, incoming: IncomingConnection) {
+    let (us, before) = (inner.node_id(), inner.credentials());
+    let from = incoming.from.ip();
+    let Some(mut ticket) = inner.admission.enter(from) else {
+        return count(&inner.counters.shed_callers_total);
+    };
+    let met = tokio::select! {
+        biased;
+        met = authenticate(&inner, incoming) => met,
+        () = ticket.evicted() => return count(&inner.counters.shed_callers_total),
+    };
+    let Some((connection, protocol, caller)) = met else { return };
+    // A caller without a certificate keeps its admission ticket and still counts as
+    // unauthenticated.
+    let ticket = match caller.role() {
+        Some(role) => {
+            inner.admission.expect(from);
+            connection.trust(access::allowance(Some(role), protocol));
+            None
+        }
+        None => Some(ticket),
+    };
+    let is_impostor = inner.account(&caller).is_some_and(|account| account.is_impostor);
+    let opened = if is_impostor { Opened::ByImpostor } else { Opened::ByPeer };
+    inner.tracked.add(caller.identity.as_ref().map(|i| i.node_id), &connection, opened);
+    // Check again: a node removed since admission was not yet tracked when its connections were
+    // closed.
+    if caller.identity.as_ref().is_some_and(|caller| inner.is_banned(caller.node_id)) {
+        count(&inner.counters.rejected_callers_total);
+        return connection.close(close::REMOVED, REMOVED);
+    }
+    // The trusted roots may have been replaced since the caller's certificate was verified.
+    let roots = |credentials: Option<Arc<Credentials>>| credentials.map(|own| own.root().to_vec());
+    if caller.identity.is_some()
+        && roots(before) != roots(inner.credentials())
+        && !connection.certificates().is_some_and(|certificates| inner.is_trusted(&certificates))
+    {
+        count(&inner.counters.rejected_callers_total);
+        return connection.close(close::STALE, "reconnect required");
+    }
+    // This node left the cluster during the handshake and may have rejoined with a new ID. The
+    // caller expects the old ID.
+    if inner.node_id() != us {
+        count(&inner.counters.rejected_callers_total);
+        return connection.close(close::DONE, LEFT);
+    }
+    if protocol == Protocol::Gossip {
+        inner.gossip_accepted(&*connection, caller.addr);
+    }
+    if protocol == Protocol::Mesh {
+        // The mesh opens a stream per client connection. Serve them on the QUIC thread so that they
+        // never wait for an actor.
+        let (thread, scope) = (inner.transport.thread(), inner.scope.clone());
+        let _on = thread.as_ref().map(Handle::enter);
+        scope.spawn(async move { serve_streams(&inner, &*connection, protocol, &caller).await });
+        return;
+    }
+    let serving = serve_streams(&inner, &*connection, protocol, &caller);
+    let Some(mut ticket) = ticket else { return serving.await };
+    let why = tokio::select! {
+        biased;
+        () = serving => return,
+        () = tokio::time::sleep(ANONYMOUS_LIFETIME_MAX) => "time limit for unauthenticated connections exceeded",
+        () = ticket.evicted() => "too many unauthenticated connections",
+    };
+    connection.close(close::DONE, why);
+}
+
+/// Completes the TLS handshake, then identifies and authorizes the peer.
+async fn authenticate(
+    inner: &EndpointState,
+    incoming: IncomingConnection,
+) -> Option<(Arc<dyn Connection>, Protocol, Caller)> {
+    let handshake = tokio::time::timeout(HELLO_TIMEOUT, incoming.handshake).await;
+    let connection = match handshake.unwrap_or_else(|_| Err("timed out".into())) {
+        Ok(connection) => connection,
+        Err(error) => {
+            count(&inner.counters.handshake_failures_total);
+            tracing::debug!(%error, "handshake failed");
+            return None;
+        }
+    };
+    count(&inner.counters.accepted_total);
+    let Some(protocol) = connection.protocol() else {
+        connection.close(close::NOT_ALLOWED, "unknown protocol");
+        return None;
+    };
+    let (identity, addr) = (identity_of(&*connection), connection.remote());
+    let mut caller = Caller { identity, key: key_of(&*connection), addr, version: ShoalVersion::EARLIEST };
+    if let Err((code, why)) = admit(inner, &*connection, protocol, &mut caller).await {
+        count(&inner.counters.rejected_callers_total);
+        if let Some(times) = inner.rejected.callers.should_log() {
+            tracing::info!(addr = %caller.addr, identity = ?caller.identity, ?protocol, why, times, "rejected connection");
+        }
+        connection.close(code, why);
+        return None;
+    }
+    Some((connection, protocol, caller))
+}
+
+/// Reads the request frame that starts a stream, or returns `None` on failure or timeout. A request
+/// that has already arrived in full does not count against the caller's limit.
+async fn request(
+    inner: &EndpointState,
+    protocol: Protocol,
+    caller: &Caller,
+    rx: &mut FrameReceiver,
+) -> Option<Frame> {
+    let timeout = access::request_within(protocol);
+    bounded(&inner.unfinished, || inner.account(caller), timeout, rx.recv()).await?.ok()?
+}
+
+/// Runs `work`, which waits for a peer. Unless it is ready at once, takes a permit from `limit` for
+/// `source`, if any, and applies `timeout`. Returns `None` if no permit is free or on timeout.
+pub(crate) async fn bounded<K: Ord + Copy, T>(
+    limit: &Arc<ConcurrencyLimit<K>>,
+    source: impl FnOnce() -> Option<K>,
+    timeout: Duration,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let mut work = pin!(work);
+    if let Poll::Ready(result) = poll_fn(|cx| Poll::Ready(work.as_mut().poll(cx))).await {
+        return Some(result);
+    }
+    let _permit = match source() {
+        Some(source) => Some(limit.take(source)?),
+        None => None,
+    };
+    tokio::time::timeout(timeout, work).await.ok()
+}
+
+/// Authorizes the connection and exchanges hellos. On failure, returns the close code and reason.
+async fn admit(
+    inner: &EndpointState,
+    connection: &dyn Connection,
+    protocol: Protocol,
+    caller: &mut Caller,
+) -> Result<(), (u32, &'static str)> {
+    let not_allowed = |why| (close::NOT_ALLOWED, why);
+    if connection.presented() == PresentedCertificate::NoIdentity {
+        return Err(not_allowed("the certificate is missing a node ID, role or cluster ID"));
+    }
+    if !access::allowed(caller.role(), protocol, Kind::Hello) {
+        return Err(not_allowed("a client certificate is required"));
+    }
+    if let Some(identity) = &caller.identity {
+        if inner.is_banned(identity.node_id) {
+            return Err((close::REMOVED, REMOVED));
+        }
+        if inner.identity().is_some_and(|us| us.cluster_id != identity.cluster_id) {
+            return Err(not_allowed("the certificate belongs to another cluster"));
+        }
+        // Reject unregistered manager keys, or connections with a forged certificate could evict
+        // those of the real manager.
+        if matches!(protocol, Protocol::Raft | Protocol::Control)
+            && identity.role == Role::Manager
+            && !caller.key.is_some_and(|key| inner.accepts_manager(identity.node_id, &key, connection))
+        {
+            return Err(not_allowed("the key is not registered for a manager"));
+        }
+    }
+    let hello = tokio::time::timeout(HELLO_TIMEOUT, exchange_hello(inner, connection)).await;
+    let hello = hello
+        .map_err(|_| not_allowed("timed out waiting for hello"))?
+        .map_err(|_| not_allowed("malformed hello"))?;
+    if hello.node_id != caller.identity.as_ref().map(|i| i.node_id) {
+        return Err(not_allowed("the node ID in the hello does not match the certificate"));
+    }
+    caller.version = ShoalVersion::from_number(hello.minor);
+    if let Some(account) = inner.account(caller).filter(|account| !account.is_impostor) {
+        inner.runs(account.node, caller.version);
+    }
+    Ok(())
+}
+
+async fn exchange_hello(inner: &EndpointState, connection: &dyn Connection) -> Result<Hello, ()> {
+    let (mut tx, rx) = connection.accept().await.map_err(|_| ())?;
+    let mut rx = FrameReceiver::bounded(rx, HELLO_BYTES_MAX);
+    let frame = rx.recv().await.ok().flatten().filter(|f| f.kind == Kind::Hello).ok_or(())?;
+    let hello: Hello = codec::decode(&frame.body).map_err(|_| ())?;
+    let ours = Hello { node_id: inner.node_id(), minor: ShoalVersion::CURRENT.number() };
+    respond(&mut *tx, response::DONE, codec::encode(&ours).map_err(|_| ())?).await;
+    Ok(hello)
+}
+
+async fn serve_streams(
+    inner: &Arc<EndpointState>,
+    connection: &dyn Connection,
+    protocol: Protocol,
+    caller: &Caller,
+) {
+    while let Ok(stream) = connection.accept().await {
+        let (inner, caller) = (inner.clone(), caller.clone());
+        let (scope, id) = (inner.scope.clone(), connection.id());
+        scope.spawn(async move { serve_stream(&inner, protocol, caller, id, stream).await });
+    }
+}
+
+async fn serve_stream(
+    inner: &EndpointState,
+    protocol: Protocol,
+    caller: Caller,
+    connection: usize,
+    (mut tx, rx): Stream,
+) {
+    let mut rx = FrameReceiver::bounded(rx, access::allowance(caller.role(), protocol).frame_bytes);
+    let Some(frame) = request(inner, protocol, &caller, &mut rx).await else { return };
+    let banned = caller.identity.as_ref().is_some_and(|i| inner.is_banned(i.node_id));
+    let may = access::allowed(caller.role(), protocol, frame.kind)
+        || caller.identity.is_some() && is_injected(Bug::WorkersMayAll);
+    if banned || frame.kind == Kind::Hello || !may {
+        count(&inner.counters.rejected_messages_total);
+        if let Some(times) = inner.rejected.messages.should_log() {
+            tracing::warn!(addr = %caller.addr, identity = ?caller.identity, kind = ?frame.kind, times, "rejected unauthorized message");
+        }
+        let why = format!("{:?} is not allowed for this caller", frame.kind);
+        return finish(inner, protocol, &caller, (tx, rx), response::NOT_ALLOWED, why.into()).await;
+    }
+    if let Some(identity) = caller.identity
+        && !inner.allows_call(&caller, frame.kind)
+    {
+        count(&inner.counters.rejected_messages_total);
+        if let Some(times) = inner.rejected.calls.should_log() {
+            tracing::warn!(node = %identity.node_id, kind = ?frame.kind, times, "rejected request: rate limit exceeded");
+        }
+        let why = format!("too many {:?} requests: try again later", frame.kind);
+        return finish(inner, protocol, &caller, (tx, rx), response::REJECTED, why.into()).await;
+    }
+    if frame.kind == Kind::Session {
+        rx.allow(access::SESSION_FRAME_BYTES);
+    }
+    if is_stream(frame.kind) {
+        let tx = if frame.kind == Kind::Connect {
+            FrameSender::with(tx, vec![response::DONE])
+        } else {
+            let accept = tx.write(vec![response::DONE].into());
+            let accepted =
+                bounded(&inner.unfinished, || inner.account(&caller), RESPONSE_TIMEOUT, accept).await;
+            let Some(Ok(())) = accepted else { return };
+            FrameSender::new(tx)
+        };
+        inner.handler.stream(caller, frame.kind, frame.body, tx, rx).await;
+        return;
+    }
+    let response = if frame.kind == Kind::Reauthenticate {
+        inner.reauthenticate(connection, &frame.body)
+    } else {
+        inner.handler.call(caller.clone(), frame.kind, frame.body).await
+    };
+    let (status, body) = match response {
+        Ok(body) => (response::DONE, body),
+        Err(Rejection(why)) => (response::REJECTED, why.into()),
+    };
+    finish(inner, protocol, &caller, (tx, rx), status, body).await;
+}
+
+/// Sends the response that ends a stream. Limits how long a response may stay unread and, for large
+/// or data plane responses, how many one caller may leave unread.
+async fn finish(
+    inner: &EndpointState,
+    protocol: Protocol,
+    caller: &Caller,
+    (mut tx, _rx): (Box<dyn Tx>, FrameReceiver),
+    status: u8,
+    body: Vec<u8>,
+) {
+    let is_large = body.len() > LARGE_RESPONSE_BYTES;
+    // Data plane connections have no connection-wide receive window, so each open stream can buffer
+    // a lot of data.
+    let is_counted = is_large || matches!(protocol, Protocol::Mesh | Protocol::Overlay);
+    let limit = if is_large { &inner.unread_responses } else { &inner.unfinished };
+    let account = || inner.account(caller).filter(|_| is_counted);
+    if bounded(limit, account, RESPONSE_TIMEOUT, respond(&mut *tx, status, body)).await.is_none() {
+        // Dropping the stream would present the part that was sent as the whole response.
+        tx.reset();
+    }
+}
+
+async fn respond(tx: &mut dyn Tx, status: u8, mut response: Vec<u8>) {
+    response.reserve_exact(1);
+    response.insert(0, status);
+    // Ignore write errors: the caller may have disconnected.
+    if tx.write(response.into()).await.is_ok() {
+        let _ = tx.finish();
+    }
+}
