@@ -1,6 +1,8 @@
-//! Measures how many containers are best made and started at once on the engine of this machine: prints, for each bound,
-//! the time until all run. `cargo run --release --example starts_at_once -p shoal-runtime-docker -- IMAGE [COUNT]`, where
-//! IMAGE has `/bin/busybox`.
+//! Benchmarks container creation and startup on the local engine at several concurrency limits.
+//! Prints the time until all containers are running for each limit.
+//!
+//! Run `cargo run --release --example starts_at_once -p shoal-runtime-docker -- IMAGE [COUNT]`.
+//! IMAGE must contain `/bin/busybox`.
 #![allow(clippy::unwrap_used, reason = "a measurement that fails may panic")]
 
 use std::sync::Arc;
@@ -33,19 +35,19 @@ fn task(image: &str, number: u128) -> Arc<Task> {
     })
 }
 
-async fn round(engine: &Arc<DockerController>, image: &str, count: u128, places: usize) -> Duration {
-    let (prepares, starts) = (Arc::new(Semaphore::new(places)), Arc::new(Semaphore::new(places)));
+async fn round(engine: &Arc<DockerController>, image: &str, count: u128, permits: usize) -> Duration {
+    let (prepares, starts) = (Arc::new(Semaphore::new(permits)), Arc::new(Semaphore::new(permits)));
     let begin = Instant::now();
     let mut all = JoinSet::new();
     for number in 0..count {
-        let (engine, task) = (engine.clone(), task(image, (places as u128) << 32 | number));
+        let (engine, task) = (engine.clone(), task(image, (permits as u128) << 32 | number));
         let (prepares, starts) = (prepares.clone(), starts.clone());
         all.spawn(async move {
             {
-                let _turn = prepares.acquire().await?;
+                let _permit = prepares.acquire().await?;
                 engine.prepare(&task, Arc::new(|_| {})).await?;
             }
-            let _turn = starts.acquire().await?;
+            let _permit = starts.acquire().await?;
             engine.start(&task).await?;
             anyhow::Ok(task)
         });
@@ -64,15 +66,15 @@ async fn round(engine: &Arc<DockerController>, image: &str, count: u128, places:
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let mut args = std::env::args().skip(1);
-    let image = args.next().ok_or_else(|| anyhow::anyhow!("an image is wanted"))?;
+    let image = args.next().ok_or_else(|| anyhow::anyhow!("an image argument is required"))?;
     let count = args.next().map_or(Ok(20), |count| count.parse())?;
     let socket = std::env::var("SHOAL_TEST_ENGINE").unwrap_or_else(|_| "/var/run/docker.sock".into());
     let node = NodeId::from_u128(u128::from(std::process::id()));
     let engine = Arc::new(DockerController::connect(&socket, node));
     for _ in 0..3 {
-        for places in [4, 6, 8, 16, 64] {
-            let time = round(&engine, &image, count, places).await;
-            println!("{count} containers, {places} at once: {:.2} s", time.as_secs_f64());
+        for permits in [4, 6, 8, 16, 64] {
+            let time = round(&engine, &image, count, permits).await;
+            println!("{count} containers, {permits} at once: {:.2} s", time.as_secs_f64());
         }
     }
     Ok(())

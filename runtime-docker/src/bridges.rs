@@ -1,9 +1,9 @@
-//! The engine's networks that this program makes: a bridge for each network of the cluster that a container here is in.
+//! Manages the engine's bridge networks, one for each overlay network that has a local container.
 //!
-//! Which of them are needed is found by looking at the engine's containers each time, never by counting what was done:
-//! steps are given up half way, nodes are started anew, and users remove containers by hand. What cannot be seen there
-//! yet is remembered: containers that are being made ([`Bridges::make`]), and places of users' containers
-//! ([`Bridges::hold`]).
+//! Which bridges are needed is derived from the engine's container list each time, not from
+//! reference counts, because steps get cancelled, nodes restart and users remove containers by
+//! hand. Only uses that the engine cannot show yet are tracked: containers being created
+//! ([`Bridges::make`]) and attachments of standalone containers ([`Bridges::hold`]).
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -20,45 +20,47 @@ use shoal_core::model::{AttachmentId, NetworkId, NetworkInfo, TaskNetwork};
 use shoal_core::task::ControllerError;
 use tokio::sync::Semaphore;
 
-use crate::call::{CHANGE_TIME_MAX, Failure, LOOK_TIME_MAX, within};
+use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 use crate::labels;
 use crate::networks::{Names, request};
 
-/// The engine's error where another of its networks, or an interface of the host, has the range.
+/// Part of the engine's error when another network or a host interface already uses the subnet.
 const OVERLAPS: &str = "overlaps with other one";
 
-/// Whatever has the range is given so long to go, or to turn out to be the network that is wanted.
-const OVERLAP_PAUSES: [Duration; 4] =
+/// Retry delays after a subnet overlap. The conflicting network may disappear or turn out to be the
+/// requested one.
+const OVERLAP_RETRY_DELAYS: [Duration; 4] =
     [Duration::ZERO, Duration::from_millis(100), Duration::from_millis(300), Duration::from_millis(600)];
 
-/// The bridges of the cluster's networks on an engine.
+/// The bridges that back the cluster's overlay networks on an engine.
 #[derive(Debug)]
 pub(crate) struct Bridges {
-    /// Networks of containers that are being made right now, and of how many.
-    making: Arc<Mutex<BTreeMap<NetworkId, usize>>>,
-    /// Networks in which users' containers have places, as the managers know them.
+    /// Number of containers currently being created, per network.
+    creating: Arc<Mutex<BTreeMap<NetworkId, usize>>>,
+    /// Networks of each standalone container's attachment, as recorded by the managers.
     held: Mutex<BTreeMap<AttachmentId, BTreeSet<NetworkId>>>,
-    /// Held while a bridge is made or removed.
+    /// Held while a bridge is created or removed.
     changing: tokio::sync::Mutex<()>,
-    /// Whoever waits to look does so for all who come meanwhile.
-    looking: Semaphore,
+    /// Coalesces cleanup requests: only one caller waits for `changing`, and its cleanup also
+    /// covers requests that arrive meanwhile.
+    cleanup_slot: Semaphore,
 }
 
 impl Default for Bridges {
     fn default() -> Self {
         Self {
-            making: Arc::default(),
+            creating: Arc::default(),
             held: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
-            looking: Semaphore::new(1),
+            cleanup_slot: Semaphore::new(1),
         }
     }
 }
 
-/// Keeps the bridges of a container that is being made, until it is there or given up.
+/// Guard that keeps a container's bridges until its creation completes or is cancelled.
 #[derive(Debug)]
-pub(crate) struct Making {
-    making: Arc<Mutex<BTreeMap<NetworkId, usize>>>,
+pub(crate) struct CreationGuard {
+    creating: Arc<Mutex<BTreeMap<NetworkId, usize>>>,
     networks: Vec<NetworkId>,
     pub(crate) names: Names,
 }
@@ -67,32 +69,33 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock()
 }
 
-impl Drop for Making {
+impl Drop for CreationGuard {
     fn drop(&mut self) {
-        let mut making = locked(&self.making);
+        let mut creating = locked(&self.creating);
         for network in &self.networks {
-            if let Some(count) = making.get_mut(network) {
+            if let Some(count) = creating.get_mut(network) {
                 *count -= 1;
                 if *count == 0 {
-                    making.remove(network);
+                    creating.remove(network);
                 }
             }
         }
     }
 }
 
-/// Which network of the cluster a network of the engine is, if it is one.
+/// Returns the cluster network ID from an engine network's label, if it has one.
 fn id_of(network: &Network) -> Option<NetworkId> {
     network.labels.as_ref()?.get(labels::NETWORK_ID)?.parse().ok()
 }
 
-fn of_the_cluster() -> ListNetworksOptions {
+fn cluster_network_filter() -> ListNetworksOptions {
     let filters = HashMap::from([("label", vec![labels::NETWORK_ID.to_owned()])]);
     ListNetworksOptionsBuilder::default().filters(&filters).build()
 }
 
-/// Whether a container needs its networks. A task's that has ended is kept for its output alone; a user's may be started again, and does
-/// not need a network that is no more.
+/// Returns whether a container still needs `network`. An exited task container is kept only for its
+/// logs. An exited standalone container may be restarted, so it needs the network unless that was
+/// removed.
 fn needs(container: &ContainerSummary, network: &str, is_removed: bool) -> bool {
     let settings = container.network_settings.as_ref().and_then(|settings| settings.networks.as_ref());
     let is_in = settings.is_some_and(|networks| networks.contains_key(network));
@@ -107,107 +110,111 @@ fn is_task(container: &ContainerSummary) -> bool {
 
 async fn containers(docker: &Docker) -> Result<Vec<ContainerSummary>, Failure> {
     let options = ListContainersOptionsBuilder::default().all(true).build();
-    within(LOOK_TIME_MAX, docker.list_containers(Some(options))).await
+    within(INSPECT_TIMEOUT, docker.list_containers(Some(options))).await
 }
 
 impl Bridges {
-    /// Make what a container needs to be in these networks. They stay as long as the answer is kept, and then as long as
-    /// the container is there.
+    /// Creates the bridges for a container's networks. They stay while the returned guard is held,
+    /// and afterwards while the container needs them.
     pub(crate) async fn make(
         self: &Arc<Self>,
         docker: &Docker,
-        places: &[TaskNetwork],
-    ) -> Result<Making, ControllerError> {
-        let networks: Vec<NetworkId> = places.iter().map(|place| place.network.id).collect();
+        memberships: &[TaskNetwork],
+    ) -> Result<CreationGuard, ControllerError> {
+        let networks: Vec<NetworkId> = memberships.iter().map(|membership| membership.network.id).collect();
         {
-            let mut making = locked(&self.making);
-            networks.iter().for_each(|network| *making.entry(*network).or_default() += 1);
+            let mut creating = locked(&self.creating);
+            networks.iter().for_each(|network| *creating.entry(*network).or_default() += 1);
         }
-        let mut made = Making { making: Arc::clone(&self.making), networks, names: Names::new() };
-        for place in places {
-            let name = self.ensure(docker, &place.network).await?;
-            if *name != *place.network.name {
-                made.names.insert(place.network.id, name);
+        let mut made = CreationGuard { creating: Arc::clone(&self.creating), networks, names: Names::new() };
+        for membership in memberships {
+            let name = self.ensure(docker, &membership.network).await?;
+            if *name != *membership.network.name {
+                made.names.insert(membership.network.id, name);
             }
         }
         Ok(made)
     }
 
-    /// Make what a user's container needs that has these places, and keep it until it is let go.
+    /// Creates the bridges for a standalone container's attachment and keeps them until
+    /// `release_attachment`.
     pub(crate) async fn hold(
         self: &Arc<Self>,
         docker: &Docker,
         id: AttachmentId,
-        places: &[TaskNetwork],
+        memberships: &[TaskNetwork],
     ) -> Result<(), ControllerError> {
-        let wanted: BTreeSet<NetworkId> = places.iter().map(|place| place.network.id).collect();
+        let wanted: BTreeSet<NetworkId> =
+            memberships.iter().map(|membership| membership.network.id).collect();
         let before = locked(&self.held).insert(id, wanted.clone()).unwrap_or_default();
-        for place in places {
-            // Its request has the cluster's name for the network, and is passed on as it is.
-            if *self.ensure(docker, &place.network).await? != *place.network.name {
+        for membership in memberships {
+            // The container's create request reaches the engine unchanged and refers to the network
+            // by name, so the local bridge must have that name.
+            if *self.ensure(docker, &membership.network).await? != *membership.network.name {
                 return Err(ControllerError::Unavailable(format!(
-                    "this node's engine still has a former network named {:?}, and something is in it",
-                    place.network.name
+                    "a previous network named {:?} is still in use on this node's engine",
+                    membership.network.name
                 )));
             }
         }
         if before.difference(&wanted).next().is_some() {
-            self.look(docker).await;
+            self.remove_unused(docker).await;
         }
         Ok(())
     }
 
-    /// A user's container is gone, or has no places any more.
-    pub(crate) async fn let_go(&self, docker: &Docker, id: AttachmentId) {
+    /// Releases the bridges of a standalone container that was removed or fully detached.
+    pub(crate) async fn release_attachment(&self, docker: &Docker, id: AttachmentId) {
         if locked(&self.held).remove(&id).is_some() {
-            self.look(docker).await;
+            self.remove_unused(docker).await;
         }
     }
 
-    /// Networks that are needed, whatever the engine's containers say.
+    /// Returns the networks that must be kept even if no container on the engine uses them yet.
     fn awaited(&self) -> BTreeSet<NetworkId> {
-        let making: Vec<NetworkId> = locked(&self.making).keys().copied().collect();
-        locked(&self.held).values().flatten().copied().chain(making).collect()
+        let creating: Vec<NetworkId> = locked(&self.creating).keys().copied().collect();
+        locked(&self.held).values().flatten().copied().chain(creating).collect()
     }
 
-    /// Make a network unless it is there, and tell what the engine calls it. The engine ends what it has begun though a step is given up, and whoever looks
-    /// meanwhile which networks are needed must wait for it: so this ends, too.
+    /// Creates the network if needed and returns its name on the engine. Runs in a spawned task
+    /// because the engine finishes a request even if the caller is cancelled, and cleanup must wait
+    /// for that.
     async fn ensure(
         self: &Arc<Self>,
         docker: &Docker,
         network: &Arc<NetworkInfo>,
     ) -> Result<String, ControllerError> {
         let (bridges, docker, network) = (Arc::clone(self), docker.clone(), Arc::clone(network));
-        let ensured = tokio::spawn(async move { bridges.ensure_to_the_end(&docker, &network).await });
+        let ensured = tokio::spawn(async move { bridges.ensure_uncancellable(&docker, &network).await });
         ensured.await.unwrap_or_else(|error| Err(ControllerError::Unavailable(error.to_string())))
     }
 
-    async fn ensure_to_the_end(
+    async fn ensure_uncancellable(
         &self,
         docker: &Docker,
         network: &NetworkInfo,
     ) -> Result<String, ControllerError> {
         let _changing = self.changing.lock().await;
         if !self.awaited().contains(&network.id) {
-            return Err(ControllerError::Unavailable("nobody waits for the network any more".into()));
+            return Err(ControllerError::Unavailable("the network is no longer needed".into()));
         }
-        let name = match look_for(docker, network).await? {
-            There::Is(name) => return Ok(name),
-            There::CanBe(name) => name,
+        let name = match find_network(docker, network).await? {
+            Lookup::Is(name) => return Ok(name),
+            Lookup::Creatable(name) => name,
         };
-        let engine = within(LOOK_TIME_MAX, docker.info()).await.map_err(Failure::unavailable)?;
+        let engine = within(INSPECT_TIMEOUT, docker.info()).await.map_err(Failure::unavailable)?;
         let request = request(network, &name, &engine)?;
-        let create = || within(CHANGE_TIME_MAX, docker.create_network(request.clone()));
+        let create = || within(CHANGE_TIMEOUT, docker.create_network(request.clone()));
         let mut made = create().await;
-        for pause in OVERLAP_PAUSES {
+        for pause in OVERLAP_RETRY_DELAYS {
             if !made.as_ref().is_err_and(|failure| failure.message().contains(OVERLAPS)) {
                 break;
             }
-            // A removed network's bridge may have the range still, if nobody has looked since; or another node that shares this
-            // engine makes this very network.
+            // The subnet may still belong to a removed network's bridge, or another node that
+            // shares this engine may be creating the same network.
             let _ = self.remove_unneeded(docker, &BTreeSet::new()).await;
             tokio::time::sleep(pause).await;
-            if let There::Is(name) = look_for(docker, network).await? {
+            if let Lookup::Is(name) = find_network(docker, network).await? {
                 return Ok(name);
             }
             made = create().await;
@@ -224,18 +231,18 @@ impl Bridges {
         }
     }
 
-    /// A container is gone, and its bridges may have been its own.
-    pub(crate) async fn look(&self, docker: &Docker) {
-        let Ok(place) = self.looking.try_acquire() else { return };
+    /// Removes unused bridges after a container has been removed. Errors are only logged.
+    pub(crate) async fn remove_unused(&self, docker: &Docker) {
+        let Ok(permit) = self.cleanup_slot.try_acquire() else { return };
         let _changing = self.changing.lock().await;
-        drop(place);
+        drop(permit);
         if let Err(failure) = self.remove_unneeded(docker, &BTreeSet::new()).await {
-            tracing::debug!(why = failure.message(), "the bridges of networks cannot be looked at");
+            tracing::debug!(why = failure.message(), "failed to clean up unused network bridges");
         }
     }
 
-    /// Remove the bridges that nothing needs. Returns the networks that have one still. Of those in `removed` the cluster
-    /// knows no more.
+    /// Removes unused bridges and returns the networks that still have one. `removed` lists
+    /// networks that no longer exist in the cluster.
     pub(crate) async fn tidy(
         &self,
         docker: &Docker,
@@ -250,12 +257,13 @@ impl Bridges {
         docker: &Docker,
         removed: &BTreeSet<NetworkId>,
     ) -> Result<BTreeSet<NetworkId>, Failure> {
-        let found = within(LOOK_TIME_MAX, docker.list_networks(Some(of_the_cluster()))).await?;
+        let found = within(INSPECT_TIMEOUT, docker.list_networks(Some(cluster_network_filter()))).await?;
         let mut left = BTreeSet::new();
         if found.is_empty() {
             return Ok(left);
         }
-        // Asked first: a container that is made while the engine lists them may be in neither answer otherwise.
+        // Read the pending networks before listing containers, or a container created during the
+        // listing could be missing from both.
         let awaited = self.awaited();
         let containers = containers(docker).await?;
         for network in found {
@@ -272,13 +280,13 @@ impl Bridges {
         Ok(left)
     }
 
-    /// The node leaves its cluster: take users' containers out of the cluster's networks, and remove these. What tasks of
-    /// another node on the same engine are in stays.
+    /// Disconnects standalone containers and removes the overlay bridges when the node leaves the
+    /// cluster. Keeps bridges used by tasks of another node on the same engine.
     pub(crate) async fn leave(&self, docker: &Docker) -> Result<(), ControllerError> {
         let _changing = self.changing.lock().await;
         locked(&self.held).clear();
         let left = async {
-            let found = within(LOOK_TIME_MAX, docker.list_networks(Some(of_the_cluster()))).await?;
+            let found = within(INSPECT_TIMEOUT, docker.list_networks(Some(cluster_network_filter()))).await?;
             let containers = if found.is_empty() { Vec::new() } else { containers(docker).await? };
             for network in found {
                 let (Some(name), Some(engine_id)) = (&network.name, &network.id) else { continue };
@@ -288,7 +296,7 @@ impl Bridges {
                 }
                 for container in inside.iter().filter_map(|container| container.id.clone()) {
                     let request = bollard::models::NetworkDisconnectRequest { container, force: Some(true) };
-                    let _ = within(CHANGE_TIME_MAX, docker.disconnect_network(engine_id, request)).await;
+                    let _ = within(CHANGE_TIMEOUT, docker.disconnect_network(engine_id, request)).await;
                 }
                 remove(docker, engine_id).await;
             }
@@ -298,27 +306,29 @@ impl Bridges {
     }
 }
 
-/// Whether an engine has a network, and its name there.
-enum There {
+/// Result of a network lookup: its existing name on the engine, or the name to create it with.
+enum Lookup {
     Is(String),
-    CanBe(String),
+    Creatable(String),
 }
 
-/// Find a network. What has its name and was the cluster's once is removed, or keeps the name if something is in it still: a stack that is
-/// removed and deployed again does not wait for its former containers.
-async fn look_for(docker: &Docker, network: &NetworkInfo) -> Result<There, ControllerError> {
+/// Looks up a network on the engine. A stale cluster network with the same name is removed. If the
+/// stale one is still in use, a suffixed name is chosen, so that a redeployed stack need not wait
+/// for its old containers.
+async fn find_network(docker: &Docker, network: &NetworkInfo) -> Result<Lookup, ControllerError> {
     let (plain, id) = (network.name.to_string(), network.id.to_string());
     let call = docker.inspect_network(&plain, None::<InspectNetworkOptions>);
-    let named = match within(LOOK_TIME_MAX, call).await {
+    let named = match within(INSPECT_TIMEOUT, call).await {
         Err(failure) if failure.status() == Some(404) => None,
         found => Some(found.map_err(Failure::unavailable)?),
     };
     let owner = named.as_ref().map(|found| found.labels.as_ref()?.get(labels::NETWORK_ID));
     match owner {
-        Some(Some(owner)) if *owner == id => return Ok(There::Is(plain)),
+        Some(Some(owner)) if *owner == id => return Ok(Lookup::Is(plain)),
         Some(None) => {
             return Err(ControllerError::Task(format!(
-                "this node's engine has another network named {plain:?}: remove that one, or name the cluster's otherwise"
+                "another network named {plain:?} already exists on this node's engine: remove it, \
+                 or use a different name for the cluster network"
             )));
         }
         _ => {}
@@ -326,34 +336,34 @@ async fn look_for(docker: &Docker, network: &NetworkInfo) -> Result<There, Contr
     let filters = HashMap::from([("label", vec![format!("{}={id}", labels::NETWORK_ID)])]);
     let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
     let found =
-        within(LOOK_TIME_MAX, docker.list_networks(Some(options))).await.map_err(Failure::unavailable)?;
+        within(INSPECT_TIMEOUT, docker.list_networks(Some(options))).await.map_err(Failure::unavailable)?;
     if let Some(name) = found.into_iter().find_map(|found| found.name) {
-        return Ok(There::Is(name));
+        return Ok(Lookup::Is(name));
     }
-    // Of a network that was removed since, or of another cluster that this host was in.
+    // The name may belong to a removed network, or to one from this host's previous cluster.
     let is_free = match named.and_then(|former| former.id) {
         Some(former) => remove(docker, &former).await,
         None => true,
     };
-    Ok(There::CanBe(if is_free { plain } else { format!("{plain}.{id}") }))
+    Ok(Lookup::Creatable(if is_free { plain } else { format!("{plain}.{id}") }))
 }
 
-/// Remove a network of the engine. Returns whether it is gone.
+/// Removes an engine network. Returns whether it no longer exists.
 async fn remove(docker: &Docker, engine_id: &str) -> bool {
-    match within(CHANGE_TIME_MAX, docker.remove_network(engine_id)).await {
+    match within(CHANGE_TIMEOUT, docker.remove_network(engine_id)).await {
         Ok(()) => true,
         Err(failure) if failure.status() == Some(404) => true,
         Err(failure) => {
-            tracing::debug!(network = engine_id, why = failure.message(), "a bridge stays for now");
+            tracing::debug!(network = engine_id, why = failure.message(), "failed to remove network bridge");
             false
         }
     }
 }
 
-/// What has a range that a network needs, as far as the engine knows.
+/// Describes what occupies the network's subnet, for use in an error message.
 async fn owner_of(docker: &Docker, network: &NetworkInfo) -> String {
     let all =
-        within(LOOK_TIME_MAX, docker.list_networks(None::<ListNetworksOptions>)).await.unwrap_or_default();
+        within(INSPECT_TIMEOUT, docker.list_networks(None::<ListNetworksOptions>)).await.unwrap_or_default();
     let overlaps = |other: &Network| {
         let ranges = other.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten());
         ranges.filter_map(|config| config.subnet.as_ref()?.parse::<IpNet>().ok()).any(|range| {
@@ -362,8 +372,8 @@ async fn owner_of(docker: &Docker, network: &NetworkInfo) -> String {
         })
     };
     match all.iter().find(|other| overlaps(other)).and_then(|other| other.name.as_deref()) {
-        Some(name) => format!("this host's engine has network {name:?} there: remove it"),
-        None => "an interface or route of this host is there: see `ip route`".to_owned(),
+        Some(name) => format!("the subnet is used by network {name:?} on this host's engine: remove it"),
+        None => "the subnet is used by an interface or route on this host: see `ip route`".to_owned(),
     }
 }
 
@@ -383,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_is_needed_by_whoever_is_in_it_and_a_removed_one_by_what_runs() {
+    fn exited_container_does_not_keep_removed_network() {
         use ContainerSummaryStateEnum::{CREATED, EXITED, RUNNING};
         for (state, removed) in [(RUNNING, true), (CREATED, true), (EXITED, false)] {
             let container = container(state, "back");
@@ -394,18 +404,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_container_that_is_given_up_while_it_is_made_keeps_nothing() {
+    async fn network_is_released_when_last_guard_is_dropped() {
         let bridges = Bridges::default();
         let network = NetworkId::from_u128(1);
-        let making = |count| Making {
-            making: {
-                *locked(&bridges.making).entry(network).or_default() += count;
-                Arc::clone(&bridges.making)
+        let creating = |count| CreationGuard {
+            creating: {
+                *locked(&bridges.creating).entry(network).or_default() += count;
+                Arc::clone(&bridges.creating)
             },
             networks: vec![network; count],
             names: Names::new(),
         };
-        let (one, two) = (making(1), making(1));
+        let (one, two) = (creating(1), creating(1));
         drop(one);
         assert_eq!(bridges.awaited(), BTreeSet::from([network]));
         drop(two);

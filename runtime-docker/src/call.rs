@@ -1,4 +1,4 @@
-//! Bounds each call to the engine in time, and tells whose fault a failure is.
+//! Timeouts for engine calls, and classification of failures as task or engine errors.
 
 use std::time::Duration;
 
@@ -6,17 +6,18 @@ use bollard::errors::Error;
 use shoal_core::model::TaskId;
 use shoal_core::task::ControllerError;
 
-/// Looking at a container.
-pub(crate) const LOOK_TIME_MAX: Duration = Duration::from_secs(10);
-/// Making, starting or removing one, which a busy engine takes long for.
-pub(crate) const CHANGE_TIME_MAX: Duration = Duration::from_secs(120);
+/// Timeout for inspect and list calls.
+pub(crate) const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for create, start and remove calls, which are slow on a busy engine.
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Longer messages of the engine are cut.
+/// Length at which engine error messages are truncated.
 const MESSAGE_CHARS_MAX: usize = 1024;
 
-/// Parts of the engine's 5xx errors while it starts, stops or has lost containerd. Every other 500 to a
-/// create or a start (a port that is taken, a program that is not there) is about the container.
-const PASSING: [&str; 11] = [
+/// Substrings of the transient errors that the engine returns while it starts, stops or has lost
+/// containerd. Any other 500 from a create or start, such as a port conflict or a missing binary,
+/// is a task error.
+const TRANSIENT_ERRORS: [&str; 11] = [
     "shutting down",
     "context canceled",
     "context deadline exceeded",
@@ -30,7 +31,8 @@ const PASSING: [&str; 11] = [
     "daemon is not running",
 ];
 
-/// A call within its time. It is on the heap while it lasts: else whoever makes one now and then would keep its kilobytes in between.
+/// Runs an engine call with a timeout. The call is boxed so that its kilobytes of state do not
+/// permanently enlarge the caller's future.
 pub(crate) fn within<T>(
     time: Duration,
     call: impl Future<Output = Result<T, Error>>,
@@ -39,20 +41,20 @@ pub(crate) fn within<T>(
     async move {
         match tokio::time::timeout(time, call).await {
             Ok(result) => result.map_err(Failure::Engine),
-            Err(_) => Err(Failure::TimeOut(time)),
+            Err(_) => Err(Failure::Timeout(time)),
         }
     }
 }
 
-/// Why a call failed.
+/// Failure of an engine call.
 #[derive(Debug)]
 pub(crate) enum Failure {
     Engine(Error),
-    TimeOut(Duration),
+    Timeout(Duration),
 }
 
 impl Failure {
-    /// The HTTP status, if the engine answered.
+    /// Returns the HTTP status if the engine responded.
     pub(crate) fn status(&self) -> Option<u16> {
         match self {
             Self::Engine(Error::DockerResponseServerError { status_code, .. }) => Some(*status_code),
@@ -65,24 +67,25 @@ impl Failure {
             Self::Engine(Error::DockerResponseServerError { message, .. }) => message.trim().to_string(),
             Self::Engine(Error::DockerStreamError { error }) => error.trim().to_string(),
             Self::Engine(error) => with_causes(error),
-            Self::TimeOut(time) => format!("no answer within {} s", time.as_secs()),
+            Self::Timeout(time) => format!("no response within {} s", time.as_secs()),
         };
         message.chars().take(MESSAGE_CHARS_MAX).collect()
     }
 
-    /// The error for a call that makes or starts a container.
-    pub(crate) fn of_change(self, task: TaskId) -> ControllerError {
+    /// Classifies the failure of a create or start call.
+    pub(crate) fn into_change_error(self, task: TaskId) -> ControllerError {
         let message = self.message();
         match self.status() {
             Some(404) => ControllerError::NotFound(task),
             Some(status) if status < 500 => ControllerError::Task(message),
-            Some(500) if !passing(&message) => ControllerError::Task(message),
+            Some(500) if !is_transient(&message) => ControllerError::Task(message),
             _ => ControllerError::Unavailable(message),
         }
     }
 
-    /// The error for a call that looks at, stops or removes a container: never the task's fault, but for a request that is wrong.
-    pub(crate) fn of_look(self, task: TaskId) -> ControllerError {
+    /// Classifies the failure of an inspect, stop or remove call. Only a 400 counts as a task
+    /// error.
+    pub(crate) fn into_inspect_error(self, task: TaskId) -> ControllerError {
         match self.status() {
             Some(404) => ControllerError::NotFound(task),
             Some(400) => ControllerError::Task(self.message()),
@@ -90,15 +93,15 @@ impl Failure {
         }
     }
 
-    /// The error for a call about no task in particular.
+    /// Converts the failure of a call that is not tied to a task.
     pub(crate) fn unavailable(self) -> ControllerError {
         ControllerError::Unavailable(self.message())
     }
 }
 
-fn passing(message: &str) -> bool {
+fn is_transient(message: &str) -> bool {
     let message = message.to_lowercase();
-    PASSING.iter().any(|sign| message.contains(sign))
+    TRANSIENT_ERRORS.iter().any(|sign| message.contains(sign))
 }
 
 fn with_causes(error: &dyn std::error::Error) -> String {
@@ -120,30 +123,36 @@ fn with_causes(error: &dyn std::error::Error) -> String {
 mod tests {
     use super::*;
 
-    fn answer(status_code: u16, message: &str) -> Failure {
+    fn response(status_code: u16, message: &str) -> Failure {
         Failure::Engine(Error::DockerResponseServerError { status_code, message: message.into() })
     }
 
     #[test]
-    fn an_engine_that_answers_blames_the_task_and_one_that_restarts_does_not() {
+    fn failures_are_classified_as_task_or_engine_errors() {
         let task = TaskId::from_u128(1);
-        let blamed = [(400, "bad mount"), (409, "conflict"), (500, "port is already allocated")];
-        for (status, message) in blamed {
-            assert_eq!(answer(status, message).of_change(task), ControllerError::Task(message.into()));
+        let task_errors = [(400, "bad mount"), (409, "conflict"), (500, "port is already allocated")];
+        for (status, message) in task_errors {
+            assert_eq!(
+                response(status, message).into_change_error(task),
+                ControllerError::Task(message.into())
+            );
         }
-        let forgiven =
+        let engine_errors =
             [(500, "rpc error: code = Unavailable desc = transport is closing"), (503, "x"), (502, "y")];
-        for (status, message) in forgiven {
-            assert_eq!(answer(status, message).of_change(task), ControllerError::Unavailable(message.into()));
+        for (status, message) in engine_errors {
+            assert_eq!(
+                response(status, message).into_change_error(task),
+                ControllerError::Unavailable(message.into())
+            );
         }
-        assert_eq!(answer(404, "none").of_look(task), ControllerError::NotFound(task));
-        assert_eq!(answer(500, "any").of_look(task), ControllerError::Unavailable("any".into()));
+        assert_eq!(response(404, "none").into_inspect_error(task), ControllerError::NotFound(task));
+        assert_eq!(response(500, "any").into_inspect_error(task), ControllerError::Unavailable("any".into()));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_engine_that_hangs_is_unavailable_after_its_time() {
+    async fn hung_engine_call_times_out_as_unavailable() {
         let hang = std::future::pending::<Result<(), Error>>();
-        let failure = within(LOOK_TIME_MAX, hang).await.unwrap_err();
-        assert_eq!(failure.unavailable(), ControllerError::Unavailable("no answer within 10 s".into()));
+        let failure = within(INSPECT_TIMEOUT, hang).await.unwrap_err();
+        assert_eq!(failure.unavailable(), ControllerError::Unavailable("no response within 10 s".into()));
     }
 }

@@ -1,4 +1,5 @@
-//! From a task's specification to the engine's request. Nothing is dropped silently: what the engine cannot take is refused.
+//! Converts a task spec to the engine's container create request. Values that the engine cannot
+//! accept are rejected, never dropped silently.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use bollard::models::{
     MountBindOptions, MountBindOptionsPropagationEnum, MountTmpfsOptions, MountType, MountVolumeOptions,
     MountVolumeOptionsDriverConfig, PortBinding, PortMap, ResourcesUlimits,
 };
-use shoal_core::mesh::at_host;
+use shoal_core::mesh::addresses_to_bind;
 use shoal_core::model::{
     self, ContainerOptions, ContainerSpec, EngineNetwork, Gpus, Grant, HOST_GATEWAY, HostAccess, MountKind,
     MountOptions, NodeId, PortConfig, PortMode, Protocol, Seccomp, Task,
@@ -16,21 +17,21 @@ use shoal_core::task::ControllerError;
 
 use crate::{labels, networks};
 
-/// Tells the addresses of this host.
+/// Returns this host's IP addresses.
 pub(crate) type OwnAddresses = dyn Fn() -> std::io::Result<Vec<std::net::IpAddr>> + Send + Sync;
 
-/// Tells where the file of a task's grant of this number is on this host.
-pub(crate) type FileOf<'a> = dyn Fn(usize) -> std::io::Result<std::path::PathBuf> + Sync + 'a;
+/// Returns the host path of a task's secret or config, given the index of its grant.
+pub(crate) type GrantPathFn<'a> = dyn Fn(usize) -> std::io::Result<std::path::PathBuf> + Sync + 'a;
 
-/// What the engine is asked to make for a task.
+/// Builds the container create request for a task.
 pub(crate) fn container(
     task: &Task,
     node: NodeId,
     own: &OwnAddresses,
-    file: &FileOf<'_>,
+    file: &GrantPathFn<'_>,
 ) -> Result<ContainerCreateBody, ControllerError> {
     let spec = &task.spec.container;
-    // In the host's own network every port is there as it is.
+    // With host networking, ports are reachable directly and need no bindings.
     let is_on_host = spec.options.engine_network == Some(EngineNetwork::Host);
     let host_ports = task.ports.iter().filter(|port| port.mode == PortMode::Host && !is_on_host);
     let host_ports: Vec<&PortConfig> = host_ports.collect();
@@ -55,27 +56,29 @@ pub(crate) fn container(
     })
 }
 
-fn host(task: &Task, ports: PortMap, file: &FileOf<'_>) -> Result<HostConfig, ControllerError> {
+fn host(task: &Task, ports: PortMap, file: &GrantPathFn<'_>) -> Result<HostConfig, ControllerError> {
     let (spec, options) = (&task.spec.container, &task.spec.container.options);
     let (limits, reservations) = (&task.spec.resources.limits, &task.spec.resources.reservations);
-    let mounts = spec.mounts.iter().map(|of_it| mount(of_it, options.mounts.get(&of_it.target)));
+    let mounts =
+        spec.mounts.iter().map(|spec_mount| mount(spec_mount, options.mounts.get(&spec_mount.target)));
     let files = options.grants.iter().enumerate().map(|(number, grant)| granted(grant, file(number)));
     let mounts: Result<Vec<Mount>, ControllerError> = mounts.chain(files).collect();
     let access =
-        HostAccess::of_labels(&spec.labels).map_err(|error| ControllerError::Task(error.to_string()))?;
+        HostAccess::from_labels(&spec.labels).map_err(|error| ControllerError::Task(error.to_string()))?;
     let engine_network = options.engine_network.map(|network| network.name().to_owned());
     Ok(HostConfig {
         nano_cpus: amount("cpu limit", limits.nano_cpus)?,
         memory: amount("memory limit", limits.memory_bytes)?,
         memory_reservation: amount("memory reservation", reservations.memory_bytes)?,
         pids_limit: amount("pids limit", limits.pids)?,
-        // Only where it is asked for: images with an init of their own must be process 1, and each start costs more.
+        // The init process is off unless requested, because images with their own init need PID 1,
+        // and it slows down each start.
         init: spec.init,
         readonly_rootfs: Some(spec.read_only),
         group_add: list(&spec.groups),
         mounts: Some(mounts?),
         extra_hosts: list(&extra_hosts(&spec.hosts)?),
-        dns: list(&name_servers(task, spec)),
+        dns: list(&dns_servers(task, spec)),
         network_mode: engine_network.or_else(|| networks::first(task).map(|(name, _)| name)),
         dns_search: list(&spec.dns_search),
         dns_options: list(&dns_options(task, spec)),
@@ -117,34 +120,38 @@ fn gpus_request(gpus: &Gpus) -> DeviceRequest {
     DeviceRequest { count: Some(count), capabilities, ..DeviceRequest::default() }
 }
 
-/// What the engine is told of a container's privileges, in its own words.
+/// Builds the engine's `SecurityOpt` list.
 fn security(options: &ContainerOptions) -> Vec<String> {
-    let mut told = Vec::new();
+    let mut security_opts = Vec::new();
     if let Some(context) = &options.selinux {
-        told.extend(context.disable.then(|| "label=disable".to_owned()));
+        security_opts.extend(context.disable.then(|| "label=disable".to_owned()));
         let parts = [
             ("user", &context.user),
             ("role", &context.role),
             ("type", &context.kind),
             ("level", &context.level),
         ];
-        let said = parts.into_iter().filter(|(_, value)| !value.is_empty());
-        told.extend(said.map(|(part, value)| format!("label={part}:{value}")));
+        let specified = parts.into_iter().filter(|(_, value)| !value.is_empty());
+        security_opts.extend(specified.map(|(part, value)| format!("label={part}:{value}")));
     }
-    told.extend(options.seccomp.as_ref().map(|profile| match profile {
+    security_opts.extend(options.seccomp.as_ref().map(|profile| match profile {
         Seccomp::Unconfined => "seccomp=unconfined".to_owned(),
         Seccomp::Custom(profile) => format!("seccomp={profile}"),
     }));
-    told.extend(options.is_apparmor_off.then(|| "apparmor=unconfined".to_owned()));
-    told.extend(options.no_new_privileges.then(|| "no-new-privileges=true".to_owned()));
-    told
+    security_opts.extend(options.is_apparmor_off.then(|| "apparmor=unconfined".to_owned()));
+    security_opts.extend(options.no_new_privileges.then(|| "no-new-privileges=true".to_owned()));
+    security_opts
 }
 
-/// A secret or a config: a file of this host, which the container can only read.
+/// Builds the read-only bind mount for a secret or config file.
 fn granted(grant: &Grant, source: std::io::Result<std::path::PathBuf>) -> Result<Mount, ControllerError> {
-    // It was there when the task was given it: somebody has emptied the folder, and it will be given again.
+    // The file existed earlier, so the directory was cleared externally. A retry will fetch it
+    // again.
     let source = source.map_err(|error| {
-        ControllerError::Unavailable(format!("the file of {} {} is gone: {error}", grant.kind, grant.name))
+        ControllerError::Unavailable(format!(
+            "the file for {} {} is missing: {error}",
+            grant.kind, grant.name
+        ))
     })?;
     Ok(Mount {
         typ: Some(MountType::BIND),
@@ -159,9 +166,10 @@ fn dns_options(task: &Task, spec: &ContainerSpec) -> Vec<String> {
     if task.networks.is_empty() { spec.dns_options.clone() } else { networks::dns_options(&spec.dns_options) }
 }
 
-/// Its node's first: it knows the names in the task's networks, and passes on what it does not know.
-fn name_servers(task: &Task, spec: &ContainerSpec) -> Vec<String> {
-    let own = networks::name_servers(&task.networks).into_iter().map(|ip| ip.to_string());
+/// Returns the container's DNS servers. On overlay networks, the node's own server comes first,
+/// because it resolves overlay names and forwards other queries.
+fn dns_servers(task: &Task, spec: &ContainerSpec) -> Vec<String> {
+    let own = networks::dns_servers(&task.networks).into_iter().map(|ip| ip.to_string());
     own.chain(spec.dns_nameservers.iter().cloned()).collect()
 }
 
@@ -216,7 +224,7 @@ fn propagation(word: &str) -> Result<MountBindOptionsPropagationEnum, Controller
     [P::PRIVATE, P::RPRIVATE, P::SHARED, P::RSHARED, P::SLAVE, P::RSLAVE]
         .into_iter()
         .find(|known| known.to_string() == word)
-        .ok_or_else(|| ControllerError::Task(format!("mount: unknown bind propagation {word:?}")))
+        .ok_or_else(|| ControllerError::Task(format!("invalid mount: unknown bind propagation {word:?}")))
 }
 
 fn health(check: &model::HealthConfig, start_interval: Duration) -> HealthConfig {
@@ -236,7 +244,8 @@ fn ulimit(limit: &model::Ulimit) -> ResourcesUlimits {
     ResourcesUlimits { name: text(&limit.name), soft: Some(limit.soft), hard: Some(limit.hard) }
 }
 
-/// From `IP name…` to one `name:IP` for each name. The engine itself knows which address leads to its host.
+/// Converts `IP name…` lines to one `name:IP` entry per name. The engine resolves `host-gateway`
+/// itself.
 fn extra_hosts(lines: &[String]) -> Result<Vec<String>, ControllerError> {
     let mut out = Vec::new();
     for line in lines {
@@ -244,18 +253,20 @@ fn extra_hosts(lines: &[String]) -> Result<Vec<String>, ControllerError> {
         let is_address = |ip: &&str| *ip == HOST_GATEWAY || ip.parse::<std::net::IpAddr>().is_ok();
         let ip = fields.next().filter(is_address);
         let ip = ip.ok_or_else(|| {
-            ControllerError::Task(format!("hosts: {line:?} does not begin with an IP address"))
+            ControllerError::Task(format!("invalid hosts entry {line:?}: expected an IP address first"))
         })?;
         out.extend(fields.map(|name| format!("{name}:{ip}")));
     }
     Ok(out)
 }
 
-/// Where each port is bound. One that names addresses is bound at those that this host has, and nowhere if it has none of them.
+/// Builds the host port bindings. A port restricted to certain addresses is bound only on those
+/// that this host has, which may be none.
 fn port_bindings(ports: &[&PortConfig], own: &OwnAddresses) -> Result<PortMap, ControllerError> {
-    let names_some = ports.iter().any(|port| !port.at.is_empty());
-    let own = if names_some { own() } else { Ok(Vec::new()) };
-    let own = own.map_err(|error| ControllerError::Unavailable(format!("this host's addresses: {error}")))?;
+    let has_address_filter = ports.iter().any(|port| !port.at.is_empty());
+    let own = if has_address_filter { own() } else { Ok(Vec::new()) };
+    let own =
+        own.map_err(|error| ControllerError::Unavailable(format!("failed to list host addresses: {error}")))?;
     let mut bindings = PortMap::new();
     for port in ports {
         // An empty port lets the engine choose.
@@ -266,7 +277,7 @@ fn port_bindings(ports: &[&PortConfig], own: &OwnAddresses) -> Result<PortMap, C
         let addresses = if port.at.is_empty() {
             vec![None]
         } else {
-            at_host(&port.at, &own).into_iter().map(|address| Some(address.to_string())).collect()
+            addresses_to_bind(&port.at, &own).into_iter().map(|address| Some(address.to_string())).collect()
         };
         let binding = |host_ip| PortBinding { host_ip, host_port: Some(host_port.clone()) };
         let bound = bindings.entry(port_key(port)).or_insert_with(|| Some(Vec::new()));
@@ -285,14 +296,15 @@ pub(crate) fn port_key(port: &PortConfig) -> String {
     format!("{}/{protocol}", port.target_port)
 }
 
-/// Seconds, rounded up: a grace of half a second must not become none. The engine makes nanoseconds of them, in 64 bits.
+/// Rounds up to whole seconds, so that a short grace period does not become zero. Capped at
+/// `i32::MAX`, because the engine converts the value to 64-bit nanoseconds.
 pub(crate) fn whole_seconds(time: Duration) -> i32 {
     i32::try_from(time.as_millis().div_ceil(1000)).unwrap_or(i32::MAX)
 }
 
 fn amount(what: &str, value: u64) -> Result<Option<i64>, ControllerError> {
-    let too_much = |_| ControllerError::Task(format!("{what}: {value} is more than the engine takes"));
-    Ok(Some(i64::try_from(value).map_err(too_much)?).filter(|value| *value > 0))
+    let overflow = |_| ControllerError::Task(format!("invalid {what} {value}: exceeds the engine's maximum"));
+    Ok(Some(i64::try_from(value).map_err(overflow)?).filter(|value| *value > 0))
 }
 
 fn text(value: &str) -> Option<String> {

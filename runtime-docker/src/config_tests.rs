@@ -1,4 +1,4 @@
-//! The whole specification in, the engine's request out.
+//! Tests the conversion from task specs to engine requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ fn strings(values: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn every_field_of_the_container_reaches_the_engine() {
+fn container_fields_are_mapped_to_request() {
     let body = of(ContainerSpec {
         image: "busybox:1".into(),
         labels: [("a".into(), "b".into()), (labels::TASK_ID.into(), "forged".into())].into(),
@@ -91,7 +91,7 @@ fn every_field_of_the_container_reaches_the_engine() {
 }
 
 #[test]
-fn the_user_decides_about_init() {
+fn init_flag_is_passed_unchanged() {
     for init in [None, Some(false), Some(true)] {
         let body = of(ContainerSpec { init, ..ContainerSpec::default() }).unwrap();
         assert_eq!(body.host_config.unwrap().init, init);
@@ -99,7 +99,7 @@ fn the_user_decides_about_init() {
 }
 
 #[test]
-fn options_reach_the_engine() {
+fn container_options_are_mapped_to_request() {
     let grant = Grant {
         kind: model::ContentKind::Secret,
         content: model::ContentId::from_u128(1),
@@ -154,8 +154,8 @@ fn options_reach_the_engine() {
         (host.pid_mode.as_deref(), host.ipc_mode.as_deref(), host.privileged),
         (Some("host"), None, None)
     );
-    let said = ["label=level:s0", "seccomp={}", "apparmor=unconfined", "no-new-privileges=true"];
-    assert_eq!(host.security_opt, Some(strings(&said)));
+    let security_opts = ["label=level:s0", "seccomp={}", "apparmor=unconfined", "no-new-privileges=true"];
+    assert_eq!(host.security_opt, Some(strings(&security_opts)));
     let [data, key] = &host.mounts.unwrap()[..] else { panic!("two mounts") };
     assert_eq!(data.volume_options.as_ref().unwrap().subpath.as_deref(), Some("a"));
     assert_eq!(
@@ -184,7 +184,7 @@ fn resources_log_driver_and_host_ports_are_mapped() {
         published_port,
         ..PortConfig::default()
     };
-    let at = |text: &str| vec![shoal_core::mesh::place(text).unwrap()];
+    let at = |text: &str| vec![shoal_core::mesh::bind_address(text).unwrap()];
     let ports = vec![
         port(PortMode::Host, 80, 8080),
         port(PortMode::Host, 81, 0),
@@ -212,7 +212,7 @@ fn resources_log_driver_and_host_ports_are_mapped() {
 }
 
 #[test]
-fn mounts_are_mapped_and_an_unknown_propagation_is_refused() {
+fn mounts_are_mapped_and_unknown_propagation_is_rejected() {
     let mount = |kind| model::Mount {
         kind,
         source: "/2".into(),
@@ -241,11 +241,11 @@ fn mounts_are_mapped_and_an_unknown_propagation_is_refused() {
     assert_eq!((made[2].source.as_ref(), made[2].typ), (None, Some(MountType::TMPFS)));
     let odd = model::Mount { propagation: Some("sideways".into()), ..mount(MountKind::Bind) };
     let error = of(ContainerSpec { mounts: vec![odd], ..ContainerSpec::default() }).unwrap_err();
-    assert_eq!(error, ControllerError::Task("mount: unknown bind propagation \"sideways\"".into()));
+    assert_eq!(error, ControllerError::Task("invalid mount: unknown bind propagation \"sideways\"".into()));
 }
 
 #[test]
-fn wrong_hosts_are_refused() {
+fn malformed_hosts_entry_is_rejected() {
     let hosts = ContainerSpec { hosts: strings(&["name 10.0.0.1"]), ..ContainerSpec::default() };
     assert!(matches!(of(hosts), Err(ControllerError::Task(_))));
 }

@@ -1,4 +1,4 @@
-//! The controller on a Docker engine, reached through its unix socket.
+//! The `Controller` implementation for a Docker engine, accessed through its Unix socket.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,66 +13,66 @@ use bollard::query_parameters::{
     RemoveContainerOptionsBuilder, StartContainerOptions, StopContainerOptionsBuilder,
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
+use shoal_core::image::ImageSource;
 use shoal_core::model::{
     ContainerStatus, NetworkId, NodeDescription, NodeId, PortMode, Task, TaskId, VolumeScope,
 };
 use shoal_core::task::{
-    BoxFuture, Controller, ControllerError, EngineProbe, ExitStatus, ImageSource, LocalContainer, Progress,
-    RunState, StandaloneContainers, TaskFile,
+    BoxFuture, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
+    StandaloneContainers, TaskFile,
 };
 
 use crate::bridges::Bridges;
-use crate::call::{CHANGE_TIME_MAX, Failure, LOOK_TIME_MAX, within};
+use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 use crate::files::Files;
-use crate::generic::Promised;
+use crate::generic::Reservations;
+use crate::images::Images;
 use crate::networks;
 use crate::probe::Prober;
 use crate::processes::Processes;
-use crate::pull::{self, PullError};
 use crate::volumes::{self, VolumeEvents};
 use crate::{config, describe, labels, state, wait};
 
-/// The client's own time-out; each call is bounded by a shorter one of ours, but a stream may go on for ever.
-const CLIENT_TIME_MAX_S: u64 = 1 << 31;
-/// How long a stop may take beyond its grace.
-const STOP_TIME_EXTRA: Duration = Duration::from_secs(30);
-/// Exit code after SIGKILL, be it from the kernel for lack of memory or from anybody else.
+/// Effectively disables the client library's timeout. Each call has its own timeout, and streams
+/// may run indefinitely.
+const CLIENT_TIMEOUT_SECS: u64 = 1 << 31;
+/// Time added to the grace period to form the timeout of a stop call.
+const STOP_TIMEOUT_MARGIN: Duration = Duration::from_secs(30);
+/// Exit code after SIGKILL, whether from the OOM killer or another sender.
 const KILLED: i64 = 137;
-/// The engine may learn this long after a container's end that it was for lack of memory.
-const MEMORY_NEWS: Duration = Duration::from_millis(250);
-/// Between two looks at the health of a container that starts.
+/// Delay with which the engine may report an OOM kill after the container has exited.
+const OOM_REPORT_DELAY: Duration = Duration::from_millis(250);
+/// Health poll interval while a container is starting.
 const HEALTH_POLL: Duration = Duration::from_millis(250);
-/// Between two looks at the health of a container that runs.
+/// Health poll interval while a container is running.
 const UNHEALTHY_POLL: Duration = Duration::from_secs(1);
 /// Time to wait for the engine before the cached addresses of a container are used.
 const ADDRESSES_TIMEOUT: Duration = Duration::from_millis(100);
 
-type Answer<T> = Result<T, ControllerError>;
-
-/// What is remembered of a container, so that a step needs no search.
+/// Cached details of a container, which save a lookup on each operation.
 #[derive(Debug, Clone)]
 struct Known {
     id: String,
-    /// Whether its health is checked, once that was seen.
+    /// Whether the container has a health check. `None` until it has been inspected while running.
     checked: Option<bool>,
-    /// From the last inspection. Lets traffic reach the container during an engine outage.
+    /// The container's addresses at the last inspection. They let traffic reach it during an engine
+    /// outage.
     addresses: Vec<IpAddr>,
 }
 
-/// Containers of one node on a Docker engine.
+/// Manages one node's containers on a Docker engine.
 pub struct DockerController {
     socket: String,
     node: NodeId,
     docker: OnceLock<Docker>,
     known: Mutex<BTreeMap<TaskId, Known>>,
     pub(crate) bridges: Arc<Bridges>,
-    /// Tasks whose containers are being made or removed.
-    making: Mutex<BTreeMap<TaskId, Arc<tokio::sync::Mutex<()>>>>,
-    /// Where images are looked for before they are pulled.
-    images: OnceLock<Arc<dyn ImageSource>>,
-    pub(crate) promised: Promised,
+    /// Per-task locks, held while the container is created or removed.
+    creating: Mutex<BTreeMap<TaskId, Arc<tokio::sync::Mutex<()>>>>,
+    images: Images,
+    pub(crate) promised: Reservations,
     files: Files,
-    /// Tasks that were given files in this life of the program, and have not ended.
+    /// Unfinished tasks whose secrets and configs were stored by this process.
     given: Mutex<BTreeSet<TaskId>>,
     own: Box<config::OwnAddresses>,
     prober: Prober,
@@ -81,8 +81,8 @@ pub struct DockerController {
 }
 
 impl DockerController {
-    /// Containers of the node `node` on the engine behind `socket_path` (with or without `unix://`). Does not reach
-    /// for the engine yet: it may come later.
+    /// Creates a controller for `node` on the engine at `socket_path` (with or without `unix://`).
+    /// Connects lazily, so the engine may start later.
     #[must_use]
     pub fn connect(socket_path: &str, node: NodeId) -> Self {
         Self {
@@ -91,9 +91,9 @@ impl DockerController {
             docker: OnceLock::new(),
             known: Mutex::default(),
             bridges: Arc::default(),
-            making: Mutex::default(),
-            images: OnceLock::new(),
-            promised: Promised::default(),
+            creating: Mutex::default(),
+            images: Images::default(),
+            promised: Reservations::default(),
             files: Files::new(node),
             given: Mutex::default(),
             own: Box::new(|| Ok(Vec::new())),
@@ -103,14 +103,16 @@ impl DockerController {
         }
     }
 
-    /// Records in this file that container processes are visible to the daemon. Exited containers
-    /// are then detected even if the engine is already down when the daemon starts.
+    /// Sets the marker file that records that container processes are visible to the daemon. With
+    /// it, exited containers are detected even if the engine is already down when the daemon
+    /// starts.
     #[must_use]
     pub fn with_process_marker(self, path: PathBuf) -> Self {
         Self { processes: Processes::with_marker(path, &self.socket), ..self }
     }
 
-    /// With what tells the addresses of this host: ports that name some are bound at those. Without it a host has its loopback alone.
+    /// Sets the function that lists this host's addresses, used for ports that are restricted to
+    /// certain addresses. Without it, only loopback addresses can be bound.
     #[must_use]
     pub fn with_addresses(
         self,
@@ -119,11 +121,11 @@ impl DockerController {
         Self { own: Box::new(own), ..self }
     }
 
-    pub(crate) fn docker(&self) -> Answer<&Docker> {
+    pub(crate) fn docker(&self) -> Result<&Docker, ControllerError> {
         if let Some(docker) = self.docker.get() {
             return Ok(docker);
         }
-        let docker = Docker::connect_with_unix(&self.socket, CLIENT_TIME_MAX_S, API_DEFAULT_VERSION)
+        let docker = Docker::connect_with_unix(&self.socket, CLIENT_TIMEOUT_SECS, API_DEFAULT_VERSION)
             .map_err(|error| Failure::Engine(error).unavailable())?;
         Ok(self.docker.get_or_init(|| docker))
     }
@@ -139,16 +141,20 @@ impl DockerController {
             .id = id.to_string();
     }
 
-    /// A container that is not there is not remembered either.
-    fn forget_absent<T>(&self, task: TaskId, result: Answer<T>) -> Answer<T> {
+    /// Drops the cache entry if `result` shows that the container no longer exists.
+    fn forget_absent<T>(
+        &self,
+        task: TaskId,
+        result: Result<T, ControllerError>,
+    ) -> Result<T, ControllerError> {
         if matches!(result, Err(ControllerError::NotFound(_))) {
             self.known().remove(&task);
         }
         result
     }
 
-    /// The engine's id of a task's container on this node.
-    async fn find(&self, task: TaskId) -> Answer<String> {
+    /// Returns the ID of the task's container on this node.
+    async fn find(&self, task: TaskId) -> Result<String, ControllerError> {
         let known = self.known().get(&task).map(|known| known.id.clone());
         if let Some(id) = known {
             return Ok(id);
@@ -159,26 +165,26 @@ impl DockerController {
         Ok(id)
     }
 
-    async fn list_labelled(&self, task: Option<TaskId>) -> Answer<Vec<LocalContainer>> {
+    async fn list_labelled(&self, task: Option<TaskId>) -> Result<Vec<LocalContainer>, ControllerError> {
         let label = task.map_or_else(|| labels::TASK_ID.into(), |id| format!("{}={id}", labels::TASK_ID));
         self.list_with_label(label).await
     }
 
-    async fn list_with_label(&self, label: String) -> Answer<Vec<LocalContainer>> {
+    async fn list_with_label(&self, label: String) -> Result<Vec<LocalContainer>, ControllerError> {
         let wanted = vec![format!("{}={}", labels::NODE_ID, self.node), label];
         let filters = [("label".to_string(), wanted)].into();
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-        let listed = within(LOOK_TIME_MAX, self.docker()?.list_containers(Some(options))).await;
+        let listed = within(INSPECT_TIMEOUT, self.docker()?.list_containers(Some(options))).await;
         let listed = listed.map_err(Failure::unavailable)?;
-        Ok(listed.iter().filter_map(state::of_summary).collect())
+        Ok(listed.iter().filter_map(state::from_summary).collect())
     }
 
-    async fn look(&self, task: TaskId) -> Answer<ContainerInspectResponse> {
+    async fn inspect_state(&self, task: TaskId) -> Result<ContainerInspectResponse, ControllerError> {
         let id = self.find(task).await?;
         let call = self.docker()?.inspect_container(&id, None::<InspectContainerOptions>);
-        let result = within(LOOK_TIME_MAX, call).await.map_err(|failure| failure.of_look(task));
+        let result = within(INSPECT_TIMEOUT, call).await.map_err(|failure| failure.into_inspect_error(task));
         let container = self.forget_absent(task, result)?;
-        let (run, status) = state::of_inspect(&container);
+        let (run, status) = state::from_inspect(&container);
         if let Some(pid) = status.pid {
             self.processes.observe(&id, pid);
         }
@@ -191,61 +197,38 @@ impl DockerController {
         Ok(container)
     }
 
-    async fn create(&self, task: &Task, progress: &Progress) -> Answer<ContainerStatus> {
+    async fn create(&self, task: &Task, progress: &Progress) -> Result<ContainerStatus, ControllerError> {
         let file = |number| self.files.path(task.id, number);
         let mut body = config::container(task, self.node, &*self.own, &file)?;
-        let _promise = self.give_generic(task, &mut body).await?;
         let docker = self.docker()?;
+        let image = Box::pin(self.images.get(docker, task, progress)).await?;
+        body.image = Some(image.reference);
+        let _promise = self.assign_generic(task, &mut body).await?;
         let bridges = self.bridges.make(docker, &task.networks).await?;
         networks::rename(&mut body, task, &bridges.names);
         let name = task.name();
-        let create = || self.create_to_the_end(docker, task.id, &name, &body);
-        // An image that is there costs no question; one that is not shows in the answer.
-        let mut result = create().await;
-        if let Err(failure) = &result
-            && failure.status() == Some(404)
-            && failure.message().contains("No such image")
+        let result = self.create_uncancellable(docker, task.id, &name, &body).await;
+        let status = self.created(task, result, &bridges.names).await?;
+        if image.expected_id.is_some()
+            && status.pid.is_none()
+            && status.exit_code.is_none()
+            && self.inspect_state(task.id).await?.image != image.expected_id
         {
-            let missing = failure.message();
-            let spec = &task.spec.container;
-            if self.has_loaded(task, progress).await {
-                result = create().await;
-            }
-            if !result.as_ref().is_err_and(|failure| failure.message().contains("No such image")) {
-                return self.created(task, result, &bridges.names).await;
-            }
-            match pull::pull(docker, &spec.image, spec.options.registry_auth.as_ref(), progress).await {
-                Ok(()) => result = create().await,
-                Err(PullError::Refused(reason)) => {
-                    return Err(ControllerError::Task(format!("{missing}: {reason}")));
-                }
-                Err(PullError::Unavailable(error)) => return Err(error),
-            }
+            self.removed(task.id).await?;
+            return Err(ControllerError::Unavailable(
+                "the image tag changed while the container was being created".into(),
+            ));
         }
-        self.created(task, result, &bridges.names).await
+        Ok(status)
     }
 
-    /// Whether the engine got the task's image from another node. A registry is asked only then: it may be far away, or not there at all.
-    async fn has_loaded(&self, task: &Task, progress: &Progress) -> bool {
-        let Some(source) = self.images.get() else { return false };
-        let image = &task.spec.container.image;
-        progress(format!("looking for {image} on other nodes"));
-        match source.load(task.id, image).await {
-            Ok(is_loaded) => is_loaded,
-            Err(error) => {
-                tracing::info!(task = %task.id, image, error, "the image does not come from another node");
-                false
-            }
-        }
-    }
-
-    /// What became of a request to make a container.
+    /// Handles the result of a create request and connects the container's remaining networks.
     async fn created(
         &self,
         task: &Task,
         result: Result<ContainerCreateResponse, Failure>,
         names: &networks::Names,
-    ) -> Answer<ContainerStatus> {
+    ) -> Result<ContainerStatus, ControllerError> {
         let docker = self.docker()?;
         match result {
             Ok(made) => {
@@ -259,18 +242,21 @@ impl DockerController {
                     && !task.networks.is_empty()
                     && failure.message().contains("network") =>
             {
-                // Somebody removed it meanwhile, or another node that shares this engine did: it is made anew.
+                // The network was removed concurrently, by a user or another node on this engine.
+                // The retry recreates it.
                 Err(ControllerError::Unavailable(failure.message()))
             }
-            // Here, 404 is a volume driver, a runtime, an image after all: never the container.
+            // Any other 404 refers to a missing volume driver, runtime or image, not to the
+            // container.
             Err(failure) if failure.status() == Some(404) => Err(ControllerError::Task(failure.message())),
-            Err(failure) => Err(failure.of_change(task.id)),
+            Err(failure) => Err(failure.into_change_error(task.id)),
         }
     }
 
-    /// Have a container made. The engine ends what it has begun though the step is given up; whoever looks for the container or
-    /// removes it waits for that, or would leave it, and with it its networks.
-    async fn create_to_the_end(
+    /// Creates the container in a spawned task that holds the task's lock. The engine finishes the
+    /// request even if the caller is cancelled, so inspection and removal must wait for it, or the
+    /// container and its networks would leak.
+    async fn create_uncancellable(
         &self,
         docker: &Docker,
         task: TaskId,
@@ -279,37 +265,38 @@ impl DockerController {
     ) -> Result<ContainerCreateResponse, Failure> {
         let options = CreateContainerOptionsBuilder::default().name(name).build();
         let (docker, body) = (docker.clone(), body.clone());
-        let making = self.making(task).lock_owned().await;
+        let creating = self.creating(task).lock_owned().await;
         let call = tokio::spawn(async move {
-            let made = within(CHANGE_TIME_MAX, docker.create_container(Some(options), body)).await;
-            drop(making);
+            let made = within(CHANGE_TIMEOUT, docker.create_container(Some(options), body)).await;
+            drop(creating);
             made
         });
         call.await.unwrap_or_else(|error| Err(Failure::Engine(std::io::Error::other(error).into())))
     }
 
-    /// Held while the engine makes the task's container.
-    fn making(&self, task: TaskId) -> Arc<tokio::sync::Mutex<()>> {
-        let mut making = self.making.lock();
-        making.retain(|_, lock| Arc::strong_count(lock) > 1);
-        Arc::clone(making.entry(task).or_default())
+    /// Returns the lock that is held while the engine creates or removes the task's container.
+    fn creating(&self, task: TaskId) -> Arc<tokio::sync::Mutex<()>> {
+        let mut creating = self.creating.lock();
+        creating.retain(|_, lock| Arc::strong_count(lock) > 1);
+        Arc::clone(creating.entry(task).or_default())
     }
 
-    /// The name is taken: by an earlier try of this very task, or by a container that is not ours.
+    /// Handles a name conflict. Adopts the container from an earlier attempt for this task, and
+    /// fails if the name belongs to another container.
     async fn existing(
         &self,
         task: &Task,
         conflict: Failure,
         names: &networks::Names,
-    ) -> Answer<ContainerStatus> {
+    ) -> Result<ContainerStatus, ControllerError> {
         self.known().remove(&task.id);
-        match self.look(task.id).await {
+        match self.inspect_state(task.id).await {
             Ok(container) => {
-                let (run, status) = state::of_inspect(&container);
+                let (run, status) = state::from_inspect(&container);
                 if run == RunState::Created {
-                    let in_already = networks::of_container(&container);
+                    let connected_networks = networks::connected_to(&container);
                     let docker = self.docker()?;
-                    networks::connect(docker, task, &status.container_id, names, &in_already).await?;
+                    networks::connect(docker, task, &status.container_id, names, &connected_networks).await?;
                 }
                 Ok(status)
             }
@@ -318,37 +305,37 @@ impl DockerController {
         }
     }
 
-    async fn start_created(&self, of: &Task) -> Answer<ContainerStatus> {
+    async fn start_created(&self, of: &Task) -> Result<ContainerStatus, ControllerError> {
         let task = of.id;
         let id = self.find(task).await?;
         let call = self.docker()?.start_container(&id, None::<StartContainerOptions>);
-        let result = within(CHANGE_TIME_MAX, call).await;
+        let result = within(CHANGE_TIMEOUT, call).await;
         let result = result.map_err(|failure| self.start_failure(task, failure));
         self.forget_absent(task, result)?;
-        let container = self.look(task).await?;
-        let (_, mut status) = state::of_inspect(&container);
+        let container = self.inspect_state(task).await?;
+        let (_, mut status) = state::from_inspect(&container);
         if of.ports.iter().any(|port| port.mode == PortMode::Host && port.published_port == 0) {
-            status.ports = state::chosen_ports(&container, &of.ports);
+            status.ports = state::assigned_ports(&container, &of.ports);
         }
         Ok(status)
     }
 
     fn start_failure(&self, task: TaskId, failure: Failure) -> ControllerError {
-        // The engine says 404 too where a network or the program inside is missing.
+        // The engine also returns 404 for a missing network or executable.
         let gone = failure.message().to_lowercase().contains("no such container");
         match failure.status() {
             Some(404) if !gone => ControllerError::Task(failure.message()),
-            _ => failure.of_change(task),
+            _ => failure.into_change_error(task),
         }
     }
 
-    async fn healthy(&self, task: TaskId) -> Answer<RunState> {
+    async fn healthy(&self, task: TaskId) -> Result<RunState, ControllerError> {
         if self.known().get(&task).is_some_and(|known| known.checked == Some(false)) {
             return Ok(RunState::Running { healthy: None });
         }
         loop {
-            let container = self.look(task).await?;
-            let (run, _) = state::of_inspect(&container);
+            let container = self.inspect_state(task).await?;
+            let (run, _) = state::from_inspect(&container);
             if let Some(verdict) = state::verdict(&container) {
                 return Ok(RunState::Exited(verdict));
             }
@@ -359,7 +346,7 @@ impl DockerController {
         }
     }
 
-    async fn ended(&self, task: TaskId) -> Answer<ExitStatus> {
+    async fn ended(&self, task: TaskId) -> Result<ExitStatus, ControllerError> {
         let id = self.find(task).await?;
         loop {
             if self.checked(task).await? {
@@ -371,81 +358,84 @@ impl DockerController {
             } else {
                 self.not_running(task, &id).await?;
             }
-            if let (RunState::Exited(exit), _) = state::of_inspect(&self.look(task).await?) {
+            if let (RunState::Exited(exit), _) = state::from_inspect(&self.inspect_state(task).await?) {
                 return if exit.code == KILLED { self.killed(task, exit).await } else { Ok(exit) };
             }
-            // Not started yet, or started again by somebody.
+            // The container has not started yet, or was restarted externally.
             tokio::time::sleep(HEALTH_POLL).await;
         }
     }
 
-    async fn checked(&self, task: TaskId) -> Answer<bool> {
+    async fn checked(&self, task: TaskId) -> Result<bool, ControllerError> {
         let known = self.known().get(&task).and_then(|known| known.checked);
         if let Some(checked) = known {
             return Ok(checked);
         }
-        self.look(task).await?;
+        self.inspect_state(task).await?;
         Ok(self.known().get(&task).and_then(|known| known.checked).unwrap_or(false))
     }
 
-    /// The exit status of a container that was killed: the engine may learn a moment later that it ran out of memory.
-    async fn killed(&self, task: TaskId, exit: ExitStatus) -> Answer<ExitStatus> {
+    /// Returns the exit status of a killed container. Inspects again after a delay, because the
+    /// engine may report an OOM kill late.
+    async fn killed(&self, task: TaskId, exit: ExitStatus) -> Result<ExitStatus, ControllerError> {
         if exit.oom_killed {
             return Ok(exit);
         }
-        tokio::time::sleep(MEMORY_NEWS).await;
-        match self.look(task).await.map(|container| state::of_inspect(&container).0) {
+        tokio::time::sleep(OOM_REPORT_DELAY).await;
+        match self.inspect_state(task).await.map(|container| state::from_inspect(&container).0) {
             Ok(RunState::Exited(later)) => Ok(later),
             _ => Ok(exit),
         }
     }
 
-    async fn not_running(&self, task: TaskId, id: &str) -> Answer<()> {
+    async fn not_running(&self, task: TaskId, id: &str) -> Result<(), ControllerError> {
         let ended = wait::not_running(&self.socket, id).await;
-        self.forget_absent(task, ended.map_err(|error| Failure::Engine(error).of_look(task)))
+        self.forget_absent(task, ended.map_err(|error| Failure::Engine(error).into_inspect_error(task)))
     }
 
-    async fn unhealthy(&self, task: TaskId) -> Answer<ExitStatus> {
+    async fn unhealthy(&self, task: TaskId) -> Result<ExitStatus, ControllerError> {
         loop {
             tokio::time::sleep(UNHEALTHY_POLL).await;
-            let container = self.look(task).await?;
+            let container = self.inspect_state(task).await?;
             if let Some(verdict) = state::verdict(&container) {
                 return Ok(verdict);
             }
         }
     }
 
-    async fn stopped(&self, task: &Task) -> Answer<ExitStatus> {
+    async fn stopped(&self, task: &Task) -> Result<ExitStatus, ControllerError> {
         let id = self.find(task.id).await?;
         let grace = task.spec.container.stop_grace();
         let seconds = config::whole_seconds(grace);
         let options = StopContainerOptionsBuilder::default().t(seconds).build();
         let call = self.docker()?.stop_container(&id, Some(options));
-        let result = within(grace.saturating_add(STOP_TIME_EXTRA), call).await;
-        self.forget_absent(task.id, result.map_err(|failure| failure.of_look(task.id)))?;
-        match state::of_inspect(&self.look(task.id).await?).0 {
+        let result = within(grace.saturating_add(STOP_TIMEOUT_MARGIN), call).await;
+        self.forget_absent(task.id, result.map_err(|failure| failure.into_inspect_error(task.id)))?;
+        match state::from_inspect(&self.inspect_state(task.id).await?).0 {
             RunState::Exited(exit) => Ok(exit),
             RunState::Created => Ok(ExitStatus::default()),
-            RunState::Running { .. } => Err(ControllerError::Unavailable("it runs on after its stop".into())),
+            RunState::Running { .. } => {
+                Err(ControllerError::Unavailable("the container is still running after being stopped".into()))
+            }
         }
     }
 
-    async fn removed(&self, task: TaskId) -> Answer<()> {
-        let _made = self.making(task).lock_owned().await;
+    async fn removed(&self, task: TaskId) -> Result<(), ControllerError> {
+        let _made = self.creating(task).lock_owned().await;
         let id = match self.find(task).await {
             Ok(id) => id,
             Err(ControllerError::NotFound(_)) => {
-                self.bridges.look(self.docker()?).await;
+                self.bridges.remove_unused(self.docker()?).await;
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
         let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
         let call = self.docker()?.remove_container(&id, Some(options));
-        match within(CHANGE_TIME_MAX, call).await.map_err(|failure| failure.of_look(task)) {
+        match within(CHANGE_TIMEOUT, call).await.map_err(|failure| failure.into_inspect_error(task)) {
             Ok(()) | Err(ControllerError::NotFound(_)) => {
                 self.known().remove(&task);
-                self.bridges.look(self.docker()?).await;
+                self.bridges.remove_unused(self.docker()?).await;
                 Ok(())
             }
             Err(error) => Err(error),
@@ -454,50 +444,55 @@ impl DockerController {
 }
 
 impl Controller for DockerController {
-    fn describe(&self) -> BoxFuture<'_, Answer<NodeDescription>> {
+    fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ControllerError>> {
         Box::pin(async {
-            let info = within(LOOK_TIME_MAX, self.docker()?.info()).await;
-            Ok(describe::of_info(info.map_err(Failure::unavailable)?))
+            let info = within(INSPECT_TIMEOUT, self.docker()?.info()).await;
+            Ok(describe::from_info(info.map_err(Failure::unavailable)?))
         })
     }
 
     fn use_images(&self, source: Arc<dyn ImageSource>) {
-        // The node has one source for as long as it lives.
-        let _ = self.images.set(source);
+        // The source is set only once per node, so later calls are ignored.
+        let _ = self.images.source.set(source);
     }
 
-    fn give_files(&self, task: TaskId, files: Vec<TaskFile>) -> BoxFuture<'_, Answer<()>> {
+    fn store_files(&self, task: TaskId, files: Vec<TaskFile>) -> BoxFuture<'_, Result<(), ControllerError>> {
         self.given.lock().insert(task);
         let put = self.files.put(task, &files);
-        let refused =
-            |error: std::io::Error| ControllerError::Task(format!("its secrets and configs: {error}"));
-        Box::pin(std::future::ready(put.map_err(refused)))
+        let rejected = |error: std::io::Error| {
+            ControllerError::Task(format!("failed to write secrets and configs: {error}"))
+        };
+        Box::pin(std::future::ready(put.map_err(rejected)))
     }
 
-    fn forget_files(&self, task: TaskId) {
+    fn remove_files(&self, task: TaskId) {
         self.given.lock().remove(&task);
         self.files.remove(task);
     }
 
-    fn prepare<'a>(&'a self, task: &'a Task, progress: Progress) -> BoxFuture<'a, Answer<ContainerStatus>> {
+    fn prepare<'a>(
+        &'a self,
+        task: &'a Task,
+        progress: Progress,
+    ) -> BoxFuture<'a, Result<ContainerStatus, ControllerError>> {
         Box::pin(async move { self.create(task, &progress).await })
     }
 
-    fn start<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Answer<ContainerStatus>> {
+    fn start<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ContainerStatus, ControllerError>> {
         Box::pin(self.start_created(task))
     }
 
-    fn wait_healthy(&self, task: TaskId) -> BoxFuture<'_, Answer<RunState>> {
+    fn wait_healthy(&self, task: TaskId) -> BoxFuture<'_, Result<RunState, ControllerError>> {
         Box::pin(self.healthy(task))
     }
 
-    fn addresses(&self, task: TaskId) -> BoxFuture<'_, Answer<Vec<IpAddr>>> {
+    fn addresses(&self, task: TaskId) -> BoxFuture<'_, Result<Vec<IpAddr>, ControllerError>> {
         Box::pin(async move {
             let cached = self.known().get(&task).map(|known| known.addresses.clone()).unwrap_or_default();
             if cached.is_empty() {
-                return Ok(state::addresses(&self.look(task).await?));
+                return Ok(state::addresses(&self.inspect_state(task).await?));
             }
-            match tokio::time::timeout(ADDRESSES_TIMEOUT, self.look(task)).await {
+            match tokio::time::timeout(ADDRESSES_TIMEOUT, self.inspect_state(task)).await {
                 Err(_) | Ok(Err(ControllerError::Unavailable(_))) => Ok(cached),
                 Ok(container) => Ok(state::addresses(&container?)),
             }
@@ -512,7 +507,7 @@ impl Controller for DockerController {
         Box::pin(self.processes.without_process(containers))
     }
 
-    fn volumes(&self) -> BoxFuture<'_, Answer<BTreeMap<String, VolumeScope>>> {
+    fn volumes(&self) -> BoxFuture<'_, Result<BTreeMap<String, VolumeScope>, ControllerError>> {
         Box::pin(async { volumes::list(self.docker()?).await })
     }
 
@@ -520,66 +515,70 @@ impl Controller for DockerController {
         Box::pin(self.volume_events.changed(&self.socket))
     }
 
-    fn wait(&self, task: TaskId) -> BoxFuture<'_, Answer<ExitStatus>> {
+    fn wait(&self, task: TaskId) -> BoxFuture<'_, Result<ExitStatus, ControllerError>> {
         Box::pin(self.ended(task))
     }
 
-    fn stop<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Answer<ExitStatus>> {
+    fn stop<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>> {
         Box::pin(self.stopped(task))
     }
 
-    fn stop_leased(&self, tracked: BTreeSet<TaskId>) -> BoxFuture<'_, Answer<()>> {
+    fn stop_leased(&self, tracked: BTreeSet<TaskId>) -> BoxFuture<'_, Result<(), ControllerError>> {
         Box::pin(async move {
             let (docker, leased) = (self.docker()?, self.list_with_label(labels::LEASE.into()).await?);
             let stops = leased.iter().filter(|it| !tracked.contains(&it.task_id)).map(|it| async move {
                 // Without options, the engine uses the container's own grace period.
                 let call = docker.stop_container(&it.status.container_id, None);
-                within(CHANGE_TIME_MAX, call).await.map_err(Failure::unavailable)
+                within(CHANGE_TIMEOUT, call).await.map_err(Failure::unavailable)
             });
             futures_util::future::join_all(stops).await.into_iter().collect()
         })
     }
 
-    fn remove(&self, task: TaskId) -> BoxFuture<'_, Answer<()>> {
+    fn remove(&self, task: TaskId) -> BoxFuture<'_, Result<(), ControllerError>> {
         Box::pin(self.removed(task))
     }
 
-    fn inspect(&self, task: TaskId) -> BoxFuture<'_, Answer<LocalContainer>> {
+    fn inspect(&self, task: TaskId) -> BoxFuture<'_, Result<LocalContainer, ControllerError>> {
         Box::pin(async move {
-            let _made = self.making(task).lock_owned().await;
-            let (state, status) = state::of_inspect(&self.look(task).await?);
+            let _made = self.creating(task).lock_owned().await;
+            let (state, status) = state::from_inspect(&self.inspect_state(task).await?);
             Ok(LocalContainer { task_id: task, state, status })
         })
     }
 
-    fn list(&self) -> BoxFuture<'_, Answer<Vec<LocalContainer>>> {
+    fn list(&self) -> BoxFuture<'_, Result<Vec<LocalContainer>, ControllerError>> {
         Box::pin(async {
             let listed = self.list_labelled(None).await?;
-            let lives = |container: &&LocalContainer| !matches!(container.state, RunState::Exited(_));
+            let is_alive = |container: &&LocalContainer| !matches!(container.state, RunState::Exited(_));
             let living: BTreeSet<TaskId> =
-                listed.iter().filter(lives).map(|container| container.task_id).collect();
+                listed.iter().filter(is_alive).map(|container| container.task_id).collect();
             self.files.keep_only(|task| living.contains(&task) || self.given.lock().contains(&task));
             Ok(listed)
         })
     }
 
-    fn restore_networks<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Answer<()>> {
+    fn restore_networks<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<(), ControllerError>> {
         Box::pin(async move {
-            // One that was removed meanwhile needs none, and would not let go of them.
-            self.look(task.id).await?;
+            // Fail if the container was removed, because nothing would release its networks again.
+            self.inspect_state(task.id).await?;
             self.bridges.make(self.docker()?, &task.networks).await.map(drop)
         })
     }
 
-    fn tidy_networks<'a>(
+    fn prune_networks<'a>(
         &'a self,
         removed: &'a BTreeSet<NetworkId>,
-    ) -> BoxFuture<'a, Answer<BTreeSet<NetworkId>>> {
+    ) -> BoxFuture<'a, Result<BTreeSet<NetworkId>, ControllerError>> {
         Box::pin(async move { self.bridges.tidy(self.docker()?, removed).await })
     }
 
-    fn leave_networks(&self) -> BoxFuture<'_, Answer<()>> {
-        Box::pin(async { self.bridges.leave(self.docker()?).await })
+    fn leave_networks(&self) -> BoxFuture<'_, Result<(), ControllerError>> {
+        Box::pin(async {
+            // The node is leaving and has no tasks, so it no longer needs a directory for secrets.
+            self.files.remove_all();
+            self.bridges.leave(self.docker()?).await
+        })
     }
 
     fn standalone(&self) -> Option<&dyn StandaloneContainers> {

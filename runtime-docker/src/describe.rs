@@ -1,11 +1,11 @@
-//! The node's description, from the engine's `/info`.
+//! Builds the node description from the engine's `/info`.
 
 use bollard::models::SystemInfo;
 use shoal_core::model::{EngineInfo, NodeDescription, Platform, Resources};
 
 use crate::generic;
 
-pub(crate) fn of_info(info: SystemInfo) -> NodeDescription {
+pub(crate) fn from_info(info: SystemInfo) -> NodeDescription {
     let plugins = info.plugins.unwrap_or_default();
     let kinds = [
         ("Authorization", plugins.authorization),

@@ -1,4 +1,5 @@
-//! Secrets and configs of tasks: files in memory, bound into their containers. Nothing of them is ever written to a disk.
+//! Stores the secrets and configs of tasks as in-memory files that are bind-mounted into
+//! containers. They are never written to disk.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
@@ -11,75 +12,75 @@ use parking_lot::Mutex;
 use shoal_core::model::{NodeId, TaskId};
 use shoal_core::task::TaskFile;
 
-/// How the kernel marks file systems that are in memory: tmpfs and ramfs.
-const IN_MEMORY: [i64; 2] = [0x0102_1994, 0x8584_58f6];
-const FOLDER: &str = "shoal-files";
-/// Everybody may read it.
-const READ_BY_ALL: u32 = 0o004;
+/// `statfs` magic numbers of tmpfs and ramfs.
+const MEMORY_FS_MAGIC: [i64; 2] = [0x0102_1994, 0x8584_58f6];
+const DIR_NAME: &str = "shoal-files";
+const SHARED_MEMORY: &str = "/dev/shm";
+/// The world-readable permission bit.
+const WORLD_READABLE: u32 = 0o004;
 
-/// The files of this node's tasks.
+/// The secret and config files of this node's tasks.
 #[derive(Debug)]
 pub(crate) struct Files {
     node: NodeId,
-    /// Found when it is first needed.
-    folder: Mutex<Option<PathBuf>>,
+    /// The node's directory, located on first use.
+    dir: Mutex<Option<PathBuf>>,
 }
 
 impl Files {
     pub(crate) fn new(node: NodeId) -> Self {
-        Self { node, folder: Mutex::default() }
+        Self { node, dir: Mutex::default() }
     }
 
-    /// The folder of this node, made if need be.
-    fn folder(&self) -> io::Result<PathBuf> {
-        let mut known = self.folder.lock();
-        if let Some(folder) = known.as_ref().filter(|folder| folder.is_dir()) {
-            return Ok(folder.clone());
+    /// Returns this node's directory, creating it if needed.
+    fn dir(&self) -> io::Result<PathBuf> {
+        if let Some(dir) = self.known().filter(|dir| dir.is_dir()) {
+            return Ok(dir);
         }
-        let found = candidates().find_map(|place| {
-            let folder = place.join(FOLDER);
-            is_ours(&folder).ok().filter(|is_ours| *is_ours)?;
-            let own = folder.join(self.node.to_string());
-            private(&own).ok().map(|()| own)
+        let found = candidates().find_map(|parent| {
+            let own = parent.join(self.node.to_string());
+            create_private_dir(&parent).ok().filter(|()| is_ours(&parent))?;
+            // Check again: until it had an entry, a node that left could have removed the parent.
+            create_private_dir(&own).ok().filter(|()| is_ours(&parent)).map(|()| own)
         });
         let missing = || {
-            let why = "no folder in memory is there for secrets and configs: mount a tmpfs at /run";
+            let why = "no in-memory directory is available for secrets and configs: mount a tmpfs at /run";
             io::Error::new(io::ErrorKind::NotFound, why)
         };
-        let folder = found.ok_or_else(missing)?;
-        *known = Some(folder.clone());
-        Ok(folder)
+        let dir = found.ok_or_else(missing)?;
+        *self.dir.lock() = Some(dir.clone());
+        Ok(dir)
     }
 
-    /// Keep these files of a task, and no others.
+    /// Replaces the task's files with `files`.
     pub(crate) fn put(&self, task: TaskId, files: &[TaskFile]) -> io::Result<()> {
-        let folder = self.folder()?.join(task.to_string());
-        remove(&folder)?;
-        private(&folder)?;
+        let dir = self.dir()?.join(task.to_string());
+        remove(&dir)?;
+        create_private_dir(&dir)?;
         for (number, file) in files.iter().enumerate() {
-            write(&folder.join(number.to_string()), file)?;
+            write(&dir.join(number.to_string()), file)?;
         }
         Ok(())
     }
 
-    /// Where a task's file of this number is.
+    /// Returns the path of the task's file with index `number`.
     pub(crate) fn path(&self, task: TaskId, number: usize) -> io::Result<PathBuf> {
-        let path = self.folder()?.join(task.to_string()).join(number.to_string());
+        let path = self.dir()?.join(task.to_string()).join(number.to_string());
         if path.is_file() { Ok(path) } else { Err(io::ErrorKind::NotFound.into()) }
     }
 
-    /// A task has ended: nothing of its files stays.
+    /// Deletes the files of a finished task.
     pub(crate) fn remove(&self, task: TaskId) {
-        let Some(folder) = self.known() else { return };
-        if let Err(error) = remove(&folder.join(task.to_string())) {
-            tracing::warn!(%task, %error, "the secrets of a task that has ended cannot be removed; will try again");
+        let Some(dir) = self.known() else { return };
+        if let Err(error) = remove(&dir.join(task.to_string())) {
+            tracing::warn!(%task, %error, "failed to remove secrets of finished task; will retry");
         }
     }
 
-    /// Remove the files of all tasks but these. An earlier life of this program may have left some.
+    /// Deletes the files of all tasks that are not needed, including leftovers from a previous run.
     pub(crate) fn keep_only(&self, is_needed: impl Fn(TaskId) -> bool) {
-        let Some(folder) = self.known() else { return };
-        let names = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
+        let Some(dir) = self.known() else { return };
+        let names = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
         for task in names.filter_map(|name| name.to_str()?.parse::<TaskId>().ok()) {
             if !is_needed(task) {
                 self.remove(task);
@@ -87,48 +88,67 @@ impl Files {
         }
     }
 
-    /// The folder, if there is one already.
+    /// Deletes this node's directory, and its parent unless another node of this user has files.
+    pub(crate) fn remove_all(&self) {
+        let Some(dir) = self.known() else { return };
+        if let Err(error) = remove(&dir) {
+            tracing::warn!(path = %dir.display(), %error, "failed to remove the directory for secrets");
+        }
+        if let Some(parent) = dir.parent() {
+            // Fails if the directory is not empty.
+            let _ = fs::remove_dir(parent);
+        }
+    }
+
+    /// Returns this node's directory if it already exists.
     fn known(&self) -> Option<PathBuf> {
-        let mut known = self.folder.lock();
+        let mut known = self.dir.lock();
         if known.is_none() {
-            let own = |place: PathBuf| place.join(FOLDER).join(self.node.to_string());
-            *known = candidates().map(own).find(|folder| folder.is_dir());
+            // Version 0.1 used one name for all users.
+            let parents = candidates().chain([Path::new(SHARED_MEMORY).join(DIR_NAME)]);
+            *known = parents
+                .filter(|parent| is_ours(parent))
+                .map(|parent| parent.join(self.node.to_string()))
+                .find(|dir| dir.is_dir());
         }
         known.clone()
     }
 }
 
-/// Where systems have file systems in memory that an engine sees, too.
+/// Returns the possible parents of the node's directory, in the usual in-memory locations that the
+/// engine can also access.
 fn candidates() -> impl Iterator<Item = PathBuf> {
-    let of_user = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-    [Some(PathBuf::from("/run")), of_user, Some(PathBuf::from("/dev/shm"))]
+    let user_runtime_dir = std::env::var_os("XDG_RUNTIME_DIR").map(|dir| Path::new(&dir).join(DIR_NAME));
+    // All users can write to shared memory, so each needs a different name there.
+    let shared = Path::new(SHARED_MEMORY).join(format!("{DIR_NAME}-{}", rustix::process::geteuid().as_raw()));
+    [Some(Path::new("/run").join(DIR_NAME)), user_runtime_dir, Some(shared)]
         .into_iter()
         .flatten()
-        .filter(|place| is_in_memory(place))
+        .filter(|candidate| candidate.parent().is_some_and(is_in_memory))
 }
 
-fn is_in_memory(place: &Path) -> bool {
-    rustix::fs::statfs(place).is_ok_and(|found| IN_MEMORY.contains(&found.f_type))
+fn is_in_memory(location: &Path) -> bool {
+    rustix::fs::statfs(location).is_ok_and(|found| MEMORY_FS_MAGIC.contains(&found.f_type))
 }
 
-/// Make the folder that all nodes of this user share. In `/dev/shm` anybody may have made one of this name before.
-fn is_ours(folder: &Path) -> io::Result<bool> {
-    private(folder)?;
-    let found = fs::symlink_metadata(folder)?;
-    let is_private = found.permissions().mode() & 0o077 == 0;
-    Ok(found.is_dir() && is_private && found.uid() == rustix::process::geteuid().as_raw())
+/// Returns whether the directory is private to this user. In shared memory, another user could have
+/// created it first.
+fn is_ours(dir: &Path) -> bool {
+    fs::symlink_metadata(dir).is_ok_and(|found| {
+        found.is_dir() && found.mode() & 0o077 == 0 && found.uid() == rustix::process::geteuid().as_raw()
+    })
 }
 
-/// Make a folder that nobody else may look into.
-fn private(folder: &Path) -> io::Result<()> {
-    match DirBuilder::new().mode(0o700).create(folder) {
+/// Creates a directory with mode 0700, unless it exists.
+fn create_private_dir(dir: &Path) -> io::Result<()> {
+    match DirBuilder::new().mode(0o700).create(dir) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         made => made,
     }
 }
 
-fn remove(folder: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(folder) {
+fn remove(dir: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }
@@ -138,19 +158,20 @@ fn write(path: &Path, file: &TaskFile) -> io::Result<()> {
     let grant = &file.grant;
     let mut out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     out.write_all(&file.data.0)?;
-    // A node that is not root can give its files to nobody. Where everybody may read them, that is no loss.
+    // `chown` fails without root. That is harmless if the file is world-readable.
     match fchown(&out, Some(grant.uid), Some(grant.gid)) {
-        Err(_) if grant.mode & READ_BY_ALL != 0 => {}
+        Err(_) if grant.mode & WORLD_READABLE != 0 => {}
         Err(error) => {
             let why = format!(
-                "{} {} cannot be given to user {} and group {}: {error}. Run the node as root, or let everybody read it",
+                "failed to change the owner of {} {} to user {} and group {}: {error}; run the \
+                 node as root, or make the file world-readable",
                 grant.kind, grant.name, grant.uid, grant.gid
             );
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
         }
         Ok(()) => {}
     }
-    // Last: a change of the owner takes bits away.
+    // Set the mode last, because `chown` can clear mode bits.
     out.set_permissions(fs::Permissions::from_mode(grant.mode))
 }
 
@@ -168,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_as_granted_and_gone_with_their_task() {
+    fn files_have_granted_mode_and_are_removed_with_task() {
         let (one, two) = (TaskId::from_u128(1), TaskId::from_u128(2));
         let node = NodeId::from_u128(std::process::id().into());
         let files = Files::new(node);
@@ -182,13 +203,39 @@ mod tests {
         );
         assert_eq!(fs::metadata(files.path(one, 0).unwrap()).unwrap().mode() & 0o7777, 0o400);
         assert!(files.path(one, 2).is_err());
-        // Another life of the node finds them.
+        // A restarted node finds the existing files.
         let later = Files::new(node);
         later.keep_only(|task| task == two);
         assert!(files.path(one, 1).is_err() && files.path(two, 0).is_ok());
         later.remove(two);
-        let folder = files.folder().unwrap();
-        assert_eq!(fs::read_dir(&folder).unwrap().count(), 0);
-        fs::remove_dir(folder).unwrap();
+        let dir = files.dir().unwrap();
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
+        later.remove_all();
+        assert!(!dir.exists());
+    }
+
+    #[test]
+    fn parent_is_removed_with_its_last_node() {
+        let root = tempfile::tempdir().unwrap();
+        let parent = root.path().join(DIR_NAME);
+        let [first, second] = [1, 2].map(|number| {
+            let node = NodeId::from_u128(number);
+            let dir = parent.join(node.to_string());
+            fs::create_dir_all(dir.join("task")).unwrap();
+            Files { node, dir: Mutex::new(Some(dir)) }
+        });
+        first.remove_all();
+        assert_eq!(fs::read_dir(&parent).unwrap().count(), 1);
+        second.remove_all();
+        assert!(!parent.exists());
+    }
+
+    #[test]
+    fn directory_in_shared_memory_is_named_after_user() {
+        let expected = format!("/dev/shm/shoal-files-{}", rustix::process::geteuid().as_raw());
+        for candidate in candidates().filter(|candidate| candidate.parent() == Some(Path::new(SHARED_MEMORY)))
+        {
+            assert_eq!(candidate, Path::new(&expected));
+        }
     }
 }

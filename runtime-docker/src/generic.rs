@@ -1,5 +1,5 @@
-//! Resources that the engine's owner defined (`node-generic-resources`): how many of each kind there are, and which ones by name a
-//! task gets. Whose they are is on the labels of the containers.
+//! Generic resources from the engine's `node-generic-resources` setting. Counts them by kind and
+//! assigns named ones to tasks. Assignments are recorded in container labels.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,17 +9,17 @@ use parking_lot::Mutex;
 use shoal_core::model::{Task, TaskId};
 use shoal_core::task::ControllerError;
 
-use crate::call::{LOOK_TIME_MAX, within};
+use crate::call::{INSPECT_TIMEOUT, within};
 use crate::controller::DockerController;
 use crate::labels;
 
-/// Before the kind, in a task's environment: as with Docker.
+/// Prefix of the environment variable for each resource kind, as in Docker.
 const ENV_PREFIX: &str = "DOCKER_RESOURCE_";
 
-/// Each one's kind and name.
+/// Named resources as pairs of kind and name.
 pub(crate) type Names = BTreeSet<(String, String)>;
 
-/// How many there are of each kind. One with a name counts as one.
+/// Returns the number of resources of each kind. Each named resource counts as one.
 pub(crate) fn amounts(resources: GenericResources) -> BTreeMap<String, u64> {
     let mut amounts = BTreeMap::<String, u64>::new();
     for (kind, _) in names(&resources) {
@@ -37,7 +37,8 @@ fn names(resources: &GenericResources) -> Names {
     named.filter_map(|named| Some((named.kind?, named.value?))).collect()
 }
 
-/// What a task gets of each kind: those without a taker first by name, or their number where they have no names.
+/// Picks free named resources in name order. Returns them and the task's environment variables,
+/// which hold the names, or the count for unnamed kinds.
 fn choose(
     wanted: &BTreeMap<String, u64>,
     there: &Names,
@@ -53,7 +54,10 @@ fn choose(
         let free = there.difference(taken).filter(|(of, _)| of == kind);
         let own: Vec<_> = free.take(usize::try_from(*count).unwrap_or(usize::MAX)).cloned().collect();
         if (own.len() as u64) < *count {
-            let why = format!("{kind}: {count} wanted, {} free until another container has ended", own.len());
+            let why = format!(
+                "not enough {kind}: {count} requested, {} available until another container exits",
+                own.len()
+            );
             return Err(ControllerError::Unavailable(why));
         }
         let values: Vec<&str> = own.iter().map(|(_, value)| value.as_str()).collect();
@@ -73,41 +77,42 @@ fn read(label: &str) -> Names {
     pairs.map(|(kind, name)| (kind.to_owned(), name.to_owned())).collect()
 }
 
-/// Of tasks whose containers are being made: no label tells of those yet.
+/// Resources reserved for containers that are still being created and so have no labels yet.
 #[derive(Debug, Default)]
-pub(crate) struct Promised {
+pub(crate) struct Reservations {
     to: Mutex<BTreeMap<TaskId, Names>>,
-    choosing: tokio::sync::Mutex<()>,
+    assign_lock: tokio::sync::Mutex<()>,
 }
 
-/// Held until the container is made, or is not.
-pub(crate) struct Promise<'a>(&'a Promised, TaskId);
+/// Guard that holds a reservation until container creation succeeds or fails.
+pub(crate) struct Reservation<'a>(&'a Reservations, TaskId);
 
-impl Drop for Promise<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.0.to.lock().remove(&self.1);
     }
 }
 
 impl DockerController {
-    /// Give a task's container what it reserves of them, in its environment and on its labels.
-    pub(crate) async fn give_generic(
+    /// Assigns the task's reserved generic resources and adds them to the request's environment and
+    /// labels.
+    pub(crate) async fn assign_generic(
         &self,
         task: &Task,
         body: &mut ContainerCreateBody,
-    ) -> Result<Option<Promise<'_>>, ControllerError> {
+    ) -> Result<Option<Reservation<'_>>, ControllerError> {
         let wanted = &task.spec.resources.reservations.generic;
         if wanted.is_empty() {
             return Ok(None);
         }
-        let _choosing = self.promised.choosing.lock().await;
+        let _choosing = self.promised.assign_lock.lock().await;
         let docker = self.docker()?;
-        let info = within(LOOK_TIME_MAX, docker.info()).await.map_err(crate::call::Failure::unavailable)?;
+        let info = within(INSPECT_TIMEOUT, docker.info()).await.map_err(crate::call::Failure::unavailable)?;
         let live = ["created", "restarting", "running", "paused"].map(str::to_owned).to_vec();
         let filters =
             [("label".to_owned(), vec![labels::RESOURCES.to_owned()]), ("status".to_owned(), live)].into();
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-        let listed = within(LOOK_TIME_MAX, docker.list_containers(Some(options))).await;
+        let listed = within(INSPECT_TIMEOUT, docker.list_containers(Some(options))).await;
         let mut taken: Names = self.promised.to.lock().values().flatten().cloned().collect();
         for container in listed.map_err(crate::call::Failure::unavailable)? {
             taken.extend(read(container.labels.unwrap_or_default().get(labels::RESOURCES).map_or("", |l| l)));
@@ -119,7 +124,7 @@ impl DockerController {
             body.labels.get_or_insert_default().insert(labels::RESOURCES.to_owned(), written(&chosen));
         }
         self.promised.to.lock().insert(task.id, chosen);
-        Ok(Some(Promise(&self.promised, task.id)))
+        Ok(Some(Reservation(&self.promised, task.id)))
     }
 }
 
@@ -134,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_get_resources_by_name_each_its_own() {
+    fn named_resources_are_assigned_exclusively() {
         assert_eq!(amounts(engine()), [("gpu".to_owned(), 2), ("ssd".to_owned(), 3)].into());
         let there = names(&engine());
         let wanted = |gpus, ssds| [("gpu".to_owned(), gpus), ("ssd".to_owned(), ssds)].into();

@@ -1,10 +1,13 @@
-//! The labels of a task's container: Docker's own swarm names.
+//! Labels of task containers. The standard ones use Docker Swarm's names.
 
 use std::collections::BTreeMap;
 
+use shoal_core::labels::{
+    BRIDGE_NETWORK, CONTAINER_ATTACHMENT, CONTAINER_LEASE, CONTAINER_NETWORKS, CONTAINER_RESOURCES,
+};
 use shoal_core::model::{NodeId, Task};
 
-/// Every task's container has it; empty, as with Docker.
+/// Marks every task container. The value is empty, as in Docker.
 pub(crate) const TASK: &str = "com.docker.swarm.task";
 pub(crate) const TASK_ID: &str = "com.docker.swarm.task.id";
 pub(crate) const TASK_NAME: &str = "com.docker.swarm.task.name";
@@ -12,19 +15,20 @@ pub(crate) const SERVICE_ID: &str = "com.docker.swarm.service.id";
 pub(crate) const SERVICE_NAME: &str = "com.docker.swarm.service.name";
 pub(crate) const NODE_ID: &str = "com.docker.swarm.node.id";
 
-/// On a container: its networks, by id, with commas between. On a network of the engine: which one of the cluster it is.
-pub(crate) const NETWORKS: &str = "shoal.networks";
-pub(crate) const NETWORK_ID: &str = "shoal.network.id";
+/// Container label with the comma-separated IDs of its networks.
+pub(crate) const NETWORKS: &str = CONTAINER_NETWORKS.key;
+pub(crate) const NETWORK_ID: &str = BRIDGE_NETWORK.key;
 
-/// On a container: which of the engine's generic resources are its own, as `kind=name`, with commas between.
-pub(crate) const RESOURCES: &str = "shoal.resources";
+/// Container label with its assigned generic resources, as comma-separated `kind=name` pairs.
+pub(crate) const RESOURCES: &str = CONTAINER_RESOURCES.key;
 
 /// Marks the container of an at-most-one task, so that it is found without a task record.
-pub(crate) const LEASE: &str = "shoal.lease";
-/// On a container that is no task: whose places in networks it has.
-pub(crate) const ATTACHMENT: &str = "shoal.attachment";
+pub(crate) const LEASE: &str = CONTAINER_LEASE.key;
+/// Label of a standalone container with the ID of its network attachment.
+pub(crate) const ATTACHMENT: &str = CONTAINER_ATTACHMENT.key;
 
-/// The user's labels, and ours over them: what decides whose container it is cannot be forged by a service.
+/// Returns the labels of a task's container. System labels override the user's, so a service cannot
+/// forge ownership.
 pub(crate) fn of(task: &Task, node: NodeId) -> BTreeMap<String, String> {
     let mut labels = task.spec.container.labels.clone();
     labels.extend(
@@ -43,7 +47,8 @@ pub(crate) fn of(task: &Task, node: NodeId) -> BTreeMap<String, String> {
     labels.remove(LEASE);
     labels.extend(task.spec.container.options.lease.map(|_| (LEASE.to_owned(), String::new())));
     if !task.networks.is_empty() {
-        let ids: Vec<String> = task.networks.iter().map(|place| place.network.id.to_string()).collect();
+        let ids: Vec<String> =
+            task.networks.iter().map(|membership| membership.network.id.to_string()).collect();
         labels.insert(NETWORKS.to_string(), ids.join(","));
     }
     labels

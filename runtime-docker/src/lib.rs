@@ -1,7 +1,28 @@
-//! Containers of Shoal on a Docker engine.
+//! A runtime that runs Shoal tasks as containers on a Docker engine.
 //!
-//! Several nodes may share an engine: a node sees and touches only the containers that carry its id as a label. The other
-//! labels are those of Docker's own swarm mode, so that tools which read them keep working.
+//! `DockerController` implements core's `Controller` and also manages images, bridge networks,
+//! secrets and configs. The exported functions attach standalone containers to overlay networks.
+//!
+//! Several nodes may share an engine, because each node only touches containers labeled with its
+//! ID. Labels follow Docker's swarm mode, so tools that read them keep working.
+//!
+//! # Example
+//!
+//! List the containers of one node:
+//!
+//! ```no_run
+//! use shoal_core::model::NodeId;
+//! use shoal_core::task::Controller;
+//! use shoal_runtime_docker::DockerController;
+//!
+//! # async fn example() -> Result<(), shoal_core::task::ControllerError> {
+//! let controller = DockerController::connect("/var/run/docker.sock", NodeId::from_u128(1));
+//! for container in controller.list().await? {
+//!     println!("{}: {:?}", container.task_id, container.state);
+//! }
+//! # Ok(())
+//! # }
+//! ```
 
 mod bridges;
 mod call;
@@ -10,15 +31,17 @@ mod controller;
 mod describe;
 mod files;
 mod generic;
+mod images;
 mod labels;
 mod networks;
 mod probe;
 mod processes;
-mod pull;
 mod standalone;
 mod state;
 mod volumes;
 mod wait;
 
 pub use controller::DockerController;
-pub use standalone::{BRIDGE_LABEL, aliases, enter, enter_new, hostname, is_named, is_task, wanted};
+#[cfg(fuzzing)]
+pub use images::fuzz_archive;
+pub use standalone::{BRIDGE_LABEL, aliases, attach_on_create, enter, hostname, is_named, is_task, wanted};

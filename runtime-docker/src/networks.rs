@@ -1,7 +1,7 @@
-//! The engine's side of networks that span nodes: one bridge for each network that a container here is in.
+//! The engine's part of overlay networks: one bridge for each network with a local container.
 //!
-//! The engine gives the bridge and the addresses that were handed out for the cluster; what leads from bridge to bridge
-//! across hosts is somebody else's.
+//! The engine creates the bridge and applies the addresses allocated by the cluster. Traffic
+//! between hosts is handled by the overlay module of `shoal-net`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -14,29 +14,29 @@ use bollard::models::{
 use shoal_core::model::{NetworkId, NetworkInfo, Pool, TUNNEL_DEVICE, Task, TaskNetwork};
 use shoal_core::task::ControllerError;
 
-use crate::call::{CHANGE_TIME_MAX, within};
+use crate::call::{CHANGE_TIMEOUT, within};
 use crate::labels;
 
-/// Networks that an engine calls otherwise than the cluster does, since containers that come to their end are still in a former one of that
-/// name.
+/// Alternative engine names for networks whose regular name is still taken by an old network with
+/// stopping containers.
 pub(crate) type Names = BTreeMap<NetworkId, String>;
 
-/// Call a new container's main network as the engine does.
+/// Rewrites the create request to use the engine's name for the task's primary network.
 pub(crate) fn rename(body: &mut ContainerCreateBody, task: &Task, names: &Names) {
-    let Some(place) = task.networks.first() else { return };
-    let Some(name) = names.get(&place.network.id) else { return };
+    let Some(membership) = task.networks.first() else { return };
+    let Some(name) = names.get(&membership.network.id) else { return };
     if let Some(host) = &mut body.host_config {
         host.network_mode = Some(name.clone());
     }
     let endpoints = body.networking_config.as_mut().and_then(|config| config.endpoints_config.as_mut());
     if let Some(endpoints) = endpoints
-        && let Some(settings) = endpoints.remove(&*place.network.name)
+        && let Some(settings) = endpoints.remove(&*membership.network.name)
     {
         endpoints.insert(name.clone(), settings);
     }
 }
 
-/// The bridge's settings for the engine.
+/// Builds the engine's create request for a network's bridge.
 pub(crate) fn request(
     network: &NetworkInfo,
     name: &str,
@@ -49,11 +49,12 @@ pub(crate) fn request(
     };
     let mut options = vec![
         ("com.docker.network.bridge.name", network.bridge()),
-        // Between nodes addresses stay as they are; towards the outside the node's own rules hide them.
+        // Traffic between nodes must keep its addresses. Shoal's own rules masquerade outbound
+        // traffic.
         ("com.docker.network.bridge.enable_ip_masquerade", "false".to_owned()),
         ("com.docker.network.bridge.enable_icc", "true".to_owned()),
-        // Engine 28 drops packets routed to a container from any other interface. Engines before
-        // 28.2 ignore this option.
+        // Without this option, Docker Engine 28 drops packets routed to a container from another
+        // interface. Engines before 28.2 ignore the option.
         ("com.docker.network.bridge.trusted_host_interfaces", TUNNEL_DEVICE.to_owned()),
     ];
     let firewall = engine.firewall_backend.as_ref().and_then(|backend| backend.driver.as_deref());
@@ -86,57 +87,66 @@ pub(crate) fn request(
     })
 }
 
-/// The addresses that a container has in a network.
-pub(crate) fn addresses(place: &TaskNetwork) -> EndpointIpamConfig {
-    let of = |v4: bool| place.addresses.iter().find(|ip| ip.is_ipv4() == v4).map(ToString::to_string);
+/// Returns the IPAM settings with a container's addresses on one network.
+pub(crate) fn addresses(membership: &TaskNetwork) -> EndpointIpamConfig {
+    let of = |v4: bool| membership.addresses.iter().find(|ip| ip.is_ipv4() == v4).map(ToString::to_string);
     EndpointIpamConfig { ipv4_address: of(true), ipv6_address: of(false), ..EndpointIpamConfig::default() }
 }
 
-fn settings(place: &TaskNetwork) -> EndpointSettings {
-    EndpointSettings { ipam_config: Some(addresses(place)), ..EndpointSettings::default() }
+fn settings(membership: &TaskNetwork) -> EndpointSettings {
+    EndpointSettings { ipam_config: Some(addresses(membership)), ..EndpointSettings::default() }
 }
 
-/// The network that a container is created in; the others are added afterwards, for old engines take one.
+/// Returns the network in which the container is created. Others are connected afterwards, because
+/// old engines accept only one.
 pub(crate) fn first(task: &Task) -> Option<(String, NetworkingConfig)> {
-    let place = task.networks.first()?;
-    let name = place.network.name.to_string();
-    let endpoints = HashMap::from([(name.clone(), settings(place))]);
+    let membership = task.networks.first()?;
+    let name = membership.network.name.to_string();
+    let endpoints = HashMap::from([(name.clone(), settings(membership))]);
     Some((name, NetworkingConfig { endpoints_config: Some(endpoints) }))
 }
 
-/// The name servers of a container in networks: its node's.
-pub(crate) fn name_servers(places: &[TaskNetwork]) -> Vec<IpAddr> {
-    let pools = places.iter().flat_map(|place| &place.network.pools);
+/// Returns the DNS servers for a container on overlay networks: the gateways, where the node serves
+/// DNS.
+pub(crate) fn dns_servers(memberships: &[TaskNetwork]) -> Vec<IpAddr> {
+    // List internal networks last, because their gateways do not forward queries and engines try
+    // only three servers.
+    let (internal, regular): (Vec<_>, Vec<_>) =
+        memberships.iter().partition(|membership| membership.network.internal);
+    let pools = regular.into_iter().chain(internal).flat_map(|membership| &membership.network.pools);
     pools.map(|pool| pool.gateway).filter(IpAddr::is_ipv4).collect()
 }
 
-/// The resolver's options of a container in networks. Where `ndots` is among them, or among the host's, which count if there are none, an
-/// engine passes no name without a dot on to its node, and no service would be found. Names are tried as they are first.
+/// Returns the resolver options for a container on overlay networks, without `ndots`. With `ndots`
+/// set, the engine does not forward single-label names to the node, so services would not resolve.
+/// The list is never empty, because the engine would then use the host's options.
 pub(crate) fn dns_options(wanted: &[String]) -> Vec<String> {
-    // What resolvers do anyway: it only stands in the place of the host's options.
-    const USUAL: &str = "timeout:5";
+    // The resolver's default. It only serves to override the host's options.
+    const DEFAULT_OPTION: &str = "timeout:5";
     let kept: Vec<String> = wanted.iter().filter(|option| !option.starts_with("ndots")).cloned().collect();
-    if kept.is_empty() { vec![USUAL.to_owned()] } else { kept }
+    if kept.is_empty() { vec![DEFAULT_OPTION.to_owned()] } else { kept }
 }
 
-/// Put a container into its task's further networks.
+/// Connects a container to its task's networks other than the first.
 pub(crate) async fn connect(
     docker: &Docker,
     task: &Task,
     container: &str,
     names: &Names,
-    in_already: &BTreeSet<String>,
+    connected_networks: &BTreeSet<String>,
 ) -> Result<(), ControllerError> {
-    for place in task.networks.iter().skip(1) {
-        let name = names.get(&place.network.id).map_or(&*place.network.name, String::as_str);
-        if in_already.contains(name) {
+    for membership in task.networks.iter().skip(1) {
+        let name = names.get(&membership.network.id).map_or(&*membership.network.name, String::as_str);
+        if connected_networks.contains(name) {
             continue;
         }
-        let request =
-            NetworkConnectRequest { container: container.to_owned(), endpoint_config: Some(settings(place)) };
-        match within(CHANGE_TIME_MAX, docker.connect_network(name, request)).await {
+        let request = NetworkConnectRequest {
+            container: container.to_owned(),
+            endpoint_config: Some(settings(membership)),
+        };
+        match within(CHANGE_TIMEOUT, docker.connect_network(name, request)).await {
             Err(failure) if !failure.message().contains("already exists in network") => {
-                let message = format!("network {}: {}", place.network.name, failure.message());
+                let message = format!("network {}: {}", membership.network.name, failure.message());
                 return Err(ControllerError::Unavailable(message));
             }
             _ => {}
@@ -145,8 +155,8 @@ pub(crate) async fn connect(
     Ok(())
 }
 
-/// The networks that a container is in, by name.
-pub(crate) fn of_container(container: &ContainerInspectResponse) -> BTreeSet<String> {
+/// Returns the names of the networks that a container is connected to.
+pub(crate) fn connected_to(container: &ContainerInspectResponse) -> BTreeSet<String> {
     let settings = container.network_settings.as_ref();
     let networks = settings.and_then(|settings| settings.networks.as_ref());
     networks.into_iter().flatten().map(|(name, _)| name.clone()).collect()

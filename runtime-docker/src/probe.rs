@@ -14,7 +14,8 @@ const RESPONSE_BYTES_MAX: u64 = 16 << 10;
 
 #[derive(Default)]
 pub(crate) struct Prober {
-    /// Counts successes only, so a failed request is repeated.
+    /// Number of successful probes, which selects `/version` or `/_ping`. A failed probe is not
+    /// counted, so the next probe repeats its request.
     successes: AtomicU32,
 }
 
@@ -35,7 +36,8 @@ impl Prober {
     }
 }
 
-/// Returns the response status.
+/// Sends a GET request to the engine. Returns the response status, or `None` if the response is
+/// malformed.
 async fn get(socket: &str, path: &str) -> io::Result<Option<u16>> {
     let mut engine = UnixStream::connect(socket).await?;
     engine.write_all(format!("GET {path} HTTP/1.0\r\nHost: docker\r\n\r\n").as_bytes()).await?;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
-/// Returned when a process exits while its file is being read.
+/// The errno returned when a process exits while its `/proc` file is being read.
 const ESRCH: i32 = 3;
 
 #[derive(Default)]
@@ -26,7 +26,8 @@ impl Processes {
         Self { are_visible: are_visible.into(), marker: Some((path, setup)) }
     }
 
-    /// Checks whether the process of a running container is visible.
+    /// Sets `are_visible` and writes the marker file if the running container's process is found in
+    /// `/proc`.
     pub(crate) fn observe(&self, container: &str, pid: u32) {
         if self.are_visible.load(Ordering::Relaxed)
             || container.is_empty()
@@ -38,7 +39,7 @@ impl Processes {
         let Some((path, setup)) = self.marker.clone() else { return };
         tokio::task::spawn_blocking(move || {
             if let Err(error) = write_private(&path, &setup) {
-                tracing::warn!(%error, path = %path.display(), "failed to write marker file");
+                tracing::warn!(%error, path = %path.display(), "failed to record that container processes are visible to this node");
             }
         });
     }
@@ -87,7 +88,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn missing_process_counts_only_after_a_container_was_visible() {
+    async fn missing_processes_are_reported_only_once_containers_are_visible() {
         let own = fs::read_to_string("/proc/self/cgroup").unwrap();
         let containers = BTreeSet::from([own.clone(), "no-such-container".to_owned()]);
         let processes = Processes::default();

@@ -1,4 +1,4 @@
-//! Standalone containers in networks of the cluster: the engine gets the same settings for them as for tasks.
+//! Attaches standalone containers to overlay networks, with the same engine settings as for tasks.
 
 use std::collections::HashMap;
 
@@ -6,21 +6,21 @@ use bollard::models::{ContainerSummary, EventMessage, EventMessageTypeEnum};
 use bollard::query_parameters::{EventsOptionsBuilder, ListContainersOptionsBuilder};
 use futures_util::StreamExt;
 use serde_json::{Map, Value, json};
-use shoal_core::attach::{StandaloneContainer, Wanted};
+use shoal_core::attach::{NetworkRequest, StandaloneContainer};
 use shoal_core::model::{Attachment, AttachmentId, TaskNetwork};
 use shoal_core::task::{BoxFuture, ControllerError, StandaloneContainers};
 
-use crate::call::{Failure, LOOK_TIME_MAX, within};
+use crate::call::{Failure, INSPECT_TIMEOUT, within};
 use crate::controller::DockerController;
 use crate::{labels, networks};
 
-/// Label of the engine's networks that a node makes for one of the cluster: the cluster's id of it.
+/// Label on the engine networks that a node creates. Its value is the cluster network ID.
 pub const BRIDGE_LABEL: &str = labels::NETWORK_ID;
-/// Networks that every engine has, and modes that mean no network of its own.
-const ENGINES_OWN: [&str; 5] = ["", "default", "bridge", "host", "none"];
-const OF_ANOTHER_CONTAINER: &str = "container:";
+/// Built-in networks and network modes of the engine.
+const BUILTIN_NETWORKS: [&str; 5] = ["", "default", "bridge", "host", "none"];
+const CONTAINER_MODE_PREFIX: &str = "container:";
 
-/// A field of an object, whatever the case of its name: so the engine reads it.
+/// Returns the object's own spelling of the key `name`. The engine matches keys case-insensitively.
 fn key(object: &Map<String, Value>, name: &str) -> String {
     let known = object.keys().find(|key| key.eq_ignore_ascii_case(name));
     known.cloned().unwrap_or_else(|| name.to_owned())
@@ -30,7 +30,8 @@ fn field<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
     value.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
-/// Take out a field that is an object, with the name that it has; what is none, or not there, is an empty one.
+/// Removes an object-valued field and returns its key and value. A missing or non-object field
+/// yields an empty map.
 fn take(object: &mut Map<String, Value>, name: &str) -> (String, Map<String, Value>) {
     let key = key(object, name);
     let taken = match object.remove(&key) {
@@ -45,9 +46,10 @@ fn texts(value: Option<&Value>) -> Vec<String> {
     items.filter_map(|item| Some(item.as_str()?.to_owned())).collect()
 }
 
-/// The networks that a request for a container names, other than those that every engine has; its main network first.
+/// Returns the networks named in a container create request, primary network first. Skips the
+/// engine's built-in networks.
 #[must_use]
-pub fn wanted(request: &Value) -> Vec<Wanted> {
+pub fn wanted(request: &Value) -> Vec<NetworkRequest> {
     let host = field(request, "HostConfig").and_then(|host| field(host, "NetworkMode"));
     let endpoints = field(request, "NetworkingConfig").and_then(|config| field(config, "EndpointsConfig"));
     let endpoints = endpoints.and_then(Value::as_object);
@@ -60,27 +62,28 @@ pub fn wanted(request: &Value) -> Vec<Wanted> {
     let others = endpoints.into_iter().flat_map(Map::keys).map(String::as_str);
     let mut names: Vec<&str> = Vec::new();
     for name in host.and_then(Value::as_str).into_iter().chain(others) {
-        let is_engines = ENGINES_OWN.contains(&name) || name.starts_with(OF_ANOTHER_CONTAINER);
-        if !is_engines && !names.contains(&name) {
+        let is_builtin = BUILTIN_NETWORKS.contains(&name) || name.starts_with(CONTAINER_MODE_PREFIX);
+        if !is_builtin && !names.contains(&name) {
             names.push(name);
         }
     }
-    names.into_iter().map(|name| Wanted { network: name.to_owned(), aliases: of(name) }).collect()
+    names.into_iter().map(|name| NetworkRequest { network: name.to_owned(), aliases: of(name) }).collect()
 }
 
-/// Further names that the settings of a container's place in a network give it.
+/// Returns the aliases in a container's endpoint settings.
 #[must_use]
 pub fn aliases(settings: &Value) -> Vec<String> {
     texts(field(settings, "Aliases"))
 }
 
-/// Whether a hostname that a user chose names the container in its networks, too, as it does for engines. One with a dot may be a name
-/// of the world's, and is for the container itself.
+/// Returns whether a user-chosen hostname is also a network alias, as it is in Docker. A name with
+/// a dot could be a public domain, so it is not.
 fn is_alias(hostname: &str) -> bool {
     !hostname.is_empty() && !hostname.contains('.')
 }
 
-/// The hostname by which others find a container, as the engine describes it: unless chosen it is the beginning of its id.
+/// Returns the hostname from a container's inspect output if it serves as an alias. The default
+/// hostname, a prefix of the container ID, does not.
 #[must_use]
 pub fn hostname(container: &Value) -> Option<String> {
     let name = field(container, "Config").and_then(|config| field(config, "Hostname"))?.as_str()?;
@@ -88,53 +91,54 @@ pub fn hostname(container: &Value) -> Option<String> {
     (is_alias(name) && !id.starts_with(name)).then(|| name.to_owned())
 }
 
-/// Whether this is the name or the whole id of the place's network.
+/// Returns whether `name_or_id` is the name or full ID of the attachment's network.
 #[must_use]
-pub fn is_named(place: &TaskNetwork, name_or_id: &str) -> bool {
-    *place.network.name == *name_or_id || place.network.id.to_string() == name_or_id
+pub fn is_named(membership: &TaskNetwork, name_or_id: &str) -> bool {
+    *membership.network.name == *name_or_id || membership.network.id.to_string() == name_or_id
 }
 
-/// The settings of a container's place in a network, with the addresses that it has there.
+/// Adds the container's allocated addresses to its endpoint settings for one network.
 ///
 /// # Errors
-/// If they ask for others.
-pub fn enter(settings: Value, place: &TaskNetwork) -> Result<Value, String> {
+/// Returns an error if the settings request specific addresses.
+pub fn enter(settings: Value, membership: &TaskNetwork) -> Result<Value, String> {
     let mut settings = match settings {
         Value::Object(settings) => settings,
         _ => Map::new(),
     };
-    let (key, asked) = take(&mut settings, "IPAMConfig");
-    let asked = Value::Object(asked);
+    let (key, requested) = take(&mut settings, "IPAMConfig");
+    let requested = Value::Object(requested);
     for name in ["IPv4Address", "IPv6Address", "LinkLocalIPs"] {
-        let is_set = match field(&asked, name) {
+        let is_set = match field(&requested, name) {
             Some(Value::String(text)) => !text.is_empty(),
             Some(Value::Array(items)) => !items.is_empty(),
             _ => false,
         };
         if is_set {
             return Err(format!(
-                "IPAMConfig.{name}: network '{}' spans nodes, and its addresses are chosen for the whole cluster: \
-                 leave it out (--ip, --ip6, --link-local-ip)",
-                place.network.name
+                "IPAMConfig.{name}: addresses in network '{}' are allocated by the cluster: \
+                 omit --ip, --ip6 and --link-local-ip",
+                membership.network.name
             ));
         }
     }
-    let addresses = serde_json::to_value(networks::addresses(place)).map_err(|error| error.to_string())?;
+    let addresses =
+        serde_json::to_value(networks::addresses(membership)).map_err(|error| error.to_string())?;
     settings.insert(key, addresses);
     Ok(Value::Object(settings))
 }
 
-/// Put the container that a request asks for into the networks that it has places in.
+/// Rewrites a container create request to join the networks of `attachment`.
 ///
 /// # Errors
-/// If it asks for other addresses than it has.
-pub fn enter_new(request: &mut Map<String, Value>, attachment: &Attachment) -> Result<(), String> {
+/// Returns an error if the request specifies its own addresses.
+pub fn attach_on_create(request: &mut Map<String, Value>, attachment: &Attachment) -> Result<(), String> {
     let (config_key, mut config) = take(request, "NetworkingConfig");
     let (endpoints_key, mut endpoints) = take(&mut config, "EndpointsConfig");
-    for place in &attachment.networks {
-        let known = endpoints.keys().find(|name| is_named(place, name)).cloned();
+    for membership in &attachment.networks {
+        let known = endpoints.keys().find(|name| is_named(membership, name)).cloned();
         let settings = known.and_then(|name| endpoints.remove(&name)).unwrap_or_default();
-        endpoints.insert(place.network.name.to_string(), enter(settings, place)?);
+        endpoints.insert(membership.network.name.to_string(), enter(settings, membership)?);
     }
     config.insert(endpoints_key, Value::Object(endpoints));
     request.insert(config_key, Value::Object(config));
@@ -142,12 +146,12 @@ pub fn enter_new(request: &mut Map<String, Value>, attachment: &Attachment) -> R
     let (host_key, mut host) = take(request, "HostConfig");
     let mode = key(&host, "NetworkMode");
     let requested = host.get(&mode).and_then(Value::as_str).unwrap_or_default();
-    if let Some(place) = attachment.networks.iter().find(|place| is_named(place, requested)) {
-        host.insert(mode, json!(*place.network.name));
+    if let Some(membership) = attachment.networks.iter().find(|membership| is_named(membership, requested)) {
+        host.insert(mode, json!(*membership.network.name));
     }
-    // Its node knows the names in its networks, and passes on what it does not know.
+    // The node's DNS server comes first. It resolves overlay names and forwards other queries.
     let servers = key(&host, "Dns");
-    let own = networks::name_servers(&attachment.networks).into_iter().map(|ip| ip.to_string());
+    let own = networks::dns_servers(&attachment.networks).into_iter().map(|ip| ip.to_string());
     let all: Vec<String> = own.chain(texts(host.get(&servers))).collect();
     host.insert(servers, json!(all));
     let options = key(&host, "DnsOptions");
@@ -161,20 +165,20 @@ pub fn enter_new(request: &mut Map<String, Value>, attachment: &Attachment) -> R
     Ok(())
 }
 
-/// Whether a container, as the engine describes it, is a task's.
+/// Returns whether a container's inspect output belongs to a task.
 #[must_use]
 pub fn is_task(container: &Value) -> bool {
     let labels = field(container, "Config").and_then(|config| field(config, "Labels"));
     labels.is_some_and(|labels| labels.get(labels::TASK_ID).is_some())
 }
 
-fn of_summary(found: ContainerSummary) -> Option<StandaloneContainer> {
+fn from_summary(found: ContainerSummary) -> Option<StandaloneContainer> {
     let labels = found.labels.unwrap_or_default();
     if labels.contains_key(labels::TASK_ID) {
         return None;
     }
     let name = found.names.unwrap_or_default().into_iter().find_map(|name| {
-        // With links a container has further names, which begin with another's.
+        // Skip the extra names that legacy links add, such as `/other/alias`.
         name.strip_prefix('/').filter(|name| !name.contains('/')).map(ToOwned::to_owned)
     });
     Some(StandaloneContainer {
@@ -185,11 +189,11 @@ fn of_summary(found: ContainerSummary) -> Option<StandaloneContainer> {
     })
 }
 
-/// The container that an event is about.
+/// Returns the ID of the container that an event refers to.
 fn subject(event: EventMessage) -> Option<String> {
     let actor = event.actor?;
     match event.typ {
-        // What happens to a network names the container beside it.
+        // Network events carry the container ID in an attribute.
         Some(EventMessageTypeEnum::NETWORK) => actor.attributes?.remove("container"),
         _ => actor.id,
     }
@@ -199,15 +203,15 @@ impl StandaloneContainers for DockerController {
     fn hold<'a>(
         &'a self,
         id: AttachmentId,
-        places: &'a [TaskNetwork],
+        memberships: &'a [TaskNetwork],
     ) -> BoxFuture<'a, Result<(), ControllerError>> {
-        Box::pin(async move { self.bridges.hold(self.docker()?, id, places).await })
+        Box::pin(async move { self.bridges.hold(self.docker()?, id, memberships).await })
     }
 
-    fn let_go(&self, id: AttachmentId) -> BoxFuture<'_, ()> {
+    fn release_attachment(&self, id: AttachmentId) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if let Ok(docker) = self.docker() {
-                self.bridges.let_go(docker, id).await;
+                self.bridges.release_attachment(docker, id).await;
             }
         })
     }
@@ -215,12 +219,12 @@ impl StandaloneContainers for DockerController {
     fn containers(&self) -> BoxFuture<'_, Result<Vec<StandaloneContainer>, ControllerError>> {
         Box::pin(async move {
             let options = ListContainersOptionsBuilder::default().all(true).build();
-            let listed = within(LOOK_TIME_MAX, self.docker()?.list_containers(Some(options))).await;
-            Ok(listed.map_err(Failure::unavailable)?.into_iter().filter_map(of_summary).collect())
+            let listed = within(INSPECT_TIMEOUT, self.docker()?.list_containers(Some(options))).await;
+            Ok(listed.map_err(Failure::unavailable)?.into_iter().filter_map(from_summary).collect())
         })
     }
 
-    fn watch<'a>(&'a self, tell: &'a (dyn Fn(&str) + Send + Sync)) -> BoxFuture<'a, ControllerError> {
+    fn watch<'a>(&'a self, notify: &'a (dyn Fn(&str) + Send + Sync)) -> BoxFuture<'a, ControllerError> {
         Box::pin(async move {
             let docker = match self.docker() {
                 Ok(docker) => docker,
@@ -236,11 +240,11 @@ impl StandaloneContainers for DockerController {
                 match events.next().await {
                     Some(Ok(event)) => {
                         if let Some(container) = subject(event) {
-                            tell(&container);
+                            notify(&container);
                         }
                     }
                     Some(Err(error)) => return Failure::Engine(error).unavailable(),
-                    None => return ControllerError::Unavailable("the engine hung up".into()),
+                    None => return ControllerError::Unavailable("the engine closed the connection".into()),
                 }
             }
         })

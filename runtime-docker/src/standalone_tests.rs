@@ -5,7 +5,7 @@ use shoal_core::model::{NetworkId, NetworkInfo, Pool};
 
 use super::*;
 
-fn place(id: u128, name: &str, addresses: &[&str]) -> TaskNetwork {
+fn membership(id: u128, name: &str, addresses: &[&str]) -> TaskNetwork {
     let pool = |subnet: &str| Pool::new(subnet.parse().unwrap(), None).unwrap();
     let network = NetworkInfo {
         id: NetworkId::from_u128(id),
@@ -27,7 +27,7 @@ fn fields(value: Value) -> Map<String, Value> {
 }
 
 #[test]
-fn networks_are_found_wherever_a_request_names_them() {
+fn networks_are_read_from_mode_and_endpoints() {
     let names = |request: Value| wanted(&request).into_iter().map(|one| one.network).collect::<Vec<_>>();
     for mode in ["", "default", "bridge", "host", "none", "container:abc"] {
         assert_eq!(names(json!({"HostConfig": {"NetworkMode": mode}})), [""; 0], "{mode}");
@@ -38,20 +38,20 @@ fn networks_are_found_wherever_a_request_names_them() {
     let request = json!({"hostconfig": {"networkMode": "back"},
         "NetworkingConfig": {"EndpointsConfig": {"back": {"Aliases": ["a", "b"]}, "more": null, "bridge": {}}}});
     let found = wanted(&request);
-    assert_eq!(found[0], Wanted { network: "back".into(), aliases: vec!["a".into(), "b".into()] });
-    assert_eq!(found[1], Wanted { network: "more".into(), aliases: vec![] });
+    assert_eq!(found[0], NetworkRequest { network: "back".into(), aliases: vec!["a".into(), "b".into()] });
+    assert_eq!(found[1], NetworkRequest { network: "more".into(), aliases: vec![] });
     assert_eq!(found.len(), 2);
 }
 
 #[test]
-fn a_hostname_with_a_dot_is_for_the_container_itself() {
+fn hostname_with_dot_is_not_an_alias() {
     let request = json!({"Hostname": "db.example.com", "HostConfig": {"NetworkMode": "back"}});
-    assert_eq!(wanted(&request), [Wanted { network: "back".into(), aliases: vec![] }]);
+    assert_eq!(wanted(&request), [NetworkRequest { network: "back".into(), aliases: vec![] }]);
     assert_eq!(hostname(&json!({"Id": "c0ffee12", "Config": {"Hostname": "db.example.com"}})), None);
 }
 
 #[test]
-fn a_hostname_that_a_user_chose_is_a_name_in_each_network() {
+fn custom_hostname_is_alias_in_each_network() {
     let request = json!({"Hostname": "box", "HostConfig": {"NetworkMode": "back"},
         "NetworkingConfig": {"EndpointsConfig": {"more": {"Aliases": ["box"]}}}});
     let aliases: Vec<Vec<String>> = wanted(&request).into_iter().map(|one| one.aliases).collect();
@@ -61,15 +61,17 @@ fn a_hostname_that_a_user_chose_is_a_name_in_each_network() {
 }
 
 #[test]
-fn a_container_is_told_what_a_task_is_told() {
+fn create_request_gets_addresses_dns_and_label() {
     let id = NetworkId::from_u128(1).to_string();
     let request = json!({"Image": "x", "labels": {"a": "b"},
         "HostConfig": {"networkmode": id, "Dns": ["9.9.9.9"]},
         "NetworkingConfig": {"EndpointsConfig": {id.clone(): {"Aliases": ["www"]}}}});
-    let attachment =
-        attachment(vec![place(1, "back", &["10.1.0.3", "fd00::3"]), place(2, "more", &["10.2.0.4"])]);
+    let attachment = attachment(vec![
+        membership(1, "back", &["10.1.0.3", "fd00::3"]),
+        membership(2, "more", &["10.2.0.4"]),
+    ]);
     let mut request = fields(request);
-    enter_new(&mut request, &attachment).unwrap();
+    attach_on_create(&mut request, &attachment).unwrap();
     let expected = json!({"Image": "x",
         "labels": {"a": "b", "shoal.attachment": AttachmentId::from_u128(7).to_string()},
         "HostConfig": {"networkmode": "back", "Dns": ["10.1.0.1", "10.2.0.1", "9.9.9.9"], "DnsOptions": ["timeout:5"]},
@@ -80,25 +82,25 @@ fn a_container_is_told_what_a_task_is_told() {
 }
 
 #[test]
-fn an_address_that_a_user_asks_for_is_refused_by_name() {
-    let back = place(1, "back", &["10.1.0.3"]);
-    for (asked, named) in [
+fn user_specified_address_is_rejected() {
+    let back = membership(1, "back", &["10.1.0.3"]);
+    for (requested, named) in [
         (json!({"IPAMConfig": {"IPv4Address": "10.1.0.9"}}), "IPAMConfig.IPv4Address"),
         (json!({"ipamconfig": {"ipv6address": "fd00::9"}}), "IPAMConfig.IPv6Address"),
         (json!({"IPAMConfig": {"LinkLocalIPs": ["fe80::1"]}}), "IPAMConfig.LinkLocalIPs"),
     ] {
-        let mut request = fields(json!({"NetworkingConfig": {"EndpointsConfig": {"back": asked}}}));
-        let refused = enter_new(&mut request, &attachment(vec![back.clone()])).unwrap_err();
-        assert!(refused.contains(named) && refused.contains("'back'"), "{refused}");
+        let mut request = fields(json!({"NetworkingConfig": {"EndpointsConfig": {"back": requested}}}));
+        let rejected = attach_on_create(&mut request, &attachment(vec![back.clone()])).unwrap_err();
+        assert!(rejected.contains(named) && rejected.contains("'back'"), "{rejected}");
     }
-    let says_nothing = json!({"IPAMConfig": {"IPv4Address": "", "LinkLocalIPs": []}});
-    assert_eq!(enter(says_nothing, &back).unwrap(), json!({"IPAMConfig": {"IPv4Address": "10.1.0.3"}}));
+    let empty_settings = json!({"IPAMConfig": {"IPv4Address": "", "LinkLocalIPs": []}});
+    assert_eq!(enter(empty_settings, &back).unwrap(), json!({"IPAMConfig": {"IPv4Address": "10.1.0.3"}}));
 }
 
 #[test]
-fn containers_are_read_from_the_engines_list_without_tasks() {
+fn container_summary_is_parsed_and_tasks_are_skipped() {
     let own = AttachmentId::from_u128(7);
-    let summary = |text: Value| of_summary(serde_json::from_value(text).unwrap());
+    let summary = |text: Value| from_summary(serde_json::from_value(text).unwrap());
     let found = summary(json!({"Id": "c0ffee", "Names": ["/other/box", "/box"],
         "Labels": {"shoal.attachment": own.to_string()}, "NetworkSettings": {"Networks": {"back": {}}}}));
     let expected = StandaloneContainer {
@@ -113,7 +115,7 @@ fn containers_are_read_from_the_engines_list_without_tasks() {
 }
 
 #[test]
-fn an_event_names_its_container() {
+fn container_id_is_extracted_from_event() {
     let of = |text: Value| subject(serde_json::from_value(text).unwrap());
     assert_eq!(
         of(json!({"Type": "container", "Actor": {"ID": "c", "Attributes": {"name": "box"}}})),
@@ -122,7 +124,7 @@ fn an_event_names_its_container() {
     let left =
         json!({"Type": "network", "Actor": {"ID": "n", "Attributes": {"container": "c", "name": "back"}}});
     assert_eq!(of(left), Some("c".into()));
-    // A label of the container may have any name.
+    // Attributes include the container's labels, and a label may be named `container`.
     let labelled = json!({"Type": "container", "Actor": {"ID": "c", "Attributes": {"container": "x"}}});
     assert_eq!(of(labelled), Some("c".into()));
     assert_eq!(of(json!({"Type": "container"})), None);

@@ -1,4 +1,4 @@
-//! From the engine's description of a container to the core's state.
+//! Converts the engine's container descriptions to core's state types.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -12,8 +12,8 @@ use shoal_core::task::{ExitStatus, LocalContainer, RunState};
 use crate::config::port_key;
 use crate::labels;
 
-/// From an inspection.
-pub(crate) fn of_inspect(container: &ContainerInspectResponse) -> (RunState, ContainerStatus) {
+/// Returns the run state and status from an inspect response.
+pub(crate) fn from_inspect(container: &ContainerInspectResponse) -> (RunState, ContainerStatus) {
     let empty = ContainerState::default();
     let state = container.state.as_ref().unwrap_or(&empty);
     let run = run_state(state);
@@ -28,13 +28,14 @@ pub(crate) fn of_inspect(container: &ContainerInspectResponse) -> (RunState, Con
     (run, status)
 }
 
-/// The ports of the host that the engine chose for those that were published without a number.
-pub(crate) fn chosen_ports(container: &ContainerInspectResponse, ports: &[PortConfig]) -> Vec<ChosenPort> {
+/// Returns the host ports that the engine assigned to ports published without a number.
+pub(crate) fn assigned_ports(container: &ContainerInspectResponse, ports: &[PortConfig]) -> Vec<ChosenPort> {
     let bound = container.network_settings.as_ref().and_then(|settings| settings.ports.as_ref());
     let chosen = |port: &PortConfig| {
         let bindings = bound?.get(&port_key(port))?.as_ref()?;
         let numbers = bindings.iter().filter_map(|binding| binding.host_port.as_ref()?.parse().ok());
-        // A port of the container may be published at a number of its own, too.
+        // Skip explicit bindings, since the same container port may also be published on a fixed
+        // host port.
         let is_named = |number: &u16| {
             ports.iter().any(|other| other.published_port == *number && port_key(other) == port_key(port))
         };
@@ -51,7 +52,7 @@ fn run_state(state: &ContainerState) -> RunState {
     use ContainerStateStatusEnum as S;
     match state.status {
         Some(S::RUNNING | S::PAUSED | S::RESTARTING) => RunState::Running { healthy: healthy(state) },
-        // A start that failed leaves it "created", with the code that says why.
+        // A failed start leaves the container "created", even though it has an exit code.
         Some(S::CREATED) | None => RunState::Created,
         Some(_) => RunState::Exited(ExitStatus {
             code: state.exit_code.unwrap_or(-1),
@@ -69,7 +70,8 @@ fn healthy(state: &ContainerState) -> Option<bool> {
     }
 }
 
-/// How a container that runs counts as ended: its health check has failed for good. With what the last one wrote.
+/// Returns a synthetic exit status if a running container is unhealthy. Its error includes the
+/// output of the last health check.
 pub(crate) fn verdict(container: &ContainerInspectResponse) -> Option<ExitStatus> {
     let state = container.state.as_ref()?;
     let health = state.health.as_ref()?;
@@ -80,13 +82,14 @@ pub(crate) fn verdict(container: &ContainerInspectResponse) -> Option<ExitStatus
     let last = health.log.as_ref().and_then(|log| log.last()?.output.as_deref());
     let error = match last.unwrap_or_default().trim() {
         "" => "unhealthy container".to_owned(),
-        said => format!("unhealthy container: {said}"),
+        output => format!("unhealthy container: {output}"),
     };
     Some(ExitStatus { code: 1, oom_killed: false, error })
 }
 
-/// Where it answers on its host; a container in the host's own network does so at the host's. The first network by name comes
-/// first: the engine leads its way out through that one, so what it sends to others is from its address there.
+/// Returns the container's addresses as seen from its host, IPv4 first, or localhost with host
+/// networking. Networks are sorted by name, because the engine uses the first one for the default
+/// route and thus as the source address.
 pub(crate) fn addresses(container: &ContainerInspectResponse) -> Vec<IpAddr> {
     let mode = container.host_config.as_ref().and_then(|config| config.network_mode.as_deref());
     if mode == Some("host") {
@@ -103,8 +106,8 @@ pub(crate) fn addresses(container: &ContainerInspectResponse) -> Vec<IpAddr> {
     found
 }
 
-/// From a list, where exit code and health are part of the status text.
-pub(crate) fn of_summary(container: &ContainerSummary) -> Option<LocalContainer> {
+/// Converts a container list entry. The exit code and health are parsed from its status text.
+pub(crate) fn from_summary(container: &ContainerSummary) -> Option<LocalContainer> {
     let task_id: TaskId = container.labels.as_ref()?.get(labels::TASK_ID)?.parse().ok()?;
     let status_text = container.status.as_deref().unwrap_or_default();
     let mut status = ContainerStatus {
@@ -113,10 +116,12 @@ pub(crate) fn of_summary(container: &ContainerSummary) -> Option<LocalContainer>
     };
     use ContainerSummaryStateEnum as S;
     let state = match container.state {
-        Some(S::RUNNING | S::PAUSED | S::RESTARTING) => RunState::Running { healthy: health_in(status_text) },
+        Some(S::RUNNING | S::PAUSED | S::RESTARTING) => {
+            RunState::Running { healthy: parse_health(status_text) }
+        }
         Some(S::CREATED) | None => RunState::Created,
         Some(_) => {
-            let code = exit_code_in(status_text).unwrap_or(-1);
+            let code = parse_exit_code(status_text).unwrap_or(-1);
             status.exit_code = Some(code);
             RunState::Exited(ExitStatus { code, ..ExitStatus::default() })
         }
@@ -124,16 +129,16 @@ pub(crate) fn of_summary(container: &ContainerSummary) -> Option<LocalContainer>
     Some(LocalContainer { task_id, state, status })
 }
 
-/// `Up 3 minutes (healthy)`.
-fn health_in(status: &str) -> Option<bool> {
+/// Parses the health from a status such as `Up 3 minutes (healthy)`.
+fn parse_health(status: &str) -> Option<bool> {
     if status.ends_with("(healthy)") {
         return Some(true);
     }
     (status.ends_with("(unhealthy)") || status.ends_with("(health: starting)")).then_some(false)
 }
 
-/// `Exited (137) 2 hours ago`.
-fn exit_code_in(status: &str) -> Option<i64> {
+/// Parses the exit code from a status such as `Exited (137) 2 hours ago`.
+fn parse_exit_code(status: &str) -> Option<i64> {
     status.split_once('(')?.1.split_once(')')?.0.parse().ok()
 }
 
@@ -144,17 +149,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exit_code_and_health_are_read_from_the_words_of_a_list() {
-        assert_eq!(exit_code_in("Exited (137) 2 hours ago"), Some(137));
-        assert_eq!(exit_code_in("Dead"), None);
-        assert_eq!(health_in("Up 3 minutes"), None);
-        assert_eq!(health_in("Up 3 minutes (healthy)"), Some(true));
-        assert_eq!(health_in("Up 3 seconds (unhealthy)"), Some(false));
-        assert_eq!(health_in("Up 1 second (health: starting)"), Some(false));
+    fn exit_code_and_health_are_parsed_from_status_text() {
+        assert_eq!(parse_exit_code("Exited (137) 2 hours ago"), Some(137));
+        assert_eq!(parse_exit_code("Dead"), None);
+        assert_eq!(parse_health("Up 3 minutes"), None);
+        assert_eq!(parse_health("Up 3 minutes (healthy)"), Some(true));
+        assert_eq!(parse_health("Up 3 seconds (unhealthy)"), Some(false));
+        assert_eq!(parse_health("Up 1 second (health: starting)"), Some(false));
     }
 
     #[test]
-    fn a_container_answers_in_its_first_network_by_name() {
+    fn addresses_are_sorted_by_family_then_network_name() {
         let end = |v4: &str, v6: &str| EndpointSettings {
             ip_address: Some(v4.to_owned()),
             global_ipv6_address: Some(v6.to_owned()),

@@ -14,11 +14,13 @@ use tokio::sync::Mutex;
 
 use crate::call::{Failure, within};
 
-/// The engine asks every volume plugin, and retries one that does not respond for 15 s or more.
+/// Timeout for listing volumes. It is long because the engine queries every volume plugin and
+/// retries an unresponsive one for 15 s or more.
 const LIST_TIMEOUT: Duration = Duration::from_secs(90);
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
-/// The filter is `{"type":["volume"],"event":["create","destroy","prune"]}`. The engine sends the
-/// response header before it subscribes; `since` makes it replay the events in between.
+/// Request that subscribes to volume events, with the URL-encoded filter
+/// `{"type":["volume"],"event":["create","destroy","prune"]}`. The engine sends the response header
+/// before it subscribes, and `since` makes it replay the events in between.
 const EVENTS_REQUEST: &str = "GET /events?since=1&filters=%7B%22type%22%3A%5B%22volume%22%5D%2C%22event%22\
                               %3A%5B%22create%22%2C%22destroy%22%2C%22prune%22%5D%7D HTTP/1.0\r\n\
                               Host: docker\r\n\r\n";

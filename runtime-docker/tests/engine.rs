@@ -1,5 +1,5 @@
-//! The controller on the real engine of this machine.
-#![allow(clippy::unwrap_used, reason = "a test, and its helpers, may panic")]
+//! Tests the controller against the local Docker engine.
+#![allow(clippy::unwrap_used, reason = "tests and their helpers may panic")]
 
 mod common;
 
@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common::{Cable, controller, docker, image, program, silent, socket, task};
+use common::{EngineProxy, controller, docker, image, program, silent, socket, task};
 use shoal_core::model::{
     ContainerSpec, HealthConfig, Mount, MountKind, PortConfig, PortMode, ResourceRequirements, Resources,
     Task, TaskSpec, VolumeScope,
@@ -26,7 +26,7 @@ fn logs(task: &Task) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Prepare, start, wait for the end.
+/// Prepares and starts a task, then waits for it to exit.
 async fn run(engine: &dyn Controller, task: &Task) -> ExitStatus {
     engine.prepare(task, silent()).await.unwrap();
     engine.start(task).await.unwrap();
@@ -34,16 +34,19 @@ async fn run(engine: &dyn Controller, task: &Task) -> ExitStatus {
 }
 
 #[tokio::test]
-async fn the_engine_keeps_the_contract_of_every_runtime() {
-    let Some(image) = image("the_engine_keeps_the_contract_of_every_runtime") else { return };
+async fn docker_runtime_satisfies_controller_contract() {
+    let Some(image) = image("docker_runtime_satisfies_controller_contract") else { return };
     let programs = Programs {
         pause: Arc::new(|| Box::pin(tokio::time::sleep(Duration::from_millis(300)))),
         sleeps: program(&image, &["sleep", "600"]),
-        ends_well: program(&image, &["true"]),
-        ends_with_3: program(&image, &["sh", "-c", "exit 3"]),
-        is_stubborn: program(&image, &["sh", "-c", "trap '' TERM; while :; do /bin/busybox sleep 1; done"]),
+        exits_0: program(&image, &["true"]),
+        exits_3: program(&image, &["sh", "-c", "exit 3"]),
+        ignores_stop_signal: program(
+            &image,
+            &["sh", "-c", "trap '' TERM; while :; do /bin/busybox sleep 1; done"],
+        ),
         // An image that no registry has.
-        is_impossible: ContainerSpec {
+        fails_to_prepare: ContainerSpec {
             image: "127.0.0.1:1/shoaltest/none:1".into(),
             ..ContainerSpec::default()
         },
@@ -53,8 +56,8 @@ async fn the_engine_keeps_the_contract_of_every_runtime() {
 }
 
 #[tokio::test]
-async fn a_missing_image_is_pulled_with_progress_and_its_failure_told_in_the_engine_s_words() {
-    let Some(_image) = image("a_missing_image_is_pulled") else { return };
+async fn failed_pull_reports_progress_and_engine_error() {
+    let Some(_image) = image("failed_pull_reports_progress_and_engine_error") else { return };
     let engine = controller(&socket());
     let task =
         task(ContainerSpec { image: "127.0.0.1:1/shoaltest/none:1".into(), ..ContainerSpec::default() });
@@ -67,8 +70,8 @@ async fn a_missing_image_is_pulled_with_progress_and_its_failure_told_in_the_eng
 }
 
 #[tokio::test]
-async fn what_a_service_says_reaches_the_container() {
-    let Some(image) = image("what_a_service_says_reaches_the_container") else { return };
+async fn spec_settings_take_effect_in_container() {
+    let Some(image) = image("spec_settings_take_effect_in_container") else { return };
     let engine = controller(&socket());
     let script = "echo $GREETING $(/bin/busybox hostname) $(/bin/busybox pwd) $(/bin/busybox id -u); \
                   /bin/busybox touch /scratch/x && /bin/busybox touch /x || echo readonly";
@@ -108,23 +111,24 @@ async fn what_a_service_says_reaches_the_container() {
 }
 
 #[tokio::test]
-async fn a_container_out_of_memory_is_told_as_such() {
-    let Some(image) = image("a_container_out_of_memory_is_told_as_such") else { return };
+async fn oom_kill_is_reported() {
+    let Some(image) = image("oom_kill_is_reported") else { return };
     let engine = controller(&socket());
-    let mut hungry = task(program(&image, &["sh", "-c", "x=aaaaaaaa; while :; do x=$x$x; done"]));
+    let mut memory_hog = task(program(&image, &["sh", "-c", "x=aaaaaaaa; while :; do x=$x$x; done"]));
     let limits = Resources { memory_bytes: 16 << 20, ..Resources::default() };
     let resources = ResourceRequirements { limits, ..ResourceRequirements::default() };
-    hungry.spec = Arc::new(TaskSpec { resources, ..(*hungry.spec).clone() });
-    let exit = run(&engine, &hungry).await;
-    engine.remove(hungry.id).await.unwrap();
+    memory_hog.spec = Arc::new(TaskSpec { resources, ..(*memory_hog.spec).clone() });
+    let exit = run(&engine, &memory_hog).await;
+    engine.remove(memory_hog.id).await.unwrap();
     assert!(exit.oom_killed && exit.code != 0, "{exit:?}");
 }
 
 #[tokio::test]
-async fn a_program_that_is_not_there_fails_the_start_in_the_engine_s_words() {
-    let Some(image) = image("a_program_that_is_not_there_fails_the_start") else { return };
+async fn missing_executable_fails_start_with_engine_error() {
+    let Some(image) = image("missing_executable_fails_start_with_engine_error") else { return };
     let engine = controller(&socket());
-    // With an init, it is the init that finds out, and it can only say 127.
+    // Disable init. With it, the start would succeed and the container would only exit with
+    // code 127.
     let command = vec!["/nowhere".into()];
     let task = task(ContainerSpec { command, init: Some(false), ..program(&image, &[]) });
     engine.prepare(&task, silent()).await.unwrap();
@@ -134,8 +138,8 @@ async fn a_program_that_is_not_there_fails_the_start_in_the_engine_s_words() {
 }
 
 #[tokio::test]
-async fn health_decides_when_a_container_counts_as_running_and_when_it_failed() {
-    let Some(image) = image("health_decides") else { return };
+async fn health_check_determines_running_or_failed() {
+    let Some(image) = image("health_check_determines_running_or_failed") else { return };
     let engine = controller(&socket());
     let health = |file: &str| HealthConfig {
         test: ["CMD", "/bin/busybox", "test", "-e", file].iter().map(ToString::to_string).collect(),
@@ -144,29 +148,32 @@ async fn health_decides_when_a_container_counts_as_running_and_when_it_failed() 
         ..HealthConfig::default()
     };
     let sleeps = program(&image, &["sleep", "600"]);
-    let patient = HealthConfig { start_period: Duration::from_secs(60), ..health("/ok") };
-    let well = task(ContainerSpec { healthcheck: Some(patient), ..sleeps.clone() });
-    let ill = task(ContainerSpec { healthcheck: Some(health("/never")), ..sleeps });
-    for task in [&well, &ill] {
+    let long_start_period = HealthConfig { start_period: Duration::from_secs(60), ..health("/ok") };
+    let healthy_task = task(ContainerSpec { healthcheck: Some(long_start_period), ..sleeps.clone() });
+    let unhealthy = task(ContainerSpec { healthcheck: Some(health("/never")), ..sleeps });
+    for task in [&healthy_task, &unhealthy] {
         engine.prepare(task, silent()).await.unwrap();
         engine.start(task).await.unwrap();
     }
-    let state = engine.inspect(well.id).await.unwrap().state;
+    let state = engine.inspect(healthy_task.id).await.unwrap().state;
     assert_eq!(state, RunState::Running { healthy: Some(false) });
-    let made = docker(&["exec", &well.name(), "/bin/busybox", "touch", "/ok"]).status().unwrap();
+    let made = docker(&["exec", &healthy_task.name(), "/bin/busybox", "touch", "/ok"]).status().unwrap();
     assert!(made.success());
-    assert_eq!(engine.wait_healthy(well.id).await.unwrap(), RunState::Running { healthy: Some(true) });
-    let exit = engine.wait(ill.id).await.unwrap();
+    assert_eq!(
+        engine.wait_healthy(healthy_task.id).await.unwrap(),
+        RunState::Running { healthy: Some(true) }
+    );
+    let exit = engine.wait(unhealthy.id).await.unwrap();
     assert_eq!((exit.code, exit.error.as_str()), (1, "unhealthy container"));
-    assert_eq!(engine.wait_healthy(ill.id).await.unwrap(), RunState::Exited(exit));
-    for task in [&well, &ill] {
+    assert_eq!(engine.wait_healthy(unhealthy.id).await.unwrap(), RunState::Exited(exit));
+    for task in [&healthy_task, &unhealthy] {
         engine.remove(task.id).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn nodes_that_share_an_engine_see_only_their_own_and_a_restarted_one_finds_its_own() {
-    let Some(image) = image("nodes_that_share_an_engine") else { return };
+async fn containers_are_scoped_to_node_and_found_after_restart() {
+    let Some(image) = image("containers_are_scoped_to_node_and_found_after_restart") else { return };
     let node = shoal_core::model::NodeId::from_u128(u128::from(std::process::id()) << 64);
     let mine = shoal_runtime_docker::DockerController::connect(&socket(), node);
     let other = controller(&socket());
@@ -176,9 +183,9 @@ async fn nodes_that_share_an_engine_see_only_their_own_and_a_restarted_one_finds
     assert_eq!(other.list().await.unwrap(), []);
     assert_eq!(other.inspect(task.id).await, Err(ControllerError::NotFound(task.id)));
     other.remove(task.id).await.unwrap();
-    // The name is taken, by a container that is not this node's.
-    let refused = other.prepare(&task, silent()).await;
-    assert!(matches!(refused, Err(ControllerError::Task(_))), "{refused:?}");
+    // The name is taken by another node's container.
+    let rejected = other.prepare(&task, silent()).await;
+    assert!(matches!(rejected, Err(ControllerError::Task(_))), "{rejected:?}");
     let again = shoal_runtime_docker::DockerController::connect(&socket(), node);
     let found = again.inspect(task.id).await.unwrap();
     assert_eq!((found.status.pid, found.status.container_id), (started.pid, started.container_id));
@@ -187,18 +194,18 @@ async fn nodes_that_share_an_engine_see_only_their_own_and_a_restarted_one_finds
 }
 
 #[tokio::test]
-async fn an_engine_that_goes_is_unavailable_and_the_container_is_found_again_after_it_returns() {
-    let Some(image) = image("an_engine_that_goes") else { return };
-    let mut cable = Cable::new();
+async fn engine_outage_is_unavailable_and_recoverable() {
+    let Some(image) = image("engine_outage_is_unavailable_and_recoverable") else { return };
+    let mut cable = EngineProxy::new();
     let engine = Arc::new(controller(cable.socket()));
     let task = task(program(&image, &["sleep", "600"]));
     let unavailable = |error: &ControllerError| matches!(error, ControllerError::Unavailable(_));
     assert!(unavailable(&engine.prepare(&task, silent()).await.unwrap_err()));
-    cable.mend();
+    cable.reconnect();
     engine.prepare(&task, silent()).await.unwrap();
     cable.cut();
     assert!(unavailable(&engine.start(&task).await.unwrap_err()));
-    cable.mend();
+    cable.reconnect();
     let started = engine.start(&task).await.unwrap();
     let (waiter, id) = (engine.clone(), task.id);
     let wait = tokio::spawn(async move { waiter.wait(id).await });
@@ -208,14 +215,14 @@ async fn an_engine_that_goes_is_unavailable_and_the_container_is_found_again_aft
     for result in [engine.inspect(id).await.map(drop), engine.stop(&task).await.map(drop)] {
         assert!(unavailable(&result.unwrap_err()));
     }
-    cable.mend();
+    cable.reconnect();
     assert_eq!(engine.inspect(id).await.unwrap().status.pid, started.pid);
     engine.remove(id).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_engine_that_hangs_is_unavailable_in_every_call() {
-    let mut cable = Cable::new();
+async fn hung_engine_makes_every_call_unavailable() {
+    let mut cable = EngineProxy::new();
     cable.hang();
     let engine = controller(cable.socket());
     let task = task(ContainerSpec::default());
@@ -236,8 +243,8 @@ async fn an_engine_that_hangs_is_unavailable_in_every_call() {
 }
 
 #[tokio::test]
-async fn the_engine_describes_its_host() {
-    let Some(_image) = image("the_engine_describes_its_host") else { return };
+async fn describe_reports_engine_host_resources_and_platform() {
+    let Some(_image) = image("describe_reports_engine_host_resources_and_platform") else { return };
     let description = controller(&socket()).describe().await.unwrap();
     assert!(description.resources.nano_cpus >= 1_000_000_000 && description.resources.memory_bytes > 1 << 20);
     assert_eq!(description.platform.os, "linux");
@@ -248,10 +255,10 @@ async fn the_engine_describes_its_host() {
 #[tokio::test]
 async fn named_volumes_are_listed_and_changes_are_signalled() {
     let Some(_image) = image("named_volumes_are_listed_and_changes_are_signalled") else { return };
-    let mut cable = Cable::new();
+    let mut cable = EngineProxy::new();
     let engine = controller(cable.socket());
     assert!(engine.volumes().await.is_err(), "an outage is not an empty list");
-    cable.mend();
+    cable.reconnect();
     let is_signalled = async |seconds| {
         tokio::time::timeout(Duration::from_secs(seconds), engine.volumes_changed()).await.is_ok()
     };
@@ -261,7 +268,7 @@ async fn named_volumes_are_listed_and_changes_are_signalled() {
                 return;
             }
         }
-        panic!("changes are signalled without end");
+        panic!("change notifications never stop");
     };
     let volume = |args: &[&str]| {
         let output = docker(&[&["volume"], args].concat()).output().unwrap();

@@ -1,4 +1,5 @@
-//! Limits by control groups, version 1 and 2. Where the host does not allow them, the task runs without.
+//! Applies resource limits with cgroups v1 or v2. If the host does not allow that, the task runs
+//! without limits.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -8,19 +9,20 @@ use shoal_core::model::Resources;
 
 const ROOT: &str = "/sys/fs/cgroup";
 const PARENT: &str = "shoal";
-/// Microseconds over which processor time is shared out.
+/// CFS period for CPU quotas, in microseconds.
 const CPU_PERIOD_US: u64 = 100_000;
 
-/// Whether the limits ask for anything.
-pub(crate) fn is_wanted(limits: &Resources) -> bool {
+/// Returns whether any CPU, memory or PID limit is set.
+pub(crate) fn is_required(limits: &Resources) -> bool {
     limits.nano_cpus > 0 || limits.memory_bytes > 0 || limits.pids > 0
 }
 
-/// Make the groups of a task and set its limits. Also returns messages about limits that could not be set.
+/// Creates a task's cgroups and sets its limits. Returns their paths and a message for each limit
+/// that could not be applied.
 pub(crate) fn make(name: &str, limits: &Resources) -> (Vec<PathBuf>, Vec<String>) {
     let root = Path::new(ROOT);
     let unified = root.join("cgroup.controllers").exists();
-    let (mut groups, mut troubles) = (Vec::new(), Vec::new());
+    let (mut groups, mut limit_errors) = (Vec::new(), Vec::new());
     for (controller, settings) in settings(limits, unified) {
         let parent = if unified { root.join(PARENT) } else { root.join(controller).join(PARENT) };
         let group = parent.join(name);
@@ -39,10 +41,10 @@ pub(crate) fn make(name: &str, limits: &Resources) -> (Vec<PathBuf>, Vec<String>
                     groups.push(group);
                 }
             }
-            Err(error) => troubles.push(format!("{controller} limit not applied: {error}")),
+            Err(error) => limit_errors.push(format!("{controller} limit not applied: {error}")),
         }
     }
-    (groups, troubles)
+    (groups, limit_errors)
 }
 
 type Settings = (&'static str, Vec<(&'static str, String)>);
@@ -61,18 +63,18 @@ fn settings(limits: &Resources, unified: bool) -> Vec<Settings> {
         all.push(("memory", vec![(file, limits.memory_bytes.to_string())]));
     }
     if limits.pids > 0 {
-        // One more for the shell that records the exit code.
+        // Allow one more PID for the wrapper shell that records the exit code.
         all.push(("pids", vec![("pids.max", limits.pids.saturating_add(1).to_string())]));
     }
     all
 }
 
-/// Files into which a process writes `0` to join.
-pub(crate) fn doors(groups: &[PathBuf]) -> io::Result<Vec<File>> {
+/// Opens the `cgroup.procs` file of each group. A process joins by writing `0` to it.
+pub(crate) fn procs_files(groups: &[PathBuf]) -> io::Result<Vec<File>> {
     groups.iter().map(|group| OpenOptions::new().write(true).open(group.join("cgroup.procs"))).collect()
 }
 
-/// Whether the kernel killed a process of the groups for lack of memory.
+/// Returns whether the OOM killer has killed a process in any of the groups.
 pub(crate) fn had_oom_kill(groups: &[PathBuf]) -> bool {
     groups.iter().flat_map(|group| ["memory.events", "memory.oom_control"].map(|file| group.join(file))).any(
         |file| {
@@ -83,13 +85,13 @@ pub(crate) fn had_oom_kill(groups: &[PathBuf]) -> bool {
     )
 }
 
-/// Processes in the groups.
+/// Returns the PIDs of the processes in the groups.
 pub(crate) fn members(groups: &[PathBuf]) -> Vec<i32> {
     let texts = groups.iter().filter_map(|group| fs::read_to_string(group.join("cgroup.procs")).ok());
     texts.flat_map(|text| text.lines().filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>()).collect()
 }
 
-/// Remove the groups, which must be empty by now. One that is gone is fine.
+/// Removes the groups, which must be empty. Ignores groups that no longer exist.
 pub(crate) fn remove(groups: &[PathBuf]) -> io::Result<()> {
     for group in groups {
         match fs::remove_dir(group) {
@@ -105,13 +107,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_become_settings_of_either_version() {
+    fn limits_map_to_cgroup_v1_and_v2_settings() {
         let limits = Resources { nano_cpus: 500_000_000, memory_bytes: 9, pids: 3, ..Resources::default() };
         let text = |unified| format!("{:?}", settings(&limits, unified));
         assert!(text(true).contains("(\"cpu.max\", \"50000 100000\")"), "{}", text(true));
         assert!(text(false).contains("(\"cpu.cfs_quota_us\", \"50000\")"));
         assert!(text(false).contains("(\"memory.limit_in_bytes\", \"9\")"));
         assert!(text(true).contains("(\"pids.max\", \"4\")"));
-        assert!(!is_wanted(&Resources::default()) && is_wanted(&limits));
+        assert!(!is_required(&Resources::default()) && is_required(&limits));
     }
 }

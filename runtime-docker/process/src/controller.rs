@@ -1,4 +1,4 @@
-//! The controller whose containers are plain processes.
+//! A `Controller` that runs tasks as plain processes instead of containers.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -22,85 +22,88 @@ use crate::group::{kill_all, signal};
 use crate::launch::Launch;
 use crate::log_writer::LogWriter;
 use crate::proc::{self, ProcessId};
-use crate::record::{Folder, Record};
+use crate::record::{Record, TaskDir};
 
-/// Between two looks at a process that is not our child.
+/// Poll interval for an adopted process, which is not a child of this daemon.
 const ADOPTED_POLL: Duration = Duration::from_millis(250);
-/// Between two looks at a child, whose end wakes the waiting task anyway.
+/// Fallback poll interval for a child process, whose exit also wakes the waiter directly.
 const CHILD_POLL: Duration = Duration::from_secs(2);
-/// How long the shell may take to begin, on a host that is busy.
-const SETTLE_TIME_MAX: Duration = Duration::from_secs(5);
+/// Maximum time to wait for the wrapper shell to become ready on a busy host.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 const SETTLE_POLL: Duration = Duration::from_millis(2);
-/// How long the kernel may take to end what was killed.
-const KILL_TIME_MAX: Duration = Duration::from_secs(10);
-
-type Answer<T> = Result<T, ControllerError>;
+/// Maximum time to wait for a killed process to exit.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs tasks as plain child processes.
 pub struct ProcessController {
-    folder: PathBuf,
+    dir: PathBuf,
     node: NodeId,
     hostname: String,
     programs: BTreeMap<String, Vec<String>>,
     logs: LogWriter,
-    /// Turns true when a child of ours ends.
+    /// Per-task flag that becomes `true` when the child process exits.
     ends: Mutex<BTreeMap<TaskId, watch::Receiver<bool>>>,
 }
 
 impl ProcessController {
-    /// Tasks of the node `node`, with a folder for each in `folder`. Processes that run there already are found again. `log_writer` is a
-    /// program with its arguments that runs [`write_logs`](crate::write_logs) on the folder that is named behind them.
+    /// Opens the controller for `node`, with one subdirectory per task in `dir`, and adopts
+    /// processes that are still running.
+    ///
+    /// `log_writer` is a command line that runs [`write_logs`](crate::write_logs). The directory is
+    /// appended as its last argument.
     ///
     /// # Errors
-    /// If the folder cannot be made or read.
-    pub fn open(folder: &Path, node: NodeId, hostname: &str, log_writer: Vec<String>) -> io::Result<Self> {
-        // The process that writes the logs has another working folder.
-        let folder = std::path::absolute(folder)?;
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
-        Folder::clean(&folder)?;
+    /// Returns an error if the directory cannot be created or read.
+    pub fn open(dir: &Path, node: NodeId, hostname: &str, log_writer: Vec<String>) -> io::Result<Self> {
+        // Make the path absolute, because the log writer has a different working directory.
+        let dir = std::path::absolute(dir)?;
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+        TaskDir::clean(&dir)?;
         Ok(Self {
             node,
             hostname: hostname.to_string(),
             programs: BTreeMap::new(),
-            logs: LogWriter::new(log_writer, &folder),
-            folder,
+            logs: LogWriter::new(log_writer, &dir),
+            dir,
             ends: Mutex::default(),
         })
     }
 
-    /// Reserve an image name: a task that names it and no command runs this program, with the task's arguments behind.
+    /// Maps an image name to a program. A task with that image and no command runs `arguments`
+    /// followed by its own arguments.
     #[must_use]
     pub fn with_program(mut self, image: &str, arguments: Vec<String>) -> Self {
         self.programs.insert(image.to_string(), arguments);
         self
     }
 
-    /// Where a task's output is, as `stdout.log` and `stderr.log`; what was written before is in `stdout.log.1` and `stderr.log.1`.
+    /// Returns the task's directory, which holds `stdout.log`, `stderr.log` and their rotated `.1`
+    /// files.
     #[must_use]
-    pub fn task_folder(&self, task: TaskId) -> PathBuf {
-        self.folder.join(task.to_string())
+    pub fn task_dir(&self, task: TaskId) -> PathBuf {
+        self.dir.join(task.to_string())
     }
 
     fn ends(&self) -> MutexGuard<'_, BTreeMap<TaskId, watch::Receiver<bool>>> {
         self.ends.lock()
     }
 
-    fn launch(&self, task: &Task) -> Answer<Launch> {
+    fn launch(&self, task: &Task) -> Result<Launch, ControllerError> {
         Launch::of(task, &self.hostname, &self.programs).map_err(ControllerError::Task)
     }
 
-    fn read(&self, task: TaskId) -> Answer<(Folder, Record)> {
-        let folder = Folder::new(&self.folder, task);
-        let record = folder.read().map_err(unavailable)?.ok_or(ControllerError::NotFound(task))?;
+    fn read(&self, task: TaskId) -> Result<(TaskDir, Record), ControllerError> {
+        let dir = TaskDir::new(&self.dir, task);
+        let record = dir.read().map_err(unavailable)?.ok_or(ControllerError::NotFound(task))?;
         if record.node != self.node.to_string() {
             return Err(ControllerError::NotFound(task));
         }
-        Ok((folder, record))
+        Ok((dir, record))
     }
 
-    fn look(&self, task: TaskId) -> Answer<LocalContainer> {
-        let (folder, record) = self.read(task)?;
-        let (state, pid) = folder.state(&record);
+    fn inspect_container(&self, task: TaskId) -> Result<LocalContainer, ControllerError> {
+        let (dir, record) = self.read(task)?;
+        let (state, pid) = dir.state(&record);
         let mut status = ContainerStatus { container_id: record.name, pid, ..ContainerStatus::default() };
         if let RunState::Exited(exit) = &state {
             exit.record(&mut status);
@@ -108,8 +111,8 @@ impl ProcessController {
         Ok(LocalContainer { task_id: task, state, status })
     }
 
-    fn make(&self, task: &Task) -> Answer<ContainerStatus> {
-        match self.look(task.id) {
+    fn make(&self, task: &Task) -> Result<ContainerStatus, ControllerError> {
+        match self.inspect_container(task.id) {
             Ok(found) => return Ok(found.status),
             Err(ControllerError::NotFound(_)) => {}
             Err(error) => return Err(error),
@@ -117,42 +120,45 @@ impl ProcessController {
         self.launch(task)?;
         let (name, node) = (task.name(), self.node.to_string());
         let record = Record { name, node, process: None, killed: false, cgroups: Vec::new() };
-        Folder::new(&self.folder, task.id).write(&record).map_err(unavailable)?;
+        TaskDir::new(&self.dir, task.id).write(&record).map_err(unavailable)?;
         Ok(ContainerStatus { container_id: record.name, ..ContainerStatus::default() })
     }
 
-    async fn run(&self, task: &Task) -> Answer<ContainerStatus> {
-        let found = self.look(task.id)?;
+    async fn run(&self, task: &Task) -> Result<ContainerStatus, ControllerError> {
+        let found = self.inspect_container(task.id)?;
         if found.state != RunState::Created {
             return Ok(found.status);
         }
-        let (folder, mut record) = self.read(task.id)?;
+        let (dir, mut record) = self.read(task.id)?;
         let launch = self.launch(task)?;
         let limits = &task.spec.resources.limits;
-        if cgroup::is_wanted(limits) {
-            let (groups, troubles) = cgroup::make(&task.id.to_string(), limits);
+        if cgroup::is_required(limits) {
+            let (groups, limit_errors) = cgroup::make(&task.id.to_string(), limits);
             record.cgroups = groups;
-            folder.write(&record).map_err(unavailable)?;
-            for trouble in troubles {
-                tracing::warn!(task = %task.id, trouble, "this host does not let the task be limited; it runs without");
+            dir.write(&record).map_err(unavailable)?;
+            for problem in limit_errors {
+                tracing::warn!(task = %task.id, problem, "failed to apply resource limit; running the task without it");
             }
         }
         let output = self.logs.pipes(task.id).map_err(unavailable)?;
-        let spawned = launch.spawn(&folder, task, &record.cgroups, output);
-        let mut child = spawned.map_err(|error| ControllerError::Task(format!("cannot start: {error}")))?;
+        let spawned = launch.spawn(&dir, task, &record.cgroups, output);
+        let mut child =
+            spawned.map_err(|error| ControllerError::Task(format!("failed to start process: {error}")))?;
         record.process = child.id().and_then(ProcessId::of);
         let (ended, end) = watch::channel(false);
         self.ends().insert(task.id, end);
         tokio::spawn(async move {
-            // The code is in the exit file; this reaps the shell and wakes who waits.
+            // The exit code is read from the exit file. This only reaps the shell and wakes
+            // waiters.
             let _ = child.wait().await;
             let _ = ended.send(true);
         });
-        folder.write(&record).map_err(unavailable)?;
+        dir.write(&record).map_err(unavailable)?;
         if let Some(process) = &record.process {
-            // A signal that comes before the shell is ready would end the shell and lose the exit code.
-            let deadline = Instant::now() + SETTLE_TIME_MAX;
-            while !folder.is_settled(process) && Instant::now() < deadline {
+            // A signal sent before the shell has set its traps would kill it and lose the exit
+            // code.
+            let deadline = Instant::now() + SETTLE_TIMEOUT;
+            while !dir.is_settled(process) && Instant::now() < deadline {
                 tokio::time::sleep(SETTLE_POLL).await;
             }
         }
@@ -160,16 +166,16 @@ impl ProcessController {
         Ok(ContainerStatus { container_id: record.name, pid, ..ContainerStatus::default() })
     }
 
-    async fn ended(&self, task: TaskId) -> Answer<ExitStatus> {
+    async fn ended(&self, task: TaskId) -> Result<ExitStatus, ControllerError> {
         loop {
-            // Taken before the look, so that an end in between is not slept over.
+            // Get the receiver before checking the state, so that an exit in between is not missed.
             let end = self.ends().get(&task).cloned();
-            if let RunState::Exited(exit) = self.look(task)?.state {
+            if let RunState::Exited(exit) = self.inspect_container(task)?.state {
                 return Ok(exit);
             }
             match end {
                 Some(mut end) if !*end.borrow() => {
-                    // Woken by the end, or by the loss of the sender: look again either way.
+                    // Check the state again after an exit, a dropped sender or a timeout.
                     let _ = tokio::time::timeout(CHILD_POLL, end.wait_for(|ended| *ended)).await;
                 }
                 _ => tokio::time::sleep(ADOPTED_POLL).await,
@@ -177,20 +183,21 @@ impl ProcessController {
         }
     }
 
-    fn process(&self, task: TaskId) -> Answer<Option<ProcessId>> {
-        let (folder, record) = self.read(task)?;
-        Ok(match folder.state(&record) {
+    fn process(&self, task: TaskId) -> Result<Option<ProcessId>, ControllerError> {
+        let (dir, record) = self.read(task)?;
+        Ok(match dir.state(&record) {
             (RunState::Running { .. }, Some(pid)) => ProcessId::of(pid),
             _ => None,
         })
     }
 
-    async fn stopped(&self, task: &Task) -> Answer<ExitStatus> {
-        if self.look(task.id)?.state == RunState::Created {
+    async fn stopped(&self, task: &Task) -> Result<ExitStatus, ControllerError> {
+        if self.inspect_container(task.id)?.state == RunState::Created {
             return Ok(ExitStatus::default());
         }
         if let Some(process) = self.process(task.id)? {
-            // What a node of another version started is stopped as well as can be.
+            // Fall back to SIGTERM if the spec is no longer valid, for example because another
+            // version started the task.
             let number = self.launch(task).map_or(libc::SIGTERM, |launch| launch.stop_signal());
             signal(&process, number).map_err(unavailable)?;
             let grace = task.spec.container.stop_grace();
@@ -201,33 +208,36 @@ impl ProcessController {
         self.kill(task.id).await
     }
 
-    async fn kill(&self, task: TaskId) -> Answer<ExitStatus> {
-        let deadline = Instant::now() + KILL_TIME_MAX;
+    async fn kill(&self, task: TaskId) -> Result<ExitStatus, ControllerError> {
+        let deadline = Instant::now() + KILL_TIMEOUT;
         while let Some(process) = self.process(task)? {
-            let (folder, record) = self.read(task)?;
+            let (dir, record) = self.read(task)?;
             if !record.killed {
-                folder.write(&Record { killed: true, ..record }).map_err(unavailable)?;
+                dir.write(&Record { killed: true, ..record }).map_err(unavailable)?;
             }
             signal(&process, libc::SIGKILL).map_err(unavailable)?;
             if Instant::now() >= deadline {
-                return Err(ControllerError::Unavailable(format!("process {} does not end", process.pid)));
+                return Err(ControllerError::Unavailable(format!(
+                    "process {} did not exit after SIGKILL",
+                    process.pid
+                )));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        match self.look(task)?.state {
+        match self.inspect_container(task)?.state {
             RunState::Exited(exit) => Ok(exit),
             _ => Ok(ExitStatus::default()),
         }
     }
 
-    async fn removed(&self, task: TaskId) -> Answer<()> {
-        let (folder, record) = match self.read(task) {
+    async fn removed(&self, task: TaskId) -> Result<(), ControllerError> {
+        let (dir, record) = match self.read(task) {
             Ok(found) => found,
             Err(ControllerError::NotFound(_)) => return Ok(()),
             Err(error) => return Err(error),
         };
         self.kill(task).await?;
-        let deadline = Instant::now() + KILL_TIME_MAX;
+        let deadline = Instant::now() + KILL_TIMEOUT;
         loop {
             kill_all(&cgroup::members(&record.cgroups));
             match cgroup::remove(&record.cgroups) {
@@ -236,17 +246,17 @@ impl ProcessController {
                 Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
             }
         }
-        folder.remove().map_err(unavailable)?;
+        dir.remove().map_err(unavailable)?;
         self.ends().remove(&task);
         Ok(())
     }
 
-    fn all(&self) -> Answer<Vec<LocalContainer>> {
+    fn all(&self) -> Result<Vec<LocalContainer>, ControllerError> {
         let mut found = Vec::new();
-        for entry in std::fs::read_dir(&self.folder).map_err(unavailable)? {
+        for entry in std::fs::read_dir(&self.dir).map_err(unavailable)? {
             let name = entry.map_err(unavailable)?.file_name();
             let Some(task) = name.to_str().and_then(|name| name.parse::<TaskId>().ok()) else { continue };
-            match self.look(task) {
+            match self.inspect_container(task) {
                 Ok(container) => found.push(container),
                 Err(ControllerError::NotFound(_)) => {}
                 Err(error) => return Err(error),
@@ -256,13 +266,13 @@ impl ProcessController {
     }
 }
 
-/// A failure of the disk or the kernel counts as one of the engine: no task is to blame.
+/// Maps disk and kernel errors to `Unavailable`, because they are not the task's fault.
 fn unavailable(error: io::Error) -> ControllerError {
     ControllerError::Unavailable(error.to_string())
 }
 
 impl Controller for ProcessController {
-    fn describe(&self) -> BoxFuture<'_, Answer<NodeDescription>> {
+    fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ControllerError>> {
         let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u64);
         let description = NodeDescription {
             hostname: self.hostname.clone(),
@@ -278,12 +288,17 @@ impl Controller for ProcessController {
         Box::pin(async { Ok(description) })
     }
 
-    fn prepare<'a>(&'a self, task: &'a Task, _progress: Progress) -> BoxFuture<'a, Answer<ContainerStatus>> {
+    fn prepare<'a>(
+        &'a self,
+        task: &'a Task,
+        _progress: Progress,
+    ) -> BoxFuture<'a, Result<ContainerStatus, ControllerError>> {
         Box::pin(async move {
-            if let Some(place) = task.networks.first() {
+            if let Some(membership) = task.networks.first() {
                 let message = format!(
-                    "network {}: processes share this host's addresses, so networks need a container engine",
-                    place.network.name
+                    "network {}: networks require a container engine, because processes share the \
+                     host's addresses",
+                    membership.network.name
                 );
                 return Err(ControllerError::Task(message));
             }
@@ -291,37 +306,37 @@ impl Controller for ProcessController {
         })
     }
 
-    fn start<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Answer<ContainerStatus>> {
+    fn start<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ContainerStatus, ControllerError>> {
         Box::pin(self.run(task))
     }
 
-    fn wait_healthy(&self, task: TaskId) -> BoxFuture<'_, Answer<RunState>> {
-        // Health checks are refused here, so what runs is healthy.
-        Box::pin(async move { Ok(self.look(task)?.state) })
+    fn wait_healthy(&self, task: TaskId) -> BoxFuture<'_, Result<RunState, ControllerError>> {
+        // Tasks with health checks are rejected, so any running process counts as healthy.
+        Box::pin(async move { Ok(self.inspect_container(task)?.state) })
     }
 
-    fn addresses(&self, _: TaskId) -> BoxFuture<'_, Answer<Vec<IpAddr>>> {
-        // It shares this host's own.
+    fn addresses(&self, _: TaskId) -> BoxFuture<'_, Result<Vec<IpAddr>, ControllerError>> {
+        // Processes share the host's network.
         Box::pin(std::future::ready(Ok(vec![IpAddr::V4(Ipv4Addr::LOCALHOST)])))
     }
 
-    fn wait(&self, task: TaskId) -> BoxFuture<'_, Answer<ExitStatus>> {
+    fn wait(&self, task: TaskId) -> BoxFuture<'_, Result<ExitStatus, ControllerError>> {
         Box::pin(self.ended(task))
     }
 
-    fn stop<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Answer<ExitStatus>> {
+    fn stop<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>> {
         Box::pin(self.stopped(task))
     }
 
-    fn remove(&self, task: TaskId) -> BoxFuture<'_, Answer<()>> {
+    fn remove(&self, task: TaskId) -> BoxFuture<'_, Result<(), ControllerError>> {
         Box::pin(self.removed(task))
     }
 
-    fn inspect(&self, task: TaskId) -> BoxFuture<'_, Answer<LocalContainer>> {
-        Box::pin(async move { self.look(task) })
+    fn inspect(&self, task: TaskId) -> BoxFuture<'_, Result<LocalContainer, ControllerError>> {
+        Box::pin(async move { self.inspect_container(task) })
     }
 
-    fn list(&self) -> BoxFuture<'_, Answer<Vec<LocalContainer>>> {
+    fn list(&self) -> BoxFuture<'_, Result<Vec<LocalContainer>, ControllerError>> {
         Box::pin(async move { self.all() })
     }
 }

@@ -1,4 +1,4 @@
-//! Signals to a task's process group.
+//! Sends signals to a task's process group.
 
 use std::io;
 
@@ -6,9 +6,9 @@ use nix::sys::signal::Signal;
 
 use crate::proc::ProcessId;
 
-/// `SIGTERM`, `TERM` or a number.
+/// Parses a signal given as `SIGTERM`, `TERM` or a number. An empty string means `SIGTERM`.
 pub(crate) fn signal_number(name: &str) -> Result<i32, String> {
-    let unknown = || format!("stop signal: {name:?} is not known");
+    let unknown = || format!("invalid stop signal {name:?}: unknown signal");
     if name.is_empty() {
         return Ok(libc::SIGTERM);
     }
@@ -27,7 +27,8 @@ pub(crate) fn signal_number(name: &str) -> Result<i32, String> {
     format!("SIG{short}").parse::<Signal>().map(|signal| signal as i32).map_err(|_| unknown())
 }
 
-/// Send a signal to the group that the process leads, if it is still the one we started. One that is gone is fine.
+/// Sends a signal to the group led by `process`. Does nothing if the process has exited or its PID
+/// was reused.
 pub(crate) fn signal(process: &ProcessId, number: i32) -> io::Result<()> {
     let Some(group) = i32::try_from(process.pid).ok().filter(|pid| *pid > 1) else {
         return Ok(());
@@ -35,14 +36,15 @@ pub(crate) fn signal(process: &ProcessId, number: i32) -> io::Result<()> {
     if !process.is_alive() {
         return Ok(());
     }
-    // SAFETY: kill takes numbers alone; the group is that of a process which we started and which still runs.
+    // SAFETY: `kill` takes no pointers. The group belongs to a live process that this runtime
+    // started.
     sent(unsafe { libc::kill(-group, number) })
 }
 
-/// Kill single processes, for those that left the group but not the control group.
+/// Kills individual processes, for those that left the process group but are still in the cgroup.
 pub(crate) fn kill_all(pids: &[i32]) {
     for pid in pids.iter().filter(|pid| **pid > 1) {
-        // SAFETY: kill takes numbers alone; the pids were just read from a control group of ours.
+        // SAFETY: `kill` takes no pointers. The PIDs were just read from the task's cgroup.
         let _ = sent(unsafe { libc::kill(*pid, libc::SIGKILL) });
     }
 }
@@ -62,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signals_are_known_by_name_and_number() {
+    fn signal_is_parsed_from_name_or_number() {
         for (name, number) in [("", 15), ("SIGTERM", 15), ("term", 15), ("9", 9), ("SIGRTMIN+3", 37)] {
             assert_eq!(signal_number(name), Ok(number), "{name}");
         }

@@ -1,4 +1,5 @@
-//! From a task to a process: what is run, as whom, where, and under which shell.
+//! Builds a task's command line, user, environment and working directory, and starts it under a
+//! wrapper shell.
 
 use std::collections::BTreeMap;
 use std::io::{self, PipeWriter};
@@ -12,15 +13,18 @@ use tokio::process::{Child, Command};
 
 use crate::cgroup;
 use crate::group::signal_number;
-use crate::record::Folder;
-use crate::refuse::impossible;
+use crate::record::TaskDir;
+use crate::unsupported::unsupported_features;
 use crate::user::{self, User};
 
 const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Its standard input is the exit file, which it keeps as descriptor 3: so the file needs no path that the task's user may walk.
-/// Signals to the group reach the program; the shell only catches them (`trap :` is undone in the program, an ignored signal would
-/// be inherited). At last it ends what the program left behind in the group, as a container's end does.
+/// Wrapper script that runs the program and records the shell's PID and the program's exit code.
+///
+/// The exit file is passed as stdin and moved to descriptor 3, so the task's user needs no access
+/// to its path. The shell catches group signals with `trap :` instead of ignoring them, because the
+/// program would inherit an ignored signal. At the end it kills the remaining processes in the
+/// group, as happens when a container exits.
 const SHELL: &str = r#"exec 3<&0 </dev/null
 trap : 1 2 3 10 12 14 15 28 "$1"
 shift
@@ -31,7 +35,7 @@ echo "exit $code" >&3
 kill -9 0
 "#;
 
-/// What is to be run.
+/// A validated description of the process to start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Launch {
     arguments: Vec<String>,
@@ -42,15 +46,16 @@ pub(crate) struct Launch {
 }
 
 impl Launch {
-    /// Everything that can be known before the start is checked here.
+    /// Builds the launch parameters for `task` and performs all checks that are possible before
+    /// starting.
     pub(crate) fn of(
         task: &Task,
         hostname: &str,
         programs: &BTreeMap<String, Vec<String>>,
     ) -> Result<Self, String> {
-        let refused = impossible(task);
-        if !refused.is_empty() {
-            return Err(format!("not possible without a container engine: {}", refused.join(", ")));
+        let rejected = unsupported_features(task);
+        if !rejected.is_empty() {
+            return Err(format!("not supported without a container engine: {}", rejected.join(", ")));
         }
         let spec = &task.spec.container;
         let own = programs.get(&spec.image).filter(|_| spec.command.is_empty());
@@ -63,16 +68,16 @@ impl Launch {
         }
         let dir = PathBuf::from(if spec.dir.is_empty() { "/" } else { &spec.dir });
         if !dir.is_dir() {
-            return Err(format!("the working folder {:?} is not there", spec.dir));
+            return Err(format!("working directory {:?} does not exist", spec.dir));
         }
         let Some(program) = arguments.first() else {
             return Err(format!(
-                "no container engine here, so there is nothing to run in {:?}: a command is wanted",
+                "cannot run image {:?} without a container engine: specify a command",
                 spec.image
             ));
         };
-        if !is_there(program, &env["PATH"], &dir) {
-            return Err(format!("the program {program:?} is not on this host"));
+        if !exists(program, &env["PATH"], &dir) {
+            return Err(format!("executable {program:?} not found on this host"));
         }
         let user = (!spec.user.is_empty()).then(|| user::find(&spec.user)).transpose()?;
         let stop_signal = signal_number(&spec.stop_signal)?;
@@ -83,15 +88,16 @@ impl Launch {
         self.stop_signal
     }
 
-    /// Start it, in a process group of its own and in these control groups, with these for output and errors.
+    /// Spawns the process in a new process group and in `cgroups`, with the given stdout and stderr
+    /// pipes.
     pub(crate) fn spawn(
         &self,
-        folder: &Folder,
+        directory: &TaskDir,
         task: &Task,
         cgroups: &[PathBuf],
         [output, errors]: [PipeWriter; 2],
     ) -> io::Result<Child> {
-        let doors = cgroup::doors(cgroups)?;
+        let procs_files = cgroup::procs_files(cgroups)?;
         let mut command = std::process::Command::new("/bin/sh");
         command
             .args(["-c", SHELL, &task.id.to_string(), &self.stop_signal.to_string()])
@@ -100,35 +106,35 @@ impl Launch {
             .envs(&self.env)
             .current_dir(&self.dir)
             .process_group(0)
-            .stdin(Stdio::from(folder.exit_file()?))
+            .stdin(Stdio::from(directory.exit_file()?))
             .stdout(output)
             .stderr(errors);
         if let Some(user) = self.user {
             command.gid(user.gid).uid(user.uid);
         }
-        let descriptors: Vec<i32> = doors.iter().map(AsRawFd::as_raw_fd).collect();
-        // SAFETY: between fork and exec it only writes to descriptors that are open until the spawn is over, and
-        // gives the node's own priority back.
+        let descriptors: Vec<i32> = procs_files.iter().map(AsRawFd::as_raw_fd).collect();
+        // SAFETY: between fork and exec, the closure only resets the priority inherited from the
+        // node and writes to descriptors that stay open until the spawn completes.
         unsafe {
             command.pre_exec(move || {
                 libc::setpriority(libc::PRIO_PROCESS, 0, 0);
-                descriptors.iter().try_for_each(|door| join(*door))
+                descriptors.iter().try_for_each(|procs_fd| join(*procs_fd))
             });
         }
         Command::from(command).kill_on_drop(false).spawn()
     }
 }
 
-/// The calling process joins a control group.
-fn join(door: i32) -> io::Result<()> {
-    // SAFETY: the descriptor is open, the buffer is one static byte.
-    let written = unsafe { libc::write(door, b"0".as_ptr().cast(), 1) };
+/// Moves the calling process into a cgroup through its open `cgroup.procs` descriptor.
+fn join(procs_fd: i32) -> io::Result<()> {
+    // SAFETY: the descriptor is open and the buffer is one static byte.
+    let written = unsafe { libc::write(procs_fd, b"0".as_ptr().cast(), 1) };
     if written == 1 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-fn is_there(program: &str, path: &str, dir: &Path) -> bool {
+fn exists(program: &str, path: &str, dir: &Path) -> bool {
     if program.contains('/') {
         return dir.join(program).is_file();
     }
-    path.split(':').any(|folder| dir.join(folder).join(program).is_file())
+    path.split(':').any(|directory| dir.join(directory).join(program).is_file())
 }

@@ -1,16 +1,37 @@
-//! Tasks of Shoal as plain child processes, where no engine is.
+//! A runtime that runs Shoal tasks as plain child processes, for hosts without a container engine.
 //!
-//! What runs is the task's command and arguments, directly on the host; the image is not looked at, but for names that
-//! the node reserved for programs of its own ([`ProcessController::with_program`]). A task gets a process group of its own, a
-//! folder with its records and its output (`stdout.log`, `stderr.log`), its user, folder, environment, stop signal and grace, and limits
-//! by cgroups where the host allows that; where it does not, the task runs without, which is logged. Whatever else a container could have
-//! (mounts, other ports, other names for the host, …) is refused by name.
+//! `ProcessController` runs the task's command and arguments directly on the host. The image is
+//! ignored unless its name was mapped with [`ProcessController::with_program`]. Each task gets its
+//! own process group and a directory for its state and logs (`stdout.log`, `stderr.log`). The user,
+//! working directory, environment, stop signal and grace period are honored. Resource limits use
+//! cgroups. If the host does not allow that, the task runs without limits and a warning is logged.
+//! Other container features, such as mounts, port mappings and a custom hostname, are rejected with
+//! an error that names them.
 //!
-//! The program runs under `/bin/sh`, which writes its exit code to a file: so a restarted node learns how a program ended
-//! that is not its child any more. The shell leads the process group, lets signals pass by, and ends what the program left behind.
+//! The program runs under `/bin/sh`, which writes the exit code to a file, so a restarted node can
+//! still learn how it ended. The shell leads the process group, survives signals meant for the
+//! program and kills leftover processes.
 //!
-//! Of each stream of its output the newest 8 to 16 MiB are kept, however much it writes and whether the node runs or not: one process
-//! beside the node writes the files of all tasks ([`write_logs`]).
+//! A separate process ([`write_logs`]) writes the logs of all tasks, even while the node is down.
+//! It keeps the newest 8 to 16 MiB of each stream.
+//!
+//! # Example
+//!
+//! Run tasks with the image `sleep` as `/bin/sleep`:
+//!
+//! ```no_run
+//! use std::path::Path;
+//!
+//! use shoal_core::model::NodeId;
+//! use shoal_runtime_process::ProcessController;
+//!
+//! // A program that calls `write_logs`.
+//! let log_writer = vec!["/usr/local/bin/log-writer".to_owned()];
+//! let directory = Path::new("/var/lib/shoal/processes");
+//! let controller = ProcessController::open(directory, NodeId::from_u128(1), "host1", log_writer)?
+//!     .with_program("sleep", vec!["/bin/sleep".to_owned()]);
+//! # Ok::<(), std::io::Error>(())
+//! ```
 
 mod cgroup;
 mod controller;
@@ -20,7 +41,7 @@ mod log_file;
 mod log_writer;
 mod proc;
 mod record;
-mod refuse;
+mod unsupported;
 mod user;
 
 pub use controller::ProcessController;

@@ -1,42 +1,43 @@
-//! A file of output that takes no more than a fixed room.
+//! A size-limited log file with rotation.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-/// Most bytes of the file that is written, and of the one before it, which is kept beside it as `NAME.1`.
+/// Maximum size of each of the two log files: the current one and the rotated `NAME.1`.
 pub(crate) const BYTES_MAX: u64 = 8 << 20;
 
-/// The newest output of one stream, rotated.
+/// The rotating log of one output stream.
 #[derive(Debug)]
 pub(crate) struct LogFile {
     path: PathBuf,
-    /// None once the folder is gone: nobody reads what is written then.
+    /// `None` once the directory has been removed or truncation has failed. Further output is
+    /// discarded.
     file: Option<File>,
     bytes: u64,
 }
 
-/// Make a log file, unless it is there.
+/// Opens a log file for appending, creating it if needed.
 pub(crate) fn create(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).mode(0o600).open(path)
 }
 
 impl LogFile {
-    /// Go on with a file that is there.
+    /// Opens an existing log file for appending.
     pub(crate) fn open(path: PathBuf) -> io::Result<Self> {
         let file = OpenOptions::new().append(true).open(&path)?;
         Ok(Self { path, bytes: file.metadata()?.len(), file: Some(file) })
     }
 
-    /// Append a piece of output, which is much shorter than a file. What the disk does not take is lost: whoever wrote it must not wait
-    /// for room.
+    /// Appends `bytes`, which must be much shorter than `BYTES_MAX`. Output is dropped on disk
+    /// errors so that the task never blocks.
     pub(crate) fn write(&mut self, bytes: &[u8]) {
-        let room = usize::try_from(BYTES_MAX.saturating_sub(self.bytes)).unwrap_or(usize::MAX);
-        let Some(fitting) = bytes.get(..room).filter(|fitting| fitting.len() < bytes.len()) else {
+        let available = usize::try_from(BYTES_MAX.saturating_sub(self.bytes)).unwrap_or(usize::MAX);
+        let Some(fitting) = bytes.get(..available).filter(|fitting| fitting.len() < bytes.len()) else {
             return self.append(bytes);
         };
-        // Lines stay whole, but for one that came in pieces.
+        // Rotate at a line boundary. Only a line that spans several writes can be split.
         let cut = fitting.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
         self.append(&bytes[..cut]);
         self.rotate();
@@ -64,21 +65,21 @@ impl LogFile {
         match fs::rename(&self.path, &before) {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::NotFound => return self.file = None,
-            Err(_) => return self.begin_anew(),
+            Err(_) => return self.start_new_file(),
         }
         match create(&self.path) {
             Ok(file) => (self.file, self.bytes) = (Some(file), 0),
             Err(error) if error.kind() == ErrorKind::NotFound => self.file = None,
-            // There is no room for another file.
+            // The new file cannot be created, for example because the disk is full.
             Err(_) => {
                 let _ = fs::rename(before, &self.path);
-                self.begin_anew();
+                self.start_new_file();
             }
         }
     }
 
-    /// Without a second file the older output has to go at once.
-    fn begin_anew(&mut self) {
+    /// Truncates the current file. Used when rotation fails.
+    fn start_new_file(&mut self) {
         match self.file.as_ref().map(|file| file.set_len(0)) {
             Some(Ok(())) => self.bytes = 0,
             _ => self.file = None,
@@ -95,9 +96,9 @@ mod tests {
     }
 
     #[test]
-    fn two_files_hold_the_newest_lines_and_never_more() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
+    fn rotation_keeps_newest_lines_within_size_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
         create(&path).unwrap();
         let mut log = LogFile::open(path.clone()).unwrap();
         let mut written = Vec::new();
@@ -106,35 +107,35 @@ mod tests {
             log.write(lines.as_bytes());
             written.extend_from_slice(lines.as_bytes());
         }
-        let (older, newer) = (read(&folder.path().join("log.1")), read(&path));
+        let (older, newer) = (read(&dir.path().join("log.1")), read(&path));
         assert!(older.len() as u64 <= BYTES_MAX && newer.len() as u64 <= BYTES_MAX);
         assert!(older.len() as u64 > BYTES_MAX - 1000, "{}", older.len());
-        assert!(older.ends_with(b"\n"), "a line was cut");
-        assert!(written.ends_with(&[older, newer].concat()), "something is missing");
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
+        assert!(older.ends_with(b"\n"), "a line was truncated");
+        assert!(written.ends_with(&[older, newer].concat()), "output is missing");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
     }
 
     #[test]
-    fn a_line_without_end_is_cut() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
+    fn line_without_newline_is_split_at_size_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
         create(&path).unwrap();
         let mut log = LogFile::open(path.clone()).unwrap();
         for _ in 0..300 {
             log.write(&[b'x'; 65_536]);
         }
-        assert_eq!(fs::metadata(folder.path().join("log.1")).unwrap().len(), BYTES_MAX);
+        assert_eq!(fs::metadata(dir.path().join("log.1")).unwrap().len(), BYTES_MAX);
         assert_eq!(fs::metadata(path).unwrap().len(), 300 * 65_536 % BYTES_MAX);
     }
 
     #[test]
-    fn a_full_disk_and_a_folder_that_is_gone_hold_up_nobody() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
+    fn full_disk_or_removed_directory_does_not_block_writes() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
         std::os::unix::fs::symlink("/dev/full", &path).unwrap();
         let mut full = LogFile::open(path).unwrap();
         full.write(b"lost");
-        let gone = folder.path().join("task");
+        let gone = dir.path().join("task");
         fs::create_dir(&gone).unwrap();
         create(&gone.join("log")).unwrap();
         let mut log = LogFile::open(gone.join("log")).unwrap();

@@ -1,8 +1,9 @@
-//! The process that writes the tasks' output into files of bounded size.
+//! The helper process that writes task output to size-limited files.
 //!
-//! Tasks outlive the node, so the node itself cannot read their output, and what they write must neither fill the disk nor wait for
-//! anybody. So all tasks that a node starts write into pipes to one process beside it, which ends once the node and the last writer of
-//! each pipe have. The node hands over the pipes' other ends through a socket, which is that process's standard input.
+//! Tasks outlive the node, so the node cannot read their output itself, and the output must neither
+//! fill the disk nor block the task. All tasks therefore write to pipes that one helper process
+//! reads. The node passes the read ends over a socket, which is the helper's stdin. The helper
+//! exits once the node is gone and every pipe is closed.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -27,39 +28,40 @@ use tokio::process::Command;
 
 use crate::log_file::{self, LogFile};
 
-/// A task's files, in the order in which the ends of their pipes are handed over.
+/// Log file names, in the order in which the pipes are passed.
 const FILES: [&str; 2] = ["stdout.log", "stderr.log"];
-/// Room for the name of a task's folder.
+/// Buffer size for the name of a task's directory.
 const NAME_BYTES_MAX: usize = 255;
-/// As much as a pipe holds.
+/// Read buffer size, equal to the default pipe capacity.
 const READ_BYTES: usize = 65_536;
-/// The process's name for the kernel, `ps` and `pkill`: killing all nodes by name must not kill this process, and the tasks with it.
+/// Process name shown by `ps`. It differs from the node's, so that killing nodes with `pkill` does
+/// not kill the helper and with it the tasks.
 const NAME: &CStr = c"shoal-logs";
 
-/// The node's side.
+/// The node's handle to the helper process.
 #[derive(Debug)]
 pub(crate) struct LogWriter {
-    /// Program and arguments that run [`write_logs`], without the folder.
+    /// Command line that runs [`write_logs`], without the directory argument.
     program: Vec<String>,
-    folder: PathBuf,
+    dir: PathBuf,
     socket: Mutex<Option<OwnedFd>>,
 }
 
 impl LogWriter {
-    /// None is started before the first task.
-    pub(crate) fn new(program: Vec<String>, folder: &Path) -> Self {
-        Self { program, folder: folder.to_path_buf(), socket: Mutex::default() }
+    /// Creates the handle. The helper is started with the first task.
+    pub(crate) fn new(program: Vec<String>, dir: &Path) -> Self {
+        Self { program, dir: dir.to_path_buf(), socket: Mutex::default() }
     }
 
-    /// Where a task shall write its output and its errors. Its folder must be there.
+    /// Returns the pipes for a task's stdout and stderr. The task's directory must exist.
     pub(crate) fn pipes(&self, task: TaskId) -> io::Result<[PipeWriter; 2]> {
         for name in FILES {
-            log_file::create(&self.folder.join(task.to_string()).join(name))?;
+            log_file::create(&self.dir.join(task.to_string()).join(name))?;
         }
         let ((output, to_output), (errors, to_errors)) = (io::pipe()?, io::pipe()?);
         let ends = [output, errors];
         let mut socket = self.socket.lock();
-        // The process may have been killed: then another one takes over.
+        // Start a new helper if there is none or it was killed.
         let sent = socket.as_ref().is_some_and(|socket| send(socket, task, &ends).is_ok());
         if !sent {
             let new = self.spawn()?;
@@ -73,21 +75,23 @@ impl LogWriter {
         let (ours, theirs) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let [program, arguments @ ..] = &self.program[..] else {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "no program writes logs"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "no log writer program is configured"));
         };
         let mut command = std::process::Command::new(program);
-        // In a group of its own: what a terminal sends to the node is not for it. Its environment would hold the node's secrets.
+        // Use a separate process group so that terminal signals for the node miss the helper. Clear
+        // the environment, which may contain the node's secrets.
         command.arg0(OsStr::from_bytes(NAME.to_bytes()));
-        command.args(arguments).arg(&self.folder).env_clear().current_dir("/").process_group(0);
+        command.args(arguments).arg(&self.dir).env_clear().current_dir("/").process_group(0);
         command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(Stdio::null());
-        // SAFETY: between fork and exec it only gives the node's own priority back.
+        // SAFETY: between fork and exec, the closure only resets the priority inherited from the
+        // node.
         unsafe {
             command.pre_exec(|| {
                 libc::setpriority(libc::PRIO_PROCESS, 0, 0);
                 Ok(())
             });
         }
-        // Dropped, it is reaped by tokio once it has ended.
+        // tokio reaps the dropped child when it exits.
         Command::from(command).kill_on_drop(false).spawn()?;
         Ok(ours)
     }
@@ -99,7 +103,7 @@ fn send(socket: &OwnedFd, task: TaskId, ends: &[PipeReader; 2]) -> io::Result<()
     let ends = ends.each_ref().map(|end| end.as_fd());
     control.push(SendAncillaryMessage::ScmRights(&ends));
     let name = task.to_string();
-    // One that does not take what it is given hangs: waiting for it would hang the node.
+    // Do not block, or a hung helper would hang the node.
     sendmsg(
         socket,
         &[IoSlice::new(name.as_bytes())],
@@ -109,12 +113,12 @@ fn send(socket: &OwnedFd, task: TaskId, ends: &[PipeReader; 2]) -> io::Result<()
     Ok(())
 }
 
-/// Write the logs of tasks whose folders are in `folder`, until the node at the other end of the standard input and all
-/// writers of the pipes that it sent have ended.
+/// Runs the log writer for the task directories in `dir`. Returns once the node has closed stdin
+/// and all pipes that it sent are closed.
 ///
 /// # Errors
-/// The standard input is not what a node gives, or the kernel refuses.
-pub fn write_logs(folder: &Path) -> io::Result<()> {
+/// Returns an error if stdin is not the node's socket or an epoll call fails.
+pub fn write_logs(dir: &Path) -> io::Result<()> {
     prepare();
     let node = io::stdin().as_fd().try_clone_to_owned()?;
     let mut streams =
@@ -130,7 +134,7 @@ pub fn write_logs(folder: &Path) -> io::Result<()> {
         for event in events.drain(..) {
             match (event.data.u64(), &node) {
                 (0, Some(socket)) => match receive(socket) {
-                    Some((name, ends)) => streams.add(&folder.join(name), ends),
+                    Some((name, ends)) => streams.add(&dir.join(name), ends),
                     None => {
                         let _ = epoll::delete(&streams.epoll, socket);
                         node = None;
@@ -143,15 +147,17 @@ pub fn write_logs(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// At shutdown of a host every process gets SIGTERM at once: this one ignores it, to write what the tasks still print.
+/// Sets the process name, raises the file limit and ignores termination signals. On host shutdown
+/// all processes get SIGTERM at once, and the tasks' final output must still be written.
 fn prepare() {
-    // SAFETY: the name is a C string; signals are ignored, and no handler runs; the limit is a valid structure of our own.
+    // SAFETY: `NAME` is a valid C string, `SIG_IGN` installs no handler, and `limit` is a valid
+    // local struct.
     unsafe {
         libc::prctl(libc::PR_SET_NAME, NAME.as_ptr());
         for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP] {
             libc::signal(signal, libc::SIG_IGN);
         }
-        // Four descriptors a task: a shell's usual limit would be reached soon.
+        // Each task needs four descriptors, so the default soft limit would soon be reached.
         let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
         if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) == 0 {
             limit.rlim_cur = limit.rlim_max;
@@ -160,7 +166,7 @@ fn prepare() {
     }
 }
 
-/// The next task and the ends of its pipes; none once the node is gone.
+/// Receives a task's directory name and pipes. Returns `None` once the node is gone.
 fn receive(socket: &OwnedFd) -> Option<(String, Vec<OwnedFd>)> {
     let mut name = [0; NAME_BYTES_MAX];
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(2))];
@@ -176,11 +182,11 @@ fn receive(socket: &OwnedFd) -> Option<(String, Vec<OwnedFd>)> {
     Some((name.to_owned(), ends))
 }
 
-/// The pipes that are open, and the file of each.
+/// The open pipes and their log files.
 struct Streams {
     epoll: OwnedFd,
     open: BTreeMap<u64, (PipeReader, Option<LogFile>)>,
-    /// The newest one's number. Zero is the node.
+    /// Last assigned epoll token. Token 0 is the node's socket.
     last: u64,
 }
 
@@ -190,13 +196,14 @@ impl Streams {
             self.last += 1;
             let data = epoll::EventData::new_u64(self.last);
             if epoll::add(&self.epoll, &end, data, epoll::EventFlags::IN).is_ok() {
-                // Read even if there is no file to write to: otherwise SIGPIPE would kill the task at its next line.
+                // Keep reading even without a log file, or SIGPIPE would kill the task on its next
+                // write.
                 self.open.insert(self.last, (end.into(), LogFile::open(task.join(name)).ok()));
             }
         }
     }
 
-    /// Write what has come, or close the pipe after its last writer.
+    /// Copies available data to the log file, or closes the pipe at EOF.
     fn pass(&mut self, stream: u64, buffer: &mut [u8]) {
         let Some((end, file)) = self.open.get_mut(&stream) else { return };
         match end.read(buffer) {

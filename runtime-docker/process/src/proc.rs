@@ -1,38 +1,40 @@
-//! Reads `/proc`: whether a process is the one that was started, and what the host has.
+//! Reads process identity and host resources from `/proc`.
 
 use std::fs;
 
 use serde::{Deserialize, Serialize};
 
-/// A process. Its start time and the host's boot id tell it from a later one with the same process id.
+/// Identifies a process. The start time and boot ID distinguish it from a later process with the
+/// same PID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProcessId {
     pub(crate) pid: u32,
-    /// Clock ticks since the host's start.
+    /// Start time in clock ticks since boot.
     pub(crate) began: u64,
     pub(crate) boot: String,
 }
 
 impl ProcessId {
-    /// The process with this number, if there is one that has not ended.
+    /// Returns the identity of the process with this PID, or `None` if it has exited.
     pub(crate) fn of(pid: u32) -> Option<Self> {
         let (state, began) = stat(pid)?;
         (!matches!(state, 'Z' | 'X')).then(|| Self { pid, began, boot: boot_id() })
     }
 
-    /// Whether it still runs.
+    /// Returns whether this exact process is still running.
     pub(crate) fn is_alive(&self) -> bool {
         Self::of(self.pid).as_ref() == Some(self)
     }
 }
 
-/// Whether the arguments of a process name this text.
-pub(crate) fn is_called(pid: u32, text: &str) -> bool {
+/// Returns whether one of the process's arguments equals `text`.
+pub(crate) fn has_argument(pid: u32, text: &str) -> bool {
     let arguments = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     arguments.split(|byte| *byte == 0).any(|argument| argument == text.as_bytes())
 }
 
-/// State and begin (fields 3 and 22); the name in field 2 may hold anything, parentheses too.
+/// Returns the state and start time (fields 3 and 22 of `stat`). Parses from the last `)`, because
+/// the name in field 2 may contain any character.
 fn stat(pid: u32) -> Option<(char, u64)> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let (_, rest) = text.rsplit_once(')')?;
@@ -45,7 +47,7 @@ pub(crate) fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_string()
 }
 
-/// Bytes of memory of the host.
+/// Returns the host's total memory in bytes.
 pub(crate) fn memory_bytes() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
@@ -58,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_known_by_its_begin_and_not_by_its_number_alone() {
+    fn process_identity_includes_start_time_and_boot_id() {
         let me = ProcessId::of(std::process::id()).unwrap();
         assert!(me.is_alive());
         assert!(!ProcessId { began: me.began + 1, ..me.clone() }.is_alive());

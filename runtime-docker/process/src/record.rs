@@ -1,4 +1,4 @@
-//! What is kept of a task in its folder beside its output: a record, and the exit file that the shell writes.
+//! A task's on-disk state: its JSON record and the exit file written by the wrapper shell.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -12,38 +12,38 @@ use shoal_core::task::{ExitStatus, RunState};
 use crate::cgroup;
 use crate::proc::{self, ProcessId};
 
-/// Bytes of an exit file that are looked at; more is not ours.
+/// Maximum number of bytes read from an exit file. The shell never writes that much.
 const EXIT_FILE_BYTES_MAX: u64 = 4096;
 
-/// Extension of a folder that is being removed.
+/// Extension of a directory that is being removed.
 const GONE: &str = "gone";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
-    /// `web.1.<task id>`.
+    /// Task name, such as `web.1.<task id>`.
     pub(crate) name: String,
-    /// The node it belongs to.
+    /// ID of the owning node.
     pub(crate) node: String,
-    /// The shell that runs it, once started.
+    /// The wrapper shell, once started.
     pub(crate) process: Option<ProcessId>,
-    /// By us, so that a missing exit code means SIGKILL.
+    /// Whether this runtime killed the process. A missing exit code then means SIGKILL.
     pub(crate) killed: bool,
     pub(crate) cgroups: Vec<PathBuf>,
 }
 
-/// A task's folder.
+/// A task's directory.
 #[derive(Debug, Clone)]
-pub(crate) struct Folder {
+pub(crate) struct TaskDir {
     path: PathBuf,
     task: TaskId,
 }
 
-impl Folder {
+impl TaskDir {
     pub(crate) fn new(parent: &Path, task: TaskId) -> Self {
         Self { path: parent.join(task.to_string()), task }
     }
 
-    /// Its record; none if the task is not known here.
+    /// Reads the task's record, or returns `None` if there is none.
     pub(crate) fn read(&self) -> io::Result<Option<Record>> {
         let path = self.path.join("record.json");
         let corrupt = |error| {
@@ -60,7 +60,7 @@ impl Folder {
         }
     }
 
-    /// Replaces the record as a whole, so that a crash leaves the old or the new one.
+    /// Replaces the record atomically, so that a crash leaves either the old or the new one.
     pub(crate) fn write(&self, record: &Record) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
         let (new, at) = (self.path.join("record.new"), self.path.join("record.json"));
@@ -68,8 +68,8 @@ impl Folder {
         fs::rename(new, at)
     }
 
-    /// Renamed first: a log that turns over meanwhile finds no folder for its next file, and a crash leaves nothing that is taken for a
-    /// task's.
+    /// Removes the directory. It is renamed first, so that a concurrent log rotation cannot create
+    /// files in it and a crash leaves no partial task directory.
     pub(crate) fn remove(&self) -> io::Result<()> {
         let gone = self.path.with_extension(GONE);
         remove_all(&gone)?;
@@ -79,7 +79,7 @@ impl Folder {
         }
     }
 
-    /// Remove what a crash left of folders that were being removed.
+    /// Deletes directories whose removal was interrupted by a crash.
     pub(crate) fn clean(parent: &Path) -> io::Result<()> {
         for entry in fs::read_dir(parent)? {
             let path = entry?.path();
@@ -90,13 +90,14 @@ impl Folder {
         Ok(())
     }
 
-    /// The exit file, empty.
+    /// Creates or truncates the exit file.
     pub(crate) fn exit_file(&self) -> io::Result<File> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true).mode(0o600).open(self.path.join("exit"))
     }
 
-    /// The state of the task's process. `record` must be its newest.
+    /// Returns the state of the task's process and its PID if it is running. `record` must be up to
+    /// date.
     pub(crate) fn state(&self, record: &Record) -> (RunState, Option<u32>) {
         let before = self.shell_report();
         if let Some(code) = before.code {
@@ -108,7 +109,7 @@ impl Folder {
         if process.is_alive() {
             return (RunState::Running { healthy: None }, Some(process.pid));
         }
-        // The shell may have written the exit code since the first look.
+        // The shell may have written the exit code since the first read.
         let exit = match self.shell_report().code {
             Some(code) => self.exited(record, code, String::new()),
             None if record.killed => self.exited(record, 137, String::new()),
@@ -120,14 +121,14 @@ impl Folder {
         (exit, None)
     }
 
-    /// A process that was started just before the node died, and is in no record: its shell has written its process id, and has
-    /// the task's id among its arguments.
+    /// Finds a process that started just before a node crash and was never recorded. Uses the PID
+    /// in the exit file and checks for the task ID in the process's arguments.
     fn unrecorded(&self, shell_report: &ShellReport) -> Option<ProcessId> {
         let pid = shell_report.pid?;
-        proc::is_called(pid, &self.task.to_string()).then(|| ProcessId::of(pid))?
+        proc::has_argument(pid, &self.task.to_string()).then(|| ProcessId::of(pid))?
     }
 
-    /// Whether the shell is ready for signals, or has ended already.
+    /// Returns whether the shell is ready for signals or has already exited.
     pub(crate) fn is_settled(&self, process: &ProcessId) -> bool {
         self.shell_report().pid.is_some() || !process.is_alive()
     }
@@ -145,7 +146,7 @@ impl Folder {
         if read.is_err() {
             return ShellReport::default();
         }
-        // A line without its end is still being written.
+        // A line without a newline is still being written.
         let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
         let mut shell_report = ShellReport::default();
         for line in lines {
@@ -159,14 +160,14 @@ impl Folder {
     }
 }
 
-fn remove_all(folder: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(folder) {
+fn remove_all(dir: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-/// What the shell has written to the exit file so far.
+/// The parsed contents of the exit file.
 #[derive(Debug, Default)]
 struct ShellReport {
     pid: Option<u32>,

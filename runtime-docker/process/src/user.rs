@@ -1,15 +1,15 @@
-//! `user[:group]` by number or by name, as this host knows them.
+//! Resolves `user[:group]`, given as names or numbers, against the host's accounts.
 
 use nix::unistd::{Group, User as Account};
 
-/// Whom to run as.
+/// The user and group IDs to run as.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct User {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
 }
 
-/// Look up a user.
+/// Resolves a `user[:group]` string.
 pub(crate) fn find(text: &str) -> Result<User, String> {
     let (user, group) = text.split_once(':').map_or((text, None), |(user, group)| (user, Some(group)));
     let number = user.parse::<u32>().ok();
@@ -17,9 +17,9 @@ pub(crate) fn find(text: &str) -> Result<User, String> {
     let account = Account::from_name(user).ok().flatten().or_else(by_number);
     let (uid, own_gid) = match (account, number) {
         (Some(account), _) => (account.uid.as_raw(), account.gid.as_raw()),
-        // As with containers, a number needs no entry.
+        // As in containers, a numeric UID does not need an account.
         (None, Some(uid)) => (uid, 0),
-        (None, None) => return Err(format!("user: {user:?} is not known on this host")),
+        (None, None) => return Err(format!("unknown user {user:?} on this host")),
     };
     let gid = match group {
         None => own_gid,
@@ -33,7 +33,7 @@ fn find_group(group: &str) -> Result<u32, String> {
         return Ok(gid);
     }
     let found = Group::from_name(group).ok().flatten().map(|found| found.gid.as_raw());
-    found.ok_or_else(|| format!("user: the group {group:?} is not known on this host"))
+    found.ok_or_else(|| format!("unknown group {group:?} on this host"))
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! The controller on real processes of this machine.
-#![allow(clippy::unwrap_used, reason = "a test, and its helpers, may panic")]
+//! Tests the process controller with real processes.
+#![allow(clippy::unwrap_used, reason = "tests and their helpers may panic")]
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,27 +13,28 @@ use shoal_core::task::conformance::{Programs, check};
 use shoal_core::task::{Controller, ControllerError, ExitStatus, RunState};
 use shoal_runtime_process::ProcessController;
 
-fn controller(folder: &Path) -> ProcessController {
-    ProcessController::open(folder, NodeId::from_u128(5), "thishost", log_writer()).unwrap()
+fn controller(directory: &Path) -> ProcessController {
+    ProcessController::open(directory, NodeId::from_u128(5), "thishost", log_writer()).unwrap()
 }
 
-/// This program again, which then runs the test below alone.
+/// Returns a command line that reruns this test binary as the log writer, using the ignored test
+/// below.
 fn log_writer() -> Vec<String> {
     let own = std::env::current_exe().unwrap().to_str().unwrap().to_owned();
-    [&own, "--ignored", "--exact", "writes_the_logs_of_the_other_tests"].map(str::to_owned).into()
+    [&own, "--ignored", "--exact", "log_writer_process"].map(str::to_owned).into()
 }
 
 #[test]
-#[ignore = "run by the other tests, as the process beside the node"]
-fn writes_the_logs_of_the_other_tests() {
-    let folder = std::env::args().next_back().unwrap();
-    if Path::new(&folder).is_dir() {
-        shoal_runtime_process::write_logs(Path::new(&folder)).unwrap();
+#[ignore = "helper process for the other tests"]
+fn log_writer_process() {
+    let directory = std::env::args().next_back().unwrap();
+    if Path::new(&directory).is_dir() {
+        shoal_runtime_process::write_logs(Path::new(&directory)).unwrap();
     }
 }
 
 fn task(number: u128, container: ContainerSpec) -> Task {
-    // Control groups are the host's: no two tests, and no two runs, may share an id.
+    // Cgroups are host-wide, so task IDs must be unique across tests and runs.
     let id = TaskId::from_u128(u128::from(std::process::id()) << 32 | number);
     let spec = Arc::new(TaskSpec { container, ..TaskSpec::default() });
     Task {
@@ -55,17 +56,17 @@ fn shell(script: &str) -> ContainerSpec {
     program(&["sh", "-c", script])
 }
 
-/// The process; none if it has ended before anybody could look.
+/// Starts a task and returns its PID, or `None` if it has already exited.
 async fn start(controller: &ProcessController, task: &Task) -> Option<u32> {
     controller.prepare(task, Arc::new(|_| {})).await.unwrap();
     controller.start(task).await.unwrap().pid
 }
 
 fn log(controller: &ProcessController, task: &Task, name: &str) -> String {
-    std::fs::read_to_string(controller.task_folder(task.id).join(name)).unwrap()
+    std::fs::read_to_string(controller.task_dir(task.id).join(name)).unwrap()
 }
 
-/// The output once it is there: it passes through another process.
+/// Waits for the task's stdout, which the log writer process stores asynchronously.
 async fn output(controller: &ProcessController, task: &Task) -> String {
     for _ in 0..1000 {
         if log(controller, task, "stdout.log").ends_with('\n') {
@@ -83,7 +84,7 @@ async fn wait_for(what: &str, mut holds: impl FnMut() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    panic!("{what}: not within 20 s");
+    panic!("timed out after 20 s waiting for {what}");
 }
 
 fn is_running(pid: &str) -> bool {
@@ -92,23 +93,23 @@ fn is_running(pid: &str) -> bool {
 }
 
 #[tokio::test]
-async fn processes_keep_the_contract_of_every_runtime() {
-    let folder = tempfile::tempdir().unwrap();
+async fn process_runtime_satisfies_controller_contract() {
+    let directory = tempfile::tempdir().unwrap();
     let programs = Programs {
         pause: Arc::new(|| Box::pin(tokio::time::sleep(Duration::from_millis(300)))),
         sleeps: program(&["sleep", "600"]),
-        ends_well: program(&["true"]),
-        ends_with_3: shell("exit 3"),
-        is_stubborn: shell("trap '' TERM; while :; do sleep 1; done"),
-        is_impossible: program(&["no-such-program-here"]),
+        exits_0: program(&["true"]),
+        exits_3: shell("exit 3"),
+        ignores_stop_signal: shell("trap '' TERM; while :; do sleep 1; done"),
+        fails_to_prepare: program(&["no-such-program-here"]),
     };
-    check(&controller(folder.path()), &task(100, ContainerSpec::default()), &programs).await.unwrap();
+    check(&controller(directory.path()), &task(100, ContainerSpec::default()), &programs).await.unwrap();
 }
 
 #[tokio::test]
-async fn user_folder_and_environment_are_honoured() {
-    let folder = tempfile::tempdir().unwrap();
-    let controller = controller(folder.path());
+async fn user_workdir_and_environment_are_applied() {
+    let directory = tempfile::tempdir().unwrap();
+    let controller = controller(directory.path());
     let task = task(
         1,
         ContainerSpec {
@@ -125,9 +126,9 @@ async fn user_folder_and_environment_are_honoured() {
 }
 
 #[tokio::test]
-async fn a_program_gets_its_stop_signal_and_its_own_exit_code_counts() {
-    let folder = tempfile::tempdir().unwrap();
-    let controller = controller(folder.path());
+async fn stop_sends_configured_signal_and_reports_exit_code() {
+    let directory = tempfile::tempdir().unwrap();
+    let controller = controller(directory.path());
     let script = "trap 'echo bye; exit 7' USR1; echo up; while :; do sleep 0.05; done";
     let task = task(
         2,
@@ -144,60 +145,62 @@ async fn a_program_gets_its_stop_signal_and_its_own_exit_code_counts() {
 }
 
 #[tokio::test]
-async fn what_a_program_leaves_behind_ends_with_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let controller = controller(folder.path());
+async fn leftover_children_are_killed_when_program_exits() {
+    let directory = tempfile::tempdir().unwrap();
+    let controller = controller(directory.path());
     let task = task(3, shell("sleep 600 & echo $!"));
     start(&controller, &task).await;
     assert_eq!(controller.wait(task.id).await.unwrap().code, 0);
     let left = output(&controller, &task).await;
-    wait_for("the end of what was left", || !is_running(&left)).await;
+    wait_for("the remaining processes to exit", || !is_running(&left)).await;
 }
 
-/// Bytes that a task's folder takes on the disk.
-fn size(folder: &Path) -> u64 {
-    let entries = std::fs::read_dir(folder).unwrap();
+/// Returns the total size of the files in a task's directory.
+fn size(directory: &Path) -> u64 {
+    let entries = std::fs::read_dir(directory).unwrap();
     entries.flatten().filter_map(|entry| Some(entry.metadata().ok()?.len())).sum()
 }
 
-/// Processes that write logs into this folder.
-fn writers(folder: &Path) -> Vec<String> {
+/// Returns the PIDs of the log writers for `directory`.
+fn writers(directory: &Path) -> Vec<String> {
     let processes = std::fs::read_dir("/proc").unwrap().flatten().filter(|entry| {
         let line = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
-        line.split(|byte| *byte == 0).any(|argument| argument == folder.as_os_str().as_encoded_bytes())
+        line.split(|byte| *byte == 0).any(|argument| argument == directory.as_os_str().as_encoded_bytes())
     });
     processes.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
 #[tokio::test]
-async fn a_flood_of_output_takes_bounded_room_and_goes_on_without_the_node() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = controller(folder.path());
+async fn log_flood_stays_bounded_while_node_is_down() {
+    let directory = tempfile::tempdir().unwrap();
+    let first = controller(directory.path());
     let (flood, quiet) = (task(10, shell("yes >&2 & yes")), task(11, shell("echo begun; sleep 600")));
     start(&first, &flood).await;
     start(&first, &quiet).await;
-    let (path, room) = (first.task_folder(flood.id), 4 * (8 << 20) + 4096);
-    wait_for("a second file", || path.join("stdout.log.1").exists() && path.join("stderr.log.1").exists())
-        .await;
-    assert_eq!(writers(folder.path()).len(), 1);
+    let (path, available) = (first.task_dir(flood.id), 4 * (8 << 20) + 4096);
+    wait_for("a second log file", || {
+        path.join("stdout.log.1").exists() && path.join("stderr.log.1").exists()
+    })
+    .await;
+    assert_eq!(writers(directory.path()).len(), 1);
     drop(first);
     for _ in 0..100 {
-        assert!(size(&path) <= room, "{} bytes", size(&path));
+        assert!(size(&path) <= available, "{} bytes", size(&path));
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let second = controller(folder.path());
+    let second = controller(directory.path());
     assert_eq!(second.inspect(flood.id).await.unwrap().state, RunState::Running { healthy: None });
     assert_eq!(output(&second, &quiet).await, "begun\n");
     second.remove(flood.id).await.unwrap();
     second.remove(quiet.id).await.unwrap();
-    wait_for("the end of the process that writes", || writers(folder.path()).is_empty()).await;
+    wait_for("the log writer to exit", || writers(directory.path()).is_empty()).await;
 }
 
 #[tokio::test]
-async fn a_child_that_keeps_the_output_open_does_not_hold_up_the_end_of_its_task() {
-    let folder = tempfile::tempdir().unwrap();
-    let controller = controller(folder.path());
-    // In a session of its own it is out of the reach of the shell that ends the rest.
+async fn detached_child_holding_stdout_does_not_delay_exit() {
+    let directory = tempfile::tempdir().unwrap();
+    let controller = controller(directory.path());
+    // `setsid` moves the child out of the process group that the wrapper shell kills.
     let task =
         task(12, shell("setsid sh -c 'echo $$; while sleep 0.05; do echo more; done' & sleep 0.5; exit 3"));
     start(&controller, &task).await;
@@ -206,41 +209,41 @@ async fn a_child_that_keeps_the_output_open_does_not_hold_up_the_end_of_its_task
     let before = output(&controller, &task).await;
     wait_for("more output", || log(&controller, &task, "stdout.log").len() > before.len()).await;
     controller.remove(task.id).await.unwrap();
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "something is left");
+    assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0, "files or processes remain");
     let child = before.lines().next().unwrap();
-    assert!(is_running(child), "its output was taken away");
+    assert!(is_running(child), "the child was killed by a closed output pipe");
     drop(controller);
-    assert_eq!(writers(folder.path()).len(), 1);
+    assert_eq!(writers(directory.path()).len(), 1);
     assert!(std::process::Command::new("kill").args(["-9", child]).status().unwrap().success());
-    wait_for("the end of the process that writes", || writers(folder.path()).is_empty()).await;
+    wait_for("the log writer to exit", || writers(directory.path()).is_empty()).await;
 }
 
 #[tokio::test]
-async fn another_process_writes_when_the_first_was_killed() {
-    let folder = tempfile::tempdir().unwrap();
-    let controller = controller(folder.path());
+async fn killed_log_writer_is_restarted() {
+    let directory = tempfile::tempdir().unwrap();
+    let controller = controller(directory.path());
     let (a, b) = (task(13, shell("echo a")), task(14, shell("echo b")));
     start(&controller, &a).await;
     assert_eq!(output(&controller, &a).await, "a\n");
-    let first = writers(folder.path()).remove(0);
+    let first = writers(directory.path()).remove(0);
     assert!(std::process::Command::new("kill").args(["-9", &first]).status().unwrap().success());
-    // Reaped, its last thread has closed everything.
-    wait_for("its end", || !Path::new("/proc").join(&first).exists()).await;
+    // Wait until it is reaped, when all of its threads have closed their descriptors.
+    wait_for("the process to exit", || !Path::new("/proc").join(&first).exists()).await;
     start(&controller, &b).await;
     assert_eq!(output(&controller, &b).await, "b\n");
 }
 
 #[tokio::test]
-async fn a_restarted_node_adopts_its_processes_and_learns_how_they_end() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = controller(folder.path());
-    let flag = folder.path().join("flag");
+async fn restarted_node_adopts_processes_and_reads_exit_codes() {
+    let directory = tempfile::tempdir().unwrap();
+    let first = controller(directory.path());
+    let flag = directory.path().join("flag");
     let script = format!("while ! test -e {}; do sleep 0.05; done; exit 5", flag.display());
     let (a, b) = (task(4, shell(&script)), task(5, program(&["sleep", "600"])));
     let pid = start(&first, &a).await;
     start(&first, &b).await;
     drop(first);
-    let second = controller(folder.path());
+    let second = controller(directory.path());
     assert_eq!(second.list().await.unwrap().len(), 2);
     let found = second.inspect(a.id).await.unwrap();
     assert_eq!((found.state, found.status.pid), (RunState::Running { healthy: None }, pid));
@@ -248,24 +251,24 @@ async fn a_restarted_node_adopts_its_processes_and_learns_how_they_end() {
     std::fs::write(flag, "").unwrap();
     assert_eq!(second.wait(a.id).await.unwrap().code, 5);
     assert_eq!(second.stop(&b).await.unwrap().code, 143);
-    // Another node's folder is not ours.
-    let other = ProcessController::open(folder.path(), NodeId::from_u128(6), "x", log_writer()).unwrap();
+    // A controller for another node ID does not see these tasks.
+    let other = ProcessController::open(directory.path(), NodeId::from_u128(6), "x", log_writer()).unwrap();
     assert_eq!(other.list().await.unwrap(), []);
     assert_eq!(other.inspect(a.id).await, Err(ControllerError::NotFound(a.id)));
 }
 
 #[tokio::test]
-async fn a_reused_process_number_is_not_mistaken() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = controller(folder.path());
+async fn reused_pid_is_not_mistaken_for_task() {
+    let directory = tempfile::tempdir().unwrap();
+    let first = controller(directory.path());
     let task = task(6, program(&["sleep", "600"]));
     let pid = start(&first, &task).await.unwrap();
-    let path = first.task_folder(task.id).join("record.json");
+    let path = first.task_dir(task.id).join("record.json");
     let record = std::fs::read_to_string(&path).unwrap();
-    // As if the number had been given to a process that began later: the one that has it is left alone.
+    // Change the recorded start time to simulate PID reuse. The running process must not be killed.
     let began = record.split("\"began\":").nth(1).unwrap().split(',').next().unwrap().to_string();
     std::fs::write(&path, record.replace(&began, "1")).unwrap();
-    let second = controller(folder.path());
+    let second = controller(directory.path());
     let RunState::Exited(exit) = second.inspect(task.id).await.unwrap().state else { panic!("alive") };
     assert_eq!((exit.code, exit.error.as_str()), (-1, "exit status unknown"));
     second.remove(task.id).await.unwrap();
@@ -275,26 +278,26 @@ async fn a_reused_process_number_is_not_mistaken() {
 }
 
 #[tokio::test]
-async fn a_process_whose_record_was_lost_between_start_and_write_is_found() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = controller(folder.path());
+async fn started_but_unrecorded_process_is_adopted() {
+    let directory = tempfile::tempdir().unwrap();
+    let first = controller(directory.path());
     let task = task(7, program(&["sleep", "600"]));
     first.prepare(&task, Arc::new(|_| {})).await.unwrap();
-    let path = first.task_folder(task.id).join("record.json");
+    let path = first.task_dir(task.id).join("record.json");
     let before = std::fs::read(&path).unwrap();
     let pid = first.start(&task).await.unwrap().pid;
     tokio::time::sleep(Duration::from_millis(100)).await;
     std::fs::write(&path, before).unwrap();
-    let second = controller(folder.path());
+    let second = controller(directory.path());
     assert_eq!(second.start(&task).await.unwrap().pid, pid);
     second.remove(task.id).await.unwrap();
     assert!(!is_running(&pid.unwrap().to_string()));
 }
 
 #[tokio::test]
-async fn what_a_process_cannot_have_is_refused_by_name() {
-    let folder = tempfile::tempdir().unwrap();
-    let controller = controller(folder.path());
+async fn unsupported_or_invalid_spec_is_rejected_with_reason() {
+    let directory = tempfile::tempdir().unwrap();
+    let controller = controller(directory.path());
     let mount = Mount {
         kind: MountKind::Bind,
         source: "/tmp".into(),
@@ -323,10 +326,10 @@ async fn what_a_process_cannot_have_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn a_reserved_image_runs_the_node_s_own_program() {
-    let folder = tempfile::tempdir().unwrap();
+async fn mapped_image_name_runs_configured_program() {
+    let directory = tempfile::tempdir().unwrap();
     let program = vec!["/bin/echo".to_string(), "own".into()];
-    let controller = controller(folder.path()).with_program("shoal/demo:1", program);
+    let controller = controller(directory.path()).with_program("shoal/demo:1", program);
     let spec = ContainerSpec {
         image: "shoal/demo:1".into(),
         args: vec!["and more".into()],
@@ -339,16 +342,16 @@ async fn a_reserved_image_runs_the_node_s_own_program() {
 }
 
 #[tokio::test]
-async fn a_process_out_of_memory_is_told_as_such_where_cgroups_allow() {
+async fn oom_kill_is_reported() {
     let probe = ["/sys/fs/cgroup/memory", "/sys/fs/cgroup/cgroup.controllers"];
     let root =
         std::fs::metadata("/proc/self").is_ok_and(|own| std::os::unix::fs::MetadataExt::uid(&own) == 0);
     if !root || !probe.iter().any(|path| Path::new(path).exists()) {
-        println!("SKIPPED a_process_out_of_memory_is_told_as_such: no cgroups to write here");
+        println!("SKIPPED oom_kill_is_reported: no cgroups to write here");
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
-    let controller = controller(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let controller = controller(directory.path());
     let mut task = task(9, shell("x=aaaaaaaa; while :; do x=$x$x; done"));
     let limits =
         Resources { memory_bytes: 16 << 20, pids: 20, nano_cpus: 500_000_000, ..Resources::default() };
@@ -363,9 +366,9 @@ async fn a_process_out_of_memory_is_told_as_such_where_cgroups_allow() {
 }
 
 #[tokio::test]
-async fn a_node_describes_this_host() {
-    let folder = tempfile::tempdir().unwrap();
-    let description = controller(folder.path()).describe().await.unwrap();
+async fn describe_reports_host_resources() {
+    let directory = tempfile::tempdir().unwrap();
+    let description = controller(directory.path()).describe().await.unwrap();
     assert_eq!(description.engine.version, "process");
     assert!(description.resources.nano_cpus > 0 && description.resources.memory_bytes > 0);
 }

@@ -1,5 +1,6 @@
-//! What the tests on a real engine share: an image made from this machine's busybox, tasks, a socket that can be cut.
-#![allow(dead_code, reason = "each test binary uses its part")]
+//! Helpers for tests against a real engine: a busybox image, task builders and a proxy socket that
+//! simulates outages.
+#![allow(dead_code, reason = "each test binary uses only some of the helpers")]
 
 use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
@@ -13,19 +14,19 @@ use shoal_runtime_docker::DockerController;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::AbortHandle;
 
-/// Path of the engine's socket; another engine than the machine's own can be named.
+/// Returns the engine's socket path, which `SHOAL_TEST_ENGINE` can override.
 pub(crate) fn socket() -> String {
     std::env::var("SHOAL_TEST_ENGINE").unwrap_or_else(|_| "/var/run/docker.sock".into())
 }
 
-/// The plain client on that engine.
+/// Builds a `docker` CLI command for that engine.
 pub(crate) fn docker(args: &[&str]) -> Command {
     let mut command = Command::new("docker");
     command.arg("-H").arg(format!("unix://{}", socket())).args(args);
     command
 }
 
-/// An image with busybox alone; removed with its last user.
+/// An image that contains only busybox. It is removed on drop.
 pub(crate) struct Image(pub(crate) String);
 
 impl Drop for Image {
@@ -34,7 +35,7 @@ impl Drop for Image {
     }
 }
 
-/// The image; none where there is no engine to test on.
+/// Returns the shared test image, or `None` if the engine or busybox is unavailable.
 pub(crate) fn image(test: &str) -> Option<Arc<Image>> {
     static SHARED: Mutex<Weak<Image>> = Mutex::new(Weak::new());
     let socket = socket();
@@ -64,7 +65,7 @@ fn unique() -> u128 {
     (random & !0xffff_ffff) | u128::from(count << 12)
 }
 
-/// A node of its own for each test, and its controller on `socket`.
+/// Creates a controller on `socket` with a unique node ID, to isolate each test.
 pub(crate) fn controller(socket: &str) -> DockerController {
     DockerController::connect(socket, NodeId::from_u128(unique()))
 }
@@ -87,7 +88,7 @@ pub(crate) fn program(image: &Image, args: &[&str]) -> ContainerSpec {
         image: image.0.clone(),
         command: vec!["/bin/busybox".into()],
         args: args.iter().map(ToString::to_string).collect(),
-        // As process 1, busybox would not hear SIGTERM.
+        // As PID 1, busybox would ignore SIGTERM.
         init: Some(true),
         stop_grace_period: Some(Duration::from_secs(1)),
         ..ContainerSpec::default()
@@ -98,24 +99,24 @@ pub(crate) fn silent() -> Progress {
     Arc::new(|_| {})
 }
 
-/// A socket before the engine's that can be cut, made to hang, and mended.
-pub(crate) struct Cable {
+/// A proxy for the engine's socket that can be disconnected, made to hang and restored.
+pub(crate) struct EngineProxy {
     pub(crate) path: PathBuf,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     work: Option<AbortHandle>,
 }
 
-impl Cable {
+impl EngineProxy {
     pub(crate) fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        Self { path: folder.path().join("engine.sock"), folder, work: None }
+        let dir = tempfile::tempdir().unwrap();
+        Self { path: dir.path().join("engine.sock"), dir, work: None }
     }
 
     pub(crate) fn socket(&self) -> &str {
         self.path.to_str().unwrap()
     }
 
-    /// Connections in use break too.
+    /// Removes the socket and breaks open connections.
     pub(crate) fn cut(&mut self) {
         if let Some(work) = self.work.take() {
             work.abort();
@@ -123,7 +124,7 @@ impl Cable {
         let _ = std::fs::remove_file(&self.path);
     }
 
-    pub(crate) fn mend(&mut self) {
+    pub(crate) fn reconnect(&mut self) {
         self.cut();
         let listener = UnixListener::bind(&self.path).unwrap();
         let work = tokio::spawn(async move {
@@ -139,7 +140,7 @@ impl Cable {
         self.work = Some(work.abort_handle());
     }
 
-    /// Takes connections and never answers.
+    /// Accepts connections and never responds.
     pub(crate) fn hang(&mut self) {
         self.cut();
         let listener = UnixListener::bind(&self.path).unwrap();
@@ -153,7 +154,7 @@ impl Cable {
     }
 }
 
-impl Drop for Cable {
+impl Drop for EngineProxy {
     fn drop(&mut self) {
         self.cut();
     }

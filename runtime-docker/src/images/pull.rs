@@ -1,4 +1,4 @@
-//! Fetches an image that is not there.
+//! Pulls images from registries.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,23 +7,25 @@ use bollard::models::CreateImageInfo;
 use bollard::query_parameters::CreateImageOptionsBuilder;
 use bollard::{BollardRequest, Docker};
 use futures_util::StreamExt;
+use shoal_core::image::Reference;
 use shoal_core::model::RegistryAuth;
 use shoal_core::task::{ControllerError, Progress};
 
 use crate::call::Failure;
 
-/// A registry may be slow, but not silent for longer.
-const SILENCE_MAX: Duration = Duration::from_secs(120);
-/// Layers that are followed.
+/// Maximum time without progress output during a pull.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum number of layers tracked for progress reporting.
 const LAYERS_MAX: usize = 512;
 
-/// Why a pull failed: refused with a message of the engine or the registry, or nobody there to do it.
+/// Failure of a pull. `Rejected` means that the engine or registry returned an error, and
+/// `Unavailable` that one of them was unreachable.
 pub(crate) enum PullError {
-    Refused(String),
+    Rejected(String),
     Unavailable(ControllerError),
 }
 
-/// Pull an image; tells how many layers are there.
+/// Pulls an image and reports the number of completed layers through `progress`.
 pub(crate) async fn pull(
     docker: &Docker,
     image: &str,
@@ -35,16 +37,20 @@ pub(crate) async fn pull(
         Some(auth) => with_auth(docker.clone(), auth)?,
         None => docker.clone(),
     };
-    let (name, tag) = split_reference(image);
-    let options = CreateImageOptionsBuilder::default().from_image(name).tag(tag).build();
+    // Always pass a tag or digest, or the engine would pull every tag.
+    let reference = Reference::parse(image);
+    let options = CreateImageOptionsBuilder::default()
+        .from_image(reference.repository)
+        .tag(reference.version())
+        .build();
     let mut lines = std::pin::pin!(docker.create_image(Some(options), None, None));
     let mut layers = Layers::default();
     loop {
-        let line = match tokio::time::timeout(SILENCE_MAX, lines.next()).await {
+        let line = match tokio::time::timeout(PROGRESS_TIMEOUT, lines.next()).await {
             Ok(Some(Ok(line))) => line,
             Ok(None) => return Ok(()),
             Ok(Some(Err(error))) => return Err(sort(Failure::Engine(error))),
-            Err(_) => return Err(sort(Failure::TimeOut(SILENCE_MAX))),
+            Err(_) => return Err(sort(Failure::Timeout(PROGRESS_TIMEOUT))),
         };
         if let Some((done, all)) = layers.take(&line) {
             progress(format!("pulling {image}: {done} of {all} layers"));
@@ -54,20 +60,21 @@ pub(crate) async fn pull(
 
 fn sort(failure: Failure) -> PullError {
     use bollard::errors::Error;
-    let answered = failure.status().is_some_and(|status| !matches!(status, 502..=504))
+    let responded = failure.status().is_some_and(|status| !matches!(status, 502..=504))
         || matches!(failure, Failure::Engine(Error::DockerStreamError { .. }));
-    if answered {
-        PullError::Refused(failure.message())
+    if responded {
+        PullError::Rejected(failure.message())
     } else {
         PullError::Unavailable(failure.unavailable())
     }
 }
 
-/// The credentials go out in the very form in which the client sent them: the engine reads URL-safe base64, which the
-/// client library would not produce.
+/// Sends the registry credentials exactly as the client provided them. The engine expects URL-safe
+/// base64, which bollard would not produce.
 fn with_auth(docker: Docker, auth: &RegistryAuth) -> Result<Docker, PullError> {
-    let mut value = bollard_header(&auth.0.0)
-        .ok_or_else(|| PullError::Refused("the registry credentials are not a header value".into()))?;
+    let mut value = bollard_header(&auth.0.0).ok_or_else(|| {
+        PullError::Rejected("invalid registry credentials: not a valid HTTP header value".into())
+    })?;
     value.set_sensitive(true);
     Ok(docker.with_request_modifier(move |mut request: BollardRequest| {
         request.headers_mut().insert("x-registry-auth", value.clone());
@@ -79,23 +86,12 @@ fn bollard_header(bytes: &[u8]) -> Option<http::HeaderValue> {
     http::HeaderValue::from_bytes(bytes).ok()
 }
 
-/// Name, and tag or digest; `latest` if the reference has neither, since the engine would fetch all tags.
-fn split_reference(image: &str) -> (&str, &str) {
-    let (name, digest) = image.split_once('@').map_or((image, None), |(name, digest)| (name, Some(digest)));
-    let last = name.rfind('/').map_or(0, |slash| slash + 1);
-    let (name, tag) = match name[last..].find(':') {
-        Some(colon) => (&name[..last + colon], Some(&name[last + colon + 1..])),
-        None => (name, None),
-    };
-    (name, digest.or(tag).unwrap_or("latest"))
-}
-
-/// Which layers were named, and which of them are there.
+/// Completion state of each layer seen in the pull output.
 #[derive(Default)]
 struct Layers(BTreeMap<String, bool>);
 
 impl Layers {
-    /// Done and all, if that changed.
+    /// Records a progress line. Returns the completed and total layer counts if they changed.
     fn take(&mut self, line: &CreateImageInfo) -> Option<(usize, usize)> {
         let (id, status) = (line.id.as_deref()?, line.status.as_deref()?);
         if status.starts_with("Pulling from") || self.0.len() >= LAYERS_MAX {
@@ -112,20 +108,6 @@ impl Layers {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn references_are_split_into_name_and_tag_or_digest() {
-        for (image, name, tag) in [
-            ("busybox", "busybox", "latest"),
-            ("busybox:1", "busybox", "1"),
-            ("host:5000/a/b", "host:5000/a/b", "latest"),
-            ("host:5000/a/b:2", "host:5000/a/b", "2"),
-            ("a/b@sha256:ff", "a/b", "sha256:ff"),
-            ("host:5000/b:2@sha256:ff", "host:5000/b", "sha256:ff"),
-        ] {
-            assert_eq!(split_reference(image), (name, tag), "{image}");
-        }
-    }
 
     #[test]
     fn progress_counts_layers() {

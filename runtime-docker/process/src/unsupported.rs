@@ -1,31 +1,34 @@
-//! What a plain process cannot have is refused by name, never left out silently.
+//! Detects container features that a plain process cannot provide, so that they are rejected rather
+//! than silently ignored.
 
 use shoal_core::model::{EngineNetwork, HostAccess, PortMode, Task};
 
-/// Names of what the task asks for and cannot get here.
-pub(crate) fn impossible(task: &Task) -> Vec<&'static str> {
+/// Returns the names of the unsupported features that `task` uses.
+pub(crate) fn unsupported_features(task: &Task) -> Vec<&'static str> {
     let container = &task.spec.container;
-    // A check that is switched off, or inherited from an image that is not looked at, is none.
+    // A disabled health check needs no support. Neither does one inherited from the image, because
+    // the image is ignored.
     let checks = container.healthcheck.as_ref().is_some_and(|check| {
         !check.test.is_empty() && check.test.first().map(String::as_str) != Some("NONE")
     });
-    // A process opens its port itself; only another number outside cannot be had.
+    // A process binds its port directly, so only publishing it under a different number is
+    // unsupported.
     let maps_ports = task.ports.iter().any(|port| {
         port.mode == PortMode::Host && port.published_port != 0 && port.published_port != port.target_port
     });
     let options = &container.options;
     let is_confined = options.seccomp.is_some() || options.selinux.is_some() || options.no_new_privileges;
-    // Its network is the host's own in any case.
+    // A process always uses the host's network.
     let has_own_network = options.engine_network.is_some_and(|network| network != EngineNetwork::Host);
-    let asked = [
+    let requested = [
         ("secrets and configs", !options.grants.is_empty()),
         ("privileges", is_confined || options.is_apparmor_off),
         (
-            "power over the host",
-            HostAccess::of_labels(&container.labels).is_ok_and(|it| !it.powers().is_empty()),
+            "host access",
+            HostAccess::from_labels(&container.labels).is_ok_and(|it| !it.required_permissions().is_empty()),
         ),
         ("oom score", options.oom_score_adj != 0),
-        ("a network of its own", has_own_network),
+        ("network isolation", has_own_network),
         ("mounts", !container.mounts.is_empty()),
         ("port mapping", maps_ports),
         ("hostname", !container.hostname.is_empty()),
@@ -41,7 +44,7 @@ pub(crate) fn impossible(task: &Task) -> Vec<&'static str> {
         ("ulimits", !container.ulimits.is_empty()),
         ("log driver", task.spec.log_driver.is_some()),
     ];
-    asked.into_iter().filter_map(|(name, asked)| asked.then_some(name)).collect()
+    requested.into_iter().filter_map(|(name, requested)| requested.then_some(name)).collect()
 }
 
 fn has_dns(task: &Task) -> bool {

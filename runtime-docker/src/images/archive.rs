@@ -1,0 +1,387 @@
+//! Verifies an untrusted `docker save` archive while it streams into the local engine.
+//!
+//! Every regular file is forwarded under a generated name, which makes it an opaque blob to the
+//! engine. The sender's names, links, tags and manifest list are dropped. At the end, the image is
+//! assembled by following digests from the trusted ID. Only then are the files appended that make
+//! the engine import it.
+//!
+//! Formats: <https://github.com/opencontainers/image-spec> (image layout, index, manifest, config)
+//! and <https://github.com/moby/docker-image-spec> (`manifest.json`).
+
+use std::collections::BTreeMap;
+
+use ring::digest::{Context, SHA256};
+use serde::Deserialize;
+use serde_json::json;
+use shoal_core::model::Digest;
+use tar::{EntryType, Header, PaxExtensions};
+
+const BLOCK_BYTES: usize = 512;
+const ENTRIES_MAX: usize = 8192;
+/// Maximum size of an index, manifest, image configuration or PAX header.
+const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
+/// Maximum total size of the JSON files that are kept until the end of the archive.
+const KEPT_BYTES_MAX: usize = 4 << 20;
+/// Maximum number of documents that are parsed to find one image.
+const VISITS_MAX: usize = 64;
+const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
+const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ArchiveError {
+    #[error("invalid archive: {0}")]
+    Invalid(&'static str),
+    #[error("the archive is larger than {0} bytes")]
+    TooLarge(u64),
+    #[error("the archive does not contain {0}")]
+    Missing(Digest),
+    #[error("the image is not built for this node's architecture, {0}: use a multi-platform image")]
+    Platform(&'static str),
+}
+
+/// The tar entry whose content is being read.
+struct Entry {
+    remaining: u64,
+    /// Bytes between the content and the next header.
+    padding: usize,
+    kind: EntryKind,
+    /// The content so far, if it may be needed later.
+    kept: Option<Vec<u8>>,
+}
+
+enum EntryKind {
+    File(Box<Context>),
+    /// A PAX header, which overrides fields of the next header. Files of 8 GiB or more need one for
+    /// their size.
+    Pax,
+    Ignored,
+}
+
+/// The fields that are read from an index, a manifest or an image configuration.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Document {
+    media_type: Option<String>,
+    manifests: Option<Vec<Descriptor>>,
+    config: Option<Descriptor>,
+    layers: Option<Vec<Descriptor>>,
+    rootfs: Option<RootFs>,
+    architecture: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Descriptor {
+    /// Empty for the unrelated `config` object of an image configuration.
+    #[serde(default)]
+    digest: String,
+    platform: Option<Platform>,
+}
+
+#[derive(Deserialize)]
+struct Platform {
+    architecture: String,
+    os: Option<String>,
+    #[serde(default)]
+    variant: String,
+}
+
+#[derive(Deserialize)]
+struct RootFs {
+    diff_ids: Option<Vec<String>>,
+}
+
+/// The file names of a verified image in the output.
+struct Files {
+    config: String,
+    layers: Vec<String>,
+}
+
+/// Turns an untrusted archive into one with a single verified image and no tags. Uses at most about
+/// 6 MiB of memory.
+pub(super) struct ArchiveFilter {
+    id: Digest,
+    architecture: &'static str,
+    bytes_max: u64,
+    name_prefix: String,
+    received: u64,
+    entries: usize,
+    header: Vec<u8>,
+    entry: Option<Entry>,
+    next_size: Option<u64>,
+    is_complete: bool,
+    /// The tar entry number of each file, by the digest of its content.
+    blobs: BTreeMap<Digest, usize>,
+    documents: BTreeMap<Digest, Vec<u8>>,
+    kept_bytes: usize,
+}
+
+impl ArchiveFilter {
+    /// Creates a filter for image `id`. `architecture` uses Go's `GOARCH` names. `name_prefix` must
+    /// differ between transfers, because containerd resumes an interrupted import of a file with
+    /// the same name.
+    pub(super) fn new(id: Digest, architecture: &'static str, bytes_max: u64, name_prefix: String) -> Self {
+        Self {
+            id,
+            architecture,
+            bytes_max,
+            name_prefix,
+            received: 0,
+            entries: 0,
+            header: Vec::new(),
+            entry: None,
+            next_size: None,
+            is_complete: false,
+            blobs: BTreeMap::new(),
+            documents: BTreeMap::new(),
+            kept_bytes: 0,
+        }
+    }
+
+    /// Returns whether the archive's end marker has been read.
+    pub(super) fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    /// Consumes a chunk of the archive and returns the filtered output.
+    pub(super) fn push(&mut self, mut input: &[u8]) -> Result<Vec<u8>, ArchiveError> {
+        let mut output = Vec::with_capacity(input.len());
+        while !input.is_empty() && !self.is_complete {
+            let used = match self.entry.take() {
+                Some(entry) => self.read_content(entry, input, &mut output),
+                None => self.read_header(input, &mut output)?,
+            };
+            self.received += used as u64;
+            input = &input[used..];
+        }
+        Ok(output)
+    }
+
+    fn read_header(&mut self, input: &[u8], output: &mut Vec<u8>) -> Result<usize, ArchiveError> {
+        let used = input.len().min(BLOCK_BYTES - self.header.len());
+        self.header.extend_from_slice(&input[..used]);
+        if self.header.len() < BLOCK_BYTES {
+            return Ok(used);
+        }
+        let block = std::mem::take(&mut self.header);
+        if block.iter().all(|byte| *byte == 0) {
+            self.is_complete = true;
+            return Ok(used);
+        }
+        self.entries += 1;
+        if self.entries > ENTRIES_MAX {
+            return Err(ArchiveError::Invalid("too many files"));
+        }
+        let header = Header::from_byte_slice(&block);
+        let size = self.next_size.take().or_else(|| header.entry_size().ok());
+        let size = size.ok_or(ArchiveError::Invalid("malformed tar header"))?;
+        if self.received.saturating_add(size) > self.bytes_max {
+            return Err(ArchiveError::TooLarge(self.bytes_max));
+        }
+        let kind = match header.entry_type() {
+            EntryType::Regular => {
+                write_header(output, &self.file_name(self.entries), size)?;
+                EntryKind::File(Box::new(Context::new(&SHA256)))
+            }
+            EntryType::XHeader => EntryKind::Pax,
+            _ => EntryKind::Ignored,
+        };
+        let entry = Entry {
+            remaining: size,
+            padding: padding(size),
+            kind,
+            kept: (size <= DOCUMENT_BYTES_MAX).then(Vec::new),
+        };
+        // Make this the current entry, or finish it now if it is empty.
+        self.read_content(entry, &[], output);
+        Ok(used)
+    }
+
+    fn read_content(&mut self, mut entry: Entry, input: &[u8], output: &mut Vec<u8>) -> usize {
+        let (content, rest) =
+            input.split_at(input.len().min(usize::try_from(entry.remaining).unwrap_or(usize::MAX)));
+        let padding = rest.len().min(entry.padding);
+        entry.remaining -= content.len() as u64;
+        entry.padding -= padding;
+        if let Some(kept) = &mut entry.kept {
+            kept.extend_from_slice(content);
+        }
+        if let EntryKind::File(hash) = &mut entry.kind {
+            hash.update(content);
+            output.extend_from_slice(content);
+            output.resize(output.len() + padding, 0);
+        }
+        if entry.remaining == 0 && entry.padding == 0 {
+            self.end_entry(entry);
+        } else {
+            self.entry = Some(entry);
+        }
+        content.len() + padding
+    }
+
+    fn end_entry(&mut self, entry: Entry) {
+        let mut kept = entry.kept.unwrap_or_default();
+        match entry.kind {
+            EntryKind::File(hash) => {
+                let mut digest = Digest([0; 32]);
+                digest.0.copy_from_slice(hash.finish().as_ref());
+                self.blobs.insert(digest, self.entries);
+                if kept.trim_ascii_start().starts_with(b"{") && self.kept_bytes + kept.len() <= KEPT_BYTES_MAX
+                {
+                    kept.shrink_to_fit();
+                    self.kept_bytes += kept.len();
+                    self.documents.insert(digest, kept);
+                }
+            }
+            EntryKind::Pax => {
+                let size =
+                    PaxExtensions::new(&kept).map_while(Result::ok).find(|field| field.key() == Ok("size"));
+                self.next_size = size.and_then(|field| field.value().ok()?.parse().ok());
+            }
+            EntryKind::Ignored => {}
+        }
+    }
+
+    /// Verifies the image and returns the rest of the output.
+    pub(super) fn finish(&self) -> Result<Vec<u8>, ArchiveError> {
+        if self.entry.is_some() || !self.header.is_empty() {
+            return Err(ArchiveError::Invalid("unexpected end"));
+        }
+        let Files { config, layers } = self.files(self.id, &mut 0)?;
+        let mut files =
+            vec![("manifest.json", json!([{ "Config": config, "RepoTags": null, "Layers": layers }]))];
+        let root = self.document(self.id)?;
+        if root.rootfs.is_none() {
+            // With the original manifest, the containerd image store gives the image the same ID.
+            let default = if root.manifests.is_some() { OCI_INDEX } else { OCI_MANIFEST };
+            let descriptor = json!({
+                "mediaType": root.media_type.as_deref().unwrap_or(default),
+                "digest": self.id.to_string(),
+                "size": self.documents.get(&self.id).map(Vec::len),
+            });
+            files.push(("index.json", json!({ "schemaVersion": 2, "manifests": [descriptor] })));
+            files.push(("oci-layout", json!({ "imageLayoutVersion": "1.0.0" })));
+        }
+        let mut output = Vec::new();
+        for (name, content) in files {
+            write_file(&mut output, name, content.to_string().as_bytes())?;
+        }
+        output.resize(output.len() + 2 * BLOCK_BYTES, 0);
+        Ok(output)
+    }
+
+    /// Follows an index, manifest or configuration to the image for this architecture.
+    fn files(&self, digest: Digest, visits: &mut usize) -> Result<Files, ArchiveError> {
+        *visits += 1;
+        if *visits > VISITS_MAX {
+            return Err(ArchiveError::Invalid("too many manifests"));
+        }
+        match self.document(digest)? {
+            Document { rootfs: Some(rootfs), .. } => self.image(digest, rootfs.diff_ids.iter().flatten()),
+            Document { config: Some(config), layers, .. } => {
+                self.image(parse(&config.digest)?, layers.iter().flatten().map(|layer| &layer.digest))
+            }
+            Document { manifests, .. } => {
+                let candidates = self.candidates(manifests.unwrap_or_default());
+                let mut result = Err(ArchiveError::Platform(self.architecture));
+                for manifest in candidates {
+                    result = self.files(parse(&manifest.digest)?, visits);
+                    if result.is_ok() {
+                        break;
+                    }
+                }
+                result
+            }
+        }
+    }
+
+    /// Returns the manifests of an index that this node can run. If the index has a baseline
+    /// variant, only that one is returned, so the sender cannot force another by omitting it.
+    fn candidates(&self, mut manifests: Vec<Descriptor>) -> Vec<Descriptor> {
+        let is_native = |it: &Platform| {
+            it.architecture == self.architecture && it.os.as_deref().is_none_or(|os| os == "linux")
+        };
+        let is_baseline = |it: &Platform| matches!(it.variant.as_str(), "" | "v1" | "v8");
+        manifests.retain(|it| it.platform.as_ref().is_none_or(is_native));
+        match manifests.iter().position(|it| it.platform.as_ref().is_some_and(is_baseline)) {
+            Some(index) => vec![manifests.swap_remove(index)],
+            None => manifests.into_iter().take(VISITS_MAX).collect(),
+        }
+    }
+
+    fn image<'a>(
+        &self,
+        config: Digest,
+        layers: impl Iterator<Item = &'a String>,
+    ) -> Result<Files, ArchiveError> {
+        let architecture = self.document(config)?.architecture.unwrap_or_default();
+        let is_compatible = matches!(
+            (self.architecture, architecture.as_str()),
+            ("amd64", "386") | ("arm64", "arm") | (_, "")
+        );
+        if architecture != self.architecture && !is_compatible {
+            return Err(ArchiveError::Platform(self.architecture));
+        }
+        let name = |digest| {
+            self.blobs.get(&digest).map(|entry| self.file_name(*entry)).ok_or(ArchiveError::Missing(digest))
+        };
+        Ok(Files {
+            config: name(config)?,
+            layers: layers.map(|layer| name(parse(layer)?)).collect::<Result<_, _>>()?,
+        })
+    }
+
+    fn document(&self, digest: Digest) -> Result<Document, ArchiveError> {
+        let bytes = self.documents.get(&digest).ok_or(ArchiveError::Missing(digest))?;
+        serde_json::from_slice(bytes).map_err(|_| ArchiveError::Invalid("malformed manifest"))
+    }
+
+    fn file_name(&self, entry: usize) -> String {
+        format!("{}-{entry}", self.name_prefix)
+    }
+}
+
+fn parse(digest: &str) -> Result<Digest, ArchiveError> {
+    digest.parse().map_err(|_| ArchiveError::Invalid("unsupported digest"))
+}
+
+fn padding(size: u64) -> usize {
+    (size.wrapping_neg() % BLOCK_BYTES as u64) as usize
+}
+
+fn write_header(output: &mut Vec<u8>, name: &str, size: u64) -> Result<(), ArchiveError> {
+    let mut header = Header::new_gnu();
+    header.set_path(name).map_err(|_| ArchiveError::Invalid("file name too long"))?;
+    header.set_entry_type(EntryType::Regular);
+    header.set_mode(0o600);
+    header.set_size(size);
+    header.set_cksum();
+    output.extend_from_slice(header.as_bytes());
+    Ok(())
+}
+
+fn write_file(output: &mut Vec<u8>, name: &str, content: &[u8]) -> Result<(), ArchiveError> {
+    write_header(output, name, content.len() as u64)?;
+    output.extend_from_slice(content);
+    output.resize(output.len() + padding(content.len() as u64), 0);
+    Ok(())
+}
+
+/// Fuzz target that filters `data` both as an archive and as a list of files separated by `0xff`.
+/// Each JSON file is tried as the trusted ID.
+#[cfg(any(test, fuzzing))]
+#[cfg_attr(test, expect(unreachable_pub))]
+pub fn fuzz_archive(data: &[u8]) {
+    let mut packed = Vec::new();
+    for file in data.split(|byte| *byte == 0xff).take(16) {
+        write_file(&mut packed, "file", file).expect("the name is valid");
+    }
+    for archive in [data, &packed] {
+        let mut filter = ArchiveFilter::new(Digest([0; 32]), "amd64", 1 << 30, "blob".to_owned());
+        let output: Result<Vec<_>, _> = archive.chunks(700).map(|chunk| filter.push(chunk)).collect();
+        assert!(output.unwrap_or_default().concat().len() <= archive.len());
+        for id in filter.documents.keys().copied().take(16).collect::<Vec<_>>() {
+            filter.id = id;
+            drop(filter.finish());
+        }
+    }
+}

@@ -1,0 +1,234 @@
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::time::Duration;
+
+use proptest::prelude::*;
+use serde_json::{Value, json};
+use shoal_core::image::{ImageArchive, TransferLimits};
+use shoal_core::model::Digest;
+use shoal_core::task::BoxFuture;
+use tar::{EntryType, Header};
+
+use super::archive::{ArchiveError, ArchiveFilter, fuzz_archive};
+use super::transfer::{TransferError, verify};
+
+const LAYER: &[u8] = b"the content of a layer";
+const BYTES_MAX: u64 = 64 << 20;
+
+fn digest(content: &[u8]) -> Digest {
+    Digest(ring::digest::digest(&ring::digest::SHA256, content).as_ref().try_into().unwrap())
+}
+
+fn descriptor(content: &[u8]) -> Value {
+    json!({ "digest": digest(content).to_string(), "size": content.len() })
+}
+
+fn config(architecture: &str) -> Vec<u8> {
+    let rootfs = json!({ "diff_ids": [digest(LAYER).to_string()] });
+    json!({ "architecture": architecture, "config": { "Cmd": ["sh"] }, "rootfs": rootfs }).to_string().into()
+}
+
+fn manifest(architecture: &str) -> Vec<u8> {
+    json!({ "config": descriptor(&config(architecture)), "layers": [descriptor(LAYER)] }).to_string().into()
+}
+
+fn index() -> Vec<u8> {
+    let entry = |architecture| {
+        let mut entry = descriptor(&manifest(architecture));
+        entry["platform"] = json!({ "architecture": architecture });
+        entry
+    };
+    json!({ "manifests": [entry("arm64"), entry("amd64")] }).to_string().into()
+}
+
+fn append(builder: &mut tar::Builder<Vec<u8>>, kind: EntryType, name: &str, content: &[u8]) {
+    let mut header = Header::new_gnu();
+    header.set_entry_type(kind);
+    header.set_size(content.len() as u64);
+    builder.append_data(&mut header, name, content).unwrap();
+}
+
+/// Builds an archive of `blobs` that also tries to import a tag in each format.
+fn archive(blobs: &[&[u8]]) -> Vec<u8> {
+    let mut builder = tar::Builder::new(Vec::new());
+    append(&mut builder, EntryType::Directory, "blobs", b"");
+    append(&mut builder, EntryType::Symlink, "link", b"");
+    append(&mut builder, EntryType::Regular, "empty", b"");
+    for name in ["manifest.json", "repositories", "index.json", "oci-layout"] {
+        append(&mut builder, EntryType::Regular, name, br#"[{"RepoTags":["trusted:1"]}]"#);
+    }
+    for blob in blobs {
+        append(&mut builder, EntryType::Regular, &format!("blobs/{}", digest(blob)), blob);
+    }
+    builder.into_inner().unwrap()
+}
+
+fn new_filter(id: Digest) -> ArchiveFilter {
+    ArchiveFilter::new(id, "amd64", BYTES_MAX, "blob".to_owned())
+}
+
+/// Runs the filter and returns the output files by name.
+fn filter(id: Digest, archive: &[u8], chunk_bytes: usize) -> Result<BTreeMap<String, Vec<u8>>, ArchiveError> {
+    let mut filter = new_filter(id);
+    let chunks: Result<Vec<_>, _> = archive.chunks(chunk_bytes).map(|chunk| filter.push(chunk)).collect();
+    let output = [chunks?.concat(), filter.finish()?].concat();
+    let mut files = BTreeMap::new();
+    for entry in tar::Archive::new(&output[..]).entries().unwrap() {
+        let (mut entry, mut content) = (entry.unwrap(), Vec::new());
+        assert_eq!(entry.header().entry_type(), EntryType::Regular);
+        entry.read_to_end(&mut content).unwrap();
+        assert!(files.insert(entry.path().unwrap().display().to_string(), content).is_none());
+    }
+    Ok(files)
+}
+
+fn assert_is_untagged_image(files: &BTreeMap<String, Vec<u8>>) {
+    let list: Value = serde_json::from_slice(&files["manifest.json"]).unwrap();
+    assert_eq!((list.as_array().unwrap().len(), &list[0]["RepoTags"]), (1, &Value::Null));
+    assert_eq!(files[list[0]["Config"].as_str().unwrap()], config("amd64"));
+    assert_eq!(files[list[0]["Layers"][0].as_str().unwrap()], LAYER);
+}
+
+#[test]
+fn legacy_format_image_is_imported_without_sender_tags() {
+    let files = filter(digest(&config("amd64")), &archive(&[LAYER, &config("amd64")]), 4096).unwrap();
+    assert_is_untagged_image(&files);
+    let named: Vec<_> = files.keys().filter(|name| !name.starts_with("blob-")).collect();
+    assert_eq!(named, ["manifest.json"]);
+}
+
+#[test]
+fn index_keeps_its_id_and_selects_the_native_platform() {
+    let blobs =
+        [index(), manifest("arm64"), config("arm64"), manifest("amd64"), config("amd64"), LAYER.into()];
+    let blobs: Vec<&[u8]> = blobs.iter().map(Vec::as_slice).collect();
+    let files = filter(digest(&index()), &archive(&blobs), 4096).unwrap();
+    assert_is_untagged_image(&files);
+    let mut expected = descriptor(&index());
+    expected["mediaType"] = "application/vnd.oci.image.index.v1+json".into();
+    assert_eq!(
+        serde_json::from_slice::<Value>(&files["index.json"]).unwrap()["manifests"],
+        json!([expected])
+    );
+    for missing in [0, 3, 4, 5] {
+        let mut partial = blobs.clone();
+        let error = ArchiveError::Missing(digest(partial.remove(missing)));
+        assert_eq!(filter(digest(&index()), &archive(&partial), 4096), Err(error));
+    }
+}
+
+#[test]
+fn sender_cannot_select_another_os_or_cpu_variant() {
+    let wanted = b"{}";
+    for (field, value) in [("os", "windows"), ("variant", "v4")] {
+        let (mut other, mut native) = (descriptor(&manifest("amd64")), descriptor(wanted));
+        other["platform"] = json!({ "architecture": "amd64", field: value });
+        native["platform"] = json!({ "architecture": "amd64", "os": "linux" });
+        let index = json!({ "manifests": [other, native] }).to_string().into_bytes();
+        let sent = archive(&[&index, &manifest("amd64"), &config("amd64"), LAYER]);
+        assert_eq!(filter(digest(&index), &sent, 4096), Err(ArchiveError::Missing(digest(wanted))));
+    }
+}
+
+#[tokio::test]
+async fn image_without_rootfs_details_is_found() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("engine.sock").display().to_string();
+    let listener = tokio::net::UnixListener::bind(&path).unwrap();
+    let docker = bollard::Docker::connect_with_unix(&path, 5, bollard::API_DEFAULT_VERSION).unwrap();
+    let engine = async {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);
+        let body = r#"{"Id":"sha256:1","RootFS":{}}"#;
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        stream.write_all(response.as_bytes()).await.unwrap();
+    };
+    let (id, ()) = tokio::join!(super::id_of(&docker, "app"), engine);
+    assert_eq!(id.unwrap().as_deref(), Some("sha256:1"));
+}
+
+#[test]
+fn image_of_another_architecture_is_rejected() {
+    let result = filter(digest(&config("arm64")), &archive(&[LAYER, &config("arm64")]), 4096);
+    assert_eq!(result, Err(ArchiveError::Platform("amd64")));
+}
+
+#[test]
+fn oversized_file_is_rejected_at_its_header() {
+    let mut header = Header::new_gnu();
+    header.set_size(u64::MAX);
+    assert_eq!(new_filter(digest(b"")).push(header.as_bytes()), Err(ArchiveError::TooLarge(BYTES_MAX)));
+    let mut builder = tar::Builder::new(Vec::new());
+    append(&mut builder, EntryType::XHeader, "pax", b"19 size=9000000000\n");
+    append(&mut builder, EntryType::Regular, "layer", b"");
+    assert_eq!(
+        new_filter(digest(b"")).push(&builder.into_inner().unwrap()),
+        Err(ArchiveError::TooLarge(BYTES_MAX))
+    );
+}
+
+#[test]
+fn archive_with_too_many_files_is_rejected() {
+    let mut header = Header::new_gnu();
+    header.set_size(0);
+    let result = new_filter(digest(b"")).push(&header.as_bytes().repeat(10_000));
+    assert_eq!(result, Err(ArchiveError::Invalid("too many files")));
+}
+
+#[test]
+fn json_files_beyond_the_memory_limit_are_not_kept() {
+    let filler: Vec<Vec<u8>> = (0..8).map(|byte| [vec![b'{'], vec![byte; (1 << 20) - 1]].concat()).collect();
+    let config = config("amd64");
+    let blobs: Vec<&[u8]> = filler.iter().map(Vec::as_slice).chain([LAYER, &config]).collect();
+    assert_eq!(filter(digest(&config), &archive(&blobs), 65536), Err(ArchiveError::Missing(digest(&config))));
+}
+
+/// Sends one byte of a valid archive per interval.
+struct SlowHolder(Duration, std::vec::IntoIter<u8>);
+
+impl ImageArchive for SlowHolder {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+        Box::pin(async {
+            tokio::time::sleep(self.0).await;
+            Ok(self.1.next().map(|byte| vec![byte]))
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_or_stalled_image_transfer_times_out() {
+    let config = config("amd64");
+    for (millis, is_accepted) in [(1, true), (1_000, false), (1_000_000, false)] {
+        let holder = SlowHolder(Duration::from_millis(millis), archive(&[LAYER, &config]).into_iter());
+        let (sender, _receiver) = tokio::sync::mpsc::channel(1 << 16);
+        let result =
+            verify(Box::new(holder), new_filter(digest(&config)), TransferLimits::for_size(Some(1)), sender)
+                .await;
+        assert_eq!(matches!(result, Err(TransferError::Timeout)), !is_accepted, "{millis} ms: {result:?}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn damaged_archive_is_rejected_or_yields_the_same_image(
+        offset: prop::sample::Index,
+        mask: u8,
+        length: Option<prop::sample::Index>,
+        chunk_bytes in 1..2000usize,
+    ) {
+        let mut bytes = archive(&[&manifest("amd64"), &config("amd64"), LAYER]);
+        *offset.get_mut(&mut bytes) ^= mask;
+        bytes.truncate(length.map_or(usize::MAX, |length| length.index(bytes.len())));
+        if let Ok(files) = filter(digest(&manifest("amd64")), &bytes, chunk_bytes) {
+            assert_is_untagged_image(&files);
+        }
+        fuzz_archive(&bytes);
+    }
+
+    #[test]
+    fn chunk_size_does_not_change_the_output(chunk_bytes in 1..2000usize) {
+        let (id, bytes) = (digest(&config("amd64")), archive(&[&config("amd64"), LAYER]));
+        prop_assert_eq!(filter(id, &bytes, chunk_bytes).unwrap(), filter(id, &bytes, bytes.len()).unwrap());
+    }
+}
