@@ -1,0 +1,66 @@
+//! Requests and responses of `/shoal/v1`, the endpoints that Shoal adds to the Docker API.
+//!
+//! Times are RFC 3339 strings. A field that is missing from a response takes its default value, and
+//! unknown fields are ignored, so a client can talk to nodes of other versions. For the same
+//! reason, states and actions are strings instead of enums.
+//!
+//! `docs/reference/openapi.json` is generated from these types and their documentation.
+//!
+//! ```
+//! use shoal_api_types::v1::History;
+//!
+//! let body = r#"{"Name": "web", "Changes": [{"Author": "root on h1", "Revision": 2}]}"#;
+//! let history: History = serde_json::from_str(body)?;
+//! assert_eq!(history.changes[0].revision, Some(2));
+//! assert!(history.metrics.is_empty());
+//! # Ok::<(), serde_json::Error>(())
+//! ```
+
+mod discovery;
+mod explain;
+mod history;
+mod managers;
+#[cfg(test)]
+mod openapi;
+mod overview;
+mod plan;
+mod ports;
+mod schedules;
+mod volume;
+
+pub use discovery::{NetworkAddresses, ServiceAddresses, TaskAddresses};
+pub use explain::{BoundTask, Explanation, NodeEvaluation, PendingTask, Placement, Score, SpreadGroup};
+pub use history::{Change, History, MetricPoint};
+pub use managers::ManagersRequest;
+pub use overview::{Gauge, NodeOverview, Overview, Problem, ServiceOverview, TaskSlots};
+pub use plan::{
+    AppliedService, ApplyResponse, Batch, CallResponse, DrainedNode, FieldChange, Forecast, ObjectChange,
+    Plan, PlanRequest, PlanResponse, PlannedCall, QuorumLoss, RunningCounts, ScalingDecision,
+    ServiceForecast, TaskChange, TaskCounts,
+};
+pub use ports::{PublishedPort, PublishedPorts};
+pub use schedules::{Schedule, ScheduledRun, SkippedRuns};
+pub use volume::{PinRequest, PinResponse, UnpinResponse, Volume, VolumeCopy, VolumePin};
+
+/// Adds the derives and Serde options that all response structs share.
+macro_rules! responses {
+    ($($(#[$meta:meta])* pub struct $name:ident $fields:tt)*) => {$(
+        $(#[$meta])*
+        #[derive(Debug, Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+        #[cfg_attr(test, derive(utoipa::ToSchema))]
+        #[serde(rename_all = "PascalCase")]
+        // Hidden from utoipa, which would describe every field as optional.
+        #[cfg_attr(not(test), serde(default))]
+        pub struct $name $fields
+    )*};
+}
+use responses;
+
+responses! {
+    /// The body of a response with a 4xx or 5xx status.
+    pub struct ErrorResponse {
+        /// A description of the error.
+        #[serde(rename = "message")]
+        pub message: String,
+    }
+}

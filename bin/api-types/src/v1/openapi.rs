@@ -1,0 +1,290 @@
+//! Generates `docs/reference/openapi.json` and checks that it is up to date.
+
+use serde_json::{Value, json};
+use utoipa::ToSchema;
+use utoipa::openapi::{Components, ComponentsBuilder};
+
+use super::{
+    ApplyResponse, ErrorResponse, Explanation, History, ManagersRequest, Overview, PinRequest, PinResponse,
+    Plan, PlanRequest, PlanResponse, PublishedPorts, Schedule, ServiceAddresses, UnpinResponse, Volume,
+};
+use crate::Peer;
+
+const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/openapi.json");
+
+const NOT_A_MANAGER: (u16, &str) = (503, "The node is not a manager, or the cluster is unavailable.");
+const NO_SERVICE: (u16, &str) = (404, "The service does not exist.");
+const NO_VOLUME: (u16, &str) = (404, "The volume does not exist.");
+
+/// Collects the schemas that the operations refer to.
+#[derive(Default)]
+struct Schemas(Vec<(String, utoipa::openapi::RefOr<utoipa::openapi::Schema>)>);
+
+impl Schemas {
+    /// Registers `T` and the types that it contains, and returns a reference to it.
+    fn one<T: ToSchema>(&mut self) -> Value {
+        self.0.push((T::name().into_owned(), T::schema()));
+        T::schemas(&mut self.0);
+        json!({"$ref": format!("#/components/schemas/{}", T::name())})
+    }
+
+    fn list<T: ToSchema>(&mut self) -> Value {
+        json!({"type": "array", "items": self.one::<T>()})
+    }
+
+    fn into_components(self) -> Components {
+        ComponentsBuilder::new().schemas_from_iter(self.0).build()
+    }
+}
+
+struct Operation {
+    method: &'static str,
+    path: &'static str,
+    id: &'static str,
+    summary: &'static str,
+    parameters: Vec<Value>,
+    request: Option<Value>,
+    response: Value,
+    errors: &'static [(u16, &'static str)],
+}
+
+impl Operation {
+    fn to_json(&self, error: &Value) -> Value {
+        let content = |schema: &Value| json!({"application/json": {"schema": schema}});
+        let response = |text: &str, schema| json!({"description": text, "content": content(schema)});
+        let mut operation = json!({
+            "operationId": self.id,
+            "summary": self.summary,
+            "parameters": self.parameters,
+            "responses": {
+                "200": response("Success.", &self.response),
+                "default": response("Any other error.", error),
+            },
+        });
+        for (status, description) in self.errors {
+            operation["responses"][status.to_string()] = response(description, error);
+        }
+        if let Some(schema) = &self.request {
+            operation["requestBody"] = json!({"required": true, "content": content(schema)});
+        }
+        operation
+    }
+}
+
+fn query(name: &str, kind: &str, description: &str) -> Value {
+    json!({"name": name, "in": "query", "description": description, "schema": {"type": kind}})
+}
+
+fn required(mut parameter: Value) -> Value {
+    parameter["required"] = true.into();
+    parameter
+}
+
+fn operations(schemas: &mut Schemas) -> Vec<Operation> {
+    let service_filter = query("service", "string", "Filter by service name or ID.");
+    let volume = required(json!({
+        "name": "name", "in": "path", "description": "The volume's name.", "schema": {"type": "string"},
+    }));
+    let mut points = query("points", "integer", "Maximum number of points per metric.");
+    points["schema"] = json!({"type": "integer", "minimum": 1, "maximum": 1000, "default": 60});
+    vec![
+        Operation {
+            method: "get",
+            path: "/overview",
+            id: "getOverview",
+            summary: "Summarize the cluster's problems, nodes and services",
+            parameters: Vec::new(),
+            request: None,
+            response: schemas.one::<Overview>(),
+            errors: &[NOT_A_MANAGER],
+        },
+        Operation {
+            method: "get",
+            path: "/history",
+            id: "getHistory",
+            summary: "Get the metrics and changes of one object, or the changes of all objects",
+            parameters: vec![
+                query("service", "string", "Name or ID of a service."),
+                query("node", "string", "Name or ID of a node."),
+                query("task", "string", "Name or ID of a task."),
+                query("since", "string", "Start, as a time or a duration before now. Defaults to `1h`."),
+                query("until", "string", "End, in the same format as `since`. Defaults to now."),
+                points,
+            ],
+            request: None,
+            response: schemas.one::<History>(),
+            errors: &[(400, "A parameter is invalid."), (404, "The object does not exist."), NOT_A_MANAGER],
+        },
+        Operation {
+            method: "get",
+            path: "/names",
+            id: "listServiceAddresses",
+            summary: "List the addresses and tasks of services that have a network or a published port",
+            parameters: vec![service_filter.clone()],
+            request: None,
+            response: schemas.list::<ServiceAddresses>(),
+            errors: &[NO_SERVICE, NOT_A_MANAGER],
+        },
+        Operation {
+            method: "get",
+            path: "/ports",
+            id: "listPorts",
+            summary: "Get statistics of the published ports on this node",
+            parameters: vec![query("service", "string", "Filter by service name.")],
+            request: None,
+            response: schemas.one::<PublishedPorts>(),
+            errors: &[],
+        },
+        Operation {
+            method: "get",
+            path: "/explain",
+            id: "explainScheduling",
+            summary: "Evaluate every node for a service's pending tasks",
+            parameters: vec![required(query("service", "string", "Name or ID of the service."))],
+            request: None,
+            response: schemas.one::<Explanation>(),
+            errors: &[(400, "The `service` parameter is missing."), NO_SERVICE, NOT_A_MANAGER],
+        },
+        Operation {
+            method: "get",
+            path: "/schedules",
+            id: "listSchedules",
+            summary: "List cron jobs and their runs",
+            parameters: vec![service_filter],
+            request: None,
+            response: schemas.list::<Schedule>(),
+            errors: &[NO_SERVICE, NOT_A_MANAGER],
+        },
+        Operation {
+            method: "post",
+            path: "/plan",
+            id: "createPlan",
+            summary: "Evaluate API requests without changing anything (dry run)",
+            parameters: vec![
+                query("forecast", "boolean", "Also predict the effect on tasks, and return a plan."),
+                query("validate", "boolean", "Skip registry lookups. Ignored with `forecast`."),
+            ],
+            request: Some(schemas.one::<PlanRequest>()),
+            response: schemas.one::<PlanResponse>(),
+            errors: &[
+                (400, "The request is invalid."),
+                (404, "A node in `Lost` does not exist."),
+                (409, "The saved plan is out of date."),
+                NOT_A_MANAGER,
+            ],
+        },
+        Operation {
+            method: "post",
+            path: "/apply",
+            id: "applyPlan",
+            summary: "Apply a saved plan atomically",
+            parameters: Vec::new(),
+            request: Some(schemas.one::<Plan>()),
+            response: schemas.one::<ApplyResponse>(),
+            errors: &[
+                (400, "The plan is invalid, was modified or belongs to another cluster."),
+                (409, "An object that the plan depends on has changed. Nothing was applied."),
+                NOT_A_MANAGER,
+            ],
+        },
+        Operation {
+            method: "get",
+            path: "/volumes",
+            id: "listVolumes",
+            summary: "List the named volumes of all nodes",
+            parameters: Vec::new(),
+            request: None,
+            response: schemas.list::<Volume>(),
+            errors: &[NOT_A_MANAGER],
+        },
+        Operation {
+            method: "get",
+            path: "/volumes/{name}",
+            id: "inspectVolume",
+            summary: "Inspect a volume",
+            parameters: vec![volume.clone()],
+            request: None,
+            response: schemas.one::<Volume>(),
+            errors: &[NO_VOLUME, NOT_A_MANAGER],
+        },
+        Operation {
+            method: "post",
+            path: "/volumes/{name}/pin",
+            id: "pinVolume",
+            summary: "Pin a volume to a node, without copying data",
+            parameters: vec![volume.clone()],
+            request: Some(schemas.one::<PinRequest>()),
+            response: schemas.one::<PinResponse>(),
+            errors: &[
+                (400, "The request is invalid."),
+                (404, "The volume or the node does not exist."),
+                (409, "The volume cannot be pinned, for example because the node has no copy."),
+                NOT_A_MANAGER,
+            ],
+        },
+        Operation {
+            method: "post",
+            path: "/volumes/{name}/unpin",
+            id: "unpinVolume",
+            summary: "Remove a volume's pins, without deleting data",
+            parameters: vec![volume],
+            request: None,
+            response: schemas.one::<UnpinResponse>(),
+            errors: &[NO_VOLUME, (409, "A task uses the volume."), NOT_A_MANAGER],
+        },
+        Operation {
+            method: "post",
+            path: "/managers",
+            id: "setManagers",
+            summary: "Give this node the new addresses of managers that have moved",
+            parameters: Vec::new(),
+            request: Some(schemas.one::<ManagersRequest>()),
+            response: schemas.list::<Peer>(),
+            errors: &[(400, "The request is invalid.")],
+        },
+    ]
+}
+
+fn document() -> Value {
+    let mut schemas = Schemas::default();
+    let error = schemas.one::<ErrorResponse>();
+    let mut paths = json!({});
+    for operation in operations(&mut schemas) {
+        paths[format!("/shoal/v1{}", operation.path)][operation.method] = operation.to_json(&error);
+    }
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Shoal API",
+            "version": "1",
+            "description": "The endpoints that Shoal adds to the Docker API. Times use RFC 3339.",
+            "license": {"name": env!("CARGO_PKG_LICENSE"), "identifier": env!("CARGO_PKG_LICENSE")},
+        },
+        "paths": paths,
+        "components": schemas.into_components(),
+    })
+}
+
+#[test]
+fn openapi_file_is_up_to_date() {
+    let mut document = document();
+    // Makes the output independent of serde_json's `preserve_order` feature.
+    document.sort_all_objects();
+    let generated = format!("{document:#}\n");
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        std::fs::write(FILE, &generated).unwrap();
+    }
+    assert!(
+        std::fs::read_to_string(FILE).unwrap() == generated,
+        "docs/reference/openapi.json is out of date: run `UPDATE_DOCS=1 cargo test --workspace openapi_file`"
+    );
+}
+
+#[test]
+fn every_schema_reference_resolves() {
+    let document = document();
+    for rest in document.to_string().split("\"$ref\":\"#").skip(1) {
+        let pointer = rest.split('"').next().unwrap();
+        assert!(document.pointer(pointer).is_some(), "{pointer}");
+    }
+}

@@ -1,0 +1,84 @@
+//! `/shoal/v1/volumes`
+
+use super::responses;
+use crate::object;
+
+object! {
+    /// A request to pin a volume to a node.
+    #[cfg_attr(test, derive(utoipa::ToSchema))]
+    PinRequest {
+        /// ID or name of the node to pin the volume to.
+        node: String,
+        /// If set, only this service's pin is changed.
+        service: String,
+        /// Whether to allow a node that does not have the volume. Tasks then start with an empty
+        /// one.
+        allow_empty: bool,
+    }
+}
+
+responses! {
+    /// The result of pinning a volume.
+    pub struct PinResponse {
+        /// ID of the node that the volume is now pinned to.
+        #[serde(rename = "NodeID")]
+        pub node_id: String,
+        /// The node's name.
+        pub node: String,
+        /// The tasks that stop and restart on the node.
+        pub restarting: Vec<String>,
+        /// Warnings, for example that tasks start with an empty volume.
+        pub warnings: Vec<String>,
+    }
+
+    /// The result of unpinning a volume.
+    pub struct UnpinResponse {
+        /// Number of removed pins.
+        pub pins_removed: usize,
+    }
+
+    /// A named volume and the nodes that have it.
+    pub struct Volume {
+        /// The volume's name.
+        pub name: String,
+        /// `local` or `shared`.
+        pub scope: String,
+        /// `unpinned`, `pinned`, `missing`, `node drained`, `node down`, `node removed` or
+        /// `conflict`.
+        pub status: String,
+        /// The volume's problem and its remedy. Empty if there is no problem.
+        pub message: String,
+        /// Names of the services that mount the volume.
+        pub services: Vec<String>,
+        /// The node that the volume is pinned to, for each service.
+        pub pins: Vec<VolumePin>,
+        /// The nodes that have a volume with this name.
+        pub copies: Vec<VolumeCopy>,
+    }
+
+    /// The node on which a service uses a volume.
+    pub struct VolumePin {
+        /// The service's name.
+        pub service: String,
+        /// The node's ID.
+        #[serde(rename = "NodeID")]
+        pub node_id: String,
+        /// The node's name.
+        pub node: String,
+        /// The node's state as in the Docker API, or `removed`.
+        pub node_state: String,
+    }
+
+    /// A volume on one node.
+    pub struct VolumeCopy {
+        /// `local` or `shared`.
+        pub scope: String,
+        /// The node's ID.
+        #[serde(rename = "NodeID")]
+        pub node_id: String,
+        /// The node's name. Empty if the node was removed.
+        pub node: String,
+        /// The node's state as in the Docker API, or `removed`.
+        pub node_state: String,
+    }
+}

@@ -1,0 +1,266 @@
+//! Builds the audit entries that record what a request changed and who sent it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use nix::unistd::{Uid, User};
+use shoal_api_types::v1::FieldChange;
+use shoal_core::model::{AuditEntry, Author, PinChange, ServiceId, UpdateState};
+use shoal_core::store::{Command, EventKind, ObjectId, State, Write};
+use shoal_core::units;
+
+use super::convert::dry_run::{differences, name_of, settings};
+
+/// Maximum number of changed fields listed per object.
+const DIFFERENCES_MAX: usize = 6;
+/// Number of hex digits shown of a digest.
+const DIGEST_CHARS: usize = 12;
+
+/// The identity of a connection's client.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Caller {
+    /// A local user, identified by the UID of the Unix socket peer.
+    User(u32),
+    /// The name in a TLS client certificate.
+    Certificate(String),
+}
+
+impl Caller {
+    /// Returns the caller's display name. May block, because user lookups can use the network.
+    pub(super) fn name(&self) -> String {
+        match self {
+            Self::Certificate(name) => name.clone(),
+            Self::User(id) => {
+                let known = User::from_uid(Uid::from_raw(*id)).ok().flatten();
+                known.map_or_else(|| format!("user {id}"), |user| user.name)
+            }
+        }
+    }
+}
+
+/// Returns audit entries that describe `writes`, to be committed in the same command. Tasks are not
+/// audited. The result is empty if the state would reject the writes.
+pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Author) -> Vec<Write> {
+    let mut after = state.clone();
+    let command = Command { writes: writes.to_vec(), ..Command::default() };
+    let Ok(applied) = after.apply(state.applied() + 1, 0, command) else { return Vec::new() };
+    let mut objects: BTreeMap<ObjectId, EventKind> = BTreeMap::new();
+    for event in applied.events.iter().filter(|event| event.kind != EventKind::StatusChanged) {
+        objects.insert(event.object, event.kind);
+    }
+    let is_rollback = writes.iter().any(|write| match write {
+        Write::ServiceUpdate(_, Some(status)) => matches!(status.state, UpdateState::RollbackStarted(_)),
+        _ => false,
+    });
+    let audit_log = objects.into_iter().filter(|(object, _)| !matches!(object, ObjectId::Task(_)));
+    audit_log
+        .map(|(object, kind)| {
+            let description = match kind {
+                EventKind::Created => format!("created {}", name_of(object, state, &after)),
+                EventKind::Removed => format!("removed {}", name_of(object, state, &after)),
+                _ => changed(object, state, &after, is_rollback),
+            };
+            (object, description)
+        })
+        .chain(writes.iter().filter_map(|write| match write {
+            Write::VolumePin(change) => pin_changed(state, change),
+            _ => None,
+        }))
+        .map(|(object, description)| {
+            Write::AuditEntry(object, Box::new(AuditEntry { by: by.clone(), description }.cut()))
+        })
+        .collect()
+}
+
+/// Returns the audit entry for a change of a volume pin. The entry belongs to the pin's service, or
+/// to the cluster if that service no longer exists.
+fn pin_changed(state: &State, change: &PinChange) -> Option<(ObjectId, String)> {
+    let PinChange { volume, service, from, to, .. } = change;
+    let previous = state.volume_pin(volume, service).map(|pin| pin.hostname.as_str());
+    let node = |id| name_of(ObjectId::Node(id), state, state);
+    let description = match (previous, *to) {
+        _ if from == to => return None,
+        (None, to) => format!("pinned volume {volume} to {}", node(to?)),
+        (Some(previous), Some(to)) => format!("pinned volume {volume} to {} (was {previous})", node(to)),
+        (Some(previous), None) => format!("unpinned volume {volume} from node {previous}"),
+    };
+    Some((state.service_named(service).map_or(ObjectId::Cluster, |it| ObjectId::Service(it.id)), description))
+}
+
+fn changed(object: ObjectId, before: &State, after: &State, is_rollback: bool) -> String {
+    let mut found = Vec::new();
+    differences("", &settings(object, before), &settings(object, after), &mut found);
+    let more = found.len().saturating_sub(DIFFERENCES_MAX);
+    let mut audit_log: Vec<String> = found.iter().take(DIFFERENCES_MAX).map(difference).collect();
+    if let ObjectId::Service(id) = object
+        && let Some(env) = audit_log.iter_mut().find(|audit_log| *audit_log == "Env changed")
+    {
+        *env = format!("Env {}", variables(before, after, id).join(" "));
+    }
+    if more > 0 {
+        audit_log.push(format!("{more} more"));
+    }
+    if audit_log.is_empty() {
+        audit_log.push(format!("changed {}", name_of(object, before, after)));
+    }
+    let begin = if is_rollback { "rolled back: " } else { "" };
+    format!("{begin}{}", audit_log.join(", "))
+}
+
+/// Returns the names of the environment variables that changed, without their values.
+fn variables(before: &State, after: &State, service: ServiceId) -> Vec<String> {
+    let of = |state: &State| -> BTreeSet<String> {
+        let service = state.service(service);
+        service.map(|service| service.spec.task.container.env.iter().cloned().collect()).unwrap_or_default()
+    };
+    let (before, after) = (of(before), of(after));
+    let name = |variable: &String| variable.split('=').next().unwrap_or_default().to_owned();
+    let names: BTreeSet<String> = before.symmetric_difference(&after).map(name).collect();
+    names.into_iter().collect()
+}
+
+/// Fields whose values are safe to record. Other fields are recorded by name only, because
+/// arguments, health checks, labels and URLs may contain passwords.
+const SAFE_FIELDS: [&str; 23] = [
+    "Availability",
+    "Constraints",
+    "Delay",
+    "EndpointSpec.Mode",
+    "EndpointSpec.Ports",
+    "FailureAction",
+    "Image",
+    "Limits.MemoryBytes",
+    "Limits.NanoCPUs",
+    "MaxAttempts",
+    "MaxConcurrent",
+    "MaxReplicas",
+    "Monitor",
+    "Order",
+    "Parallelism",
+    "Replicas",
+    "Reservations.MemoryBytes",
+    "Reservations.NanoCPUs",
+    "ResolvedImage",
+    "Role",
+    "RestartPolicy.Condition",
+    "StopGracePeriod",
+    "TotalCompletions",
+];
+
+/// Formats one changed field, for example `Image a:1 -> a:2`.
+fn difference(change: &FieldChange) -> String {
+    let field = brief(&change.field);
+    let name = match field.split_once("Labels.") {
+        // Label keys may contain dots.
+        Some((_, label)) => label,
+        None => field.rsplit('.').next().unwrap_or_default(),
+    };
+    let is_open = SAFE_FIELDS.iter().any(|open| {
+        field.strip_suffix(open).is_some_and(|before| before.is_empty() || before.ends_with('.'))
+    });
+    match (with_unit(name, brief(&change.from)), with_unit(name, brief(&change.to))) {
+        _ if !is_open || field.contains("Labels.") => format!("{name} changed"),
+        (from, to) if from.is_empty() => format!("{name} {to}"),
+        (from, to) if to.is_empty() => format!("{name} {from} -> none"),
+        (from, to) => format!("{name} {from} -> {to}"),
+    }
+}
+
+/// Formats the API's nanoseconds, bytes and nano-CPUs in human-readable units.
+fn with_unit(field: &str, value: String) -> String {
+    match (field, value.parse::<u64>()) {
+        ("Delay" | "Monitor" | "StopGracePeriod", Ok(nanos @ 1..)) => {
+            format!("{:?}", Duration::from_nanos(nanos))
+        }
+        ("MemoryBytes", Ok(bytes)) => units::format_size(bytes as f64),
+        ("NanoCPUs", Ok(nanos)) => format!("{} CPUs", nanos as f64 / 1e9),
+        _ => value,
+    }
+}
+
+/// Abbreviates a SHA-256 digest in `text`.
+fn brief(text: &str) -> String {
+    match text.split_once("sha256:") {
+        Some((before, digest)) => {
+            let digest: String = digest.chars().take(DIGEST_CHARS).collect();
+            format!("{before}sha256:{digest}")
+        }
+        None => text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use shoal_core::model::{Service, ServiceMode, ServiceSpec, TaskSpec};
+
+    use super::*;
+
+    const WEB: ServiceId = ServiceId::from_u128(1);
+
+    fn spec(image: &str, replicas: u64) -> ServiceSpec {
+        let mut task = TaskSpec::default();
+        task.container.image = image.into();
+        task.container.env = vec!["PASSWORD=secret".into()];
+        task.container.args = vec![format!("--password={image}")];
+        ServiceSpec {
+            name: "web".into(),
+            labels: BTreeMap::new(),
+            mode: ServiceMode::Replicated { replicas },
+            task: Arc::new(task),
+            update: None,
+            rollback: None,
+            endpoint: Default::default(),
+        }
+    }
+
+    fn audit_log(state: &mut State, mut writes: Vec<Write>) -> Vec<String> {
+        let by = Author::Client { name: "eva".into(), node: "h1".into() };
+        let audit_entries = audit_entries(state, &writes, &by);
+        let text = |write: &Write| match write {
+            Write::AuditEntry(_, audit_entry) => audit_entry.description.clone(),
+            _ => String::new(),
+        };
+        let audit_log = audit_entries.iter().map(text).collect();
+        writes.extend(audit_entries);
+        state.apply(state.applied() + 1, 1, Command { writes, ..Command::default() }).unwrap();
+        audit_log
+    }
+
+    #[test]
+    fn audit_entry_records_changes_but_hides_sensitive_values() {
+        let mut state = State::default();
+        let create = Write::ServiceCreate(Box::new(Service::new(WEB, spec("web:1", 2))));
+        assert_eq!(audit_log(&mut state, vec![create]), ["created service web"]);
+        let digest = format!("web:2@sha256:{}", "a1".repeat(32));
+        let mut next = spec(&digest, 4);
+        Arc::make_mut(&mut next.task).container.env = vec!["PASSWORD=other".into()];
+        let entries_now = audit_log(&mut state, vec![Write::ServiceSpec(WEB, next)]);
+        assert_eq!(
+            entries_now,
+            ["Replicas 2 -> 4, Args changed, Env PASSWORD, Image web:1 -> web:2@sha256:a1a1a1a1a1a1"]
+        );
+        let changes = state.changes(ObjectId::Service(WEB));
+        assert_eq!(changes.iter().map(|change| change.revision).collect::<Vec<_>>(), [Some(1), Some(2)]);
+        assert_eq!(changes[1].audit_entry.by.to_string(), "eva on h1");
+        assert_eq!(audit_log(&mut state, vec![Write::ServiceRemove(WEB)]), ["removed service web"]);
+        assert_eq!(
+            (state.changes(ObjectId::Service(WEB)).len(), state.changes(ObjectId::Cluster).len()),
+            (0, 3)
+        );
+        assert!(
+            audit_entries(&state, &[Write::ServiceRemove(WEB)], &Author::Cluster).is_empty(),
+            "it is refused"
+        );
+    }
+
+    #[test]
+    fn durations_and_sizes_are_formatted_with_units() {
+        let audit_log = |field: &str, from: &str, to: &str| {
+            difference(&FieldChange { field: field.into(), from: from.into(), to: to.into() })
+        };
+        assert_eq!(audit_log("UpdateConfig.Monitor", "500000000", "5000000000"), "Monitor 500ms -> 5s");
+        assert_eq!(audit_log("Limits.MemoryBytes", "", "67108864"), "MemoryBytes 64 MB");
+    }
+}

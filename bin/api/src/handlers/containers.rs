@@ -1,0 +1,349 @@
+//! Container creation and renaming, and network connect and disconnect.
+//!
+//! For cluster networks, the managers allocate an attachment with the container's addresses.
+//! Requests for other networks are passed to the engine.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use bytes::Bytes;
+use hyper::http::request::Parts;
+use hyper::{Method, Request, Response, StatusCode};
+use serde_json::{Map, Value};
+use shoal_actors::api::{ApiError, LocalState};
+use shoal_core::attach::{AttachRequest, NetworkRequest};
+use shoal_core::model::{Attachment, AttachmentId, TaskNetwork};
+use shoal_runtime_docker as runtime;
+
+use super::networks::{inspect_engine_network, reject_cluster_bridge};
+use crate::body::{self, HttpResponse};
+use crate::context::Context;
+use crate::error::HttpError;
+use crate::proxy;
+use crate::query::{Query, escape};
+
+/// The relevant fields of the engine's container inspect response.
+struct Container {
+    id: String,
+    name: String,
+    /// `None` unless the user set a hostname.
+    hostname: Option<String>,
+    is_task: bool,
+}
+
+impl Container {
+    /// Returns the container's ID and name.
+    fn names(&self) -> (String, String) {
+        (self.id.clone(), self.name.clone())
+    }
+}
+
+/// Requests an attachment to the cluster networks among `networks`. Returns `None` if there are
+/// none, in which case the engine handles the request.
+async fn enter(
+    context: &Context,
+    container: (String, String),
+    networks: Vec<NetworkRequest>,
+) -> Result<Option<Arc<Attachment>>, HttpError> {
+    if networks.is_empty()
+        || !context.engine.is_configured()
+        || context.api.local().state != LocalState::Active
+    {
+        return Ok(None);
+    }
+    let id = context.draw(|rng| AttachmentId::random(rng));
+    let names: Vec<String> = networks.iter().map(|wanted| wanted.network.clone()).collect();
+    let error = match context.api.attach(AttachRequest::Attach { id, container, networks }).await {
+        Ok(attachments) => return Ok(attachments.into_iter().next()),
+        Err(error) => error,
+    };
+    // Without a manager, the names cannot be resolved in the cluster. Networks local to the engine
+    // must keep working regardless.
+    let unknown = matches!(error, ApiError::NoLeader(_) | ApiError::NotInCluster);
+    if unknown && are_engine_networks(context, &names).await { Ok(None) } else { Err(error.into()) }
+}
+
+/// Returns whether all `names` are engine networks that do not back a cluster network.
+async fn are_engine_networks(context: &Context, names: &[String]) -> bool {
+    for name in names {
+        let Some(network) = inspect_engine_network(context, name).await else { return false };
+        if network["Labels"].get(runtime::BRIDGE_LABEL).is_some() {
+            return false;
+        }
+    }
+    true
+}
+
+/// Releases an attachment made by [`enter`], or only its entry for `network`. On failure, it is
+/// released when the node next reconciles its containers.
+async fn leave(context: &Context, attachment: &Attachment, network: Option<&TaskNetwork>) {
+    let network = network.map(|membership| membership.network.id);
+    if let Err(error) = context.api.attach(AttachRequest::Detach { id: attachment.id, network }).await {
+        tracing::info!(%error, container = attachment.title(), "failed to release network attachment, will retry later");
+    }
+}
+
+/// `POST /containers/create`
+pub(crate) async fn create(
+    context: &Arc<Context>,
+    request: Request<Body>,
+) -> Result<HttpResponse, HttpError> {
+    let (parts, incoming) = request.into_parts();
+    let bytes = body::read(incoming).await?;
+    // Leave it to the engine to reject a malformed body.
+    let wanted: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+    let networks = runtime::wanted(&wanted);
+    let name = Query::parse(parts.uri.query())?.get("name").unwrap_or_default().to_owned();
+    let (Some(attachment), Value::Object(mut wanted)) =
+        (enter(context, (String::new(), name), networks).await?, wanted)
+    else {
+        return proxy::forward_read(context, parts, bytes).await;
+    };
+    if let Err(problem) = runtime::attach_on_create(&mut wanted, &attachment) {
+        leave(context, &attachment, None).await;
+        return Err(HttpError::field("NetworkingConfig.EndpointsConfig", problem));
+    }
+    make(context, parts, Value::Object(wanted), &attachment).await
+}
+
+/// Creates the container on the engine and reports its ID to the managers. If the outcome is
+/// unknown, the node resolves it when it next reconciles its containers.
+async fn make(
+    context: &Arc<Context>,
+    parts: Parts,
+    wanted: Value,
+    attachment: &Attachment,
+) -> Result<HttpResponse, HttpError> {
+    let response = proxy::forward_read(context, parts, wanted.to_string().into()).await?;
+    if !response.status().is_success() {
+        leave(context, attachment, None).await;
+        return Ok(response);
+    }
+    let (head, content) = response.into_parts();
+    let bytes = body::collect(content, body::ENGINE_BYTES_MAX).await?;
+    let response: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+    let id = response["Id"].as_str().unwrap_or_default();
+    if let Err(error) = report_created(context, attachment, id).await {
+        // Remove the container: the client sees the creation as failed, and the addresses may soon
+        // be reassigned.
+        if remove(context, id).await {
+            leave(context, attachment, None).await;
+        }
+        return Err(error);
+    }
+    Ok(Response::from_parts(head, body::full(bytes)))
+}
+
+/// Reports the ID and name of the attachment's container to the managers.
+async fn report_created(context: &Context, attachment: &Attachment, id: &str) -> Result<(), HttpError> {
+    let container = inspect(context, id).await?;
+    let container =
+        container.ok_or_else(|| HttpError::conflict("the container was removed during the request"))?;
+    context.api.attach(AttachRequest::Created { id: attachment.id, container: container.names() }).await?;
+    Ok(())
+}
+
+/// Force-removes a container. Returns whether it is gone.
+async fn remove(context: &Context, id: &str) -> bool {
+    let request = Request::builder()
+        .method(Method::DELETE)
+        .uri(format!("/containers/{}?force=1&v=1", escape(id)))
+        .header(hyper::header::HOST, "docker")
+        .body(body::full(Bytes::new()));
+    let Ok(request) = request else { return false };
+    match context.engine.send(request).await {
+        Ok(response) => response.status().is_success() || response.status() == StatusCode::NOT_FOUND,
+        Err(error) => {
+            tracing::warn!(id, %error, "failed to remove container after its network attachment failed");
+            false
+        }
+    }
+}
+
+/// Inspects a container on the local engine. Returns `None` if it does not exist.
+async fn inspect(context: &Context, name_or_id: &str) -> Result<Option<Container>, HttpError> {
+    let (status, _, bytes) =
+        context.engine.fetch(&format!("/containers/{}/json", escape(name_or_id))).await?;
+    if status == StatusCode::NOT_FOUND {
+        return Ok(None);
+    }
+    let invalid = || {
+        HttpError::internal(format!(
+            "failed to inspect container {name_or_id}: unexpected engine response (status {status})"
+        ))
+    };
+    let container: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+    let text = |field: &str| container[field].as_str().map(ToOwned::to_owned).ok_or_else(invalid);
+    Ok(Some(Container {
+        id: text("Id")?,
+        name: text("Name")?.trim_start_matches('/').to_owned(),
+        hostname: runtime::hostname(&container),
+        is_task: runtime::is_task(&container),
+    }))
+}
+
+/// Inspects the container named in a connect or disconnect request. Returns `None` if it does not
+/// exist.
+async fn container_of(
+    context: &Context,
+    request: &Map<String, Value>,
+) -> Result<Option<Container>, HttpError> {
+    let named = request.iter().filter(|(key, _)| key.eq_ignore_ascii_case("Container"));
+    match named.filter_map(|(_, value)| value.as_str()).next() {
+        Some(name_or_id) if context.engine.is_configured() => inspect(context, name_or_id).await,
+        _ => Ok(None),
+    }
+}
+
+/// Rewrites the request path to use `network`, the network's name on the engine.
+fn renamed(parts: &mut Parts, network: &str, action: &str) -> Result<(), HttpError> {
+    let path = parts.uri.path();
+    let version = path.strip_prefix("/v").and_then(|rest| rest.split('/').next());
+    let version = version.map(|version| format!("/v{version}")).unwrap_or_default();
+    let uri = format!("{version}/networks/{}/{action}", escape(network));
+    parts.uri = uri.parse().map_err(|_| HttpError::invalid(format!("invalid request path {uri:?}")))?;
+    Ok(())
+}
+
+/// Fetches the container's attachment from the managers.
+///
+/// Also returns `None` if no manager is reachable. The engine then handles the request alone, and
+/// the addresses of a disconnected container are released later.
+async fn attachment_of(context: &Context, container: &Container) -> Option<Arc<Attachment>> {
+    let all = context.api.attach(AttachRequest::List).await.unwrap_or_default();
+    all.into_iter().find(|attachment| attachment.container == container.id)
+}
+
+fn attachment_in<'a>(attachment: &'a Attachment, network: &str) -> Option<&'a TaskNetwork> {
+    attachment.networks.iter().find(|membership| runtime::is_named(membership, network))
+}
+
+/// Forwards a request for a non-cluster network to the engine.
+async fn engines(
+    context: &Arc<Context>,
+    parts: Parts,
+    bytes: Bytes,
+    network: &str,
+) -> Result<HttpResponse, HttpError> {
+    reject_cluster_bridge(context, network).await?;
+    proxy::forward_read(context, parts, bytes).await
+}
+
+/// `POST /networks/{id}/connect`
+pub(crate) async fn connect(
+    context: &Arc<Context>,
+    request: Request<Body>,
+    network: &str,
+) -> Result<HttpResponse, HttpError> {
+    let (mut parts, incoming) = request.into_parts();
+    let bytes = body::read(incoming).await?;
+    let Ok(Value::Object(mut wanted)) = serde_json::from_slice(&bytes) else {
+        return engines(context, parts, bytes, network).await;
+    };
+    let config = wanted.keys().find(|key| key.eq_ignore_ascii_case("EndpointConfig")).cloned();
+    let config = config.unwrap_or_else(|| "EndpointConfig".to_owned());
+    let settings = wanted.remove(&config).unwrap_or_default();
+    let aliases = runtime::aliases(&settings);
+    // Unknown containers and non-cluster networks are left to the engine.
+    let Some(container) = container_of(context, &wanted).await? else {
+        return engines(context, parts, bytes, network).await;
+    };
+    let known = attachment_of(context, &container).await;
+    if let Some(membership) = known.as_ref().and_then(|known| attachment_in(known, network)) {
+        // Already connected. Let the engine return its own error.
+        renamed(&mut parts, &membership.network.name, "connect")?;
+        return proxy::forward_read(context, parts, bytes).await;
+    }
+    let aliases = aliases.into_iter().chain(container.hostname.clone()).collect();
+    let requested = NetworkRequest { network: network.to_owned(), aliases };
+    let Some(attachment) = enter(context, container.names(), vec![requested]).await? else {
+        return engines(context, parts, bytes, network).await;
+    };
+    let membership = attachment_in(&attachment, network);
+    let membership = membership.ok_or_else(|| {
+        HttpError::internal(format!("failed to attach to network {network}: no address was allocated"))
+    })?;
+    let response = if container.is_task {
+        let problem = format!("{} is a task: update its service with --network-add", container.name);
+        Err(HttpError::forbidden(problem))
+    } else {
+        match runtime::enter(settings, membership) {
+            Ok(settings) => {
+                wanted.insert(config, settings);
+                renamed(&mut parts, &membership.network.name, "connect")?;
+                proxy::forward_read(context, parts, Value::Object(wanted).to_string().into()).await
+            }
+            Err(why) => Err(HttpError::field("EndpointConfig", why)),
+        }
+    };
+    // After a transport error the container may be connected, so keep the attachment until the node
+    // reconciles its containers.
+    if response
+        .as_ref()
+        .map_or_else(|rejected| rejected.status.is_client_error(), |a| !a.status().is_success())
+    {
+        leave(context, &attachment, Some(membership)).await;
+    }
+    response
+}
+
+/// `POST /networks/{id}/disconnect`
+pub(crate) async fn disconnect(
+    context: &Arc<Context>,
+    request: Request<Body>,
+    network: &str,
+) -> Result<HttpResponse, HttpError> {
+    let (mut parts, incoming) = request.into_parts();
+    let bytes = body::read(incoming).await?;
+    let wanted: Map<String, Value> = serde_json::from_slice(&bytes).unwrap_or_default();
+    let attachment = match container_of(context, &wanted).await? {
+        Some(container) => attachment_of(context, &container).await,
+        None => None,
+    };
+    let membership = attachment.as_ref().and_then(|attachment| attachment_in(attachment, network));
+    let (Some(attachment), Some(membership)) = (&attachment, membership) else {
+        return engines(context, parts, bytes, network).await;
+    };
+    renamed(&mut parts, &membership.network.name, "disconnect")?;
+    let response = proxy::forward_read(context, parts, bytes).await?;
+    if response.status().is_success() {
+        leave(context, attachment, Some(membership)).await;
+    }
+    Ok(response)
+}
+
+/// `POST /containers/{id}/rename?name`
+pub(crate) async fn rename(
+    context: &Arc<Context>,
+    request: Request<Body>,
+    name_or_id: &str,
+) -> Result<HttpResponse, HttpError> {
+    let name =
+        Query::parse(request.uri().query())?.get("name").map(|name| name.trim_start_matches('/').to_owned());
+    let container = if context.engine.is_configured() { inspect(context, name_or_id).await? } else { None };
+    let attachment = match &container {
+        Some(container) => attachment_of(context, container).await,
+        None => None,
+    };
+    // Skip the managers if no name is given or the container is not attached to a cluster network.
+    let (Some(name), Some(container), Some(attachment)) = (name, container, attachment) else {
+        return proxy::forward(context, request).await;
+    };
+    let wanted = |membership: &TaskNetwork| NetworkRequest {
+        network: membership.network.id.to_string(),
+        aliases: Vec::new(),
+    };
+    // Check with the managers first. They reject a name that would shadow a service.
+    let known = (container.id.clone(), name);
+    enter(context, known, attachment.networks.iter().map(wanted).collect()).await?;
+    let response = proxy::forward(context, request).await;
+    if !response.as_ref().is_ok_and(|response| response.status().is_success())
+        && let Err(error) = context
+            .api
+            .attach(AttachRequest::Created { id: attachment.id, container: container.names() })
+            .await
+    {
+        tracing::info!(%error, container = attachment.title(), "failed to restore container name after failed rename, will retry later");
+    }
+    response
+}

@@ -1,0 +1,152 @@
+//! `/secrets` and `/configs`
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use shoal_core::model::{Content, ContentId, ContentKind, Meta};
+use shoal_core::store::{Expect, ObjectId, State, Write};
+
+use super::pick;
+use crate::body::{self, HttpResponse};
+use crate::context::Context;
+use crate::convert::content::{changed_labels, content_json, content_spec};
+use crate::decode::decode;
+use crate::error::HttpError;
+use crate::query::{Filters, Query};
+use shoal_api_types::ContentCreated;
+
+/// Finds a secret or config by ID, name or ID prefix. A name refers to the newest version.
+///
+/// # Errors
+/// 404 if nothing matches, 400 if `wanted` is ambiguous.
+fn resolve(state: &State, kind: ContentKind, wanted: &str) -> Result<Arc<Content>, HttpError> {
+    if let Some(newest) = state.content_versions(kind, wanted).first() {
+        return Ok(Arc::clone(newest));
+    }
+    let of_kind = state.contents(kind);
+    pick(&kind.to_string(), wanted, of_kind, |c| c.id.to_string(), |c| c.spec.name == wanted).cloned()
+}
+
+/// `GET /secrets?filters&versions`
+pub(crate) async fn list(
+    context: &Context,
+    kind: ContentKind,
+    query: &Query,
+) -> Result<HttpResponse, HttpError> {
+    let allowed: &[&str] = match kind {
+        ContentKind::Secret => &["id", "label", "name", "names"],
+        ContentKind::Config => &["id", "label", "name"],
+    };
+    let filters = query.filters(allowed)?;
+    let snapshot = context.read().await?;
+    // Docker's client resolves names with this request, so filtering by name must return the newest
+    // version. Otherwise redeploying a stack would undo a secret rotation.
+    let names: BTreeSet<&str> = filters.values("name").chain(filters.values("names")).collect();
+    let rotated =
+        if query.flag("versions") { BTreeMap::new() } else { rotated(&snapshot.state, kind, &names) };
+    let is_replaced = |content: &Content| {
+        let (name, base) = (content.spec.name.as_str(), content.spec.version().0);
+        rotated.contains_key(base) && (name == base || !names.contains(name))
+    };
+    let listed = snapshot.state.contents(kind).filter(|it| fits(&filters, it) && !is_replaced(it));
+    let mut all: Vec<_> = listed.map(|content| content_json(content)).collect();
+    for (name, newest) in rotated.iter().filter(|(_, it)| filters.labels("label", &it.spec.labels)) {
+        let mut json = content_json(newest);
+        json.spec.get_or_insert_default().name = Some((*name).to_owned());
+        all.push(json);
+    }
+    Ok(snapshot.mark(body::json(StatusCode::OK, &all)))
+}
+
+/// Returns the newest version of each secret or config in `names` that has been rotated.
+fn rotated<'a>(
+    state: &'a State,
+    kind: ContentKind,
+    names: &BTreeSet<&str>,
+) -> BTreeMap<&'a str, &'a Content> {
+    let mut versions: Vec<_> = state.contents(kind).map(|it| (it.spec.version(), &**it)).collect();
+    versions.retain(|((name, number), _)| *number > 1 && names.contains(name));
+    versions.sort_by_key(|(version, _)| *version);
+    versions.into_iter().map(|((name, _), content)| (name, content)).collect()
+}
+
+/// Returns whether `content` matches `filters`. As in Swarm, any one name or ID filter suffices.
+fn fits(filters: &Filters, content: &Content) -> bool {
+    let (name, id) = (&content.spec.name, content.id.to_string());
+    let has = |filter: &str, fits: &dyn Fn(&str) -> bool| filters.values(filter).any(fits);
+    let is_any = !["id", "name", "names"].iter().any(|filter| filters.has(filter));
+    let is_selected = is_any
+        || has("id", &|prefix| id.starts_with(prefix))
+        || has("name", &|prefix| name.starts_with(prefix))
+        || has("names", &|whole| name == whole);
+    is_selected && filters.labels("label", &content.spec.labels)
+}
+
+/// `GET /secrets/{id}`
+pub(crate) async fn inspect(
+    context: &Context,
+    kind: ContentKind,
+    wanted: &str,
+) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    let content = resolve(&snapshot.state, kind, wanted)?;
+    Ok(snapshot.mark(body::json(StatusCode::OK, &content_json(&content))))
+}
+
+/// `POST /secrets/create`
+pub(crate) async fn create(
+    context: &Context,
+    kind: ContentKind,
+    bytes: &[u8],
+) -> Result<HttpResponse, HttpError> {
+    let spec = content_spec(kind, decode(bytes, "Spec")?)?;
+    // The store only rejects an exact name match, which misses later versions once the first
+    // version has been pruned.
+    let has_versions =
+        |state: &State| state.content_versions(kind, &spec.name).iter().any(|it| it.spec.name != spec.name);
+    if has_versions(&context.api.state()?) && has_versions(&context.read().await?.state) {
+        return Err(HttpError::conflict(format!("{kind} {} already exists", spec.name)));
+    }
+    let id = context.draw(|rng| ContentId::random(rng));
+    let create = Write::ContentCreate(Box::new(Content { meta: Meta::default(), id, spec }));
+    context.propose(vec![Expect::Absent(ObjectId::Content(id))], vec![create]).await?;
+    Ok(body::json(StatusCode::CREATED, &ContentCreated { id: id.to_string() }))
+}
+
+/// `POST /secrets/{id}/update?version`. Only labels can change, but `docker stack deploy` sends the
+/// full spec, including the data, on every deploy.
+pub(crate) async fn update(
+    context: &Context,
+    kind: ContentKind,
+    wanted: &str,
+    query: &Query,
+    bytes: &[u8],
+) -> Result<HttpResponse, HttpError> {
+    let version = query.version(&kind.to_string())?;
+    let json = decode(bytes, "Spec")?;
+    let snapshot = context.read().await?;
+    let content = resolve(&snapshot.state, kind, wanted)?;
+    let versions = snapshot.state.content_versions(kind, content.spec.version().0);
+    let deployed = versions.iter().find(|version| !version.spec.is_manual_rotation());
+    let labels = changed_labels(&content, deployed.map(|version| &version.spec), json)?;
+    let unchanged = Expect::SpecVersion(ObjectId::Content(content.id), version);
+    context.propose(vec![unchanged], vec![Write::ContentLabels(content.id, labels)]).await?;
+    Ok(body::empty(StatusCode::OK))
+}
+
+/// `DELETE /secrets/{id}`. A name removes all of its versions, or none if one is in use.
+pub(crate) async fn remove(
+    context: &Context,
+    kind: ContentKind,
+    wanted: &str,
+) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    let mut ids: Vec<_> = snapshot.state.content_versions(kind, wanted).iter().map(|it| it.id).collect();
+    if ids.is_empty() {
+        ids.push(resolve(&snapshot.state, kind, wanted)?.id);
+    }
+    let expects = ids.iter().map(|id| Expect::Exists(ObjectId::Content(*id))).collect();
+    context.propose(expects, ids.into_iter().map(Write::ContentRemove).collect()).await?;
+    Ok(body::empty(StatusCode::NO_CONTENT))
+}

@@ -1,0 +1,112 @@
+//! `/shoal/v1/explain`: the scheduler's evaluation of each node for a service's tasks.
+
+use std::collections::BTreeMap;
+
+use hyper::StatusCode;
+use shoal_api_types::v1;
+use shoal_core::model::{Service, TaskId};
+use shoal_core::orchestrator::hold_reason;
+use shoal_core::scheduler::{BranchTasks, Explanation, Filter, NodeVerdict, Scheduler, Score};
+use shoal_core::storage::pinned_volumes;
+use shoal_core::store::State;
+
+use super::services;
+use crate::body::{self, HttpResponse};
+use crate::clock;
+use crate::context::Context;
+use crate::error::HttpError;
+use crate::query::Query;
+
+/// `GET /shoal/v1/explain?service`: for each group of equivalent pending tasks, lists every node
+/// with its rejection reasons or its score. If no task is pending, evaluates a hypothetical new
+/// task.
+pub(crate) async fn service(context: &Context, query: &Query) -> Result<HttpResponse, HttpError> {
+    let name = query.get("service").ok_or_else(|| {
+        HttpError::field("service", "missing required parameter: expected a service name or ID")
+    })?;
+    let snapshot = context.read().await?;
+    let state = &snapshot.state;
+    let service = services::resolve(state, name)?;
+    let (mut scheduler, now) = (Scheduler::new(state), clock::now());
+    let mut explained = scheduler.explain_waiting(state, &service, now);
+    if explained.is_empty() {
+        explained.push(Explanation { tasks: Vec::new(), nodes: scheduler.explain(state, &service, now) });
+    }
+    let found = v1::Explanation {
+        id: service.id.to_string(),
+        name: service.spec.name.clone(),
+        bound_tasks: bound_tasks(state, &service),
+        placements: explained.iter().map(|one| explanation(state, one)).collect(),
+    };
+    Ok(snapshot.mark(body::json(StatusCode::OK, &found)))
+}
+
+/// Returns the scheduled tasks that a volume pins to their node, or that are held on a node that is
+/// down or drained.
+fn bound_tasks(state: &State, service: &Service) -> Vec<v1::BoundTask> {
+    let mut tasks: Vec<_> = state.tasks_of_service(service.id).filter(|task| task.is_live()).collect();
+    tasks.sort_by_key(|task| task.slot);
+    let bound = tasks.into_iter().filter_map(|task| {
+        let node = state.node(task.node_id?)?;
+        let (volumes, hold) = (pinned_volumes(state, service, task), hold_reason(state, task));
+        (!volumes.is_empty() || hold.is_some()).then(|| v1::BoundTask {
+            id: task.id.to_string(),
+            name: task.slot_name(),
+            node: node.name().to_owned(),
+            volumes,
+            hold_reason: hold.unwrap_or_default(),
+        })
+    });
+    bound.collect()
+}
+
+fn explanation(state: &State, explained: &Explanation) -> v1::Placement {
+    let task = |id: &TaskId| {
+        let task = state.task(*id)?;
+        Some(v1::PendingTask {
+            id: task.id.to_string(),
+            name: task.slot_name(),
+            message: task.status.message.clone(),
+        })
+    };
+    // Count each node under the first filter that rejects it, as task status messages do.
+    let mut rejected: BTreeMap<Filter, u32> = BTreeMap::new();
+    for rejection in explained.nodes.iter().filter_map(|node| node.rejections.first()) {
+        *rejected.entry(rejection.filter).or_default() += 1;
+    }
+    let rejected = rejected.into_iter().map(|(filter, nodes)| filter.rejection(nodes));
+    v1::Placement {
+        pending_tasks: explained.tasks.iter().filter_map(task).collect(),
+        eligible_nodes: explained.nodes.iter().filter(|node| node.fits()).count(),
+        rejections: rejected.collect(),
+        nodes: explained.nodes.iter().map(node).collect(),
+    }
+}
+
+fn node(verdict: &NodeVerdict) -> v1::NodeEvaluation {
+    v1::NodeEvaluation {
+        id: verdict.node.to_string(),
+        name: verdict.name.clone(),
+        fits: verdict.fits(),
+        reasons: verdict.rejections.iter().map(|rejection| rejection.why.clone()).collect(),
+        preempted_tasks: verdict.preempts.clone(),
+        score: verdict.score.as_ref().map(score),
+        service_tasks: verdict.service_tasks,
+        tasks: verdict.tasks,
+    }
+}
+
+fn score(score: &Score) -> v1::Score {
+    let group = |branch: &BranchTasks| v1::SpreadGroup {
+        attribute: branch.attribute.clone(),
+        value: branch.value.clone(),
+        service_tasks: branch.tasks,
+    };
+    v1::Score {
+        rank: score.rank,
+        spread: score.branches.iter().map(group).collect(),
+        keeps_failing: score.is_failing,
+        service_tasks: score.service_tasks,
+        tasks: score.tasks,
+    }
+}

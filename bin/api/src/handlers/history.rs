@@ -1,0 +1,185 @@
+//! `/shoal/v1/history`: metrics and change history of a service, node or task.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use shoal_api_types::v1;
+use shoal_core::metrics::{Metric, Plot, Point, Subject};
+use shoal_core::model::{AuditEntry, Change, StopRecord, Task, Timestamp};
+use shoal_core::store::{ObjectId, State};
+
+use super::{nodes, services, tasks};
+use crate::body::{self, HttpResponse};
+use crate::clock;
+use crate::context::Context;
+use crate::convert::dry_run::name_of;
+use crate::error::HttpError;
+use crate::query::Query;
+
+/// Default number of data points per metric.
+const POINTS_DEFAULT: u32 = 60;
+const POINTS_MAX: u32 = 1_000;
+/// Maximum number of stopped tasks in one response. Routine stops are left out first.
+const STOPS_MAX: usize = 100;
+const HOUR_MS: u64 = 3_600_000;
+
+/// Resolves the `service`, `node` or `task` query parameter to a subject and its display name.
+///
+/// # Errors
+/// 404 if the object does not exist, 400 if none of the parameters is given.
+pub fn subject(context: &Context, state: &State, query: &Query) -> Result<(Subject, String), HttpError> {
+    if let Some(name) = query.get("service") {
+        let service = services::resolve(state, name).map_err(|mut error| {
+            if tasks::resolve(state, name).is_ok() {
+                error.message += ": that is a task, use --task";
+            } else if nodes::resolve(context, state, name).is_ok() {
+                error.message += ": that is a node, use --node";
+            }
+            error
+        })?;
+        return Ok((Subject::Service(service.id), service.spec.name.clone()));
+    }
+    if let Some(name) = query.get("node") {
+        let node = nodes::resolve(context, state, name)?;
+        return Ok((Subject::Node(node.id), node.name().to_owned()));
+    }
+    let name = query.get("task").ok_or_else(|| {
+        HttpError::field("service", "missing required parameter: expected a service, node or task")
+    })?;
+    let task = tasks::resolve(state, name)?;
+    Ok((Subject::Task(task.id), task.slot_name()))
+}
+
+/// Returns the object whose change history accompanies the subject's metrics.
+pub fn object(state: &State, subject: Subject) -> Option<ObjectId> {
+    match subject {
+        Subject::Node(id) => Some(ObjectId::Node(id)),
+        Subject::Service(_) | Subject::Task(_) => subject.service(state).map(ObjectId::Service),
+    }
+}
+
+/// Parses the time in the query parameter `name`, or returns `default` if it is absent.
+fn parse_time(query: &Query, name: &str, default: Timestamp) -> Result<Timestamp, HttpError> {
+    let Some(text) = query.get(name) else { return Ok(default) };
+    clock::parse_time(text, clock::now()).ok_or_else(|| {
+        HttpError::field(
+            name,
+            format!("invalid time {text:?}: expected a value such as 24h or 2026-01-31T12:00:00Z"),
+        )
+    })
+}
+
+/// `GET /shoal/v1/history?service|node|task&since&until&points`. Without a subject, returns the
+/// changes to all objects.
+pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpResponse, HttpError> {
+    let now = clock::now();
+    let from = parse_time(query, "since", Timestamp(now.0.saturating_sub(HOUR_MS)))?;
+    let to = parse_time(query, "until", now)?;
+    let points = query
+        .get("points")
+        .map_or(Ok(POINTS_DEFAULT), str::parse)
+        .ok()
+        .filter(|points| (1..=POINTS_MAX).contains(points));
+    let points_max = points
+        .ok_or_else(|| HttpError::field("points", format!("expected a number from 1 to {POINTS_MAX}")))?;
+    let snapshot = context.read().await?;
+    if ["service", "node", "task"].iter().all(|kind| query.get(kind).is_none()) {
+        let changes = all_changes(&snapshot.state, from, to);
+        let history = v1::History { changes, ..v1::History::default() };
+        return Ok(snapshot.mark(body::json(StatusCode::OK, &history)));
+    }
+    let (subject, name) = subject(context, &snapshot.state, query)?;
+    let mut metrics = BTreeMap::new();
+    // Report a metrics error as a field, since the changes are available even if the node is
+    // unreachable.
+    let mut metrics_error = None;
+    for metric in Metric::ALL {
+        let points = match context.api.history(Plot { subject, metric, from, to, points_max }).await {
+            Ok(points) => points,
+            Err(error) => {
+                metrics_error = Some(error.to_string());
+                break;
+            }
+        };
+        if !points.is_empty() {
+            metrics.insert(metric.name().to_owned(), points.iter().filter_map(point).collect());
+        }
+    }
+    let state = &snapshot.state;
+    let stops = match subject {
+        Subject::Service(id) => stops(state, state.tasks_of_service(id), from, to),
+        Subject::Node(id) => stops(state, state.tasks_of_node(id), from, to),
+        Subject::Task(id) => stops(state, state.task(id).into_iter(), from, to),
+    };
+    let changes = object(state, subject).map(|object| state.changes(object)).unwrap_or_default();
+    let changes = changes.iter().filter(|change| (from..=to).contains(&change.at));
+    let mut changes: Vec<&Change> = changes.chain(stops.iter().map(|(stop, _)| stop)).collect();
+    changes.sort_by_key(|change| (change.at, change.version));
+    let changes = changes.into_iter().map(change).collect();
+    let found = v1::History { name: Some(name), metrics, metrics_error, changes };
+    Ok(snapshot.mark(body::json(StatusCode::OK, &found)))
+}
+
+/// Converts the stop records of `tasks` to history entries, each paired with its task. Stops are
+/// not stored in the audit log, because one failed node would evict all other entries.
+fn stops<'a>(
+    state: &State,
+    tasks: impl Iterator<Item = &'a Arc<Task>>,
+    from: Timestamp,
+    to: Timestamp,
+) -> Vec<(Change, &'a Arc<Task>)> {
+    let records = tasks.filter_map(|task| Some((state.stop_record(task.id)?, task)));
+    let mut records: Vec<_> = records.filter(|(record, _)| (from..=to).contains(&record.at)).collect();
+    records.sort_by_key(|(record, task)| (record.is_routine, Reverse(record.at), task.slot));
+    let as_change = |(record, task): (&StopRecord, &'a Arc<Task>)| {
+        let node = task.node_id.map(|id| format!(" on {}", name_of(ObjectId::Node(id), state, state)));
+        let description =
+            format!("stopped {}{}: {}", task.slot_name(), node.unwrap_or_default(), record.reason);
+        let version = task.meta.spec_version;
+        (
+            Change {
+                at: record.at,
+                version,
+                audit_entry: AuditEntry::by_cluster(description),
+                revision: None,
+            },
+            task,
+        )
+    };
+    records.into_iter().take(STOPS_MAX).map(as_change).collect()
+}
+
+/// Returns the changes to all objects in the time range, oldest first.
+fn all_changes(state: &State, from: Timestamp, to: Timestamp) -> Vec<v1::Change> {
+    let changes = state.all_changes().flat_map(|(object, changes)| {
+        // Cluster-level changes are self-describing and need no object name.
+        let of = if object == ObjectId::Cluster { String::new() } else { name_of(object, state, state) };
+        changes.iter().map(move |change| (change, of.clone()))
+    });
+    let stops = stops(state, state.tasks(), from, to);
+    let changes =
+        changes.chain(stops.iter().map(|(stop, task)| (stop, format!("service {}", task.service_name))));
+    let mut changes: Vec<_> = changes.filter(|(change, _)| (from..=to).contains(&change.at)).collect();
+    changes.sort_by_key(|(change, _)| (change.at, change.version));
+    changes.into_iter().map(|(entry, object)| v1::Change { object: Some(object), ..change(entry) }).collect()
+}
+
+fn change(change: &Change) -> v1::Change {
+    v1::Change {
+        time: clock::text(change.at),
+        object: None,
+        author: change.audit_entry.by.to_string(),
+        description: change.audit_entry.description.clone(),
+        revision: change.revision,
+        version: change.version,
+    }
+}
+
+/// Returns `None` if a value is not finite, because JSON cannot represent it.
+fn point(point: &Point) -> Option<v1::MetricPoint> {
+    let [min, mean, max] = [point.low, point.mean, point.high].map(f64::from);
+    let is_finite = [min, mean, max].iter().all(|value| value.is_finite());
+    is_finite.then(|| v1::MetricPoint { time: clock::text(point.at), min, mean, max })
+}

@@ -1,0 +1,425 @@
+//! `/services/{id}/logs` and `/tasks/{id}/logs`: container logs, read from each task's node.
+//!
+//! An unreachable node produces a warning at the end of the stream instead of blocking it. In
+//! follow mode, tasks that start later are included.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use http_body_util::BodyExt as _;
+use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
+use hyper::{Request, Response, StatusCode, Uri};
+use shoal_core::model::{ServiceId, Task, TaskId, TaskState};
+use shoal_core::store::State;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::forward::container_id;
+use super::{services, tasks};
+use crate::body::{self, HttpResponse};
+use crate::clock;
+use crate::context::Context;
+use crate::error::HttpError;
+use crate::log_frames::{LogFormat, LogLines, notice};
+use crate::proxy::{EngineOf, send_to};
+use crate::query::{Query, escape};
+use crate::remote;
+use crate::route::{ApiVersion, version_of};
+use crate::server::stopped;
+
+/// Timeout for an engine's response headers.
+const HEADERS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Idle timeout between two chunks of a log when not following.
+const IDLE_MAX: Duration = Duration::from_secs(10);
+/// Maximum number of task logs prefetched concurrently.
+const PREFETCH_MAX: usize = 16;
+/// Maximum number of chunks buffered per prefetched log.
+const PREFETCH_CHUNKS: usize = 2;
+/// Maximum number of chunks buffered for a slow client.
+const QUEUE: usize = 16;
+const PART_BYTES: usize = 16 << 10;
+/// Number of input bytes converted per step. Kept small because the attribute prefix (`details=1`)
+/// can make an empty line over 100 times longer.
+const STEP_BYTES: usize = 256;
+/// Interval for checking for new tasks to follow and retrying unreachable ones.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Log driver options that make the engine prefix each line with details.
+const DRIVER_DETAILS: [&str; 5] = ["labels", "labels-regex", "env", "env-regex", "tag"];
+/// First API version whose `Content-Type` distinguishes multiplexed from raw streams.
+const MULTIPLEXED_TYPE_SINCE: ApiVersion = ApiVersion::of(1, 42);
+
+/// The service or task whose logs are requested.
+#[derive(Debug, Clone, Copy)]
+enum Of {
+    Service(ServiceId),
+    Task(TaskId),
+}
+
+impl Of {
+    /// Returns the selected tasks, oldest first.
+    fn tasks(self, state: &State) -> Vec<Arc<Task>> {
+        let mut tasks: Vec<Arc<Task>> = match self {
+            Self::Service(id) => state.tasks_of_service(id).cloned().collect(),
+            Self::Task(id) => state.task(id).cloned().into_iter().collect(),
+        };
+        tasks.sort_by_key(|task| (task.meta.created_at, task.id));
+        tasks
+    }
+}
+
+/// Query parameters of a logs request.
+#[derive(Debug, Clone)]
+struct LogOptions {
+    follow: bool,
+    timestamps: bool,
+    details: bool,
+    stdout: bool,
+    stderr: bool,
+    /// Start time as a Unix timestamp, the format that the engine expects. `until` has the same
+    /// format, and `tail` is a line count.
+    since: Option<String>,
+    until: Option<String>,
+    tail: Option<String>,
+}
+
+impl LogOptions {
+    fn read(query: &Query) -> Result<Self, HttpError> {
+        let time = |name: &str| {
+            let Some(text) = query.get(name).filter(|text| *text != "0") else { return Ok(None) };
+            let at = clock::parse_time(text, clock::now()).ok_or_else(|| {
+                let why = format!(
+                    "invalid time {text:?}: expected a Unix timestamp or a time such as \
+                     2026-01-31T12:00:00Z"
+                );
+                HttpError::field(name, why)
+            })?;
+            Ok::<_, HttpError>(Some(format!("{}.{:03}", at.0 / 1000, at.0 % 1000)))
+        };
+        let tail = query.get("tail").filter(|tail| *tail != "all");
+        if let Some(tail) = tail.filter(|tail| tail.parse::<u32>().is_err()) {
+            return Err(HttpError::field(
+                "tail",
+                format!("invalid value {tail:?}: expected a number of lines or `all`"),
+            ));
+        }
+        let wanted = Self {
+            follow: query.flag("follow"),
+            timestamps: query.flag("timestamps"),
+            details: query.flag("details"),
+            stdout: query.flag("stdout"),
+            stderr: query.flag("stderr"),
+            since: time("since")?,
+            until: time("until")?,
+            tail: tail.map(str::to_owned),
+        };
+        if !wanted.stdout && !wanted.stderr {
+            return Err(HttpError::invalid(
+                "Bad parameters: you must choose at least one stream: stdout=1 or stderr=1",
+            ));
+        }
+        Ok(wanted)
+    }
+
+    /// Builds the engine's request path for a container's logs. `is_new` marks a task that appeared
+    /// while following, for which `tail` is ignored.
+    fn path(&self, container: &str, has_details: bool, is_new: bool) -> String {
+        let flag = |is: bool| u8::from(is);
+        let mut path = format!(
+            "/containers/{}/logs?stdout={}&stderr={}&follow={}&timestamps={}&details={}",
+            escape(container),
+            flag(self.stdout),
+            flag(self.stderr),
+            flag(self.follow),
+            flag(self.timestamps),
+            flag(has_details)
+        );
+        let tail = self.tail.as_ref().filter(|_| !is_new);
+        for (name, value) in [("since", &self.since), ("until", &self.until), ("tail", &tail.cloned())] {
+            if let Some(value) = value {
+                path += &format!("&{name}={value}");
+            }
+        }
+        path
+    }
+}
+
+/// `GET /services/{id}/logs`
+pub(crate) async fn of_service(
+    context: &Arc<Context>,
+    id: &str,
+    uri: &Uri,
+) -> Result<HttpResponse, HttpError> {
+    let wanted = LogOptions::read(&Query::parse(uri.query())?)?;
+    let snapshot = context.read().await?;
+    let service = services::resolve(&snapshot.state, id)?;
+    let is_terminal = service.spec.task.container.tty;
+    response(context, uri, Of::Service(service.id), wanted, (snapshot.state, is_terminal))
+}
+
+/// `GET /tasks/{id}/logs`
+pub(crate) async fn of_task(context: &Arc<Context>, id: &str, uri: &Uri) -> Result<HttpResponse, HttpError> {
+    let wanted = LogOptions::read(&Query::parse(uri.query())?)?;
+    let snapshot = context.read().await?;
+    let state = snapshot.state;
+    let task = tasks::resolve(&state, id)?;
+    response(context, uri, Of::Task(task.id), wanted, (state, task.spec.container.tty))
+}
+
+/// Follows a service's logs, starting with the last `tail` lines. Yields multiplexed frames whose
+/// lines carry task details, until the receiver is dropped.
+///
+/// # Errors
+/// 404 if the service does not exist, 503 if this node is not a manager.
+pub fn follow(context: &Arc<Context>, name: &str, tail: &str) -> Result<mpsc::Receiver<Bytes>, HttpError> {
+    let state = context.api.state()?;
+    let of = Of::Service(services::resolve(&state, name)?.id);
+    let wanted =
+        LogOptions::read(&Query::parse(Some(&format!("follow=1&stdout=1&stderr=1&details=1&tail={tail}")))?)?;
+    let (parts, queue) = mpsc::channel(QUEUE);
+    let collector = LogCollector {
+        context: Arc::clone(context),
+        wanted: Arc::new(wanted),
+        of,
+        is_terminal: false,
+        parts,
+    };
+    tokio::spawn(collector.run(state));
+    Ok(queue)
+}
+
+fn response(
+    context: &Arc<Context>,
+    uri: &Uri,
+    of: Of,
+    wanted: LogOptions,
+    (state, is_terminal): (State, bool),
+) -> Result<HttpResponse, HttpError> {
+    let is_typed = version_of(uri.path()).is_some_and(|version| version >= MULTIPLEXED_TYPE_SINCE);
+    let (parts, queue) = mpsc::channel(QUEUE);
+    let collector =
+        LogCollector { context: Arc::clone(context), wanted: Arc::new(wanted), of, is_terminal, parts };
+    tokio::spawn(collector.run(state));
+    let mut response = Response::new(body::queued(queue));
+    let kind = if is_typed && !is_terminal { "multiplexed" } else { "raw" };
+    let kind = HeaderValue::from_str(&format!("application/vnd.docker.{kind}-stream"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, kind.map_err(|error| HttpError::internal(error.to_string()))?);
+    Ok(response)
+}
+
+/// The reason a task's log could not be read.
+enum Missing {
+    /// The container is gone or its output is malformed. Not worth retrying.
+    Nothing,
+    /// The task's node or its engine is unavailable.
+    Unavailable(String),
+    /// The client disconnected.
+    ClientGone,
+}
+
+struct LogCollector {
+    context: Arc<Context>,
+    wanted: Arc<LogOptions>,
+    of: Of,
+    /// Whether the client expects a raw TTY stream instead of multiplexed frames.
+    is_terminal: bool,
+    parts: mpsc::Sender<Bytes>,
+}
+
+impl LogCollector {
+    async fn run(self, state: State) {
+        let (mut stop, parts) = (self.context.stop.clone(), self.parts.clone());
+        let collected =
+            async { if self.wanted.follow { self.follow(state).await } else { self.once(&state).await } };
+        tokio::select! {
+            biased;
+            () = stopped(&mut stop) => {}
+            () = parts.closed() => {}
+            () = collected => {}
+        }
+    }
+
+    /// Sends the tasks' logs in order while prefetching the next ones, then a warning about any
+    /// missing logs.
+    async fn once(&self, state: &State) {
+        let (mut reading, mut missing) = (std::collections::VecDeque::new(), BTreeSet::new());
+        let mut tasks = self.of.tasks(state).into_iter();
+        loop {
+            while reading.len() < PREFETCH_MAX
+                && let Some(task) = tasks.next()
+            {
+                if !has_container(&task) {
+                    if task.node_id.is_none() && task.is_live() {
+                        missing.insert(format!("task {} has not been scheduled", task.name()));
+                    }
+                    continue;
+                }
+                let (lines, queue) = mpsc::channel(PREFETCH_CHUNKS);
+                let read = self.read(task, false, lines);
+                reading.push_back((queue, AbortOnDrop(tokio::spawn(read))));
+            }
+            let Some((mut queue, mut work)) = reading.pop_front() else { break };
+            while let Some(part) = queue.recv().await {
+                if self.parts.send(part).await.is_err() {
+                    return;
+                }
+            }
+            if let Ok(Err(Missing::Unavailable(why))) = (&mut work.0).await {
+                missing.insert(why);
+            }
+        }
+        if !missing.is_empty() {
+            let reasons: Vec<String> = missing.into_iter().collect();
+            let text = format!(
+                "warning: incomplete log stream. some logs could not be retrieved for the following reasons: {}",
+                reasons.join(", ")
+            );
+            let _ = self.parts.send(notice(self.is_terminal, &text).freeze()).await;
+        }
+    }
+
+    /// Follows all tasks concurrently, including those that start later.
+    async fn follow(&self, state: State) {
+        let mut events = self.context.api.events().ok();
+        let (mut known, mut reading) = (BTreeSet::new(), JoinSet::new());
+        let mut now = Some(state);
+        let mut is_new = false;
+        let mut ticker = tokio::time::interval(POLL_INTERVAL);
+        loop {
+            for task in now.iter().flat_map(|state| self.of.tasks(state)).filter(|task| has_container(task)) {
+                if known.insert(task.id) {
+                    let (id, read) = (task.id, self.read(task, is_new, self.parts.clone()));
+                    reading.spawn(async move { (id, read.await) });
+                }
+            }
+            is_new = true;
+            tokio::select! {
+                Some(ended) = reading.join_next() => {
+                    // Retry this task on the next scan.
+                    if let Ok((id, Err(Missing::Unavailable(_)))) = ended {
+                        known.remove(&id);
+                    }
+                    now = None;
+                    continue;
+                }
+                Some(_) = next(&mut events) => {}
+                _ = ticker.tick() => {}
+            }
+            now = self.context.api.state().ok();
+        }
+    }
+
+    /// Reads one container's log to the end and sends it to `parts`.
+    fn read(
+        &self,
+        task: Arc<Task>,
+        is_new: bool,
+        parts: mpsc::Sender<Bytes>,
+    ) -> impl Future<Output = Result<(), Missing>> + Send + 'static {
+        let (context, wanted, to_terminal) =
+            (Arc::clone(&self.context), Arc::clone(&self.wanted), self.is_terminal);
+        async move {
+            let node = task.node_id.ok_or(Missing::Nothing)?;
+            let options = task.spec.log_driver.iter().flat_map(|driver| driver.options.keys());
+            let has_details =
+                wanted.details && options.into_iter().any(|key| DRIVER_DETAILS.contains(&key.as_str()));
+            let name = context.api.state().ok().and_then(|state| Some(state.node(node)?.name().to_owned()));
+            let name = name.unwrap_or_else(|| node.to_string());
+            let away = |why: &str| Missing::Unavailable(format!("node {name} is not available: {why:.300}"));
+            let request = Request::builder()
+                .uri(wanted.path(container_id(&task), has_details, is_new))
+                .header(HOST, "docker");
+            let request = request.body(body::full(Bytes::new())).map_err(|_| Missing::Nothing)?;
+            // `LogsOf` also handles local tasks, which have logs even if this node has no engine.
+            let engine = EngineOf::LogsOf(node);
+            let started = timeout(HEADERS_TIMEOUT, send_to(&context, engine, request)).await;
+            let response =
+                started.map_err(|_| away("request timed out"))?.map_err(|error| away(&error.message))?;
+            match response.status() {
+                StatusCode::OK => {}
+                StatusCode::BAD_REQUEST => {
+                    let message = remote::read_field(response.into_body(), "message").await;
+                    return Err(away(&message.unwrap_or_else(|error| error.message)));
+                }
+                _ => return Err(Missing::Nothing),
+            }
+            let mut lines = LogLines::new(LogFormat {
+                from_terminal: task.spec.container.tty,
+                to_terminal,
+                has_time: wanted.timestamps,
+                has_details,
+                details: wanted.details.then(|| details(&task)),
+            });
+            let (mut body, mut out) = (response.into_body(), BytesMut::with_capacity(PART_BYTES));
+            let mut is_silent = true;
+            loop {
+                let frame = if wanted.follow {
+                    body.frame().await
+                } else {
+                    timeout(IDLE_MAX, body.frame()).await.map_err(|_| away("log stream timed out"))?
+                };
+                let Some(frame) = frame else { break };
+                let frame = frame.map_err(|error| away(&error.to_string()))?;
+                let bytes = frame.data_ref().map(Bytes::as_ref).unwrap_or_default();
+                is_silent &= bytes.is_empty();
+                let mut steps = bytes.chunks(STEP_BYTES);
+                while let Some(step) = steps.next() {
+                    lines.push(step, &mut out).map_err(|_| Missing::Nothing)?;
+                    if out.len() >= PART_BYTES || wanted.follow && steps.len() == 0 && !out.is_empty() {
+                        parts.send(out.split().freeze()).await.map_err(|_| Missing::ClientGone)?;
+                        out.reserve(PART_BYTES);
+                    }
+                }
+            }
+            lines.end(&mut out);
+            if !out.is_empty() {
+                parts.send(out.freeze()).await.map_err(|_| Missing::ClientGone)?;
+            }
+            // The engine does not follow a container that has not started yet, so retry later.
+            if wanted.follow && is_silent && task.status.state < TaskState::Running {
+                return Err(away("the task has not started"));
+            }
+            Ok(())
+        }
+    }
+}
+
+/// Aborts a log reader task when dropped.
+struct AbortOnDrop(tokio::task::JoinHandle<Result<(), Missing>>);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Returns whether the task's container is starting, running or has run.
+fn has_container(task: &Task) -> bool {
+    !container_id(task).is_empty() && task.status.state >= TaskState::Starting
+}
+
+/// Returns the log attributes that clients use to identify a line's task.
+fn details(task: &Task) -> BTreeMap<String, String> {
+    let node = task.node_id.map(|node| node.to_string()).unwrap_or_default();
+    [
+        ("com.docker.swarm.node.id", node),
+        ("com.docker.swarm.service.id", task.service_id.to_string()),
+        ("com.docker.swarm.task.id", task.id.to_string()),
+    ]
+    .map(|(key, value)| (key.to_owned(), value))
+    .into()
+}
+
+/// Waits for the next event. Returns `None` immediately if there is no stream, which disables the
+/// caller's `select!` branch.
+async fn next(events: &mut Option<shoal_actors::api::EventStream>) -> Option<()> {
+    let stream = events.as_mut()?;
+    if let Err(tokio::sync::broadcast::error::RecvError::Closed) = stream.recv().await {
+        *events = None;
+    }
+    Some(())
+}

@@ -1,0 +1,309 @@
+//! `/networks`: handles cluster networks and forwards requests for all others to the engine.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use hyper::{Request, Response, StatusCode};
+use serde::Deserialize as _;
+use serde_json::Value;
+use shoal_actors::api::ApiError;
+use shoal_core::model::{EngineNetwork, Network, NetworkId};
+use shoal_core::store::{Expect, ObjectId, State, Write};
+use shoal_runtime_docker::BRIDGE_LABEL;
+
+use super::pick;
+use crate::body::{self, HttpResponse};
+use crate::case_insensitive::Folded;
+use crate::context::{Context, Snapshot};
+use crate::convert::network::{
+    DRIVER, INGRESS, SCOPE, containers_json, engine_network_json, ingress_json, is_cluster_scoped,
+    network_json, network_spec, services_json,
+};
+use crate::decode::decode;
+use crate::error::HttpError;
+use crate::proxy;
+use crate::query::{Filters, Query, escape};
+use shoal_api_types::{self as types, NetworkCreated};
+
+const FILTERS: [&str; 7] = ["driver", "id", "label", "name", "scope", "type", "dangling"];
+
+/// Finds a cluster network by ID, name or ID prefix.
+///
+/// # Errors
+/// 404 if nothing matches, 400 if `wanted` is ambiguous.
+pub(crate) fn resolve(state: &State, wanted: &str) -> Result<Arc<Network>, HttpError> {
+    pick("network", wanted, state.networks(), |n| n.id.to_string(), |n| n.spec.name == wanted).cloned()
+}
+
+/// Reads the cluster state. Returns `None` if this node is not an unlocked manager. The engine then
+/// handles all networks.
+pub(super) async fn read(context: &Context) -> Result<Option<Snapshot>, HttpError> {
+    match context.api.state() {
+        Err(ApiError::NotInCluster | ApiError::NotManager | ApiError::Locked) => Ok(None),
+        _ => context.read().await.map(Some),
+    }
+}
+
+/// Finds a cluster network. Returns `None` if the engine should resolve the name instead.
+async fn named(context: &Context, wanted: &str) -> Result<Option<(Snapshot, Arc<Network>)>, HttpError> {
+    let Some(snapshot) = read(context).await? else { return Ok(None) };
+    let network = match resolve(&snapshot.state, wanted) {
+        Ok(network) => network,
+        Err(error) if error.status == StatusCode::NOT_FOUND => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let whole = network.spec.name == wanted || network.id.to_string() == wanted;
+    // An engine network with this exact name takes precedence over an ID prefix match.
+    if !whole && engine_has(context, wanted).await { Ok(None) } else { Ok(Some((snapshot, network))) }
+}
+
+/// Inspects an engine network by name or ID. Returns `None` if the lookup fails.
+pub(super) async fn inspect_engine_network(context: &Context, wanted: &str) -> Option<Value> {
+    let (status, _, bytes) = context.engine.fetch(&format!("/networks/{}", escape(wanted))).await.ok()?;
+    if status == StatusCode::OK { serde_json::from_slice(&bytes).ok() } else { None }
+}
+
+/// Whether the engine has a network of this name.
+async fn engine_has(context: &Context, name: &str) -> bool {
+    inspect_engine_network(context, name).await.is_some_and(|network| network["Name"] == name)
+}
+
+/// Rejects a request that targets the local bridge of a cluster network, because it could
+/// disconnect the tasks on that bridge.
+pub(super) async fn reject_cluster_bridge(context: &Context, wanted: &str) -> Result<(), HttpError> {
+    let Some(network) = inspect_engine_network(context, wanted).await else { return Ok(()) };
+    let (Some(id), Some(name)) = (network["Labels"][BRIDGE_LABEL].as_str(), network["Name"].as_str()) else {
+        return Ok(());
+    };
+    Err(HttpError::forbidden(format!(
+        "network {wanted} is this node's bridge for cluster network {name} ({id}) and is removed \
+         with the network's last task on this node: remove the cluster network on a manager instead"
+    )))
+}
+
+/// Rejects a name for a local network if this node knows of a cluster network with that name.
+async fn check_name_in_cluster(context: &Context, name: &str) -> Result<(), HttpError> {
+    let state = context.api.state().ok();
+    let known =
+        state.as_ref().and_then(|state| state.network_named(name)).map(|network| network.id.to_string());
+    let id = match known {
+        Some(id) => Some(id),
+        None if name.is_empty() => None,
+        // A worker only has the bridges of the networks that its tasks use.
+        None => inspect_engine_network(context, name)
+            .await
+            .filter(|network| network["Name"] == name)
+            .and_then(|network| network["Labels"][BRIDGE_LABEL].as_str().map(str::to_owned)),
+    };
+    let Some(id) = id else { return Ok(()) };
+    Err(HttpError::conflict(format!(
+        "network with name {name} already exists: a local network cannot have the same name as \
+         cluster network {name} ({id}); choose another name"
+    )))
+}
+
+/// Rejects a name for a cluster network if the local engine has its own network with that name.
+async fn check_name_on_engine(context: &Context, name: &str) -> Result<(), HttpError> {
+    let found = inspect_engine_network(context, name).await.filter(|network| network["Name"] == name);
+    let Some(network) = found.filter(|network| network["Labels"].get(BRIDGE_LABEL).is_none()) else {
+        return Ok(());
+    };
+    let text = |field: &str| network[field].as_str().unwrap_or_default().to_owned();
+    Err(HttpError::conflict(format!(
+        "network with name {name} already exists: a cluster network cannot have the same name as \
+         local network {name} ({}, driver {}) on this node; remove the local network or choose \
+         another name",
+        text("Id"),
+        text("Driver")
+    )))
+}
+
+/// `POST /networks/create`
+pub(crate) async fn create(
+    context: &Arc<Context>,
+    request: Request<Body>,
+) -> Result<HttpResponse, HttpError> {
+    let (parts, incoming) = request.into_parts();
+    let bytes = body::read(incoming).await?;
+    // Leave it to the engine to reject a malformed body.
+    let value: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+    let wanted = types::NetworkCreate::deserialize(Folded(value.clone()));
+    if !wanted.map_or_else(|_| is_overlay(&value), |wanted| is_cluster_scoped(&wanted)) {
+        check_name_in_cluster(context, name_of(&value)).await?;
+        return proxy::forward_read(context, parts, bytes).await;
+    }
+    create_cluster_network(context, &bytes).await
+}
+
+/// Creates a cluster network.
+pub(crate) async fn create_cluster_network(
+    context: &Context,
+    bytes: &[u8],
+) -> Result<HttpResponse, HttpError> {
+    let spec = network_spec(decode(bytes, "")?)?;
+    // Fail on non-managers before querying the engine.
+    context.api.state()?;
+    check_name_on_engine(context, &spec.name).await?;
+    let id = context.draw(|rng| NetworkId::random(rng));
+    let create = Write::NetworkCreate(Box::new(Network { id, spec, ..Network::default() }));
+    context.propose(vec![Expect::Absent(ObjectId::Network(id))], vec![create]).await?;
+    let created = NetworkCreated { id: id.to_string(), warning: String::new() };
+    Ok(body::json(StatusCode::CREATED, &created))
+}
+
+fn name_of(value: &Value) -> &str {
+    let mut fields = value.as_object().into_iter().flatten();
+    let name = fields.find(|(key, _)| key.eq_ignore_ascii_case("Name"));
+    name.and_then(|(_, name)| name.as_str()).unwrap_or_default()
+}
+
+/// Returns whether a request that failed to deserialize is for a cluster network. If so, it is
+/// rejected here instead of being forwarded to the engine.
+fn is_overlay(value: &Value) -> bool {
+    let has = |name: &str, wanted: &str| {
+        let fields = value.as_object().into_iter().flatten();
+        fields.filter(|(key, _)| key.eq_ignore_ascii_case(name)).any(|(_, value)| value == wanted)
+    };
+    has("Driver", DRIVER) || has("Scope", SCOPE)
+}
+
+/// `GET /networks?filters`
+pub(crate) async fn list(context: &Context, path: &str, query: &Query) -> Result<HttpResponse, HttpError> {
+    let filters = query.filters(&FILTERS)?;
+    let snapshot = read(context).await?;
+    let engine = query_engine(context, path).await;
+    let mut networks = match (engine, &snapshot) {
+        (Ok(Ok(networks)), _) => networks,
+        (Ok(Err(response)), _) => return Ok(response),
+        // Without a cluster and without an engine there is nothing to list.
+        (Err(error), None) => return Err(error),
+        (Err(_), Some(_)) => Vec::new(),
+    };
+    networks.retain(|network| network["Labels"].get(BRIDGE_LABEL).is_none());
+    let Some(snapshot) = snapshot else { return Ok(body::json(StatusCode::OK, &networks)) };
+    if matches_ingress(&filters) {
+        networks.push(json(ingress_json())?);
+    }
+    for network in snapshot.state.networks().filter(|network| fits(&filters, &snapshot.state, network)) {
+        let mut network = network_json(network);
+        network.containers = Some(Default::default());
+        networks.push(json(network)?);
+    }
+    Ok(snapshot.mark(body::json(StatusCode::OK, &networks)))
+}
+
+fn json(network: types::Network) -> Result<Value, HttpError> {
+    serde_json::to_value(network).map_err(|error| HttpError::internal(error.to_string()))
+}
+
+/// Returns whether the synthetic `ingress` network matches `filters`.
+fn matches_ingress(filters: &Filters) -> bool {
+    filters.any("driver", |driver| driver == DRIVER)
+        && filters.any("scope", |scope| scope == SCOPE)
+        && filters.any("type", |kind| kind == "builtin")
+        && filters.any("id", |part| INGRESS.contains(part))
+        && filters.any("name", |part| matches(part, INGRESS))
+        && !filters.has("label")
+        && filters.any("dangling", |wanted| matches!(wanted, "false" | "0"))
+}
+
+/// Lists the engine's networks. The inner `Err` is the engine's error response.
+pub(super) async fn query_engine(
+    context: &Context,
+    path: &str,
+) -> Result<Result<Vec<Value>, HttpResponse>, HttpError> {
+    let (status, headers, bytes) = context.engine.fetch(path).await?;
+    if status == StatusCode::OK {
+        let list = serde_json::from_slice::<Option<Vec<Value>>>(&bytes);
+        let invalid =
+            |error| HttpError::internal(format!("failed to parse the engine's network list: {error}"));
+        return Ok(Ok(list.map_err(invalid)?.unwrap_or_default()));
+    }
+    let mut response = Response::new(body::full(bytes));
+    *response.status_mut() = status;
+    if let Some(kind) = headers.get(hyper::header::CONTENT_TYPE) {
+        response.headers_mut().insert(hyper::header::CONTENT_TYPE, kind.clone());
+    }
+    Ok(Err(response))
+}
+
+/// Returns whether a cluster network matches `filters`.
+fn fits(filters: &Filters, state: &State, network: &Network) -> bool {
+    filters.any("driver", |driver| driver == DRIVER)
+        && filters.any("scope", |scope| scope == SCOPE)
+        && filters.any("type", |kind| kind == "custom")
+        && filters.any("id", |part| network.id.to_string().contains(part))
+        && filters.any("name", |part| matches(part, &network.spec.name))
+        && filters.labels("label", &network.spec.labels)
+        && filters.any("dangling", |wanted| matches!(wanted, "true" | "1") != is_used(state, network.id))
+}
+
+/// Returns whether `name` contains `part`. Supports the `^` and `$` anchors that clients send.
+fn matches(part: &str, name: &str) -> bool {
+    match (part.strip_prefix('^'), part.strip_suffix('$')) {
+        (Some(rest), Some(_)) => rest.trim_end_matches('$') == name,
+        (Some(start), None) => name.starts_with(start),
+        (None, Some(end)) => name.ends_with(end),
+        (None, None) => name.contains(part),
+    }
+}
+
+pub(super) fn is_used(state: &State, id: NetworkId) -> bool {
+    state.services().any(|service| service.networks.iter().any(|membership| membership.network == id))
+        || state.tasks().any(|task| {
+            task.networks.iter().any(|membership| membership.network.id == id) && task.occupies_node()
+        })
+        || state
+            .attachments()
+            .any(|container| container.networks.iter().any(|membership| membership.network.id == id))
+}
+
+/// `GET /networks/{id}?verbose&scope`
+pub(crate) async fn inspect(
+    context: &Arc<Context>,
+    request: Request<Body>,
+    wanted: &str,
+) -> Result<HttpResponse, HttpError> {
+    let query = Query::parse(request.uri().query())?;
+    let is_elsewhere = query.get("scope").is_some_and(|scope| scope != SCOPE);
+    if query.get("scope") == Some(SCOPE)
+        && let Some(network) = EngineNetwork::named(wanted)
+    {
+        context.api.state()?;
+        return Ok(body::json(StatusCode::OK, &engine_network_json(network)));
+    }
+    if wanted == INGRESS && !is_elsewhere && context.api.state().is_ok() {
+        return Ok(body::json(StatusCode::OK, &ingress_json()));
+    }
+    let found = if is_elsewhere { None } else { named(context, wanted).await? };
+    let Some((snapshot, network)) = found else { return proxy::forward(context, request).await };
+    let mut json = network_json(&network);
+    let containers = context.api.local().node_id.map(|node| containers_json(&snapshot.state, &network, node));
+    json.containers = Some(containers.unwrap_or_default());
+    json.services = query.flag("verbose").then(|| services_json(&snapshot.state, &network));
+    Ok(snapshot.mark(body::json(StatusCode::OK, &json)))
+}
+
+/// `DELETE /networks/{id}`
+pub(crate) async fn remove(
+    context: &Arc<Context>,
+    request: Request<Body>,
+    wanted: &str,
+) -> Result<HttpResponse, HttpError> {
+    if let Some(removed) = remove_cluster_network(context, wanted).await? {
+        return Ok(removed);
+    }
+    reject_cluster_bridge(context, wanted).await?;
+    proxy::forward(context, request).await
+}
+
+/// Removes a cluster network. Returns `None` if the engine should resolve the name instead.
+pub(crate) async fn remove_cluster_network(
+    context: &Context,
+    wanted: &str,
+) -> Result<Option<HttpResponse>, HttpError> {
+    let Some((_, network)) = named(context, wanted).await? else { return Ok(None) };
+    let there = Expect::Exists(ObjectId::Network(network.id));
+    context.propose(vec![there], vec![Write::NetworkRemove(network.id)]).await?;
+    Ok(Some(body::empty(StatusCode::NO_CONTENT)))
+}

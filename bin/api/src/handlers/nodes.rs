@@ -1,0 +1,212 @@
+//! `/nodes`
+
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use shoal_core::model::{Node, NodeId, NodeState, Role};
+use shoal_core::store::{Expect, ObjectId, State, Write};
+use shoal_core::voters;
+
+use super::pick;
+use crate::body::{self, HttpResponse};
+use crate::context::Context;
+use crate::convert::{NodeView, RootView, node_json, node_spec};
+use crate::decode::decode;
+use crate::error::HttpError;
+use crate::query::Query;
+use shoal_api_types as types;
+
+const FILTERS: [&str; 6] = ["id", "label", "node.label", "membership", "name", "role"];
+
+/// Cluster-wide context needed to serialize nodes.
+struct Views {
+    leader: Option<NodeId>,
+    reachable: Vec<NodeId>,
+    own: Option<NodeId>,
+    root: RootView,
+}
+
+impl Views {
+    fn of(context: &Context, state: &State) -> Self {
+        Self {
+            leader: context.api.leader(),
+            reachable: context.api.reachable_managers(),
+            own: context.api.local().node_id,
+            root: RootView::of(state),
+        }
+    }
+
+    fn json(&self, node: &Node) -> types::Node {
+        node_json(
+            node,
+            &NodeView {
+                is_leader: self.leader == Some(node.id),
+                is_reachable: self.reachable.contains(&node.id) || self.own == Some(node.id),
+                tls: self.root.of_node(node.id),
+                blocks_rotation: self.root.waits_for(node),
+            },
+        )
+    }
+}
+
+/// Finds a node by ID, name or ID prefix. `self` refers to the local node.
+///
+/// # Errors
+/// 404 if nothing matches, 400 if `wanted` is ambiguous.
+pub fn resolve(context: &Context, state: &State, wanted: &str) -> Result<Arc<Node>, HttpError> {
+    let own = if wanted == "self" { context.api.local().node_id } else { None };
+    if let Some(node) = own.and_then(|id| state.node(id)) {
+        return Ok(Arc::clone(node));
+    }
+    pick(
+        "node",
+        wanted,
+        state.nodes(),
+        |n| n.id.to_string(),
+        |n| n.hostname() == wanted || n.name() == wanted,
+    )
+    .cloned()
+}
+
+/// `GET /nodes`
+pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpResponse, HttpError> {
+    let filters = query.filters(&FILTERS)?;
+    for role in filters.values("role") {
+        if !matches!(role, "manager" | "worker") {
+            return Err(HttpError::invalid(format!(
+                "invalid role filter '{role}': expected manager or worker"
+            )));
+        }
+    }
+    for membership in filters.values("membership") {
+        if !matches!(membership, "accepted" | "pending") {
+            return Err(HttpError::invalid(format!(
+                "invalid membership filter '{membership}': expected accepted or pending"
+            )));
+        }
+    }
+    let snapshot = context.read().await?;
+    let views = Views::of(context, &snapshot.state);
+    let nodes: Vec<_> = snapshot
+        .state
+        .nodes()
+        .filter(|node| {
+            let engine = node.description.as_ref().map(|d| &d.engine.labels);
+            filters.any("id", |prefix| node.id.to_string().starts_with(prefix))
+                && filters.any("name", |prefix| {
+                    node.name().starts_with(prefix) || node.hostname().starts_with(prefix)
+                })
+                && engine.map_or_else(|| !filters.has("label"), |labels| filters.labels("label", labels))
+                && filters.labels("node.label", &node.spec.labels)
+                && filters.any("role", |role| node.spec.role.to_string() == role)
+                && filters.any("membership", |membership| membership == "accepted")
+        })
+        .map(|node| views.json(node))
+        .collect();
+    Ok(snapshot.mark(body::json(StatusCode::OK, &nodes)))
+}
+
+/// `GET /nodes/{id}`
+pub(crate) async fn inspect(context: &Context, id: &str) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    let node = resolve(context, &snapshot.state, id)?;
+    let json = Views::of(context, &snapshot.state).json(&node);
+    Ok(snapshot.mark(body::json(StatusCode::OK, &json)))
+}
+
+/// `POST /nodes/{id}/update?version`
+pub(crate) async fn update(
+    context: &Context,
+    id: &str,
+    query: &Query,
+    bytes: &[u8],
+) -> Result<HttpResponse, HttpError> {
+    let version = query.version("node")?;
+    let spec = node_spec(decode(bytes, "Spec")?)?;
+    let snapshot = context.read().await?;
+    let node = resolve(context, &snapshot.state, id)?;
+    if node.meta.spec_version != version {
+        return Err(HttpError::out_of_sequence());
+    }
+    let mut expects = vec![Expect::SpecVersion(ObjectId::Node(node.id), version)];
+    if node.spec.role == Role::Manager && spec.role == Role::Worker {
+        check_demotion(context, &snapshot.state, &node)?;
+        // Two concurrent demotions could each pass the check yet lose quorum together, so require
+        // all other managers to be unchanged.
+        expects.extend(
+            managers(&snapshot.state)
+                .filter(|other| other.id != node.id)
+                .map(|other| Expect::SpecVersion(ObjectId::Node(other.id), other.meta.spec_version)),
+        );
+    }
+    context.propose(expects, vec![Write::NodeSpec(node.id, spec)]).await?;
+    Ok(body::empty(StatusCode::OK))
+}
+
+fn managers(state: &State) -> impl Iterator<Item = &Arc<Node>> {
+    state.nodes().filter(|node| node.spec.role == Role::Manager)
+}
+
+/// Rejects a demotion that would remove the last manager or lose quorum.
+fn check_demotion(context: &Context, state: &State, node: &Node) -> Result<(), HttpError> {
+    if managers(state).all(|other| other.id == node.id) {
+        return Err(HttpError::invalid(
+            "rpc error: code = FailedPrecondition desc = attempting to demote the last manager of the swarm: \
+             promote another node first",
+        ));
+    }
+    if node.manager.is_none() {
+        // The node is promoted but not yet a voter, so demoting it cannot affect quorum.
+        return Ok(());
+    }
+    let reachable = context.api.reachable_managers();
+    let own = context.api.local().node_id;
+    let voters: Vec<_> =
+        state.nodes().filter(|other| other.manager.is_some() && other.id != node.id).collect();
+    let up = voters.iter().filter(|v| reachable.contains(&v.id) || own == Some(v.id)).count();
+    if !voters::keeps_quorum(voters.len(), up) {
+        let quorum = voters.len() / 2 + 1;
+        return Err(HttpError::invalid(format!(
+            "rpc error: code = FailedPrecondition desc = can't remove node from raft: this would \
+             result in a loss of quorum: of the {} remaining managers, {up} can be reached and \
+             {quorum} are needed; restore the unreachable managers first, or demote them instead",
+            voters.len()
+        )));
+    }
+    Ok(())
+}
+
+/// `DELETE /nodes/{id}?force`
+pub(crate) async fn remove(context: &Context, id: &str, query: &Query) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    let node = resolve(context, &snapshot.state, id)?;
+    let reject = |reason: String| {
+        Err(HttpError::invalid(format!(
+            "rpc error: code = FailedPrecondition desc = node {} {reason}",
+            node.id
+        )))
+    };
+    if node.spec.role == Role::Manager {
+        return reject(
+            "is a cluster manager and is a member of the raft cluster. It must be demoted to worker before \
+             removal"
+                .to_owned(),
+        );
+    }
+    if node.manager.is_some() {
+        return reject(
+            "is still being demoted and remains a Raft voter until that completes: try again shortly"
+                .to_owned(),
+        );
+    }
+    if node.status.state != NodeState::Down && !query.flag("force") {
+        return reject(
+            "is not down and can't be removed: stop it or make it leave the swarm first, or use \
+             --force"
+                .to_owned(),
+        );
+    }
+    let unchanged = Expect::SpecVersion(ObjectId::Node(node.id), node.meta.spec_version);
+    context.propose(vec![unchanged], vec![Write::NodeRemove(node.id)]).await?;
+    Ok(body::empty(StatusCode::OK))
+}

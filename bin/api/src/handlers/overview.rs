@@ -1,0 +1,109 @@
+//! `/shoal/v1/overview`: the dashboard's cluster overview as JSON, for `shoal top`.
+
+use std::collections::BTreeMap;
+
+use hyper::StatusCode;
+use shoal_api_types::v1;
+use shoal_core::metrics::{Metric, MetricsCache, Sample};
+use shoal_core::model::{Node, NodeId, NodeState, Service, Slot};
+use shoal_core::store::State;
+
+use crate::body::{self, HttpResponse};
+use crate::clock;
+use crate::context::Context;
+use crate::error::HttpError;
+use crate::status::{
+    About, PROBLEMS_MAX, Problem, count, gauges, is_present, node_name, node_status_label, note, problems,
+    role_label, word,
+};
+
+/// `GET /shoal/v1/overview`
+pub(crate) fn show(context: &Context) -> Result<HttpResponse, HttpError> {
+    // Read the local state, so that the overview also works when there is no leader.
+    let state = context.api.state()?;
+    let (leader, cache) = (context.api.leader(), context.api.node_metrics());
+    let found = problems(&state, leader, &cache, context.api.local().node_id);
+    let mut placed = slots(&state);
+    let pending_tasks = placed.remove(&None).unwrap_or_default();
+    let mut nodes: Vec<_> = state.nodes().collect();
+    nodes.sort_by_key(|node| (node.status.state == NodeState::Ready, node_name(node)));
+    let nodes = nodes.into_iter().map(|node| {
+        let tasks = placed.remove(&Some(node.id)).unwrap_or_default();
+        node_json(&state, node, leader == Some(node.id), &cache, tasks)
+    });
+    let nodes = nodes.collect();
+    let used = cache.services(&state, clock::now());
+    let mut services: Vec<_> = state.services().collect();
+    services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
+    let services = services.into_iter().map(|service| service_json(&state, service, used.get(&service.id)));
+    let overview = v1::Overview {
+        leader: leader.and_then(|id| state.node(id)).map(|node| node_name(node)),
+        problems: found.iter().take(PROBLEMS_MAX).map(problem_json).collect(),
+        omitted_problems: found.len().saturating_sub(PROBLEMS_MAX),
+        pending_tasks,
+        nodes,
+        services: services.collect(),
+    };
+    Ok(body::json(StatusCode::OK, &overview))
+}
+
+fn slots(state: &State) -> BTreeMap<Option<NodeId>, v1::TaskSlots> {
+    let mut placed: BTreeMap<Option<NodeId>, v1::TaskSlots> = BTreeMap::new();
+    for task in state.tasks().filter(|task| is_present(state, task)) {
+        let number = match task.slot {
+            Slot::Replica(number) => number,
+            Slot::Node(_) => 0,
+        };
+        let of_service =
+            placed.entry(task.node_id).or_default().0.entry(task.service_name.to_string()).or_default();
+        of_service.entry(word(state, task).to_owned()).or_default().push(number);
+    }
+    let lists = placed.values_mut().flat_map(|slots| slots.0.values_mut()).flat_map(BTreeMap::values_mut);
+    lists.for_each(|slots| slots.sort_unstable());
+    placed
+}
+
+fn problem_json(problem: &Problem) -> v1::Problem {
+    let (kind, name) = match &problem.about {
+        About::Cluster => ("cluster", ""),
+        About::Node(name, _) => ("node", name.as_str()),
+        About::Service(name) => ("service", name.as_str()),
+    };
+    v1::Problem {
+        severity: problem.severity.word().to_owned(),
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+        message: problem.text.clone(),
+    }
+}
+
+fn node_json(
+    state: &State,
+    node: &Node,
+    is_leader: bool,
+    cache: &MetricsCache,
+    tasks: v1::TaskSlots,
+) -> v1::NodeOverview {
+    let gauges = gauges(state, node, cache).into_iter();
+    let gauges = gauges.map(|gauge| v1::Gauge { name: gauge.name.to_owned(), percent: gauge.percent });
+    v1::NodeOverview {
+        name: node_name(node),
+        state: node_status_label(node).to_owned(),
+        role: role_label(node, is_leader).to_owned(),
+        gauges: gauges.collect(),
+        tasks,
+    }
+}
+
+fn service_json(state: &State, service: &Service, used: Option<&Sample>) -> v1::ServiceOverview {
+    let (replicas, degraded) = count(state, service);
+    let used = |metric| used.and_then(|sample| sample.get(metric)).map(f64::from);
+    v1::ServiceOverview {
+        name: service.spec.name.clone(),
+        replicas,
+        degraded,
+        cpu: used(Metric::Cpu),
+        memory: used(Metric::Memory),
+        status: note(service),
+    }
+}

@@ -1,0 +1,247 @@
+//! `/shoal/v1/plan` and `/shoal/v1/apply`: dry-run a batch of API calls, then apply the saved plan.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::body::Body;
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use hyper::{Request, StatusCode};
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
+use serde_json::Value;
+use shoal_api_types::v1::{self, PlanRequest, PlannedCall};
+use shoal_core::autoscale::{Decision, preview, urls};
+use shoal_core::dry_run::{Prediction, mark_node_down, object_of, prediction};
+use shoal_core::model::{Availability, Service, Timestamp};
+use shoal_core::store::{ApplyError, Command, Expect, ObjectId, State, Write};
+use shoal_wire::codec;
+use tokio::sync::Semaphore;
+
+use super::nodes;
+use crate::body::{self, HttpResponse};
+use crate::context::Context;
+use crate::convert::dry_run::{dry_run_json, name_of};
+use crate::decode::decode;
+use crate::dry_run_cluster::{Changes, PlannedCluster};
+use crate::error::HttpError;
+use crate::plan_file::{self, Content};
+use crate::query::Query;
+use crate::status::node_name;
+use crate::{clock, route};
+
+/// Maximum body size of a plan or apply request.
+const PLAN_BYTES_MAX: usize = 4 << 20;
+const CALLS_MAX: usize = 1_000;
+const LOST_MAX: usize = 1_000;
+/// Maximum encoded size of an atomic change, slightly below the Raft log's limit per command.
+const CHANGE_BYTES_MAX: usize = 1_000 << 10;
+/// Maximum number of objects listed in one error message.
+const NAMED_MAX: usize = 8;
+/// Limits the number of concurrent dry-run simulations, which are CPU-intensive.
+static DRY_RUN_PERMITS: Semaphore = Semaphore::const_new(2);
+
+/// `POST /shoal/v1/plan?forecast&validate`: returns the responses to the calls without committing
+/// them. With `forecast`, also predicts their effects.
+pub(crate) async fn make(context: &Context, request: Request<Body>) -> Result<HttpResponse, HttpError> {
+    let (head, incoming) = request.into_parts();
+    let query = Query::parse(head.uri.query())?;
+    let wanted: PlanRequest = decode(&body::read_within(incoming, PLAN_BYTES_MAX).await?, "")?;
+    let (calls, lost) = (wanted.calls.unwrap_or_default(), wanted.lost.unwrap_or_default());
+    for (field, count, most) in [("Calls", calls.len(), CALLS_MAX), ("Lost", lost.len(), LOST_MAX)] {
+        if count > most {
+            return Err(HttpError::field(
+                field,
+                format!("too many entries ({count}): the maximum is {most}"),
+            ));
+        }
+    }
+    let snapshot = context.read().await?;
+    let state = &snapshot.state;
+    let cluster = Arc::new(PlannedCluster::new(Arc::clone(&context.api), state.clone()));
+    let seed = wanted.seed.unwrap_or_else(|| context.draw(|rng| rng.next_u64()));
+    let is_validating = query.flag("validate") && !query.flag("forecast");
+    let planning = Context { is_validating, ..context.planning(cluster.clone(), seed) };
+    if let Some(plan) = &wanted.plan {
+        let Content { command, names } = plan_file::open(state, plan)?;
+        check_unchanged(state, &command.expects, &names)?;
+        cluster.write(command)?;
+    }
+    let mut responses = Vec::with_capacity(calls.len());
+    for (at, call) in calls.into_iter().enumerate() {
+        responses.push(Box::pin(run_call(&planning, at, call)).await?);
+    }
+    let mut response = v1::PlanResponse { responses, ..v1::PlanResponse::default() };
+    if query.flag("forecast") {
+        let mut changes = cluster.changes();
+        let now = clock::now();
+        for name in &lost {
+            changes.writes.push(mark_node_down(nodes::resolve(context, state, name)?.id, now));
+        }
+        let prediction = predict(state, changes.writes.clone(), now, seed).await?;
+        let autoscaling = loads(context, state, &prediction, now).await;
+        response.forecast = Some(v1::Forecast { autoscaling, ..dry_run_json(state, &prediction) });
+        let kept = if lost.is_empty() {
+            keep(context, state, &prediction, changes)
+        } else {
+            Err(HttpError::invalid("the node loss is only simulated: there is nothing to apply"))
+        };
+        match kept {
+            Ok(plan) => response.plan = Some(plan),
+            Err(why) => response.plan_error = Some(why.message),
+        }
+    }
+    Ok(snapshot.mark(body::json(StatusCode::OK, &response)))
+}
+
+/// Runs the call at index `at` against the planned state and returns its status and body.
+async fn run_call(planning: &Context, at: usize, call: PlannedCall) -> Result<v1::CallResponse, HttpError> {
+    let mut request = Request::builder()
+        .method(call.method.as_deref().unwrap_or("POST"))
+        .uri(call.path.as_deref().unwrap_or_default());
+    if let Some(auth) = &call.registry_auth {
+        request = request.header("x-registry-auth", auth);
+    }
+    let invalid = |error: hyper::http::Error| HttpError::field(&format!("Calls.{at}"), error.to_string());
+    let (head, ()) = request.body(()).map_err(invalid)?.into_parts();
+    let bytes = Bytes::from(call.body.map(|body| body.to_string()).unwrap_or_default());
+    let response = route::planned(planning, head, bytes).await;
+    let status = response.status().as_u16();
+    let broken = |error: &dyn std::fmt::Display| {
+        HttpError::internal(format!("failed to read the response to call {at}: {error}"))
+    };
+    let bytes = response.into_body().collect().await.map_err(|error| broken(&error))?.to_bytes();
+    let is_empty = bytes.iter().all(u8::is_ascii_whitespace);
+    let body: Value = if is_empty {
+        Value::Null
+    } else {
+        serde_json::from_slice(&bytes).map_err(|error| broken(&error))?
+    };
+    Ok(v1::CallResponse { status, body })
+}
+
+/// Previews autoscaling decisions under the current load for the changed services, or for all
+/// services if nothing changes.
+async fn loads(
+    context: &Context,
+    state: &State,
+    prediction: &Prediction,
+    now: Timestamp,
+) -> Vec<v1::ScalingDecision> {
+    let cache = context.api.node_metrics();
+    let changes = |id| prediction.is_empty() || prediction.objects.contains_key(&ObjectId::Service(id));
+    let requested = urls(&prediction.planned).filter(|(service, _)| changes(*service)).collect();
+    let external = context.api.external_metrics(requested).await;
+    let services =
+        prediction.planned.services().map(|service| &**service).filter(|service| changes(service.id));
+    let preview_of = |(service, decision): &(&Service, Decision)| v1::ScalingDecision {
+        service: service.spec.name.clone(),
+        message: decision.to_string(),
+        replicas: decision.replicas,
+    };
+    preview(state, &cache, &external, services, now).iter().map(preview_of).collect()
+}
+
+async fn predict(
+    state: &State,
+    writes: Vec<Write>,
+    now: Timestamp,
+    seed: u64,
+) -> Result<Prediction, HttpError> {
+    let failed = |error: &dyn std::fmt::Display| {
+        HttpError::internal(format!("failed to simulate the change: {error}"))
+    };
+    let _permit = DRY_RUN_PERMITS.acquire().await.map_err(|error| failed(&error))?;
+    let state = state.clone();
+    // Run on a blocking thread so that other requests are not delayed.
+    let work = move || prediction(&state, writes, now, &mut StdRng::seed_from_u64(seed));
+    Ok(tokio::task::spawn_blocking(work).await.map_err(|error| failed(&error))??)
+}
+
+/// Serializes and seals the plan so that it can be applied later.
+fn keep(
+    context: &Context,
+    state: &State,
+    prediction: &Prediction,
+    changes: Changes,
+) -> Result<v1::Plan, HttpError> {
+    let expects = prediction.relies_on(state, changes.needs);
+    let names = expects.iter().map(object_of);
+    let names = names.map(|object| (object, name_of(object, state, &prediction.planned))).collect();
+    let command = Command { expects, writes: changes.writes, ..Command::default() };
+    let bytes = codec::encode(&command).map_err(|error| HttpError::internal(error.to_string()))?.len();
+    if bytes > CHANGE_BYTES_MAX {
+        return Err(HttpError::invalid(format!(
+            "the change is {bytes} bytes, which exceeds the limit of {CHANGE_BYTES_MAX}: split it \
+             into smaller plans"
+        )));
+    }
+    let mut salt = [0; 32];
+    context.draw(|rng| rng.fill_bytes(&mut salt));
+    plan_file::seal(state, &Content { command, names }, clock::text(clock::now()), salt)
+}
+
+/// Checks that the objects that a plan depends on are unchanged. Otherwise returns a 409 that lists
+/// the changed ones.
+fn check_unchanged(
+    state: &State,
+    expects: &[Expect],
+    names: &BTreeMap<ObjectId, String>,
+) -> Result<(), HttpError> {
+    let problem = |expect: &Expect| {
+        let command = Command { expects: vec![expect.clone()], ..Command::default() };
+        let error = state.clone().apply(state.applied(), 0, command).err()?;
+        let name = names.get(&object_of(expect)).map_or("an object", String::as_str);
+        Some(match error {
+            ApplyError::Exists(_) => format!("{name} already exists"),
+            ApplyError::NotFound(_) => format!("{name} was removed"),
+            _ => format!("{name} has changed"),
+        })
+    };
+    let problems: Vec<String> = expects.iter().filter_map(problem).collect();
+    if problems.is_empty() {
+        return Ok(());
+    }
+    let more = problems.len().saturating_sub(NAMED_MAX);
+    let more = if more > 0 { format!(", and {more} more") } else { String::new() };
+    let problems = problems[..problems.len().min(NAMED_MAX)].join(", ");
+    Err(HttpError::conflict(format!(
+        "the plan is out of date ({problems}{more}): nothing was applied, create a new plan"
+    )))
+}
+
+/// `POST /shoal/v1/apply`: applies a saved plan atomically.
+pub(crate) async fn apply(context: &Context, request: Request<Body>) -> Result<HttpResponse, HttpError> {
+    let bytes = body::read_within(request.into_body(), PLAN_BYTES_MAX).await?;
+    let plan = decode(&bytes, "")?;
+    let state = context.read().await?.state;
+    let Content { command, names } = plan_file::open(&state, &plan)?;
+    check_unchanged(&state, &command.expects, &names)?;
+    let services = command.writes.iter().filter_map(|write| service_json(write, &state)).collect();
+    let drained_nodes = command.writes.iter().filter_map(|write| drained_json(write, &state)).collect();
+    let expects = command.expects.clone();
+    if let Err(error) = context.propose(command.expects, command.writes).await {
+        // If a concurrent change caused the failure, report which objects changed.
+        check_unchanged(&context.read().await?.state, &expects, &names)?;
+        return Err(error);
+    }
+    Ok(body::json(StatusCode::OK, &v1::ApplyResponse { services, drained_nodes }))
+}
+
+/// The node that a write drains, if any.
+fn drained_json(write: &Write, state: &State) -> Option<v1::DrainedNode> {
+    let Write::NodeSpec(id, spec) = write else { return None };
+    let node = state.node(*id).filter(|_| spec.availability == Availability::Drain)?;
+    Some(v1::DrainedNode { id: id.to_string(), name: node_name(node) })
+}
+
+/// Describes the service that a write affects, and whether it exists afterwards.
+fn service_json(write: &Write, state: &State) -> Option<v1::AppliedService> {
+    let (id, name, exists) = match write {
+        Write::ServiceCreate(service) => (service.id, service.spec.name.clone(), true),
+        Write::ServiceSpec(id, spec) => (*id, spec.name.clone(), true),
+        Write::ServiceRemove(id) => (*id, state.service(*id)?.spec.name.clone(), false),
+        _ => return None,
+    };
+    Some(v1::AppliedService { id: id.to_string(), name, exists })
+}

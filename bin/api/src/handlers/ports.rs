@@ -1,0 +1,54 @@
+//! `/shoal/v1/ports`: statistics of the routing mesh ports on this node.
+
+use hyper::StatusCode;
+use shoal_api_types::v1;
+use shoal_core::mesh::format_bind_address;
+use shoal_core::model::Protocol;
+use shoal_net::mesh::PortStats;
+
+use crate::body::{self, HttpResponse};
+use crate::context::Context;
+use crate::query::Query;
+
+/// `GET /shoal/v1/ports?service`: lists the ports of all services, or only of `service`.
+pub(crate) fn list(context: &Context, query: &Query) -> HttpResponse {
+    let stats = context.api.mesh();
+    let wanted = query.get("service");
+    let of = |port: &&PortStats| wanted.is_none_or(|name| port.service == name);
+    let found = v1::PublishedPorts {
+        ports: stats.ports.iter().filter(of).map(port).collect(),
+        peer_connections: stats.served,
+        rejected_peer_connections: stats.served_rejected,
+        aborted_connections: stats.cut,
+    };
+    body::json(StatusCode::OK, &found)
+}
+
+fn port(port: &PortStats) -> v1::PublishedPort {
+    let protocol = match port.protocol {
+        Protocol::Tcp => "tcp",
+        Protocol::Udp => "udp",
+        Protocol::Sctp => "sctp",
+    };
+    v1::PublishedPort {
+        service: port.service.clone(),
+        protocol: protocol.to_owned(),
+        published_port: port.published,
+        target_port: port.target,
+        host_addresses: port.at.iter().map(format_bind_address).collect(),
+        listening_at: port.here.iter().map(ToString::to_string).collect(),
+        backends: port.backends,
+        error: port.error.clone(),
+        connections: port.accepted,
+        open_connections: port.open,
+        refused_connections: port.refused,
+        retries: port.retries,
+        moved_connections: port.moved,
+        dropped_datagrams: port.dropped,
+        connect_microseconds: port.connect.sum_us,
+        responses: port.first_byte.count(),
+        first_byte_microseconds: port.first_byte.sum_us,
+        bytes_in: port.bytes_in,
+        bytes_out: port.bytes_out,
+    }
+}

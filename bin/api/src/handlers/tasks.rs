@@ -1,0 +1,105 @@
+//! `/tasks`
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use shoal_core::model::{ServiceId, Task, TaskState};
+use shoal_core::orchestrator::outdated;
+use shoal_core::store::State;
+
+use super::{nodes, pick, services};
+use crate::body::{self, HttpResponse};
+use crate::context::Context;
+use crate::convert::{SpecCache, desired_state, task_json};
+use crate::error::HttpError;
+use crate::query::{Filters, Query};
+
+const FILTERS: [&str; 8] =
+    ["id", "label", "name", "node", "service", "desired-state", "_up-to-date", "runtime"];
+
+/// Finds a task by container ID, task ID, ID prefix, task name or slot name.
+///
+/// # Errors
+/// 404 if nothing matches, 400 if `wanted` is ambiguous.
+pub fn resolve(state: &State, wanted: &str) -> Result<Arc<Task>, HttpError> {
+    match super::forward::find(state, wanted)? {
+        Some(task) => Ok(task),
+        None => pick("task", wanted, state.tasks(), |t| t.id.to_string(), |t| t.name() == wanted).cloned(),
+    }
+}
+
+/// `GET /tasks`
+pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpResponse, HttpError> {
+    let filters = query.filters(&FILTERS)?;
+    let snapshot = context.read().await?;
+    let wanted = TaskFilter::read(context, &snapshot.state, &filters)?;
+    let mut tasks = wanted.candidates(&snapshot.state);
+    tasks.retain(|task| wanted.fits(&snapshot.state, task));
+    tasks.sort_by_key(|task| task.service_id);
+    let (state, specs) = (snapshot.state.clone(), SpecCache::default());
+    Ok(snapshot.mark(body::list(tasks, move |task| specs.task_json(task, &state))))
+}
+
+/// `GET /tasks/{id}`
+pub(crate) async fn inspect(context: &Context, id: &str) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    let task = resolve(&snapshot.state, id)?;
+    Ok(snapshot.mark(body::json(StatusCode::OK, &task_json(&task, &snapshot.state))))
+}
+
+/// Task list filters, with service and node names resolved to IDs.
+struct TaskFilter<'a> {
+    filters: &'a Filters,
+    services: Option<BTreeSet<ServiceId>>,
+    nodes: Option<BTreeSet<shoal_core::model::NodeId>>,
+    desired: BTreeSet<TaskState>,
+    up_to_date: bool,
+}
+
+impl<'a> TaskFilter<'a> {
+    fn read(context: &Context, state: &State, filters: &'a Filters) -> Result<Self, HttpError> {
+        let mut services = filters.has("service").then(BTreeSet::new);
+        for name in filters.values("service") {
+            services.get_or_insert_default().insert(services::resolve(state, name)?.id);
+        }
+        let mut nodes = filters.has("node").then(BTreeSet::new);
+        for name in filters.values("node") {
+            nodes.get_or_insert_default().insert(nodes::resolve(context, state, name)?.id);
+        }
+        let mut desired = BTreeSet::new();
+        for value in filters.values("desired-state") {
+            let state = TaskState::ALL.iter().find(|state| state.as_str() == value);
+            desired.insert(*state.ok_or_else(|| {
+                HttpError::invalid(format!(
+                    "invalid desired-state filter '{value}': expected running, shutdown or accepted"
+                ))
+            })?);
+        }
+        let up_to_date = filters.has("_up-to-date")
+            && filters.any("_up-to-date", |value| !matches!(value, "0" | "false" | "no" | "none"));
+        Ok(Self { filters, services, nodes, desired, up_to_date })
+    }
+
+    /// Returns a superset of the matching tasks, using the service or node index if possible.
+    fn candidates(&self, state: &State) -> Vec<Arc<Task>> {
+        match (&self.services, &self.nodes) {
+            (Some(ids), _) => ids.iter().flat_map(|id| state.tasks_of_service(*id)).cloned().collect(),
+            (None, Some(ids)) => ids.iter().flat_map(|id| state.tasks_of_node(*id)).cloned().collect(),
+            (None, None) => state.tasks().cloned().collect(),
+        }
+    }
+
+    fn fits(&self, state: &State, task: &Task) -> bool {
+        let service = state.service(task.service_id).map(Arc::as_ref);
+        let filters = self.filters;
+        filters.any("id", |prefix| task.id.to_string().starts_with(prefix))
+            && filters.any("name", |prefix| task.name().starts_with(prefix))
+            && self.services.as_ref().is_none_or(|ids| ids.contains(&task.service_id))
+            && self.nodes.as_ref().is_none_or(|ids| task.node_id.is_some_and(|id| ids.contains(&id)))
+            && (self.desired.is_empty() || self.desired.contains(&desired_state(task, service)))
+            && service.map_or_else(|| !filters.has("label"), |s| filters.labels("label", &s.spec.labels))
+            && filters.any("runtime", |runtime| runtime == "container")
+            && (!self.up_to_date || service.is_some_and(|service| !outdated(state, service, task)))
+    }
+}

@@ -1,0 +1,187 @@
+//! `/shoal/v1/volumes`: the named volumes of all nodes. Docker's `/volumes` is forwarded to the
+//! local engine.
+
+use hyper::StatusCode;
+use shoal_api_types::v1;
+use shoal_core::model::{Availability, Node, NodeId, NodeState, VolumeScope};
+use shoal_core::storage::{self, PinError, PinRequest, VolumeStatus, VolumeSummary};
+use shoal_core::store::{State, Write};
+
+use super::{nodes, services};
+use crate::body::{self, HttpResponse};
+use crate::clock;
+use crate::context::Context;
+use crate::convert::docker_names::node_state;
+use crate::decode::decode;
+use crate::error::HttpError;
+
+/// Maximum number of attempts to pin a volume. A pin can conflict with a concurrent placement by
+/// the scheduler.
+const PIN_ATTEMPTS: usize = 3;
+
+impl From<PinError> for HttpError {
+    fn from(error: PinError) -> Self {
+        match error {
+            PinError::NotFound(_) => Self::not_found(error.to_string()),
+            _ => Self::conflict(error.to_string()),
+        }
+    }
+}
+
+/// `GET /shoal/v1/volumes`
+pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    let state = &snapshot.state;
+    let summaries = storage::summaries(state);
+    let volumes: Vec<_> = summaries.iter().map(|(name, it)| volume_json(state, name, it)).collect();
+    Ok(snapshot.mark(body::json(StatusCode::OK, &volumes)))
+}
+
+/// `GET /shoal/v1/volumes/{name}`
+pub(crate) async fn inspect(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    let summary = storage::summaries(&snapshot.state).remove(name);
+    let summary = summary.ok_or_else(|| PinError::NotFound(name.to_owned()))?;
+    Ok(snapshot.mark(body::json(StatusCode::OK, &volume_json(&snapshot.state, name, &summary))))
+}
+
+/// `POST /shoal/v1/volumes/{name}/pin`
+pub(crate) async fn pin(context: &Context, name: &str, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
+    let request: v1::PinRequest = decode(bytes, "")?;
+    for _ in 1..PIN_ATTEMPTS {
+        match try_pin(context, name, &request).await {
+            Err(error) if error == HttpError::out_of_sequence() => {}
+            result => return result,
+        }
+    }
+    try_pin(context, name, &request).await
+}
+
+async fn try_pin(
+    context: &Context,
+    volume: &str,
+    request: &v1::PinRequest,
+) -> Result<HttpResponse, HttpError> {
+    let node = request.node.as_deref().filter(|node| !node.is_empty());
+    let node = node.ok_or_else(|| HttpError::field("Node", "missing: expected a node ID or name"))?;
+    let state = context.read().await?.state;
+    if !state.records_volumes() {
+        return Err(HttpError::conflict(
+            "this cluster does not record volume locations yet: upgrade all nodes, then run \
+             `shoal swarm update --min-version 0.2`",
+        ));
+    }
+    let node = nodes::resolve(context, &state, node)?;
+    // A volume pin outlives its service, so a name that matches no service is used unchanged.
+    let service = request.service.as_deref().filter(|name| !name.is_empty()).map(|name| {
+        let has_pin = state.volume_pin(volume, name).is_some();
+        let found = services::resolve(&state, name).ok().filter(|_| !has_pin);
+        found.map_or_else(|| name.to_owned(), |service| service.spec.name.clone())
+    });
+    let allow_empty = request.allow_empty.unwrap_or_default();
+    let request = PinRequest { volume, node: &node, service: service.as_deref(), allow_empty };
+    let step = storage::pin(&state, request, clock::now())?;
+    let stopped = step.writes.iter().filter_map(|write| match write {
+        Write::TaskDesired(id, _) => Some(state.task(*id)?.slot_name()),
+        _ => None,
+    });
+    let response = v1::PinResponse {
+        node_id: node.id.to_string(),
+        node: node.name().to_owned(),
+        restarting: stopped.collect(),
+        warnings: pin_warnings(&state, volume, &node, &step.writes),
+    };
+    context.propose(step.expects, step.writes).await?;
+    Ok(body::json(StatusCode::OK, &response))
+}
+
+fn pin_warnings(state: &State, volume: &str, node: &Node, writes: &[Write]) -> Vec<String> {
+    let (name, mut warnings) = (node.name(), Vec::new());
+    if !state.volume(volume).is_some_and(|volume| volume.copies.contains_key(&node.id)) {
+        warnings.push(format!("node {name} has no volume {volume}, so tasks start with an empty one"));
+    }
+    if node.status.state != NodeState::Ready || node.spec.availability != Availability::Active {
+        warnings.push(format!("tasks cannot start until node {name} is ready and active"));
+    }
+    for write in writes {
+        if let Write::TaskDesired(id, _) = write
+            && let Some(task) = state.task(*id).filter(|task| state.is_on_down_node(task))
+        {
+            let name = task.slot_name();
+            warnings.push(format!("{name} may keep running on its old copy until its node reconnects"));
+        }
+    }
+    warnings
+}
+
+/// `POST /shoal/v1/volumes/{name}/unpin`
+pub(crate) async fn unpin(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+    let step = storage::unpin(&context.read().await?.state, name)?;
+    let removed = step.writes.len();
+    if removed > 0 {
+        context.propose(step.expects, step.writes).await?;
+    }
+    Ok(body::json(StatusCode::OK, &v1::UnpinResponse { pins_removed: removed }))
+}
+
+fn volume_json(state: &State, name: &str, summary: &VolumeSummary) -> v1::Volume {
+    let name_of =
+        |id: NodeId, last_name: &str| state.node(id).map_or(last_name, |node| node.name()).to_owned();
+    let state_of =
+        |id: NodeId| state.node(id).map_or("removed", |node| node_state(node.status.state)).to_owned();
+    let copies = state.volume(name).into_iter().flat_map(|volume| &volume.copies);
+    let copies = copies.map(|(id, copy)| v1::VolumeCopy {
+        scope: scope_name(copy.scope).to_owned(),
+        node_id: id.to_string(),
+        node: name_of(*id, ""),
+        node_state: state_of(*id),
+    });
+    let pins = summary.pins.iter().map(|(service, pin)| v1::VolumePin {
+        service: service.clone(),
+        node_id: pin.node.to_string(),
+        node: name_of(pin.node, &pin.hostname),
+        node_state: state_of(pin.node),
+    });
+    v1::Volume {
+        name: name.to_owned(),
+        scope: scope_name(summary.scope).to_owned(),
+        status: status_name(summary.status).to_owned(),
+        message: message(name, summary),
+        services: summary.services.iter().cloned().collect(),
+        pins: pins.collect(),
+        copies: copies.collect(),
+    }
+}
+
+/// Describes a volume's problem and its remedy. Returns an empty string if there is no problem.
+fn message(name: &str, summary: &VolumeSummary) -> String {
+    let problem = match summary.status {
+        VolumeStatus::Missing => "no longer has the volume",
+        VolumeStatus::NodeDown => "is down",
+        VolumeStatus::NodeRemoved => "was removed (a host that joins again is a new node)",
+        _ => return summary.conflict.as_ref().map(ToString::to_string).unwrap_or_default(),
+    };
+    format!(
+        "volume {name} is pinned to a node that {problem}. If another node has the data, run \
+         `shoal volume pin {name} NODE`"
+    )
+}
+
+const fn scope_name(scope: VolumeScope) -> &'static str {
+    match scope {
+        VolumeScope::Local => "local",
+        VolumeScope::Shared => "shared",
+    }
+}
+
+const fn status_name(status: VolumeStatus) -> &'static str {
+    match status {
+        VolumeStatus::Unpinned => "unpinned",
+        VolumeStatus::Pinned => "pinned",
+        VolumeStatus::Missing => "missing",
+        VolumeStatus::NodeDrained => "node drained",
+        VolumeStatus::NodeDown => "node down",
+        VolumeStatus::NodeRemoved => "node removed",
+        VolumeStatus::Conflict => "conflict",
+    }
+}

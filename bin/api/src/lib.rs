@@ -1,0 +1,63 @@
+//! Docker's HTTP API, served on Unix sockets and on TCP with client certificates.
+//!
+//! The swarm endpoints (`/swarm`, `/nodes`, `/services`, `/tasks`, and the swarm fields of `/info`,
+//! `/_ping`, `/version` and `/events`) are implemented on top of
+//! [`NodeApi`](shoal_actors::api::NodeApi). All other requests are proxied unchanged to the local
+//! Docker engine, including streams and hijacked connections. Shoal's extensions are under
+//! `/shoal/v1/`.
+//!
+//! Unsupported fields and endpoints are never ignored. They cause an error that names them.
+//!
+//! [`serve`] runs the server on a set of [`ApiListener`]s, and [`serve_metrics`] serves Prometheus
+//! metrics. The dashboard is a separate package that builds on [`extension`] and [`status`].
+
+// The dashboard's tests include the test harness, which therefore uses this name for the crate.
+#[cfg(test)]
+extern crate self as shoal_api;
+
+mod audit;
+mod body;
+mod case_insensitive;
+mod clock;
+mod context;
+mod convert;
+mod cross_site;
+mod decode;
+mod dry_run_cluster;
+mod error;
+mod execs;
+pub mod extension;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz_parsers;
+#[cfg(fuzzing)]
+pub mod fuzzing;
+mod handlers;
+mod images;
+mod journal;
+mod listen;
+mod log_frames;
+mod metrics;
+mod names;
+mod permissions;
+mod plan_file;
+mod proxy;
+mod query;
+mod read_only;
+mod rejections;
+mod remote;
+mod route;
+mod server;
+mod stale;
+pub mod status;
+mod tls;
+
+#[cfg(test)]
+mod tests;
+
+pub use clock::text as time_text;
+pub use listen::{ApiListener, BindError, ListenAddr, ParseListenError, inherit};
+pub use metrics::serve_metrics;
+pub use proxy::EngineProxy;
+pub use rejections::Rejections;
+pub use server::{ServeOptions, serve};
+pub use tls::{TlsError, TlsFiles};

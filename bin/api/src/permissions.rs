@@ -1,0 +1,46 @@
+//! Checks every service that the API writes against the cluster's `--allow` list.
+
+use hyper::Uri;
+use shoal_core::labels::URL_LABELS;
+use shoal_core::model::{LOCAL_URLS, NotAllowed, Permissions, ServiceSpec};
+use shoal_core::store::{State, Write};
+
+use super::error::HttpError;
+use shoal_core::model::is_local_host;
+
+/// Checks the services in `writes`. Works on writes instead of requests, because rollbacks and
+/// saved plans carry no spec to parse.
+///
+/// # Errors
+/// 403 with the name of the missing permission.
+pub(super) fn check(state: &State, writes: &[Write]) -> Result<(), HttpError> {
+    let mut permissions = state.permissions();
+    for write in writes {
+        match write {
+            Write::Cluster(cluster) => permissions = Permissions::from_labels(&cluster.spec.labels),
+            Write::ServiceCreate(service) => check_service(permissions, &service.spec)?,
+            Write::ServiceSpec(_, spec) => check_service(permissions, spec)?,
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Checks one service spec against `permissions`.
+///
+/// # Errors
+/// 403 with the name of the missing permission.
+pub(super) fn check_service(permissions: Permissions<'_>, spec: &ServiceSpec) -> Result<(), HttpError> {
+    permissions.check(&spec.task).map_err(|missing| HttpError::forbidden(missing.to_string()))?;
+    let is_local = |label: &&str| {
+        let url = spec.labels.get(*label).and_then(|url| url.parse::<Uri>().ok());
+        url.is_some_and(|url| url.host().is_some_and(is_local_host))
+    };
+    match URL_LABELS.into_iter().find(is_local) {
+        Some(label) if !permissions.allows(LOCAL_URLS) => Err(HttpError::forbidden(format!(
+            "Spec.Labels.{label}: the URL has a loopback or link-local address, and {}",
+            NotAllowed(LOCAL_URLS)
+        ))),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,334 @@
+//! Transparent proxy to container engines.
+//!
+//! Bodies are streamed in both directions. A hijacked connection (`attach`, `exec`, `/session`,
+//! `/grpc`) becomes a raw pipe that preserves half-closes.
+
+use parking_lot::Mutex;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use http_body_util::{BodyExt, Limited};
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper::header::{CONNECTION, EXPECT, HOST, HeaderValue, UPGRADE};
+use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper::{HeaderMap, Method, Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use shoal_core::model::NodeId;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::net::UnixStream;
+
+use super::body::{self, ENGINE_BYTES_MAX, HttpResponse};
+use super::context::Context;
+use super::error::HttpError;
+use super::remote;
+use super::server::{ConnectionPermit, stopped};
+
+/// Timeout for connecting to the engine.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for requests that originate in Shoal, such as `_ping` and `info`.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that a hijacked connection stays open after the engine has closed its side.
+const LINGER: Duration = Duration::from_secs(10);
+/// Hop-by-hop headers, which must not be forwarded.
+const HOP_BY_HOP: [&str; 5] = ["connection", "keep-alive", "proxy-connection", "te", "upgrade"];
+
+/// Location of the local Docker engine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EngineProxy {
+    /// Path of the engine's Unix socket, or `None` if tasks run as plain processes.
+    pub socket: Option<PathBuf>,
+}
+
+/// HTTP client for the local engine.
+pub(super) struct Engine {
+    at: EngineProxy,
+    // Cached so that clients see the same version while the engine restarts.
+    api_version: Mutex<Option<String>>,
+}
+
+impl Engine {
+    pub(super) fn new(at: EngineProxy) -> Self {
+        Self { at, api_version: Mutex::new(None) }
+    }
+
+    pub(super) fn is_configured(&self) -> bool {
+        self.at.socket.is_some()
+    }
+
+    /// Returns the API version that the engine last reported.
+    pub(super) fn api_version(&self) -> Option<String> {
+        self.api_version.lock().clone()
+    }
+
+    fn away(&self, error: impl std::fmt::Display) -> HttpError {
+        let socket = self.at.socket.as_ref().map(|s| s.display().to_string()).unwrap_or_default();
+        HttpError::unavailable(format!("the Docker engine at {socket} is not responding: {error}"))
+    }
+
+    async fn connect(&self) -> Result<UnixStream, HttpError> {
+        let Some(socket) = &self.at.socket else {
+            return Err(HttpError::unavailable(
+                "this node has no Docker engine: it runs tasks as plain processes, so only the \
+                 Swarm endpoints are available",
+            ));
+        };
+        match tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(socket)).await {
+            Ok(Ok(stream)) => Ok(stream),
+            Ok(Err(error)) => Err(self.away(error)),
+            Err(_) => Err(self.away("connection timed out after 5 s")),
+        }
+    }
+
+    /// Sends a request on a new connection.
+    ///
+    /// # Errors
+    /// 503 if the engine is unavailable.
+    pub(super) async fn send(&self, request: Request<Body>) -> Result<Response<Incoming>, HttpError> {
+        let stream = self.connect().await?;
+        let response =
+            exchange(http1::Builder::new(), stream, request).await.map_err(|error| self.away(error))?;
+        if let Some(version) = response.headers().get("api-version").and_then(|v| v.to_str().ok()) {
+            *self.api_version.lock() = Some(version.to_owned());
+        }
+        Ok(response)
+    }
+
+    /// Sends a `GET` request and reads the whole response.
+    ///
+    /// # Errors
+    /// 503 if the engine is unavailable or times out.
+    pub(super) async fn fetch(&self, path: &str) -> Result<(StatusCode, HeaderMap, Bytes), HttpError> {
+        self.send_bodyless(&Method::GET, path).await
+    }
+
+    /// Sends a request without a body and reads the whole response.
+    ///
+    /// # Errors
+    /// 503 if the engine is unavailable or times out.
+    pub(super) async fn send_bodyless(
+        &self,
+        method: &Method,
+        path: &str,
+    ) -> Result<(StatusCode, HeaderMap, Bytes), HttpError> {
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header(HOST, "docker")
+            .body(body::full(Bytes::new()))
+            .map_err(|error| HttpError::internal(error.to_string()))?;
+        let asking = async {
+            let (parts, body) = self.send(request).await?.into_parts();
+            let bytes = Limited::new(body, ENGINE_BYTES_MAX)
+                .collect()
+                .await
+                .map_err(|error| self.away(error))?
+                .to_bytes();
+            Ok((parts.status, parts.headers, bytes))
+        };
+        match tokio::time::timeout(REQUEST_TIMEOUT, asking).await {
+            Ok(result) => result,
+            Err(_) => Err(self.away("request timed out after 5 s")),
+        }
+    }
+}
+
+/// Sends one HTTP/1 request over `stream`.
+async fn exchange(
+    mut builder: http1::Builder,
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    request: Request<Body>,
+) -> hyper::Result<Response<Incoming>> {
+    let (mut sender, connection) = builder.preserve_header_case(true).handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(async move {
+        if let Err(error) = connection.with_upgrades().await {
+            tracing::debug!(%error, "engine connection failed");
+        }
+    });
+    sender.send_request(request).await
+}
+
+/// The engine that a request is sent to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EngineOf {
+    ThisNode,
+    Node(NodeId),
+    /// Like `Node`, but with small buffers for reading the logs of many tasks at once.
+    LogsOf(NodeId),
+}
+
+/// Sends a request to `engine` on a new connection.
+///
+/// # Errors
+/// 503 if the node or its engine is unavailable, 502 if another node responds with a redirect or an
+/// unrequested protocol switch.
+pub async fn send_to(
+    context: &Context,
+    engine: EngineOf,
+    mut request: Request<Body>,
+) -> Result<Response<Incoming>, HttpError> {
+    let (node, connection) = match engine {
+        EngineOf::ThisNode => return context.engine.send(request).await,
+        EngineOf::Node(node) => (node, context.api.engine_of(node).await?),
+        EngineOf::LogsOf(node) => (node, context.api.log_engine_of(node).await?),
+    };
+    remote::filter_request(request.headers_mut());
+    let upgrade = request.headers().get(UPGRADE).cloned();
+    let mut builder = http1::Builder::new();
+    builder.max_buf_size(remote::BUFFER_BYTES_MAX);
+    let mut response = exchange(builder, connection, request).await.map_err(|error| {
+        HttpError::unavailable(format!("the container engine on node {node} is not responding: {error}"))
+    })?;
+    remote::filter_response(&mut response, upgrade)?;
+    Ok(response)
+}
+
+/// Forwards a request to the local engine.
+///
+/// # Errors
+/// 503 if the engine is unavailable.
+pub(super) async fn forward(
+    context: &Arc<Context>,
+    request: Request<Body>,
+) -> Result<HttpResponse, HttpError> {
+    forward_to(context, EngineOf::ThisNode, request).await
+}
+
+/// Forwards a request to the engine of any node.
+///
+/// # Errors
+/// 503 if the node or its engine is unavailable.
+pub(super) async fn forward_to(
+    context: &Arc<Context>,
+    engine: EngineOf,
+    request: Request<Body>,
+) -> Result<HttpResponse, HttpError> {
+    let upgrades = request.headers().contains_key(UPGRADE);
+    if upgrades {
+        return forward_upgrade(context, engine, request).await;
+    }
+    let (mut parts, incoming) = request.into_parts();
+    strip(&mut parts.headers);
+    let request = Request::from_parts(parts, incoming);
+    Ok(relay_response(send_to(context, engine, strip_origin(request)).await?))
+}
+
+/// Forwards a request whose body has already been read to the local engine.
+///
+/// # Errors
+/// 503 if the engine is unavailable.
+pub(super) async fn forward_read(
+    context: &Arc<Context>,
+    mut parts: hyper::http::request::Parts,
+    bytes: Bytes,
+) -> Result<HttpResponse, HttpError> {
+    strip(&mut parts.headers);
+    parts.headers.remove(hyper::header::TRANSFER_ENCODING);
+    parts.headers.insert(hyper::header::CONTENT_LENGTH, HeaderValue::from(bytes.len()));
+    let request = Request::from_parts(parts, body::full(bytes));
+    Ok(relay_response(context.engine.send(strip_origin(request)).await?))
+}
+
+async fn forward_upgrade(
+    context: &Arc<Context>,
+    engine: EngineOf,
+    mut request: Request<Body>,
+) -> Result<HttpResponse, HttpError> {
+    let client = hyper::upgrade::on(&mut request);
+    let permit = request.extensions_mut().remove::<ConnectionPermit>();
+    let (mut parts, incoming) = request.into_parts();
+    // Send the whole body first, because only raw bytes follow the engine's 101 response.
+    let bytes = body::read(incoming).await?;
+    let upgrade = parts.headers.get(UPGRADE).cloned();
+    strip(&mut parts.headers);
+    parts.headers.remove(hyper::header::TRANSFER_ENCODING);
+    parts.headers.insert(hyper::header::CONTENT_LENGTH, HeaderValue::from(bytes.len()));
+    parts.headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    if let Some(upgrade) = upgrade {
+        parts.headers.insert(UPGRADE, upgrade);
+    }
+    let request = strip_origin(Request::from_parts(parts, body::full(bytes)));
+    let mut response = send_to(context, engine, request).await?;
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        return Ok(relay_response(response));
+    }
+    let engine = hyper::upgrade::on(&mut response);
+    tokio::spawn(splice(client, engine, context.stop.clone(), permit));
+    let (parts, _) = response.into_parts();
+    Ok(Response::from_parts(parts, body::full(Bytes::new())))
+}
+
+/// Removes the scheme and host from the request URI, as the engine expects.
+fn strip_origin<B>(mut request: Request<B>) -> Request<B> {
+    if let Some(path) = request.uri().path_and_query().cloned()
+        && request.uri().authority().is_some()
+    {
+        *request.uri_mut() = path.into();
+    }
+    request.headers_mut().entry(HOST).or_insert(HeaderValue::from_static("docker"));
+    request
+}
+
+fn strip(headers: &mut HeaderMap) {
+    for name in HOP_BY_HOP {
+        headers.remove(name);
+    }
+    // This server has already handled `Expect: 100-continue`.
+    headers.remove(EXPECT);
+}
+
+fn relay_response(response: Response<Incoming>) -> HttpResponse {
+    let (mut parts, body) = response.into_parts();
+    for name in HOP_BY_HOP {
+        parts.headers.remove(name);
+    }
+    Response::from_parts(parts, Body::new(body))
+}
+
+/// Connects both ends of a hijacked connection until they close or the server stops.
+async fn splice(
+    client: OnUpgrade,
+    engine: OnUpgrade,
+    mut stop: tokio::sync::watch::Receiver<bool>,
+    permit: Option<ConnectionPermit>,
+) {
+    let ends = async { Ok::<(Upgraded, Upgraded), hyper::Error>((client.await?, engine.await?)) };
+    match ends.await {
+        Ok((client, engine)) => {
+            tokio::select! {
+                biased;
+                () = pipe(TokioIo::new(client), TokioIo::new(engine)) => {}
+                () = stopped(&mut stop) => {}
+            }
+        }
+        Err(error) => tracing::debug!(%error, "failed to upgrade connection"),
+    }
+    drop(permit);
+}
+
+/// Copies data in both directions. A half-close by the client is forwarded while the engine's
+/// output continues. Once the engine closes, the client has `LINGER` to finish.
+async fn pipe(client: impl AsyncRead + AsyncWrite, engine: impl AsyncRead + AsyncWrite) {
+    let (mut from_client, mut to_client) = tokio::io::split(client);
+    let (mut from_engine, mut to_engine) = tokio::io::split(engine);
+    let up = async {
+        // An error means that a peer disconnected, which is normal here.
+        let _ = tokio::io::copy(&mut from_client, &mut to_engine).await;
+        let _ = to_engine.shutdown().await;
+    };
+    let down = async {
+        let _ = tokio::io::copy(&mut from_engine, &mut to_client).await;
+        let _ = to_client.shutdown().await;
+    };
+    let (mut up, mut down) = (std::pin::pin!(up), std::pin::pin!(down));
+    tokio::select! {
+        biased;
+        () = down.as_mut() => {
+            let _ = tokio::time::timeout(LINGER, up).await;
+        }
+        () = up.as_mut() => down.await,
+    }
+}

@@ -1,0 +1,225 @@
+//! Collects the cluster's current problems, most severe first.
+
+use shoal_core::heal::is_paused_for_disk;
+use shoal_core::metrics::{Metric, MetricsCache, Subject, is_silenced};
+use shoal_core::model::{
+    Node, NodeId, NodeState, Role, RollbackCause, Service, Task, TaskState, UpdateState,
+};
+use shoal_core::orchestrator::hold_reason;
+use shoal_core::store::State;
+
+use crate::convert::join_reasons;
+use crate::handlers::services::status;
+
+/// Maximum number of problems shown.
+pub const PROBLEMS_MAX: usize = 30;
+
+/// Disk usage fraction at which a problem is reported, even if usage is not growing.
+const DISK_FULL: f32 = 0.95;
+
+/// The urgency of a problem. The most severe level sorts first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// Something is down or stuck.
+    Critical,
+    /// Something is degraded or at risk and needs attention.
+    Warning,
+    /// Informational, such as an update that is in progress or awaiting promotion.
+    Notice,
+}
+
+impl Severity {
+    /// Returns the level's name in lowercase.
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Critical => "critical",
+            Self::Warning => "warning",
+            Self::Notice => "notice",
+        }
+    }
+}
+
+/// The object that a problem concerns.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum About {
+    Cluster,
+    Node(String, NodeId),
+    Service(String),
+}
+
+/// A condition that needs the operator's attention.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Problem {
+    pub severity: Severity,
+    pub about: About,
+    pub text: String,
+    /// Distinguishes this problem from others about the same object.
+    pub key: String,
+}
+
+/// Returns all problems, most severe first. `leader` is the leader as known to this node.
+pub fn problems(
+    state: &State,
+    leader: Option<NodeId>,
+    cache: &MetricsCache,
+    own: Option<NodeId>,
+) -> Vec<Problem> {
+    let mut found = Vec::new();
+    let mut add_problem = |severity, about, key, text| found.push(Problem { severity, about, key, text });
+    if leader.is_none() {
+        let text =
+            "has no leader: tasks keep running, but changes are not possible and this data may be stale";
+        add_problem(Severity::Critical, About::Cluster, "leader".to_owned(), text.to_owned());
+    }
+    for node in state.nodes() {
+        if let Some(text) = node_problem(state, node) {
+            let is_critical = node.role == Role::Manager || node.status.is_degraded();
+            let severity = if is_critical { Severity::Critical } else { Severity::Warning };
+            add_problem(severity, About::Node(node_name(node), node.id), node.id.to_string(), text);
+        }
+        // A full disk is a common cause of engine failure.
+        if let Some(text) = disk_problem(node, cache) {
+            add_problem(
+                Severity::Warning,
+                About::Node(node_name(node), node.id),
+                format!("{}-full", node.id),
+                text,
+            );
+        }
+    }
+    for service in state.services() {
+        if let Some((severity, text)) = service_problem(state, service).or_else(|| update_problem(service)) {
+            add_problem(severity, About::Service(service.spec.name.clone()), service.id.to_string(), text);
+        }
+    }
+    for alert in cache.alerts(state, own) {
+        let (subject, about) = match alert.id.subject {
+            Subject::Node(id) => {
+                (id.to_string(), state.node(id).map(|node| About::Node(node_name(node), id)))
+            }
+            Subject::Service(id) => {
+                let service = state.service(id);
+                (id.to_string(), service.map(|service| About::Service(service.spec.name.clone())))
+            }
+            Subject::Task(id) => {
+                let task = state.task(id);
+                (id.to_string(), task.map(|task| About::Service(task.service_name.to_string())))
+            }
+        };
+        let key = format!("{subject}-{}", alert.id.kind.metric().name());
+        let revision = alert.revision(state).map(|revision| format!(", since revision {revision}"));
+        let text = format!("– {alert}{}", revision.unwrap_or_default());
+        add_problem(Severity::Warning, about.unwrap_or(About::Cluster), key, text);
+    }
+    found.sort();
+    found
+}
+
+/// Returns the node's name, or its ID if it has not reported a name yet.
+pub fn node_name(node: &Node) -> String {
+    if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() }
+}
+
+fn node_problem(state: &State, node: &Node) -> Option<String> {
+    match node.status.state {
+        NodeState::Ready => None,
+        _ if node.status.is_degraded() => Some(format!("is not ready: {}", node.status.message)),
+        NodeState::Unknown => Some("has not reported its status yet".to_owned()),
+        NodeState::Disconnected => Some(
+            "is unreachable from the leader but reachable from other nodes: its tasks are not \
+                 rescheduled"
+                .to_owned(),
+        ),
+        NodeState::Down if node.role == Role::Manager => {
+            let (all, up) = managers(state);
+            let spare = up.saturating_sub(all / 2 + 1);
+            let rest = if spare == 0 {
+                "the cluster cannot tolerate another manager failure".to_owned()
+            } else {
+                format!("the cluster can tolerate losing {spare} more")
+            };
+            Some(format!("is down: {up} of {all} managers remain, and {rest}"))
+        }
+        NodeState::Down => Some(match state.tasks_of_node(node.id).filter(|task| task.is_live()).count() {
+            0 => "is down".to_owned(),
+            1 => "is down: 1 task has not been replaced".to_owned(),
+            tasks => format!("is down: {tasks} tasks have not been replaced"),
+        }),
+    }
+}
+
+fn disk_problem(node: &Node, cache: &MetricsCache) -> Option<String> {
+    let used = cache.node(node.id)?.get(Metric::Disk)?;
+    let percent = used * 100.0;
+    if is_paused_for_disk(node) {
+        return Some(format!("accepts no new tasks: its disk is {percent:.0}% full"));
+    }
+    let is_reported = used >= DISK_FULL && !is_silenced(&node.spec.labels, Metric::Disk);
+    is_reported.then(|| format!("is low on disk space: {percent:.0}% full"))
+}
+
+/// Returns the total number of managers and the number that are not down.
+fn managers(state: &State) -> (usize, usize) {
+    let managers = || state.nodes().filter(|node| node.manager.is_some());
+    (managers().count(), managers().filter(|node| node.status.state != NodeState::Down).count())
+}
+
+fn service_problem(state: &State, service: &Service) -> Option<(Severity, String)> {
+    if let Some(update) = &service.update {
+        if update.state.is_paused() {
+            return Some((Severity::Critical, update.to_string()));
+        }
+        if update.state.awaits_promotion() {
+            return Some((Severity::Notice, update.to_string()));
+        }
+    }
+    let status = status(state, service);
+    let (running, desired) =
+        (status.running_tasks.unwrap_or_default(), status.desired_tasks.unwrap_or_default());
+    let done = status.completed_tasks.unwrap_or_default();
+    if service.spec.mode.is_job() {
+        let failed = state
+            .tasks_of_service(service.id)
+            .find(|task| task.desired <= TaskState::Running && has_failed(task));
+        return failed
+            .map(|task| (Severity::Warning, format!("{} failed: {}", task.slot_name(), why(state, task))));
+    }
+    if running + done >= desired {
+        return None;
+    }
+    // Missing tasks are normal during an update, but report a notice so that a stuck update is
+    // visible.
+    let is_updated = service.update.as_ref().is_some_and(|update| update.state.is_under_way());
+    let severity = match running {
+        0 => Severity::Critical,
+        _ if is_updated => Severity::Notice,
+        _ => Severity::Warning,
+    };
+    let during = if is_updated { " during update" } else { "" };
+    let waits = state.tasks_of_service(service.id).filter(|task| task.desired <= TaskState::Running);
+    let reason =
+        waits.filter(|task| !state.is_running(task)).map(|task| why(state, task)).find(|why| !why.is_empty());
+    let reason = reason.map(|why| format!(": {why}")).unwrap_or_default();
+    Some((severity, format!("{running} of {desired} tasks running{during}{reason}")))
+}
+
+/// Reports an update that cannot place its tasks or was rolled back after a failure. All tasks may
+/// be running, but not with the requested spec.
+fn update_problem(service: &Service) -> Option<(Severity, String)> {
+    let update = service.update.as_ref()?;
+    let hangs = update.state.is_under_way() && update.unplaced.is_some();
+    let is_taken_back = matches!(update.state, UpdateState::RollbackCompleted(RollbackCause::Failure(_)));
+    (hangs || is_taken_back).then(|| (Severity::Notice, update.to_string()))
+}
+
+fn has_failed(task: &Task) -> bool {
+    matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
+}
+
+/// Explains a task's status with its error, stop reason and hold reason. Falls back to its status
+/// message.
+pub fn why(state: &State, task: &Task) -> String {
+    let stop = state.stop_record(task.id).map(|record| record.reason.as_str());
+    let reasons = join_reasons([Some(task.status.error.as_str()), stop, hold_reason(state, task).as_deref()]);
+    if reasons.is_empty() { task.status.message.clone() } else { reasons }
+}

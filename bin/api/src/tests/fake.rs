@@ -1,0 +1,436 @@
+//! A fake node with an in-memory cluster state. Commands apply immediately, and tasks run as soon
+//! as they are created.
+
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use shoal_actors::api::{
+    ApiError, EventStream, Freshness, InitOptions, JoinOptions, Local, LocalState, NodeApi,
+};
+use shoal_actors::engine::EngineConnection;
+use shoal_core::attach::{self, AttachError, AttachRequest};
+use shoal_core::labels::FOUNDED;
+use shoal_core::metrics::{Metric, MetricsCache, NodeMetrics, Plot, Point, Sample};
+use shoal_core::model::{EngineImage, ServiceId, *};
+use shoal_core::root_rotation::next_step;
+use shoal_core::store::{Command, Event, State, Write};
+use shoal_core::version::ShoalVersion;
+use shoal_net::mesh::{MeshStats, PortStats};
+use shoal_net::pki::ca::{CertificateAuthority, ROOT_VALIDITY};
+use tokio::sync::broadcast;
+
+/// Faults that tests can inject.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Faults {
+    pub(super) is_disk_full: bool,
+    /// Writes fail for lack of a leader.
+    pub(super) no_leader: bool,
+    /// Writes never return.
+    pub(super) hang: bool,
+    /// Reads are marked as stale.
+    pub(super) stale: bool,
+    /// Managers that are reported as unreachable.
+    pub(super) unreachable: Vec<NodeId>,
+}
+
+struct Inner {
+    state: State,
+    index: u64,
+    next_id: u128,
+    local: Local,
+    faults: Faults,
+    reconciles: bool,
+    engines: BTreeMap<NodeId, PathBuf>,
+    images: BTreeMap<(NodeId, String), EngineImage>,
+    /// While locked, the unlock key and the local state to restore.
+    locked: Option<(UnlockKey, Local)>,
+}
+
+pub(super) struct Fake {
+    inner: Mutex<Inner>,
+    events: broadcast::Sender<Arc<[Event]>>,
+}
+
+pub(super) const OWN: NodeId = NodeId::from_u128(1);
+
+fn description(hostname: &str) -> NodeDescription {
+    NodeDescription {
+        hostname: hostname.to_owned(),
+        platform: Platform { os: "linux".into(), architecture: "x86_64".into() },
+        resources: Resources { nano_cpus: 2_000_000_000, memory_bytes: 8 << 30, ..Resources::default() },
+        engine: EngineInfo { version: "20.10.24".into(), ..EngineInfo::default() },
+        addr: "10.1.1.1:2377".into(),
+    }
+}
+
+impl Fake {
+    /// Creates a node that is not part of a cluster.
+    pub(super) fn inactive() -> Arc<Self> {
+        let local = Local { description: Some(description("host1")), ..Local::default() };
+        let inner = Inner {
+            state: State::default(),
+            index: 0,
+            next_id: 1000,
+            local,
+            faults: Faults::default(),
+            reconciles: true,
+            engines: BTreeMap::new(),
+            images: BTreeMap::new(),
+            locked: None,
+        };
+        Arc::new(Self { inner: Mutex::new(inner), events: broadcast::channel(64).0 })
+    }
+
+    /// Creates the manager of a single-node cluster.
+    pub(super) fn manager() -> Arc<Self> {
+        let fake = Self::inactive();
+        fake.begin(&InitOptions {
+            listen: None,
+            advertise: None,
+            spec: ClusterSpec::default(),
+            availability: Availability::Active,
+            force_new_cluster: false,
+            unlock_key: None,
+        });
+        fake
+    }
+
+    /// Creates the manager of a cluster that was initialized by this version of Shoal.
+    pub(super) fn native_manager() -> Arc<Self> {
+        let fake = Self::manager();
+        let mut cluster = Cluster::clone(fake.now().cluster().unwrap());
+        cluster.spec.labels.insert(FOUNDED.key.into(), ShoalVersion::CURRENT.numbers());
+        fake.apply(vec![Write::Cluster(Box::new(cluster))]);
+        fake
+    }
+
+    fn begin(&self, options: &InitOptions) {
+        {
+            let mut inner = self.inner.lock();
+            inner.local.state = LocalState::Active;
+            inner.local.is_manager = true;
+            inner.local.node_id = Some(OWN);
+            inner.local.cluster_id = Some(ClusterId::from_u128(99));
+            inner.local.addr = Some(SocketAddr::from(([10, 1, 1, 1], 2377)));
+            inner.local.managers = vec![(OWN, "10.1.1.1:2377".to_owned())];
+        }
+        let (id, now) = (ClusterId::from_u128(99), Timestamp(1_800_000_000_000));
+        let ca = CertificateAuthority::create(id, now, now.plus(ROOT_VALIDITY)).unwrap();
+        let cluster = Cluster {
+            meta: Meta::default(),
+            id: ClusterId::from_u128(99),
+            spec: options.spec.clone(),
+            root_ca: ca.to_root_ca(),
+            tokens: JoinTokens {
+                worker: "SWMTKN-1-digest-workersecret".into(),
+                manager: "SWMTKN-1-digest-managersecret".into(),
+            },
+        };
+        let unlock_key = options.unlock_key.clone().map(|key| Write::UnlockKey(Some(key)));
+        self.apply([Write::Cluster(Box::new(cluster))].into_iter().chain(unlock_key).collect());
+        self.add_node(OWN, "host1", Role::Manager, NodeState::Ready);
+    }
+
+    /// Simulates a restart with autolock enabled.
+    pub(super) fn restart_locked(&self) {
+        let mut inner = self.inner.lock();
+        let key = inner.state.unlock_key().cloned().unwrap();
+        let error = ApiError::Locked.to_string();
+        let locked = Local { state: LocalState::Locked, error, ..Local::default() };
+        let before = std::mem::replace(&mut inner.local, locked);
+        inner.locked = Some((key, before));
+    }
+
+    pub(super) fn add_node(&self, id: NodeId, hostname: &str, role: Role, state: NodeState) {
+        let manager = (role == Role::Manager).then(|| ManagerStatus { addr: "10.1.1.1:2377".to_owned() });
+        let node = Node {
+            id,
+            spec: NodeSpec { role, ..NodeSpec::default() },
+            description: Some(description(hostname)),
+            status: NodeStatus { state, ..NodeStatus::default() },
+            role,
+            manager,
+            ..Node::default()
+        };
+        self.apply(vec![Write::NodeCreate(Box::new(node))]);
+    }
+
+    pub(super) fn add_image(&self, name: &str, image: EngineImage) {
+        self.inner.lock().images.insert((image.node, name.to_owned()), image);
+    }
+
+    /// Disables automatic reconciliation.
+    pub(super) fn disable_reconciling(&self) {
+        self.inner.lock().reconciles = false;
+    }
+
+    /// Sets the engine socket of `node`.
+    pub(super) fn set_engine(&self, node: NodeId, socket: &std::path::Path) {
+        self.inner.lock().engines.insert(node, socket.to_owned());
+    }
+
+    /// Modifies the injected faults.
+    pub(super) fn faults(&self, change: impl FnOnce(&mut Faults)) {
+        change(&mut self.inner.lock().faults);
+    }
+
+    /// Modifies the node's local state.
+    pub(super) fn local(&self, change: impl FnOnce(&mut Local)) {
+        change(&mut self.inner.lock().local);
+    }
+
+    pub(super) fn now(&self) -> State {
+        self.inner.lock().state.clone()
+    }
+
+    /// Applies `writes`, panicking if they are rejected.
+    pub(super) fn apply(&self, writes: Vec<Write>) {
+        self.commit(Command { writes, ..Command::default() }).unwrap();
+    }
+
+    fn commit(&self, command: Command) -> Result<u64, ApiError> {
+        let mut inner = self.inner.lock();
+        inner.index += 1;
+        let index = inner.index;
+        let mut events = inner.state.apply(index, 1, command)?.events;
+        let mut writes = Vec::new();
+        for service in inner.state.services().cloned().collect::<Vec<_>>() {
+            writes.extend(reconcile(&mut inner, &service));
+        }
+        for gone in inner.state.services_with_tasks().collect::<Vec<_>>() {
+            if inner.state.service(gone).is_none() {
+                writes.extend(inner.state.tasks_of_service(gone).map(|t| Write::TaskRemove(t.id)));
+            }
+        }
+        if inner.reconciles && !writes.is_empty() {
+            inner.index += 1;
+            let index = inner.index;
+            events.extend(inner.state.apply(index, 1, Command { writes, ..Command::default() })?.events);
+        }
+        while inner.reconciles {
+            let writes = of_root(&inner.state);
+            if writes.is_empty() {
+                break;
+            }
+            inner.index += 1;
+            let index = inner.index;
+            events.extend(inner.state.apply(index, 1, Command { writes, ..Command::default() })?.events);
+        }
+        // Sending only fails if there are no subscribers.
+        let _ = self.events.send(events.into());
+        Ok(index)
+    }
+}
+
+/// Returns the writes that advance a CA rotation by one step, for all nodes and the leader.
+pub(super) fn of_root(state: &State) -> Vec<Write> {
+    let Some(rotation) = state.root_rotation() else { return Vec::new() };
+    let nodes = state.nodes_behind().map(|node| Write::NodeTrust(node, rotation.wanted()));
+    nodes.chain(next_step(state)).collect()
+}
+
+/// Returns the writes that bring a service's tasks to their desired state in one step.
+fn reconcile(inner: &mut Inner, service: &Service) -> Vec<Write> {
+    let slots: Vec<Slot> = match service.spec.mode {
+        ServiceMode::Replicated { replicas } => (1..=replicas).map(Slot::Replica).collect(),
+        ServiceMode::ReplicatedJob { completions, .. } => (1..=completions).map(Slot::Replica).collect(),
+        ServiceMode::Global | ServiceMode::GlobalJob => {
+            inner.state.nodes().map(|n| Slot::Node(n.id)).collect()
+        }
+    };
+    let mut writes = Vec::new();
+    let tasks: Vec<_> = inner.state.tasks_of_service(service.id).cloned().collect();
+    for task in &tasks {
+        let outdated = task.spec_version < service.task_spec_version;
+        if outdated || !slots.contains(&task.slot) {
+            writes.push(Write::TaskRemove(task.id));
+        }
+    }
+    for slot in slots {
+        if tasks.iter().any(|t| t.slot == slot && t.spec_version >= service.task_spec_version) {
+            continue;
+        }
+        inner.next_id += 1;
+        let node = if let Slot::Node(node) = slot { node } else { OWN };
+        let id = TaskId::from_u128(inner.next_id);
+        writes.push(Write::TaskCreate(Arc::new(Task {
+            spec_version: service.meta.spec_version,
+            ..Task::new(id, service.id, service.spec.name.as_str(), slot, Arc::clone(&service.spec.task))
+        })));
+        let ports = service.spec.endpoint.ports.clone();
+        writes.push(Write::TaskAssign { id, node, ports, message: String::new(), at: Timestamp(0) });
+        let container = ContainerStatus { container_id: "c0ffee".into(), ..Default::default() };
+        let status = TaskStatus {
+            state: TaskState::Running,
+            message: "started".into(),
+            container: Some(container),
+            ..TaskStatus::default()
+        };
+        writes.push(Write::TaskStatus(id, status));
+    }
+    writes
+}
+
+#[async_trait]
+impl NodeApi for Fake {
+    fn local(&self) -> Local {
+        self.inner.lock().local.clone()
+    }
+
+    async fn init(&self, options: InitOptions) -> Result<NodeId, ApiError> {
+        if NodeApi::local(self).state != LocalState::Inactive {
+            return Err(ApiError::AlreadyMember);
+        }
+        self.begin(&options);
+        Ok(OWN)
+    }
+
+    async fn join(&self, options: JoinOptions) -> Result<NodeId, ApiError> {
+        if !options.token.starts_with("SWMTKN-1-") {
+            return Err(ApiError::Invalid("invalid join token".into()));
+        }
+        self.local(|local| {
+            local.state = LocalState::Active;
+            local.node_id = Some(OWN);
+        });
+        Ok(OWN)
+    }
+
+    async fn leave(&self, _force: bool) -> Result<(), ApiError> {
+        let mut inner = self.inner.lock();
+        inner.local = Local { description: inner.local.description.clone(), ..Local::default() };
+        inner.state = State::default();
+        Ok(())
+    }
+
+    async fn set_managers(&self, _: Vec<String>) -> Result<Vec<(NodeId, SocketAddr)>, ApiError> {
+        Err(ApiError::NotInCluster)
+    }
+
+    async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError> {
+        let mut inner = self.inner.lock();
+        let (right, before) = inner.locked.clone().ok_or(ApiError::NotLocked)?;
+        if key != right {
+            return Err(ApiError::WrongUnlockKey);
+        }
+        (inner.locked, inner.local) = (None, before);
+        Ok(())
+    }
+
+    fn state(&self) -> Result<State, ApiError> {
+        let inner = self.inner.lock();
+        match (inner.local.state, inner.local.is_manager) {
+            (LocalState::Active, true) => Ok(inner.state.clone()),
+            (LocalState::Active, false) => Err(ApiError::NotManager),
+            (LocalState::Locked, _) => Err(ApiError::Locked),
+            _ => Err(ApiError::NotInCluster),
+        }
+    }
+
+    async fn read(&self) -> Result<(State, Freshness), ApiError> {
+        let stale = self.inner.lock().faults.stale;
+        let freshness =
+            if stale { Freshness::Stale("no majority since 3 s".into()) } else { Freshness::Fresh };
+        Ok((self.state()?, freshness))
+    }
+
+    async fn propose(&self, command: Command) -> Result<u64, ApiError> {
+        let faults = self.inner.lock().faults.clone();
+        self.state()?;
+        if faults.hang {
+            std::future::pending::<()>().await;
+        }
+        if faults.no_leader {
+            return Err(ApiError::NoLeader("2 of 3 managers are not reached".into()));
+        }
+        self.commit(command)
+    }
+
+    async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
+        if NodeApi::local(self).state != LocalState::Active {
+            return Err(ApiError::NotInCluster);
+        }
+        if self.inner.lock().faults.no_leader {
+            return Err(ApiError::NoLeader("2 of 3 managers are not reached".into()));
+        }
+        let mut plan = attach::plan(&self.now(), OWN, &request).map_err(|error| match error {
+            AttachError::Rejected(rejected) => ApiError::Rejected(rejected),
+            error => ApiError::Conflict(error.to_string()),
+        })?;
+        if !plan.writes.is_empty() {
+            self.commit(Command { writes: std::mem::take(&mut plan.writes), ..Command::default() })?;
+        }
+        Ok(plan.response(&self.now()))
+    }
+
+    fn events(&self) -> Result<EventStream, ApiError> {
+        self.state()?;
+        Ok(self.events.subscribe())
+    }
+
+    async fn engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
+        let socket = self.inner.lock().engines.get(&node).cloned();
+        let socket = socket.ok_or_else(|| ApiError::NotReady(format!("node {node} cannot be reached")))?;
+        let stream = tokio::net::UnixStream::connect(socket).await;
+        Ok(Box::new(stream.map_err(|error| ApiError::NotReady(error.to_string()))?))
+    }
+
+    async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError> {
+        Ok(self.inner.lock().images.get(&(node.unwrap_or(OWN), name.to_owned())).copied())
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        Some(OWN)
+    }
+
+    fn node_metrics(&self) -> MetricsCache {
+        let mut cache = MetricsCache::default();
+        let disk = if self.inner.lock().faults.is_disk_full { 0.99 } else { 0.4 };
+        let sample =
+            Sample::default().with(Metric::Cpu, 0.5).with(Metric::Memory, 1e9).with(Metric::Disk, disk);
+        let tasks = self.now().tasks().map(|task| (task.id, sample)).collect();
+        cache.take(OWN, NodeMetrics { node: sample, tasks, ..NodeMetrics::default() }, Timestamp(0));
+        cache
+    }
+
+    async fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64> {
+        // Each URL returns the number in its last path segment.
+        urls.into_iter()
+            .filter_map(|(service, url)| Some((service, url.rsplit('/').next()?.parse().ok()?)))
+            .collect()
+    }
+
+    async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError> {
+        let is_known = matches!(plot.metric, Metric::Cpu | Metric::Memory);
+        let points = [0.5, 1.0, 0.25].into_iter().zip(1u64..).filter(|_| is_known);
+        let point = |(mean, at): (f32, u64)| Point {
+            at: Timestamp(plot.to.0.saturating_sub((4 - at) * 60_000)),
+            low: 0.0,
+            mean,
+            high: mean * 2.0,
+        };
+        Ok(points.map(point).collect())
+    }
+
+    fn mesh(&self) -> MeshStats {
+        let inner = self.inner.lock();
+        let ports = inner.state.services().flat_map(|service| {
+            service.spec.endpoint.ports.iter().map(|port| PortStats {
+                service: service.spec.name.clone(),
+                published: port.published_port,
+                ..PortStats::default()
+            })
+        });
+        MeshStats { ports: ports.collect(), ..MeshStats::default() }
+    }
+
+    fn reachable_managers(&self) -> Vec<NodeId> {
+        let inner = self.inner.lock();
+        let reached = |id: &NodeId| !inner.faults.unreachable.contains(id);
+        inner.state.nodes().filter(|n| n.manager.is_some()).map(|n| n.id).filter(reached).collect()
+    }
+}

@@ -1,0 +1,35 @@
+//! Black-box tests of the HTTP API, using real sockets and a fake node.
+
+mod allocator;
+mod containers;
+mod conversions;
+mod docker_client;
+mod engine_real;
+mod extremes;
+mod failures;
+mod fake;
+mod fields;
+mod golden;
+mod harness;
+mod images;
+mod locked;
+mod logs;
+mod networks;
+mod openapi;
+mod overview;
+mod permissions;
+mod plans;
+mod proxying;
+mod read_back;
+mod read_only;
+mod releases;
+mod remote;
+mod rollouts;
+mod routing;
+mod rules;
+mod stacks;
+mod stop_and_limits;
+mod streams;
+mod tls;
+mod untrusted_input;
+mod volumes;

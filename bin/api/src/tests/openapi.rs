@@ -1,0 +1,25 @@
+//! Checks `docs/reference/openapi.json` against the server.
+
+use serde_json::Value;
+
+use super::fake::Fake;
+use super::harness::Server;
+
+#[tokio::test]
+async fn every_documented_operation_is_routed() {
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/openapi.json");
+    let document: Value = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
+    let server = Server::start(&Fake::manager(), None).await;
+    let unrouted = server.call("GET", "/shoal/v1/none", "").await.message();
+    let paths = document["paths"].as_object().unwrap();
+    assert!(!paths.is_empty());
+    for (path, operations) in paths {
+        for (method, operation) in operations.as_object().unwrap() {
+            let body = if operation.get("requestBody").is_some() { "{}" } else { "" };
+            let reply = server.call(&method.to_uppercase(), &path.replace("{name}", "data"), body).await;
+            assert_ne!(reply.message(), unrouted, "{method} {path}");
+            let status = reply.status.to_string();
+            assert!(operation["responses"].get(&status).is_some(), "{method} {path}: undocumented {status}");
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! The cluster's `--allow` list applies to every request that writes a service.
+
+use serde_json::{Value, json};
+
+use super::fake::Fake;
+use super::harness::{Reply, Server};
+
+/// Changes the spec of the object at `path`.
+async fn update(server: &Server, path: &str, query: &str, change: impl FnOnce(&mut Value)) -> Reply {
+    let mut object = server.call("GET", path, "").await.json();
+    change(&mut object["Spec"]);
+    let url = format!("{path}/update?version={}{query}", object["Version"]["Index"]);
+    server.call("POST", &url, &object["Spec"].to_string()).await
+}
+
+async fn allow(server: &Server, permissions: &str) {
+    let reply = update(server, "/swarm", "", |spec| spec["Labels"]["shoal.allow"] = permissions.into()).await;
+    assert_eq!(reply.status, 200, "{reply:?}");
+}
+
+fn assert_needs(reply: &Reply, permission: &str) {
+    assert!(reply.status == 403 && reply.message().contains(&format!("--allow {permission}")), "{reply:?}");
+}
+
+#[tokio::test]
+async fn rollback_and_saved_plan_cannot_use_revoked_permission() {
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    let container = json!({ "Image": "i", "Labels": { "shoal.pid": "host" } });
+    let spec = |name| json!({ "Name": name, "TaskTemplate": { "ContainerSpec": container } });
+    allow(&server, "pid").await;
+    assert_eq!(server.call("POST", "/services/create", &spec("web").to_string()).await.status, 201);
+    let remove = |spec: &mut Value| spec["TaskTemplate"]["ContainerSpec"]["Labels"] = json!({});
+    assert_eq!(update(&server, "/services/web", "", remove).await.status, 200);
+    let calls = json!({ "Calls": [{ "Path": "/services/create", "Body": spec("planned") }] });
+    let plan =
+        server.call("POST", "/shoal/v1/plan?forecast=1", &calls.to_string()).await.json()["Plan"].take();
+
+    allow(&server, "").await;
+    let before = fake.now();
+    assert_needs(&server.call("POST", "/services/create", &spec("new").to_string()).await, "pid");
+    assert_needs(&update(&server, "/services/web", "&rollback=previous", |_| {}).await, "pid");
+    assert_needs(&server.call("POST", "/shoal/v1/apply", &plan.to_string()).await, "pid");
+    assert!(fake.now() == before, "a rejected request changed the state");
+}
+
+#[tokio::test]
+async fn loopback_and_link_local_urls_require_permission() {
+    let server = Server::start(&Fake::manager(), None).await;
+    let create = async |labels: &Value| {
+        let spec = json!({ "Labels": labels, "TaskTemplate": { "ContainerSpec": { "Image": "i" } } });
+        server.call("POST", "/services/create", &spec.to_string()).await
+    };
+    let scaled = |url| json!({ "shoal.scale": "1..3", "shoal.scale.url": url, "shoal.scale.value": "10" });
+    let local = [
+        scaled("http://127.0.0.1:9090/"),
+        scaled("https://localhost/"),
+        json!({ "shoal.heal.webhook": "http://169.254.169.254/" }),
+    ];
+    assert_eq!(create(&scaled("http://10.0.0.1/")).await.status, 201);
+    for labels in &local {
+        assert_needs(&create(labels).await, "local-urls");
+    }
+    allow(&server, "local-urls").await;
+    for labels in &local {
+        assert_eq!(create(labels).await.status, 201);
+    }
+}

@@ -1,0 +1,149 @@
+//! Tests that service specs are returned exactly as Docker Swarm returns them.
+
+use serde_json::{Value, json};
+use shoal_core::model::{Timestamp, UpdateFailure, UpdateState, UpdateStatus};
+use shoal_core::store::Write;
+use shoal_core::version::Feature;
+
+use super::fake::Fake;
+use super::harness::Server;
+
+/// Recorded requests, each with the `Spec` that Docker Engine 28.5 in swarm mode returned without
+/// and with `insertDefaults`. `$network`, `$secret` and `$config` are placeholders for IDs.
+const RECORDED: &str = include_str!("golden/swarm_specs.json");
+
+async fn create(server: &Server, noun: &str, body: &Value) -> String {
+    let reply = server.call("POST", &format!("/{noun}/create"), &body.to_string()).await;
+    assert_eq!(reply.status, 201, "{body}: {}", reply.message());
+    let created = reply.json();
+    created["ID"].as_str().or_else(|| created["Id"].as_str()).unwrap().to_owned()
+}
+
+async fn inspect(server: &Server, name: &str) -> Value {
+    server.call("GET", &format!("/services/{name}"), "").await.json()
+}
+
+/// Updates a service and returns its new state, or the error message.
+async fn update(server: &Server, name: &str, query: &str, spec: &Value) -> Result<Value, String> {
+    let version = &inspect(server, name).await["Version"]["Index"];
+    let path = format!("/services/{name}/update?version={version}{query}");
+    let reply = server.call("POST", &path, &spec.to_string()).await;
+    if reply.status == 200 { Ok(inspect(server, name).await) } else { Err(reply.message()) }
+}
+
+fn constrained(constraints: &[&str]) -> Value {
+    let task = json!({"ContainerSpec": {"Image": "app:1"}, "Placement": {"Constraints": constraints}});
+    json!({"Name": "db", "TaskTemplate": task})
+}
+
+#[tokio::test]
+async fn inspected_specs_match_recorded_swarm_responses() {
+    let server = Server::start(&Fake::native_manager(), None).await;
+    let content = json!({"Name": "given", "Data": "eA=="});
+    let recorded = RECORDED
+        .replace("$secret", &create(&server, "secrets", &content).await)
+        .replace("$config", &create(&server, "configs", &content).await)
+        .replace(
+            "$network",
+            &create(&server, "networks", &json!({"Name": "given", "Driver": "overlay"})).await,
+        )
+        // Go encodes whole-number floats without a fraction.
+        .replace("\"MaxFailureRatio\": 0,", "\"MaxFailureRatio\": 0.0,");
+    for case in serde_json::from_str::<Vec<Value>>(&recorded).unwrap() {
+        let id = create(&server, "services", &case["request"]).await;
+        let service = inspect(&server, &id).await;
+        assert_eq!(service["Spec"], case["spec"]);
+        assert_eq!(
+            inspect(&server, &format!("{id}?insertDefaults=true")).await["Spec"],
+            case["with_defaults"]
+        );
+        let tasks = server.call("GET", "/tasks", "").await.json();
+        for task in tasks.as_array().unwrap().iter().filter(|task| task["ServiceID"] == *id) {
+            assert_eq!(task["Spec"], case["spec"]["TaskTemplate"]);
+        }
+        // Resubmitting the original request or the returned spec must be a no-op.
+        for spec in [&case["request"], &case["spec"]] {
+            assert_eq!(update(&server, &id, "", spec).await.unwrap(), service);
+        }
+    }
+}
+
+#[tokio::test]
+async fn whitespace_only_update_keeps_tasks_and_can_be_rolled_back() {
+    let fake = Fake::native_manager();
+    let server = Server::start(&fake, None).await;
+    create(&server, "services", &constrained(&["node.role==manager"])).await;
+    let revision = || fake.now().service_named("db").unwrap().task_spec_version;
+    let (first, first_revision) = (inspect(&server, "db").await, revision());
+
+    let second = update(&server, "db", "", &constrained(&["node.role == manager"])).await.unwrap();
+    assert_eq!(second["Spec"]["TaskTemplate"]["Placement"]["Constraints"][0], "node.role == manager");
+    assert_eq!((&second["PreviousSpec"], revision()), (&first["Spec"], first_revision));
+    let third = update(&server, "db", "&rollback=previous", &json!({})).await.unwrap();
+    assert_eq!(third["Spec"], first["Spec"]);
+}
+
+#[tokio::test]
+async fn misplaced_shoal_label_causes_error_or_warning() {
+    let server = Server::start(&Fake::native_manager(), None).await;
+    let mut spec = constrained(&[]);
+    spec["Labels"] = json!({"shoal.socket": "engine"});
+    assert!(
+        server
+            .call("POST", "/services/create", &spec.to_string())
+            .await
+            .message()
+            .contains("container label")
+    );
+    spec["Labels"] = json!({});
+    spec["TaskTemplate"]["ContainerSpec"]["Labels"] = json!({"shoal.balance": "local"});
+    let created = server.call("POST", "/services/create", &spec.to_string()).await.json();
+    assert!(created["Warnings"].to_string().contains("shoal.balance has no effect"), "{created}");
+}
+
+#[tokio::test]
+async fn unchanged_spec_keeps_the_rollback_target() {
+    let fake = Fake::native_manager();
+    let server = Server::start(&fake, None).await;
+    create(&server, "services", &constrained(&[])).await;
+    let (first, spec) = (inspect(&server, "db").await, constrained(&["node.role==manager"]));
+    update(&server, "db", "", &spec).await.unwrap();
+    let id = fake.now().service_named("db").unwrap().id;
+    let failure = UpdateFailure::TaskFailed(shoal_core::model::TaskId::from_u128(1));
+    for (state, expected) in [
+        (UpdateState::Updating, json!("updating")),
+        (UpdateState::Completed, json!("completed")),
+        (UpdateState::Paused(failure), Value::Null),
+    ] {
+        fake.apply(vec![Write::ServiceUpdate(id, Some(UpdateStatus::new(state, Timestamp(1))))]);
+        let after = update(&server, "db", "", &spec).await.unwrap();
+        assert_eq!((&after["PreviousSpec"], &after["UpdateStatus"]["State"]), (&first["Spec"], &expected));
+    }
+}
+
+#[tokio::test]
+async fn upgraded_cluster_keeps_old_format_and_rejects_constraint_conflict() {
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    let spec = constrained(&["node.hostname == a"]);
+    create(&server, "services", &spec).await;
+    let before = inspect(&server, "db").await;
+    assert_eq!(update(&server, "db", "", &spec).await.unwrap(), before);
+    assert!(fake.now().needs() < Feature::Notation.since());
+
+    let both = constrained(&["node.hostname==a", "node.hostname == b"]);
+    assert!(
+        update(&server, "db", "", &both).await.unwrap_err().contains("--constraint-rm 'node.hostname==a'")
+    );
+}
+
+#[tokio::test]
+async fn assigned_port_is_kept_when_port_is_prepended() {
+    let server = Server::start(&Fake::native_manager(), None).await;
+    let mut spec = constrained(&[]);
+    spec["EndpointSpec"] = json!({"Ports": [{"TargetPort": 80}]});
+    create(&server, "services", &spec).await;
+    spec["EndpointSpec"] = json!({"Ports": [{"TargetPort": 70}, {"TargetPort": 80}]});
+    let ports = &update(&server, "db", "", &spec).await.unwrap()["Endpoint"]["Ports"];
+    assert_eq!([&ports[0]["PublishedPort"], &ports[1]["PublishedPort"]], [30_001, 30_000]);
+}

@@ -1,0 +1,135 @@
+//! Tests for updates that wait for manual promotion.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use shoal_core::model::{Promotion, Rollout, RolloutStage, Timestamp, UpdateState, UpdateStatus};
+use shoal_core::store::Write;
+
+use super::docker_client::{docker_missing, run};
+use super::fake::Fake;
+use super::harness::{Reply, Server};
+
+fn web(labels: &Value) -> String {
+    let container = json!({ "ContainerSpec": { "Image": "busybox:1" } });
+    json!({ "Name": "web", "Labels": labels, "TaskTemplate": container }).to_string()
+}
+
+/// Puts `web` into a canary rollout that is waiting for promotion.
+fn await_promotion(fake: &Fake) {
+    let service = fake.now().service_named("web").unwrap().clone();
+    let revision = service.task_spec_version;
+    let stage = RolloutStage::Canary { promoted: 0 };
+    let state = UpdateState::AwaitsPromotion(Promotion::Step { step: 1, steps: 2 });
+    fake.apply(vec![
+        Write::Rollout(service.id, Some(Rollout { old_from: 0, old_until: revision, revision, stage })),
+        Write::ServiceUpdate(service.id, Some(UpdateStatus::new(state, Timestamp(0)))),
+    ]);
+}
+
+fn stage(fake: &Fake) -> Option<RolloutStage> {
+    let state = fake.now();
+    state.rollout(state.service_named("web").unwrap().id).map(|rollout| rollout.stage)
+}
+
+/// Updates `web` with the promote label set to `value`, after applying `change` to its spec.
+async fn promote(server: &Server, value: &str, change: impl FnOnce(&mut Value)) -> Reply {
+    let now = server.call("GET", "/services/web", "").await.json();
+    let mut spec = now["Spec"].clone();
+    spec["Labels"]["shoal.update.promote"] = json!(value);
+    change(&mut spec);
+    let path = format!("/services/web/update?version={}", now["Version"]["Index"]);
+    server.call("POST", &path, &spec.to_string()).await
+}
+
+#[tokio::test]
+async fn promote_label_advances_rollout_and_is_not_stored() {
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    for (labels, expected) in [
+        (
+            json!({"shoal.update.promote": "next"}),
+            "Spec.Labels.shoal.update.promote: applies only to an update awaiting promotion",
+        ),
+        (json!({"shoal.update.canary": "none"}), "Spec.Labels.shoal.update.canary: invalid step \"none\""),
+    ] {
+        let rejected = server.call("POST", "/services/create", &web(&labels)).await;
+        assert!(rejected.status == 400 && rejected.message().contains(expected), "{rejected:?}");
+    }
+    let created =
+        server.call("POST", "/services/create", &web(&json!({"shoal.update.canary": "1,50%"}))).await;
+    assert_eq!(created.status, 201, "{created:?}");
+    let rejected = promote(&server, "next", |_| {}).await;
+    assert!(
+        rejected.status == 409 && rejected.message().contains("service web has no update awaiting promotion"),
+        "{rejected:?}"
+    );
+
+    await_promotion(&fake);
+    let status = server.call("GET", "/services/web", "").await.json()["UpdateStatus"].clone();
+    assert_eq!((&status["State"], &status["Awaits"]), (&json!("completed"), &json!("promotion")));
+    assert!(status.get("CompletedAt").is_none(), "{status}");
+    assert_eq!(server.call("GET", "/tasks", "").await.json()[0]["Labels"]["shoal.release"], "canary");
+
+    let rejected = promote(&server, "soon", |_| {}).await;
+    assert!(rejected.status == 400 && rejected.message().contains("expected next or all"), "{rejected:?}");
+    let other = |spec: &mut Value| spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("busybox:2");
+    let rejected = promote(&server, "next", other).await;
+    assert!(
+        rejected.status == 400 && rejected.message().contains("make them in a separate update"),
+        "{rejected:?}"
+    );
+    assert_eq!(stage(&fake), Some(RolloutStage::Canary { promoted: 0 }));
+
+    assert_eq!(promote(&server, "next", |_| {}).await.status, 200);
+    assert_eq!(stage(&fake), Some(RolloutStage::Canary { promoted: 1 }));
+    let now = server.call("GET", "/services/web", "").await.json();
+    assert_eq!((&now["UpdateStatus"]["State"], now.get("PreviousSpec")), (&json!("updating"), None));
+    assert!(now["Spec"]["Labels"].get("shoal.update.promote").is_none(), "{now}");
+}
+
+#[tokio::test]
+async fn green_tasks_are_labeled_as_receiving_no_traffic() {
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    assert_eq!(server.call("POST", "/services/create", &web(&json!({}))).await.status, 201);
+    let service = fake.now().service_named("web").unwrap().clone();
+    let revision = service.task_spec_version;
+    let stage = RolloutStage::BlueLive { promoted: false };
+    fake.apply(vec![Write::Rollout(
+        service.id,
+        Some(Rollout { old_from: 0, old_until: revision, revision, stage }),
+    )]);
+    let labels = server.call("GET", "/tasks", "").await.json()[0]["Labels"].clone();
+    assert_eq!(labels, json!({"shoal.release": "green", "shoal.traffic": "none"}));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn docker_cli_exits_at_promotion_step_and_can_promote() {
+    if docker_missing("docker_cli_exits_at_promotion_step_and_can_promote") {
+        return;
+    }
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    assert_eq!(
+        server.call("POST", "/services/create", &web(&json!({"shoal.update.canary": "1"}))).await.status,
+        201
+    );
+    // Stop replacing tasks, so a client that waited for replacements would hang.
+    fake.disable_reconciling();
+    let update = ["service", "update", "--no-resolve-image", "--env-add", "A=1", "web"];
+    let waits = async {
+        while fake.now().service_named("web").unwrap().spec.task.container.env.is_empty() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        await_promotion(&fake);
+    };
+    let (output, ()) = tokio::join!(run(&server, &update), waits);
+    assert!(output.status.success(), "{output:?}");
+    let shown = run(&server, &["service", "inspect", "--pretty", "web"]).await;
+    assert!(String::from_utf8_lossy(&shown.stdout).contains("awaiting promotion"), "{shown:?}");
+    let promote = ["service", "update", "--detach", "--label-add", "shoal.update.promote=all", "web"];
+    let output = run(&server, &promote).await;
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(stage(&fake), Some(RolloutStage::Promoted));
+}
