@@ -1,0 +1,65 @@
+//! Dashboard page for a node: its status, resources and tasks.
+
+use askama::Template;
+use shoal_api::extension::{Context, HttpError, resolve_node};
+use shoal_api::status::{self, Gauge, node_name};
+use shoal_core::model::{Node, NodeState};
+use shoal_core::store::{ObjectId, State};
+
+use super::changes;
+use super::parts::List;
+use super::view::{Page, render, tasks, whole};
+
+#[derive(Template)]
+#[template(path = "node.html")]
+struct NodePage<'a> {
+    /// URL of the node's charts.
+    plots: String,
+    name: &'a str,
+    head: &'a List,
+    tasks: &'a List,
+    changes: &'a List,
+}
+
+#[derive(Template)]
+#[template(path = "node_head.html")]
+struct NodeHead<'a> {
+    word: &'static str,
+    role: &'static str,
+    /// The reason the node is not ready, or empty if it is.
+    why: &'a str,
+    node: &'a Node,
+    engine: &'a str,
+    addr: &'a str,
+    gauges: Vec<Gauge>,
+}
+
+/// Renders the node page.
+///
+/// # Errors
+/// 404 if the node does not exist.
+pub(super) fn show(context: &Context, state: &State, name: &str) -> Result<Page, HttpError> {
+    let node = resolve_node(context, state, name)?;
+    let description = node.description.as_ref();
+    let head = NodeHead {
+        word: status::node_status_label(&node),
+        why: if node.status.state == NodeState::Ready { "" } else { &node.status.message },
+        role: status::role_label(&node, context.api.leader() == Some(node.id)),
+        node: &node,
+        engine: description.map_or("", |description| description.engine.version.as_str()),
+        addr: description.map_or("", |description| description.addr.as_str()),
+        gauges: status::gauges(state, &node, &context.api.node_metrics()),
+    };
+    let head = whole("head", "head-now", &head);
+    let tasks = tasks(state, state.tasks_of_node(node.id));
+    let changes = changes::list(state, ObjectId::Node(node.id));
+    let name = node_name(&node);
+    let body = render(&NodePage {
+        plots: format!("/ui/plots?node={}", node.id),
+        name: &name,
+        head: &head,
+        tasks: &tasks,
+        changes: &changes,
+    })?;
+    Ok(Page::new(name, body, vec![head, tasks, changes]))
+}

@@ -1,0 +1,133 @@
+//! Independently updated page elements, and the diff between two renderings.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::hash::{DefaultHasher, Hasher as _};
+
+use askama::Template;
+use serde::Serialize;
+
+/// An HTML element with a unique ID.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Part {
+    id: String,
+    html: String,
+}
+
+impl Part {
+    /// Renders `template`, which must produce a single element with this ID.
+    pub(super) fn new(id: String, template: &impl Template) -> Self {
+        // Rendering only fails if formatting a value does, and these values are plain text.
+        let html = template.render().unwrap_or_default();
+        Self { id, html }
+    }
+}
+
+/// The children of a container element that is always present on the page.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct List {
+    /// ID of the container element.
+    id: &'static str,
+    parts: Vec<Part>,
+}
+
+impl List {
+    pub(super) fn new(id: &'static str, parts: impl IntoIterator<Item = Part>) -> Self {
+        Self { id, parts: parts.into_iter().collect() }
+    }
+}
+
+impl fmt::Display for List {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.parts.iter().try_for_each(|part| f.write_str(&part.html))
+    }
+}
+
+/// The changes that a browser must apply to its page.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+pub(super) struct Patch<'a> {
+    /// HTML of new and changed elements, by ID.
+    parts: BTreeMap<&'a str, &'a str>,
+    /// The new child order of each list whose order changed, by list ID.
+    lists: BTreeMap<&'static str, Vec<&'a str>>,
+}
+
+impl Patch<'_> {
+    pub(super) fn is_empty(&self) -> bool {
+        self.parts.is_empty() && self.lists.is_empty()
+    }
+}
+
+/// Hashes of the content that a browser currently shows, used to compute patches.
+#[derive(Debug, Default)]
+pub(super) struct Shown {
+    parts: BTreeMap<String, u64>,
+    lists: BTreeMap<&'static str, u64>,
+}
+
+fn hash(value: &(impl std::hash::Hash + ?Sized)) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+impl Shown {
+    /// Records `lists` as shown and returns the patch from the previous rendering.
+    pub(super) fn change<'a>(&mut self, lists: &'a [List]) -> Patch<'a> {
+        let mut patch = Patch::default();
+        let mut parts = BTreeMap::new();
+        for list in lists {
+            let order: Vec<&str> = list.parts.iter().map(|part| part.id.as_str()).collect();
+            let is_other = self.lists.insert(list.id, hash(&order)) != Some(hash(&order));
+            if is_other {
+                patch.lists.insert(list.id, order);
+            }
+            for part in &list.parts {
+                let now = hash(&part.html);
+                if self.parts.get(&part.id) != Some(&now) {
+                    patch.parts.insert(&part.id, &part.html);
+                }
+                parts.insert(part.id.clone(), now);
+            }
+        }
+        self.parts = parts;
+        patch
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn list(texts: &[(u8, u8)]) -> List {
+        let mut known = std::collections::BTreeSet::new();
+        let parts = texts.iter().filter(|(id, _)| known.insert(*id));
+        let part = |(id, text): &(u8, u8)| Part { id: format!("p{id}"), html: text.to_string() };
+        List { id: "list", parts: parts.map(part).collect() }
+    }
+
+    proptest! {
+        /// A simulated browser that applies each patch must end up with the full rendering.
+        #[test]
+        fn applying_patches_reproduces_each_rendering(
+            all in prop::collection::vec(prop::collection::vec((0u8..12, 0u8..4), 0..12), 1..6),
+        ) {
+            let mut shown = Shown::default();
+            let (mut known, mut order): (BTreeMap<String, String>, Vec<String>) = Default::default();
+            for texts in all {
+                let lists = [list(&texts)];
+                let patch = shown.change(&lists);
+                known.extend(patch.parts.iter().map(|(id, html)| ((*id).to_owned(), (*html).to_owned())));
+                if let Some(now) = patch.lists.get("list") {
+                    order = now.iter().map(|id| (*id).to_owned()).collect();
+                    known.retain(|id, _| order.contains(id));
+                }
+                let html: String = order.iter().map(|id| known[id].as_str()).collect();
+                prop_assert_eq!(html, lists[0].to_string());
+                prop_assert!(shown.change(&lists).is_empty());
+            }
+        }
+    }
+}

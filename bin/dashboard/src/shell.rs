@@ -1,0 +1,361 @@
+//! Interactive shell in a task's container.
+//!
+//! The terminal is emulated on the server: the browser receives rows of text and sends keystrokes.
+//! A shell ends when its event stream closes.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Extension;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::response::Response;
+use bytes::{Buf as _, Bytes};
+use hyper::body::Incoming;
+use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, UPGRADE};
+use hyper::upgrade::Upgraded;
+use hyper::{Method, StatusCode};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use shoal_api::extension::{
+    Context, EngineOf, HttpError, Query, escape, is_same_origin_form, read_body, read_field, resolve_task,
+    send_to,
+};
+use shoal_core::model::Task;
+use shoal_core::store::ObjectId;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::emulator::Emulator;
+use super::live::{event, event_stream};
+use super::terminal::Size;
+
+/// Maximum number of concurrent shells.
+const SHELLS_MAX: usize = 32;
+/// Maximum size of one input request, large enough for pasted text.
+const KEYS_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of input requests queued for a slow container.
+const QUEUE: usize = 64;
+/// A shell is closed after this long without input.
+const IDLE_MAX: Duration = Duration::from_secs(1_800);
+/// Delay for batching output into one screen update.
+const BATCH_DELAY: Duration = Duration::from_millis(15);
+/// Timeout for engine requests.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout between the GET of a shell's event stream and the POST that starts the shell.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Size of the read buffer for container output.
+const OUTPUT_BYTES: usize = 4 << 10;
+/// If emulating one chunk of output takes longer than this, the output is treated as malicious and
+/// the shell is throttled.
+const SLOW: Duration = Duration::from_millis(20);
+/// Timeout for sending the first and the final messages to the browser.
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+/// Prefix of the OSC sequence in which a shell reports its session ID. Terminals do not display it.
+const SESSION: &str = "\x1b]7777;";
+/// Part of the engine's error message for a missing executable.
+const NOT_FOUND: &str = "executable file not found";
+/// Script that reports the session ID, then executes `bash` if available and `sh` otherwise.
+const COMMAND: &str =
+    r"printf '\033]7777;%s\007' $$; if command -v bash >/dev/null 2>&1; then exec bash; fi; exec sh";
+/// Script that kills all processes in the session given as `$0`. The engine would leave them
+/// running.
+const END: &str = r#"for signal in HUP KILL; do
+  for process in /proc/[0-9]*; do
+    read -r line < "$process/stat" || continue
+    set -- ${line##*) }
+    if [ "$4" = "$0" ]; then kill -s $signal "${process#/proc/}"; fi
+  done 2>/dev/null
+  sleep 1
+done"#;
+
+/// Input channels of the open shells, by shell ID.
+#[derive(Debug, Default)]
+pub(crate) struct Shells(Mutex<BTreeMap<String, mpsc::Sender<Bytes>>>);
+
+/// Guard that unregisters a shell when dropped.
+struct Registration {
+    context: Arc<Context>,
+    shells: Arc<Shells>,
+    id: String,
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.shells.0.lock().remove(&self.id);
+    }
+}
+
+/// `POST /ui/shell?id`: sends raw terminal input. The first request, which may be empty, starts the
+/// shell.
+pub(super) async fn keys(
+    State(shells): State<Arc<Shells>>,
+    query: Query,
+    body: Body,
+) -> Result<StatusCode, HttpError> {
+    let keys = read_body(body, KEYS_BYTES_MAX).await?;
+    let shell = shells.0.lock().get(query.get("id").unwrap_or_default()).cloned();
+    let shell = shell.ok_or_else(|| HttpError::not_found("the shell session has ended"))?;
+    let busy = |_| HttpError::unavailable("the container is not accepting input");
+    shell.try_send(keys).map_err(busy)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `GET /ui/shell?task&rows&columns`: streams a shell ID, followed by screen updates once a POST to
+/// that ID starts the shell. The GET alone runs nothing in the container.
+pub(super) async fn watch(
+    Extension(context): Extension<Arc<Context>>,
+    State(shells): State<Arc<Shells>>,
+    request: Request,
+) -> Result<Response, HttpError> {
+    if !is_same_origin_form(request.headers()) {
+        return Err(HttpError::forbidden("cross-site request rejected: no shell was started"));
+    }
+    let query = Query::parse(request.uri().query())?;
+    let task = resolve_task(&context.api.state()?, query.get("task").unwrap_or_default())?;
+    let location = ContainerLocation::of(&context, &task)?;
+    let size = |name, default: u16, (least, most): (u16, u16)| {
+        query.get(name).and_then(|text| text.parse().ok()).unwrap_or(default).clamp(least, most)
+    };
+    let size = Size {
+        rows: size("rows", 24, (Size::MIN.rows, Size::MAX.rows)),
+        columns: size("columns", 80, (Size::MIN.columns, Size::MAX.columns)),
+    };
+    let (typed, keys) = mpsc::channel(QUEUE);
+    let id =
+        context.draw(|rng| format!("{:032x}", u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64())));
+    let listed = {
+        let mut open = shells.0.lock();
+        if open.len() >= SHELLS_MAX {
+            return Err(HttpError::unavailable(format!(
+                "too many open shells (maximum {SHELLS_MAX}): close one first"
+            )));
+        }
+        open.insert(id.clone(), typed);
+        Registration { context, shells: Arc::clone(&shells), id }
+    };
+    // Buffer only one message, since a screen update can exceed a megabyte.
+    let (messages, queue) = mpsc::channel(1);
+    tokio::spawn(async move {
+        let mut shell = Shell { keys, messages, session: None };
+        tokio::select! {
+            biased;
+            () = listed.context.stopped() => return,
+            () = shell.serve(&listed, &task, &location, size) => {}
+        }
+        let left = shell.session;
+        // Ends the event stream without waiting for the cleanup.
+        drop(shell);
+        if let Some(session) = left
+            && let Err(error) = location.end(&listed.context, session).await
+        {
+            tracing::info!(
+                error = error.message,
+                "failed to stop shell processes, which may still be running in the container"
+            );
+        }
+    });
+    Ok(event_stream(queue))
+}
+
+/// A container's ID and the engine that runs it.
+struct ContainerLocation {
+    engine: EngineOf,
+    container: String,
+}
+
+impl ContainerLocation {
+    fn of(context: &Context, task: &Task) -> Result<Self, HttpError> {
+        let container = task.status.container.as_ref().map(|container| escape(&container.container_id));
+        let found = task.node_id.zip(container.filter(|container| !container.is_empty()));
+        let (node, container) =
+            found.ok_or_else(|| HttpError::conflict(format!("{} has no container yet", task.slot_name())))?;
+        let is_local = context.api.local().node_id == Some(node);
+        Ok(Self { engine: if is_local { EngineOf::ThisNode } else { EngineOf::Node(node) }, container })
+    }
+
+    /// Creates an exec instance and returns its ID.
+    async fn prepare(&self, context: &Context, wanted: &Value) -> Result<String, HttpError> {
+        let path = format!("/containers/{}/exec", self.container);
+        let made = call_engine(context, self.engine, &path, wanted, false).await?;
+        Ok(escape(&read_field(made.into_body(), "Id").await?))
+    }
+
+    /// Starts a shell and returns its hijacked connection.
+    async fn begin(&self, context: &Context, size: Size) -> Result<Upgraded, HttpError> {
+        let wanted = json!({
+            "AttachStdin": true, "AttachStdout": true, "AttachStderr": true, "Tty": true,
+            "Env": ["TERM=xterm"],
+            "Cmd": ["sh", "-c", COMMAND],
+        });
+        let id = self.prepare(context, &wanted).await?;
+        let start = json!({ "Detach": false, "Tty": true });
+        let started = call_engine(context, self.engine, &format!("/exec/{id}/start"), &start, true).await?;
+        let failed = |error| HttpError::unavailable(format!("failed to start shell: {error}"));
+        let stream = hyper::upgrade::on(started).await.map_err(failed)?;
+        // Engines before version 23 do not accept a size at start. Ignore errors: if the image has
+        // no shell, the exec has already ended and the stream contains the reason.
+        let path = format!("/exec/{id}/resize?h={}&w={}", size.rows, size.columns);
+        let _ = call_engine(context, self.engine, &path, &Value::Null, false).await;
+        Ok(stream)
+    }
+
+    /// Kills all processes in the shell's session.
+    async fn end(&self, context: &Context, session: u32) -> Result<(), HttpError> {
+        let wanted = json!({ "Cmd": ["sh", "-c", END, session.to_string()] });
+        let id = self.prepare(context, &wanted).await?;
+        let start = json!({ "Detach": true });
+        call_engine(context, self.engine, &format!("/exec/{id}/start"), &start, false).await.map(drop)
+    }
+}
+
+async fn call_engine(
+    context: &Context,
+    engine: EngineOf,
+    path: &str,
+    content: &Value,
+    upgrades: bool,
+) -> Result<Response<Incoming>, HttpError> {
+    let mut request = Request::builder().method(Method::POST).uri(path).header(HOST, "docker");
+    if upgrades {
+        request = request.header(CONNECTION, "Upgrade").header(UPGRADE, "tcp");
+    }
+    let text = if content.is_null() { String::new() } else { content.to_string() };
+    let request = request.header(CONTENT_TYPE, "application/json").body(Body::from(text));
+    let request = request.map_err(|error| HttpError::internal(error.to_string()))?;
+    let result = timeout(ENGINE_TIMEOUT, send_to(context, engine, request)).await;
+    let response =
+        result.map_err(|_| HttpError::unavailable("request to the container engine timed out"))??;
+    if response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        return Ok(response);
+    }
+    let status = response.status();
+    let message = read_field(response.into_body(), "message").await;
+    let message = message.unwrap_or_else(|_| "the container engine rejected the request".to_owned());
+    Err(HttpError { status, message })
+}
+
+/// A shell connected to a browser.
+struct Shell {
+    keys: mpsc::Receiver<Bytes>,
+    messages: mpsc::Sender<Bytes>,
+    /// The shell's session ID in the container, while it is running.
+    session: Option<u32>,
+}
+
+impl Shell {
+    /// Waits for the request that starts the shell, runs it, and reports why it ended.
+    async fn serve(
+        &mut self,
+        Registration { context, id, .. }: &Registration,
+        task: &Task,
+        location: &ContainerLocation,
+        size: Size,
+    ) {
+        self.send(event("shell", id), SEND_TIMEOUT).await;
+        let Ok(Some(typed)) = timeout(START_TIMEOUT, self.keys.recv()).await else { return };
+        let run = async {
+            let failed = |error: io::Error| format!("the terminal emulator failed: {error}");
+            let emulator = Emulator::start(size).map_err(failed)?;
+            let stream = location.begin(context, size).await.map_err(|error| error.message)?;
+            context
+                .record_audit_entry(
+                    ObjectId::Service(task.service_id),
+                    format!("opened a shell in {}", task.slot_name()),
+                )
+                .await;
+            self.run(TokioIo::new(stream), emulator, typed).await.map_err(failed)
+        };
+        let why = run.await.map_or_else(|error| error, str::to_owned);
+        self.send(event("gone", &why), SEND_TIMEOUT).await;
+    }
+
+    /// Returns whether the browser accepted the message in time.
+    async fn send(&self, message: Bytes, within: Duration) -> bool {
+        self.messages.send_timeout(message, within).await.is_ok()
+    }
+
+    async fn send_screen(&self, emulator: &mut Emulator, within: Duration) -> io::Result<bool> {
+        let message = [b"event: screen\ndata: ", &emulator.changes().await?[..], b"\n\n"].concat();
+        Ok(self.send(message.into(), within).await)
+    }
+
+    /// Runs until the shell ends, is idle for too long, or the browser leaves. Returns the reason.
+    async fn run(
+        &mut self,
+        stream: TokioIo<Upgraded>,
+        mut emulator: Emulator,
+        mut typed: Bytes,
+    ) -> io::Result<&'static str> {
+        let (mut output, mut input) = tokio::io::split(stream);
+        let (mut buffer, mut begin) = (vec![0; OUTPUT_BYTES], Vec::new());
+        let mut idle_at = Instant::now() + IDLE_MAX;
+        // Time of the next screen update, if one is pending.
+        let mut show_at = None;
+        loop {
+            tokio::select! {
+                () = self.messages.closed() => break,
+                () = sleep_until(idle_at) => break,
+                read = output.read(&mut buffer) => {
+                    let Ok(count @ 1..) = read else {
+                        self.session = None;
+                        break;
+                    };
+                    if self.session.is_none() && begin.len() < OUTPUT_BYTES {
+                        begin.extend_from_slice(&buffer[..count]);
+                        self.session = session_of(&begin);
+                    }
+                    let started = Instant::now();
+                    let response = emulator.process(&buffer[..count]).await?;
+                    if typed.is_empty() {
+                        typed = response.into();
+                    }
+                    show_at.get_or_insert_with(|| Instant::now() + BATCH_DELAY);
+                    if started.elapsed() > SLOW {
+                        sleep(started.elapsed() * 4).await;
+                    }
+                }
+                Some(next) = self.keys.recv(), if typed.is_empty() => {
+                    idle_at = Instant::now() + IDLE_MAX;
+                    typed = next;
+                }
+                written = input.write(&typed), if !typed.is_empty() => match written {
+                    Ok(count @ 1..) => typed.advance(count),
+                    _ => break,
+                },
+                () = sleep_until(show_at.unwrap_or(idle_at)), if show_at.is_some() => {
+                    show_at = None;
+                    if !self.send_screen(&mut emulator, IDLE_MAX).await? {
+                        break;
+                    }
+                }
+            }
+        }
+        self.send_screen(&mut emulator, SEND_TIMEOUT).await?;
+        let has_none = self.session.is_none() && String::from_utf8_lossy(&begin).contains(NOT_FOUND);
+        Ok(if has_none { "the image has no shell" } else { "the shell session has ended" })
+    }
+}
+
+/// Parses the session ID that a shell reports at the start of its output.
+fn session_of(output: &[u8]) -> Option<u32> {
+    let text = String::from_utf8_lossy(output);
+    let (_, rest) = text.split_once(SESSION)?;
+    rest.split_once('\u{7}')?.0.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn session_id_is_parsed_from_shell_output() {
+        assert_eq!(session_of(b"\x1b]7777;4"), None);
+        assert_eq!(session_of(b"\x1b]7777;42\x07/ # "), Some(42));
+        assert_eq!(session_of(b"OCI runtime exec failed"), None);
+    }
+}

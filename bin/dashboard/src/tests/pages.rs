@@ -1,0 +1,404 @@
+//! Dashboard tests: escaping of untrusted text, cross-site protection, forms and live updates.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use shoal_core::model::{
+    ContainerStatus, NodeCondition, NodeId, NodeState, NodeStatus, PortConfig, PortMode, Role, ScaleStatus,
+    Slot, StopRecord, Task, TaskId, TaskState, TaskStatus, Timestamp, UpdateState, UpdateStatus,
+};
+use shoal_core::store::Write;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+
+use super::fake::{Fake, OWN};
+use super::harness::{Reply, Server};
+use super::start;
+
+const HOSTILE: &str = "<script>alert(1)</script>\"'&";
+
+async fn create(server: &Server, name: &str, replicas: u64) {
+    let task = json!({ "ContainerSpec": { "Image": "i" } });
+    let spec =
+        json!({ "Name": name, "TaskTemplate": task, "Mode": { "Replicated": { "Replicas": replicas } } });
+    let created = server.call("POST", "/services/create", &spec.to_string()).await;
+    assert_eq!(created.status, 201, "{created:?}");
+}
+
+fn text(reply: &Reply) -> String {
+    String::from_utf8(reply.body.clone()).unwrap()
+}
+
+#[tokio::test]
+async fn shell_is_started_by_post_only() {
+    let fake = Fake::manager();
+    let directory = tempfile::tempdir().unwrap();
+    let socket = directory.path().join("engine.sock");
+    let engine = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+    engine.set_nonblocking(true).unwrap();
+    let server = start(&fake, Some(&socket)).await;
+    create(&server, "web", 1).await;
+    let task = Task::clone(fake.now().tasks().next().unwrap());
+    let container = Some(ContainerStatus { container_id: "c0ffee".into(), ..ContainerStatus::default() });
+    fake.apply(vec![Write::TaskStatus(task.id, TaskStatus { container, ..task.status })]);
+    let path = format!("/ui/shell?task={}", task.id);
+    assert_eq!(server.request_with("GET", &path, "Sec-Fetch-Site: same-site\r\n", "").await.status, 403);
+
+    let mut stream = server.connect().await;
+    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: docker\r\n\r\n").as_bytes()).await.unwrap();
+    let mut lines = BufReader::new(stream).lines();
+    let id = loop {
+        if let Some(id) = lines.next_line().await.unwrap().unwrap().strip_prefix("data: ") {
+            break id.trim_matches('"').to_owned();
+        }
+    };
+    let keys = format!("/ui/shell?id={id}");
+    assert_eq!(server.request_with("POST", &keys, "Sec-Fetch-Site: same-site\r\n", "").await.status, 403);
+    assert!(engine.accept().is_err(), "the engine was called without a valid POST");
+}
+
+#[tokio::test]
+async fn untrusted_text_is_escaped_on_every_page() {
+    let fake = Fake::manager();
+    fake.add_node(NodeId::from_u128(2), HOSTILE, Role::Worker, NodeState::Down);
+    let server = start(&fake, None).await;
+    create(&server, "web", 2).await;
+    let state = fake.now();
+    let task = state.tasks().next().unwrap();
+    let status = TaskStatus { state: TaskState::Failed, error: HOSTILE.into(), ..TaskStatus::default() };
+    fake.apply(vec![Write::TaskStatus(task.id, status)]);
+    for path in [
+        "",
+        "map",
+        "services/web",
+        "nodes/host1",
+        "networks",
+        "events",
+        "services/%3Cscript%3E",
+        "?q=%22%3E%3Cscript%3E",
+    ] {
+        let page = server.call("GET", &format!("/ui/{path}"), "").await;
+        let (status, html) = (page.status, text(&page));
+        assert_eq!(
+            status,
+            if path.contains("%3Cscript%3E") && !path.contains('?') { 404 } else { 200 },
+            "{path}: {html}"
+        );
+        assert!(!html.contains("<script>") && !html.contains("style="), "{path}: {html}");
+        let policy = page.header("content-security-policy").unwrap();
+        assert!(
+            policy.starts_with("default-src 'none'; script-src 'self';") && !policy.contains("unsafe"),
+            "{policy}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn overview_page_stays_small_with_many_services() {
+    let fake = Fake::manager();
+    (2..6).for_each(|n| {
+        fake.add_node(NodeId::from_u128(n), &format!("host{n}"), Role::Worker, NodeState::Ready)
+    });
+    let server = start(&fake, None).await;
+    for n in 0..170 {
+        create(&server, &format!("service-{n}"), 2).await;
+    }
+    let page = server.call("GET", "/ui/", "").await;
+    assert!(page.body.len() < 50_000, "{} bytes", page.body.len());
+}
+
+/// Uses 500 nodes, 200 services and 20,000 tasks.
+#[tokio::test]
+async fn page_sizes_are_bounded_in_large_cluster() {
+    let fake = Fake::manager();
+    for number in 2..=500 {
+        fake.add_node(NodeId::from_u128(number), &format!("host{number}"), Role::Worker, NodeState::Ready);
+    }
+    let server = start(&fake, None).await;
+    for number in 0..200 {
+        create(&server, &format!("service{number}"), 0).await;
+    }
+    let state = fake.now();
+    let tasks = state.services().enumerate().flat_map(|(at, service)| {
+        (0..100u128).map(move |number| {
+            let id = TaskId::from_u128((at as u128 + 1) << 32 | number);
+            let slot = Slot::Replica(number as u64 + 1);
+            let task =
+                Task::new(id, service.id, service.spec.name.as_str(), slot, Arc::clone(&service.spec.task));
+            let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
+            let node = NodeId::from_u128((at as u128 * 100 + number) % 500 + 1);
+            Write::TaskCreate(Arc::new(Task { node_id: Some(node), status, ..task }))
+        })
+    });
+    fake.apply(tasks.collect());
+    for (path, kilobytes) in
+        [("", 600), ("map", 900), ("services/service7", 150), ("nodes/host7", 100), ("events", 100)]
+    {
+        let started = std::time::Instant::now();
+        let page = server.call("GET", &format!("/ui/{path}"), "").await;
+        println!("/ui/{path}: {} KB after {:?}", page.body.len() >> 10, started.elapsed());
+        assert!(
+            page.status == 200 && page.body.len() >> 10 <= kilobytes,
+            "{path}: {} KB",
+            page.body.len() >> 10
+        );
+    }
+}
+
+#[tokio::test]
+async fn forms_apply_actions_and_reject_cross_site_requests() {
+    let fake = Fake::manager();
+    let server = start(&fake, None).await;
+    create(&server, "web", 2).await;
+    let post =
+        async |path: &str, headers: &str, form: &str| server.request_with("POST", path, headers, form).await;
+    for foreign in ["Origin: https://evil.example\r\n", "Sec-Fetch-Site: cross-site\r\n", "Origin: null\r\n"]
+    {
+        assert_eq!(post("/ui/services/web", foreign, "do=remove").await.status, 403, "{foreign}");
+    }
+    for path in ["/services/web", "/containers/x/attach/ws"] {
+        let foreign = "Origin: https://evil.example\r\nSec-Fetch-Site: cross-site\r\n";
+        assert_eq!(server.request_with("DELETE", path, foreign, "").await.status, 403, "{path}");
+    }
+    let own = "Origin: https://docker\r\nSec-Fetch-Site: same-origin\r\n";
+    let scaled = post("/ui/services/web", own, "do=scale&replicas=5").await;
+    assert_eq!((scaled.status, scaled.header("location").as_deref()), (303, Some("/ui/services/web")));
+    let web = server.call("GET", "/services/web", "").await.json();
+    assert_eq!(web["Spec"]["Mode"]["Replicated"]["Replicas"], 5);
+    for (form, expected) in [
+        ("do=scale&replicas=many", "replicas: invalid value &#34;many&#34;: expected a non-negative integer"),
+        ("do=image&image=", "image: must not be empty"),
+        ("do=rollbak", "do: unknown action &#34;rollbak&#34;"),
+        ("", "do: unknown action &#34;&#34;"),
+    ] {
+        let rejected = post("/ui/services/web", own, form).await;
+        assert!(rejected.status == 400 && text(&rejected).contains(expected), "{form}: {}", text(&rejected));
+    }
+    assert_eq!(post("/ui/services/web", own, "do=image&image=i%3A2").await.status, 303);
+    assert_eq!(post("/ui/services/web", own, "do=rollback").await.status, 303);
+    assert_eq!(post("/ui/services/web", own, "do=restart").await.status, 303);
+    let web = server.call("GET", "/services/web", "").await.json();
+    let task = &web["Spec"]["TaskTemplate"];
+    assert_eq!((&task["ContainerSpec"]["Image"], &task["ForceUpdate"]), (&json!("i"), &json!(1)));
+    assert_eq!(post("/ui/nodes/host1", own, "do=drain").await.status, 303);
+    assert_eq!(server.call("GET", "/nodes/host1", "").await.json()["Spec"]["Availability"], "drain");
+    assert_eq!(post("/ui/services/web", own, "do=remove").await.header("location").as_deref(), Some("/ui/"));
+    assert_eq!(server.call("GET", "/services/web", "").await.status, 404);
+}
+
+/// Returns the data of the next server-sent event called `name`.
+async fn next(reader: &mut BufReader<UnixStream>, name: &str) -> Value {
+    let next = async {
+        let mut found = false;
+        loop {
+            let mut line = String::new();
+            assert_ne!(reader.read_line(&mut line).await.unwrap(), 0, "the stream has ended");
+            match line.trim_end().split_once(": ") {
+                Some(("event", event)) => found = event == name,
+                Some(("data", data)) if found => return serde_json::from_str(data).unwrap(),
+                _ => {}
+            }
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(10), next).await.expect("no event")
+}
+
+#[tokio::test]
+async fn live_stream_patches_only_changed_elements() {
+    let fake = Fake::manager();
+    let server = start(&fake, None).await;
+    create(&server, "web", 1).await;
+    let page = text(&server.call("GET", "/ui/", "").await);
+    let live = page.split_once("data-live=\"").unwrap().1.split_once('"').unwrap().0.replace("&#38;", "&");
+    let mut stream = server.connect().await;
+    stream.write_all(format!("GET {live} HTTP/1.1\r\nHost: d\r\n\r\n").as_bytes()).await.unwrap();
+    let mut reader = BufReader::new(stream);
+    create(&server, "db", 1).await;
+    let patch = next(&mut reader, "patch").await;
+    let id = format!("s-{}", fake.now().service_named("db").unwrap().id);
+    assert!(patch["parts"][&id].as_str().unwrap().contains("/ui/services/db"), "{patch}");
+    let order = patch["lists"]["services"].as_array().unwrap();
+    assert_eq!((order.len(), &order[0]), (2, &json!(id)), "by name");
+    let web = format!("s-{}", fake.now().service_named("web").unwrap().id);
+    assert!(patch["parts"].get(&web).is_none(), "what has not changed is not sent: {patch}");
+}
+
+#[tokio::test]
+async fn live_stream_reports_removed_service() {
+    let fake = Fake::manager();
+    let server = start(&fake, None).await;
+    create(&server, "web", 1).await;
+    let mut stream = server.connect().await;
+    stream.write_all(b"GET /ui/live?of=/ui/services/web HTTP/1.1\r\nHost: d\r\n\r\n").await.unwrap();
+    let mut reader = BufReader::new(stream);
+    next(&mut reader, "patch").await;
+    assert_eq!(server.call("DELETE", "/services/web", "").await.status, 200);
+    assert_eq!(next(&mut reader, "gone").await, "service web not found");
+}
+
+#[tokio::test]
+async fn metrics_history_is_served_as_json_and_charts() {
+    let fake = Fake::manager();
+    let server = start(&fake, None).await;
+    create(&server, "web", 2).await;
+    let history = server.call("GET", "/shoal/v1/history?service=web&since=24h&points=3", "").await.json();
+    assert_eq!((&history["Name"], history["Metrics"]["cpu"].as_array().unwrap().len()), (&json!("web"), 3));
+    assert_eq!(history["Metrics"]["memory"][1]["Mean"], 1.0);
+    assert!(history["Metrics"].get("latency").is_none(), "{history}");
+    for (query, expected) in [
+        ("service=web&since=yesterday", "since: invalid time \"yesterday\""),
+        ("service=web&points=0", "points: expected a number from 1 to 1000"),
+    ] {
+        let rejected = server.call("GET", &format!("/shoal/v1/history?{query}"), "").await;
+        assert!(rejected.status == 400 && rejected.message().contains(expected), "{rejected:?}");
+    }
+    let mistaken = server.call("GET", "/shoal/v1/history?service=host1", "").await;
+    assert!(mistaken.message().ends_with("use --node"), "{mistaken:?}");
+    let curves = text(&server.call("GET", "/ui/plots?service=web", "").await);
+    assert!(curves.contains("aria-label=\"CPU: now 0.25, 0 to 2 in"), "{curves}");
+    let overview = text(&server.call("GET", "/ui/", "").await);
+    assert!(overview.contains("1.00 CPU, 1.9 GB") && overview.contains("40 %"), "{overview}");
+}
+
+#[tokio::test]
+async fn autoscaling_labels_are_validated_and_status_is_shown() {
+    let fake = Fake::manager();
+    let server = start(&fake, None).await;
+    let spec = |labels: Value| {
+        let task = json!({ "ContainerSpec": { "Image": "i" } });
+        json!({ "Name": "web", "Labels": labels, "TaskTemplate": task }).to_string()
+    };
+    for (labels, expected) in [
+        (json!({"shoal.scale": "ten"}), "Spec.Labels.shoal.scale: invalid range \"ten\""),
+        (json!({"shoal.scale": "0..3", "shoal.scale.cpu": "70%"}), "--reserve-cpu or --limit-cpu"),
+        (json!({"shoal.scale": "2..9"}), "add a target, such as shoal.scale.cpu=70%"),
+        (json!({"shoal.scale.latency": "1s"}), "requires shoal.scale"),
+    ] {
+        let rejected = server.call("POST", "/services/create", &spec(labels)).await;
+        assert!(rejected.status == 400 && rejected.message().contains(expected), "{rejected:?}");
+    }
+    create(&server, "web", 2).await;
+    let service = fake.now().service_named("web").unwrap().id;
+    let status = ScaleStatus { at: Timestamp(0), from: 2, to: 5, why: "cpu is at 250% of target".into() };
+    fake.apply(vec![Write::Scale(service, status)]);
+    let web = server.call("GET", "/services/web", "").await.json();
+    assert_eq!(
+        (&web["ScaleStatus"]["To"], &web["Spec"]["Mode"]["Replicated"]["Replicas"]),
+        (&json!(5), &json!(5))
+    );
+    let page = text(&server.call("GET", "/ui/services/web", "").await);
+    assert!(page.contains("from 2 to 5 tasks: cpu is at 250% of target"), "{page}");
+}
+
+#[tokio::test]
+async fn rejoined_host_has_two_node_pages_and_map_hides_lost_tasks() {
+    let (fake, lost) = (Fake::manager(), NodeId::from_u128(2));
+    fake.add_node(lost, "host1", Role::Worker, NodeState::Down);
+    let server = start(&fake, None).await;
+    create(&server, "web", 0).await;
+    fake.disable_reconciling();
+    let web = Arc::clone(fake.now().service_named("web").unwrap());
+    let task = Task::new(TaskId::from_u128(7), web.id, "web", Slot::Replica(1), Arc::clone(&web.spec.task));
+    let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
+    let task = Task { node_id: Some(lost), status, desired: TaskState::Shutdown, ..task };
+    fake.apply(vec![Write::TaskCreate(Arc::new(task))]);
+    let map = text(&server.call("GET", "/ui/map", "").await);
+    assert!(!map.contains("web.1"), "{map}");
+    let overview = text(&server.call("GET", "/ui/", "").await);
+    assert!(overview.contains("down worker, 0 tasks</p></li>"), "{overview}");
+    let mut pages = Vec::new();
+    for link in map.split('"').filter(|part| part.starts_with("/ui/nodes/")) {
+        let page = server.call("GET", link, "").await;
+        pages.push((page.status, text(&page).contains("<td>lost")));
+    }
+    pages.sort_unstable();
+    assert_eq!(pages, [(200, false), (200, true)]);
+}
+
+#[tokio::test]
+async fn update_without_running_tasks_is_reported_as_problem() {
+    let fake = Fake::manager();
+    let server = start(&fake, None).await;
+    create(&server, "web", 2).await;
+    let state = fake.now();
+    fake.disable_reconciling();
+    let failed = || TaskStatus { state: TaskState::Failed, ..TaskStatus::default() };
+    let update = UpdateStatus::new(UpdateState::Updating, Timestamp(0));
+    let update = Write::ServiceUpdate(state.service_named("web").unwrap().id, Some(update));
+    fake.apply(state.tasks().map(|task| Write::TaskStatus(task.id, failed())).chain([update]).collect());
+    let page = text(&server.call("GET", "/ui/", "").await);
+    assert!(page.contains("0 of 2 tasks running during update"), "{page}");
+}
+
+#[tokio::test]
+async fn only_current_version_of_assets_is_cacheable() {
+    let server = start(&Fake::manager(), None).await;
+    let page = text(&server.call("GET", "/ui/", "").await);
+    let named = page.split('"').find(|part| part.starts_with("/ui/dashboard.js")).unwrap();
+    for (address, is_kept) in [(named, true), ("/ui/dashboard.js?0", false), ("/ui/", false)] {
+        let reply = server.call("GET", address, "").await;
+        assert_eq!(reply.head.contains("immutable"), is_kept, "{address}");
+    }
+}
+
+#[tokio::test]
+async fn dashboard_reports_full_disk_even_if_engine_is_down() {
+    let fake = Fake::manager();
+    let server = start(&fake, None).await;
+    fake.faults(|faults| faults.is_disk_full = true);
+    let conditions = [NodeCondition::EngineDown].into();
+    let status = NodeStatus::with_conditions(NodeState::Disconnected, "", &conditions, Timestamp(0));
+    fake.apply(vec![Write::NodeStatus(OWN, status)]);
+    let page = text(&server.call("GET", "/ui/", "").await);
+    assert!(page.contains("engine is not running") && page.contains("99% full"), "{page}");
+}
+
+#[tokio::test]
+async fn map_marks_task_as_outdated_only_if_update_replaces_it() {
+    let fake = Fake::manager();
+    let server = start(&fake, None).await;
+    create(&server, "web", 1).await;
+    fake.disable_reconciling();
+    let web = Arc::clone(fake.now().service_named("web").unwrap());
+    let is_marked = async |spec| {
+        fake.apply(vec![Write::ServiceSpec(web.id, spec)]);
+        text(&server.call("GET", "/ui/map", "").await).contains(", old revision")
+    };
+    let mut spec = web.spec.clone();
+    Arc::make_mut(&mut spec.task).restart.delay += Duration::from_secs(1);
+    assert!(!is_marked(spec).await, "a new restart policy replaces no task");
+    let mut spec = web.spec.clone();
+    let port = PortConfig { target_port: 80, mode: PortMode::Host, ..PortConfig::default() };
+    spec.endpoint.ports.push(port);
+    assert!(is_marked(spec).await, "a new host port replaces the task");
+}
+
+#[tokio::test]
+async fn service_page_shows_stop_reasons() {
+    let fake = Fake::manager();
+    let server = start(&fake, None).await;
+    create(&server, "web", 2).await;
+    fake.disable_reconciling();
+    let tasks: Vec<TaskId> = fake.now().tasks().map(|task| task.id).collect();
+    let reasons = [("its node host1 is drained", false), ("its service was updated", true)];
+    for (&task, (reason, is_routine)) in tasks.iter().zip(reasons) {
+        let record = Box::new(StopRecord { at: Timestamp(0), reason: reason.to_owned(), is_routine });
+        fake.apply(vec![Write::TaskDesired(task, TaskState::Shutdown), Write::TaskStopped(task, record)]);
+    }
+    let status = TaskStatus { state: TaskState::Failed, error: "exit 1".into(), ..TaskStatus::default() };
+    fake.apply(vec![Write::TaskStatus(tasks[0], status)]);
+    let page = text(&server.call("GET", "/ui/services/web", "").await);
+    assert!(page.contains("exit 1; its node host1 is drained") && page.contains("its service was updated"));
+}
+
+/// The style sheet uses `:empty` on these elements, which whitespace would defeat.
+#[tokio::test]
+async fn empty_problem_list_and_log_contain_no_whitespace() {
+    let server = start(&Fake::manager(), None).await;
+    create(&server, "web", 1).await;
+    for (path, empty) in [("/ui/", "aria-live=\"polite\"></ul>"), ("/ui/services/web", "\"Logs\"></pre>")] {
+        let page = text(&server.call("GET", path, "").await);
+        assert!(page.contains(empty), "{page}");
+    }
+}
