@@ -1,0 +1,241 @@
+//! CLI definition. Subcommands and flags use the same names as the Docker CLI.
+
+// Doc comments here are help texts, in which brackets mark optional parts.
+#![allow(rustdoc::broken_intra_doc_links)]
+
+mod content;
+mod local;
+mod network;
+mod node;
+mod plan;
+mod service;
+mod settings;
+mod shared;
+mod stack;
+mod swarm;
+mod volume;
+
+use std::path::PathBuf;
+
+use clap::{Args, Parser, Subcommand};
+
+pub use content::{ContentCommand, ContentCreate};
+pub use local::{DemoServerArgs, DownArgs, TopArgs, UiArgs, UpArgs};
+pub use network::{NetworkCommand, NetworkCreate};
+pub use node::{Availability, NodeCommand, NodeUpdate, Role};
+pub use plan::{
+    ApplyArgs, NodeNames, PlanArgs, PlanCommand, PlanFlags, PlanNodeCommand, PlanServiceCommand,
+    PlanStackCommand,
+};
+pub use service::{
+    ConvergeArgs, CreateArgs, ExecArgs, LogOptions, LogsArgs, Mode, ServiceCommand, UpdateArgs,
+};
+pub(crate) use settings::SettingChange;
+pub use settings::SettingsArgs;
+pub use shared::{EndpointMode, FailureAction, RestartCondition, SharedArgs, UpdateOrder};
+pub use stack::{ProjectArgs, StackCommand, StackDeploy};
+pub use swarm::{CaArgs, InitArgs, JoinArgs, RotateCa, SwarmCommand, SwarmUpdate, TokenRole};
+pub use volume::{VolumeCommand, VolumePin};
+
+use crate::host::Host;
+use crate::output::Format;
+
+/// Shoal: run and manage services on a cluster of hosts.
+#[derive(Debug, Parser)]
+#[command(name = "shoal", version, max_term_width = 110, disable_help_subcommand = true)]
+#[command(
+    after_help = "Exit codes: 0 success, 1 failure, 2 usage error, 3 started but not converged when the \
+         command exited, 4 gave up waiting."
+)]
+pub struct Cli {
+    /// Connection options.
+    #[command(flatten)]
+    pub connection: Connection,
+    /// Subcommand to run.
+    #[command(subcommand)]
+    pub subcommand: CliCommand,
+}
+
+/// Options for connecting to a node's API.
+#[derive(Clone, Debug, Args)]
+pub struct Connection {
+    /// Node API to connect to: unix:///PATH, tcp://HOST:PORT (TLS) or http://HOST:PORT (tunnel)
+    /// [default: unix:///run/shoal/shoal.sock, or your `shoal up` cluster if that does not exist].
+    #[arg(
+        long,
+        short = 'H',
+        global = true,
+        help_heading = "Connection",
+        env = "SHOAL_HOST",
+        value_name = "URL"
+    )]
+    pub host: Option<Host>,
+    /// CA certificate for verifying the node (tcp:// only).
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Connection",
+        env = "SHOAL_TLS_CA",
+        value_name = "FILE",
+        hide_short_help = true
+    )]
+    pub tls_ca: Option<PathBuf>,
+    /// TLS client certificate (tcp:// only).
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Connection",
+        env = "SHOAL_TLS_CERT",
+        value_name = "FILE",
+        hide_short_help = true
+    )]
+    pub tls_cert: Option<PathBuf>,
+    /// TLS client key (tcp:// only).
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Connection",
+        env = "SHOAL_TLS_KEY",
+        value_name = "FILE",
+        hide_short_help = true
+    )]
+    pub tls_key: Option<PathBuf>,
+}
+
+/// Top-level subcommands.
+#[derive(Debug, Subcommand)]
+pub enum CliCommand {
+    /// Start a local three-node cluster with a demo service.
+    Up(UpArgs),
+    /// Stop and remove the cluster started by `shoal up`.
+    Down(DownArgs),
+    /// Create, join, leave and configure a cluster.
+    #[command(subcommand)]
+    Swarm(SwarmCommand),
+    /// Manage nodes.
+    #[command(subcommand)]
+    Node(NodeCommand),
+    /// Manage services.
+    #[command(subcommand)]
+    Service(ServiceCommand),
+    /// Manage stacks of services, networks, secrets and configs defined in Compose files.
+    #[command(subcommand)]
+    Stack(StackCommand),
+    /// Preview a change without applying it (dry run).
+    Plan(Box<PlanArgs>),
+    /// Apply a saved plan, unless the state it depends on has changed.
+    Apply(ApplyArgs),
+    /// Manage overlay networks, in which services find each other by name.
+    #[command(subcommand)]
+    Network(NetworkCommand),
+    /// Manage named volumes and the nodes they pin tasks to.
+    #[command(subcommand)]
+    Volume(VolumeCommand),
+    /// Manage secrets, whose content only tasks can read.
+    #[command(subcommand)]
+    Secret(ContentCommand),
+    /// Manage configs, whose content both tasks and users can read.
+    #[command(subcommand)]
+    Config(ContentCommand),
+    /// Run a command in a task's container on any node.
+    Exec(ExecArgs),
+    /// Show the published ports of a node.
+    #[command(subcommand)]
+    Port(PortCommand),
+    /// Show up to a month of metrics and changes for a service, node or task. Without a name, show
+    /// all changes.
+    History(HistoryArgs),
+    /// Show a live view of problems, nodes, tasks and services (arrow keys scroll, q quits).
+    Top(TopArgs),
+    /// Open the dashboard in a browser. It is served on this machine only, until the command exits.
+    Ui(UiArgs),
+    /// Display information about a node and its cluster.
+    Info {
+        /// Output format.
+        #[arg(long, value_enum, default_value_t)]
+        format: Format,
+    },
+    /// Show the client and node versions.
+    Version {
+        /// Output format.
+        #[arg(long, value_enum, default_value_t)]
+        format: Format,
+    },
+    /// List the shoal.* labels that configure services, nodes and the cluster.
+    Labels,
+    /// Print a shell completion script.
+    Completions {
+        /// Shell to generate completions for.
+        shell: clap_complete::Shell,
+    },
+    /// Write the man pages of `shoal` and `node` to DIR/man1 and DIR/man8, which must exist.
+    #[command(hide = true)]
+    ManPages {
+        /// Output directory.
+        dir: PathBuf,
+    },
+    /// Run the HTTP server of the demo service.
+    #[command(hide = true)]
+    DemoServer(DemoServerArgs),
+}
+
+/// Subcommands of `port`.
+#[derive(Debug, Subcommand)]
+pub enum PortCommand {
+    /// List the published ports that this node listens on, with their traffic.
+    Ls {
+        /// Only list the ports of this service.
+        service: Option<String>,
+        /// Output options.
+        #[command(flatten)]
+        list: ListArgs,
+    },
+}
+
+/// Output options of list commands.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct ListArgs {
+    /// Only display IDs.
+    #[arg(long, short)]
+    pub quiet: bool,
+    /// Output format.
+    #[arg(long, value_enum, default_value_t)]
+    pub format: Format,
+}
+
+/// Flags of `history`.
+#[derive(Debug, Clone, Args)]
+pub struct HistoryArgs {
+    /// Service to show. If no service, node or task is given, list all changes and their authors.
+    #[arg(conflicts_with_all = ["node", "task"])]
+    pub service: Option<String>,
+    /// Show a node instead of a service.
+    #[arg(long, conflicts_with = "task")]
+    pub node: Option<String>,
+    /// Show a task, such as web.3, instead of a service.
+    #[arg(long)]
+    pub task: Option<String>,
+    /// Start time, relative (such as 24h) or absolute (such as 2026-01-31T12:00:00Z).
+    #[arg(long, default_value = "1h", value_name = "TIME")]
+    pub since: String,
+    /// Maximum number of rows.
+    #[arg(long, default_value_t = 20, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    pub points: u32,
+    /// Output format.
+    #[arg(long, value_enum, default_value_t)]
+    pub format: Format,
+}
+
+/// Flags of the `ps` commands.
+#[derive(Debug, Clone, Args)]
+pub struct PsArgs {
+    /// Filter tasks, such as desired-state=running or node=NAME (repeatable).
+    #[arg(long, short, value_name = "KEY=VALUE", value_parser = crate::parse::pair)]
+    pub filter: Vec<(String, String)>,
+    /// Do not truncate IDs and messages.
+    #[arg(long)]
+    pub no_trunc: bool,
+    /// Output options.
+    #[command(flatten)]
+    pub list: ListArgs,
+}

@@ -1,0 +1,101 @@
+//! Arguments of `shoal stack`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use clap_complete::ArgValueCandidates;
+
+use super::{ConvergeArgs, ListArgs, LogOptions, PsArgs};
+use crate::completion;
+
+/// Subcommands of `stack`.
+#[derive(Debug, Subcommand)]
+pub enum StackCommand {
+    /// Deploy a new stack or update an existing one. Unchanged services are left alone.
+    #[command(visible_alias = "up")]
+    Deploy(Box<StackDeploy>),
+    /// Validate Compose files and print the merged result with variables substituted.
+    Config {
+        /// Compose file options.
+        #[command(flatten)]
+        files: ProjectArgs,
+    },
+    /// List stacks.
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Output options.
+        #[command(flatten)]
+        list: ListArgs,
+    },
+    /// List the services in a stack.
+    Services {
+        /// Stack name.
+        #[arg(add = ArgValueCandidates::new(completion::stacks))]
+        stack: String,
+        /// Output options.
+        #[command(flatten)]
+        list: ListArgs,
+    },
+    /// List the tasks in a stack.
+    Ps {
+        /// Stack name.
+        #[arg(add = ArgValueCandidates::new(completion::stacks))]
+        stack: String,
+        /// Filter and output options.
+        #[command(flatten)]
+        ps: PsArgs,
+    },
+    /// Fetch the logs of all services in a stack.
+    Logs {
+        /// Stack name.
+        #[arg(add = ArgValueCandidates::new(completion::stacks))]
+        stack: String,
+        /// Log options.
+        #[command(flatten)]
+        options: LogOptions,
+    },
+    /// Remove one or more stacks with their networks, secrets and configs. Volumes are kept.
+    #[command(visible_aliases = ["remove", "down"])]
+    Rm {
+        /// Stack names.
+        #[arg(required = true, add = ArgValueCandidates::new(completion::stacks))]
+        stacks: Vec<String>,
+        /// Wait options.
+        #[command(flatten)]
+        converge: ConvergeArgs,
+    },
+}
+
+/// Options that select the files of a Compose project.
+#[derive(Debug, Clone, Default, Args)]
+pub struct ProjectArgs {
+    /// Compose file, or - for stdin. Later files override earlier ones [default: compose.yaml or
+    /// similar in the current directory].
+    #[arg(long, short, value_name = "FILE")]
+    pub compose_file: Vec<PathBuf>,
+    /// Read variables from a file (repeatable) [default: .env next to the first Compose file].
+    #[arg(long, value_name = "FILE")]
+    pub env_file: Vec<PathBuf>,
+    /// Enable the services of a profile, or * for all (repeatable).
+    #[arg(long, value_name = "NAME", env = "COMPOSE_PROFILES", value_delimiter = ',')]
+    pub profile: Vec<String>,
+}
+
+/// Flags of `stack deploy`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct StackDeploy {
+    /// Stack name [default: the Compose file's top-level name].
+    pub stack: Option<String>,
+    /// Compose file options.
+    #[command(flatten)]
+    pub files: ProjectArgs,
+    /// Remove services that are no longer in the Compose files.
+    #[arg(long)]
+    pub prune: bool,
+    /// Send your registry credentials to the cluster.
+    #[arg(long)]
+    pub with_registry_auth: bool,
+    /// Wait options.
+    #[command(flatten)]
+    pub converge: ConvergeArgs,
+}

@@ -1,0 +1,110 @@
+//! Tests of the requests that commands send, against a stub node.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::net::UnixListener;
+
+use crate::{Outcome, run_quietly};
+
+/// Runs a command and returns its outcome and the paths that it requested.
+///
+/// `respond` gets the path and the number of earlier requests for it. It returns `None` for status
+/// 404, and `Value::Null` for an empty body.
+async fn run(command: &str, respond: fn(&str, usize) -> Option<Value>) -> (Outcome, Vec<String>) {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("node.sock");
+    let listener = UnixListener::bind(&socket).unwrap();
+    let paths = Arc::new(Mutex::new(Vec::<String>::new()));
+    let seen = Arc::clone(&paths);
+    let service = service_fn(move |request: Request<Incoming>| {
+        let (path, mut seen) = (request.uri().path(), seen.lock());
+        let body = respond(path, seen.iter().filter(|earlier| *earlier == path).count());
+        seen.push(path.to_owned());
+        let response = Response::builder().status(if body.is_some() { 200 } else { 404 });
+        let body = body.filter(|body| !body.is_null()).map(|body| Bytes::from(body.to_string()));
+        std::future::ready(Ok::<_, Infallible>(response.body(Full::new(body.unwrap_or_default())).unwrap()))
+    });
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service.clone()));
+        }
+    });
+    let host = format!("unix://{}", socket.display());
+    let args: Vec<&str> = ["shoal", "--host", &host].into_iter().chain(command.split(' ')).collect();
+    let outcome = run_quietly(&args).await;
+    (outcome, std::mem::take(&mut *paths.lock()))
+}
+
+fn service(name: &str) -> Value {
+    json!({"ID": format!("{name}-id"), "Spec": {"Name": name}})
+}
+
+fn task(id: &str, state: &str) -> Value {
+    json!({"ID": id, "DesiredState": state, "Status": {"State": state}})
+}
+
+#[tokio::test]
+async fn exec_in_a_service_uses_its_only_running_task() {
+    let (outcome, paths) = run("exec --detach db ls", |path, _| match path {
+        "/services/db" => Some(service("db")),
+        "/tasks" => Some(json!([task("old", "shutdown"), task("new", "running")])),
+        "/containers/new/exec" => Some(json!({"Id": "e"})),
+        "/exec/e/start" => Some(Value::Null),
+        _ => None,
+    })
+    .await;
+    outcome.unwrap();
+    assert_eq!(paths.last().unwrap(), "/exec/e/start");
+}
+
+#[tokio::test]
+async fn exec_in_a_service_with_several_running_tasks_is_rejected() {
+    let (outcome, _) = run("exec --detach db ls", |path, _| match path {
+        "/services/db" => Some(service("db")),
+        "/tasks" => Some(json!([task("a", "running"), task("b", "running")])),
+        _ => None,
+    })
+    .await;
+    let error = outcome.unwrap_err();
+    assert!(error.code() == 2 && error.to_string().contains("has 2 running tasks"), "{error}");
+}
+
+#[tokio::test]
+async fn stack_logs_reads_every_service_even_if_one_fails() {
+    let (outcome, mut paths) = run("stack logs --tail 5 shop", |path, _| match path {
+        "/services" => Some(json!([service("db"), service("web")])),
+        "/services/web-id/logs" => Some(Value::Null),
+        _ => None,
+    })
+    .await;
+    paths.sort();
+    assert_eq!(paths, ["/services", "/services/db-id/logs", "/services/web-id/logs"]);
+    assert_eq!(outcome.unwrap_err().code(), 1);
+}
+
+#[tokio::test]
+async fn forced_run_of_a_scheduled_job_starts_before_the_schedule_is_shown() {
+    let (outcome, paths) = run("service update --force backup", |path, earlier| match path {
+        "/services/backup" => Some(json!({"ID": "s", "Spec": {
+            "Labels": {"shoal.schedule": "@daily"}, "Mode": {"ReplicatedJob": {}},
+        }})),
+        "/services/s/update" => Some(json!({})),
+        "/tasks" if earlier < 2 => Some(json!([task("old", "complete")])),
+        "/tasks" => Some(json!([task("old", "complete"), task("new", "running")])),
+        "/shoal/v1/schedules" => Some(json!([])),
+        _ => None,
+    })
+    .await;
+    outcome.unwrap();
+    assert_eq!(paths[1..], ["/tasks", "/services/s/update", "/tasks", "/tasks", "/shoal/v1/schedules"]);
+}

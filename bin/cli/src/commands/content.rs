@@ -1,0 +1,157 @@
+//! The `shoal secret` and `shoal config` commands.
+
+use std::io::Read as _;
+use std::path::Path;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+use shoal_api_types::{Content, ContentCreated, ContentSpec, Driver, Service};
+use time::OffsetDateTime;
+
+use crate::args::{ContentCommand, ContentCreate, ConvergeArgs};
+use crate::client::{Client, encode};
+use crate::error::{CliError, Outcome};
+use crate::objects::{WithJson, decode, get_list, optional_map, without_json};
+use crate::output::{self, Format};
+use crate::progress::{Goal, watch_all};
+use crate::versions::{self, Origin};
+
+/// Maximum number of bytes to read. It exceeds the cluster's limit, so that the cluster rejects
+/// oversized content.
+const BYTES_MAX: u64 = 1 << 20;
+
+/// Runs a subcommand. `noun` is `secrets` or `configs`.
+pub(crate) async fn run(client: &Client, noun: &str, subcommand: ContentCommand) -> Outcome {
+    match subcommand {
+        ContentCommand::Create(flags) => {
+            let created = client.post(&format!("/{noun}/create"), &body(&flags, &read(&flags.file)?)).await?;
+            output::print(&decode::<ContentCreated>(&created)?.id);
+            Ok(())
+        }
+        ContentCommand::Update { name, file, converge } => {
+            update(client, noun, &name, &read(&file)?, &converge).await
+        }
+        ContentCommand::Ls { list } => {
+            let all: Vec<WithJson<Content>> = get_list(client, &format!("/{noun}")).await?;
+            if list.quiet {
+                all.iter().for_each(|one| output::print(one.id()));
+            } else if list.format == Format::Json {
+                output::print(&output::json(&all));
+            } else {
+                output::print(&table(&without_json(all), OffsetDateTime::now_utc()));
+            }
+            Ok(())
+        }
+        ContentCommand::Inspect { wanted, .. } => {
+            let mut found = Vec::new();
+            for one in wanted {
+                found.push(client.get(&format!("/{noun}/{}", encode(&one))).await?);
+            }
+            output::print(&output::json(&found));
+            Ok(())
+        }
+        ContentCommand::Rm { wanted } => {
+            for one in wanted {
+                client.delete(&format!("/{noun}/{}", encode(&one))).await?;
+                output::print(&one);
+            }
+            Ok(())
+        }
+    }
+}
+
+pub(crate) fn read(file: &Path) -> Outcome<Vec<u8>> {
+    let mut content = Vec::new();
+    let read = if file == Path::new("-") {
+        std::io::stdin().lock().take(BYTES_MAX).read_to_end(&mut content)
+    } else {
+        std::fs::File::open(file).and_then(|file| file.take(BYTES_MAX).read_to_end(&mut content))
+    };
+    read.map_err(|error| CliError::failed(format!("{}: {error}", file.display())))?;
+    Ok(content)
+}
+
+/// Creates a new version of a secret or config and updates every service that uses an earlier
+/// version.
+async fn update(client: &Client, noun: &str, name: &str, content: &[u8], flags: &ConvergeArgs) -> Outcome {
+    let before = versions::existing(client, noun, name).await?;
+    let ContentSpec { labels, templating, .. } = before[0].spec.clone().unwrap_or_default();
+    let body = ContentSpec { labels, templating, ..ContentSpec::default() };
+    let step = versions::prepare(client, noun, name, content, body, Origin::Update).await?;
+    let version = step.perform(client).await?;
+    output::print(&format!("{name} is now {}", version.name));
+    let mut changed = Vec::new();
+    for service in get_list::<WithJson<Service>>(client, "/services").await? {
+        let mut spec = service.spec_json().clone();
+        if !versions::replace(&mut spec, noun, name, &before, &version) {
+            continue;
+        }
+        let (id, index) = (service.id(), service.version_index());
+        client
+            .post(&format!("/services/{}/update?version={index}&resolveImage=changed", encode(id)), &spec)
+            .await?;
+        output::print(&format!("changed service {}", service.name()));
+        changed.push((id.to_owned(), service.name().to_owned()));
+    }
+    watch_all(client, &changed, flags, Goal::Stable).await?;
+    versions::prune(client, noun, name, &get_list(client, "/services").await?).await
+}
+
+fn body(flags: &ContentCreate, content: &[u8]) -> Value {
+    json!(ContentSpec {
+        name: Some(flags.name.clone()),
+        labels: optional_map(&flags.label),
+        data: Some(STANDARD.encode(content)),
+        driver: None,
+        templating: flags.template_driver.clone().map(|name| Driver { name: Some(name), options: None }),
+    })
+}
+
+fn table(all: &[Content], now: OffsetDateTime) -> String {
+    let row = |one: &Content| {
+        vec![
+            one.id().to_owned(),
+            one.name().to_owned(),
+            output::age(one.created_at(), now),
+            output::age(one.updated_at(), now),
+        ]
+    };
+    let mut rows: Vec<Vec<String>> = all.iter().map(row).collect();
+    rows.sort_by(|a, b| a[1].cmp(&b[1]));
+    output::table(&["ID", "NAME", "CREATED", "UPDATED"], &rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::objects::fixture;
+
+    #[test]
+    fn create_body_has_base64_data_labels_and_templating() {
+        let flags = ContentCreate {
+            name: "key".into(),
+            file: "-".into(),
+            label: vec![("a".into(), "b".into())],
+            template_driver: Some("golang".into()),
+        };
+        assert_eq!(
+            body(&flags, b"x"),
+            json!({"Name": "key", "Data": "eA==", "Labels": {"a": "b"}, "Templating": {"Name": "golang"}})
+        );
+    }
+
+    #[test]
+    fn table_is_sorted_by_name() {
+        let one = |name: &str| {
+            fixture(json!({"ID": "7", "Spec": {"Name": name}, "CreatedAt": "2026-01-01T00:00:00Z"}))
+        };
+        let now = OffsetDateTime::from_unix_timestamp(1_767_225_660).unwrap();
+        let shown = table(&[one("b"), one("a")], now);
+        let lines: Vec<&str> = shown.lines().collect();
+        assert!(
+            lines[1].starts_with("7    a      60 seconds ago") && lines[2].starts_with("7    b"),
+            "{shown}"
+        );
+    }
+}

@@ -1,0 +1,100 @@
+//! The `shoal port` commands.
+
+use shoal_api_types::v1::{PublishedPort, PublishedPorts};
+
+use crate::args::{ListArgs, PortCommand};
+use crate::client::{Client, encode};
+use crate::error::Outcome;
+use crate::output::{self, Format};
+
+pub(crate) async fn run(client: &Client, subcommand: PortCommand) -> Outcome {
+    let PortCommand::Ls { service, list } = subcommand;
+    ls(client, service.as_deref(), list).await
+}
+
+async fn ls(client: &Client, service: Option<&str>, list: ListArgs) -> Outcome {
+    let query = service.map(|name| format!("?service={}", encode(name))).unwrap_or_default();
+    let path = format!("/shoal/v1/ports{query}");
+    if list.format == Format::Json && !list.quiet {
+        output::print(&output::json(&client.get(&path).await?));
+        return Ok(());
+    }
+    let PublishedPorts { ports, .. } = client.get_as(&path).await?;
+    if list.quiet {
+        ports.iter().for_each(|port| output::print(&published(port)));
+    } else {
+        output::print(&table(&ports));
+    }
+    Ok(())
+}
+
+/// Returns the errors of a service's published ports on the connected node. Empty if the request
+/// fails.
+pub(crate) async fn port_errors(client: &Client, service: &str) -> Vec<String> {
+    let path = format!("/shoal/v1/ports?service={}", encode(service));
+    let PublishedPorts { ports, .. } = client.get_as(&path).await.unwrap_or_default();
+    let failed = ports.iter().filter(|port| !port.error.is_empty());
+    failed
+        .map(|port| format!("port {} is unavailable on this node: {}", published(port), port.error))
+        .collect()
+}
+
+fn published(port: &PublishedPort) -> String {
+    format!("{}/{}", port.published_port, port.protocol)
+}
+
+/// Formats the host addresses that a port is published on, or `*` for all.
+fn at(port: &PublishedPort) -> String {
+    if port.host_addresses.is_empty() { "*".to_owned() } else { port.host_addresses.join(",") }
+}
+
+/// Returns the port's status on this host.
+fn here(port: &PublishedPort) -> &str {
+    match port.error.as_str() {
+        "" if port.listening_at.is_empty() => "no such address",
+        "" => "listening",
+        error => error,
+    }
+}
+
+fn table(ports: &[PublishedPort]) -> String {
+    let row = |port: &PublishedPort| {
+        vec![
+            published(port),
+            at(port),
+            port.service.clone(),
+            port.target_port.to_string(),
+            port.backends.to_string(),
+            port.open_connections.to_string(),
+            port.connections.to_string(),
+            port.refused_connections.to_string(),
+            port.retries.to_string(),
+            here(port).to_owned(),
+        ]
+    };
+    let rows: Vec<_> = ports.iter().map(row).collect();
+    let headings =
+        ["PORT", "AT", "SERVICE", "TARGET", "TASKS", "OPEN", "TOTAL", "REFUSED", "RETRIES", "HERE"];
+    output::table(&headings, &rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn table_shows_why_port_is_not_listening() {
+        let ports = [
+            json!({"Service": "web", "Protocol": "tcp", "PublishedPort": 80, "TargetPort": 8080, "Backends": 3}),
+            json!({"Service": "db", "Protocol": "tcp", "PublishedPort": 5432, "Error": "in use"}),
+            json!({"Service": "in", "Protocol": "udp", "PublishedPort": 53, "HostAddresses": ["10.0.0.0/8", "::1"], "ListeningAt": []}),
+        ];
+        let text = table(&ports.map(|port| serde_json::from_value(port).unwrap()));
+        assert!(text.contains("80/tcp     *                web       8080     3"), "{text}");
+        let last = text.lines().nth(3).unwrap_or_default();
+        assert!(last.contains("10.0.0.0/8,::1") && last.ends_with("no such address"), "{text}");
+        assert!(text.lines().nth(2).is_some_and(|line| line.ends_with("in use")), "{text}");
+    }
+}

@@ -1,0 +1,198 @@
+//! The `shoal swarm` commands.
+
+use serde_json::{Value, json};
+use shoal_api_types::v1::ManagersRequest;
+use shoal_api_types::{InitRequest, JoinRequest, Peer, Swarm, SwarmSpec, SystemInfo};
+use shoal_core::labels::{ALLOW, FAILURE_DELAY, MIN_VERSION, ROTATE_CA};
+
+use crate::args::{InitArgs, JoinArgs, SwarmCommand, SwarmUpdate};
+use crate::args::{RotateCa, TokenRole};
+use crate::client::Client;
+use crate::commands::ca;
+use crate::commands::unlock;
+use crate::error::{CliError, Outcome};
+use crate::objects::WithJson;
+use crate::output::{self, Format};
+use crate::spec::json::{object, put_if_some};
+
+pub(crate) async fn run(client: &Client, subcommand: SwarmCommand) -> Outcome {
+    match subcommand {
+        SwarmCommand::Init(flags) => init(client, &flags).await,
+        SwarmCommand::Join(flags) => join(client, &flags).await,
+        SwarmCommand::JoinToken { role, rotate, quiet, format } => {
+            join_token(client, role, rotate, quiet, format).await
+        }
+        SwarmCommand::SetManagers { remotes } => {
+            let request = ManagersRequest { remote_addrs: Some(remotes) };
+            let managers: Vec<Peer> = client.post_as("/shoal/v1/managers", &request).await?;
+            for manager in managers {
+                output::print(&format!("Manager {} is at {}.", manager.node_id(), manager.addr()));
+            }
+            Ok(())
+        }
+        SwarmCommand::Leave { force } => {
+            client.post(&format!("/swarm/leave?force={force}"), &Value::Null).await?;
+            output::print("This node has left the cluster.");
+            Ok(())
+        }
+        SwarmCommand::Update(flags) => update(client, &flags).await,
+        SwarmCommand::Unlock => unlock::unlock(client).await,
+        SwarmCommand::UnlockKey { rotate, quiet, format } => {
+            unlock::unlock_key(client, rotate, quiet, format).await
+        }
+        SwarmCommand::Ca(flags) => ca::run(client, &flags).await,
+    }
+}
+
+/// Builds the body of `POST /swarm/init`.
+pub(crate) fn init_body(flags: &InitArgs) -> Value {
+    let pools = &flags.default_addr_pool;
+    let mut body = json!(InitRequest {
+        listen_addr: Some(flags.listen_addr.clone()),
+        advertise_addr: Some(flags.advertise_addr.clone()),
+        force_new_cluster: Some(flags.force_new_cluster),
+        availability: Some(flags.availability.to_string()),
+        spec: Some(SwarmSpec::default()),
+        default_addr_pool: (!pools.is_empty()).then(|| pools.clone()),
+        subnet_size: flags.default_addr_pool_mask_length.map(i64::from),
+        ..InitRequest::default()
+    });
+    settings(&mut body["Spec"], &flags.settings);
+    body
+}
+
+/// Builds the body of `POST /swarm/join`.
+pub(crate) fn join_body(flags: &JoinArgs) -> Value {
+    json!(JoinRequest {
+        listen_addr: Some(flags.listen_addr.clone()),
+        advertise_addr: Some(flags.advertise_addr.clone()),
+        data_path_addr: None,
+        remote_addrs: Some(flags.remotes.clone()),
+        join_token: Some(flags.token.clone()),
+        availability: Some(flags.availability.to_string()),
+    })
+}
+
+/// Applies the flags to the cluster specification.
+pub(crate) fn settings(spec: &mut Value, flags: &SwarmUpdate) {
+    put_if_some(spec, "EncryptionConfig/AutoLockManagers", flags.autolock);
+    put_if_some(spec, "CAConfig/NodeCertExpiry", flags.cert_expiry);
+    put_if_some(spec, "Dispatcher/HeartbeatPeriod", flags.dispatcher_heartbeat);
+    put_if_some(spec, "Orchestration/TaskHistoryRetentionLimit", flags.task_history_limit);
+    put_if_some(spec, "Raft/SnapshotInterval", flags.snapshot_interval);
+    put_if_some(spec, "Raft/KeepOldSnapshots", flags.max_snapshots);
+    if let Some(allow) = &flags.allow {
+        set_label(spec, ALLOW.key, if allow == "none" { "" } else { allow });
+    }
+    if let Some(rotate) = flags.rotate_ca {
+        let value = match rotate {
+            RotateCa::Auto => "auto",
+            RotateCa::Manual => "manual",
+        };
+        set_label(spec, ROTATE_CA.key, value);
+    }
+    match flags.failure_delay.as_deref() {
+        Some("default") => drop(object(spec, "Labels").remove(FAILURE_DELAY.key)),
+        Some(delay) => set_label(spec, FAILURE_DELAY.key, delay),
+        None => {}
+    }
+    if let Some(version) = &flags.min_version {
+        set_label(spec, MIN_VERSION.key, version);
+    }
+}
+
+fn set_label(spec: &mut Value, name: &str, value: &str) {
+    let labels = spec.as_object_mut().map(|spec| spec.entry("Labels").or_insert(Value::Null));
+    if let Some(labels) = labels {
+        if !labels.is_object() {
+            *labels = json!({});
+        }
+        labels[name] = json!(value);
+    }
+}
+
+async fn init(client: &Client, flags: &InitArgs) -> Outcome {
+    let id = client.post("/swarm/init", &init_body(flags)).await?;
+    let id = id.as_str().unwrap_or_default();
+    output::print(&format!("Cluster initialized: this node ({id}) is now a manager.\n"));
+    show_join(client, TokenRole::Worker).await?;
+    output::print("\nTo add a manager, run: shoal swarm join-token manager");
+    if flags.settings.autolock == Some(true) { unlock::show(client).await } else { Ok(()) }
+}
+
+async fn join(client: &Client, flags: &JoinArgs) -> Outcome {
+    client.post("/swarm/join", &join_body(flags)).await?;
+    let info: SystemInfo = client.get_as("/info").await?;
+    let role = if info.is_manager() { "manager" } else { "worker" };
+    output::print(&format!("This node joined the cluster as a {role}."));
+    Ok(())
+}
+
+async fn join_token(client: &Client, role: TokenRole, rotate: bool, quiet: bool, format: Format) -> Outcome {
+    if rotate {
+        let cluster: WithJson<Swarm> = client.get_as("/swarm").await?;
+        let version = cluster.version_index();
+        let which = match role {
+            TokenRole::Worker => "rotateWorkerToken",
+            TokenRole::Manager => "rotateManagerToken",
+        };
+        client.post(&format!("/swarm/update?version={version}&{which}=true"), cluster.spec_json()).await?;
+        if !quiet && format == Format::Table {
+            output::print("Join token rotated. The old token is no longer valid.\n");
+        }
+    }
+    if !quiet && format == Format::Table {
+        return show_join(client, role).await;
+    }
+    let token = token(client, role).await?;
+    match format {
+        Format::Table => output::print(&token),
+        Format::Json => output::print(&output::json(&json!({"Role": name(role), "Token": token}))),
+    }
+    Ok(())
+}
+
+fn name(role: TokenRole) -> &'static str {
+    match role {
+        TokenRole::Worker => "worker",
+        TokenRole::Manager => "manager",
+    }
+}
+
+async fn token(client: &Client, role: TokenRole) -> Outcome<String> {
+    let tokens = client.get_as::<Swarm>("/swarm").await?.join_tokens;
+    let token = match role {
+        TokenRole::Worker => tokens.worker,
+        TokenRole::Manager => tokens.manager,
+    };
+    if token.is_empty() { Err(CliError::failed("the node did not return a join token")) } else { Ok(token) }
+}
+
+async fn show_join(client: &Client, role: TokenRole) -> Outcome {
+    let token = token(client, role).await?;
+    let info: SystemInfo = client.get_as("/info").await?;
+    let managers = info.managers();
+    let here =
+        managers.iter().find(|manager| manager.node_id() == info.node_id()).or_else(|| managers.first());
+    let addr = here.map_or("", Peer::addr);
+    let role = name(role);
+    output::print(&format!(
+        "To add a {role}, run this command on the new node:\n\n    shoal swarm join --token \
+         {token} {addr}"
+    ));
+    Ok(())
+}
+
+async fn update(client: &Client, flags: &SwarmUpdate) -> Outcome {
+    let cluster: WithJson<Swarm> = client.get_as("/swarm").await?;
+    let mut spec = cluster.spec_json().clone();
+    settings(&mut spec, flags);
+    if spec == *cluster.spec_json() {
+        return Err(CliError::Usage("nothing to change: specify at least one setting (see --help)".into()));
+    }
+    let version = cluster.version_index();
+    client.post(&format!("/swarm/update?version={version}"), &spec).await?;
+    output::print("Cluster settings updated.");
+    let was_enabled = cluster.spec.has_autolock();
+    if flags.autolock == Some(true) && !was_enabled { unlock::show(client).await } else { Ok(()) }
+}

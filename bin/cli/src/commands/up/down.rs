@@ -1,0 +1,201 @@
+//! `shoal down`: stops and removes the local cluster.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::cluster::wait_for_api;
+use super::layout::{ClusterRecord, Layout, NODES, ProcessId};
+use super::{daemon, demo, engine, start};
+use crate::args::{ConvergeArgs, DownArgs};
+use crate::client::{Client, encode, filters};
+use crate::compose::STACK_LABEL;
+use crate::error::{CliError, Outcome};
+use crate::output::{self, items, text};
+use crate::progress::{Goal, Watch};
+
+/// Timeout for removing a service. Exceeds the stop grace period of the demo containers.
+const REMOVAL_TIMEOUT_NANOS: i64 = 30_000_000_000;
+/// Timeout for a node's API to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a node to leave the cluster. Exceeds the time that the node waits to be removed and
+/// for its containers to stop.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(90);
+const NODE_GRACE: Duration = Duration::from_secs(15);
+const TASK_GRACE: Duration = Duration::from_secs(3);
+
+/// Stops and removes everything that `up` created.
+pub(crate) async fn down(flags: &DownArgs) -> Outcome {
+    let path = Layout::path(flags.dir.dir.as_deref())?;
+    if !path.exists() {
+        output::print(&format!("Nothing to stop: no cluster found in {}.", path.display()));
+        return Ok(());
+    }
+    let layout = Layout::open(&path)?;
+    let Some(mut record) = layout.load()? else {
+        output::print(&format!("Nothing to stop: no cluster found in {}.", path.display()));
+        return layout.remove();
+    };
+    restart_exited(&layout, &mut record).await;
+    let volumes = remove_services(&layout).await;
+    let all_left = leave(&layout, &record).await;
+    stop_nodes(&record).await;
+    remove_leftovers(&layout, &record, all_left).await?;
+    layout.remove()?;
+    output::print("Cluster stopped and removed.");
+    print_remaining_volumes(&record, &volumes).await;
+    Ok(())
+}
+
+/// Restarts nodes that have exited. They leave containers, networks and firewall rules behind,
+/// which only a node can fully clean up.
+async fn restart_exited(layout: &Layout, record: &mut ClusterRecord) {
+    let has_ended = |process: &ProcessId| !daemon::is_running(*process);
+    let ended: Vec<usize> = (0..record.nodes.len())
+        .filter(|at| record.nodes[*at].process.as_ref().is_some_and(has_ended))
+        .collect();
+    if ended.is_empty() {
+        return;
+    }
+    output::print(&format!("Restarting {} stopped nodes to clean up their resources", ended.len()));
+    for index in ended {
+        let started = match daemon::node_binary() {
+            Ok(node) => start::start(layout, record, &node, index),
+            Err(error) => Err(error),
+        };
+        let responses = match started {
+            Ok(()) => wait_for_api(layout, record, index).await,
+            Err(error) => Err(error),
+        };
+        if let Err(error) = responses {
+            print_status!("{error}");
+        }
+    }
+}
+
+/// Forces every node to leave the cluster, which removes its resources from this machine. Returns
+/// whether all nodes left.
+async fn leave(layout: &Layout, record: &ClusterRecord) -> bool {
+    let mut all = true;
+    // The first node leaves last, so that the others still have a quorum.
+    for index in (0..record.nodes.len()).rev().filter(|at| record.nodes[*at].node_id.is_some()) {
+        let client = layout.client(index).with_timeout(LEAVE_TIMEOUT);
+        if client.get("/info").await.is_ok_and(|info| text(&info, "/Swarm/LocalNodeState") == "inactive") {
+            continue;
+        }
+        if let Err(error) = client.post("/swarm/leave?force=true", &Value::Null).await {
+            print_status!("{} failed to leave the cluster: {error}", Layout::name(index));
+            all = false;
+        }
+    }
+    all
+}
+
+/// Returns the named volumes that the services mount.
+pub(crate) fn volumes(services: &[Value]) -> BTreeSet<String> {
+    let mounts = services.iter().flat_map(|service| {
+        service.pointer("/Spec/TaskTemplate/ContainerSpec/Mounts").map_or(&[][..], items)
+    });
+    let named = mounts.filter(|mount| text(mount, "/Type") == "volume" && !text(mount, "/Source").is_empty());
+    named.map(|mount| text(mount, "/Source").to_owned()).collect()
+}
+
+/// Prints the volumes that remain. They hold data, so they are not removed with the cluster.
+async fn print_remaining_volumes(record: &ClusterRecord, volumes: &BTreeSet<String>) {
+    let Some(engine) = engine::client(&record.engine) else { return };
+    // Include the volumes of stacks that were removed earlier.
+    let stack_volumes = engine.get(&format!("/volumes?{}", filters(&[("label", &[STACK_LABEL])]))).await;
+    let stack_volumes = stack_volumes.unwrap_or_default();
+    let stack_volumes = stack_volumes.get("Volumes").map(items).unwrap_or_default();
+    let mut left: BTreeSet<&str> = stack_volumes.iter().map(|volume| text(volume, "/Name")).collect();
+    for volume in volumes {
+        if engine.get(&format!("/volumes/{}", encode(volume))).await.is_ok() {
+            left.insert(volume);
+        }
+    }
+    let left: Vec<&str> = left.into_iter().collect();
+    if !left.is_empty() {
+        let names = left.join(" ");
+        output::print(&format!(
+            "Kept volumes and their data: {names}\nTo remove them, run: docker -H {} volume rm \
+             {names}",
+            record.engine
+        ));
+    }
+}
+
+/// Removes all services through the first node that responds, and returns their named volumes.
+/// Leftover containers are later removed by label.
+async fn remove_services(layout: &Layout) -> BTreeSet<String> {
+    for index in 0..usize::from(NODES) {
+        let client = layout.client(index).with_timeout(RESPONSE_TIMEOUT);
+        let Ok(services) = client.get("/services").await else { continue };
+        let services = items(&services);
+        let names: Vec<(String, String)> = services
+            .iter()
+            .map(|service| (text(service, "/ID").to_owned(), text(service, "/Spec/Name").to_owned()))
+            .collect();
+        if let Err(error) = remove_all(&client, &names).await {
+            print_status!("failed to remove services: {error}; removing their containers by label");
+        }
+        return volumes(services);
+    }
+    print_status!("no node is responding; removing containers by label");
+    BTreeSet::new()
+}
+
+async fn remove_all(client: &Client, services: &[(String, String)]) -> Outcome {
+    for (id, name) in services {
+        output::print(&format!("Removing service {name}"));
+        match client.delete(&format!("/services/{}", encode(id))).await {
+            Err(error) if !error.is_not_found() => return Err(error.into()),
+            _ => {}
+        }
+    }
+    let flags = ConvergeArgs { timeout: Some(REMOVAL_TIMEOUT_NANOS), ..ConvergeArgs::default() };
+    for (id, name) in services {
+        Watch::new(client, id, name, &flags).until(Goal::Gone).await?;
+    }
+    Ok(())
+}
+
+async fn stop_nodes(record: &ClusterRecord) {
+    let processes: Vec<_> = record.nodes.iter().filter_map(|node| node.process).collect();
+    let alive = processes.iter().filter(|process| daemon::is_running(**process)).count();
+    if alive > 0 {
+        output::print(&format!("Stopping {alive} nodes"));
+    }
+    let killed = daemon::stop(&processes, NODE_GRACE).await;
+    if killed > 0 {
+        print_status!("{killed} nodes did not stop within {} s and were killed", NODE_GRACE.as_secs());
+    }
+}
+
+async fn remove_leftovers(layout: &Layout, record: &ClusterRecord, all_left: bool) -> Outcome {
+    let processes = daemon::stop_marked(&demo::mark(layout.root()), TASK_GRACE).await;
+    if processes > 0 {
+        output::print(&format!("Stopped {processes} leftover processes"));
+    }
+    let Some(engine) = engine::client(&record.engine) else { return Ok(()) };
+    let nodes: Vec<String> = record.nodes.iter().filter_map(|node| node.node_id.clone()).collect();
+    match engine::remove_containers(&engine, &nodes).await {
+        Ok(0) => {}
+        Ok(count) => output::print(&format!("Removed {count} leftover containers")),
+        // Fail so that the cluster's state file is kept and the next `down` can find the
+        // containers.
+        Err(CliError::Client(error)) if error.is_unreachable() => {
+            let message = format!(
+                "{error}\nThe nodes are stopped. To remove their containers, run `shoal down` \
+                 again when the engine is reachable."
+            );
+            return Err(CliError::Failed(message));
+        }
+        Err(error) => return Err(error),
+    }
+    if !all_left {
+        engine::remove_networks(&engine).await?;
+    }
+    engine::remove_image(&engine).await;
+    Ok(())
+}

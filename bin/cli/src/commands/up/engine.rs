@@ -1,0 +1,143 @@
+//! Access to the local Docker engine: detection, import of the demo image, and cleanup.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Method;
+use serde_json::Value;
+use shoal_core::labels::BRIDGE_NETWORK;
+
+use super::image::{DIGEST_LABEL, IMAGE, Image, PROGRAM};
+use crate::client::{Client, encode, filters};
+use crate::error::{CliError, Outcome};
+use crate::host::Host;
+use crate::output::{items, text};
+
+const SOCKET: &str = "unix:///var/run/docker.sock";
+/// Value of `--engine` that runs tasks as plain processes.
+pub(crate) const PROCESS: &str = "process";
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(300);
+const NODE_LABEL: &str = "com.docker.swarm.node.id";
+const NETWORK_LABEL: &str = BRIDGE_NETWORK.key;
+
+/// The selected container runtime.
+pub(crate) struct Choice {
+    /// Runtime in the format of `--engine`.
+    pub(crate) engine: String,
+    /// Why no Docker engine is used, if this is a fallback to plain processes.
+    pub(crate) no_engine: Option<String>,
+}
+
+/// Selects the runtime: `--engine` if given, else the local engine if it responds, else plain
+/// processes.
+pub(crate) async fn choose(requested: Option<&str>) -> Outcome<Choice> {
+    match requested {
+        Some(PROCESS) => Ok(Choice { engine: PROCESS.into(), no_engine: None }),
+        Some(engine) => match ping(engine).await {
+            Ok(()) => Ok(Choice { engine: engine.into(), no_engine: None }),
+            Err(why) => Err(CliError::Failed(format!(
+                "failed to connect to the engine {engine}: {why}; use --engine process to run \
+                 without Docker"
+            ))),
+        },
+        None => {
+            let docker_host = std::env::var("DOCKER_HOST").ok().filter(|host| host.starts_with("unix://"));
+            let engine = docker_host.unwrap_or_else(|| SOCKET.to_owned());
+            Ok(match ping(&engine).await {
+                Ok(()) => Choice { engine, no_engine: None },
+                Err(why) => Choice { engine: PROCESS.into(), no_engine: Some(format!("{engine}: {why}")) },
+            })
+        }
+    }
+}
+
+/// Returns a client for the engine, or `None` if tasks run as host processes, without an engine.
+pub(crate) fn client(engine: &str) -> Option<Client> {
+    let path = engine.strip_prefix("unix://")?;
+    Some(Client::new(Host::Unix(PathBuf::from(path)), None))
+}
+
+async fn ping(engine: &str) -> Result<(), String> {
+    let client = client(engine).ok_or("expected a unix:// address")?.with_timeout(Duration::from_secs(10));
+    match client.send(Method::GET, "/_ping", &[], Bytes::new()).await {
+        Ok(_) => Ok(()),
+        Err(crate::ClientError::Unreachable { why, .. }) => Err(why),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Returns whether the engine already has a demo image with the same digest.
+pub(crate) async fn has_image(engine: &Client, image: &Image) -> bool {
+    let found = engine.get(&format!("/images/{IMAGE}/json")).await.unwrap_or_default();
+    found.pointer("/Config/Labels").is_some_and(|labels| labels[DIGEST_LABEL] == *image.digest)
+}
+
+pub(crate) async fn import(engine: &Client, image: Image) -> Outcome {
+    let old = engine.get(&format!("/images/{IMAGE}/json")).await.unwrap_or_default();
+    let (repo, tag) = IMAGE.split_once(':').unwrap_or((IMAGE, "latest"));
+    let mut path = format!("/images/create?fromSrc=-&repo={repo}&tag={tag}");
+    let library_path = format!("ENV LD_LIBRARY_PATH={}", image.library_path);
+    for change in [
+        format!("ENTRYPOINT [\"{PROGRAM}\"]"),
+        format!("LABEL {DIGEST_LABEL}={}", image.digest),
+        if image.library_path.is_empty() { String::new() } else { library_path },
+    ] {
+        if !change.is_empty() {
+            path.push_str(&format!("&changes={}", encode(&change)));
+        }
+    }
+    let headers = [("content-type", "application/x-tar".to_owned())];
+    let response = engine
+        .clone()
+        .with_timeout(IMPORT_TIMEOUT)
+        .send(Method::POST, &path, &headers, Bytes::from(image.tar))
+        .await?;
+    // The engine returns 200 before reading the archive, and reports errors in the response stream.
+    for line in response.body.split(|byte| *byte == b'\n') {
+        let progress: Value = serde_json::from_slice(line).unwrap_or_default();
+        if let Some(error) = progress["error"].as_str() {
+            return Err(CliError::Failed(format!("failed to import the demo image: {error}")));
+        }
+    }
+    if let Some(old) = old["Id"].as_str() {
+        // Remove the old image, which is now untagged. This fails harmlessly if containers still
+        // use it.
+        let _ = engine.delete(&format!("/images/{old}")).await;
+    }
+    Ok(())
+}
+
+/// Removes the demo image unless it is in use.
+pub(crate) async fn remove_image(engine: &Client) {
+    let _ = engine.delete(&format!("/images/{IMAGE}")).await;
+}
+
+/// Removes all containers of these nodes, with their anonymous volumes. Returns the number removed.
+pub(crate) async fn remove_containers(engine: &Client, nodes: &[String]) -> Outcome<usize> {
+    let mut removed = 0;
+    for node in nodes {
+        let label = format!("{NODE_LABEL}={node}");
+        let found =
+            engine.get(&format!("/containers/json?all=true&{}", filters(&[("label", &[&label])]))).await?;
+        for container in items(&found) {
+            match engine.delete(&format!("/containers/{}?force=true&v=true", text(container, "/Id"))).await {
+                Ok(()) => removed += 1,
+                Err(error) if error.is_not_found() => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+    Ok(removed)
+}
+
+/// Removes the unused bridges of overlay networks. A node recreates a bridge if it needs it.
+pub(crate) async fn remove_networks(engine: &Client) -> Outcome {
+    let found = engine.get(&format!("/networks?{}", filters(&[("label", &[NETWORK_LABEL])]))).await?;
+    for network in items(&found) {
+        if let Err(error) = engine.delete(&format!("/networks/{}", text(network, "/Id"))).await {
+            print_status!("failed to remove network {} from the engine: {error}", text(network, "/Name"));
+        }
+    }
+    Ok(())
+}

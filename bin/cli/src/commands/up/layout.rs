@@ -1,0 +1,268 @@
+//! Directory layout of the local cluster, and the record of what was started.
+
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::args::UpArgs;
+use crate::client::Client;
+use crate::error::{CliError, Outcome};
+use crate::host::Host;
+use shoal_config::{DataDir, DataDirError};
+
+/// Number of nodes in the local cluster.
+pub(crate) const NODES: u8 = 3;
+const RECORD: &str = "cluster.json";
+const RECORD_VERSION: u32 = 1;
+const RECORD_BYTES_MAX: u64 = 1 << 20;
+/// Maximum length of a Unix socket path.
+const SOCKET_PATH_BYTES_MAX: usize = 107;
+
+/// Identifies a process. The start time guards against PID reuse.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ProcessId {
+    pub(crate) pid: i32,
+    /// Start time in clock ticks since boot.
+    pub(crate) start_ticks: u64,
+}
+
+/// A node that was started.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NodeRecord {
+    /// The node's process, once it has been started.
+    pub(crate) process: Option<ProcessId>,
+    /// The node's ID, once it has joined the cluster.
+    pub(crate) node_id: Option<String>,
+}
+
+/// State saved to disk, so that `down` can find what `up` started.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ClusterRecord {
+    /// Version of this format.
+    version: u32,
+    /// UDP port of the nodes.
+    pub(crate) port: u16,
+    /// Metrics port of the first node.
+    pub(crate) metrics_port: u16,
+    /// Runtime in the format of `--engine`.
+    pub(crate) engine: String,
+    pub(crate) nodes: Vec<NodeRecord>,
+}
+
+impl ClusterRecord {
+    pub(crate) fn new(flags: &UpArgs, engine: String) -> Self {
+        Self {
+            version: RECORD_VERSION,
+            port: flags.port,
+            metrics_port: flags.metrics_port,
+            engine,
+            nodes: vec![NodeRecord::default(); usize::from(NODES)],
+        }
+    }
+}
+
+/// The local cluster's directory, locked so that only one command uses it at a time.
+pub(crate) struct Layout {
+    dir: DataDir,
+}
+
+impl Layout {
+    /// Returns the absolute path of `--dir`, or of the user's state directory by default.
+    pub(crate) fn path(requested: Option<&Path>) -> Outcome<PathBuf> {
+        let path = match requested {
+            Some(path) => path.to_owned(),
+            None => default_path(|name| std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from))?,
+        };
+        std::path::absolute(&path)
+            .map_err(|e| CliError::Usage(format!("invalid --dir {}: {e}", path.display())))
+    }
+
+    /// Locks the directory, creating it if necessary.
+    pub(crate) fn open(path: &Path) -> Outcome<Self> {
+        let longest = path.join("node1/shoal.sock.ro");
+        if longest.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
+            let message =
+                format!("socket path {} is longer than 107 bytes: choose a shorter --dir", longest.display());
+            return Err(CliError::Usage(message));
+        }
+        match DataDir::open(path) {
+            Ok(dir) => Ok(Self { dir }),
+            Err(DataDirError::Locked { pid, .. }) => {
+                let who = pid.map_or_else(String::new, |pid| format!(" (process {pid})"));
+                Err(CliError::Failed(format!(
+                    "another `shoal up` or `shoal down`{who} is running in {}: wait for it to \
+                     finish",
+                    path.display()
+                )))
+            }
+            Err(error) => Err(CliError::failed(error)),
+        }
+    }
+
+    pub(crate) fn root(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Returns a node's name: `node1`, `node2` or `node3`.
+    pub(crate) fn name(index: usize) -> String {
+        format!("node{}", index + 1)
+    }
+
+    pub(crate) fn node_dir(&self, index: usize) -> PathBuf {
+        self.dir.join(&Self::name(index))
+    }
+
+    pub(crate) fn socket(&self, index: usize) -> PathBuf {
+        Self::socket_in(self.root(), index)
+    }
+
+    /// Returns a node's API socket in the cluster directory `root`, without locking it.
+    pub(crate) fn socket_in(root: &Path, index: usize) -> PathBuf {
+        root.join(Self::name(index)).join("shoal.sock")
+    }
+
+    pub(crate) fn log(&self, index: usize) -> PathBuf {
+        self.node_dir(index).join("node.log")
+    }
+
+    pub(crate) fn data(&self, index: usize) -> PathBuf {
+        self.node_dir(index).join("data")
+    }
+
+    /// Returns a client for a node's API.
+    pub(crate) fn client(&self, index: usize) -> Client {
+        Client::new(Host::Unix(self.socket(index)), None)
+    }
+
+    /// Loads the cluster's saved state, or returns `None` if `up` has not started a cluster here.
+    pub(crate) fn load(&self) -> Outcome<Option<ClusterRecord>> {
+        use std::io::Read as _;
+        let path = self.dir.join(RECORD);
+        let broken = |why: String| {
+            let message = format!(
+                "failed to load the state file {}: {why}; stop the nodes manually and remove the \
+                 file",
+                path.display()
+            );
+            CliError::Failed(message)
+        };
+        let file = match std::fs::File::open(&path) {
+            Ok(file) => file,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(broken(error.to_string())),
+        };
+        let mut text = String::new();
+        file.take(RECORD_BYTES_MAX).read_to_string(&mut text).map_err(|e| broken(e.to_string()))?;
+        let record: ClusterRecord = serde_json::from_str(&text).map_err(|e| broken(e.to_string()))?;
+        if record.version != RECORD_VERSION || record.nodes.len() != usize::from(NODES) {
+            return Err(broken("it was written by a different version of Shoal".into()));
+        }
+        Ok(Some(record))
+    }
+
+    /// Writes the record atomically.
+    pub(crate) fn save(&self, record: &ClusterRecord) -> Outcome {
+        let (path, draft) = (self.dir.join(RECORD), self.dir.join("cluster.json.new"));
+        let text = serde_json::to_vec_pretty(record).map_err(CliError::failed)?;
+        let write = || {
+            let mut file = std::fs::File::create(&draft)?;
+            file.write_all(&text)?;
+            file.sync_all()?;
+            std::fs::rename(&draft, &path)
+        };
+        write().map_err(|e| CliError::Failed(format!("failed to write {}: {e}", path.display())))
+    }
+
+    /// Removes the cluster's files, and the directory if it is then empty.
+    pub(crate) fn remove(self) -> Outcome {
+        let mut to_remove: Vec<PathBuf> = (0..usize::from(NODES)).map(|index| self.node_dir(index)).collect();
+        to_remove.extend(["cluster.json.new", RECORD, "node.lock"].map(|name| self.dir.join(name)));
+        for path in to_remove {
+            let done =
+                if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
+            match done {
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                    return Err(CliError::Failed(format!("failed to remove {}: {error}", path.display())));
+                }
+                _ => {}
+            }
+        }
+        // This fails if the directory contains other files, which is fine.
+        let _ = std::fs::remove_dir(self.root());
+        Ok(())
+    }
+}
+
+fn default_path(env: impl Fn(&str) -> Option<PathBuf>) -> Outcome<PathBuf> {
+    env("XDG_STATE_HOME")
+        .map(|state| state.join("shoal"))
+        .or_else(|| env("HOME").map(|home| home.join(".local/state/shoal")))
+        .ok_or_else(|| {
+            CliError::Usage("neither HOME nor XDG_STATE_HOME is set: specify a directory with --dir".into())
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record() -> ClusterRecord {
+        let mut nodes = vec![NodeRecord::default(); 3];
+        nodes[1].process = Some(ProcessId { pid: 7, start_ticks: 9 });
+        ClusterRecord { version: 1, port: 2377, metrics_port: 9421, engine: "process".into(), nodes }
+    }
+
+    #[test]
+    fn default_path_is_user_state_directory() {
+        let home = |name: &str| (name == "HOME").then(|| PathBuf::from("/home/u"));
+        assert_eq!(default_path(home).expect("home"), Path::new("/home/u/.local/state/shoal"));
+        let state = |name: &str| Some(PathBuf::from(if name == "HOME" { "/home/u" } else { "/state" }));
+        assert_eq!(default_path(state).expect("state"), Path::new("/state/shoal"));
+        assert_eq!(default_path(|_| None).expect_err("neither").code(), 2);
+    }
+
+    #[test]
+    fn record_round_trips_and_remove_deletes_directory() {
+        let parent = tempfile::tempdir().expect("tempdir");
+        let root = parent.path().join("cluster");
+        let layout = Layout::open(&root).expect("opens");
+        assert_eq!(layout.load().expect("none yet"), None);
+        layout.save(&record()).expect("saves");
+        std::fs::create_dir_all(layout.data(0)).expect("data");
+        assert_eq!(layout.load().expect("reads"), Some(record()));
+        layout.remove().expect("removes");
+        assert!(!root.exists());
+    }
+
+    #[test]
+    fn remove_keeps_unrelated_files() {
+        let parent = tempfile::tempdir().expect("tempdir");
+        let layout = Layout::open(parent.path()).expect("opens");
+        std::fs::write(parent.path().join("mine"), "x").expect("write");
+        layout.remove().expect("removes");
+        assert!(parent.path().join("mine").exists());
+    }
+
+    #[test]
+    fn second_open_of_locked_directory_is_rejected() {
+        let parent = tempfile::tempdir().expect("tempdir");
+        let _first = Layout::open(parent.path()).expect("opens");
+        let error = Layout::open(parent.path()).err().expect("held").to_string();
+        assert!(error.contains("is running in"), "{error}");
+    }
+
+    #[test]
+    fn corrupt_record_error_names_file() {
+        let parent = tempfile::tempdir().expect("tempdir");
+        let layout = Layout::open(parent.path()).expect("opens");
+        std::fs::write(parent.path().join(RECORD), "{").expect("write");
+        assert!(layout.load().expect_err("broken").to_string().contains(RECORD));
+    }
+
+    #[test]
+    fn directory_too_long_for_sockets_is_rejected() {
+        let path = PathBuf::from(format!("/{}", "x".repeat(100)));
+        assert_eq!(Layout::open(&path).err().expect("too long").code(), 2);
+    }
+}

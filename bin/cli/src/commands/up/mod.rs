@@ -1,0 +1,17 @@
+//! `shoal up` and `shoal down`: a local three-node cluster with a demo service.
+//!
+//! Both commands are idempotent: they inspect the current state and perform only the missing steps.
+
+mod cluster;
+mod daemon;
+mod demo;
+mod discovery;
+mod down;
+mod engine;
+mod image;
+mod layout;
+mod start;
+
+pub(crate) use discovery::default_host;
+pub(crate) use down::{down, volumes};
+pub(crate) use start::up;

@@ -1,0 +1,134 @@
+//! The `shoal volume` commands.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+use shoal_api_types::v1::{PinRequest, PinResponse, UnpinResponse, Volume};
+
+use crate::args::{ListArgs, VolumeCommand, VolumePin};
+use crate::client::{Client, encode};
+use crate::error::Outcome;
+use crate::output::{self, Format};
+
+const PATH: &str = "/shoal/v1/volumes";
+/// Maximum number of names in a table cell or message.
+const NAMES_MAX: usize = 5;
+
+pub(crate) async fn run(client: &Client, subcommand: VolumeCommand) -> Outcome {
+    match subcommand {
+        VolumeCommand::Ls { list } => ls(client, list).await,
+        VolumeCommand::Inspect { volumes, .. } => {
+            let mut found = Vec::new();
+            for name in volumes {
+                found.push(client.get(&format!("{PATH}/{}", encode(&name))).await?);
+            }
+            output::print(&output::json(&Value::Array(found)));
+            Ok(())
+        }
+        VolumeCommand::Pin(flags) => pin(client, &flags).await,
+        VolumeCommand::Unpin { volumes } => {
+            for name in volumes {
+                let response: UnpinResponse =
+                    client.post_as(&format!("{PATH}/{}/unpin", encode(&name)), &Value::Null).await?;
+                output::print(&match response.pins_removed {
+                    0 => format!("Volume {name} was not pinned."),
+                    _ => format!("Volume {name} is no longer pinned. No data was deleted."),
+                });
+            }
+            Ok(())
+        }
+    }
+}
+
+async fn ls(client: &Client, list: ListArgs) -> Outcome {
+    if list.format == Format::Json && !list.quiet {
+        output::print(&output::json(&client.get(PATH).await?));
+        return Ok(());
+    }
+    let volumes: Vec<Volume> = client.get_as(PATH).await?;
+    if list.quiet {
+        volumes.iter().for_each(|volume| output::print(&volume.name));
+    } else {
+        output::print(&table(&volumes));
+        let messages: BTreeSet<&String> = volumes.iter().map(|volume| &volume.message).collect();
+        messages
+            .iter()
+            .filter(|message| !message.is_empty())
+            .for_each(|message| print_status!("warning: {message}"));
+    }
+    Ok(())
+}
+
+fn table(volumes: &[Volume]) -> String {
+    let row = |volume: &Volume| {
+        vec![
+            volume.name.clone(),
+            volume.scope.clone(),
+            volume.status.clone(),
+            names(volume.pins.iter().map(|pin| &pin.node)),
+            names(volume.copies.iter().map(|copy| &copy.node)),
+            names(volume.services.iter()),
+        ]
+    };
+    let rows: Vec<_> = volumes.iter().map(row).collect();
+    output::table(&["NAME", "SCOPE", "STATUS", "PINNED TO", "NODES", "SERVICES"], &rows)
+}
+
+/// Sorts, deduplicates and shortens a list of names.
+fn names<'a>(names: impl Iterator<Item = &'a String>) -> String {
+    let names: BTreeSet<&str> = names.map(String::as_str).collect();
+    let listed = names.iter().copied().take(NAMES_MAX).collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(NAMES_MAX) {
+        0 => listed,
+        more => format!("{listed} and {more} more"),
+    }
+}
+
+async fn pin(client: &Client, flags: &VolumePin) -> Outcome {
+    let request = PinRequest {
+        node: Some(flags.node.clone()),
+        service: flags.service.clone(),
+        allow_empty: Some(flags.allow_empty),
+    };
+    let response: PinResponse =
+        client.post_as(&format!("{PATH}/{}/pin", encode(&flags.volume)), &request).await?;
+    output::print(&pin_result(&flags.volume, &response));
+    response.warnings.iter().for_each(|warning| print_status!("warning: {warning}"));
+    Ok(())
+}
+
+fn pin_result(volume: &str, PinResponse { node, restarting, .. }: &PinResponse) -> String {
+    let result = format!("Volume {volume} is pinned to node {node}. No data was copied.");
+    if restarting.is_empty() {
+        return result;
+    }
+    format!("{result}\nThese tasks stop and restart on {node}: {}", names(restarting.iter()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn table_separates_pins_from_copies() {
+        let copies: Vec<Value> = (1..=7).rev().map(|at| json!({ "Node": format!("h{at}") })).collect();
+        let volume = json!({"Name": "data", "Scope": "local", "Status": "node down", "Copies": copies,
+            "Pins": [{"Node": "h2"}, {"Node": "h2"}], "Services": ["backup", "db"]});
+        assert_eq!(
+            table(&[serde_json::from_value(volume).unwrap()]).lines().nth(1),
+            Some("data   local   node down   h2          h1, h2, h3, h4, h5 and 2 more   backup, db")
+        );
+    }
+
+    #[test]
+    fn pin_reports_restarts_and_that_no_data_is_copied() {
+        let response = |restarting| PinResponse { node: "h2".into(), restarting, ..PinResponse::default() };
+        assert_eq!(
+            pin_result("data", &response(vec!["db.1".into()])),
+            "Volume data is pinned to node h2. No data was copied.\nThese tasks stop and restart on h2: db.1"
+        );
+        assert!(!pin_result("data", &response(Vec::new())).contains("restart"));
+    }
+}

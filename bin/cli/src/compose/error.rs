@@ -1,0 +1,62 @@
+//! Compose errors and their source locations.
+
+use std::fmt;
+use std::sync::Arc;
+
+/// A file and line number.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SourcePosition {
+    pub(crate) file: Arc<str>,
+    /// Line number starting at 1, or 0 for the whole file.
+    pub(crate) line: usize,
+}
+
+impl fmt::Display for SourcePosition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.line {
+            0 => f.write_str(&self.file),
+            line => write!(f, "{}:{line}", self.file),
+        }
+    }
+}
+
+/// A key in a file, for errors that are found after the file was read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Location {
+    pub(crate) location: SourcePosition,
+    pub(crate) path: String,
+}
+
+impl Location {
+    pub(crate) fn error(&self, problem: impl ToString) -> ComposeError {
+        ComposeError {
+            location: self.location.clone(),
+            path: self.path.clone(),
+            problem: problem.to_string(),
+        }
+    }
+}
+
+/// An error in a Compose file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ComposeError {
+    pub(crate) location: SourcePosition,
+    /// Path of the key, such as `services.web.image`. Empty if the error is not about a key.
+    pub(crate) path: String,
+    /// Description of the problem and the expected value.
+    pub(crate) problem: String,
+}
+
+impl fmt::Display for ComposeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: ", self.location)?;
+        if !self.path.is_empty() {
+            write!(f, "{}: ", self.path)?;
+        }
+        f.write_str(&self.problem)
+    }
+}
+
+impl std::error::Error for ComposeError {}
+
+pub(crate) type Result<T, E = ComposeError> = std::result::Result<T, E>;

@@ -1,0 +1,67 @@
+//! Converts Compose files into API specifications, without contacting a node.
+//!
+//! Each file is parsed into a tree with line numbers ([`tree`]), its variables are substituted
+//! ([`variables`]) and its short syntax is expanded ([`canonical`]). The files are then merged
+//! ([`merge`], [`load`]), and only then are the keys interpreted ([`project`], [`service`]).
+
+mod budget;
+mod canonical;
+mod deploy;
+mod error;
+mod fields;
+mod load;
+mod merge;
+mod mounts;
+mod project;
+mod rejection;
+mod scalar;
+mod service;
+mod tree;
+mod variables;
+mod write;
+
+#[cfg(test)]
+mod tests;
+
+/// Separates the files in the input of [`fuzz`].
+const FUZZ_SEPARATOR: &str = "\n#---\n";
+
+/// Loads and converts a project in `directory`, and checks that its printed form round-trips.
+///
+/// `text` holds up to four files: a stack file, an override, `.env`, and `other`, which the first
+/// two can include, extend or use as an `env_file`.
+///
+/// # Panics
+/// Panics if the files cannot be written or the printed form does not round-trip.
+pub fn fuzz(directory: &std::path::Path, text: &str) {
+    let mut parts = text.splitn(4, FUZZ_SEPARATOR);
+    let store =
+        |name: &str, text: &str| std::fs::write(directory.join(name), text).expect("a writable directory");
+    for name in ["stack.yml", "override.yml", ".env", "other"] {
+        store(name, parts.next().unwrap_or_default());
+    }
+    let read = |names: &[&str]| {
+        let files = names.iter().map(|name| directory.join(name)).collect();
+        let environment =
+            [("A", "a$b"), ("EMPTY", "")].map(|(name, value)| (name.into(), value.into())).into();
+        let mut loaded = load(&Sources { files, environment, ..Sources::default() }).ok()?;
+        let project = project(&mut loaded, "app", &std::collections::BTreeSet::new()).ok()?;
+        let specs: Vec<_> = project.services.into_iter().map(|service| service.spec).collect();
+        Some((write(&loaded.root), specs))
+    };
+    let Some((printed, specs)) = read(&["stack.yml", "override.yml"]) else { return };
+    // The printed form has no aliases and more escapes, so it can exceed limits that the input met.
+    if printed.len() < 64 << 10 && printed.lines().all(|line| line.len() < 1_000) {
+        store("stack.yml", &printed);
+        assert_eq!(read(&["stack.yml"]), Some((printed, specs)));
+    }
+}
+
+pub(crate) use error::ComposeError;
+pub(crate) use load::{LoadedProject, Sources, load};
+pub(crate) use project::{
+    Condition, Content, ContentSource, Kind, Network, Project, STACK_LABEL, Service, blocked_by_cycles,
+    project,
+};
+pub(crate) use service::familiar_image;
+pub(crate) use write::write;

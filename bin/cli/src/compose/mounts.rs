@@ -1,0 +1,234 @@
+//! Converts a service's volumes, tmpfs mounts and published ports.
+
+use std::net::IpAddr;
+
+use serde_json::{Value, json};
+
+use super::canonical::is_path;
+use super::error::Result;
+use super::fields::At;
+use super::project::Context;
+use crate::spec::json::put;
+use crate::spec::values;
+
+/// Approximate memory use of one port in a spec, in bytes.
+const PORT_BYTES: usize = 1 << 10;
+
+pub(super) fn volume(context: &mut Context<'_>, at: &At<'_>) -> Result<Value> {
+    if at.node.as_text().is_some() { short_volume(context, at) } else { long_volume(context, at) }
+}
+
+/// Parses the short volume syntax, `[SOURCE:]TARGET[:OPTIONS]`.
+fn short_volume(context: &mut Context<'_>, at: &At<'_>) -> Result<Value> {
+    let text = at.text()?;
+    let parts: Vec<&str> = text.split(':').collect();
+    let (source, target, options) = match parts[..] {
+        [target] => ("", target, ""),
+        [source, target] => (source, target, ""),
+        [source, target, options] => (source, target, options),
+        _ => {
+            return Err(
+                at.error(format!("invalid volume {text:?}: too many colons, expected SOURCE:TARGET:OPTIONS"))
+            );
+        }
+    };
+    if !target.starts_with('/') {
+        return Err(
+            at.error(format!("invalid target {target:?}: expected an absolute path in the container"))
+        );
+    }
+    let mut mount = json!({"Target": target});
+    if is_path(source) {
+        put(&mut mount, "Type", "bind");
+        put(&mut mount, "Source", source);
+    } else {
+        named_volume(context, at, source, &mut mount)?;
+    }
+    let mut unknown = None;
+    for option in options.split(',').filter(|option| !option.is_empty()) {
+        match option {
+            "ro" | "rw" => put(&mut mount, "ReadOnly", option == "ro"),
+            "z" | "Z" | "cached" | "delegated" | "consistent" => {}
+            "nocopy" => put(&mut mount, "VolumeOptions/NoCopy", true),
+            "shared" | "slave" | "private" | "rshared" | "rslave" | "rprivate" => {
+                put(&mut mount, "BindOptions/Propagation", option);
+            }
+            _ => unknown = Some(option),
+        }
+    }
+    if let Some(option) = unknown {
+        context.warn(at, &format!("ignoring unknown option {option:?}: expected ro, rw or nocopy"));
+    }
+    Ok(mount)
+}
+
+fn named_volume(context: &mut Context<'_>, at: &At<'_>, source: &str, mount: &mut Value) -> Result<()> {
+    put(mount, "Type", "volume");
+    if source.is_empty() {
+        return Ok(());
+    }
+    let volume = context.volumes.get(source).ok_or_else(|| {
+        at.error(format!(
+            "volume {source} is not declared: add it to the top-level volumes, or use ./{source} \
+             for a directory"
+        ))
+    })?;
+    put(mount, "Source", volume.name.as_str());
+    put(mount, "VolumeOptions", volume.options.clone());
+    context.spend(at, volume.bytes)
+}
+
+fn long_volume(context: &mut Context<'_>, at: &At<'_>) -> Result<Value> {
+    let mut fields = at.fields()?;
+    let kind =
+        fields.take("type").ok_or_else(|| at.error("type is missing: expected bind, volume or tmpfs"))?;
+    let target = fields.take("target").ok_or_else(|| at.error("target is missing"))?;
+    let mut mount = json!({"Target": target.text()?, "Type": kind.text()?});
+    let source = fields.take("source");
+    match (kind.text()?, &source) {
+        ("volume", source) => {
+            let source = source.as_ref().map(At::text).transpose()?.unwrap_or_default();
+            named_volume(context, at, source, &mut mount)?;
+        }
+        ("bind", Some(source)) => put(&mut mount, "Source", source.text()?),
+        ("bind", None) => return Err(at.error("source is required for a bind mount")),
+        ("tmpfs", None) => {}
+        ("tmpfs", Some(source)) => return Err(source.error("source is not allowed for a tmpfs mount")),
+        (other, _) => {
+            return Err(
+                kind.error(format!("unsupported mount type {other:?}: expected bind, volume or tmpfs"))
+            );
+        }
+    }
+    if let Some(flag) = fields.take("read_only")
+        && flag.flag()?
+    {
+        put(&mut mount, "ReadOnly", true);
+    }
+    if let Some(consistency) = fields.take("consistency") {
+        put(&mut mount, "Consistency", consistency.text()?);
+    }
+    if let Some(bind) = fields.take("bind") {
+        let mut bind = bind.fields()?;
+        if let Some(propagation) = bind.take("propagation") {
+            put(&mut mount, "BindOptions/Propagation", propagation.text()?);
+        }
+        if let Some(create) = bind.take("create_host_path")
+            && create.flag()?
+        {
+            context.warn_extension(&create);
+            put(&mut mount, "BindOptions/CreateMountpoint", true);
+        }
+        let _ = (bind.take("selinux"), bind.take("recursive"));
+        bind.finish()?;
+    }
+    if let Some(volume) = fields.take("volume") {
+        let mut volume = volume.fields()?;
+        if let Some(nocopy) = volume.take("nocopy") {
+            put(&mut mount, "VolumeOptions/NoCopy", nocopy.flag()?);
+        }
+        if let Some(subpath) = volume.take("subpath") {
+            put(&mut mount, "VolumeOptions/Subpath", subpath.text()?);
+        }
+        volume.finish()?;
+    }
+    if let Some(tmpfs) = fields.take("tmpfs") {
+        let mut tmpfs = tmpfs.fields()?;
+        put(&mut mount, "TmpfsOptions", json!({}));
+        if let Some(size) = tmpfs.take("size") {
+            put(&mut mount, "TmpfsOptions/SizeBytes", size.bytes()?);
+        }
+        if let Some(mode) = tmpfs.take("mode") {
+            context.warn_extension(&mode);
+            put(&mut mount, "TmpfsOptions/Mode", mode.mode()?);
+        }
+        tmpfs.finish()?;
+    }
+    fields.finish()?;
+    Ok(mount)
+}
+
+/// Parses a `tmpfs` entry such as `/run` or `/run:size=64m,mode=1770`.
+pub(super) fn tmpfs(context: &mut Context<'_>, at: &At<'_>) -> Result<Value> {
+    let mut unknown = None;
+    let (target, options) = at.text()?.split_once(':').unwrap_or((at.text()?, ""));
+    let mut mount = json!({"Type": "tmpfs", "Target": target});
+    for option in options.split(',').filter(|option| !option.is_empty()) {
+        match option.split_once('=') {
+            Some(("size", size)) => {
+                let size = crate::parse::bytes(size).map_err(|problem| at.error(problem))?;
+                put(&mut mount, "TmpfsOptions/SizeBytes", size);
+            }
+            Some(("mode", mode)) => {
+                let mode = u32::from_str_radix(mode, 8);
+                put(
+                    &mut mount,
+                    "TmpfsOptions/Mode",
+                    mode.map_err(|_| at.error("invalid mode: expected an octal number"))?,
+                );
+            }
+            None if matches!(option, "ro" | "rw") => put(&mut mount, "ReadOnly", option == "ro"),
+            // The engine sets these options by default.
+            None if matches!(option, "noexec" | "nosuid" | "nodev") => {}
+            _ => unknown = Some(option),
+        }
+    }
+    if let Some(option) = unknown {
+        context.warn(at, &format!("ignoring unsupported option {option:?}: expected size, mode or ro"));
+    }
+    Ok(mount)
+}
+
+pub(super) fn port(context: &mut Context<'_>, at: &At<'_>) -> Result<Vec<Value>> {
+    let (address, published, target, options) = match at.node.as_text() {
+        Some(text) => {
+            let (ports, protocol) =
+                text.rsplit_once('/').filter(|(_, it)| !it.contains(':')).unwrap_or((text, ""));
+            let mut parts = ports.rsplitn(3, ':');
+            let [target, published, address] = [(); 3].map(|()| parts.next().unwrap_or_default());
+            (address, published, target, [protocol, ""])
+        }
+        None => {
+            let mut fields = at.fields()?;
+            let _ = (fields.take("name"), fields.take("app_protocol"));
+            let mut take = |key| fields.take(key).map_or(Ok(""), |at| at.text());
+            let parts =
+                (take("host_ip")?, take("published")?, take("target")?, [take("protocol")?, take("mode")?]);
+            fields.finish()?;
+            parts
+        }
+    };
+    let range = |text: &str| {
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        let range =
+            first.parse::<u16>().ok().zip(last.parse::<u16>().ok()).filter(|(first, last)| first <= last);
+        let invalid =
+            || at.error(format!("invalid port {text:?}: expected a number up to 65535, or a range"));
+        range.map(|(first, last)| first..=last).ok_or_else(invalid)
+    };
+    let (targets, published) = (range(target)?, range(if published.is_empty() { "0" } else { published })?);
+    if targets.len() > 1 && published != (0..=0) && published.len() != targets.len() {
+        return Err(at.error("invalid port ranges: expected as many published ports as target ports"));
+    }
+    let count = targets.len().max(published.len());
+    context.spend(at, count * (PORT_BYTES + address.len()))?;
+    let address = address.trim_start_matches('[').trim_end_matches(']');
+    // `0.0.0.0` and `::` mean all addresses, which is also the Docker CLI's behavior.
+    let is_bound = !(address.is_empty() || address.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()));
+    if is_bound {
+        context.warn_extension(at);
+    }
+    let mut common = Vec::new();
+    for (name, value) in ["protocol", "mode"].into_iter().zip(options).filter(|(_, value)| !value.is_empty())
+    {
+        common.push(format!("{name}={}", value.to_ascii_lowercase()));
+    }
+    common.extend(is_bound.then(|| format!("host-ip={address}")));
+    let port = |(target, published): (u16, u16)| {
+        let mut fields = common.clone();
+        fields.push(format!("target={target}"));
+        fields.extend((published != 0).then(|| format!("published={published}")));
+        values::port(&fields.join(",")).map_err(|problem| at.error(problem))
+    };
+    targets.cycle().zip(published.cycle()).take(count).map(port).collect()
+}

@@ -1,0 +1,420 @@
+//! Converts a merged Compose tree into a stack's services, networks, secrets and configs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use serde_json::{Value, json};
+
+use super::budget::Budget;
+use super::error::{ComposeError, Location, Result};
+use super::fields::{At, Fields};
+use super::load::LoadedProject;
+use super::service::service;
+use super::tree::Node;
+use super::variables::Variables;
+use crate::spec::json::{edit_map, put};
+
+/// Label that holds the stack name on each object of a stack. It is Docker's label, so Docker's
+/// tools recognize the stack.
+pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
+pub(super) const EXTENSION: &str =
+    "Shoal applies this, but `docker stack deploy` ignores it and would undo it";
+/// Maximum length of object keys and names, which are copied wherever they are used.
+const NAME_BYTES_MAX: usize = 255;
+
+#[derive(Debug)]
+pub(crate) struct Project {
+    pub(crate) services: Vec<Service>,
+    pub(crate) networks: Vec<Network>,
+    pub(crate) contents: Vec<Content>,
+    /// Warnings about valid settings that are ignored or behave differently than in Docker.
+    pub(crate) warnings: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Service {
+    /// Key in the Compose file.
+    pub(crate) key: String,
+    /// Service name in the cluster.
+    pub(crate) name: String,
+    /// API specification, without secrets and configs because their IDs are not known yet.
+    pub(crate) spec: Value,
+    pub(crate) grants: Vec<Grant>,
+    /// Dependencies from `depends_on`, by service key.
+    pub(crate) needs: BTreeMap<String, Condition>,
+    /// Whether the file sets the number of replicas.
+    pub(crate) specifies_replicas: bool,
+    /// Keys such as `privileged` that take effect only if the cluster allows them.
+    pub(crate) host_access: Vec<(&'static str, Location)>,
+    /// The service's definition in the Compose file.
+    pub(super) source: Node,
+}
+
+/// State that a dependency must reach before its dependents are deployed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Condition {
+    Started,
+    Healthy,
+    Completed,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kind {
+    Secret,
+    Config,
+}
+
+impl Kind {
+    /// Returns the plural name used in API paths.
+    pub(crate) fn noun(self) -> &'static str {
+        match self {
+            Self::Secret => "secrets",
+            Self::Config => "configs",
+        }
+    }
+
+    pub(crate) fn singular(self) -> &'static str {
+        self.noun().trim_end_matches('s')
+    }
+}
+
+/// A service's reference to a secret or config.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Grant {
+    pub(crate) kind: Kind,
+    /// Key of the secret or config in the Compose file.
+    pub(crate) key: String,
+    /// Target file in the container, in the API's format.
+    pub(crate) file: Value,
+}
+
+#[derive(Debug)]
+pub(crate) struct Network {
+    pub(crate) name: String,
+    /// Body of the create request, or `None` for an external network.
+    pub(crate) body: Option<Value>,
+    pub(crate) location: Location,
+}
+
+#[derive(Debug)]
+pub(crate) struct Content {
+    pub(crate) kind: Kind,
+    pub(crate) key: String,
+    pub(crate) name: String,
+    pub(crate) source: ContentSource,
+    /// Body of the create request, without the data.
+    pub(crate) body: Value,
+    pub(crate) location: Location,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ContentSource {
+    /// Already exists in the cluster.
+    External,
+    File(PathBuf),
+    Text(String),
+}
+
+/// A top-level volume, which services refer to by key.
+#[derive(Debug, Default)]
+pub(super) struct Volume {
+    pub(super) name: String,
+    /// The `VolumeOptions` for mounts of this volume.
+    pub(super) options: Value,
+    /// Approximate memory use of `options` in bytes, charged to the budget for each mount.
+    pub(super) bytes: usize,
+}
+
+/// State for converting services, including the top-level objects that they refer to.
+pub(super) struct Context<'a> {
+    pub(super) stack: &'a str,
+    pub(super) volumes: BTreeMap<String, Volume>,
+    /// Network names by key.
+    pub(super) networks: BTreeMap<String, String>,
+    /// Secret and config names by kind and key.
+    pub(super) contents: BTreeMap<(Kind, String), String>,
+    pub(super) variables: &'a mut Variables,
+    pub(super) budget: &'a mut Budget,
+    pub(super) warnings: Vec<String>,
+}
+
+impl Context<'_> {
+    pub(super) fn warn(&mut self, at: &At<'_>, problem: &str) {
+        self.warnings.push(at.error(problem).to_string());
+    }
+
+    /// Warns about a setting that Shoal applies although Docker's client ignores it.
+    pub(super) fn warn_extension(&mut self, at: &At<'_>) {
+        self.warn(at, EXTENSION);
+    }
+
+    pub(super) fn spend(&mut self, at: &At<'_>, bytes: usize) -> Result<()> {
+        self.budget.spend(bytes).map_err(|problem| at.error(problem))
+    }
+
+    /// Returns the default name of a stack object: `<stack>_<key>`.
+    pub(super) fn own(&self, key: &str) -> String {
+        format!("{}_{key}", self.stack)
+    }
+}
+
+/// Converts a loaded tree into a project. Skips services whose profiles are not in `profiles`.
+pub(crate) fn project(
+    loaded: &mut LoadedProject,
+    stack: &str,
+    profiles: &BTreeSet<String>,
+) -> Result<Project> {
+    let LoadedProject { root, variables, budget } = loaded;
+    let mut context = Context {
+        stack,
+        volumes: BTreeMap::new(),
+        networks: BTreeMap::new(),
+        contents: BTreeMap::new(),
+        variables,
+        budget,
+        warnings: Vec::new(),
+    };
+    let mut top = At::new("", root).fields()?;
+    let (_, _) = (top.take("name"), top.take("version"));
+    let mut networks = BTreeMap::new();
+    for (key, at) in all(&mut top, "networks")? {
+        let network = network(&mut context, key, &at)?;
+        context.networks.insert(key.to_owned(), network.name.clone());
+        networks.insert(key.to_owned(), network);
+    }
+    for (key, at) in all(&mut top, "volumes")? {
+        let volume = volume(&mut context, key, &at)?;
+        context.volumes.insert(key.to_owned(), volume);
+    }
+    let mut contents = Vec::new();
+    for (kind, noun) in [(Kind::Secret, "secrets"), (Kind::Config, "configs")] {
+        for (key, at) in all(&mut top, noun)? {
+            let content = content(&mut context, kind, key, &at)?;
+            context.contents.insert((kind, key.to_owned()), content.name.clone());
+            contents.push(content);
+        }
+    }
+    let services = all(&mut top, "services")?;
+    top.finish()?;
+    let mut found = Vec::new();
+    let mut omitted = BTreeSet::new();
+    for (key, at) in services {
+        let wanted = at.node.get("profiles").map(|node| At::new("profiles", node).texts()).transpose()?;
+        let wanted = wanted.unwrap_or_default();
+        if wanted.is_empty() || profiles.contains("*") || wanted.iter().any(|one| profiles.contains(one)) {
+            found.push((service(&mut context, key, &at)?, at));
+        } else {
+            omitted.insert(key);
+        }
+    }
+    let keys: BTreeSet<String> = found.iter().map(|(service, _)| service.key.clone()).collect();
+    for (service, at) in &mut found {
+        for (needed, is_required) in needs(at)? {
+            if !keys.contains(&needed) && is_required {
+                let why = if omitted.contains(needed.as_str()) {
+                    "is not in an active profile"
+                } else {
+                    "is not defined"
+                };
+                context.warn(at, &format!("ignoring the dependency on {needed}, which {why}"));
+            }
+        }
+        service.needs.retain(|needed, _| keys.contains(needed));
+    }
+    // Docker's client ignores depends_on, so files that work with it can have cycles.
+    let blocked =
+        blocked_by_cycles(found.iter().map(|(it, _)| (&it.key, it.needs.keys().collect())).collect());
+    for (service, at) in found.iter_mut().filter(|(service, _)| blocked.contains(&service.key)) {
+        context.warn(at, "ignoring dependencies that lead into a cycle");
+        service.needs.retain(|needed, _| !blocked.contains(needed));
+    }
+    let services: Vec<Service> = found.into_iter().map(|(service, _)| service).collect();
+    let used = used_networks(&services);
+    if used.contains(&context.own("default")) && !networks.contains_key("default") {
+        let name = context.own("default");
+        let body =
+            json!({"Name": name, "Driver": "overlay", "Scope": "swarm", "Labels": {STACK_LABEL: stack}});
+        let location = At::new("networks.default", root).location();
+        networks.insert("default".to_owned(), Network { name, body: Some(body), location });
+    }
+    // Several keys can name the same network, which is created once.
+    let mut unlisted = used;
+    let networks = networks.into_values().filter(|network| unlisted.remove(&network.name)).collect();
+    let granted: BTreeSet<_> =
+        services.iter().flat_map(|it| &it.grants).map(|it| (it.kind, &it.key)).collect();
+    contents.retain(|it| it.source != ContentSource::External || granted.contains(&(it.kind, &it.key)));
+    Ok(Project { services, networks, contents, warnings: context.warnings })
+}
+
+fn all<'a>(top: &mut Fields<'a>, key: &'static str) -> Result<Vec<(&'a str, At<'a>)>> {
+    let all = top.take(key).map(|at| at.entries()).transpose()?.unwrap_or_default();
+    all.iter().try_for_each(|(key, at)| check_name(key, at))?;
+    Ok(all)
+}
+
+fn check_name(name: &str, at: &At<'_>) -> Result<()> {
+    if name.len() > NAME_BYTES_MAX {
+        return Err(at.error(format!("invalid name: expected at most {NAME_BYTES_MAX} characters")));
+    }
+    Ok(())
+}
+
+fn used_networks(services: &[Service]) -> BTreeSet<String> {
+    let targets = services.iter().filter_map(|service| service.spec.pointer("/TaskTemplate/Networks"));
+    let targets = targets.filter_map(Value::as_array).flatten();
+    targets.filter_map(|network| network["Target"].as_str().map(str::to_owned)).collect()
+}
+
+/// Returns the keys in `depends_on`, each with whether the dependency is required.
+fn needs(service: &At<'_>) -> Result<Vec<(String, bool)>> {
+    let Some(needs) = service.node.get("depends_on") else { return Ok(Vec::new()) };
+    let needs = At::new("depends_on", needs).entries()?;
+    let is_required = |at: &At<'_>| at.node.get("required").and_then(|node| node.as_text()) != Some("false");
+    Ok(needs.into_iter().map(|(key, at)| (key.to_owned(), is_required(&at))).collect())
+}
+
+/// Returns the services that would wait forever because of a dependency cycle. `waiting` maps each
+/// service key to its dependencies.
+pub(crate) fn blocked_by_cycles(mut waiting: BTreeMap<&String, BTreeSet<&String>>) -> BTreeSet<String> {
+    while let Some(ready) = waiting.iter().find_map(|(key, needs)| needs.is_empty().then_some(*key)) {
+        waiting.remove(ready);
+        for needs in waiting.values_mut() {
+            needs.remove(ready);
+        }
+    }
+    waiting.into_keys().cloned().collect()
+}
+
+/// Returns an object's name and whether it is external (`external: true`, or the legacy `external:
+/// {name: x}`).
+fn identity(context: &Context<'_>, key: &str, fields: &mut Fields<'_>) -> Result<(String, bool)> {
+    let name = explicit_name(fields)?;
+    let Some(external) = fields.take("external") else {
+        return Ok((name.unwrap_or_else(|| context.own(key)), false));
+    };
+    if external.node.as_text().is_none() {
+        let mut inner = external.fields()?;
+        let older = explicit_name(&mut inner)?;
+        inner.finish()?;
+        return Ok((older.or(name).unwrap_or_else(|| key.to_owned()), true));
+    }
+    let is_external = external.flag()?;
+    let usual = || if is_external { key.to_owned() } else { context.own(key) };
+    Ok((name.unwrap_or_else(usual), is_external))
+}
+
+fn explicit_name(fields: &mut Fields<'_>) -> Result<Option<String>> {
+    let Some(at) = fields.take("name") else { return Ok(None) };
+    check_name(at.text()?, &at)?;
+    Ok(Some(at.text()?.to_owned()).filter(|name| !name.is_empty()))
+}
+
+fn labelled(context: &mut Context<'_>, fields: &mut Fields<'_>) -> Result<Vec<(String, String)>> {
+    let mut labels =
+        fields.take("labels").map(|at| at.pairs(&mut context.warnings)).transpose()?.unwrap_or_default();
+    labels.push((STACK_LABEL.to_owned(), context.stack.to_owned()));
+    Ok(labels)
+}
+
+fn network(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Network> {
+    let mut fields = at.fields()?;
+    let (name, is_external) = identity(context, key, &mut fields)?;
+    let mut body = json!({"Name": name, "Driver": "overlay", "Scope": "swarm"});
+    edit_map(&mut body, "Labels", &labelled(context, &mut fields)?, &[]);
+    if let Some(driver) = fields.take("driver") {
+        put(&mut body, "Driver", driver.text()?);
+    }
+    if let Some(options) = fields.take("driver_opts") {
+        edit_map(&mut body, "Options", &options.pairs(&mut context.warnings)?, &[]);
+    }
+    for (key, name) in [("attachable", "Attachable"), ("internal", "Internal"), ("enable_ipv6", "EnableIPv6")]
+    {
+        if let Some(flag) = fields.take(key)
+            && flag.flag()?
+        {
+            put(&mut body, name, true);
+        }
+    }
+    let _ = fields.take("enable_ipv4");
+    if let Some(ipam) = fields.take("ipam") {
+        let mut ipam = ipam.fields()?;
+        let _ = (ipam.take("driver"), ipam.take("options"));
+        let mut ranges = Vec::new();
+        for range in ipam.take("config").map(|at| at.items()).transpose()?.unwrap_or_default() {
+            let mut fields = range.fields()?;
+            let mut range = json!({});
+            for (key, name) in [("subnet", "Subnet"), ("gateway", "Gateway"), ("ip_range", "IPRange")] {
+                if let Some(at) = fields.take(key) {
+                    put(&mut range, name, at.text()?);
+                }
+            }
+            let _ = fields.take("aux_addresses");
+            fields.finish()?;
+            ranges.push(range);
+        }
+        ipam.finish()?;
+        put(&mut body, "IPAM/Config", ranges);
+    }
+    fields.finish()?;
+    Ok(Network { name, body: (!is_external).then_some(body), location: at.location() })
+}
+
+fn volume(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Volume> {
+    let mut fields = at.fields()?;
+    let (name, is_external) = identity(context, key, &mut fields)?;
+    let mut options = json!({});
+    let labels = labelled(context, &mut fields)?;
+    if !is_external {
+        edit_map(&mut options, "Labels", &labels, &[]);
+    }
+    if let Some(driver) = fields.take("driver").filter(|at| at.node.as_text() != Some("")) {
+        put(&mut options, "DriverConfig/Name", driver.text()?);
+    }
+    if let Some(more) = fields.take("driver_opts") {
+        let more: BTreeMap<_, _> = more.pairs(&mut context.warnings)?.into_iter().collect();
+        put(&mut options, "DriverConfig/Options", json!(more));
+    }
+    fields.finish()?;
+    Ok(Volume { name, options, bytes: at.node.bytes() })
+}
+
+fn content(context: &mut Context<'_>, kind: Kind, key: &str, at: &At<'_>) -> Result<Content> {
+    let mut fields = at.fields()?;
+    let (name, is_external) = identity(context, key, &mut fields)?;
+    let mut body = json!({});
+    edit_map(&mut body, "Labels", &labelled(context, &mut fields)?, &[]);
+    if let Some(language) = fields.take("template_driver") {
+        put(&mut body, "Templating/Name", language.text()?);
+    }
+    if let Some(driver) = fields.take("driver") {
+        return Err(driver.error("secret drivers are not supported: use file, environment or content"));
+    }
+    let mut sources = Vec::new();
+    if let Some(file) = fields.take("file") {
+        sources.push(ContentSource::File(file.text()?.into()));
+    }
+    if let Some(name) = fields.take("environment") {
+        let value = context.variables.get(name.text()?);
+        let value = value.ok_or_else(|| name.error("this variable is not set"))?;
+        context.budget.spend(value.len()).map_err(|problem| name.error(problem))?;
+        sources.push(ContentSource::Text(value.to_owned()));
+    }
+    if let Some(text) = fields.take("content") {
+        sources.push(ContentSource::Text(text.text()?.to_owned()));
+    }
+    fields.finish()?;
+    if is_external {
+        sources = vec![ContentSource::External];
+    }
+    match (sources.pop(), sources.is_empty()) {
+        (Some(source), true) => {
+            Ok(Content { kind, key: key.to_owned(), name, source, body, location: at.location() })
+        }
+        _ => Err(at.error("expected exactly one of file, environment, content or external")),
+    }
+}
+
+/// Builds the error for a referenced file that cannot be read.
+pub(super) fn unreadable(at: &At<'_>, file: &str, error: &std::io::Error) -> ComposeError {
+    at.error(format!("{file}: {error}"))
+}

@@ -1,0 +1,307 @@
+//! YAML tree with a source location for every node. Scalars are kept as text, because the meaning
+//! of a value such as `010` depends on its key.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use saphyr_parser::{Event, Parser, ScalarStyle, Tag};
+
+use super::budget::Budget;
+use super::error::{ComposeError, Result, SourcePosition};
+
+/// Maximum nesting depth, well beyond that of any hand-written file.
+const DEPTH_MAX: usize = 64;
+/// Approximate memory use of one YAML node in bytes, excluding its text.
+pub(super) const NODE_BYTES: usize = 128;
+/// Number of spaces added to an under-indented line of a flow collection.
+const EXTRA_INDENT: usize = 32;
+/// Maximum number of lines per file that are re-indented.
+const RETRIES_MAX: usize = 200;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Node {
+    pub(crate) location: SourcePosition,
+    pub(crate) mark: MergeTag,
+    pub(crate) data: Data,
+}
+
+/// How a value is combined with the one from an earlier file.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum MergeTag {
+    /// Merges with the earlier value.
+    #[default]
+    Merge,
+    /// `!reset`: removes the earlier value.
+    Reset,
+    /// `!override`: replaces the earlier value.
+    Override,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Data {
+    Null,
+    /// A scalar. `is_plain` is set if it has no quotes or variables, so it may be a number or
+    /// boolean.
+    Text {
+        text: String,
+        is_plain: bool,
+    },
+    List(Vec<Node>),
+    Map(Vec<Entry>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Entry {
+    pub(crate) key: String,
+    pub(crate) location: SourcePosition,
+    pub(crate) value: Node,
+}
+
+impl Node {
+    pub(crate) fn new(location: &SourcePosition, data: Data) -> Self {
+        Self { location: location.clone(), mark: MergeTag::Merge, data }
+    }
+
+    /// Returns the value of `key` if this node is a map that contains it.
+    pub(crate) fn get(&self, key: &str) -> Option<&Self> {
+        match &self.data {
+            Data::Map(entries) => entries.iter().find(|entry| entry.key == key).map(|entry| &entry.value),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn as_text(&self) -> Option<&str> {
+        match &self.data {
+            Data::Text { text, .. } => Some(text),
+            _ => None,
+        }
+    }
+
+    /// Returns the approximate memory use of the node and its descendants in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        NODE_BYTES
+            + match &self.data {
+                Data::Null => 0,
+                Data::Text { text, .. } => text.len(),
+                Data::List(items) => items.iter().map(Self::bytes).sum(),
+                Data::Map(entries) => {
+                    entries.iter().map(|it| NODE_BYTES + it.key.len() + it.value.bytes()).sum()
+                }
+            }
+    }
+
+    fn depth(&self) -> usize {
+        match &self.data {
+            Data::Null | Data::Text { .. } => 0,
+            Data::List(items) => 1 + items.iter().map(Self::depth).max().unwrap_or_default(),
+            Data::Map(entries) => 1 + entries.iter().map(|it| it.value.depth()).max().unwrap_or_default(),
+        }
+    }
+}
+
+/// Parses a file that contains a single YAML document.
+///
+/// Unlike the YAML specification, the Docker CLI accepts any indentation inside `[…]` and `{…}`.
+/// Leading spaces are insignificant there, so such lines are indented and the file is parsed again.
+pub(crate) fn parse(file: &Arc<str>, text: &str, budget: &mut Budget) -> Result<Node> {
+    let mut text = text.to_owned();
+    let (mut first_error, mut retries) = (None, 0);
+    loop {
+        let before = budget.clone();
+        let error = match parse_strictly(file, &text, budget) {
+            Ok(root) => return Ok(root),
+            Err(error) => error,
+        };
+        *budget = before;
+        retries += 1;
+        let line = error.location.line;
+        let is_indentation =
+            matches!(&*error.problem, "invalid indentation" | "invalid indentation in flow construct");
+        // If indenting does not help, a bracket is probably unclosed. Report the first error, which
+        // is closest to that bracket.
+        let first = first_error.get_or_insert(error);
+        if !is_indentation || retries > RETRIES_MAX || budget.spend(text.len()).is_err() {
+            return Err(first.clone());
+        }
+        let start = text.split_inclusive('\n').take(line.saturating_sub(1)).map(str::len).sum();
+        text.insert_str(start, &" ".repeat(EXTRA_INDENT));
+    }
+}
+
+fn parse_strictly(file: &Arc<str>, text: &str, budget: &mut Budget) -> Result<Node> {
+    let mut builder = Builder { file, open: Vec::new(), root: None, anchors: BTreeMap::new(), budget };
+    let mut parser = Parser::new_from_str(text.trim_start_matches('\u{feff}'));
+    while let Some(next) = parser.next_event() {
+        let (event, span) = next.map_err(|error| builder.error(error.marker().line(), error.info()))?;
+        builder.take(event, span.start.line())?;
+    }
+    let start = SourcePosition { file: Arc::clone(file), line: 1 };
+    Ok(builder.root.unwrap_or_else(|| Node::new(&start, Data::Map(Vec::new()))))
+}
+
+/// A list or map that is still being parsed.
+struct Open {
+    node: Node,
+    anchor: usize,
+    /// The key awaiting its value, and whether it is the merge key `<<`.
+    key: Option<(String, SourcePosition, bool)>,
+    /// Line number of each key seen so far, for reporting duplicates.
+    keys: BTreeMap<String, usize>,
+    /// Values of the merge key `<<`.
+    merged: Vec<Node>,
+}
+
+struct Builder<'a> {
+    file: &'a Arc<str>,
+    open: Vec<Open>,
+    root: Option<Node>,
+    anchors: BTreeMap<usize, Node>,
+    budget: &'a mut Budget,
+}
+
+impl Builder<'_> {
+    fn error(&self, line: usize, problem: &str) -> ComposeError {
+        let location = SourcePosition { file: Arc::clone(self.file), line };
+        ComposeError { location, path: String::new(), problem: problem.to_owned() }
+    }
+
+    fn spend(&mut self, bytes: usize, line: usize) -> Result<()> {
+        self.budget.spend(bytes).map_err(|problem| self.error(line, &problem))
+    }
+
+    fn take(&mut self, event: Event<'_>, line: usize) -> Result<()> {
+        let location = SourcePosition { file: Arc::clone(self.file), line };
+        match event {
+            Event::Scalar(text, style, anchor, tag) => {
+                let mark = self.mark(tag.as_deref(), line)?;
+                let is_plain =
+                    style == ScalarStyle::Plain && !tag.is_some_and(|tag| tag.is_yaml_core_schema());
+                let is_null = is_plain && matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
+                let data =
+                    if is_null { Data::Null } else { Data::Text { text: text.into_owned(), is_plain } };
+                let node = Node { location, mark, data };
+                self.spend(node.bytes(), line)?;
+                self.put(node, anchor)
+            }
+            Event::SequenceStart(anchor, tag) => {
+                self.begin(Data::List(Vec::new()), location, anchor, tag.as_deref())
+            }
+            Event::MappingStart(anchor, tag) => {
+                self.begin(Data::Map(Vec::new()), location, anchor, tag.as_deref())
+            }
+            Event::SequenceEnd | Event::MappingEnd => match self.open.pop() {
+                Some(open) => {
+                    let anchor = open.anchor;
+                    let node = self.close(open)?;
+                    self.put(node, anchor)
+                }
+                None => Ok(()),
+            },
+            Event::Alias(anchor) => {
+                let Some(node) = self.anchors.get(&anchor) else {
+                    return Err(self.error(line, "alias refers to an undefined anchor"));
+                };
+                if self.open.len() + node.depth() > DEPTH_MAX {
+                    return Err(
+                        self.error(line, &format!("YAML is nested more than {DEPTH_MAX} levels deep"))
+                    );
+                }
+                let node = node.clone();
+                self.spend(node.bytes(), line)?;
+                self.put(node, 0)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn mark(&self, tag: Option<&Tag>, line: usize) -> Result<MergeTag> {
+        match tag {
+            None => Ok(MergeTag::Merge),
+            Some(tag) if tag.is_yaml_core_schema() => Ok(MergeTag::Merge),
+            Some(tag) if tag.suffix == "reset" => Ok(MergeTag::Reset),
+            Some(tag) if tag.suffix == "override" => Ok(MergeTag::Override),
+            Some(tag) => {
+                Err(self.error(line, &format!("unknown tag {:?}: expected !reset or !override", tag.suffix)))
+            }
+        }
+    }
+
+    fn begin(
+        &mut self,
+        data: Data,
+        location: SourcePosition,
+        anchor: usize,
+        tag: Option<&Tag>,
+    ) -> Result<()> {
+        if self.open.len() >= DEPTH_MAX {
+            return Err(
+                self.error(location.line, &format!("YAML is nested more than {DEPTH_MAX} levels deep"))
+            );
+        }
+        let mark = self.mark(tag, location.line)?;
+        self.spend(NODE_BYTES, location.line)?;
+        let node = Node { location, mark, data };
+        self.open.push(Open { node, anchor, key: None, keys: BTreeMap::new(), merged: Vec::new() });
+        Ok(())
+    }
+
+    /// Finishes a list or map. A map gets the entries from `<<` that it does not define itself.
+    fn close(&self, open: Open) -> Result<Node> {
+        let Open { mut node, mut keys, merged, .. } = open;
+        let Data::Map(entries) = &mut node.data else { return Ok(node) };
+        for source in merged {
+            let line = source.location.line;
+            let sources = match source.data {
+                Data::Map(_) => vec![source],
+                Data::List(list) => list,
+                _ => return Err(self.error(line, "invalid value for <<: expected a map or a list of maps")),
+            };
+            for source in sources {
+                let Data::Map(more) = source.data else {
+                    return Err(self.error(line, "invalid value for <<: expected a map or a list of maps"));
+                };
+                for entry in more {
+                    if keys.insert(entry.key.clone(), entry.location.line).is_none() {
+                        entries.push(entry);
+                    }
+                }
+            }
+        }
+        Ok(node)
+    }
+
+    fn put(&mut self, node: Node, anchor: usize) -> Result<()> {
+        if anchor > 0 {
+            self.spend(node.bytes(), node.location.line)?;
+            self.anchors.insert(anchor, node.clone());
+        }
+        let line = node.location.line;
+        let Some(open) = self.open.last_mut() else {
+            return match self.root.replace(node) {
+                None => Ok(()),
+                Some(_) => Err(self.error(line, "found a second document: expected a single YAML document")),
+            };
+        };
+        match &mut open.node.data {
+            Data::List(items) => items.push(node),
+            Data::Map(entries) => match open.key.take() {
+                None => {
+                    let Data::Text { text, is_plain } = node.data else {
+                        return Err(self.error(line, "invalid key: expected a string"));
+                    };
+                    let is_merge = is_plain && text == "<<";
+                    let before = if is_merge { None } else { open.keys.insert(text.clone(), line) };
+                    if let Some(before) = before {
+                        let problem = format!("duplicate key {text:?}, first defined on line {before}");
+                        return Err(self.error(line, &problem));
+                    }
+                    open.key = Some((text, node.location, is_merge));
+                }
+                Some((_, _, true)) => open.merged.push(node),
+                Some((key, location, false)) => entries.push(Entry { key, location, value: node }),
+            },
+            Data::Null | Data::Text { .. } => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,112 @@
+//! Typed access to the objects of the Docker API.
+
+use std::ops::Deref;
+
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::Value;
+use shoal_api_types::{Map, Task};
+
+use crate::client::{Client, filters};
+use crate::error::{CliError, Outcome};
+
+/// An API object together with the JSON that it was decoded from.
+///
+/// The JSON includes fields that this version of the CLI does not know. JSON output and updates use
+/// it, so that those fields are preserved.
+#[derive(Debug, Clone)]
+pub(crate) struct WithJson<T> {
+    object: T,
+    json: Value,
+}
+
+impl<T> WithJson<T> {
+    /// Returns the JSON of the object's specification.
+    pub(crate) fn spec_json(&self) -> &Value {
+        &self.json["Spec"]
+    }
+}
+
+impl<T> Deref for WithJson<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.object
+    }
+}
+
+impl<'de, T: DeserializeOwned> Deserialize<'de> for WithJson<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let json = Value::deserialize(deserializer)?;
+        Ok(Self { object: T::deserialize(&json).map_err(D::Error::custom)?, json })
+    }
+}
+
+impl<T> Serialize for WithJson<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.json.serialize(serializer)
+    }
+}
+
+/// Discards the JSON of the objects.
+pub(crate) fn without_json<T>(objects: Vec<WithJson<T>>) -> Vec<T> {
+    objects.into_iter().map(|it| it.object).collect()
+}
+
+/// Decodes a response body or a specification.
+pub(crate) fn decode<T: DeserializeOwned>(json: &Value) -> Outcome<T> {
+    T::deserialize(json).map_err(|error| CliError::Failed(format!("failed to decode an API object: {error}")))
+}
+
+/// Fetches a list. Docker may encode an empty list as `null`.
+pub(crate) async fn get_list<T: DeserializeOwned>(client: &Client, path: &str) -> Outcome<Vec<T>> {
+    Ok(client.get_as::<Option<Vec<T>>>(path).await?.unwrap_or_default())
+}
+
+/// Fetches the tasks that match the filters.
+pub(crate) async fn get_tasks(client: &Client, filter: &[(&str, &[&str])]) -> Outcome<Vec<Task>> {
+    get_list(client, &format!("/tasks?{}", filters(filter))).await
+}
+
+/// Converts `KEY=VALUE` flags to a request field, which is omitted if there are none.
+pub(crate) fn optional_map(pairs: &[(String, String)]) -> Option<Map> {
+    (!pairs.is_empty()).then(|| pairs.iter().cloned().collect())
+}
+
+/// Decodes a test fixture.
+#[cfg(test)]
+pub(crate) fn fixture<T: DeserializeOwned>(json: impl Serialize) -> T {
+    decode(&serde_json::json!(json)).expect("valid fixture")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use shoal_api_types::{Network, Service, Swarm, SystemInfo};
+
+    use super::*;
+
+    #[test]
+    fn unknown_fields_are_preserved_for_output_and_updates() {
+        let json = json!({"ID": "s", "New": 1, "Spec": {"Name": "web", "Labels": null, "Mode": {"New": {}}}});
+        let service: WithJson<Service> = fixture(&json);
+        assert_eq!((service.name(), service.spec().is_job()), ("web", false));
+        assert_eq!((&json!(service), service.spec_json()), (&json, &json["Spec"]));
+    }
+
+    #[test]
+    fn nulls_and_unknown_states_are_accepted() {
+        let swarm: Swarm =
+            fixture(json!({"DefaultAddrPool": null, "Spec": {"Labels": null, "TaskDefaults": {}}}));
+        assert!(swarm.default_addr_pool.is_empty() && !swarm.spec.has_autolock());
+        let info: SystemInfo =
+            fixture(json!({"Swarm": {"LocalNodeState": "inactive", "RemoteManagers": null}}));
+        assert_eq!((info.node_state(), info.managers().len()), ("inactive", 0));
+        let network: Network = fixture(json!({"IPAM": {"Options": null, "Config": null}, "Peers": [{}]}));
+        assert!(network.subnets().is_empty());
+        let task: Task = fixture(
+            json!({"Status": {"State": "migrating", "ContainerStatus": {"ExitCode": -1}}, "Volumes": null}),
+        );
+        assert_eq!((task.state(), task.has_ended()), ("migrating", false));
+    }
+}

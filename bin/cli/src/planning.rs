@@ -1,0 +1,150 @@
+//! Dry-run mode of the client. The node responds to each request as if it had been applied, but
+//! changes nothing. Commands can therefore be planned by running their normal code.
+
+use bytes::Bytes;
+use hyper::{Method, StatusCode};
+use serde_json::{Value, json};
+use shoal_api_types::v1::{CallResponse, Plan, PlanRequest, PlanResponse, PlannedCall};
+use tokio::sync::Mutex;
+
+use crate::client::{ApiResponse, Client, ClientError, rejected};
+
+/// Path prefixes whose reads can be affected by planned changes. Other reads bypass the dry run.
+const PLANNED_PATH_PREFIXES: [&str; 6] =
+    ["/services", "/nodes", "/tasks", "/secrets", "/configs", "/shoal/v1/schedules"];
+
+/// A write request that can be checked with [`dry_run`] before it is sent.
+#[derive(Clone)]
+pub(crate) struct Request {
+    pub(crate) method: Method,
+    pub(crate) path: String,
+    pub(crate) headers: Vec<(&'static str, String)>,
+    pub(crate) body: Value,
+}
+
+impl Request {
+    pub(crate) fn post(path: impl Into<String>, body: Value) -> Self {
+        Self { method: Method::POST, path: path.into(), headers: Vec::new(), body }
+    }
+
+    pub(crate) fn delete(path: String) -> Self {
+        Self { method: Method::DELETE, ..Self::post(path, Value::Null) }
+    }
+
+    pub(crate) async fn send(&self, client: &Client) -> Result<Value, ClientError> {
+        if self.method == Method::DELETE {
+            return client.delete(&self.path).await.map(|()| Value::Null);
+        }
+        client.post_with(&self.path, &self.headers, &self.body).await
+    }
+}
+
+/// Returns the response that each request would get if they were sent in order, without changing
+/// anything. With the same `seed`, the same requests create objects with the same IDs.
+pub(crate) async fn dry_run(
+    client: &Client,
+    seed: u64,
+    requests: impl IntoIterator<Item = &Request>,
+) -> Result<Vec<Result<Value, ClientError>>, ClientError> {
+    let calls = requests.into_iter().map(|it| call(&it.method, &it.path, &it.headers, it.body.clone()));
+    let plan = Planning::new(seed).post_plan(client, "?validate=true", request(calls.collect())).await?;
+    Ok(plan.responses.into_iter().map(|response| parse_response(&response).map(|_| response.body)).collect())
+}
+
+fn request(calls: Vec<PlannedCall>) -> PlanRequest {
+    PlanRequest { calls: Some(calls), ..PlanRequest::default() }
+}
+
+fn call(method: &Method, path: &str, headers: &[(&str, String)], body: Value) -> PlannedCall {
+    let auth = headers.iter().find(|(name, _)| *name == "x-registry-auth");
+    PlannedCall {
+        method: Some(method.to_string()),
+        path: Some(path.to_owned()),
+        registry_auth: auth.map(|(_, auth)| auth.clone()),
+        body: Some(body),
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Planning {
+    /// Seed for object IDs, so that the node assigns the same IDs each time it replays the calls.
+    seed: u64,
+    /// The write requests so far.
+    calls: Mutex<Vec<PlannedCall>>,
+}
+
+impl Planning {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self { seed, calls: Mutex::default() }
+    }
+
+    pub(crate) async fn send(
+        &self,
+        client: &Client,
+        method: Method,
+        path: &str,
+        headers: &[(&str, String)],
+        body: Bytes,
+    ) -> Result<ApiResponse, ClientError> {
+        let mut calls = self.calls.lock().await;
+        let is_read = method == Method::GET;
+        if is_read && (calls.is_empty() || !PLANNED_PATH_PREFIXES.iter().any(|noun| path.starts_with(noun))) {
+            drop(calls);
+            return client.send_direct(method, path, headers, body).await;
+        }
+        let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+        calls.push(call(&method, path, headers, body));
+        let response = self.post_plan(client, "", request(calls.clone())).await;
+        let response = response.and_then(|plan_response| last_response(&plan_response));
+        if is_read || response.is_err() {
+            calls.pop();
+        }
+        response
+    }
+
+    /// Returns the predicted outcome of the recorded calls or of a saved `plan`, assuming that the
+    /// nodes in `lost` fail.
+    pub(crate) async fn predict(
+        &self,
+        client: &Client,
+        lost: &[String],
+        plan: Option<Plan>,
+    ) -> Result<PlanResponse, ClientError> {
+        let calls = self.calls.lock().await;
+        let body = PlanRequest { lost: Some(lost.to_vec()), plan, ..request(calls.clone()) };
+        let plan_response = self.post_plan(client, "?forecast=true", body).await?;
+        // Check the responses again: the cluster may have changed since each call was first
+        // planned.
+        plan_response.responses.iter().map(parse_response).collect::<Result<Vec<_>, _>>()?;
+        Ok(plan_response)
+    }
+
+    async fn post_plan(
+        &self,
+        client: &Client,
+        query: &str,
+        request: PlanRequest,
+    ) -> Result<PlanResponse, ClientError> {
+        let body = json!(PlanRequest { seed: Some(self.seed), ..request });
+        let path = format!("/shoal/v1/plan{query}");
+        let headers = [("content-type", "application/json".to_owned())];
+        let response =
+            client.send_direct(Method::POST, &path, &headers, Bytes::from(body.to_string())).await?;
+        client.json(&response)
+    }
+}
+
+fn last_response(plan_response: &PlanResponse) -> Result<ApiResponse, ClientError> {
+    plan_response.responses.last().map_or_else(|| Ok(ApiResponse { body: Bytes::new() }), parse_response)
+}
+
+fn parse_response(response: &CallResponse) -> Result<ApiResponse, ClientError> {
+    let body = match &response.body {
+        Value::Null => Bytes::new(),
+        body => Bytes::from(body.to_string()),
+    };
+    match StatusCode::from_u16(response.status).ok() {
+        Some(status) if status.is_success() => Ok(ApiResponse { body }),
+        status => Err(rejected(status.unwrap_or_default(), &body)),
+    }
+}

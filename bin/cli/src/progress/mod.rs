@@ -1,0 +1,12 @@
+//! Waits for services to converge: `view` computes the progress, `draw` renders it and `watch`
+//! polls.
+
+mod draw;
+mod view;
+mod watch;
+
+pub(crate) use draw::{ProgressDisplay, ProgressOutput};
+pub(crate) use view::{Stage, is_scheduled};
+pub(crate) use watch::{
+    BLOCKED_TIMEOUT, Goal, POLL_MAX, UNAVAILABLE_TIMEOUT, Watch, is_transient, watch_all,
+};

@@ -1,0 +1,16 @@
+//! Builds and updates service specifications, in Docker's JSON format, from CLI flags.
+
+mod create;
+pub(crate) mod json;
+pub(crate) mod placement;
+mod settings;
+mod shared;
+mod update;
+pub(crate) mod values;
+
+pub(crate) use create::create;
+pub(crate) use shared::environment;
+pub(crate) use update::{replace, update};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,299 @@
+//! Versions of a secret or config. The data is immutable, so new data becomes a new object:
+//! `NAME.2` follows `NAME`. Services switch versions through a rolling update, which can be rolled
+//! back.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+use shoal_api_types::{Content, ContentCreated, ContentSpec, Service};
+use shoal_core::labels::ROTATED_BY;
+
+use crate::client::{Client, ClientError, encode, filters};
+use crate::compose::STACK_LABEL;
+use crate::error::{CliError, Outcome};
+use crate::objects::{decode, get_list};
+use crate::planning::{Request, dry_run};
+use crate::spec::json::put;
+
+/// The command that creates a version of a secret or config.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// `shoal secret update` or `shoal config update`.
+    Update,
+    Stack,
+}
+
+impl Origin {
+    fn label(self) -> &'static str {
+        match self {
+            Self::Update => "update",
+            Self::Stack => "stack",
+        }
+    }
+}
+
+/// One version of a secret or config.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Version {
+    pub(crate) id: String,
+    pub(crate) name: String,
+}
+
+impl Version {
+    fn of(object: &Content) -> Self {
+        Self { id: object.id().to_owned(), name: object.name().to_owned() }
+    }
+}
+
+/// The action needed to get a version with the desired data.
+pub(crate) enum Step {
+    Keep {
+        version: Version,
+        /// Request that updates the version's labels, if they differ.
+        relabel: Option<Request>,
+        /// Whether the version's data differs from the stack file, because a user rotated it after
+        /// the stack was deployed.
+        is_rotated: bool,
+    },
+    Create(Request),
+}
+
+impl Step {
+    pub(crate) async fn perform(&self, client: &Client) -> Outcome<Version> {
+        match self {
+            Self::Keep { version, relabel, .. } => {
+                if let Some(request) = relabel {
+                    request.send(client).await?;
+                }
+                Ok(version.clone())
+            }
+            Self::Create(request) => created(request, &request.send(client).await?),
+        }
+    }
+}
+
+/// Returns the version created by `request`, given its response.
+pub(crate) fn created(request: &Request, response: &Value) -> Outcome<Version> {
+    let name = decode::<ContentSpec>(&request.body)?.name.unwrap_or_default();
+    Ok(Version { id: decode::<ContentCreated>(response)?.id, name })
+}
+
+/// Field names for secret or config references in a service specification.
+pub(crate) struct Names {
+    /// Path of the list of references.
+    pub(crate) list: &'static str,
+    id: &'static str,
+    pub(crate) name: &'static str,
+}
+
+/// Returns the field names for `noun`, which is `secrets` or `configs`.
+pub(crate) fn names(noun: &str) -> Names {
+    match noun {
+        "secrets" => Names { list: "TaskTemplate/ContainerSpec/Secrets", id: "SecretID", name: "SecretName" },
+        _ => Names { list: "TaskTemplate/ContainerSpec/Configs", id: "ConfigID", name: "ConfigName" },
+    }
+}
+
+/// Returns the version number in `name`: 1 for `base` itself, and N for `base.N`.
+pub(crate) fn number_of(name: &str, base: &str) -> Option<u64> {
+    let rest = name.strip_prefix(base)?;
+    if rest.is_empty() {
+        return Some(1);
+    }
+    rest.strip_prefix('.')?.parse().ok().filter(|number| *number > 1)
+}
+
+/// Returns all versions of `base`, newest first. `noun` is `secrets` or `configs`.
+pub(crate) async fn all(client: &Client, noun: &str, base: &str) -> Outcome<Vec<Content>> {
+    let path = format!("/{noun}?versions=true&{}", filters(&[("name", &[base])]));
+    let mut all: Vec<Content> = get_list(client, &path).await?;
+    all.retain(|version| number_of(version.name(), base).is_some());
+    all.sort_by_key(|version| std::cmp::Reverse(number_of(version.name(), base)));
+    Ok(all)
+}
+
+/// Like `all`, but fails if there is no version.
+pub(crate) async fn existing(client: &Client, noun: &str, base: &str) -> Outcome<Vec<Content>> {
+    let all = all(client, noun, base).await?;
+    if all.is_empty() {
+        let one = noun.trim_end_matches('s');
+        return Err(CliError::Failed(format!(
+            "{one} {base} not found: check the name with `shoal {one} ls` (stacks add the prefix STACK_), or \
+             run `shoal {one} create {base} FILE`"
+        )));
+    }
+    Ok(all)
+}
+
+fn origin(version: &Content) -> Option<&str> {
+    version.labels().get(ROTATED_BY.key).map(String::as_str)
+}
+
+/// Returns whether an object is definitely a version of `base`. Without `ROTATED_BY`,
+/// `NAME.2` is either an unrelated object or a version that Shoal 0.1 created.
+fn is_version(object: &Content, base: &str) -> bool {
+    object.name() == base || origin(object).is_some()
+}
+
+/// Returns the version that the name `base` refers to.
+pub(crate) async fn current(client: &Client, noun: &str, base: &str) -> Outcome<Version> {
+    let all = existing(client, noun, base).await?;
+    let newest = Version::of(&all[0]);
+    let current = all.iter().find(|it| is_version(it, base)).map_or_else(|| newest.clone(), Version::of);
+    if current != newest {
+        let (one, name) = (noun.trim_end_matches('s'), &newest.name);
+        print_status!(
+            "warning: using {one} {}, because {name} is not marked as a version of it. If Shoal 0.1 created \
+             {name}, repeat `shoal {one} update {base} FILE` with its data",
+            current.name
+        );
+    }
+    Ok(current)
+}
+
+/// Decides whether an existing version of `base` has `data` or a new one is needed, without
+/// changing anything. `body` has the labels and the template driver.
+pub(crate) async fn prepare(
+    client: &Client,
+    noun: &str,
+    base: &str,
+    data: &[u8],
+    mut body: ContentSpec,
+    by: Origin,
+) -> Outcome<Step> {
+    let versions = all(client, noun, base).await?;
+    body.data = Some(STANDARD.encode(data));
+    let spec = |name: &str, marker: Option<&str>| {
+        let mut labels = body.labels.clone().unwrap_or_default();
+        labels.remove(ROTATED_BY.key);
+        labels.extend(marker.map(|marker| (ROTATED_BY.key.to_owned(), marker.to_owned())));
+        ContentSpec { name: Some(name.to_owned()), labels: Some(labels), ..body.clone() }
+    };
+    let current = versions.iter().find(|it| is_version(it, base));
+    let unmarked = versions.first().filter(|it| !is_version(it, base));
+    // Each candidate is an existing version, with the name and label to send in a dry-run update.
+    // After a manual rotation, the node accepts the data of the last stack deployment only under
+    // the name `base`.
+    let mut candidates = Vec::new();
+    for version in current.into_iter().chain(unmarked) {
+        let name = version.name();
+        let kept = origin(version).filter(|_| by == Origin::Update);
+        candidates.push((version, name, (name != base).then(|| kept.unwrap_or_else(|| by.label()))));
+        if by == Origin::Stack && origin(version) == Some(Origin::Update.label()) {
+            candidates.push((version, base, origin(version)));
+        }
+    }
+    for (object, name, marker) in candidates {
+        let version = Version::of(object);
+        let wanted = spec(name, marker);
+        let path = format!("/{noun}/{}/update?version={}", encode(&version.id), object.version_index());
+        let update = Request::post(path, json!(wanted));
+        // The node never returns secret data, so compare it with a dry-run update, which is
+        // rejected if the data differs.
+        let is_same_driver = object.template_driver() == wanted.template_driver();
+        if is_same_driver && !data.is_empty() && is_valid(client, &update).await? {
+            let relabel = (wanted.labels.as_ref() != Some(object.labels())).then_some(update);
+            return Ok(Step::Keep { is_rotated: name != version.name, version, relabel });
+        }
+    }
+    let new = match versions.first().and_then(|version| number_of(version.name(), base)) {
+        Some(newest) => spec(&format!("{base}.{}", newest.saturating_add(1)), Some(by.label())),
+        None => spec(base, None),
+    };
+    Ok(Step::Create(Request::post(format!("/{noun}/create"), json!(new))))
+}
+
+async fn is_valid(client: &Client, request: &Request) -> Outcome<bool> {
+    match dry_run(client, 0, [request]).await?.pop().transpose() {
+        Ok(response) => Ok(response.is_some()),
+        Err(ClientError::Rejected { status: 400, .. }) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Removes the versions of `base` that no service uses or would roll back to. Keeps the newest
+/// version, and the one from a stack file, which lets the node detect that the file is unchanged.
+pub(crate) async fn prune(client: &Client, noun: &str, base: &str, services: &[Service]) -> Outcome {
+    let mut versions = all(client, noun, base).await?;
+    versions.retain(|it| is_version(it, base));
+    let deployed = versions.iter().find(|it| origin(it) != Some(Origin::Update.label()));
+    let deployed = deployed.filter(|it| it.labels().contains_key(STACK_LABEL));
+    let used = |id: &str| {
+        let specs = services.iter().flat_map(|service| [&service.spec, &service.previous_spec]);
+        specs.flatten().any(|spec| spec.uses_content(id))
+    };
+    for version in versions.iter().skip(1).filter(|it| !used(it.id()) && Some(*it) != deployed) {
+        match client.delete(&format!("/{noun}/{}", encode(version.id()))).await {
+            // Ignore rejections: the version may have just been removed or come into use.
+            Err(ClientError::Rejected { .. }) | Ok(()) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
+/// Builds a service's reference to a version. It keeps the name `base`, because the Docker CLI
+/// removes references by name.
+pub(crate) fn grant(noun: &str, base: &str, version: &Version, file: &Value) -> Value {
+    let names = names(noun);
+    json!({(names.id): version.id, (names.name): base, "File": file})
+}
+
+/// Points all references to the versions in `before` at `version`. Returns whether `spec` changed.
+pub(crate) fn replace(
+    spec: &mut Value,
+    noun: &str,
+    base: &str,
+    before: &[Content],
+    version: &Version,
+) -> bool {
+    let Names { list, id, name } = names(noun);
+    let grants = spec.pointer_mut(&format!("/{list}")).and_then(Value::as_array_mut);
+    let mut has_changed = false;
+    for grant in grants.into_iter().flatten() {
+        let is_earlier = before.iter().any(|one| grant[id] == one.id()) && grant[id] != version.id.as_str();
+        if is_earlier {
+            put(grant, id, version.id.as_str());
+            put(grant, name, base);
+            has_changed = true;
+        }
+    }
+    has_changed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_references_to_earlier_versions_are_replaced() {
+        let grant = |id: &str| json!({"SecretID": id, "SecretName": "key", "File": {"Name": "key"}});
+        let mut spec = json!({"TaskTemplate": {"ContainerSpec": {"Secrets": [grant("a"), grant("x")]}}});
+        let version = Version { id: "b".into(), name: "key.2".into() };
+        let before = [Content { id: Some("a".into()), ..Content::default() }];
+        assert!(replace(&mut spec, "secrets", "key", &before, &version));
+        let grants = &spec["TaskTemplate"]["ContainerSpec"]["Secrets"];
+        assert_eq!((&grants[0]["SecretID"], &grants[0]["SecretName"]), (&json!("b"), &json!("key")));
+        assert_eq!(grants[0]["File"]["Name"], "key");
+        assert_eq!(grants[1], grant("x"));
+        assert!(
+            !replace(&mut spec, "secrets", "key", &before, &version)
+                && !replace(&mut json!({}), "configs", "key", &before, &version)
+        );
+    }
+
+    #[test]
+    fn version_number_is_parsed_from_name() {
+        for (name, number) in [
+            ("key", Some(1)),
+            ("key.2", Some(2)),
+            ("key.17", Some(17)),
+            ("key.1", None),
+            ("key2", None),
+            ("key.x", None),
+            ("other", None),
+        ] {
+            assert_eq!(number_of(name, "key"), number, "{name}");
+        }
+    }
+}
