@@ -1,4 +1,4 @@
-//! The daemon: puts the node, its front doors and its metrics together, and takes them apart at the stop.
+//! The daemon: starts the node, its API listeners and the metrics server, and shuts them down.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -9,19 +9,20 @@ use anyhow::Context as _;
 use rand::RngCore as _;
 use shoal_actors::api::{ApiError, InitOptions, JoinOptions, LocalState, NodeApi as _};
 use shoal_actors::clock::system_clock;
-use shoal_actors::disk::with_room;
-use shoal_actors::engine::EngineDoor;
+use shoal_actors::engine::EngineConnector;
 use shoal_actors::mesh;
 use shoal_actors::node::{
-    ControllerFactory, FigureSource, Measures, Node, NodeConfig as ActorsConfig, Storage,
+    ApiSockets, ControllerFactory, MetricsConfig, MetricsSource, Node, NodeConfig as ActorsConfig, Storage,
 };
-use shoal_actors::raft::check_release;
 use shoal_actors::task_runner::Limits;
 use shoal_core::model::{ClusterSpec, NodeId};
 use shoal_core::task::Controller;
 use shoal_core::time_scale::TimeScale;
-use shoal_net::task_scope::Scope;
-use shoal_net::{EndpointConfig, EventThread, timer_slots};
+use shoal_net::runtime::task_scope::Scope;
+use shoal_net::runtime::timer_slots;
+use shoal_net::{EndpointConfig, EventThread};
+use shoal_raft::check_version;
+use shoal_raft::disk::retry_while_disk_full;
 use shoal_runtime_docker::DockerController;
 use shoal_runtime_process::ProcessController;
 pub use shoal_runtime_process::write_logs;
@@ -29,40 +30,44 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::config::{ApiListen, DataDir, Engine, NodeConfig, Start};
-use crate::engine::DockerDoor;
-use crate::http::{ApiListener, EngineProxy, ListenAddr, ServeOptions, TlsFiles, serve, serve_metrics};
-use crate::process_door::ProcessDoor;
+use crate::engine::DockerConnector;
+use crate::process_logs::ProcessConnector;
+use shoal_api::{ApiListener, EngineProxy, ListenAddr, ServeOptions, TlsFiles, serve, serve_metrics};
+use shoal_config::{ApiListen, DataDir, Engine, NodeConfig, Start};
 
-/// Tries of `--init` and `--join` are this far apart, at first and at most.
+/// Initial and maximum delay between attempts of `--init` and `--join`.
 const START_RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(10));
-/// The clean stop is given up after this long.
+/// Timeout for a graceful shutdown.
 const STOP_MAX: Duration = Duration::from_secs(20);
-/// How often it is looked whether the node can go on.
-const FAILED_LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Systemd answers within this, or is not asked again.
-const SYSTEMCTL_MAX: Duration = Duration::from_secs(1);
+/// Interval between checks for a fatal node failure.
+const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for querying `systemctl`.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The file of measured figures, in the data folder.
-const FIGURES: &str = "figures";
-/// The folder of tasks without an engine, in the data folder.
+/// Name of the metrics history file in the data directory.
+const METRICS_FILE: &str = "metrics";
+/// Subdirectory of the data directory for tasks of the process runtime.
 const PROCESSES: &str = "processes";
-/// Marker file in the data directory: container processes are visible to the daemon.
+/// Marker file in the data directory, indicating that the daemon can see container processes.
 const PROCESS_MARKER: &str = "containers-visible";
-/// The argument with which this program writes the output of tasks without an engine, into the folder that follows.
+/// Name of the read-only socket in the data directory, used if the API has no Unix socket.
+const READ_ONLY_SOCKET: &str = "shoal.sock.ro";
+/// Internal subcommand that writes the logs of process-runtime tasks. It takes the log directory as
+/// its argument.
 pub const WRITE_LOGS: &str = "write-logs";
 
-/// Run the daemon until it is asked to stop (SIGTERM, SIGINT).
+/// Runs the daemon until SIGTERM or SIGINT, or until the node fails.
 ///
 /// # Errors
-/// If the data folder, a port or a socket cannot be had, or what is on disk cannot be read.
+/// Returns an error if the data directory, a port or a socket is unavailable, or the stored state
+/// cannot be read.
 pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
     let mut signals = Signals::new()?;
-    let (folder, node, listeners) = tokio::select! {
+    let (dir, node, listeners) = tokio::select! {
         biased;
-        // A start may wait for space on the disk. Whatever it has done is as after a crash.
-        () = signals.asked() => {
-            tracing::info!("asked to stop before the node had started");
+        // Startup may be waiting for disk space. Cancelling it is as safe as a crash.
+        () = signals.requested() => {
+            tracing::info!("received stop signal during startup");
             return Ok(ExitCode::SUCCESS);
         }
         started = start(&config) => started?,
@@ -71,11 +76,12 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
     for listener in &listeners {
         tracing::info!(api = %listener.addr(), "API ready");
     }
-    let options = ServeOptions::default();
-    let refusals = Box::new(options.refusals.clone());
-    node.metrics().with_registry(|registry| registry.register_collector(refusals));
-    // However much is asked of the API, it holds up nothing that other nodes wait for.
-    let front = EventThread::start("front").context("the API has no thread")?;
+    let options = ServeOptions { dashboard: shoal_dashboard::router(), ..ServeOptions::default() };
+    let rejections = Box::new(options.rejections.clone());
+    node.metrics().with_registry(|registry| registry.register_collector(rejections));
+    // Serve the API on its own thread, so that API load cannot delay the work that other nodes
+    // depend on.
+    let front = EventThread::start("front").context("failed to start the API thread")?;
     let api = front.runtime().spawn(serve(
         listeners,
         Arc::new(node.clone()),
@@ -84,47 +90,47 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
         stopped.clone(),
     ));
     let metrics = start_metrics(&config, &node, &front, stopped.clone()).await?;
-    let entering = actix_rt::spawn(enter(node.clone(), config.clone()));
-    let trimming = front.runtime().spawn(crate::heap::keep_trimmed(node.clone()));
+    let join_task = actix_rt::spawn(enter(node.clone(), config.clone()));
+    let trim_task = front.runtime().spawn(crate::heap::trim_periodically(node.clone()));
     let code = wait(&node, &mut signals).await;
-    entering.abort();
-    trimming.abort();
+    join_task.abort();
+    trim_task.abort();
     let stopping = async {
-        // The API first: nothing is promised that would not be done.
+        // Stop the API first, so that it accepts no requests that would not be carried out.
         let _ = stop.send(true);
         let _ = api.await;
         if let Some(metrics) = metrics {
             let _ = metrics.await;
         }
-        if host_goes_down().await {
-            tracing::info!("the host goes down, and its tasks with it");
+        if is_host_shutting_down().await {
+            tracing::info!("host is shutting down; its tasks will stop");
             node.stop_with_host().await;
         } else {
             node.stop().await;
         }
     };
     if tokio::time::timeout(STOP_MAX, stopping).await.is_err() {
-        tracing::warn!("the clean stop took too long; leaving as it is");
+        tracing::warn!("graceful shutdown timed out; exiting");
     }
-    drop(folder);
+    drop(dir);
     tracing::info!("stopped");
     Ok(code)
 }
 
-/// Everything that may find no space on a disk, and then waits for it.
+/// Performs the startup steps that need disk space, waiting while the disk is full.
 async fn start(config: &NodeConfig) -> anyhow::Result<(DataDir, Node, Vec<ApiListener>)> {
     let open = || std::future::ready(DataDir::open(&config.data_dir));
-    let folder = with_room(&config.data_dir, |_| {}, open).await?;
-    check_release(&config.data_dir.join("raft"))?;
+    let dir = retry_while_disk_full(&config.data_dir, |_| {}, open).await?;
+    check_version(&config.data_dir.join("raft"))?;
     crate::task_cache::set_aside_if_corrupt(&config.data_dir).await?;
     let node = start_node(config).await?;
-    Ok((folder, node, listeners(config).await?))
+    Ok((dir, node, listeners(config).await?))
 }
 
 async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
-    // Tasks of the process runtime would inherit it.
+    // Do not raise the open file limit for the process runtime, whose tasks would inherit it.
     if config.engine != Engine::Process {
-        shoal_net::open_files::raise_limit();
+        shoal_net::limits::open_files::raise_limit();
     }
     let hostname = config.name.clone().map_or_else(hostname, Ok)?;
     let clock = system_clock();
@@ -134,7 +140,7 @@ async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
         scope: Scope::new(),
         clock: clock.clone(),
     };
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
     let names = shoal_net::dns::Config { outside: config.names, ..Default::default() };
     let actors = ActorsConfig {
         data_dir: config.data_dir.clone(),
@@ -148,41 +154,48 @@ async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
         force_new_cluster: config.start == Start::ForceNewCluster,
         socket,
         storage: Storage::default(),
-        limits: Limits::for_processors(processors),
+        limits: Limits::for_cpus(cpu_count),
         membership: None,
-        mesh: Some(mesh::real(processors, config.publish.clone(), names)),
-        engine: Some(door(config)),
-        api_socket: api_socket(config),
-        measures: Some(Measures {
-            file: config.data_dir.join(FIGURES),
-            source: FigureSource::Host { folder: config.data_dir.clone() },
-            ask: crate::outside::ask(),
-            tell: crate::outside::tell(),
+        mesh: Some(mesh::real(cpu_count, config.publish.clone(), names)),
+        engine: Some(engine_connector(config)),
+        api_sockets: api_sockets(config)?,
+        measures: Some(MetricsConfig {
+            file: config.data_dir.join(METRICS_FILE),
+            source: MetricsSource::Host { dir: config.data_dir.clone() },
+            query: crate::http_client::query(),
+            send_webhook: crate::http_client::send_webhook(),
         }),
-        time_scale: TimeScale::USUAL,
+        time_scale: TimeScale::DEFAULT,
     };
-    let node = Node::start(actors).await.context("the node cannot start")?;
+    let node = Node::start(actors).await.context("failed to start the node")?;
     tracing::info!(listen = %config.listen, engine = %config.engine, data = %config.data_dir.display(), "node started");
     Ok(node)
 }
 
-/// The first unix socket of the API.
-fn api_socket(config: &NodeConfig) -> Option<String> {
-    config.api.iter().find_map(|listen| match listen {
-        ApiListen::Unix(path) => std::path::absolute(path).ok()?.to_str().map(str::to_owned),
+/// Returns the sockets that tasks may mount, or `None` if tasks are plain processes.
+fn api_sockets(config: &NodeConfig) -> anyhow::Result<Option<ApiSockets>> {
+    let Some(engine) = engine_socket(config) else { return Ok(None) };
+    let unix = config.api.iter().filter_map(|listen| match listen {
+        ApiListen::Unix(path) => Some(std::path::absolute(path)),
         ApiListen::Tcp(_) => None,
-    })
+    });
+    let full: Vec<_> = unix.collect::<Result<_, _>>()?;
+    let read_only = match full.first() {
+        Some(path) => path.with_added_extension("ro"),
+        None => std::path::absolute(config.data_dir.join(READ_ONLY_SOCKET))?,
+    };
+    Ok(Some(ApiSockets { full, read_only, engine }))
 }
 
-fn door(config: &NodeConfig) -> Arc<dyn EngineDoor> {
+fn engine_connector(config: &NodeConfig) -> Arc<dyn EngineConnector> {
     match &config.engine {
-        Engine::Docker(path) => Arc::new(DockerDoor(path.clone())),
-        Engine::Process => Arc::new(ProcessDoor(config.data_dir.join(PROCESSES))),
+        Engine::Docker(path) => Arc::new(DockerConnector(path.clone())),
+        Engine::Process => Arc::new(ProcessConnector(config.data_dir.join(PROCESSES))),
     }
 }
 
 fn hostname() -> anyhow::Result<String> {
-    let name = nix::unistd::gethostname().context("the host's name cannot be had: say one with --name")?;
+    let name = nix::unistd::gethostname().context("failed to get the hostname (specify one with --name)")?;
     Ok(name.to_string_lossy().into_owned())
 }
 
@@ -205,26 +218,30 @@ async fn controller(config: &NodeConfig, hostname: &str) -> anyhow::Result<Contr
             }))
         }
         Engine::Process => {
-            let folder = config.data_dir.join(PROCESSES);
-            // Fails now rather than at the first join if the folder cannot be made.
-            make_folder(&folder).await.with_context(|| format!("--engine process: {}", folder.display()))?;
-            Ok(Arc::new(move |node| -> Arc<dyn Controller> { process_runtime(&folder, node, &hostname) }))
+            let dir = config.data_dir.join(PROCESSES);
+            // Create the directory now, so that a failure shows at startup rather than at the first
+            // join.
+            create_private_dir(&dir).await.with_context(|| {
+                format!("failed to create directory {} for --engine process", dir.display())
+            })?;
+            Ok(Arc::new(move |node| -> Arc<dyn Controller> { process_runtime(&dir, node, &hostname) }))
         }
     }
 }
 
-async fn make_folder(folder: &Path) -> std::io::Result<()> {
-    with_room(folder, |_| {}, || std::future::ready(std::fs::create_dir_all(folder))).await
+async fn create_private_dir(dir: &Path) -> std::io::Result<()> {
+    retry_while_disk_full(dir, |_| {}, || std::future::ready(std::fs::create_dir_all(dir))).await
 }
 
-fn process_runtime(folder: &Path, node: NodeId, hostname: &str) -> Arc<dyn Controller> {
-    // The running program, also after another was installed in its place.
+fn process_runtime(dir: &Path, node: NodeId, hostname: &str) -> Arc<dyn Controller> {
+    // `/proc/self/exe` is the running binary, even after an upgrade has replaced the file.
     let log_writer = vec!["/proc/self/exe".to_owned(), WRITE_LOGS.to_owned()];
-    match ProcessController::open(folder, node, hostname, log_writer) {
+    match ProcessController::open(dir, node, hostname, log_writer) {
         Ok(runtime) => Arc::new(runtime),
-        // The folder was there at the start: whoever removed it must put it back, and the node be started anew.
+        // The directory was created at startup, so it has since become unusable. The operator must
+        // restore it and restart the node.
         Err(error) => {
-            tracing::error!(%error, folder = %folder.display(), "the process runtime cannot use its folder");
+            tracing::error!(%error, dir = %dir.display(), "failed to open the process runtime directory");
             std::process::exit(1)
         }
     }
@@ -240,17 +257,26 @@ async fn listeners(config: &NodeConfig) -> anyhow::Result<Vec<ApiListener>> {
     for listen in &config.api {
         listeners.push(match listen {
             ApiListen::Unix(path) => {
-                let folder = path.parent().unwrap_or(path);
-                make_folder(folder).await.with_context(|| format!("--api: {}", folder.display()))?;
+                let dir = path.parent().unwrap_or(path);
+                create_private_dir(dir)
+                    .await
+                    .with_context(|| format!("failed to create directory {} for --api", dir.display()))?;
                 let addr = ListenAddr::Unix(path.clone());
-                with_room(folder, |_| {}, || ApiListener::bind(&addr, None)).await?
+                retry_while_disk_full(dir, |_| {}, || ApiListener::bind(&addr, None)).await?
             }
             ApiListen::Tcp(addr) => ApiListener::bind(&ListenAddr::Tcp(*addr), tls.as_ref()).await?,
         });
     }
+    if let Some(ApiSockets { read_only, .. }) = api_sockets(config)? {
+        let addr = ListenAddr::Unix(read_only.clone());
+        let directory = read_only.parent().unwrap_or(&read_only);
+        listeners.push(
+            retry_while_disk_full(directory, |_| {}, || ApiListener::bind(&addr, None)).await?.read_only(),
+        );
+    }
     if let Some(addr) = config.ui {
         let listener = ApiListener::bind(&ListenAddr::Tcp(addr), tls.as_ref()).await?;
-        listeners.push(listener.for_page());
+        listeners.push(listener.dashboard_only());
     }
     Ok(listeners)
 }
@@ -270,16 +296,19 @@ async fn start_metrics(
             let _ = sender.send(Ok(at));
         };
         if let Err(error) = serve_metrics(addr, render, stopped, bound).await {
-            tracing::error!(%addr, %error, "metrics are not served");
+            tracing::error!(%addr, %error, "failed to serve metrics");
         }
     });
     let at: Result<std::net::SocketAddr, ()> = receiver.await.unwrap_or(Err(()));
-    let at = at.map_err(|()| anyhow::anyhow!("--metrics {addr}: the address is in use or refused"))?;
+    let at = at.map_err(|()| {
+        anyhow::anyhow!("failed to listen on --metrics {addr}: the address is in use or unavailable")
+    })?;
     tracing::info!(metrics = %at, "metrics ready");
     Ok(Some(serving))
 }
 
-/// `--init` and `--join`, for a node that is in no cluster yet. Tried again until it works or cannot.
+/// Performs `--init` or `--join` if the node is not in a cluster. Retries until it succeeds or
+/// fails permanently.
 async fn enter(node: Node, config: NodeConfig) {
     let mut delay = START_RETRY.0;
     loop {
@@ -305,18 +334,20 @@ async fn enter(node: Node, config: NodeConfig) {
             }),
         };
         match result.await {
-            Ok(id) => return tracing::info!(node = %id, "member of the cluster"),
+            Ok(id) => return tracing::info!(node = %id, "node is a cluster member"),
             Err(error @ (ApiError::Invalid(_) | ApiError::Conflict(_))) => {
-                return tracing::error!(%error, "cannot enter the cluster; waiting for the API");
+                return tracing::error!(%error, "failed to initialize or join the cluster; waiting for an API request");
             }
-            Err(error) => tracing::warn!(%error, again_in = ?delay, "not in the cluster yet"),
+            Err(error) => {
+                tracing::warn!(%error, retry_in = ?delay, "failed to initialize or join the cluster; retrying")
+            }
         }
         tokio::time::sleep(delay).await;
         delay = (delay * 2).min(START_RETRY.1);
     }
 }
 
-/// What asks the daemon to stop.
+/// The signals that stop the daemon.
 struct Signals {
     term: Signal,
     int: Signal,
@@ -327,7 +358,7 @@ impl Signals {
         Ok(Self { term: signal(SignalKind::terminate())?, int: signal(SignalKind::interrupt())? })
     }
 
-    async fn asked(&mut self) {
+    async fn requested(&mut self) {
         tokio::select! {
             biased;
             _ = self.term.recv() => {}
@@ -336,15 +367,16 @@ impl Signals {
     }
 }
 
-/// Until a signal comes, or the node cannot go on (then a restart may help, and an exit code says so).
+/// Waits for a stop signal or a fatal node failure. A failure returns a non-zero exit code, since a
+/// restart may help.
 async fn wait(node: &Node, signals: &mut Signals) -> ExitCode {
     loop {
         tokio::select! {
             biased;
-            () = signals.asked() => break,
-            () = tokio::time::sleep_until(timer_slots::end_of(FAILED_LOOK_EVERY)) => {
+            () = signals.requested() => break,
+            () = tokio::time::sleep_until(timer_slots::end_of(FAILURE_CHECK_INTERVAL)) => {
                 if let Some(why) = node.failed() {
-                    tracing::error!(why, "the node cannot go on");
+                    tracing::error!(why, "node failed; exiting");
                     return ExitCode::FAILURE;
                 }
             }
@@ -354,13 +386,13 @@ async fn wait(node: &Node, signals: &mut Signals) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Whether systemd stops the whole host, and the engine's containers with it.
-async fn host_goes_down() -> bool {
+/// Returns whether systemd is shutting down the host, which also stops the engine's containers.
+async fn is_host_shutting_down() -> bool {
     if !Path::new("/run/systemd/system").exists() {
         return false;
     }
-    let asked =
+    let requested =
         tokio::process::Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
-    let answer = tokio::time::timeout(SYSTEMCTL_MAX, asked).await;
-    answer.is_ok_and(|answer| answer.is_ok_and(|answer| answer.stdout.trim_ascii() == b"stopping"))
+    let response = tokio::time::timeout(SYSTEMCTL_TIMEOUT, requested).await;
+    response.is_ok_and(|response| response.is_ok_and(|response| response.stdout.trim_ascii() == b"stopping"))
 }

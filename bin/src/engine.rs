@@ -1,5 +1,6 @@
-//! The node's container engine as managers and other nodes reach it.
+//! Access to this node's container engine on behalf of managers and other nodes.
 
+mod images;
 mod log_file;
 
 use std::io;
@@ -7,67 +8,57 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use bytes::{Bytes, BytesMut};
-use http_body_util::{BodyExt as _, Full, Limited, StreamBody};
-use hyper::body::{Body, Frame, Incoming};
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper::body::Incoming;
 use hyper::client::conn::http1;
-use hyper::header::{CONTENT_TYPE, HOST};
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::header::HOST;
+use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use shoal_actors::engine::{EngineConnection, EngineDoor};
+use shoal_actors::engine::{EngineConnection, EngineConnector, InspectedImage};
+use shoal_core::image::ImageArchive;
+use shoal_core::model::NodeId;
 use shoal_core::task::BoxFuture;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadBuf};
 use tokio::net::UnixStream;
 
 use self::log_file::{Inspected, LogRequest};
 
-/// Bytes of an archive that are on their way at once.
+/// Size of the buffer between a log file and its reader.
 const BUFFER_BYTES: usize = 256 << 10;
-/// Bytes of what an engine says to an archive: a line for each layer, and the error in the last.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of a JSON response.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// A Docker engine, by its unix socket.
-pub(crate) struct DockerDoor(pub(crate) PathBuf);
+/// A Docker engine, reached through its Unix socket.
+pub(crate) struct DockerConnector(pub(crate) PathBuf);
 
-impl EngineDoor for DockerDoor {
+impl EngineConnector for DockerConnector {
     fn open(&self) -> BoxFuture<'_, io::Result<EngineConnection>> {
         Box::pin(async {
-            let engine = Way::Engine(UnixStream::connect(&self.0).await?);
-            Ok(Box::new(Connection { way: engine, socket: self.0.clone(), is_new: true, reader: None })
+            let engine = ConnectionTarget::Engine(UnixStream::connect(&self.0).await?);
+            Ok(Box::new(Connection { target: engine, socket: self.0.clone(), is_new: true, reader: None })
                 as EngineConnection)
         })
+    }
+
+    fn inspect_image<'a>(
+        &'a self,
+        engine: EngineConnection,
+        node: NodeId,
+        name: &'a str,
+    ) -> BoxFuture<'a, io::Result<Option<InspectedImage>>> {
+        Box::pin(images::inspect(engine, node, name))
     }
 
     fn save_image<'a>(
         &'a self,
         engine: EngineConnection,
-        image: &'a str,
-    ) -> BoxFuture<'a, io::Result<Option<EngineConnection>>> {
-        Box::pin(async move {
-            let name = utf8_percent_encode(image, NON_ALPHANUMERIC);
-            let empty = Full::new(Bytes::new());
-            let answer = ask(engine, Method::GET, &format!("/images/{name}/get"), empty).await?;
-            match answer.status() {
-                StatusCode::OK => {}
-                StatusCode::NOT_FOUND => return Ok(None),
-                status => return Err(io::Error::other(format!("the engine answers {status}"))),
-            }
-            let (near, mut far) = tokio::io::duplex(BUFFER_BYTES);
-            let mut body = answer.into_body();
-            tokio::spawn(async move {
-                while let Some(Ok(frame)) = body.frame().await {
-                    let Ok(bytes) = frame.into_data() else { continue };
-                    if far.write_all(&bytes).await.is_err() {
-                        return;
-                    }
-                }
-            });
-            Ok(Some(Box::new(near) as EngineConnection))
-        })
+        name: &'a str,
+    ) -> BoxFuture<'a, io::Result<Box<dyn ImageArchive>>> {
+        Box::pin(images::save(engine, name))
     }
 
-    fn data_folder(&self) -> BoxFuture<'_, io::Result<Option<PathBuf>>> {
+    fn data_root(&self) -> BoxFuture<'_, io::Result<Option<PathBuf>>> {
         #[derive(serde::Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Info {
@@ -75,65 +66,47 @@ impl EngineDoor for DockerDoor {
         }
         Box::pin(async { Ok(Some(get::<Info>(&self.0, "/info").await?.docker_root_dir)) })
     }
-
-    fn load_images(&self, archive: EngineConnection) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(async move {
-            let frames = futures_util::stream::try_unfold(archive, |mut archive| async move {
-                let mut bytes = BytesMut::with_capacity(BUFFER_BYTES);
-                let read = archive.read_buf(&mut bytes).await?;
-                Ok::<_, io::Error>((read > 0).then(|| (Frame::data(bytes.freeze()), archive)))
-            });
-            let body = StreamBody::new(Box::pin(frames));
-            let answer = ask(self.open().await?, Method::POST, "/images/load?quiet=1", body).await?;
-            let status = answer.status();
-            let said = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-            let said = said.map_err(io::Error::other)?.to_bytes();
-            // An engine has begun its answer by the time that it finds a fault.
-            let said = String::from_utf8_lossy(&said);
-            if status == StatusCode::OK && !said.contains("\"errorDetail\"") {
-                return Ok(());
-            }
-            Err(io::Error::other(format!("the engine answers {status}: {}", said.trim())))
-        })
-    }
 }
 
-/// Where a connection leads.
-enum Way {
+/// The target of a `Connection`.
+enum ConnectionTarget {
     Engine(UnixStream),
-    /// To what reads a log on the engine's behalf.
+    /// A pipe to the task that serves a log request in place of the engine.
     Log(DuplexStream),
 }
 
-/// A connection to the engine, which a request for a whole log turns to the log's file.
+/// A connection to the engine. A request for a container's entire log is served from its log files
+/// instead.
 struct Connection {
-    way: Way,
+    target: ConnectionTarget,
     socket: PathBuf,
-    /// Whether nothing was sent yet.
+    /// Whether nothing has been written yet.
     is_new: bool,
-    /// Who waits for an answer before anything was asked.
+    /// Waker of a read that started before the first write.
     reader: Option<Waker>,
 }
 
 impl Connection {
     fn turn(&mut self, request: LogRequest, head: &[u8]) {
         let (near, far) = tokio::io::duplex(BUFFER_BYTES);
-        if let Way::Engine(engine) = std::mem::replace(&mut self.way, Way::Log(near)) {
+        if let ConnectionTarget::Engine(engine) =
+            std::mem::replace(&mut self.target, ConnectionTarget::Log(near))
+        {
             let (socket, head) = (self.socket.clone(), head.to_vec());
             tokio::spawn(async move {
                 if let Err(error) = read_log(&socket, request, engine, &head, far).await {
-                    tracing::debug!(%error, "whoever read a log is gone");
+                    tracing::debug!(%error, "log stream ended with an error");
                 }
             });
         }
-        // The answer comes from elsewhere than where it is waited for.
+        // A pending read is registered with the old stream, so wake it to poll the new one.
         if let Some(reader) = self.reader.take() {
             reader.wake();
         }
     }
 }
 
-/// Answer from the log's file, or let the engine do it.
+/// Serves a log request from the log files, or forwards it to the engine if that is not possible.
 async fn read_log(
     socket: &Path,
     request: LogRequest,
@@ -144,7 +117,7 @@ async fn read_log(
     let path = format!("/containers/{}/json", request.container);
     let inspected = get::<Inspected>(socket, &path);
     if let Some(files) = inspected.await.ok().and_then(|inspected| inspected.files()) {
-        return log_file::answer(request, files, to).await;
+        return log_file::respond(request, files, to).await;
     }
     engine.write_all(head).await?;
     tokio::io::copy_bidirectional(&mut to, &mut engine).await.map(drop)
@@ -159,9 +132,9 @@ impl AsyncRead for Connection {
         if self.is_new {
             self.reader = Some(cx.waker().clone());
         }
-        match &mut self.way {
-            Way::Engine(engine) => Pin::new(engine).poll_read(cx, buf),
-            Way::Log(log) => Pin::new(log).poll_read(cx, buf),
+        match &mut self.target {
+            ConnectionTarget::Engine(engine) => Pin::new(engine).poll_read(cx, buf),
+            ConnectionTarget::Log(log) => Pin::new(log).poll_read(cx, buf),
         }
     }
 }
@@ -174,53 +147,47 @@ impl AsyncWrite for Connection {
             self.turn(request, buf);
             return Poll::Ready(Ok(buf.len()));
         }
-        match &mut self.way {
-            Way::Engine(engine) => Pin::new(engine).poll_write(cx, buf),
-            Way::Log(log) => Pin::new(log).poll_write(cx, buf),
+        match &mut self.target {
+            ConnectionTarget::Engine(engine) => Pin::new(engine).poll_write(cx, buf),
+            ConnectionTarget::Log(log) => Pin::new(log).poll_write(cx, buf),
         }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.way {
-            Way::Engine(engine) => Pin::new(engine).poll_flush(cx),
-            Way::Log(log) => Pin::new(log).poll_flush(cx),
+        match &mut self.target {
+            ConnectionTarget::Engine(engine) => Pin::new(engine).poll_flush(cx),
+            ConnectionTarget::Log(log) => Pin::new(log).poll_flush(cx),
         }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.way {
-            Way::Engine(engine) => Pin::new(engine).poll_shutdown(cx),
-            Way::Log(log) => Pin::new(log).poll_shutdown(cx),
+        match &mut self.target {
+            ConnectionTarget::Engine(engine) => Pin::new(engine).poll_shutdown(cx),
+            ConnectionTarget::Log(log) => Pin::new(log).poll_shutdown(cx),
         }
     }
 }
 
-/// What an engine answers as JSON.
+/// Sends a GET request to the engine and parses the JSON response.
 async fn get<T: serde::de::DeserializeOwned>(socket: &Path, path: &str) -> io::Result<T> {
-    let connection = Box::new(UnixStream::connect(socket).await?);
-    let answer = ask(connection, Method::GET, path, Full::new(Bytes::new())).await?;
-    let said = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-    Ok(serde_json::from_slice(&said.map_err(io::Error::other)?.to_bytes())?)
+    let response = send_get(Box::new(UnixStream::connect(socket).await?), path).await?;
+    read_json(response).await
 }
 
-/// Ask an engine over this connection.
-async fn ask<B>(
-    connection: EngineConnection,
-    method: Method,
-    path: &str,
-    body: B,
-) -> io::Result<Response<Incoming>>
-where
-    B: Body<Data = Bytes> + Send + 'static,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
-    let (mut sender, driving) = http1::handshake(TokioIo::new(connection)).await.map_err(io::Error::other)?;
+async fn read_json<T: serde::de::DeserializeOwned>(response: Response<Incoming>) -> io::Result<T> {
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+    // The parser's message would quote the response, which may come from a worker.
+    serde_json::from_slice(&body.map_err(io::Error::other)?.to_bytes())
+        .map_err(|_| io::Error::other("the engine sent an invalid response"))
+}
+
+async fn send_get(connection: EngineConnection, path: &str) -> io::Result<Response<Incoming>> {
+    let (mut sender, driver) = http1::handshake(TokioIo::new(connection)).await.map_err(io::Error::other)?;
     tokio::spawn(async move {
-        if let Err(error) = driving.await {
-            tracing::debug!(%error, "a connection to an engine ended in an error");
+        if let Err(error) = driver.await {
+            tracing::debug!(%error, "engine connection failed");
         }
     });
-    let request = Request::builder().method(method).uri(path).header(HOST, "docker");
-    let request = request.header(CONTENT_TYPE, "application/x-tar").body(body).map_err(io::Error::other)?;
-    sender.send_request(request).await.map_err(io::Error::other)
+    let request = Request::get(path).header(HOST, "docker").body(Empty::<Bytes>::new());
+    sender.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)
 }

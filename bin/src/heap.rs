@@ -1,15 +1,17 @@
-//! Gives freed memory back to the host. By itself glibc returns only the end of a heap, so a worker would stay as large as its busiest moment.
+//! Returns freed memory to the OS. By itself, glibc only trims the top of a heap, so a worker's
+//! memory usage would otherwise stay at its peak.
 
 use std::time::Duration;
 
 use shoal_actors::node::Node;
 
-const TRIM_EVERY: Duration = Duration::from_secs(15);
+const TRIM_INTERVAL: Duration = Duration::from_secs(15);
 
-/// It ends with its task. A manager is left alone: the walk through its large heap would hold up consensus.
-pub(crate) async fn keep_trimmed(node: Node) {
+/// Trims the heap periodically until cancelled. Managers are skipped, because walking their large
+/// heap would stall Raft.
+pub(crate) async fn trim_periodically(node: Node) {
     loop {
-        tokio::time::sleep(TRIM_EVERY).await;
+        tokio::time::sleep(TRIM_INTERVAL).await;
         if node.raft().is_none() {
             trim();
         }
@@ -18,7 +20,8 @@ pub(crate) async fn keep_trimmed(node: Node) {
 
 fn trim() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: it takes no pointer, and touches free memory alone, under the allocator's own locks.
+    // SAFETY: `malloc_trim` takes no pointer and only touches free memory, under the allocator's
+    // locks.
     unsafe {
         libc::malloc_trim(0);
     }

@@ -1,17 +1,12 @@
-//! The daemon `node` and the command line `shoal`.
+//! Assembles the `node` daemon from the actors, the API server and the container runtimes.
+//!
+//! [`daemon::run`] is the entry point. The `shoal` CLI is in the `shoal-cli` package.
 
-pub mod cli;
-pub mod config;
 pub mod daemon;
-pub mod demo;
 mod engine;
-mod frames;
 mod heap;
-pub mod http;
-mod likeness;
+mod http_client;
 pub mod logs;
-mod measured;
-mod outside;
 pub mod priority;
-mod process_door;
+mod process_logs;
 pub mod task_cache;

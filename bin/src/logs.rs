@@ -7,9 +7,9 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Layer as _, fmt};
 
-use crate::config::LogFormat;
+use shoal_config::LogFormat;
 
-/// Begin logging. A second call changes nothing.
+/// Initializes logging. Later calls have no effect.
 pub fn init(format: LogFormat, filter: Targets) {
     let layer = fmt::layer().with_writer(std::io::stderr);
     let layer = match format {
@@ -17,6 +17,6 @@ pub fn init(format: LogFormat, filter: Targets) {
         LogFormat::Text => layer.with_ansi(std::io::stderr().is_terminal()).boxed(),
     };
     if tracing_subscriber::registry().with(layer.with_filter(filter)).try_init().is_err() {
-        tracing::debug!("logging was set up already");
+        tracing::debug!("logging is already initialized");
     }
 }

@@ -1,14 +1,17 @@
-//! The node goes before what it runs: a host whose containers take every processor must still say that it lives,
-//! or its tasks would be moved to hosts that then fare no better.
+//! Raises the daemon's CPU priority above that of its tasks.
+//!
+//! A node whose containers saturate the CPU must keep sending heartbeats. Otherwise its tasks would
+//! be moved to other nodes and overload those too.
 
-/// As other daemons that a host stands on; the process runtime starts its tasks without it.
+/// A typical nice value for essential system daemons. The process runtime resets it for tasks.
 const NICE: libc::c_int = -10;
 
-/// Ask the kernel for it. Threads that start later inherit it; without the right to ask, all stays as it is.
+/// Raises the priority of this thread and of threads that it starts later. Does nothing if the
+/// process lacks the privilege.
 pub fn raise() {
-    // SAFETY: takes numbers alone; 0 is the calling thread.
+    // SAFETY: the call takes no pointers. ID 0 refers to the calling thread.
     if unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) } != 0 {
         let error = std::io::Error::last_os_error();
-        tracing::debug!(%error, "the node runs with no more priority than what it starts");
+        tracing::debug!(%error, "failed to raise the daemon's scheduling priority");
     }
 }

@@ -10,13 +10,13 @@ use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use shoal_actors::disk::corrupt::set_aside;
 use shoal_actors::task_runner::RedbTaskStore;
+use shoal_raft::disk::corrupt::quarantine;
 
-/// The internal subcommand that runs [`verify`] on the path that follows it.
+/// Internal subcommand that runs [`verify`]. Its argument is the path of the cache.
 pub const VERIFY: &str = "verify-task-cache";
 const EXIT_CORRUPT: u8 = 65;
-/// Corruption may send the check into an endless loop.
+/// Timeout for the check, because a corrupt file may send it into an endless loop.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Entry point of the child process. Prints the cause of a failure and never modifies the file.
@@ -25,7 +25,8 @@ pub fn verify(path: &Path) -> ExitCode {
     fn report(cause: &dyn std::fmt::Display) {
         let _ = writeln!(std::io::stderr(), "{cause}");
     }
-    // Exiting avoids a core dump. The panic message may quote the file, which holds credentials.
+    // The file holds credentials, so do not print the panic message, which may quote it. Exit
+    // directly to avoid a core dump.
     std::panic::set_hook(Box::new(|_| {
         report(&"invalid database structure");
         std::process::exit(EXIT_CORRUPT.into());
@@ -39,7 +40,7 @@ pub fn verify(path: &Path) -> ExitCode {
     if is_corrupt { ExitCode::from(EXIT_CORRUPT) } else { ExitCode::FAILURE }
 }
 
-/// Sets the task cache aside if it is corrupt. The node then rebuilds it from the leader's
+/// Moves the task cache aside if it is corrupt. The node then rebuilds it from the leader's
 /// assignments and adopts its running containers.
 pub(crate) async fn set_aside_if_corrupt(data_dir: &Path) -> anyhow::Result<()> {
     let path = data_dir.join(RedbTaskStore::FILE);
@@ -48,8 +49,8 @@ pub(crate) async fn set_aside_if_corrupt(data_dir: &Path) -> anyhow::Result<()> 
     }
     match find_corruption(&path).await {
         Ok(None) => {}
-        Ok(Some(cause)) => set_aside(&path, &cause).with_context(|| {
-            format!("failed to set corrupt {} aside (delete it and restart the daemon)", path.display())
+        Ok(Some(cause)) => quarantine(&path, &cause).with_context(|| {
+            format!("failed to move corrupt file {} aside (delete it and restart the daemon)", path.display())
         })?,
         Err(error) => tracing::warn!(%error, file = %path.display(), "failed to verify the task cache"),
     }

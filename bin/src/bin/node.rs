@@ -1,34 +1,41 @@
-//! The binary `node`: reads its configuration, sets up logs, and hands over to the daemon.
+//! The `node` binary: loads the configuration, sets up logging and runs the daemon.
 
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use shoal::config::{ConfigError, NodeConfig};
 use shoal::daemon::{WRITE_LOGS, write_logs};
 use shoal::task_cache;
+use shoal_config::{ConfigError, NodeConfig};
+use shoal_dashboard::{EMULATE_TERMINAL, emulate_terminal};
 
-/// Exit code for a configuration that is refused: with it the systemd unit does not start the node again.
+/// Exit code for an invalid configuration. The systemd unit does not restart the node after it.
 const USAGE: u8 = 2;
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
-    if let [_, verb, folder] = &args[..]
-        && verb == WRITE_LOGS
+    if let [_, mode, dir] = &args[..]
+        && mode == WRITE_LOGS
     {
-        return write_logs(folder.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+        return write_logs(dir.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     if let [_, subcommand, path] = &args[..]
         && subcommand == task_cache::VERIFY
     {
         return task_cache::verify(path.as_ref());
     }
-    shoal::http::inherit();
+    if let [_, subcommand, rows, columns] = &args[..]
+        && subcommand == EMULATE_TERMINAL
+    {
+        let ended = emulate_terminal(&rows.to_string_lossy(), &columns.to_string_lossy());
+        return ended.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
+    shoal_api::inherit();
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
     match NodeConfig::load(&args, &environment) {
         Ok(config) => run(config),
-        Err(error) => refuse(&error),
+        Err(error) => reject(&error),
     }
 }
 
@@ -36,25 +43,25 @@ fn run(config: NodeConfig) -> ExitCode {
     shoal::logs::init(config.log_format, config.log_level.clone());
     shoal::priority::raise();
     let daemon = async {
-        shoal_net::timer_slots::actors_begin();
+        shoal_net::runtime::timer_slots::init_actor_slots();
         shoal::daemon::run(config).await
     };
     match actix_rt::System::new().block_on(daemon) {
         Ok(code) => code,
         Err(error) => {
-            tracing::error!(error = format!("{error:#}"), "the daemon ends");
+            tracing::error!(error = format!("{error:#}"), "daemon exited with an error");
             ExitCode::FAILURE
         }
     }
 }
 
-fn refuse(error: &ConfigError) -> ExitCode {
+fn reject(error: &ConfigError) -> ExitCode {
     if error.is_help() {
-        shoal::cli::print(&error.to_string());
+        shoal_cli::print(&error.to_string());
         return ExitCode::SUCCESS;
     }
-    // Nobody may be there to read it.
+    // Ignore write errors: stderr may be closed.
     let why = error.to_string();
     let _ = writeln!(std::io::stderr(), "node: {}", why.trim_start_matches("error: ").trim_end());
-    if error.may_pass() { ExitCode::FAILURE } else { ExitCode::from(USAGE) }
+    if error.is_transient() { ExitCode::FAILURE } else { ExitCode::from(USAGE) }
 }

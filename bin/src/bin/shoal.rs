@@ -1,7 +1,7 @@
-//! The binary `shoal`: the command line.
+//! The `shoal` CLI binary.
 
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    shoal::cli::run(std::env::args_os().collect())
+    shoal_cli::run(std::env::args_os().collect())
 }

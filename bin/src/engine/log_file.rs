@@ -1,7 +1,8 @@
-//! The log of a container from the file of the engine's usual driver. The engine takes some microseconds for each line of it, and gives
-//! it in one piece each: what many containers have said would keep its host busy for minutes.
+//! Serves a container's log directly from the files of the `json-file` driver. The engine takes
+//! several microseconds per line and sends each line separately, so the logs of many containers
+//! would keep the host busy for minutes.
 //!
-//! Whatever is unusual (another driver, a terminal, compressed files, a host whose files are not ours) is left to the engine.
+//! All other cases are left to the engine: other drivers, TTYs, compressed or inaccessible files.
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -14,48 +15,50 @@ use serde::Deserialize;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::mpsc;
 
-use crate::frames;
+use shoal_api_types::frames;
 
 const DRIVER: &str = "json-file";
-/// What is read at once.
+/// Size of the file read buffer.
 const READ_BYTES: usize = 256 << 10;
-/// What is passed on at once.
+/// Target size of a response chunk.
 const PART_BYTES: usize = 64 << 10;
-/// Parts that wait for a slow reader.
+/// Maximum number of chunks queued for a slow reader.
 const QUEUE: usize = 4;
-/// Engines cut lines at 16 KiB; each byte may be written as six.
+/// Maximum line length in the file. Engines split lines at 16 KiB, and JSON escaping can turn each
+/// byte into six.
 const LINE_BYTES_MAX: u64 = 256 << 10;
-/// Older files of one container.
+/// Maximum number of rotated log files per container.
 const FILES_MAX: usize = 100;
 const HEAD: &[u8] =
     b"HTTP/1.1 200 OK\r\nContent-Type: application/vnd.docker.raw-stream\r\nConnection: close\r\n\r\n";
 
-/// A request for all that a container has said so far.
+/// A request for a container's entire log, without `follow`, `tail` or `since`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LogRequest {
-    /// As in the request, escapes included.
+    /// Container ID or name, still percent-encoded.
     pub(super) container: String,
     streams: Vec<&'static str>,
-    has_times: bool,
+    has_timestamps: bool,
 }
 
 impl LogRequest {
-    /// From the first bytes of a connection; none if they are anything else.
+    /// Parses the first bytes of a connection. Returns `None` if they are not a supported log
+    /// request.
     pub(super) fn read(bytes: &[u8]) -> Option<Self> {
         let line = bytes.split(|byte| *byte == b'\r').next()?;
         let address =
             std::str::from_utf8(line).ok()?.strip_prefix("GET /containers/")?.strip_suffix(" HTTP/1.1")?;
-        // Whoever sends more than the head wants something else.
+        // Require a complete request head with nothing after it.
         if !bytes.ends_with(b"\r\n\r\n") {
             return None;
         }
         let (container, query) = address.split_once("/logs?")?;
-        let mut wanted = Self { container: container.to_owned(), streams: Vec::new(), has_times: false };
+        let mut wanted = Self { container: container.to_owned(), streams: Vec::new(), has_timestamps: false };
         for pair in query.split('&') {
             match pair {
                 "stdout=1" => wanted.streams.push("stdout"),
                 "stderr=1" => wanted.streams.push("stderr"),
-                "timestamps=1" => wanted.has_times = true,
+                "timestamps=1" => wanted.has_timestamps = true,
                 "stdout=0" | "stderr=0" | "timestamps=0" | "follow=0" | "details=0" => {}
                 _ => return None,
             }
@@ -63,7 +66,8 @@ impl LogRequest {
         (!container.contains('/')).then_some(wanted)
     }
 
-    /// Write one line of the file as engines do; false if it cannot be read.
+    /// Converts one line of the file into a Docker log frame. Returns `false` if it is invalid
+    /// JSON.
     fn line(&self, line: &[u8], out: &mut BytesMut) -> bool {
         let Ok(entry) = serde_json::from_slice::<Entry<'_>>(line) else { return false };
         if !self.streams.contains(&&*entry.stream) {
@@ -71,7 +75,7 @@ impl LogRequest {
         }
         let stream = if entry.stream == "stderr" { 2 } else { 1 };
         let text = entry.log.as_bytes();
-        if self.has_times {
+        if self.has_timestamps {
             frames::put(stream, &[entry.time.as_bytes(), b" ", text], out);
         } else {
             frames::put(stream, &[text], out);
@@ -90,7 +94,7 @@ struct Entry<'a> {
     time: Cow<'a, str>,
 }
 
-/// What an engine tells of a container, as far as it matters here.
+/// The fields of a container inspect response that are needed to read its log files.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct Inspected {
@@ -119,7 +123,8 @@ struct LogConfig {
 }
 
 impl Inspected {
-    /// The container's files, the oldest first; none if the engine has to be asked.
+    /// Opens the container's log files, oldest first. Returns `None` if the engine must serve the
+    /// log.
     pub(super) fn files(&self) -> Option<Vec<File>> {
         if self.config.tty || self.host_config.log_config.kind != DRIVER || self.log_path.is_empty() {
             return None;
@@ -137,15 +142,15 @@ impl Inspected {
             }
         }
         files.reverse();
-        // One that was renamed while they were opened is there twice.
+        // If the log was rotated in the meantime, the same file was opened twice.
         let numbers: Result<std::collections::BTreeSet<u64>, _> =
             files.iter().map(|file| file.metadata().map(|data| data.ino())).collect();
         (numbers.ok()?.len() == files.len()).then_some(files)
     }
 }
 
-/// Answer with what is in the files.
-pub(super) async fn answer(
+/// Writes an HTTP response with the contents of the log files.
+pub(super) async fn respond(
     request: LogRequest,
     files: Vec<File>,
     mut to: impl tokio::io::AsyncWrite + Unpin,
@@ -169,20 +174,21 @@ fn read(request: &LogRequest, mut file: impl BufRead, parts: &mpsc::Sender<Bytes
     let (mut line, mut out) = (Vec::new(), BytesMut::with_capacity(PART_BYTES * 2));
     loop {
         line.clear();
-        let is_whole =
+        let is_complete =
             file.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line)? > 0 && line.ends_with(b"\n");
-        // The end, or a line that the engine writes just now. A broken line of a full disk is passed over.
-        if is_whole && !request.line(&line, &mut out) {
-            tracing::debug!("a line of a container's log is no JSON");
+        // An incomplete line ends the file, as the engine may still be writing it. Corrupt lines,
+        // as left by a full disk, are skipped.
+        if is_complete && !request.line(&line, &mut out) {
+            tracing::debug!("skipping container log line with invalid JSON");
         }
-        if !is_whole || out.len() >= PART_BYTES {
+        if !is_complete || out.len() >= PART_BYTES {
             let part = out.split().freeze();
             if !part.is_empty() && parts.blocking_send(part).is_err() {
                 return Err(io::ErrorKind::BrokenPipe.into());
             }
             out.reserve(PART_BYTES * 2);
         }
-        if !is_whole {
+        if !is_complete {
             return Ok(());
         }
     }
@@ -194,32 +200,32 @@ mod tests {
 
     use super::*;
 
-    const ASKED: &str = "GET /containers/web.1/logs?stdout=1&stderr=1&follow=0&timestamps=0&details=0 HTTP/1.1\r\nhost: docker\r\n\r\n";
+    const RAW_REQUEST: &str = "GET /containers/web.1/logs?stdout=1&stderr=1&follow=0&timestamps=0&details=0 HTTP/1.1\r\nhost: docker\r\n\r\n";
 
     fn request() -> LogRequest {
-        LogRequest::read(ASKED.as_bytes()).unwrap()
+        LogRequest::read(RAW_REQUEST.as_bytes()).unwrap()
     }
 
     #[test]
-    fn only_whole_logs_are_read_here() {
+    fn only_requests_for_entire_log_are_intercepted() {
         assert_eq!(request().container, "web.1");
         for other in [
-            ASKED.replace("follow=0", "follow=1"),
-            ASKED.replace("details=0", "details=1"),
-            ASKED.replace("details=0", "details=0&tail=5"),
-            ASKED.replace("web.1/logs", "a/b/logs"),
-            ASKED.replace("GET", "POST"),
-            ASKED.replace("\r\n\r\n", "\r\n"),
-            ASKED.replace("/logs", "/json"),
+            RAW_REQUEST.replace("follow=0", "follow=1"),
+            RAW_REQUEST.replace("details=0", "details=1"),
+            RAW_REQUEST.replace("details=0", "details=0&tail=5"),
+            RAW_REQUEST.replace("web.1/logs", "a/b/logs"),
+            RAW_REQUEST.replace("GET", "POST"),
+            RAW_REQUEST.replace("\r\n\r\n", "\r\n"),
+            RAW_REQUEST.replace("/logs", "/json"),
         ] {
             assert_eq!(LogRequest::read(other.as_bytes()), None, "{other}");
         }
     }
 
     #[tokio::test]
-    async fn files_are_answered_as_the_engine_would_the_oldest_first() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("c-json.log").display().to_string();
+    async fn log_files_are_served_as_frames_oldest_first() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("c-json.log").display().to_string();
         let line = |text: &str, stream: &str| {
             format!("{{\"log\":\"{text}\\n\",\"stream\":\"{stream}\",\"time\":\"T\"}}\n")
         };
@@ -230,7 +236,7 @@ mod tests {
         let host_config = HostConfig { log_config: LogConfig { kind: DRIVER.into() } };
         let inspected = Inspected { log_path: path.clone(), host_config, ..Inspected::default() };
         let mut out = Vec::new();
-        answer(request(), inspected.files().unwrap(), &mut out).await.unwrap();
+        respond(request(), inspected.files().unwrap(), &mut out).await.unwrap();
         let mut wanted = BytesMut::from(HEAD);
         for (stream, text) in [(1, "old\n"), (2, "a é\n"), (1, "b\n")] {
             frames::put(stream, &[text.as_bytes()], &mut wanted);
@@ -242,7 +248,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_asked_or_read_nothing_panics(bytes: Vec<u8>) {
+        fn arbitrary_request_or_line_does_not_panic(bytes: Vec<u8>) {
             let _ = LogRequest::read(&bytes);
             let _ = LogRequest::read(&[b"GET /containers/", &bytes[..], b" HTTP/1.1\r\n\r\n"].concat());
             let _ = request().line(&bytes, &mut BytesMut::new());

@@ -1,4 +1,4 @@
-//! Tests over all sources together.
+//! Tests of loading the configuration from flags, environment and file.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -24,12 +24,12 @@ fn load(flags: &[&str], env: &[(&str, &str)], file: Option<&str>) -> Result<Node
     NodeConfig::load(&args, &env)
 }
 
-fn refusal(flags: &[&str], env: &[(&str, &str)], file: Option<&str>) -> String {
+fn rejection(flags: &[&str], env: &[(&str, &str)], file: Option<&str>) -> String {
     load(flags, env, file).expect_err("must be refused").to_string()
 }
 
 #[test]
-fn nothing_said_gives_the_documented_defaults() {
+fn empty_config_gives_documented_defaults() {
     let config = load(&[], &[], None).expect("valid");
     assert_eq!(config, NodeConfig::default());
     assert_eq!(config.listen.to_string(), "0.0.0.0:2377");
@@ -38,7 +38,7 @@ fn nothing_said_gives_the_documented_defaults() {
 }
 
 #[test]
-fn flags_outweigh_environment_which_outweighs_the_file() {
+fn flags_override_environment_which_overrides_file() {
     let file = "listen = \"10.0.0.1:1\"\nname = \"file\"\nlog-level = \"warn\"\n";
     let env = [("SHOAL_LISTEN", "10.0.0.2:2"), ("SHOAL_NAME", "env")];
     let config = load(&["--listen", "10.0.0.3:3"], &env, Some(file)).expect("valid");
@@ -48,19 +48,19 @@ fn flags_outweigh_environment_which_outweighs_the_file() {
 }
 
 #[test]
-fn file_that_the_disk_does_not_give_may_be_read_at_the_next_start() {
-    // The kernel answers a read of address zero with an input/output error, as it does for a bad disk.
+fn config_read_error_is_transient_only_for_disk_failures() {
+    // Reading address 0 of `/proc/self/mem` fails with EIO, like a bad disk.
     let error = load(&["--config", "/proc/self/mem"], &[], None).expect_err("unreadable");
-    assert!(error.may_pass(), "{error}");
+    assert!(error.is_transient(), "{error}");
     for path in ["/no/such/file", "/proc"] {
         let error = load(&["--config", path], &[], None).expect_err("unreadable");
-        assert!(!error.may_pass(), "{error}");
+        assert!(!error.is_transient(), "{error}");
     }
-    assert!(!load(&["--listen", "x"], &[], None).expect_err("refused").may_pass());
+    assert!(!load(&["--listen", "x"], &[], None).expect_err("refused").is_transient());
 }
 
 #[test]
-fn every_setting_can_be_written_in_the_file() {
+fn settings_can_be_set_in_file() {
     let file = format!(
         r#"
 data-dir = "/srv/shoal"
@@ -97,7 +97,7 @@ disk = "ssd"
 }
 
 #[test]
-fn lists_of_the_environment_are_split_at_commas() {
+fn environment_lists_are_split_at_commas() {
     let env = [("SHOAL_LABEL", "a=1, b=2"), ("SHOAL_API", "unix:///a,unix:///b"), ("SHOAL_INIT", "1")];
     let config = load(&[], &env, None).expect("valid");
     assert_eq!((config.labels.len(), config.api.len()), (2, 2));
@@ -105,35 +105,35 @@ fn lists_of_the_environment_are_split_at_commas() {
 }
 
 #[test]
-fn a_flag_can_undo_what_the_file_switches_on() {
+fn flag_can_disable_switch_set_in_file() {
     let config = load(&["--init=false"], &[], Some("init = true\n")).expect("valid");
     assert_eq!(config.start, Start::Idle);
 }
 
 #[test]
-fn unknown_settings_are_refused_by_name_with_the_nearest_known_one() {
-    let error = refusal(&[], &[], Some("# a comment\nlisten = \"0.0.0.0:1\"\nadvertize = \"1.2.3.4\"\n"));
+fn unknown_setting_is_rejected_with_suggestion() {
+    let error = rejection(&[], &[], Some("# a comment\nlisten = \"0.0.0.0:1\"\nadvertize = \"1.2.3.4\"\n"));
     assert!(error.contains(":3 advertize: unknown setting; did you mean advertise?"), "{error}");
-    let error = refusal(&[], &[("SHOAL_LISTN", "x")], None);
+    let error = rejection(&[], &[("SHOAL_LISTN", "x")], None);
     assert!(error.contains("SHOAL_LISTN: unknown setting; did you mean SHOAL_LISTEN?"), "{error}");
-    let error = refusal(&["--lisen", "x"], &[], None);
+    let error = rejection(&["--lisen", "x"], &[], None);
     assert!(error.contains("--lisen") && error.contains("--listen"), "{error}");
 }
 
 #[test]
-fn the_clients_variables_do_not_disturb_the_daemon() {
+fn cli_variables_are_ignored_by_daemon() {
     load(&[], &[("SHOAL_HOST", "unix:///x"), ("PATH", "/bin")], None).expect("valid");
 }
 
 #[test]
-fn wrong_values_are_refused_with_source_and_remedy() {
+fn invalid_value_error_has_source_and_remedy() {
     for (flags, env, file, source, remedy) in [
         (&["--listen", "here"][..], &[][..], None, "--listen: ", "an IP address and a port"),
-        (&["--listen", "1.2.3.4:0"], &[], None, "--listen: ", "write the port"),
-        (&["--advertise", "0.0.0.0"], &[], None, "--advertise: ", "that the other nodes reach"),
+        (&["--listen", "1.2.3.4:0"], &[], None, "--listen: ", "specify the port"),
+        (&["--advertise", "0.0.0.0"], &[], None, "--advertise: ", "that other nodes can reach"),
         (&["--api", "http://x"], &[], None, "--api: ", "unix://PATH or tcp://"),
         (&["--api", "unix://run/x"], &[], None, "--api: ", "three slashes"),
-        (&["--api", "unix:///x", "--api", "unix:///x"], &[], None, "--api: ", "leave one away"),
+        (&["--api", "unix:///x", "--api", "unix:///x"], &[], None, "--api: ", "specify it only once"),
         (&["--api", "tcp://0.0.0.0:2376"], &[], None, "--api: ", "--api-ca"),
         (&["--api-ca", "/x"], &[], None, "--api-ca: ", "--api tcp://"),
         (&["--engine", "podman"], &[], None, "--engine: ", "or process"),
@@ -150,26 +150,26 @@ fn wrong_values_are_refused_with_source_and_remedy() {
         (&[], &[], Some("[label]\nzone = 3"), ":2 label: ", "strings as values"),
         (&[], &[], Some("listen = \n"), ":1: ", "not valid TOML"),
     ] {
-        let error = refusal(flags, env, file);
+        let error = rejection(flags, env, file);
         assert!(error.contains(source) && error.contains(remedy), "{flags:?} {env:?} {file:?}: {error}");
     }
 }
 
 #[test]
-fn a_missing_file_is_named() {
-    let error = refusal(&["--config", "/nowhere/shoal.toml"], &[], None);
+fn missing_file_error_names_path() {
+    let error = rejection(&["--config", "/nowhere/shoal.toml"], &[], None);
     assert!(error.contains("/nowhere/shoal.toml") && error.contains("--config"), "{error}");
 }
 
 #[test]
-fn two_ways_to_start_conflict_across_sources() {
-    let error = refusal(&["--init"], &[("SHOAL_JOIN", &format!("{TOKEN}@10.0.0.1:2377"))], None);
-    assert!(error.contains("--init and SHOAL_JOIN exclude each other"), "{error}");
+fn init_flag_conflicts_with_join_variable() {
+    let error = rejection(&["--init"], &[("SHOAL_JOIN", &format!("{TOKEN}@10.0.0.1:2377"))], None);
+    assert!(error.contains("--init and SHOAL_JOIN are mutually exclusive"), "{error}");
     assert!(!error.contains("3pu6"), "{error}");
 }
 
 #[test]
-fn a_token_is_never_echoed() {
+fn join_token_never_appears_in_errors() {
     let secret = "7p73s1dx5in4tatdymyhg9hu2";
     let with = |tail: &str| format!("{TOKEN}{tail}");
     for (flags, env, file) in [
@@ -198,7 +198,7 @@ fn a_token_is_never_echoed() {
 }
 
 #[test]
-fn help_names_every_variable() {
+fn help_lists_flag_and_variable_of_every_setting() {
     let help = command().render_long_help().to_string();
     let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
     for (name, variable) in node_config::documented_names() {
@@ -210,29 +210,29 @@ fn help_names_every_variable() {
 }
 
 #[test]
-fn the_page_documents_every_setting_in_all_three_forms() {
-    let page = include_str!("../../../docs/configuration.md");
+fn docs_list_flag_variable_and_key_of_every_setting() {
+    let page = include_str!("../../../docs/reference/configuration.md");
     for (name, variable) in node_config::documented_names() {
         let row = format!("| `--{name}` | `{variable}` | `{name}` |");
-        assert!(page.contains(&row), "docs/configuration.md lacks the row {row}");
+        assert!(page.contains(&row), "docs/reference/configuration.md lacks the row {row}");
     }
 }
 
 proptest! {
     #[test]
-    fn any_file_is_taken_or_refused_without_a_panic(text in "\\PC{0,200}") {
+    fn arbitrary_file_does_not_panic(text in "\\PC{0,200}") {
         let _ = file::parse(&PathBuf::from("x.toml"), &text);
     }
 
     #[test]
-    fn any_value_is_taken_or_refused_without_a_panic(text: String) {
+    fn arbitrary_value_does_not_panic(text: String) {
         let _ = (values::addr(&text), values::api(&text), values::engine(&text), values::join(&text));
         let _ = (values::label(&text), values::name(&text), values::switch(&text));
         let _ = values::advertise(&text, NodeConfig::default().listen);
     }
 
     #[test]
-    fn the_highest_source_that_speaks_wins(flag in prop::option::of(1u16..), env in prop::option::of(1u16..), file in prop::option::of(1u16..)) {
+    fn highest_precedence_source_wins(flag in prop::option::of(1u16..), env in prop::option::of(1u16..), file in prop::option::of(1u16..)) {
         let addr = |port: u16| format!("10.0.0.1:{port}");
         let flags = flag.map(|p| format!("--listen={}", addr(p)));
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
@@ -244,7 +244,7 @@ proptest! {
     }
 
     #[test]
-    fn labels_read_back_from_every_source(labels in prop::collection::btree_map("[a-z]{1,8}", "[a-z0-9]{0,8}", 0..5)) {
+    fn labels_round_trip_through_every_source(labels in prop::collection::btree_map("[a-z]{1,8}", "[a-z0-9]{0,8}", 0..5)) {
         let pairs: Vec<String> = labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
         let flags: Vec<String> = pairs.iter().map(|p| format!("--label={p}")).collect();
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();

@@ -1,4 +1,4 @@
-//! The TOML file as a source. Every entry remembers its line.
+//! Reads settings from the TOML file, recording the line of each entry.
 
 use std::io::{ErrorKind, Read as _};
 use std::path::Path;
@@ -11,23 +11,24 @@ use super::error::Source;
 use super::keys::{KEYS, Key, Shape};
 use super::layers::{Entry, Layer};
 
-/// A file larger than this is not a configuration.
+/// Maximum size of the configuration file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) fn read(path: &Path) -> Result<Layer, ConfigError> {
-    let unreadable = |reason, may_pass| ConfigError::Unreadable { path: path.to_owned(), reason, may_pass };
+    let unreadable =
+        |reason, is_transient| ConfigError::Unreadable { path: path.to_owned(), reason, is_transient };
     let mut text = String::new();
     std::fs::File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text))
-        .map_err(|error| unreadable(error.to_string(), !is_lasting(error.kind())))?;
+        .map_err(|error| unreadable(error.to_string(), !is_permanent(error.kind())))?;
     if text.len() as u64 > FILE_BYTES_MAX {
-        return Err(unreadable(format!("it is larger than {FILE_BYTES_MAX} bytes"), false));
+        return Err(unreadable(format!("the file is larger than {FILE_BYTES_MAX} bytes"), false));
     }
     parse(path, &text)
 }
 
-/// Whether somebody has to do something about it: it is not the disk's or the system's trouble.
-fn is_lasting(kind: ErrorKind) -> bool {
+/// Returns whether an I/O error needs action by the user, as opposed to being transient.
+fn is_permanent(kind: ErrorKind) -> bool {
     matches!(
         kind,
         ErrorKind::NotFound
@@ -39,7 +40,7 @@ fn is_lasting(kind: ErrorKind) -> bool {
     )
 }
 
-/// Take the settings out of the text of a file.
+/// Parses the settings from a file's text.
 pub(super) fn parse(path: &Path, text: &str) -> Result<Layer, ConfigError> {
     let file = File { path, text };
     let table = DeTable::parse(text).map_err(|error| ConfigError::Syntax {
@@ -79,22 +80,22 @@ impl File<'_> {
     }
 
     fn entries(&self, key: Key, at: usize, value: &Spanned<DeValue<'_>>) -> Result<Vec<Entry>, ConfigError> {
-        let refuse = |at: usize, found: &DeValue<'_>, wanted: &str| {
-            let reason = format!("a {} is written there", found.type_str());
-            ConfigError::invalid(&self.source(at, key.name), reason, format!("write {wanted}"))
+        let reject = |at: usize, found: &DeValue<'_>, wanted: &str| {
+            let reason = format!("invalid type: {}", found.type_str());
+            ConfigError::invalid(&self.source(at, key.name), reason, format!("expected {wanted}"))
         };
         match (key.shape, value.get_ref()) {
             (Shape::Switch, DeValue::Boolean(on)) => Ok(vec![self.entry(at, key, on.to_string())]),
-            (Shape::Switch, other) => Err(refuse(at, other, "true or false")),
+            (Shape::Switch, other) => Err(reject(at, other, "true or false")),
             (Shape::Text | Shape::List, DeValue::String(text)) => {
                 Ok(vec![self.entry(at, key, text.to_string())])
             }
-            (Shape::Text, other) => Err(refuse(at, other, "a string")),
+            (Shape::Text, other) => Err(reject(at, other, "a string")),
             (Shape::List | Shape::Table, DeValue::Array(items)) => items
                 .iter()
                 .map(|item| match item.get_ref() {
                     DeValue::String(text) => Ok(self.entry(item.span().start, key, text.to_string())),
-                    other => Err(refuse(item.span().start, other, "an array of strings")),
+                    other => Err(reject(item.span().start, other, "an array of strings")),
                 })
                 .collect::<Result<_, _>>(),
             (Shape::Table, DeValue::Table(table)) => table
@@ -103,11 +104,11 @@ impl File<'_> {
                     DeValue::String(text) => {
                         Ok(self.entry(name.span().start, key, format!("{}={text}", name.get_ref())))
                     }
-                    other => Err(refuse(name.span().start, other, "strings as values")),
+                    other => Err(reject(name.span().start, other, "strings as values")),
                 })
                 .collect::<Result<_, _>>(),
-            (Shape::List, other) => Err(refuse(at, other, "a string or an array of strings")),
-            (Shape::Table, other) => Err(refuse(at, other, "a table of strings or an array of K=V")),
+            (Shape::List, other) => Err(reject(at, other, "a string or an array of strings")),
+            (Shape::Table, other) => Err(reject(at, other, "a table of strings or an array of K=V")),
         }
     }
 }

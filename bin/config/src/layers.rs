@@ -1,4 +1,4 @@
-//! The sources as layers of text, and how one is laid over another.
+//! Reads each configuration source into a layer of strings and merges the layers.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,19 +10,19 @@ use super::flags::Flags;
 use super::keys::{CONFIG_VARIABLE, KEYS, Key};
 use super::{ConfigError, env, file, flags};
 
-/// A value as written, and where.
+/// An unparsed value and its source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) value: String,
     pub(super) source: Source,
 }
 
-/// The values of one source, or of all of them together, by key.
+/// The values of one source, or of several merged sources, by key.
 #[derive(Debug, Default)]
 pub(super) struct Layer(BTreeMap<&'static str, Vec<Entry>>);
 
 impl Layer {
-    /// Set a key. An empty list in a file counts, too: it takes away what a lower source sets.
+    /// Sets a key. An empty list also overrides the values of a lower layer.
     pub(super) fn insert(&mut self, key: Key, entries: Vec<Entry>) {
         self.0.insert(key.name, entries);
     }
@@ -31,18 +31,18 @@ impl Layer {
         self.0.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// The value of a key that takes one.
+    /// Returns the value of a single-valued key.
     pub(super) fn one(&self, name: &'static str) -> Option<&Entry> {
         self.list(name).last()
     }
 
-    /// Lay `upper` over this one, key by key.
-    pub(super) fn cover(&mut self, upper: Self) {
+    /// Merges `upper` into this layer. Its keys replace existing ones.
+    pub(super) fn override_with(&mut self, upper: Self) {
         self.0.extend(upper.0);
     }
 }
 
-/// Read the three sources and lay them over each other.
+/// Reads and merges the file, the environment and the flags, in increasing order of precedence.
 pub(super) fn read(
     args: &[std::ffi::OsString],
     environment: &BTreeMap<String, String>,
@@ -52,7 +52,7 @@ pub(super) fn read(
         Some(path) => file::read(&path)?,
         None => Layer::default(),
     };
-    all.cover(env::read(environment)?);
+    all.override_with(env::read(environment)?);
     let mut upper = Layer::default();
     for key in KEYS {
         let source = Source::Flag(key.name);
@@ -62,7 +62,7 @@ pub(super) fn read(
             upper.insert(key, entries);
         }
     }
-    all.cover(upper);
+    all.override_with(upper);
     Ok(all)
 }
 

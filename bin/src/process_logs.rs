@@ -1,4 +1,5 @@
-//! What tasks without an engine say, answered as an engine would: so that logs are read in one way, whatever runs a node's tasks.
+//! Serves the logs of plain-process tasks through Docker's logs endpoint, so that logs are read the
+//! same way for every runtime.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -15,78 +16,84 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use shoal_actors::engine::{EngineConnection, EngineDoor};
-use shoal_core::model::TaskId;
+use shoal_actors::engine::{EngineConnection, EngineConnector, InspectedImage};
+use shoal_core::image::ImageArchive;
+use shoal_core::model::{NodeId, TaskId};
 use shoal_core::task::BoxFuture;
 use tokio::sync::mpsc;
 
-use crate::frames;
+use shoal_api_types::frames;
 
 const BUFFER_BYTES: usize = 64 << 10;
-/// Of each stream the newest so many bytes are read.
+/// Maximum number of bytes read from the end of each log file.
 const READ_BYTES_MAX: u64 = 32 << 20;
-/// Lines are sent in parts no longer than this, as engines do.
+/// Longer lines are split into several frames, as the Docker engine does.
 const LINE_BYTES_MAX: usize = 16 << 10;
-/// How often a file is looked at while it is followed.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// Interval for polling a followed file.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const STREAMS: [(u8, &str, &str); 2] = [(1, "stdout", "stdout.log"), (2, "stderr", "stderr.log")];
 
-/// The folder of a node's processes.
-pub(crate) struct ProcessDoor(pub(crate) PathBuf);
+/// A minimal engine API that serves logs from the process runtime's directory.
+pub(crate) struct ProcessConnector(pub(crate) PathBuf);
 
-impl EngineDoor for ProcessDoor {
+impl EngineConnector for ProcessConnector {
     fn open(&self) -> BoxFuture<'_, io::Result<EngineConnection>> {
         let (near, far) = tokio::io::duplex(BUFFER_BYTES);
-        let folder = self.0.clone();
+        let dir = self.0.clone();
         tokio::spawn(async move {
-            let answer = service_fn(move |request| {
-                let answer = answer(&folder, &request);
-                async { Ok::<_, Infallible>(answer) }
+            let response = service_fn(move |request| {
+                let response = response(&dir, &request);
+                async { Ok::<_, Infallible>(response) }
             });
-            if let Err(error) = http1::Builder::new().serve_connection(TokioIo::new(far), answer).await {
-                tracing::debug!(%error, "whoever read a log is gone");
+            if let Err(error) = http1::Builder::new().serve_connection(TokioIo::new(far), response).await {
+                tracing::debug!(%error, "log client disconnected");
             }
         });
         Box::pin(async { Ok(Box::new(near) as EngineConnection) })
+    }
+
+    fn inspect_image<'a>(
+        &'a self,
+        _: EngineConnection,
+        _: NodeId,
+        _: &'a str,
+    ) -> BoxFuture<'a, io::Result<Option<InspectedImage>>> {
+        Box::pin(async { Ok(None) })
     }
 
     fn save_image<'a>(
         &'a self,
         _: EngineConnection,
         _: &'a str,
-    ) -> BoxFuture<'a, io::Result<Option<EngineConnection>>> {
-        Box::pin(async { Ok(None) })
-    }
-
-    fn load_images(&self, _: EngineConnection) -> BoxFuture<'_, io::Result<()>> {
+    ) -> BoxFuture<'a, io::Result<Box<dyn ImageArchive>>> {
         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
     }
 }
 
-type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
+type HttpResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
-fn refused(status: StatusCode, why: &str) -> Answer {
+fn rejected(status: StatusCode, why: &str) -> HttpResponse {
     let text = serde_json::json!({ "message": why }).to_string();
-    let mut answer = Response::new(Full::new(Bytes::from(text)).boxed_unsync());
-    *answer.status_mut() = status;
-    answer
+    let mut response = Response::new(Full::new(Bytes::from(text)).boxed_unsync());
+    *response.status_mut() = status;
+    response
 }
 
-/// `GET /containers/{name}/logs`, and nothing else.
-fn answer(folder: &Path, request: &Request<Incoming>) -> Answer {
+/// Handles `GET /containers/{name}/logs`, the only supported endpoint.
+fn response(dir: &Path, request: &Request<Incoming>) -> HttpResponse {
     let segments: Vec<&str> = request.uri().path().split('/').skip(1).collect();
     let ["containers", name, "logs"] = segments[..] else {
-        return refused(
+        return rejected(
             StatusCode::NOT_IMPLEMENTED,
-            "this node runs its tasks as plain processes: it has their logs alone",
+            "this node runs tasks as plain processes: only their logs are available",
         );
     };
-    // The name of a container ends with its task's id.
+    // A container name ends with the task ID.
     let task = percent_encoding::percent_decode_str(name).decode_utf8_lossy();
     let task: Option<TaskId> = task.rsplit('.').next().and_then(|id| id.parse().ok());
-    let folder = task.map(|task| folder.join(task.to_string())).filter(|folder| folder.is_dir());
-    let Some(folder) = folder else {
-        return refused(StatusCode::NOT_FOUND, &format!("No such container: {name}"));
+    let dir = task.map(|task| dir.join(task.to_string())).filter(|dir| dir.is_dir());
+    let Some(dir) = dir else {
+        return rejected(StatusCode::NOT_FOUND, &format!("No such container: {name}"));
     };
     let query = request.uri().query().unwrap_or_default();
     let get = |wanted: &str| {
@@ -94,15 +101,16 @@ fn answer(folder: &Path, request: &Request<Incoming>) -> Answer {
     };
     let is_set = |name: &str| get(name).is_some_and(|(_, value)| value == "1");
     if is_set("timestamps") || get("since").is_some() || get("until").is_some() {
-        return refused(
+        return rejected(
             StatusCode::BAD_REQUEST,
-            "plain processes have no times in their logs: leave out timestamps, since and until",
+            "logs of plain processes have no timestamps: omit the timestamps, since and until \
+             options",
         );
     }
     let tail = get("tail").and_then(|(_, value)| value.parse().ok());
     let streams: Vec<_> = STREAMS.into_iter().filter(|(_, name, _)| is_set(name)).collect();
     let mut logs: Vec<Followed> =
-        streams.iter().map(|(stream, _, file)| Followed::new(*stream, folder.join(file))).collect();
+        streams.iter().map(|(stream, _, file)| Followed::new(*stream, dir.join(file))).collect();
     let follows = is_set("follow");
     let (parts, queue) = mpsc::channel::<Bytes>(16);
     tokio::task::spawn_blocking(move || {
@@ -113,10 +121,10 @@ fn answer(folder: &Path, request: &Request<Incoming>) -> Answer {
         if parts.blocking_send(first.freeze()).is_err() {
             return;
         }
-        while follows && folder.is_dir() && !parts.is_closed() {
-            std::thread::sleep(LOOK_EVERY);
+        while follows && dir.is_dir() && !parts.is_closed() {
+            std::thread::sleep(POLL_INTERVAL);
             let mut more = BytesMut::new();
-            logs.iter_mut().for_each(|log| log.go_on(&mut more));
+            logs.iter_mut().for_each(|log| log.read_more(&mut more));
             if !more.is_empty() && parts.blocking_send(more.freeze()).is_err() {
                 return;
             }
@@ -129,13 +137,13 @@ fn answer(folder: &Path, request: &Request<Incoming>) -> Answer {
     Response::new(StreamBody::new(frames).boxed_unsync())
 }
 
-/// One stream of a task's output.
+/// A reader for a task's stdout or stderr log file.
 struct Followed {
     stream: u8,
     path: PathBuf,
-    /// The file that is read, and how far.
+    /// The inode of the file being read and the current offset.
     at: Option<(u64, u64)>,
-    /// A line whose end has not come.
+    /// An incomplete last line.
     rest: Vec<u8>,
 }
 
@@ -144,7 +152,7 @@ impl Followed {
         Self { stream, path, at: None, rest: Vec::new() }
     }
 
-    /// What was written so far: the file before this one first.
+    /// Emits the existing output, starting with the rotated file, limited to the last `tail` lines.
     fn begin(&mut self, tail: Option<usize>, out: &mut BytesMut) {
         let mut older = self.path.clone().into_os_string();
         older.push(".1");
@@ -158,8 +166,8 @@ impl Followed {
         lines[from..].iter().for_each(|line| emit(self.stream, line, out));
     }
 
-    /// What was written since.
-    fn go_on(&mut self, out: &mut BytesMut) {
+    /// Emits the complete lines written since the last read.
+    fn read_more(&mut self, out: &mut BytesMut) {
         let Ok(found) = std::fs::metadata(&self.path) else { return };
         let from = self.at.filter(|(inode, read)| *inode == found.ino() && *read <= found.len());
         let Ok((bytes, at)) = read_from(&self.path, from.map_or(0, |(_, read)| read)) else { return };
@@ -172,7 +180,8 @@ impl Followed {
     }
 }
 
-/// The bytes from there on, the newest if they are many; then which file it is, and how far it was read.
+/// Reads from offset `from`, skipping all but the last `READ_BYTES_MAX` bytes. Also returns the
+/// file's inode and the new offset.
 fn read_from(path: &Path, from: u64) -> io::Result<(Vec<u8>, (u64, u64))> {
     let mut file = File::open(path)?;
     let found = file.metadata()?;
@@ -194,20 +203,20 @@ mod tests {
 
     use super::*;
 
-    async fn ask(folder: &Path, path: &str) -> String {
-        let mut connection = ProcessDoor(folder.to_owned()).open().await.unwrap();
+    async fn request(dir: &Path, path: &str) -> String {
+        let mut connection = ProcessConnector(dir.to_owned()).open().await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         connection.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
-        connection.read_to_end(&mut answer).await.unwrap();
-        String::from_utf8_lossy(&answer).into_owned()
+        let mut response = Vec::new();
+        connection.read_to_end(&mut response).await.unwrap();
+        String::from_utf8_lossy(&response).into_owned()
     }
 
     #[tokio::test]
-    async fn logs_of_processes_are_read_as_an_engines() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn process_logs_are_served_in_engine_format() {
+        let dir = tempfile::tempdir().unwrap();
         let id = TaskId::from_u128(7);
-        let own = folder.path().join(id.to_string());
+        let own = dir.path().join(id.to_string());
         std::fs::create_dir(&own).unwrap();
         for (name, text) in
             [("stdout.log.1", "one\n"), ("stdout.log", "two\nthree\n"), ("stderr.log", "bad\n")]
@@ -215,18 +224,18 @@ mod tests {
             std::fs::write(own.join(name), text).unwrap();
         }
         let path = format!("/containers/web%2E1%2E{id}/logs?stdout=1&stderr=1&follow=0&timestamps=0");
-        let all = ask(folder.path(), &path).await;
+        let all = request(dir.path(), &path).await;
         assert!(all.starts_with("HTTP/1.1 200") && all.contains("one\n") && all.contains("bad\n"), "{all}");
-        let last = ask(folder.path(), &format!("{path}&tail=1")).await;
+        let last = request(dir.path(), &format!("{path}&tail=1")).await;
         assert!(!last.contains("two") && last.contains("three\n") && last.contains("bad\n"), "{last}");
-        assert!(ask(folder.path(), "/containers/web.1.x/logs?stdout=1").await.starts_with("HTTP/1.1 404"));
-        assert!(ask(folder.path(), "/containers/json").await.starts_with("HTTP/1.1 501"));
-        assert!(ask(folder.path(), &format!("{path}&since=5")).await.starts_with("HTTP/1.1 400"));
+        assert!(request(dir.path(), "/containers/web.1.x/logs?stdout=1").await.starts_with("HTTP/1.1 404"));
+        assert!(request(dir.path(), "/containers/json").await.starts_with("HTTP/1.1 501"));
+        assert!(request(dir.path(), &format!("{path}&since=5")).await.starts_with("HTTP/1.1 400"));
         let mut log = Followed::new(1, own.join("stdout.log"));
         let mut out = BytesMut::new();
         log.begin(Some(0), &mut out);
         std::fs::write(own.join("stdout.log"), "two\nthree\nfour\nfi").unwrap();
-        log.go_on(&mut out);
+        log.read_more(&mut out);
         assert_eq!(&out[8..], b"four\n");
     }
 }

@@ -1,91 +1,99 @@
-//! The one definition of the daemon's flags. Each is taken as text here and validated where all sources are.
+//! The daemon's flags. They are parsed as strings and validated together with the other sources.
 
 use clap::{CommandFactory, Parser};
 
 use super::keys::Key;
 
-/// Shoal's daemon: runs containers of a cluster on this host, and takes part in managing it.
+/// The Shoal daemon: runs a cluster's containers on this host and can act as a manager.
 ///
-/// Starts without a cluster and waits for `init` or `join` through its API, unless --init or --join says otherwise.
+/// Without --init or --join, a new node waits for an `init` or `join` request on its API.
 #[derive(Debug, Parser)]
 #[command(name = "node", version, max_term_width = 110)]
 #[command(
-    after_help = "Flags outweigh the environment, which outweighs the file. Lists replace, they are not joined."
+    after_help = "Flags override environment variables, which override the configuration file. Lists are \
+         replaced, not merged."
 )]
 pub(super) struct Flags {
-    /// TOML file with any of these settings under the flags' names.
+    /// TOML configuration file, with keys named like these flags.
     #[arg(long, value_name = "FILE")]
     pub(super) config: Option<String>,
-    /// Folder for keys, log and state; private to the daemon [default: /var/lib/shoal].
+    /// Private directory for keys, the Raft log and state [default: /var/lib/shoal].
     #[arg(long, value_name = "DIR")]
     pub(super) data_dir: Option<String>,
-    /// UDP address for all traffic between nodes [default: 0.0.0.0:2377].
+    /// UDP listen address for all traffic between nodes [default: 0.0.0.0:2377].
     #[arg(long, value_name = "ADDR:PORT")]
     pub(super) listen: Option<String>,
-    /// Address at which the other nodes reach this one [default: the address of the way to them].
+    /// Address advertised to other nodes [default: the local address of the route to them].
     #[arg(long, value_name = "ADDR[:PORT]")]
     pub(super) advertise: Option<String>,
-    /// Where the HTTP API is served, unix://PATH or tcp://ADDR:PORT; repeatable [default: unix:///run/shoal/shoal.sock].
+    /// HTTP API listen address: unix://PATH or tcp://ADDR:PORT (repeatable) [default:
+    /// unix:///run/shoal/shoal.sock].
     #[arg(long, value_name = "URL")]
     pub(super) api: Vec<String>,
-    /// PEM file of the authority whose client certificates a tcp:// API accepts.
+    /// CA certificate (PEM) for verifying clients of a tcp:// API.
     #[arg(long, value_name = "FILE")]
     pub(super) api_ca: Option<String>,
-    /// PEM file of the certificate (chain) that a tcp:// API shows.
+    /// Server certificate or chain (PEM) of a tcp:// API.
     #[arg(long, value_name = "FILE")]
     pub(super) api_cert: Option<String>,
-    /// PEM file of that certificate's key.
+    /// Private key (PEM) for --api-cert.
     #[arg(long, value_name = "FILE")]
     pub(super) api_key: Option<String>,
-    /// TCP address at which browsers with a client certificate see the cluster's page; it takes the files of a tcp:// API [default: none].
+    /// TCP listen address of the dashboard. Uses the --api-* TLS files, and browsers need a client
+    /// certificate [default: none].
     #[arg(long, value_name = "ADDR:PORT")]
     pub(super) ui: Option<String>,
-    /// What runs the containers: a Docker engine's unix://PATH, or process for plain child processes [default: unix:///var/run/docker.sock].
+    /// Container runtime: unix://PATH of a Docker engine, or process for plain child processes
+    /// [default: unix:///var/run/docker.sock].
     #[arg(long, value_name = "URL|process")]
     pub(super) engine: Option<String>,
-    /// TCP address for /metrics [default: none, not served].
+    /// TCP listen address for /metrics [default: disabled].
     #[arg(long, value_name = "ADDR:PORT")]
     pub(super) metrics: Option<String>,
-    /// Address of this host at which the cluster's published ports answer; repeatable [default: all].
+    /// Host address to bind published ports to (repeatable) [default: all].
     #[arg(long, value_name = "ADDR")]
     pub(super) publish_address: Vec<String>,
-    /// Address of this host at which programs outside the cluster's networks may ask for names, over UDP and TCP [default: none].
+    /// Host address on which to serve DNS over UDP and TCP for clients outside the cluster's
+    /// networks [default: none].
     #[arg(long, value_name = "ADDR")]
     pub(super) names_address: Option<String>,
-    /// Begin a new cluster if this node is in none.
+    /// Initialize a new cluster, unless this node is already in one.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     pub(super) init: Option<String>,
-    /// Join a cluster if this node is in none; the variable or the file keep the token out of the process list.
+    /// Join a cluster, unless this node is already in one. Use the environment variable or the file
+    /// to keep the token out of the process list.
     #[arg(long, value_name = "TOKEN@ADDR:PORT[,ADDR:PORT...]")]
     pub(super) join: Option<String>,
-    /// After the majority of managers is lost for good: go on alone from this node's own state.
+    /// Create a single-manager cluster from this node's state after quorum is permanently lost.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     pub(super) force_new_cluster: Option<String>,
-    /// Range that networks of the cluster that --init begins get theirs from; repeatable [default: 10.128.0.0/9].
+    /// Address pool for network subnets, used with --init (repeatable) [default: 10.128.0.0/9].
     #[arg(long, value_name = "CIDR")]
     pub(super) default_addr_pool: Vec<String>,
-    /// Length of those ranges' prefix [default: 24, or 20 where no pool is said].
+    /// Prefix length of subnets from the pool [default: 24, or 20 without --default-addr-pool].
     #[arg(long, value_name = "N")]
     pub(super) default_addr_pool_mask_length: Option<String>,
-    /// Whether this node takes tasks when it inits or joins: active, pause or drain [default: active].
+    /// Initial availability of the node with --init or --join: active, pause or drain [default:
+    /// active].
     #[arg(long, value_name = "WORD")]
     pub(super) availability: Option<String>,
-    /// Name that this node reports [default: the host's name].
+    /// Node name [default: the hostname].
     #[arg(long, value_name = "NAME")]
     pub(super) name: Option<String>,
-    /// Label of this node's engine, for constraints on engine.labels.K; repeatable.
+    /// Set an engine label, for constraints on engine.labels.K (repeatable).
     #[arg(long, value_name = "K=V")]
     pub(super) label: Vec<String>,
-    /// Logs as text or json, on stderr [default: text].
+    /// Format of the logs on stderr: text or json [default: text].
     #[arg(long, value_name = "FORMAT")]
     pub(super) log_format: Option<String>,
-    /// error, warn, info, debug, trace, or filters such as info,shoal_net=debug [default: info].
+    /// Log level: error, warn, info, debug, trace, or filters such as info,shoal_net=debug
+    /// [default: info].
     #[arg(long, value_name = "LEVEL")]
     pub(super) log_level: Option<String>,
 }
 
 impl Flags {
-    /// What was said for a key; empty if nothing.
+    /// Returns the values given for `key`, or an empty list if the flag is absent.
     pub(super) fn values(&self, key: Key) -> Vec<String> {
         let one = |value: &Option<String>| value.iter().cloned().collect();
         match key.name {
@@ -116,7 +124,7 @@ impl Flags {
     }
 }
 
-/// The daemon's command line, its help naming each flag's variable.
+/// Returns the daemon's clap command, with each flag's environment variable added to its help.
 #[must_use]
 pub fn command() -> clap::Command {
     Flags::command().mut_args(|arg| {

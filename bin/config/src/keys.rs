@@ -1,20 +1,21 @@
-//! Every setting of the daemon, once: its name in the file, which gives the flag and the variable.
+//! The table of daemon settings. Flag and environment variable names are derived from the key in
+//! the configuration file.
 
-/// How a setting is written down.
+/// The value type of a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shape {
     Text,
     /// `true` or `false`; as a flag, its presence means `true`.
     Switch,
-    /// Several texts: a repeated flag, a comma-separated variable, a TOML array.
+    /// A list of strings: a repeated flag, a comma-separated variable or a TOML array.
     List,
-    /// Several `K=V`: as a list, or a TOML table.
+    /// `K=V` pairs, written as a list or as a TOML table.
     Table,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Key {
-    /// Its name in the file, and without the dashes its flag's.
+    /// Key in the file, and the flag's name without the leading dashes.
     pub(super) name: &'static str,
     pub(super) shape: Shape,
 }
@@ -23,7 +24,7 @@ const fn key(name: &'static str, shape: Shape) -> Key {
     Key { name, shape }
 }
 
-/// The settings that all three sources know.
+/// All settings. Each can be set by a flag, a variable or the file.
 pub(super) const KEYS: [Key; 22] = [
     key("data-dir", Shape::Text),
     key("listen", Shape::Text),
@@ -50,21 +51,21 @@ pub(super) const KEYS: [Key; 22] = [
 ];
 
 impl Key {
-    /// The key of that name in a file.
+    /// Looks up a setting by its name in the file.
     pub(super) fn by_name(name: &str) -> Option<Self> {
         KEYS.into_iter().find(|key| key.name == name)
     }
 
-    /// Its variable, `SHOAL_DATA_DIR` for `data-dir`.
+    /// Returns the environment variable, such as `SHOAL_DATA_DIR` for `data-dir`.
     pub(super) fn variable(self) -> String {
         format!("{PREFIX}{}", self.name.to_ascii_uppercase().replace('-', "_"))
     }
 }
 
-/// What every variable of Shoal begins with.
+/// Prefix of all Shoal environment variables.
 pub(super) const PREFIX: &str = "SHOAL_";
-/// The variable that names the file.
+/// Variable that holds the path of the configuration file.
 pub(super) const CONFIG_VARIABLE: &str = "SHOAL_CONFIG";
-/// Variables of the command line `shoal`, which may be set in the daemon's environment too.
+/// Variables of the `shoal` CLI, which the daemon ignores.
 pub(super) const CLIENT_VARIABLES: [&str; 6] =
     ["SHOAL_HOST", "SHOAL_TLS_CA", "SHOAL_TLS_CERT", "SHOAL_TLS_KEY", "SHOAL_DIR", "SHOAL_JOIN_TOKEN"];

@@ -1,19 +1,19 @@
-//! Why a configuration is refused: the source, what is wrong with it and what to do. Values of secrets are never part of it.
+//! Configuration errors, each with its source, cause and remedy. They never contain secret values.
 
 use std::fmt;
 use std::path::PathBuf;
 
-use crate::likeness::meant;
+use shoal_core::suggest::did_you_mean;
 
-/// Where a setting was written.
+/// The origin of a setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Source {
     Flag(&'static str),
     Variable(String),
-    /// In the file, at this line.
+    /// A line of the configuration file.
     File {
         path: PathBuf,
-        /// Line, from 1.
+        /// Line number, starting at 1.
         line: usize,
         key: String,
     },
@@ -29,50 +29,50 @@ impl fmt::Display for Source {
     }
 }
 
-/// Why a configuration was refused.
+/// Error loading the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The command line is malformed, or asked for help or the version.
+    /// The command line is invalid, or requests help or the version.
     #[error("{}", super::redact(&.0.to_string()))]
     CommandLine(#[from] clap::Error),
-    #[error("cannot read the configuration file {}: {reason}; check --config and the file's permissions", .path.display())]
+    #[error("failed to read the configuration file {}: {reason}; check --config and the file's permissions", .path.display())]
     Unreadable {
         path: PathBuf,
         reason: String,
-        /// Whether that is a trouble of the disk or the system, which may pass by itself.
-        may_pass: bool,
+        /// Whether the error may be transient, such as a disk or system failure.
+        is_transient: bool,
     },
     #[error("{}:{line}: not valid TOML: {reason}", .path.display())]
     Syntax {
         path: PathBuf,
-        /// Line, from 1.
+        /// Line number, starting at 1.
         line: usize,
-        /// The parser's message, without the line's text: it may hold a secret.
+        /// The parser's message, without the source line because that may contain a secret.
         reason: String,
     },
     #[error("{at}: unknown setting{}", .hint.as_ref().map(|h| format!("; did you mean {h}?")).unwrap_or_default())]
     Unknown {
         at: String,
-        /// The nearest name that exists.
+        /// The most similar known setting.
         hint: Option<String>,
     },
     #[error("{at}: {reason}; {remedy}")]
     Invalid { at: String, reason: String, remedy: String },
-    #[error("{first} and {second} exclude each other: {remedy}")]
+    #[error("{first} and {second} are mutually exclusive: {remedy}")]
     Conflict { first: String, second: String, remedy: &'static str },
 }
 
 impl ConfigError {
-    /// Whether this is no error but a request for help or the version.
+    /// Returns whether this is a request for help or the version rather than a real error.
     #[must_use]
     pub fn is_help(&self) -> bool {
         matches!(self, Self::CommandLine(error) if !error.use_stderr())
     }
 
-    /// Whether the same configuration may be taken at the next start.
+    /// Returns whether the error may be transient, so that a restart could succeed.
     #[must_use]
-    pub fn may_pass(&self) -> bool {
-        matches!(self, Self::Unreadable { may_pass: true, .. })
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Unreadable { is_transient: true, .. })
     }
 
     pub(super) fn invalid(at: &Source, reason: impl Into<String>, remedy: impl Into<String>) -> Self {
@@ -86,6 +86,6 @@ impl ConfigError {
         show: impl Fn(&str) -> String + 'a,
     ) -> Self {
         let known: Vec<String> = known.collect();
-        Self::Unknown { at, hint: meant(known.iter().map(String::as_str), name).map(show) }
+        Self::Unknown { at, hint: did_you_mean(known.iter().map(String::as_str), name).map(show) }
     }
 }

@@ -1,31 +1,31 @@
-//! The values of single settings: addresses, engine, join target, labels.
+//! Parsers for individual settings: addresses, engine, join target and labels.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-/// Port of the cluster where none is given.
+/// Default port for cluster traffic.
 pub(super) const PORT_DEFAULT: u16 = 2377;
 const JOIN_REMOTES_MAX: usize = 16;
 const LABEL_BYTES_MAX: usize = 4096;
 
-/// What is wrong with a value, and what to do.
+/// Why a value is invalid, and how to fix it.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Flaw {
+pub(super) struct InvalidValue {
     pub(super) reason: String,
     pub(super) remedy: &'static str,
 }
 
-pub(super) fn flaw<T>(reason: impl Into<String>, remedy: &'static str) -> Result<T, Flaw> {
-    Err(Flaw { reason: reason.into(), remedy })
+pub(super) fn invalid<T>(reason: impl Into<String>, remedy: &'static str) -> Result<T, InvalidValue> {
+    Err(InvalidValue { reason: reason.into(), remedy })
 }
 
-/// Where the HTTP API is served.
+/// Listen address of the HTTP API.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ApiListen {
-    /// On a unix socket.
+    /// A Unix socket.
     Unix(PathBuf),
-    /// On TCP, with client certificates.
+    /// A TCP address. Clients must present a certificate.
     Tcp(SocketAddr),
 }
 
@@ -38,7 +38,7 @@ impl fmt::Display for ApiListen {
     }
 }
 
-/// What runs the containers.
+/// The container runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Engine {
     /// A Docker engine at this socket.
@@ -56,12 +56,12 @@ impl fmt::Display for Engine {
     }
 }
 
-/// Whom to join, and with what.
+/// The managers and token for joining a cluster.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinTarget {
-    /// The join token: a secret.
+    /// The join token, which is secret.
     pub token: String,
-    /// Managers to ask, `host:port` each.
+    /// Manager addresses as `host:port`.
     pub remotes: Vec<String>,
 }
 
@@ -71,70 +71,85 @@ impl fmt::Debug for JoinTarget {
     }
 }
 
-const ADDR_REMEDY: &str = "write an IP address and a port, such as 0.0.0.0:2377 or [::]:2377";
+const ADDR_REMEDY: &str = "expected an IP address and a port, such as 0.0.0.0:2377 or [::]:2377";
 
-pub(super) fn addr(text: &str) -> Result<SocketAddr, Flaw> {
+pub(super) fn addr(text: &str) -> Result<SocketAddr, InvalidValue> {
     match text.parse::<SocketAddr>() {
         Ok(addr) if addr.port() != 0 => Ok(addr),
-        Ok(_) => flaw(format!("{text:?} has port 0"), "write the port that others shall find"),
-        Err(_) => flaw(format!("{text:?} is no address"), ADDR_REMEDY),
+        Ok(_) => invalid(format!("invalid port 0 in {text:?}"), "specify the port that others connect to"),
+        Err(_) => invalid(format!("invalid address {text:?}"), ADDR_REMEDY),
     }
 }
 
-/// `ADDR[:PORT]`, kept as text: a missing port is taken from `listen`.
-pub(super) fn advertise(text: &str, listen: SocketAddr) -> Result<SocketAddr, Flaw> {
+/// Parses `ADDR[:PORT]`. A missing port is taken from `listen`.
+pub(super) fn advertise(text: &str, listen: SocketAddr) -> Result<SocketAddr, InvalidValue> {
     let bare = text.strip_prefix('[').and_then(|t| t.strip_suffix(']')).unwrap_or(text);
     let found = match (text.parse::<SocketAddr>(), bare.parse::<IpAddr>()) {
         (Ok(addr), _) => addr,
         (_, Ok(ip)) => SocketAddr::new(ip, listen.port()),
-        _ => return flaw(format!("{text:?} is no address"), "write an IP address, with or without a port"),
+        _ => {
+            return invalid(
+                format!("invalid address {text:?}"),
+                "expected an IP address with an optional port",
+            );
+        }
     };
     if found.ip().is_unspecified() || found.port() == 0 {
-        return flaw(
-            format!("{text:?} cannot be reached"),
-            "write an address of this host that the other nodes reach",
+        return invalid(
+            format!("{text:?} is not a reachable address"),
+            "specify an address of this host that other nodes can reach",
         );
     }
     Ok(found)
 }
 
-/// A unix socket's address has room for so many bytes.
+/// Maximum length of a Unix socket path.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
 
-fn socket_path(path: &str) -> Result<PathBuf, Flaw> {
+fn socket_path(path: &str) -> Result<PathBuf, InvalidValue> {
     if !path.starts_with('/') {
-        return flaw(format!("{path:?} is no absolute path"), "write unix:///PATH with three slashes");
+        return invalid(
+            format!("{path:?} is not an absolute path"),
+            "expected unix:///PATH with three slashes",
+        );
     }
     if path.len() > SOCKET_PATH_BYTES_MAX {
-        return flaw(format!("the path has {} bytes", path.len()), "a socket's path has 107 bytes at most");
+        return invalid(
+            format!("the socket path is too long ({} bytes)", path.len()),
+            "the maximum is 107 bytes",
+        );
     }
     Ok(PathBuf::from(path))
 }
 
-pub(super) fn api(text: &str) -> Result<ApiListen, Flaw> {
+pub(super) fn api(text: &str) -> Result<ApiListen, InvalidValue> {
     if let Some(path) = text.strip_prefix("unix://") {
         return socket_path(path).map(ApiListen::Unix);
     }
     match text.strip_prefix("tcp://") {
         Some(rest) => addr(rest).map(ApiListen::Tcp),
-        None => flaw(format!("{text:?} is no API address"), "write unix://PATH or tcp://ADDR:PORT"),
+        None => invalid(format!("invalid API address {text:?}"), "expected unix://PATH or tcp://ADDR:PORT"),
     }
 }
 
-pub(super) fn engine(text: &str) -> Result<Engine, Flaw> {
+pub(super) fn engine(text: &str) -> Result<Engine, InvalidValue> {
     match (text, text.strip_prefix("unix://")) {
         ("process", _) => Ok(Engine::Process),
         (_, Some(path)) => socket_path(path).map(Engine::Docker),
-        _ => flaw(format!("{text:?} is no engine"), "write unix://PATH of a Docker engine, or process"),
+        _ => invalid(
+            format!("invalid engine {text:?}"),
+            "expected unix://PATH for a Docker engine, or process",
+        ),
     }
 }
 
-const JOIN_REMEDY: &str = "write TOKEN@ADDR:PORT[,ADDR:PORT…] as `shoal swarm join-token` shows them";
+const JOIN_REMEDY: &str =
+    "expected TOKEN@ADDR:PORT[,ADDR:PORT…] with the token and address from `shoal swarm join-token`";
 
-/// `TOKEN@ADDR:PORT[,…]`. The text is a secret: no flaw repeats any of it but the addresses.
-pub(super) fn join(text: &str) -> Result<JoinTarget, Flaw> {
+/// Parses `TOKEN@ADDR:PORT[,…]`. Errors may quote the addresses but never the token.
+pub(super) fn join(text: &str) -> Result<JoinTarget, InvalidValue> {
     let Some((token, remotes)) = text.split_once('@') else {
-        return flaw("there is no @ between token and address", JOIN_REMEDY);
+        return invalid("missing @ between the token and the address", JOIN_REMEDY);
     };
     let parts: Vec<&str> = token.split('-').collect();
     let digits = |part: &str, most| {
@@ -143,11 +158,11 @@ pub(super) fn join(text: &str) -> Result<JoinTarget, Flaw> {
             && part.bytes().all(|b| b.is_ascii_digit() || b.is_ascii_lowercase())
     };
     if !matches!(parts[..], ["SWMTKN", "1", digest, secret] if digits(digest, 50) && digits(secret, 25)) {
-        return flaw("the part before the @ is no join token", JOIN_REMEDY);
+        return invalid("invalid join token before the @", JOIN_REMEDY);
     }
     let remotes: Vec<String> = remotes.split(',').map(|r| r.trim().to_owned()).collect();
     if remotes.len() > JOIN_REMOTES_MAX {
-        return flaw(format!("{} managers are named", remotes.len()), "name 16 at most");
+        return invalid(format!("too many manager addresses ({})", remotes.len()), "specify at most 16");
     }
     for remote in &remotes {
         host_port(remote)?;
@@ -155,8 +170,8 @@ pub(super) fn join(text: &str) -> Result<JoinTarget, Flaw> {
     Ok(JoinTarget { token: token.to_owned(), remotes })
 }
 
-fn host_port(text: &str) -> Result<(), Flaw> {
-    let bad = || flaw(format!("{text:?} is no manager's address"), JOIN_REMEDY);
+fn host_port(text: &str) -> Result<(), InvalidValue> {
+    let bad = || invalid(format!("invalid manager address {text:?}"), JOIN_REMEDY);
     if text.parse::<SocketAddr>().is_ok_and(|addr| addr.port() != 0) {
         return Ok(());
     }
@@ -167,29 +182,35 @@ fn host_port(text: &str) -> Result<(), Flaw> {
     if name && port.parse::<u16>().is_ok_and(|port| port != 0) { Ok(()) } else { bad() }
 }
 
-pub(super) fn label(text: &str) -> Result<(String, String), Flaw> {
+pub(super) fn label(text: &str) -> Result<(String, String), InvalidValue> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
     if key.is_empty() || key.contains(char::is_whitespace) {
-        return flaw(format!("{text:?} is no label"), "write K=V with a key without spaces");
+        return invalid(format!("invalid label {text:?}"), "expected K=V with no spaces in the key");
     }
     if text.len() > LABEL_BYTES_MAX {
-        return flaw(format!("the label {key:?} has {} bytes", text.len()), "4096 are the most");
+        return invalid(
+            format!("label {key:?} is too long ({} bytes)", text.len()),
+            "the maximum is 4096 bytes",
+        );
     }
     Ok((key.to_owned(), value.to_owned()))
 }
 
-pub(super) fn name(text: &str) -> Result<String, Flaw> {
+pub(super) fn name(text: &str) -> Result<String, InvalidValue> {
     let fits = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
     if text.is_empty() || text.len() > 63 || !text.bytes().all(fits) || text.starts_with('-') {
-        return flaw(format!("{text:?} is no name"), "write 1 to 63 letters, digits, dots, dashes");
+        return invalid(
+            format!("invalid name {text:?}"),
+            "expected 1 to 63 letters, digits, dots, dashes or underscores, not starting with a dash",
+        );
     }
     Ok(text.to_owned())
 }
 
-pub(super) fn switch(text: &str) -> Result<bool, Flaw> {
+pub(super) fn switch(text: &str) -> Result<bool, InvalidValue> {
     match text {
         "true" | "1" | "yes" | "on" => Ok(true),
         "false" | "0" | "no" | "off" => Ok(false),
-        _ => flaw(format!("{text:?} is neither true nor false"), "write true or false"),
+        _ => invalid(format!("invalid boolean {text:?}"), "expected true or false"),
     }
 }

@@ -1,4 +1,4 @@
-//! The configuration as the daemon sees it: complete and valid.
+//! The daemon's merged and validated configuration.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -13,77 +13,77 @@ use super::error::Source;
 #[cfg(test)]
 use super::keys;
 use super::layers::{self, Entry, Layer};
-use super::values::{self, ApiListen, Engine, Flaw, JoinTarget, flaw};
+use super::values::{self, ApiListen, Engine, InvalidValue, JoinTarget, invalid};
 
-/// How logs are written.
+/// Log output format.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// An object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Files of the API's TLS.
+/// TLS files for the TCP API and the dashboard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiTls {
-    /// Authority of the clients' certificates.
+    /// CA certificate for verifying clients.
     pub ca: PathBuf,
     /// Certificate chain of the server.
     pub cert: PathBuf,
     pub key: PathBuf,
 }
 
-/// What the node does about a cluster when it starts.
+/// Cluster action to take at startup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Start {
-    /// Go on where it was; if in no cluster, wait for the API.
+    /// Resumes the existing membership, or waits for an init or join request.
     #[default]
     Idle,
-    /// Begin a cluster, if in none.
+    /// Initializes a cluster, unless the node is already in one.
     Init,
-    /// Join a cluster, if in none.
+    /// Joins a cluster, unless the node is already in one.
     Join(JoinTarget),
-    /// Go on alone from this node's own state.
+    /// Creates a single-manager cluster from this node's state.
     ForceNewCluster,
 }
 
 /// The daemon's configuration. Every value has been validated.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeConfig {
-    /// Folder for keys, log and state.
+    /// Directory for keys, the Raft log and state.
     pub data_dir: PathBuf,
     /// UDP address of the node's endpoint.
     pub listen: SocketAddr,
-    /// Address told to the other nodes, if the user chose one.
+    /// Address advertised to other nodes, if set by the user.
     pub advertise: Option<SocketAddr>,
-    /// Where the HTTP API is served; never empty.
+    /// Listen addresses of the HTTP API. Never empty.
     pub api: Vec<ApiListen>,
-    /// Files for a TCP API and the page; set exactly if there is one of them.
+    /// TLS files. Set if and only if a TCP API or the dashboard is enabled.
     pub api_tls: Option<ApiTls>,
-    /// TCP address of the page.
+    /// TCP listen address of the dashboard.
     pub ui: Option<SocketAddr>,
-    /// What runs the containers.
+    /// The container runtime.
     pub engine: Engine,
-    /// TCP address for `/metrics` beside the API.
+    /// Separate TCP listen address for `/metrics`.
     pub metrics: Option<SocketAddr>,
-    /// Addresses of this host at which published ports answer; none means all.
+    /// Host addresses that published ports bind to. Empty means all.
     pub publish: Vec<IpAddr>,
-    /// Address of this host at which programs outside the cluster's networks may ask for names.
+    /// Host address of the DNS server for clients outside the cluster's networks.
     pub names: Option<IpAddr>,
-    /// What to do about a cluster.
+    /// Cluster action to take at startup.
     pub start: Start,
-    /// From where networks of a cluster that this node begins get their ranges.
+    /// Address pools for network subnets, used if this node initializes a cluster.
     pub address_pools: AddressPools,
-    /// Whether this node takes tasks when it inits or joins.
+    /// Initial availability when this node initializes or joins a cluster.
     pub availability: Availability,
-    /// Name that this node reports in place of the host's.
+    /// Node name, overriding the hostname.
     pub name: Option<String>,
     /// Labels of this node's engine.
     pub labels: BTreeMap<String, String>,
     pub log_format: LogFormat,
-    /// Which logs are written, as filter directives.
+    /// Log filter directives.
     pub log_level: Targets,
 }
 
@@ -112,10 +112,10 @@ impl Default for NodeConfig {
 }
 
 impl NodeConfig {
-    /// Read flags (`args[0]` is the program), environment and file, and validate.
+    /// Reads and validates the flags (`args[0]` is the program), the environment and the file.
     ///
     /// # Errors
-    /// The first thing that is wrong, with its source and remedy; or clap's request to print help.
+    /// Returns the first problem with its source and remedy, or clap's request to print help.
     pub fn load(args: &[OsString], environment: &BTreeMap<String, String>) -> Result<Self, ConfigError> {
         Self::from_layer(&layers::read(args, environment)?)
     }
@@ -147,59 +147,62 @@ impl NodeConfig {
     }
 }
 
-fn refuse(entry: &Entry, flaw: Flaw) -> ConfigError {
-    ConfigError::invalid(&entry.source, super::redact(&flaw.reason), flaw.remedy)
+fn reject(entry: &Entry, invalid: InvalidValue) -> ConfigError {
+    ConfigError::invalid(&entry.source, super::redact(&invalid.reason), invalid.remedy)
 }
 
 fn one<T>(
     layer: &Layer,
     name: &'static str,
-    parse: impl Fn(&str) -> Result<T, Flaw>,
+    parse: impl Fn(&str) -> Result<T, InvalidValue>,
 ) -> Result<Option<T>, ConfigError> {
-    layer.one(name).map(|entry| parse(&entry.value).map_err(|f| refuse(entry, f))).transpose()
+    layer.one(name).map(|entry| parse(&entry.value).map_err(|f| reject(entry, f))).transpose()
 }
 
 fn many<T>(
     layer: &Layer,
     name: &'static str,
-    parse: impl Fn(&str) -> Result<T, Flaw>,
+    parse: impl Fn(&str) -> Result<T, InvalidValue>,
 ) -> Result<Vec<T>, ConfigError> {
-    layer.list(name).iter().map(|entry| parse(&entry.value).map_err(|f| refuse(entry, f))).collect()
+    layer.list(name).iter().map(|entry| parse(&entry.value).map_err(|f| reject(entry, f))).collect()
 }
 
-fn ip(text: &str) -> Result<IpAddr, Flaw> {
+fn ip(text: &str) -> Result<IpAddr, InvalidValue> {
     text.parse().or_else(|_| {
-        flaw(format!("{text:?} is no address"), "write such as 192.0.2.7 or 2001:db8::7, without a port")
+        invalid(
+            format!("invalid IP address {text:?}"),
+            "expected an address without a port, such as 192.0.2.7 or 2001:db8::7",
+        )
     })
 }
 
-fn path(text: &str) -> Result<PathBuf, Flaw> {
-    if text.is_empty() { flaw("it is empty", "write a path") } else { Ok(PathBuf::from(text)) }
+fn path(text: &str) -> Result<PathBuf, InvalidValue> {
+    if text.is_empty() { invalid("the value is empty", "expected a path") } else { Ok(PathBuf::from(text)) }
 }
 
-fn availability(text: &str) -> Result<Availability, Flaw> {
+fn availability(text: &str) -> Result<Availability, InvalidValue> {
     match text {
         "active" => Ok(Availability::Active),
         "pause" => Ok(Availability::Pause),
         "drain" => Ok(Availability::Drain),
-        _ => flaw(format!("{text:?} is no availability"), "write active, pause or drain"),
+        _ => invalid(format!("invalid availability {text:?}"), "expected active, pause or drain"),
     }
 }
 
-fn log_format(text: &str) -> Result<LogFormat, Flaw> {
+fn log_format(text: &str) -> Result<LogFormat, InvalidValue> {
     match text {
         "text" => Ok(LogFormat::Text),
         "json" => Ok(LogFormat::Json),
-        _ => flaw(format!("{text:?} is no log format"), "write text or json"),
+        _ => invalid(format!("invalid log format {text:?}"), "expected text or json"),
     }
 }
 
-fn log_level(text: &str) -> Result<Targets, Flaw> {
+fn log_level(text: &str) -> Result<Targets, InvalidValue> {
     match text.parse() {
         Ok(filter) if !text.trim().is_empty() => Ok(filter),
-        _ => flaw(
-            format!("{text:?} is no log level"),
-            "write error, warn, info, debug or trace, or filters such as info,shoal_net=debug",
+        _ => invalid(
+            format!("invalid log level {text:?}"),
+            "expected error, warn, info, debug or trace, or filters such as info,shoal_net=debug",
         ),
     }
 }
@@ -207,32 +210,35 @@ fn log_level(text: &str) -> Result<Targets, Flaw> {
 fn address_pools(layer: &Layer) -> Result<AddressPools, ConfigError> {
     let number = |text: &str| {
         text.parse::<i64>()
-            .or_else(|_| flaw(format!("{text:?} is no number"), "write the length of a prefix, such as 24"))
+            .or_else(|_| invalid(format!("invalid number {text:?}"), "expected a prefix length, such as 24"))
     };
     let (pools, length) = (layer.list("default-addr-pool"), layer.one("default-addr-pool-mask-length"));
     let size = one(layer, "default-addr-pool-mask-length", number)?;
     let texts: Vec<String> = pools.iter().map(|entry| entry.value.clone()).collect();
     AddressPools::new(&texts, size).map_err(|error| {
-        let by_length = "write the length of a prefix that fits into each pool, such as 24";
+        let by_length = "specify a prefix length that fits in every pool, such as 24";
         let (entry, remedy) = match (&error, length, pools.first()) {
             (PoolsError::Size(_), Some(length), _) => (Some(length), by_length),
-            // What is wrong with a length that nobody named is wrong with the pools.
-            (PoolsError::Size(_), None, pool) => (pool, "name --default-addr-pool-mask-length, too"),
-            (PoolsError::Pool(_), length, pool) => (pool.or(length), "write ranges such as 10.64.0.0/10"),
+            // Without an explicit length, attribute the error to the pools.
+            (PoolsError::Size(_), None, pool) => (pool, "also specify --default-addr-pool-mask-length"),
+            (PoolsError::Pool(_), length, pool) => {
+                (pool.or(length), "specify CIDR ranges such as 10.64.0.0/10")
+            }
         };
         let source = entry.map_or_else(|| Source::Flag("default-addr-pool"), |entry| entry.source.clone());
         ConfigError::invalid(&source, error.to_string(), remedy)
     })
 }
 
-/// Lists in a file may be empty on purpose; an API nowhere would lock the user out, so it is the default then.
+/// Parses the API addresses. An empty list yields `None` and thus the default, because a node
+/// without an API would lock the user out.
 fn api(layer: &Layer) -> Result<Option<Vec<ApiListen>>, ConfigError> {
     let mut found: Vec<ApiListen> = Vec::new();
     for entry in layer.list("api") {
-        let listen = values::api(&entry.value).map_err(|f| refuse(entry, f))?;
+        let listen = values::api(&entry.value).map_err(|f| reject(entry, f))?;
         if found.contains(&listen) {
-            let reason = format!("{listen} is there twice");
-            return Err(ConfigError::invalid(&entry.source, reason, "leave one away"));
+            let reason = format!("duplicate address {listen}");
+            return Err(ConfigError::invalid(&entry.source, reason, "specify it only once"));
         }
         found.push(listen);
     }
@@ -245,22 +251,26 @@ fn api_tls(layer: &Layer, api: &[ApiListen]) -> Result<Option<ApiTls>, ConfigErr
     let tcp = layer.list("api").iter().find(|entry| entry.value.starts_with("tcp://"));
     let tcp = tcp.or_else(|| layer.one("ui"));
     let (source, reason): (&Source, _) = match (tcp, tls_file) {
-        (Some(tcp), _) => (&tcp.source, "a TCP API gives whoever reaches it power over the host"),
-        (None, Some(tls_file)) => (&tls_file.source, "a file for TLS is named and no TCP API"),
+        (Some(tcp), _) => {
+            (&tcp.source, "a TCP listener requires TLS because it gives clients control of the host")
+        }
+        (None, Some(tls_file)) => (&tls_file.source, "a TLS file is specified without a TCP listener"),
         (None, None) => return Ok(None),
     };
     if layer.one("ui").is_none() && !api.iter().any(|listen| matches!(listen, ApiListen::Tcp(_))) {
         return Err(ConfigError::invalid(
             source,
             reason,
-            "add --api tcp://ADDR:PORT or --ui ADDR:PORT, or leave the file away",
+            "add --api tcp://ADDR:PORT or --ui ADDR:PORT, or omit the file",
         ));
     }
     let mut paths = Vec::with_capacity(files.len());
     for name in files {
         match one(layer, name, path)? {
             Some(path) => paths.push(path),
-            None => return Err(ConfigError::invalid(source, reason, format!("name a file with --{name}"))),
+            None => {
+                return Err(ConfigError::invalid(source, reason, format!("specify a file with --{name}")));
+            }
         }
     }
     let [ca, cert, key] = <[PathBuf; 3]>::try_from(paths).unwrap_or_default();
@@ -280,13 +290,14 @@ fn start(layer: &Layer) -> Result<Start, ConfigError> {
         return Err(ConfigError::Conflict {
             first: first.source.to_string(),
             second: second.source.to_string(),
-            remedy: "a node begins a cluster, joins one, or goes on alone: leave one away (--init=false undoes a file's)",
+            remedy: "specify only one of --init, --join and --force-new-cluster (--init=false \
+                 overrides the configuration file)",
         });
     }
     Ok(starts.pop().map_or(Start::Idle, |(_, start)| start))
 }
 
-/// Names of every setting, for the test that the page documents each.
+/// Returns each setting's name and variable, for the tests that check the documentation.
 #[cfg(test)]
 pub(super) fn documented_names() -> Vec<(String, String)> {
     keys::KEYS.iter().map(|key| (key.name.to_owned(), key.variable())).collect()

@@ -1,4 +1,4 @@
-//! The environment as a source.
+//! Reads settings from environment variables.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use super::error::Source;
 use super::keys::{CLIENT_VARIABLES, CONFIG_VARIABLE, KEYS, Key, PREFIX, Shape};
 use super::layers::{Entry, Layer};
 
-/// Take the `SHOAL_*` variables. An unknown one is a mistake of the user and refused by name; an empty one is unset.
+/// Reads the `SHOAL_*` variables. Unknown variables are rejected, and empty ones count as unset.
 pub(super) fn read(env: &BTreeMap<String, String>) -> Result<Layer, ConfigError> {
     let mut layer = Layer::default();
     for (name, value) in env.iter().filter(|(name, _)| name.starts_with(PREFIX)) {

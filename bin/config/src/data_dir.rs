@@ -1,4 +1,4 @@
-//! The data folder: private to its owner, and held by one daemon at a time.
+//! The data directory: private to its owner and locked by one daemon at a time.
 
 use std::fs::{DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{Read as _, Seek as _, Write as _};
@@ -7,27 +7,28 @@ use std::path::{Path, PathBuf};
 
 const LOCK_FILE: &str = "node.lock";
 
-/// Why the folder cannot be used.
+/// Error opening the data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    #[error("the data folder {} is in use by {}: stop that daemon, or choose another --data-dir", .path.display(), holder(.pid))]
+    #[error("the data directory {} is in use by {}: stop that daemon, or choose another --data-dir", .path.display(), holder(.pid))]
     Locked {
         path: PathBuf,
-        /// Process id of the other daemon, if it could be read.
+        /// PID of the other daemon, if it could be read.
         pid: Option<u32>,
     },
-    #[error("the data folder {} belongs to user {owner}, this daemon runs as user {me}: change the owner, or choose another --data-dir", .path.display())]
+    #[error("the data directory {} is owned by user {owner}, but this daemon runs as user {me}: change \
+         the owner, or choose another --data-dir", .path.display())]
     Foreign {
         path: PathBuf,
         owner: u32,
-        /// User id of this process.
+        /// User ID of this process.
         me: u32,
     },
-    #[error("the data folder {} is not a folder: choose another --data-dir", .0.display())]
-    NotFolder(PathBuf),
-    #[error("cannot {step} {}: {source}", .path.display())]
+    #[error("{} is not a directory: choose another --data-dir", .0.display())]
+    NotDirectory(PathBuf),
+    #[error("failed to {step} {}: {source}", .path.display())]
     Io {
-        /// What was tried, for the message.
+        /// The operation that failed, for the error message.
         step: &'static str,
         path: PathBuf,
         source: std::io::Error,
@@ -38,19 +39,20 @@ fn holder(pid: &Option<u32>) -> String {
     pid.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"))
 }
 
-/// The data folder, locked as long as this value lives.
+/// The data directory, locked until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    /// The kernel frees the lock with the file, also after a kill.
+    /// The kernel releases the lock when the file is closed, even if the process is killed.
     _lock: File,
 }
 
 impl DataDir {
-    /// Create the folder if needed (mode 0700), make it private, lock it.
+    /// Creates the directory if needed, restricts it to mode 0700 and locks it.
     ///
     /// # Errors
-    /// If another process holds it, another user owns it, or the system refuses.
+    /// Returns an error if another process holds the lock, another user owns the directory, or I/O
+    /// fails.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
         make_private(path)?;
         let lock = lock(path)?;
@@ -76,25 +78,25 @@ fn io(step: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DataDir
 fn make_private(path: &Path) -> Result<(), DataDirError> {
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|source| {
         if path.exists() {
-            DataDirError::NotFolder(path.to_owned())
+            DataDirError::NotDirectory(path.to_owned())
         } else {
-            io("create the data folder", path)(source)
+            io("create the data directory", path)(source)
         }
     })?;
-    let meta = std::fs::metadata(path).map_err(io("look at the data folder", path))?;
+    let meta = std::fs::metadata(path).map_err(io("inspect the data directory", path))?;
     let me = nix::unistd::geteuid().as_raw();
     if meta.uid() != me {
         return Err(DataDirError::Foreign { path: path.to_owned(), owner: meta.uid(), me });
     }
     if meta.mode() & 0o077 != 0 {
         std::fs::set_permissions(path, Permissions::from_mode(0o700))
-            .map_err(io("make private the data folder", path))?;
+            .map_err(io("restrict permissions of the data directory", path))?;
     }
     Ok(())
 }
 
-fn lock(folder: &Path) -> Result<File, DataDirError> {
-    let path = folder.join(LOCK_FILE);
+fn lock(dir: &Path) -> Result<File, DataDirError> {
+    let path = dir.join(LOCK_FILE);
     let mut file = OpenOptions::new()
         .read(true)
         .write(true)
@@ -109,12 +111,12 @@ fn lock(folder: &Path) -> Result<File, DataDirError> {
             let mut text = String::new();
             let read = file.take(32).read_to_string(&mut text);
             let pid = read.ok().and_then(|_| text.trim().parse().ok());
-            return Err(DataDirError::Locked { path: folder.to_owned(), pid });
+            return Err(DataDirError::Locked { path: dir.to_owned(), pid });
         }
         Err(TryLockError::Error(source)) => return Err(io("lock", &path)(source)),
     }
     file.set_len(0).and_then(|()| file.rewind()).map_err(io("write the lock file", &path))?;
-    // The lock holds without the process id in the file: a disk that has no space for it must not keep anybody out.
+    // The PID is only informational, so a full disk must not prevent startup.
     let _ = writeln!(file, "{}", std::process::id());
     Ok(file)
 }
@@ -126,14 +128,14 @@ mod tests {
 
     use super::*;
 
-    const FOLDER: &str = "TEST_DATA_DIR";
+    const DIR_VARIABLE: &str = "TEST_DATA_DIR";
 
     fn mode(path: &Path) -> u32 {
         std::fs::metadata(path).expect("there").mode() & 0o777
     }
 
     #[test]
-    fn folder_is_created_private_with_a_private_lock() {
+    fn directory_and_lock_file_are_created_private() {
         let parent = tempfile::tempdir().expect("tempdir");
         let dir = DataDir::open(&parent.path().join("a/b")).expect("opens");
         assert_eq!(mode(dir.path()), 0o700);
@@ -141,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn open_folder_is_made_private() {
+    fn existing_directory_is_made_private() {
         let parent = tempfile::tempdir().expect("tempdir");
         std::fs::set_permissions(parent.path(), Permissions::from_mode(0o755)).expect("chmod");
         let dir = DataDir::open(parent.path()).expect("opens");
@@ -149,30 +151,30 @@ mod tests {
     }
 
     #[test]
-    fn file_in_place_of_the_folder_is_refused() {
+    fn regular_file_as_directory_is_rejected() {
         let parent = tempfile::tempdir().expect("tempdir");
         let path = parent.path().join("file");
         std::fs::write(&path, "x").expect("write");
-        assert!(matches!(DataDir::open(&path), Err(DataDirError::NotFolder(p)) if p == path));
+        assert!(matches!(DataDir::open(&path), Err(DataDirError::NotDirectory(p)) if p == path));
     }
 
-    /// The other process of the test below.
+    /// Runs as the child process of `second_process_is_rejected_with_holder_pid`.
     #[test]
-    #[ignore = "run by second_process_is_refused_and_told_who_holds_the_folder"]
-    fn holds_the_folder_until_stdin_ends() {
-        let Some(path) = std::env::var_os(FOLDER) else { return };
+    #[ignore = "run by second_process_is_rejected_with_holder_pid"]
+    fn hold_lock_until_stdin_closes() {
+        let Some(path) = std::env::var_os(DIR_VARIABLE) else { return };
         let _dir = DataDir::open(Path::new(&path)).expect("opens");
         println!("held");
         let _ = std::io::stdin().read_line(&mut String::new());
     }
 
     #[test]
-    fn second_process_is_refused_and_told_who_holds_the_folder() {
+    fn second_process_is_rejected_with_holder_pid() {
         let parent = tempfile::tempdir().expect("tempdir");
         let mut other = Command::new(std::env::current_exe().expect("exe"))
-            .args(["--exact", "config::data_dir::tests::holds_the_folder_until_stdin_ends"])
+            .args(["--exact", "data_dir::tests::hold_lock_until_stdin_closes"])
             .args(["--ignored", "--nocapture"])
-            .env(FOLDER, parent.path())
+            .env(DIR_VARIABLE, parent.path())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()

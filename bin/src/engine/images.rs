@@ -1,0 +1,72 @@
+//! Image requests to the engine of any node. The responses are untrusted.
+
+use std::io;
+
+use http_body_util::BodyExt as _;
+use hyper::StatusCode;
+use hyper::body::Incoming;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use shoal_actors::engine::{EngineConnection, InspectedImage};
+use shoal_core::image::{ImageArchive, Reference};
+use shoal_core::model::{EngineImage, NodeId};
+use shoal_core::task::BoxFuture;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use super::{read_json, send_get};
+
+#[derive(serde::Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ImageJson {
+    id: String,
+    repo_digests: Option<Vec<String>>,
+    created: Option<String>,
+    size: u64,
+}
+
+fn path(name: &str, action: &str) -> String {
+    format!("/images/{}/{action}", utf8_percent_encode(name, NON_ALPHANUMERIC))
+}
+
+fn unexpected(status: StatusCode) -> io::Error {
+    io::Error::other(format!("the engine responded with status {status}"))
+}
+
+pub(super) async fn inspect(
+    engine: EngineConnection,
+    node: NodeId,
+    name: &str,
+) -> io::Result<Option<InspectedImage>> {
+    let response = send_get(engine, &path(name, "json")).await?;
+    let json: ImageJson = match response.status() {
+        StatusCode::OK => read_json(response).await?,
+        StatusCode::NOT_FOUND => return Ok(None),
+        status => return Err(unexpected(status)),
+    };
+    let reference = Reference::parse(name);
+    let mut pulled = json.repo_digests.iter().flatten().map(|name| Reference::parse(name));
+    let digest =
+        reference.sha256().or_else(|| pulled.find(|other| other.has_repository_of(&reference))?.sha256());
+    let image = EngineImage { node, id: json.id.parse().map_err(io::Error::other)?, digest, size: json.size };
+    let created = json.created.and_then(|text| OffsetDateTime::parse(&text, &Rfc3339).ok());
+    Ok(Some(InspectedImage { image, created: created.map_or(0, OffsetDateTime::unix_timestamp) }))
+}
+
+pub(super) async fn save(engine: EngineConnection, name: &str) -> io::Result<Box<dyn ImageArchive>> {
+    let response = send_get(engine, &path(name, "get")).await?;
+    match response.status() {
+        StatusCode::OK => Ok(Box::new(Export(response.into_body()))),
+        status => Err(unexpected(status)),
+    }
+}
+
+struct Export(Incoming);
+
+impl ImageArchive for Export {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+        Box::pin(async {
+            let frame = self.0.frame().await.transpose().map_err(|error| error.to_string())?;
+            Ok(frame.and_then(|frame| frame.into_data().ok()).map(Vec::from))
+        })
+    }
+}

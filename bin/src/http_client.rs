@@ -1,0 +1,311 @@
+//! HTTP and HTTPS client for external URLs. It fetches autoscaling metrics, such as a queue length
+//! or a Prometheus query result, and calls webhooks.
+//!
+//! It does not follow redirects. Paths and queries may contain credentials, so errors and logs
+//! include only the host.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, LazyLock};
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::header::{CONTENT_TYPE, HOST};
+use hyper::http::request::Builder;
+use hyper::http::uri::Scheme;
+use hyper::{Method, Request, Uri};
+use hyper_rustls::{ConfigBuilderExt as _, HttpsConnector, MaybeHttpsStream};
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use serde_json::{Value, json};
+use shoal_actors::autoscaler::{Destinations, FetchMetric};
+use shoal_actors::healer::SendWebhook;
+use shoal_core::heal::Message;
+use shoal_core::model::{LOCAL_URLS, NotAllowed, is_local};
+use shoal_net::limits::LogLimit;
+use tokio::net::{TcpStream, lookup_host};
+use tokio::sync::OnceCell;
+use tower::{Service as _, service_fn};
+
+/// Maximum size of a response body.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+
+pub(crate) fn query() -> FetchMetric {
+    Arc::new(|url, destinations| {
+        Box::pin(async move {
+            let response = send(Request::builder(), &url, String::new(), destinations).await;
+            if let Err(error) = &response {
+                let uri = url.parse::<Uri>().unwrap_or_default();
+                tracing::debug!(host = uri.host(), error, "failed to fetch scaling metric");
+            }
+            number(&response.ok()?)
+        })
+    })
+}
+
+/// Returns a callback that POSTs service events to a webhook as JSON.
+pub(crate) fn send_webhook() -> SendWebhook {
+    Arc::new(|Message { url, service, at, text }, destinations| {
+        Box::pin(async move {
+            let body = json!({ "Service": service, "At": shoal_api::time_text(at), "Text": text });
+            send(Request::builder().method(Method::POST), &url, body.to_string(), destinations)
+                .await
+                .map(drop)
+        })
+    })
+}
+
+/// Resolves the host once and connects to a checked address, so DNS cannot change it in between.
+async fn connect(host: &str, port: u16, destinations: Destinations) -> Result<TcpStream, String> {
+    static REJECTIONS: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);
+    let resolved =
+        lookup_host((host.trim_matches(['[', ']']), port)).await.map_err(|error| error.to_string())?;
+    let (allowed, rejected): (Vec<SocketAddr>, Vec<SocketAddr>) =
+        resolved.partition(|address| destinations == Destinations::Any || !is_local(address.ip()));
+    if let ([], [address, ..]) = (&allowed[..], &rejected[..]) {
+        let error = format!("{host} resolves to {}, and {}", address.ip(), NotAllowed(LOCAL_URLS));
+        if let Some(times) = REJECTIONS.should_log() {
+            tracing::warn!(error, times, "rejected a scaling or webhook URL");
+        }
+        return Err(error);
+    }
+    TcpStream::connect(&allowed[..]).await.map_err(|error| error.to_string())
+}
+
+/// Returns the TLS configuration with the system's root certificates, or those in `SSL_CERT_FILE`
+/// and `SSL_CERT_DIR`. They are loaded on first use, and only a success is cached.
+async fn tls_config() -> Result<Arc<ClientConfig>, String> {
+    static CONFIG: OnceCell<Arc<ClientConfig>> = OnceCell::const_new();
+    let load = || {
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let builder = builder.map_err(|error| error.to_string())?.with_native_roots().map_err(|error| {
+            format!("failed to load CA certificates: {error}: install ca-certificates or set SSL_CERT_FILE")
+        })?;
+        Ok(Arc::new(builder.with_no_client_auth()))
+    };
+    let loading =
+        || async move { tokio::task::spawn_blocking(load).await.map_err(|error| error.to_string())? };
+    CONFIG.get_or_try_init(loading).await.cloned()
+}
+
+/// Connects to `host`. For an `https` URL, also performs the TLS handshake and verifies the
+/// server's certificate.
+async fn open(
+    uri: &Uri,
+    host: &str,
+    destinations: Destinations,
+) -> Result<MaybeHttpsStream<TokioIo<TcpStream>>, String> {
+    let is_https = uri.scheme() == Some(&Scheme::HTTPS);
+    let port = uri.port_u16().unwrap_or(if is_https { 443 } else { 80 });
+    let stream = TokioIo::new(connect(host, port, destinations).await?);
+    if !is_https {
+        return Ok(MaybeHttpsStream::Http(stream));
+    }
+    // Give the connector the checked connection, so that it does not resolve the host again.
+    let mut stream = Some(stream);
+    let connected = service_fn(move |_: Uri| {
+        std::future::ready(stream.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)))
+    });
+    let handshake = HttpsConnector::from((connected, tls_config().await?)).call(uri.clone());
+    handshake.await.map_err(|error| format!("TLS handshake with {host} failed: {error}"))
+}
+
+async fn send(
+    request: Builder,
+    url: &str,
+    body: String,
+    destinations: Destinations,
+) -> Result<Bytes, String> {
+    let uri: Uri = url.parse().map_err(|error: hyper::http::uri::InvalidUri| error.to_string())?;
+    let host = uri.host().ok_or("the URL has no host")?;
+    let text = |error: &dyn std::error::Error| error.to_string();
+    let stream = open(&uri, host, destinations).await?;
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(stream).await.map_err(|error| text(&error))?;
+    // The connection task ends when `sender` is dropped.
+    tokio::spawn(connection);
+    // Unlike `path_and_query`, `path` adds the slash that `http://host?query` lacks.
+    let path = uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
+    let authority = uri.authority().map_or(host, |authority| authority.as_str());
+    let mut request = request.uri(path).header(HOST, authority);
+    if !body.is_empty() {
+        request = request.header(CONTENT_TYPE, "application/json");
+    }
+    let request = request.body(Full::new(Bytes::from(body))).map_err(|error| text(&error))?;
+    let response = sender.send_request(request).await.map_err(|error| text(&error))?;
+    if !response.status().is_success() {
+        return Err(format!("the server returned {}", response.status()));
+    }
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+    Ok(body.map_err(|error| error.to_string())?.to_bytes())
+}
+
+/// Parses a plain number, or the first value of a Prometheus query response.
+fn number(response: &[u8]) -> Option<f64> {
+    let text = std::str::from_utf8(response).ok()?.trim();
+    if let Ok(number) = text.parse() {
+        return Some(number);
+    }
+    let response: Value = serde_json::from_str(text).ok()?;
+    let result = &response["data"]["result"];
+    // A vector result is a list of series with `[time, value]` pairs. A scalar is one such pair.
+    let value = result.pointer("/0/value/1").or_else(|| result.get(1))?;
+    value.as_str()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+    use rustls::ServerConfig;
+    use rustls::pki_types::PrivateKeyDer;
+    use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+    use tokio_rustls::TlsAcceptor;
+
+    use shoal_core::model::is_local_host;
+
+    use super::*;
+
+    #[test]
+    fn plain_and_prometheus_numbers_are_parsed() {
+        let vector = r#"{"status":"success","data":{"resultType":"vector","result":[{"metric":{},"value":[1,"42.5"]}]}}"#;
+        let scalar = r#"{"status":"success","data":{"resultType":"scalar","result":[1,"7"]}}"#;
+        let empty = r#"{"status":"success","data":{"resultType":"vector","result":[]}}"#;
+        let read = ["12\n", vector, scalar, empty, "many", "{}", ""].map(|text| number(text.as_bytes()));
+        assert_eq!(read, [Some(12.0), Some(42.5), Some(7.0), None, None, None, None]);
+    }
+
+    #[test]
+    fn loopback_and_link_local_hosts_are_local() {
+        for host in ["LocalHost", "127.9.9.9", "169.254.169.254", "[::1]", "[fe80::1]", "[::ffff:a9fe:a9fe]"]
+        {
+            assert!(is_local_host(host), "{host}");
+        }
+        assert!(!["10.0.0.1", "[fd00::1]", "prometheus"].into_iter().any(is_local_host));
+    }
+
+    #[tokio::test]
+    async fn names_that_resolve_to_local_addresses_are_rejected() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        for host in ["localhost", "127.1", "2130706433", "0x7f.0.0.1", "0.0.0.0", "[::ffff:127.0.0.1]"] {
+            let error = connect(host, port, Destinations::Remote).await.unwrap_err();
+            assert!(error.contains("--allow local-urls"), "{host}: {error}");
+        }
+        connect("localhost", port, Destinations::Any).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn url_without_path_requests_the_root() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}?of=mail", listener.local_addr().unwrap());
+        let serving = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut request = [0; 1024];
+            let read = stream.read(&mut request).await.unwrap();
+            assert!(request[..read].starts_with(b"GET /?of=mail HTTP/1.1"));
+        };
+        tokio::join!(serving, query()(url, Destinations::Any));
+    }
+
+    #[tokio::test]
+    async fn metric_url_yields_number_only_on_success() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/length?of=mail", listener.local_addr().unwrap());
+        let serving = tokio::spawn(async move {
+            for status in ["200 OK", "500 Oops"] {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                let mut request = [0; 1024];
+                let read = stream.read(&mut request).await.unwrap();
+                assert!(request[..read].starts_with(b"GET /length?of=mail HTTP/1.1"));
+                let response = format!("HTTP/1.1 {status}\r\nContent-Length: 2\r\n\r\n17");
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        });
+        assert_eq!(
+            (query()(url.clone(), Destinations::Any).await, query()(url, Destinations::Any).await),
+            (Some(17.0), None)
+        );
+        serving.await.unwrap();
+    }
+
+    fn authority(name: &str) -> CertifiedIssuer<'static, KeyPair> {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.distinguished_name.push(DnType::CommonName, name);
+        CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+    }
+
+    async fn respond(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+        let _ = stream.read(&mut [0; 1024]).await?;
+        stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n17").await?;
+        stream.shutdown().await
+    }
+
+    /// Starts a server for `localhost` that accepts both HTTP and HTTPS, and returns its port.
+    async fn start_server(issuer: &CertifiedIssuer<'static, KeyPair>) -> u16 {
+        const TLS_HANDSHAKE: u8 = 22;
+        let key = KeyPair::generate().unwrap();
+        let certificate =
+            CertificateParams::new(["localhost".to_owned()]).unwrap().signed_by(&key, issuer).unwrap();
+        let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(
+                vec![certificate.der().clone()],
+                PrivateKeyDer::Pkcs8(key.serialize_der().into()),
+            );
+        let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let mut first = [0];
+                if stream.peek(&mut first).await.is_ok() && first != [TLS_HANDSHAKE] {
+                    let _ = respond(stream).await;
+                } else if let Ok(stream) = acceptor.accept(stream).await {
+                    let _ = respond(stream).await;
+                }
+            }
+        });
+        port
+    }
+
+    /// Each request runs in a child process, because the roots come from the environment and are
+    /// cached.
+    #[tokio::test]
+    async fn https_requires_certificate_from_system_roots() {
+        const URL_VARIABLE: &str = "SHOAL_TEST_URL";
+        if let Ok(url) = std::env::var(URL_VARIABLE) {
+            return println!("{:?}", send(Request::builder(), &url, String::new(), Destinations::Any).await);
+        }
+        let issuer = authority("trusted");
+        let port = start_server(&issuer).await;
+        let roots = tempfile::NamedTempFile::new().unwrap();
+        for (pem, origin, expected) in [
+            (issuer.pem(), "https://localhost", r#"Ok(b"17")"#),
+            (issuer.pem(), "https://127.0.0.1", "not valid for name"),
+            (authority("other").pem(), "https://localhost", "UnknownIssuer"),
+            (String::new(), "https://localhost", "install ca-certificates"),
+            (String::new(), "http://localhost", r#"Ok(b"17")"#),
+        ] {
+            std::fs::write(&roots, pem).unwrap();
+            let output = tokio::process::Command::new(std::env::current_exe().unwrap())
+                .args(["https_requires_certificate_from_system_roots", "--nocapture"])
+                .env(URL_VARIABLE, format!("{origin}:{port}/secret?secret"))
+                .env("SSL_CERT_FILE", roots.path())
+                .env_remove("SSL_CERT_DIR")
+                .output();
+            let output = String::from_utf8(output.await.unwrap().stdout).unwrap();
+            assert!(output.contains(expected) && !output.contains("secret"), "{origin}: {output}");
+        }
+    }
+
+    #[tokio::test]
+    async fn https_to_local_address_is_rejected() {
+        let sent = send(Request::builder(), "https://localhost/", String::new(), Destinations::Remote).await;
+        assert!(sent.unwrap_err().contains("--allow local-urls"));
+    }
+}
