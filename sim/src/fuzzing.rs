@@ -1,4 +1,4 @@
-//! What a fuzz target reaches into: a manager that runs, and is sent any messages by a member of its cluster.
+//! Fuzz target that sends arbitrary messages from a cluster member to a running manager.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,8 +8,8 @@ use shoal_actors::api::{Freshness, InitOptions, NodeApi as _};
 use shoal_core::model::{Availability, ClusterSpec, Node, NodeId, Role};
 use shoal_core::store::{Command, Write};
 use shoal_core::time_scale::TimeScale;
-use shoal_net::ca::CertificateAuthority;
-use shoal_net::task_scope::Scope;
+use shoal_net::pki::ca::CertificateAuthority;
+use shoal_net::runtime::task_scope::Scope;
 use shoal_net::{Kind, Peer};
 use tokio::time::timeout;
 
@@ -20,25 +20,28 @@ use crate::runner::host::{Host, address, clock};
 use crate::runner::stub_nodes::{ProbeResponder, endpoint};
 use crate::transport::fabric::{Depth, Fabric};
 
-/// A manager that leads a cluster of one answers within this time.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
+/// Timeout for reading the cluster state from the manager under test.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Each message is its kind, the number of frames behind it, and the bytes of all of these, each after its length in two bytes. The first
-/// byte says whether a worker or a manager sends them. No message ends the process, and a worker's leave the cluster as it is.
+/// Sends the messages encoded in `data` to a manager. Checks that it does not crash and that a
+/// worker's messages leave the cluster unchanged.
+///
+/// The first byte selects the sender's role. Each message is a kind byte, a frame count byte, and
+/// then the body and frames, each with a two-byte length prefix.
 pub fn node(data: &[u8]) {
     let data = data.to_vec();
-    let lived = hooks::pinned(1, move || hooks::in_virtual_time(live(data)));
-    lived.expect("no crash").expect("the cluster is as it was");
+    let result = hooks::pinned(1, move || hooks::in_virtual_time(live(data)));
+    result.expect("the simulation must not crash").expect("the cluster state must not change");
 }
 
 async fn live(data: Vec<u8>) -> anyhow::Result<()> {
     let Some((first, mut messages)) = data.split_first() else { return Ok(()) };
     let role = if first % 2 == 0 { Role::Worker } else { Role::Manager };
     let (trace, instantly) = (Trace::new(false), (Duration::ZERO, Duration::ZERO));
-    let fabric = Fabric::new(Depth::Fast, 1, TimeScale::USUAL, trace.clone());
+    let fabric = Fabric::new(Depth::Fast, 1, TimeScale::DEFAULT, trace.clone());
     let mut host = Host::new(1, 1, instantly, fabric.clone(), trace);
     host.start().await?;
-    let manager = host.node().context("it is not up")?.clone();
+    let manager = host.node().context("the node is not running")?.clone();
     let spec = ClusterSpec::default();
     let availability = Availability::Active;
     manager
@@ -59,10 +62,9 @@ async fn live(data: Vec<u8>) -> anyhow::Result<()> {
     manager.propose(Command { at: clock()(), writes, ..Command::default() }).await?;
     let before = manager.state()?;
     let cluster = before.cluster().context("no cluster")?;
-    let authority = CertificateAuthority::load(&cluster.root_ca)?;
+    let ca = CertificateAuthority::load(&cluster.root_ca)?;
     let (scope, wire) = (Scope::new(), fabric.bind(address(2), clock(), [0; 32]));
-    let from =
-        endpoint(wire, (cluster.id, &authority, role), id, &scope, Arc::new(ProbeResponder::default()))?;
+    let from = endpoint(wire, (cluster.id, &ca, role), id, &scope, Arc::new(ProbeResponder::default()))?;
     let to = Peer { node_id: manager.local().node_id, addr: address(1) };
 
     while let Some(([kind, frames], rest)) = messages.split_first_chunk() {
@@ -74,10 +76,10 @@ async fn live(data: Vec<u8>) -> anyhow::Result<()> {
     }
 
     if role == Role::Worker {
-        let (state, freshness) = timeout(ANSWER_MAX, manager.read()).await.context("no answer")??;
-        ensure!(matches!(freshness, Freshness::Fresh), "it leads no more");
-        ensure!(state.cluster() == before.cluster(), "the cluster was changed");
-        ensure!(state.services().count() == 0 && state.tasks().count() == 0, "something runs");
+        let (state, freshness) = timeout(RESPONSE_TIMEOUT, manager.read()).await.context("no response")??;
+        ensure!(matches!(freshness, Freshness::Fresh), "the manager is no longer the leader");
+        ensure!(state.cluster() == before.cluster(), "the cluster state changed");
+        ensure!(state.services().count() == 0 && state.tasks().count() == 0, "a container is running");
         let own = |state: &shoal_core::store::State| state.nodes().find(|node| node.id != id).cloned();
         ensure!(own(&state).map(|node| node.spec.clone()) == own(&before).map(|node| node.spec.clone()));
     }
@@ -85,7 +87,7 @@ async fn live(data: Vec<u8>) -> anyhow::Result<()> {
     host.stop().await
 }
 
-/// The next bytes, which are behind their length.
+/// Consumes a length-prefixed byte string from `messages`.
 fn take(messages: &mut &[u8]) -> Vec<u8> {
     let Some((length, rest)) = messages.split_first_chunk() else { return Vec::new() };
     let (bytes, rest) = rest.split_at(rest.len().min(u16::from_le_bytes(*length).into()));

@@ -1,5 +1,35 @@
-//! Deterministic simulator of whole Shoal clusters: the actors that ship, under virtual time, in one thread,
-//! on a simulated network, disks and engines that fail. All of a run follows from its seed.
+//! A deterministic simulator for whole Shoal clusters. It runs the production actors on one thread
+//! in virtual time, with simulated networks, disks and engines that can fail. The seed fully
+//! determines a run.
+//!
+//! - [`runner`] sets up and drives a run, and [`workload`] generates client operations.
+//! - [`transport`], [`storage`] and [`engine`] simulate the network, disks and containers.
+//! - [`faults`] schedules failures and attacks, and [`checkers`] verifies invariants.
+//! - [`report`] records the event trace and renders it as HTML.
+//!
+//! # Example
+//!
+//! Simulate ten seconds of faults, and check that the cluster violates no invariant and recovers:
+//!
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use shoal_sim::report::trace::Trace;
+//! use shoal_sim::runner::options::{Options, Profile};
+//! use shoal_sim::runner::run::{Verdict, run};
+//! use shoal_sim::runner::{hooks, plan::Plan};
+//! use shoal_sim::transport::fabric::Depth;
+//!
+//! let seed = 7;
+//! let options = Options::generated(seed, Profile::Everything, Depth::Fast, Duration::from_secs(10));
+//! let plan = Plan::generated(options);
+//! let report = hooks::pinned(seed, move || {
+//!     hooks::in_virtual_time(async { run(&plan, &Trace::new(false)).await })
+//! })
+//! .expect("the simulation panicked")?;
+//! assert!(matches!(report.verdict, Verdict::Kept));
+//! # anyhow::Ok(())
+//! ```
 
 pub mod checkers;
 pub mod engine;

@@ -1,4 +1,4 @@
-//! The suite that QUIC passes on real sockets, over the simulated transports.
+//! Runs the transport test suite of `shoal-net` over the simulated transports.
 #![allow(clippy::unwrap_used)]
 
 #[path = "../../net/tests/suite/mod.rs"]
@@ -21,9 +21,9 @@ use shoal_sim::runner::hooks;
 use shoal_sim::runner::host::address;
 use shoal_sim::transport::fabric::{Depth, Fabric};
 use shoal_sim::transport::network_faults::NetworkConditions;
-use support::{Ground, Join, NOW};
+use support::{Join, NOW, TestNetwork};
 
-/// Each case is run so often, each time with other latencies.
+/// Number of runs per case, each with different latencies.
 const SEEDS: u64 = 5;
 
 struct Simulated {
@@ -37,7 +37,7 @@ impl Simulated {
     }
 }
 
-impl Ground for Simulated {
+impl TestNetwork for Simulated {
     fn wire(&self, at: Option<SocketAddr>) -> Wire {
         let at = at.unwrap_or_else(|| self.next());
         self.fabric.bind(at, Arc::new(|| Timestamp(NOW)), [1; 32])
@@ -49,7 +49,7 @@ impl Ground for Simulated {
         Box::pin(async {})
     }
 
-    fn hole(&self) -> SocketAddr {
+    fn blackhole_addr(&self) -> SocketAddr {
         self.next()
     }
 
@@ -59,8 +59,8 @@ impl Ground for Simulated {
     }
 }
 
-fn run<F: Future<Output = ()> + 'static>(depth: Depth, case: fn(Arc<dyn Ground>) -> F) {
-    run_on(depth, move |ground| case(ground));
+fn run<F: Future<Output = ()> + 'static>(depth: Depth, case: fn(Arc<dyn TestNetwork>) -> F) {
+    run_on(depth, move |test_net| case(test_net));
 }
 
 fn run_on<F: Future<Output = ()> + 'static>(
@@ -72,8 +72,8 @@ fn run_on<F: Future<Output = ()> + 'static>(
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
             runtime.unwrap().block_on(async {
-                hooks::begin_clock();
-                let fabric = Fabric::new(depth, seed, TimeScale::USUAL, Trace::new(false));
+                hooks::start_clock();
+                let fabric = Fabric::new(depth, seed, TimeScale::DEFAULT, Trace::new(false));
                 case(Arc::new(Simulated { fabric, hosts: AtomicUsize::new(1) })).await;
             });
         });
@@ -87,7 +87,7 @@ fn run_on<F: Future<Output = ()> + 'static>(
 mod fast {
     use super::*;
 
-    fn run<F: Future<Output = ()> + 'static>(case: fn(Arc<dyn Ground>) -> F) {
+    fn run<F: Future<Output = ()> + 'static>(case: fn(Arc<dyn TestNetwork>) -> F) {
         super::run(Depth::Fast, case);
     }
 
@@ -97,23 +97,23 @@ mod fast {
 mod full {
     use super::*;
 
-    fn run<F: Future<Output = ()> + 'static>(case: fn(Arc<dyn Ground>) -> F) {
+    fn run<F: Future<Output = ()> + 'static>(case: fn(Arc<dyn TestNetwork>) -> F) {
         super::run(Depth::Full, case);
     }
 
     suite::cases!(run);
 
     #[test]
-    fn members_that_were_apart_for_minutes_find_each_other_again() {
-        run_on(Depth::Full, |ground| {
-            let fabric = ground.fabric.clone();
+    fn members_reconnect_after_long_partition() {
+        run_on(Depth::Full, |test_net| {
+            let fabric = test_net.fabric.clone();
             let separate = move |apart| {
                 fabric.set_conditions(NetworkConditions {
                     loss: f64::from(u8::from(apart)),
                     ..NetworkConditions::default()
                 });
             };
-            suite::members::members_that_were_apart_for_minutes_find_each_other_again(ground, separate)
+            suite::members::members_reconnect_after_long_partition(test_net, separate)
         });
     }
 }

@@ -1,7 +1,7 @@
 //! Checks that two containers of an at-most-one slot never run at the same time.
 //!
-//! A daemon or an engine that is dead or frozen cannot stop a container, so its host is exempt.
-//! Network faults never are.
+//! A dead or frozen daemon or engine cannot stop a container, so its host is exempt. Network faults
+//! give no exemption.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,7 +34,7 @@ const fn frozen_host(fault: &Fault) -> Option<usize> {
 }
 
 impl AtMostOne {
-    pub fn look(&mut self, snapshot: &WorldSnapshot<'_>, activity: &Activity) -> Vec<String> {
+    pub fn observe(&mut self, snapshot: &WorldSnapshot<'_>, activity: &Activity) -> Vec<String> {
         let dead = (1..=snapshot.hosts).filter(|host| !snapshot.nodes.contains_key(host));
         let frozen = snapshot.faults.iter().filter_map(frozen_host);
         self.frozen_at.extend(dead.chain(frozen).map(|host| (host, Instant::now())));

@@ -1,4 +1,4 @@
-//! Checks that engine outages are reported in time, and that they end only tasks that are gone.
+//! Checks that engine outages are reported in time and never end a task whose container still runs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use crate::faults::schedule::Fault;
 
 const DEAD_WITHIN: Duration = Duration::from_secs(5);
 const HUNG_WITHIN: Duration = Duration::from_secs(30);
-/// Deadlines apply only once the rest of the cluster has been free of faults for this long.
+/// The reporting deadlines apply only once the rest of the cluster has been free of faults for this
+/// long.
 const SETTLED: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,11 +30,14 @@ pub(super) struct EngineOutages {
 }
 
 impl EngineOutages {
-    /// `state` is the leader's, if there is one.
-    pub(super) fn look(
+    /// Checks engine outages against the leader's `state`, if there is a leader. `has_liar` means
+    /// that a malicious worker may have hijacked its node's session, so the node cannot report its
+    /// engine.
+    pub(super) fn observe(
         &mut self,
         snapshot: &WorldSnapshot<'_>,
         history: &WorldHistory,
+        has_liar: bool,
         state: Option<&State>,
         running: &[TaskId],
     ) -> Vec<String> {
@@ -45,8 +49,10 @@ impl EngineOutages {
                 (Failure::Hung, Fault::EngineHung(host)),
             ];
             for (failure, fault) in faults {
-                let is_active =
-                    snapshot.faults.contains(&fault) && state.is_some() && history.well(host, Duration::ZERO);
+                let is_active = snapshot.faults.contains(&fault)
+                    && state.is_some()
+                    && !has_liar
+                    && history.healthy(host, Duration::ZERO);
                 track(&mut self.since, (host, failure), is_active);
             }
         }
@@ -55,11 +61,12 @@ impl EngineOutages {
             .iter()
             .filter_map(|id| state.task(*id))
             .filter(|task| task.status.state.is_terminal() && task.status.error.contains("container engine"));
-        let mut found: Vec<_> =
-            ended.map(|task| format!("task {} runs, but an engine outage ended it", task.id)).collect();
+        let mut found: Vec<_> = ended
+            .map(|task| format!("task {} is running, but was reported as ended by an engine outage", task.id))
+            .collect();
         for key @ (host, failure) in self.since.keys() {
             let deadline = if *failure == Failure::Hung { HUNG_WITHIN } else { DEAD_WITHIN };
-            let is_settled = || hosts().all(|a| hosts().all(|b| history.sound(a, b, SETTLED)));
+            let is_settled = || hosts().all(|a| hosts().all(|b| history.healthy_link(a, b, SETTLED)));
             if !history.long(&self.since, key, deadline) || !is_settled() {
                 continue;
             }

@@ -1,16 +1,16 @@
-//! The containers of a task run on one host only.
+//! Checks that each task only ever runs on one host.
 
 use std::collections::BTreeMap;
 
 use shoal_core::model::TaskId;
 
-/// Where each task was seen to run.
+/// The first host on which each task was seen running.
 #[derive(Default)]
 pub struct Engines(BTreeMap<TaskId, usize>);
 
 impl Engines {
-    /// Check the tasks whose containers run on one host.
-    pub fn look(&mut self, host: usize, running: &[TaskId]) -> Vec<String> {
+    /// Checks the tasks whose containers are running on `host`.
+    pub fn observe(&mut self, host: usize, running: &[TaskId]) -> Vec<String> {
         let mut found = Vec::new();
         for task in running {
             let first = *self.0.entry(*task).or_insert(host);
@@ -21,7 +21,7 @@ impl Engines {
         found
     }
 
-    /// Tasks that ever ran.
+    /// Returns the number of tasks that have ever run.
     #[must_use]
     pub fn tasks(&self) -> usize {
         self.0.len()
@@ -33,10 +33,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_on_two_hosts_is_found() {
+    fn task_on_two_hosts_is_reported() {
         let mut engines = Engines::default();
         let (one, two) = (TaskId::from_u128(1), TaskId::from_u128(2));
-        assert!(engines.look(1, &[one]).is_empty() && engines.look(2, &[two]).is_empty());
-        assert_eq!(engines.look(2, &[two, one]).len(), 1);
+        assert!(engines.observe(1, &[one]).is_empty() && engines.observe(2, &[two]).is_empty());
+        assert_eq!(engines.observe(2, &[two, one]).len(), 1);
     }
 }

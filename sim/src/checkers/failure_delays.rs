@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::failure_policy::DELAY_LABEL;
+use shoal_core::labels::FAILURE_DELAY;
 use shoal_core::model::{Availability, Node, Service, ServiceMode, Task, TaskState};
 use shoal_core::store::{ObjectId, State};
 use shoal_core::time_scale::TimeScale;
@@ -24,20 +24,21 @@ const WRITER_DELAY: Duration = Duration::from_secs(15);
 
 /// Time for electing a leader and reconnecting after a fault. It is part of the interruption.
 const RECOVERY: Duration = Duration::from_secs(3);
-/// An interruption or a user's change can be the cause of a replacement for this long.
+/// Time during which an interruption or a user's change counts as a possible cause of a
+/// replacement.
 const CAUSE_MAX: Duration = Duration::from_secs(30);
-/// A restarted daemon does not know how much of its lease is left, so it may stop an at-most-one
-/// task early during this time.
+/// Time after a daemon restart during which the node may stop an at-most-one task early, because it
+/// has lost track of the remaining lease time.
 const AFTER_RESTART: Duration = Duration::from_secs(5);
-/// Covers the interval between two checks.
+/// Tolerance when comparing an interruption with a delay. Covers the interval between two checks.
 const TOLERANCE: Duration = Duration::from_millis(50);
 
-/// Parses a label in the form that clients write it: whole seconds, or `never`.
+/// Parses a delay label in whole seconds, such as `10s`. Returns `None` for `never`.
 pub(super) fn label_duration(text: &str) -> Option<Duration> {
     text.strip_suffix('s')?.parse().ok().map(Duration::from_secs)
 }
 
-/// The time for which a node must be down before the task is replaced. `None` means never.
+/// Returns how long a node must be down before the task is replaced. `None` means never.
 pub(super) fn expected_delay(state: &State, service: &Service, task: &Task, node: &Node) -> Option<Duration> {
     let container = &task.spec.container;
     if service.spec.mode.is_global() || mounts_at(container, DATA_PATH) {
@@ -45,7 +46,7 @@ pub(super) fn expected_delay(state: &State, service: &Service, task: &Task, node
     }
     let cluster = state.cluster().map(|cluster| &cluster.spec.labels);
     let mut scopes = [Some(&service.spec.labels), Some(&node.spec.labels), cluster].into_iter().flatten();
-    if let Some(text) = scopes.find_map(|labels| labels.get(DELAY_LABEL)) {
+    if let Some(text) = scopes.find_map(|labels| labels.get(FAILURE_DELAY.key)) {
         return label_duration(text);
     }
     Some(match service.spec.mode {
@@ -56,7 +57,7 @@ pub(super) fn expected_delay(state: &State, service: &Service, task: &Task, node
 }
 
 #[derive(Clone, Copy)]
-enum Ending {
+enum StopCause {
     Replaced,
     StoppedByNode,
 }
@@ -68,7 +69,7 @@ pub struct FailureDelays {
     interruptions: Vec<(Instant, Instant)>,
     /// When the daemon of each host was last not running.
     dead_at: BTreeMap<usize, Instant>,
-    /// The newest state so far.
+    /// The newest cluster state seen so far.
     state: State,
     /// When users last changed each node and service.
     changed_at: BTreeMap<ObjectId, Instant>,
@@ -80,8 +81,9 @@ impl FailureDelays {
         Self { time_scale, ..Self::default() }
     }
 
-    /// `has_liar`: a malicious worker may be interrupting the session of its own node.
-    pub fn look(
+    /// Checks for premature replacements and stops. `has_liar` means that a malicious worker may be
+    /// interrupting its node's session.
+    pub fn observe(
         &mut self,
         snapshot: &WorldSnapshot<'_>,
         has_liar: bool,
@@ -102,19 +104,20 @@ impl FailureDelays {
                 |it: &Instance| pins.iter().any(|(name, _)| it.volumes.iter().any(|v| v.name == *name));
             for instance in activity.running.iter().filter(|it| !is_moved(it)) {
                 if self.is_replaced(&before, instance) {
-                    found.extend(self.too_early(instance, Ending::Replaced));
+                    found.extend(self.too_early(instance, StopCause::Replaced));
                 }
             }
         }
         for instance in activity.self_stopped.iter().filter(|it| !self.may_stop(snapshot, it)) {
             if self.state.task(instance.task.id).is_some_and(|task| task.desired <= TaskState::Running) {
-                found.extend(self.too_early(instance, Ending::StoppedByNode));
+                found.extend(self.too_early(instance, StopCause::StoppedByNode));
             }
         }
         found
     }
 
-    /// Whether the node has left the cluster, or has lost track of its lease.
+    /// Returns whether the node may stop this task early, because its data was wiped or a recent
+    /// restart made it lose track of the task's lease.
     fn may_stop(&self, snapshot: &WorldSnapshot<'_>, instance: &Instance) -> bool {
         let is_restarted = self.dead_at.get(&instance.host).is_some_and(|at| at.elapsed() <= AFTER_RESTART);
         snapshot.faults.contains(&Fault::Wipe(instance.host))
@@ -147,10 +150,12 @@ impl FailureDelays {
         at.elapsed() <= self.time_scale.of(CAUSE_MAX)
     }
 
-    /// Whether a running task has just got an identical replacement that no user asked for.
+    /// Returns whether a running task has just received an identical replacement that no user
+    /// requested.
     fn is_replaced(&self, before: &State, instance: &Instance) -> bool {
         let state = &self.state;
-        let Some(old) = before.task(instance.task.id).filter(|old| old.is_live() && old.runs_well()) else {
+        let Some(old) = before.task(instance.task.id).filter(|old| old.is_live() && old.is_running_healthy())
+        else {
             return false;
         };
         let Some(node) = old.node_id.and_then(|id| state.node(id)) else { return false };
@@ -163,21 +168,22 @@ impl FailureDelays {
             || is_changed(ObjectId::Node(node.id))
             || node.spec.availability == Availability::Drain
             || !old.spec.placement.constraints.iter().all(|constraint| constraint.matches(node));
-        let has_failed = state.task(old.id).is_none_or(|now| !now.runs_well());
+        let has_failed = state.task(old.id).is_none_or(|now| !now.is_running_healthy());
         let mut slot = state.tasks_of_service(service.id).filter(|task| task.slot == old.slot);
         !is_requested && !has_failed && slot.any(|new| before.task(new.id).is_none() && new.spec == old.spec)
     }
 
-    fn too_early(&self, instance: &Instance, ending: Ending) -> Option<String> {
+    fn too_early(&self, instance: &Instance, ending: StopCause) -> Option<String> {
         let task = self.state.task(instance.task.id)?;
         let (service, node) = (self.state.service(task.service_id)?, self.state.node(task.node_id?)?);
         let (action, recovery, delay) = match ending {
-            Ending::Replaced => {
+            StopCause::Replaced => {
                 ("replaced", self.time_scale.of(RECOVERY), expected_delay(&self.state, service, task, node))
             }
-            // Only a lease allows this. Its length depends on the service's own label alone.
-            Ending::StoppedByNode => {
-                let label = service.spec.labels.get(DELAY_LABEL).and_then(|text| label_duration(text));
+            // A node may stop a task only when its lease expires. The lease length depends only on
+            // the service's own label.
+            StopCause::StoppedByNode => {
+                let label = service.spec.labels.get(FAILURE_DELAY.key).and_then(|text| label_duration(text));
                 let delay = instance.has_env(AT_MOST_ONE_ENV).then(|| label.unwrap_or(SINGLE_DELAY));
                 ("stopped by its node", Duration::ZERO, delay)
             }

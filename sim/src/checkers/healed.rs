@@ -1,26 +1,26 @@
-//! Whether the cluster has healed after the last fault.
+//! Checks that the cluster has recovered after the last fault.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_actors::api::NodeApi as _;
-use shoal_actors::raft::RaftHandle;
 use shoal_core::check::converged;
 use shoal_core::mesh::{Route, RouteTable};
 use shoal_core::model::{NodeState, Role, TaskState};
 use shoal_core::store::State;
+use shoal_raft::RaftHandle;
 
 use super::{leftovers, trust};
 use crate::runner::host::Host;
 
-/// The first thing that is still wrong; `None` if the cluster has healed.
+/// Returns the first remaining problem, or `None` if the cluster has recovered.
 #[must_use]
 pub fn healed(hosts: &[Host]) -> Option<String> {
     let rafts: Vec<(usize, RaftHandle)> =
         hosts.iter().filter_map(|host| Some((host.number, host.node()?.raft()?))).collect();
     let states: Vec<State> = rafts.iter().map(|(_, raft)| raft.state()).collect();
     let Some(state) = states.iter().max_by_key(|state| state.applied()) else {
-        return Some("no manager serves".into());
+        return Some("no manager is serving".into());
     };
     let managers: BTreeSet<String> = state
         .nodes()
@@ -35,15 +35,19 @@ pub fn healed(hosts: &[Host]) -> Option<String> {
         });
         let local_states: Vec<_> = local_states.collect();
         return Some(format!(
-            "{managers:?} are managers, {serving:?} serve as such; {}",
+            "the managers are {managers:?}, but only {serving:?} are serving; {}",
             local_states.join(", ")
         ));
     }
     if !rafts.iter().any(|(_, raft)| raft.leadership().borrow().is_me) {
-        return Some("nobody leads".into());
+        return Some("no leader".into());
     }
     if let Some(other) = states.iter().find(|other| other.applied() != state.applied()) {
-        return Some(format!("managers are at {} and {}", state.applied(), other.applied()));
+        return Some(format!(
+            "managers are at different indexes: {} and {}",
+            state.applied(),
+            other.applied()
+        ));
     }
     if state.nodes().len() != hosts.len() {
         return Some(format!("{} of {} nodes are members", state.nodes().len(), hosts.len()));
@@ -67,19 +71,19 @@ pub fn healed(hosts: &[Host]) -> Option<String> {
         .or_else(|| leftovers::bridges(hosts, state))
         .or_else(|| leftovers::history(state))
         .or_else(|| leftovers::locks(hosts, state))
-        .or_else(|| hosts.iter().find_map(|host| astray(host, state)))
+        .or_else(|| hosts.iter().find_map(|host| stale_routes(host, state)))
 }
 
-/// A host whose routes differ from the state's.
-fn astray(host: &Host, state: &State) -> Option<String> {
+/// Reports a host whose routes differ from those in the cluster state.
+fn stale_routes(host: &Host, state: &State) -> Option<String> {
     let known = host.mesh.get()?.routes();
     let wanted: Vec<_> = RouteTable::new(state).routes().cloned().collect();
     let differs = |(known, wanted): (&Arc<Route>, &Arc<Route>)| known != wanted;
     let other = known.len() != wanted.len() || known.iter().zip(&wanted).any(differs);
-    other.then(|| format!("h{} knows routes {known:?}, and they are {wanted:?}", host.number))
+    other.then(|| format!("h{} has routes {known:?}, expected {wanted:?}", host.number))
 }
 
-/// A container that runs and should not, or should and does not.
+/// Reports a task that runs on the host but should not, or should run but does not.
 fn leftover(host: &Host, state: &State) -> Option<String> {
     let name = format!("h{}", host.number);
     let node = leftovers::node_on(host, state)?;

@@ -1,4 +1,5 @@
-//! Whether rules that mend act where the workload has something to mend, in time, and nowhere else.
+//! Checks that self-healing rules act in time on the workload's injected problems, and on nothing
+//! else.
 
 use std::time::Duration;
 
@@ -7,45 +8,46 @@ use shoal_core::model::{Author, Change, Timestamp};
 use shoal_core::store::{ObjectId, State};
 
 use crate::workload::load::{
-    DISK_FILLS, FILLING_HOST, FULL, LEAK_FILLS, LEAKS, NEW_IMAGE, QUEUE, QUEUE_TURN, REFUSES, RELEASE_AT,
-    SAME, WORSE, has_work,
+    DISK_FILL_TIME, FILLING_HOST, FULL, LEAK_FILL_TIME, LEAKS, NEW_IMAGE, QUEUE, QUEUE_TURN, REFUSES,
+    ROLLOUT_AT, SAME, WORSE, has_work,
 };
 
-/// For anything to be done, though figures are missing for minutes and leaders are lost.
+/// Deadline for a self-healing action. Allows for minutes of missing metrics and for leader
+/// failures.
 const DUE: Duration = Duration::from_mins(15);
 
-/// What is wrong with a state, `elapsed` after the workload began.
+/// Returns the violations in `state` at `elapsed` after the workload started.
 #[must_use]
 pub fn healing(state: &State, now: Timestamp, elapsed: Duration) -> Vec<String> {
-    let by_rule = |change: &&Change| matches!(change.note.by, Author::Rule(_));
+    let by_rule = |change: &&Change| matches!(change.audit_entry.by, Author::Rule(_));
     let actions = |object| state.changes(object).iter().filter(by_rule).count();
     let mut found = Vec::new();
     for service in state.services() {
         let name = &service.spec.name;
         let live = || state.tasks_of_service(service.id).filter(|task| task.is_live());
         if name != LEAKS && actions(ObjectId::Service(service.id)) > usize::from(name == WORSE) {
-            found.push(format!("{name} is mended, though nothing is wrong with it"));
+            found.push(format!("self-healing acted on {name}, although it is healthy"));
         }
         let image = &service.spec.task.container.image;
-        if elapsed > RELEASE_AT + DUE && (image == NEW_IMAGE) != (name == SAME) {
-            found.push(format!("{name} is left with {image}"));
+        if elapsed > ROLLOUT_AT + DUE && (image == NEW_IMAGE) != (name == SAME) {
+            found.push(format!("{name} has the wrong image after self-healing: {image}"));
         }
         let is_due = elapsed.as_secs() % QUEUE_TURN.as_secs() > DUE.as_secs();
         if name == QUEUE && is_due && has_work(elapsed) != live().next().is_some() {
             found.push(format!("{name} has {} tasks after {elapsed:?}", live().count()));
         }
-        if name == LEAKS && live().any(|task| now.since(task.meta.created_at) > LEAK_FILLS) {
-            found.push(format!("a task of {name} has reached its limit"));
+        if name == LEAKS && live().any(|task| now.since(task.meta.created_at) > LEAK_FILL_TIME) {
+            found.push(format!("a task of {name} was not replaced before reaching its memory limit"));
         }
-        if live().filter(|task| state.successor(task.id).is_some()).count() > 1 {
+        if live().filter(|task| state.replacement_task(task.id).is_some()).count() > 1 {
             found.push(format!("several tasks of {name} are replaced at once"));
         }
     }
-    // It is paused and resumed once each time.
-    let fillings = elapsed.div_duration_f64(DISK_FILLS) as usize;
+    // The node is paused and resumed once each time its disk fills.
+    let disk_fill_count = elapsed.div_duration_f64(DISK_FILL_TIME) as usize;
     for node in state.nodes() {
         let fills = node.hostname() == format!("h{FILLING_HOST}");
-        let expected = if fills { fillings.min(1)..=2 * fillings + 1 } else { 0..=0 };
+        let expected = if fills { disk_fill_count.min(1)..=2 * disk_fill_count + 1 } else { 0..=0 };
         let count = actions(ObjectId::Node(node.id));
         if !expected.contains(&count) {
             found.push(format!("{} was paused or resumed {count} times, not {expected:?}", node.hostname()));
@@ -54,14 +56,16 @@ pub fn healing(state: &State, now: Timestamp, elapsed: Duration) -> Vec<String> 
     found
 }
 
-/// What is wrong with all that addresses were told. Nothing is done to the service that refuses clients: its trend is all there is to tell.
+/// Checks the webhook calls made so far. The `FULL` and `SAME` services must cause none. The
+/// service that rejects clients has no automatic fix, so its alert must trigger a call.
 #[must_use]
 pub fn calls(calls: &[Message], elapsed: Duration) -> Vec<String> {
-    let needless = calls.iter().filter(|call| [FULL, SAME].contains(&call.service.as_str()));
-    let mut found: Vec<_> =
-        needless.map(|call| format!("{} is called needlessly: {}", call.service, call.text)).collect();
+    let unexpected_calls = calls.iter().filter(|call| [FULL, SAME].contains(&call.service.as_str()));
+    let mut found: Vec<_> = unexpected_calls
+        .map(|call| format!("webhook {} was called without a cause: {}", call.service, call.text))
+        .collect();
     if elapsed > DUE * 2 && !calls.iter().any(|call| call.service == REFUSES) {
-        found.push(format!("nobody is told of {REFUSES}"));
+        found.push(format!("no webhook was called for {REFUSES}"));
     }
     found
 }

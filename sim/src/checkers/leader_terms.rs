@@ -1,4 +1,5 @@
-//! Terms: they never go back on a host, they do not grow without a majority, and a new leader has all that was committed.
+//! Checks Raft terms: they never decrease on a host or increase without a majority, and a new
+//! leader has all committed entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,35 +9,37 @@ use super::world_history::WorldHistory;
 /// A leader that is cut off from the majority steps down within this time.
 pub(super) const CUT_OFF: Duration = Duration::from_secs(5);
 
-/// Requests that were sent before a host was cut off are answered within this time, or never.
-pub(super) const ANSWERED: Duration = Duration::from_millis(200);
-/// A host that was unhealthy has caught up with pending work after this time.
+/// Time after a partition begins during which responses to earlier requests can still arrive.
+pub(super) const LATE_RESPONSE_WINDOW: Duration = Duration::from_millis(200);
+/// Time that a recovered host needs to finish its pending work.
 pub(super) const DONE: Duration = Duration::from_secs(1);
 
-/// How a manager is cut off from the majority.
+/// Details of a manager's partition from the majority.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Cut {
-    /// The host was healthy before the cut: no election of its own was pending.
-    pub(super) well: bool,
-    /// For at least [`CUT_OFF`].
-    pub(super) for_long: bool,
+    /// Whether the host was healthy before the partition, so that it had no election in progress.
+    pub(super) healthy: bool,
+    /// Whether the partition has lasted at least [`CUT_OFF`].
+    pub(super) is_prolonged: bool,
 }
 
 #[derive(Default)]
 pub(super) struct LeaderTerms {
     terms: BTreeMap<usize, u64>,
-    /// Of each host that is cut off from the majority, the newest term of the cluster when that began: it can learn of none later.
+    /// For each partitioned host, the cluster's highest term when the partition began. The host
+    /// cannot learn a later one.
     cut: BTreeMap<usize, u64>,
-    /// The newest term of any manager, and the newest index that any had applied before that term began.
+    /// The highest term of any manager, and the highest index applied before that term began.
     newest: (u64, u64),
     applied: u64,
-    /// Hosts that reported term 0 at the last check: they do while consensus starts.
+    /// Hosts that reported term 0 at the last check, which happens while Raft starts.
     beginning: BTreeSet<usize>,
 }
 
 impl LeaderTerms {
-    /// Check a manager; `term`: that of its vote, 0 while it is not known yet.
-    pub(super) fn look(&mut self, host: usize, term: u64) -> Vec<String> {
+    /// Checks that a manager's term has not decreased. `term` is the term of its vote, or 0 if not
+    /// yet known.
+    pub(super) fn observe(&mut self, host: usize, term: u64) -> Vec<String> {
         let begins = term == 0 && self.beginning.insert(host);
         if term > 0 {
             self.beginning.remove(&host);
@@ -46,28 +49,35 @@ impl LeaderTerms {
         }
         let known = self.terms.insert(host, term).unwrap_or_default();
         if known > term {
-            vec![format!("h{host} was in term {known} and is in term {term}")]
+            vec![format!("the term of h{host} decreased from {known} to {term}")]
         } else {
             Vec::new()
         }
     }
 
-    /// Check a manager, after [`LeaderTerms::caught_up`]; `cut`: `None` unless it is cut off from the majority. `PreVote` keeps
-    /// such a manager from raising its term. It may still learn late of a term that began before the cut; and one that waited
-    /// for its disk, or was paused, may have won its `PreVote` just before.
+    /// Checks that `PreVote` keeps a partitioned manager from raising its term. Call after
+    /// [`LeaderTerms::caught_up`]. `cut` is `None` if the manager can reach a majority.
+    ///
+    /// The manager may still adopt a term that began before the partition. If it was paused or
+    /// waiting for its disk, it may also have won a `PreVote` just before.
     pub(super) fn isolated(&mut self, host: usize, term: u64, cut: Option<Cut>) -> Vec<String> {
         let Some(cut) = cut else {
             self.cut.remove(&host);
             return Vec::new();
         };
-        let newest = self.newest.0 + u64::from(!cut.well);
+        let newest = self.newest.0 + u64::from(!cut.healthy);
         let known = *self.cut.entry(host).or_insert(newest);
-        let violation = || format!("h{host} hears no majority since term {known}, and got to term {term}");
-        (cut.for_long && term > known).then(violation).into_iter().collect()
+        let violation = || {
+            format!(
+                "h{host} has been isolated from the majority since term {known}, but advanced to term {term}"
+            )
+        };
+        (cut.is_prolonged && term > known).then(violation).into_iter().collect()
     }
 
-    /// Check all managers at once: term, newest applied index, and whether it believes to lead. The leader of the newest term
-    /// holds every entry that was applied anywhere before that term began.
+    /// Checks that the leader of the highest term has every entry applied anywhere before that term
+    /// began. `managers` maps each host to its term, applied index and whether it claims
+    /// leadership.
     pub(super) fn caught_up(&mut self, managers: &BTreeMap<usize, (u64, u64, bool)>) -> Vec<String> {
         let term = managers.values().map(|(term, ..)| *term).max().unwrap_or_default();
         if term > self.newest.0 {
@@ -81,13 +91,14 @@ impl LeaderTerms {
             .filter(|(_, (term, applied, leads))| *leads && *term == newest && *applied < least);
         let violation = |(host, (_, applied, _)): (&usize, &(u64, u64, bool))| {
             format!(
-                "h{host} leads in term {newest} with index {applied}, and {least} was applied before that term"
+                "h{host} is leader in term {newest} at index {applied}, but index {least} was applied before that term"
             )
         };
         behind.map(violation).collect()
     }
 
-    /// The host is up and no manager: its vote is wiped.
+    /// Forgets a host's term, for example because it is no longer a manager and its vote was
+    /// erased.
     pub(super) fn forget(&mut self, host: usize) {
         self.terms.remove(&host);
         self.cut.remove(&host);
@@ -95,7 +106,7 @@ impl LeaderTerms {
     }
 }
 
-/// Whether a host has been cut off from a majority of the voters for so long.
+/// Returns whether `host` has been partitioned from a majority of the voters for at least `time`.
 #[must_use]
 pub(super) fn is_cut_off(
     host: usize,
@@ -107,7 +118,7 @@ pub(super) fn is_cut_off(
     apart > voters.len() / 2
 }
 
-/// Whether voters were removed although no majority of the remaining ones is up.
+/// Returns whether voters were removed although no majority of the remaining ones is up.
 #[must_use]
 pub(super) fn lost_quorum(
     before: &BTreeSet<usize>,
@@ -124,61 +135,71 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_term_that_goes_back_is_found_unless_the_host_was_no_manager_in_between() {
+    fn decreasing_term_is_reported_unless_host_was_demoted() {
         let mut checker = LeaderTerms::default();
-        assert!(checker.look(1, 0).is_empty() && checker.look(1, 0).is_empty());
+        assert!(checker.observe(1, 0).is_empty() && checker.observe(1, 0).is_empty());
         assert!(
-            checker.look(1, 3).is_empty() && checker.look(1, 0).is_empty() && checker.look(2, 1).is_empty()
+            checker.observe(1, 3).is_empty()
+                && checker.observe(1, 0).is_empty()
+                && checker.observe(2, 1).is_empty()
         );
-        assert_eq!(checker.look(1, 2), ["h1 was in term 3 and is in term 2"]);
+        assert_eq!(checker.observe(1, 2), ["the term of h1 decreased from 3 to 2"]);
         checker.forget(1);
-        assert!(checker.look(1, 1).is_empty() && checker.look(1, 0).is_empty());
-        assert_eq!(checker.look(1, 0).len(), 1);
+        assert!(checker.observe(1, 1).is_empty() && checker.observe(1, 0).is_empty());
+        assert_eq!(checker.observe(1, 0).len(), 1);
     }
 
-    /// Whether the first of two managers in these terms is found to have raised its own.
+    /// Returns whether the checker reports the first of two managers for raising its term.
     fn raises_term(checker: &mut LeaderTerms, terms: [u64; 2], cut: Option<(bool, bool)>) -> bool {
         checker.caught_up(&BTreeMap::from([(1, (terms[0], 0, false)), (2, (terms[1], 0, false))]));
-        !checker.isolated(1, terms[0], cut.map(|(well, for_long)| Cut { well, for_long })).is_empty()
+        !checker
+            .isolated(1, terms[0], cut.map(|(healthy, is_prolonged)| Cut { healthy, is_prolonged }))
+            .is_empty()
     }
 
     #[test]
-    fn a_term_that_grows_without_a_majority_is_found() {
+    fn term_increase_without_majority_is_reported() {
         let mut checker = LeaderTerms::default();
-        let mut look = |terms, cut| raises_term(&mut checker, terms, cut);
+        let mut observe = |terms, cut| raises_term(&mut checker, terms, cut);
         let (cut, long) = (Some((true, false)), Some((true, true)));
-        assert_eq!([look([3, 3], cut), look([3, 3], long), look([4, 3], long)], [false, false, true]);
-        assert_eq!([look([5, 3], None), look([5, 3], cut), look([6, 3], long)], [false, false, true]);
+        assert_eq!(
+            [observe([3, 3], cut), observe([3, 3], long), observe([4, 3], long)],
+            [false, false, true]
+        );
+        assert_eq!(
+            [observe([5, 3], None), observe([5, 3], cut), observe([6, 3], long)],
+            [false, false, true]
+        );
     }
 
     #[test]
-    fn a_term_that_was_newest_before_the_cut_may_be_taken_up_after_it_and_no_newer_one() {
+    fn partitioned_manager_may_adopt_only_preexisting_term() {
         let mut checker = LeaderTerms::default();
-        let mut look = |terms, for_long| raises_term(&mut checker, terms, Some((true, for_long)));
-        assert_eq!([look([1, 2], false), look([1, 3], true), look([2, 3], true)], [false; 3]);
-        assert!(look([3, 3], true));
+        let mut observe = |terms, is_prolonged| raises_term(&mut checker, terms, Some((true, is_prolonged)));
+        assert_eq!([observe([1, 2], false), observe([1, 3], true), observe([2, 3], true)], [false; 3]);
+        assert!(observe([3, 3], true));
     }
 
     #[test]
-    fn a_manager_that_waited_for_its_disk_when_it_was_cut_off_may_raise_its_term_once() {
+    fn stalled_manager_may_raise_term_once_after_partition() {
         let mut checker = LeaderTerms::default();
-        let mut look = |terms, cut| raises_term(&mut checker, terms, Some(cut));
-        assert_eq!([look([1, 1], (false, false)), look([2, 1], (true, true))], [false; 2]);
-        assert!(look([3, 1], (true, true)));
+        let mut observe = |terms, cut| raises_term(&mut checker, terms, Some(cut));
+        assert_eq!([observe([1, 1], (false, false)), observe([2, 1], (true, true))], [false; 2]);
+        assert!(observe([3, 1], (true, true)));
     }
 
     #[test]
-    fn a_leader_that_lacks_what_was_applied_before_its_term_is_found() {
+    fn leader_missing_applied_entries_is_reported() {
         let mut checker = LeaderTerms::default();
-        let look = |one, two| BTreeMap::from([(1, one), (2, two)]);
-        assert!(checker.caught_up(&look((3, 9, true), (3, 8, false))).is_empty());
-        assert!(checker.caught_up(&look((3, 9, true), (4, 8, false))).is_empty());
-        assert_eq!(checker.caught_up(&look((3, 12, true), (4, 8, true))).len(), 1);
-        assert!(checker.caught_up(&look((4, 9, false), (4, 10, true))).is_empty());
+        let observe = |one, two| BTreeMap::from([(1, one), (2, two)]);
+        assert!(checker.caught_up(&observe((3, 9, true), (3, 8, false))).is_empty());
+        assert!(checker.caught_up(&observe((3, 9, true), (4, 8, false))).is_empty());
+        assert_eq!(checker.caught_up(&observe((3, 12, true), (4, 8, true))).len(), 1);
+        assert!(checker.caught_up(&observe((4, 9, false), (4, 10, true))).is_empty());
     }
 
     #[test]
-    fn a_voter_that_is_removed_although_too_few_are_left_is_found() {
+    fn voter_removal_without_quorum_is_reported() {
         let (four, three) = ([1, 2, 3, 4].into(), [1, 2, 3].into());
         assert!(lost_quorum(&four, &three, |host| host > 1));
         assert!(!lost_quorum(&four, &three, |host| host > 2));

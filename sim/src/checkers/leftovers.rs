@@ -1,14 +1,15 @@
-//! What a healed cluster must not keep: containers without a task, ranges of removed networks, history beyond its limit.
+//! Checks a recovered cluster for leaks, such as orphaned containers, subnets of removed networks
+//! and excess task history.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_actors::raft::reading::{KEY, data_keys};
-use shoal_actors::raft::sealed_under;
 use shoal_core::attach::StandaloneContainer;
 use shoal_core::dispatcher::is_assigned_to_node;
 use shoal_core::model::{Node, Role, TaskId, TaskState, UnlockKey};
 use shoal_core::store::State;
+use shoal_raft::encryption_key_id;
+use shoal_raft::inspect::{KEY, data_keys};
 
 use crate::runner::host::Host;
 use crate::storage::disk::Files;
@@ -18,104 +19,111 @@ pub(super) fn node_on<'a>(host: &Host, state: &'a State) -> Option<&'a Arc<Node>
     state.nodes().find(|node| node.hostname() == name)
 }
 
-/// Secrets or configs in the memory of a host that has no live task with them.
+/// Reports a host that still holds secrets or configs of a finished task.
 #[must_use]
 pub(super) fn files(hosts: &[Host], state: &State) -> Option<String> {
     hosts.iter().find_map(|host| {
-        let lives = |id: &TaskId| state.task(*id).is_some_and(|task| !task.status.state.is_terminal());
-        let id = host.engine.given().into_iter().find(|id| !lives(id))?;
-        Some(format!("h{} has secrets of task {id}, which has ended", host.number))
+        let is_alive = |id: &TaskId| state.task(*id).is_some_and(|task| !task.status.state.is_terminal());
+        let id = host.engine.given().into_iter().find(|id| !is_alive(id))?;
+        Some(format!("h{} still has the secrets of terminated task {id}", host.number))
     })
 }
 
-/// A container that belongs to no task of its host.
+/// Reports a container that does not belong to a task assigned to its host.
 #[must_use]
 pub(super) fn containers(hosts: &[Host], state: &State) -> Option<String> {
     hosts.iter().find_map(|host| {
         let node = node_on(host, state)?;
         let id = host.engine.all().into_iter().find(|id| {
             let task = state.task(*id);
-            // One that has ended is kept for what it said, and does not run.
+            // A finished task's container may be kept for its logs, but must not be running.
             task.is_none_or(|task| {
                 !is_assigned_to_node(task, node.id)
-                    || task.status.state.is_terminal() && host.engine.serves(*id)
+                    || task.status.state.is_terminal() && host.engine.is_serving(*id)
             })
         })?;
-        Some(format!("h{} has a container of task {id}, which is not its own any more", host.number))
+        Some(format!("h{} has a container of task {id}, which is no longer assigned to it", host.number))
     })
 }
 
-/// A removed network that still has its range, or a bridge on some host.
+/// Reports a removed network whose subnet is still reserved or whose bridge still exists on a host.
 #[must_use]
 pub(super) fn bridges(hosts: &[Host], state: &State) -> Option<String> {
     if let Some(network) = state.retired_networks().next() {
-        return Some(format!("network {} was removed, and its range rests still", network.name));
+        return Some(format!("network {} was removed, but its subnet is still reserved", network.name));
     }
     hosts.iter().find_map(|host| {
         let gone = host.engine.bridges().into_iter().find(|network| state.network(network.id).is_none())?;
-        Some(format!("h{} has a bridge of network {}, which is no more", host.number, gone.name))
+        Some(format!("h{} has a bridge of removed network {}", host.number, gone.name))
     })
 }
 
-/// Attachments of standalone containers: one that belongs to no container, or one that is missing though it was promised.
+/// Reports a standalone container attachment that has no container, or that was granted and then
+/// lost.
 #[must_use]
 pub(super) fn attachments(hosts: &[Host], state: &State) -> Option<String> {
     if let Some(orphan) = state.attachments().find(|attachment| state.node(attachment.node).is_none()) {
-        return Some(format!("the places of {} are those of a node that is gone", orphan.id));
+        return Some(format!("attachment {} belongs to a removed node", orphan.id));
     }
     hosts.iter().find_map(|host| {
         let (node, standalone) = (node_on(host, state)?.id, &host.engine.standalone);
         let wrong =
             state.attachments_of_node(node).find_map(|attachment| standalone.matches(attachment).err());
-        let lost = || standalone.promises(node).into_iter().find(|container| !is_attached(container, state));
+        let lost = || {
+            standalone
+                .acknowledged_containers(node)
+                .into_iter()
+                .find(|container| !is_attached(container, state))
+        };
         let why = wrong.or_else(|| {
-            lost()
-                .map(|lost| format!("{} was promised places in {:?}, and lost them", lost.id, lost.networks))
+            lost().map(|lost| format!("container {} lost its attachments to {:?}", lost.id, lost.networks))
         })?;
         Some(format!("h{}: {why}", host.number))
     })
 }
 
-/// Whether the state knows of each network that the container is in.
+/// Returns whether the state records an attachment for each of the container's networks.
 fn is_attached(container: &StandaloneContainer, state: &State) -> bool {
     let known = container.attachment.and_then(|id| state.attachment(id));
-    let names = known.map_or(&[][..], |known| &known.networks).iter().map(|place| &*place.network.name);
+    let names =
+        known.map_or(&[][..], |known| &known.networks).iter().map(|membership| &*membership.network.name);
     let names: BTreeSet<&str> = names.collect();
     container.networks.iter().all(|name| names.contains(&**name))
 }
 
-/// The file of a node's own key.
+/// Path of a node's private key file.
 const OWN_KEY: &str = "identity/node.key";
 
-/// A folder that holds a secret in the clear though managers are locked, or that is locked otherwise than they are.
+/// Reports a data directory whose keys are not locked as the cluster's autolock setting requires.
 #[must_use]
 pub(super) fn locks(hosts: &[Host], state: &State) -> Option<String> {
     hosts.iter().find_map(|host| {
         let manages = node_on(host, state)?.spec.role == Role::Manager;
         let wanted = state.unlock_key().filter(|_| manages);
-        // No version is this one: it is read each time.
-        let (_, ring) = host.disk.look_at(u64::MAX, |files| is_locked(files, wanted))?;
-        let sealed = |files: &Files| files.get(OWN_KEY).map(|bytes| sealed_under(bytes).is_some());
-        let (_, own) = host.files.look_at(u64::MAX, sealed)?;
+        // No disk version equals `u64::MAX`, so the files are always read.
+        let (_, ring) = host.disk.inspect_at(u64::MAX, |files| is_locked(files, wanted))?;
+        let sealed = |files: &Files| files.get(OWN_KEY).map(|bytes| encryption_key_id(bytes).is_some());
+        let (_, own) = host.files.inspect_at(u64::MAX, sealed)?;
         let wanted = Some(wanted.is_some());
-        let is_well = (!manages || ring == wanted) && own == wanted;
-        (!is_well).then(|| {
+        let is_consistent = (!manages || ring == wanted) && own == wanted;
+        (!is_consistent).then(|| {
             let number = host.number;
             format!(
-                "h{number}: its data keys and its own key are locked: {ring:?}, {own:?}; wanted: {wanted:?}"
+                "h{number}: the lock states of its data keys and its node key are {ring:?} and {own:?}, expected {wanted:?}"
             )
         })
     })
 }
 
-/// Whether the data keys are locked; none if they are not there, or locked with another key.
+/// Returns whether the data keys are locked, or `None` if they are missing or locked with another
+/// key.
 fn is_locked(files: &Files, wanted: Option<&UnlockKey>) -> Option<bool> {
     let bytes = files.get(KEY)?;
     let keys: Vec<UnlockKey> = wanted.cloned().into_iter().collect();
-    data_keys(bytes, &keys).map(|_| sealed_under(bytes).is_some())
+    data_keys(bytes, &keys).map(|_| encryption_key_id(bytes).is_some())
 }
 
-/// A slot with more ended tasks than are kept.
+/// Reports a slot with more finished tasks than the history limit allows.
 #[must_use]
 pub(super) fn history(state: &State) -> Option<String> {
     let limit = state.cluster().map_or(5, |cluster| cluster.spec.task_history_limit);
@@ -126,10 +134,14 @@ pub(super) fn history(state: &State) -> Option<String> {
                 *ended.entry(task.slot).or_default() += 1;
             }
         }
-        // Kept besides: the tasks that the restart policy counts, and the one that an update began from.
+        // The limit also allows for the tasks that the restart policy counts and for the task from
+        // before an update.
         let most = limit + service.spec.task.restart.max_attempts + 1;
         let (slot, count) = ended.into_iter().find(|(_, count)| *count > most)?;
-        Some(format!("slot {slot:?} of {} keeps {count} ended tasks, {most} at most", service.spec.name))
+        Some(format!(
+            "slot {slot:?} of {} retains {count} terminated tasks, but the limit is {most}",
+            service.spec.name
+        ))
     })
 }
 
@@ -143,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slot_that_keeps_all_of_its_history_is_found() {
+    fn task_history_above_limit_is_reported() {
         let id = ServiceId::from_u128(1);
         let spec = ServiceSpec {
             name: "s".into(),

@@ -1,31 +1,31 @@
-//! The raft logs on the managers' disks hold one history, and no committed entry is lost.
+//! Checks that the Raft logs on the managers' disks agree and that no committed entry is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_actors::raft::DataKey;
-use shoal_actors::raft::reading::{COMMITTED, EntryId, KEY, LeaderTerm, Record, SNAPSHOT, Segment, Written};
-use shoal_actors::raft::reading::{committed, data_keys, snapshot_index};
 use shoal_core::model::NodeId;
 use shoal_core::time_scale::TimeScale;
+use shoal_raft::DataKey;
+use shoal_raft::inspect::{COMMITTED, EntryId, KEY, LeaderTerm, Record, SNAPSHOT, Segment, Written};
+use shoal_raft::inspect::{committed, data_keys, snapshot_index};
 use tokio::time::Instant;
 
 use crate::runner::world::UnlockKeys;
 use crate::storage::disk::{Files, SimDisk};
 
-/// The logs are read at this interval, and whenever a node goes down.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Entries that are remembered, newest first.
+/// Interval between reads of the logs. They are also read whenever a node goes down.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of remembered entries. The oldest are dropped first.
 const ENTRIES_MAX: usize = 100_000;
 
-/// The voters: two groups during joint consensus.
+/// Voter sets. There are two during joint consensus.
 type Voters = Vec<BTreeSet<NodeId>>;
 
-/// The log on one host's disk, as far as it was read.
+/// One host's on-disk log, as far as it has been read.
 #[derive(Default)]
 struct Log {
-    /// The file of the data keys, and those.
+    /// Raw content of the key file. `keys` holds the data keys decoded from it.
     key: Vec<u8>,
     keys: Arc<[DataKey]>,
     segments: BTreeMap<String, Segment>,
@@ -37,12 +37,12 @@ struct Log {
     snapshot: u64,
     /// Newest index that this node has applied.
     committed: u64,
-    /// The newest committed entry according to its own file.
+    /// The latest committed entry according to the host's commit file.
     stored_commit: Option<EntryId>,
-    /// Unsynced writes that its disk has lost.
-    notes_lost: u64,
-    /// Durable bytes were damaged, and the node has not caught up since.
-    harmed: bool,
+    /// Number of unsynced writes that the disk has lost.
+    unsynced_lost: u64,
+    /// Whether durable data was corrupted and the node has not caught up since.
+    is_corrupted: bool,
 }
 
 impl Log {
@@ -51,7 +51,7 @@ impl Log {
         entry.max(self.purged.map_or(0, |at| at.index)).max(self.snapshot)
     }
 
-    /// Whether it has this entry, or a snapshot that covers it.
+    /// Returns whether the log has this entry or a snapshot that covers it.
     fn holds(&self, at: EntryId) -> bool {
         self.entries.get(&at.index) == Some(&at.leader_term)
             || self.purged.is_some_and(|purged| at.index <= purged.index)
@@ -67,27 +67,28 @@ impl Log {
     fn purge(&mut self, upto: EntryId) {
         let is_new = self.purged.is_none_or(|before| before.index < upto.index);
         if is_new && self.entries.get(&upto.index) != Some(&upto.leader_term) {
-            // A snapshot replaced the entries: voters that they named may never have been committed, and entries that were
-            // written and purged between two checks may name others.
+            // A snapshot replaced the entries, so the known voters are unreliable. They may never
+            // have been committed, or may have changed in entries purged between two checks.
             self.voters.clear();
         }
         self.entries = self.entries.split_off(&(upto.index + 1));
-        // The last voters before the purge are still in force.
-        let in_force = self.voters.range(..=upto.index).next_back().map_or(0, |(index, _)| *index);
-        self.voters = self.voters.split_off(&in_force);
+        // The last membership before the purge point still applies.
+        let effective = self.voters.range(..=upto.index).next_back().map_or(0, |(index, _)| *index);
+        self.voters = self.voters.split_off(&effective);
         self.purged = self.purged.max(Some(upto));
     }
 
-    /// Drop the entries from `since` on. Returns the first of them that was committed.
+    /// Removes the entries from index `since` onward. Returns the first removed index if it was
+    /// committed, unless the log is recovering from corruption.
     fn cut(&mut self, since: u64) -> Option<u64> {
         let first = self.entries.range(since..).next().map(|(index, _)| *index);
         self.entries.split_off(&since);
         self.voters.split_off(&since);
-        first.filter(|first| *first <= self.committed && !self.harmed)
+        first.filter(|first| *first <= self.committed && !self.is_corrupted)
     }
 }
 
-/// The logs of all hosts, and the one history that they must share.
+/// The logs of all hosts and the single history that they must share.
 #[derive(Default)]
 pub struct Logs {
     logs: BTreeMap<usize, Log>,
@@ -96,23 +97,24 @@ pub struct Logs {
     entries: BTreeMap<EntryId, (u64, Option<LeaderTerm>)>,
     /// The leader term that wrote each committed entry, by index.
     committed: BTreeMap<u64, LeaderTerm>,
-    /// Nodes that have started an empty log: the host, and the newest committed entry at that time.
-    anew: BTreeMap<NodeId, (usize, EntryId)>,
+    /// Nodes that restarted with an empty log, each with its host and the latest committed entry at
+    /// that time.
+    recreated: BTreeMap<NodeId, (usize, EntryId)>,
     unlock_keys: UnlockKeys,
     time_scale: TimeScale,
     next: Option<Instant>,
     up: BTreeSet<usize>,
 }
 
-/// Whether a majority of one group and a majority of the other can be disjoint.
+/// Returns whether a majority of one group and a majority of the other can be disjoint.
 fn may_disagree(one: &BTreeSet<NodeId>, other: &BTreeSet<NodeId>) -> bool {
     let both = one.intersection(other).count();
-    // So many members of a majority are in both groups at least.
+    // Minimum number of shared members in any majority of `group`.
     let least = |group: &BTreeSet<NodeId>| (group.len() / 2 + 1).saturating_sub(group.len() - both);
     least(one) + least(other) <= both
 }
 
-/// Whether every majority of the old voters overlaps with every majority of the new ones.
+/// Returns whether every majority of the old voters overlaps every majority of the new ones.
 fn is_one_step(before: &Voters, after: &Voters) -> bool {
     before.iter().any(|one| after.iter().any(|other| !may_disagree(one, other)))
 }
@@ -123,44 +125,45 @@ impl Logs {
         Self { time_scale, unlock_keys, ..Self::default() }
     }
 
-    /// Check the hosts' disks, if it is time; `applied`: newest index that each manager that is up has applied.
-    pub fn look(
+    /// Checks the disks if the interval has elapsed or a host went down. `applied` holds each
+    /// running manager's applied index.
+    pub fn observe(
         &mut self,
         disks: &[SimDisk],
         applied: &BTreeMap<usize, u64>,
         up: impl Iterator<Item = usize>,
     ) -> Vec<String> {
         let up: BTreeSet<usize> = up.collect();
-        let fell = self.up.iter().any(|host| !up.contains(host));
+        let host_went_down = self.up.iter().any(|host| !up.contains(host));
         self.up = up;
-        if !fell && self.next.is_some_and(|next| Instant::now() < next) {
+        if !host_went_down && self.next.is_some_and(|next| Instant::now() < next) {
             return Vec::new();
         }
-        self.look_now(disks, applied)
+        self.check_now(disks, applied)
     }
 
-    pub fn look_now(&mut self, disks: &[SimDisk], applied: &BTreeMap<usize, u64>) -> Vec<String> {
-        self.next = Some(Instant::now() + self.time_scale.of(LOOK_EVERY));
+    pub fn check_now(&mut self, disks: &[SimDisk], applied: &BTreeMap<usize, u64>) -> Vec<String> {
+        self.next = Some(Instant::now() + self.time_scale.of(POLL_INTERVAL));
         let mut found = Vec::new();
         for (host, disk) in (1..).zip(disks) {
-            let (version, harm) = self.seen.get(&host).copied().unwrap_or((u64::MAX, 0));
-            if disk.harm() != harm {
-                // What was read before may no longer be there.
+            let (version, damage_count) = self.seen.get(&host).copied().unwrap_or((u64::MAX, 0));
+            if disk.damage_count() != damage_count {
+                // The disk was corrupted, so discard the log state read from it so far.
                 let log = self.logs.entry(host).or_default();
                 let (key, keys) = (std::mem::take(&mut log.key), Arc::clone(&log.keys));
-                *log = Log { key, keys, node: log.node, harmed: true, ..Log::default() };
+                *log = Log { key, keys, node: log.node, is_corrupted: true, ..Log::default() };
             }
-            let (log, notes_lost) = (self.logs.entry(host).or_default(), disk.notes_lost());
-            if std::mem::replace(&mut log.notes_lost, notes_lost) != notes_lost {
-                // An older version of the file is back.
+            let (log, unsynced_lost) = (self.logs.entry(host).or_default(), disk.unsynced_lost());
+            if std::mem::replace(&mut log.unsynced_lost, unsynced_lost) != unsynced_lost {
+                // The commit file may have reverted to an older version.
                 log.stored_commit = None;
             }
-            let looked = disk.look_at(version, |files| self.read(host, files));
-            let version = looked.map_or(version, |(version, broken)| {
+            let inspected = disk.inspect_at(version, |files| self.read(host, files));
+            let version = inspected.map_or(version, |(version, broken)| {
                 found.extend(broken);
                 version
             });
-            self.seen.insert(host, (version, disk.harm()));
+            self.seen.insert(host, (version, disk.damage_count()));
         }
         found.extend(applied.iter().flat_map(|(host, index)| self.applied(*host, *index)));
         found.extend(self.majority());
@@ -180,13 +183,14 @@ impl Logs {
         let key = files.get(KEY).cloned().unwrap_or_default();
         if key != log.key {
             let keys = data_keys(&key, &self.unlock_keys.borrow()).unwrap_or_default();
-            // With another lock it has some of the keys that it had.
+            // Changing the unlock key keeps some of the data keys, so any overlap means that this
+            // is the same log.
             if !keys.iter().any(|key| log.keys.contains(key)) {
-                // The node has started an empty log, or a bit of the keys has flipped.
-                if let Some((node, newest)) = log.node.filter(|_| !log.harmed).zip(newest) {
-                    self.anew.insert(node, (host, newest));
+                // The node has started an empty log, or the key file is corrupted.
+                if let Some((node, newest)) = log.node.filter(|_| !log.is_corrupted).zip(newest) {
+                    self.recreated.insert(node, (host, newest));
                 }
-                *log = Log { harmed: log.harmed, ..Log::default() };
+                *log = Log { is_corrupted: log.is_corrupted, ..Log::default() };
             }
             (log.key, log.keys) = (key, keys);
         }
@@ -197,7 +201,7 @@ impl Logs {
         log.segments.retain(|name, _| files.contains_key(name));
         log.snapshot = files.get(SNAPSHOT).and_then(|bytes| snapshot_index(bytes)).unwrap_or(0);
         let mut records = Vec::new();
-        for (name, bytes) in files.iter().filter(|(name, _)| Segment::is_one(name)) {
+        for (name, bytes) in files.iter().filter(|(name, _)| Segment::is_segment_name(name)) {
             if !log.segments.contains_key(name) {
                 let Some(segment) = Segment::open(name, bytes, &keys) else { continue };
                 log.segments.insert(name.clone(), segment);
@@ -211,15 +215,15 @@ impl Logs {
         found
     }
 
-    /// Apply a record that the host has written to its log.
+    /// Applies a record that the host has written to its log.
     fn take(&mut self, host: usize, record: Record) -> Vec<String> {
         let log = self.logs.entry(host).or_default();
         let mut found = Vec::new();
         let mut lost = |index: Option<u64>| {
-            found.extend(index.map(|index| format!("h{host} lost entry {index}, which is committed")));
+            found.extend(index.map(|index| format!("h{host} lost committed entry {index}")));
         };
         match record {
-            Record::Begins { node, purged, last } => {
+            Record::SegmentStart { node, purged, last } => {
                 log.node = Some(node);
                 purged.into_iter().for_each(|upto| log.purge(upto));
                 lost(log.cut(last.map_or(0, |at| at.index + 1)));
@@ -228,10 +232,10 @@ impl Logs {
             Record::Purged(upto) => log.purge(upto),
             Record::Entries(entries) => {
                 let first = entries.first().map_or(0, |entry| entry.at.index);
-                if log.node.is_some() && first > log.last() + 1 && !log.harmed {
-                    return vec![format!("h{host} wrote entry {first} behind entry {}", log.last())];
+                if log.node.is_some() && first > log.last() + 1 && !log.is_corrupted {
+                    return vec![format!("h{host} appended entry {first} after entry {}", log.last())];
                 }
-                // An entry that is overwritten by itself is not lost.
+                // Rewriting an identical entry does not count as a loss.
                 let other = entries.iter().find(|e| log.entries.get(&e.at.index) != Some(&e.at.leader_term));
                 lost(other.and_then(|entry| log.cut(entry.at.index)));
                 for entry in entries {
@@ -243,7 +247,7 @@ impl Logs {
         found
     }
 
-    fn entry(&mut self, host: usize, Written { at, says: digest, voters }: Written) -> Vec<String> {
+    fn entry(&mut self, host: usize, Written { at, payload_hash: digest, voters }: Written) -> Vec<String> {
         let log = self.logs.entry(host).or_default();
         let mut found = Vec::new();
         let before = log.leader_term_before(at.index);
@@ -251,10 +255,11 @@ impl Logs {
         known.1 = known.1.or(before);
         if known.0 != digest || before.is_some_and(|before| known.1 != Some(before)) {
             let EntryId { index, leader_term } = at;
-            found.push(format!("h{host} wrote another entry {index} of term {leader_term} than others did"));
+            found.push(format!("h{host} wrote a conflicting entry {index} in term {leader_term}"));
         }
         if let Some(after) = voters {
-            // Entries that a snapshot replaced may have held a step between the two.
+            // Skip the check if there is a gap, because entries replaced by a snapshot may have
+            // held an intermediate membership.
             let whole = |since: u64| {
                 let between = log.entries.range(since..at.index).count();
                 u64::try_from(between).is_ok_and(|between| between == at.index - since)
@@ -263,7 +268,7 @@ impl Logs {
             let before = before.filter(|(since, before)| !is_one_step(before, &after) && whole(**since));
             if let Some((since, before)) = before {
                 found.push(format!(
-                    "with entry {} the voters {after:?} take the place of {before:?}, of entry {since}, at once",
+                    "entry {} replaces voters {before:?} of entry {since} with {after:?} without joint consensus",
                     at.index
                 ));
             }
@@ -273,21 +278,22 @@ impl Logs {
         found
     }
 
-    /// The newest committed entry according to the host's file: it never goes back.
+    /// Checks that the committed entry in the host's commit file never decreases.
     fn stored_commit(&mut self, host: usize, at: EntryId) -> Option<String> {
         let log = self.logs.entry(host).or_default();
         let before = log.stored_commit.replace(at)?;
-        (before > at && !log.harmed).then(|| format!("h{host} had committed {before:?} and then {at:?}"))
+        (before > at && !log.is_corrupted)
+            .then(|| format!("the commit position of h{host} changed from {before:?} to {at:?}"))
     }
 
-    /// A manager has applied its log up to this index: all of that is committed.
+    /// Records that a manager has applied, and thus committed, its log up to `upto`.
     fn applied(&mut self, host: usize, upto: u64) -> Vec<String> {
         let log = self.logs.entry(host).or_default();
         let mut found = Vec::new();
-        if log.last() < upto && !log.harmed {
-            found.push(format!("h{host} applied entry {upto}, and its disk ends with {}", log.last()));
+        if log.last() < upto && !log.is_corrupted {
+            found.push(format!("h{host} applied entry {upto}, but its durable log ends at {}", log.last()));
         }
-        // Below a snapshot other entries may remain until they are purged.
+        // Skip entries covered by a snapshot, where stale ones may remain until they are purged.
         let new = log.committed.max(log.snapshot).saturating_add(1)..=upto;
         for (index, leader_term) in
             if new.is_empty() { None } else { Some(log.entries.range(new)) }.into_iter().flatten()
@@ -295,7 +301,7 @@ impl Logs {
             let first = *self.committed.entry(*index).or_insert(*leader_term);
             if first != *leader_term {
                 found.push(format!(
-                    "entry {index} is committed of term {first}, and on h{host} of term {leader_term}"
+                    "entry {index} was committed with term {first}, but with term {leader_term} on h{host}"
                 ));
             }
         }
@@ -303,15 +309,16 @@ impl Logs {
         found
     }
 
-    /// The newest committed entry is on the disks of a majority of the voters.
+    /// Checks that the latest committed entry is on the disks of a majority of the voters.
     fn majority(&mut self) -> Option<String> {
         let at = self.newest()?;
         let EntryId { index, leader_term } = at;
         for log in self.logs.values_mut().filter(|log| log.holds(at)) {
-            log.harmed = false;
+            log.is_corrupted = false;
         }
-        // The voters when the entry was written, and all later ones: the leader that counted its copies may have known of them.
-        // A log that begins with a snapshot lacks earlier voters.
+        // Consider the membership at this entry and all later ones, since the leader may have
+        // counted replicas under any of them. A log that starts with a snapshot lacks earlier
+        // memberships.
         let holding = self.logs.values().filter(|log| log.entries.get(&index) == Some(&leader_term));
         let (voting, log) = holding
             .filter_map(|log| Some((*log.voters.range(..=index).next_back()?.0, log)))
@@ -319,40 +326,42 @@ impl Logs {
         let elections: Vec<_> =
             log.voters.range(voting..).filter_map(|(_, groups)| groups.last().cloned()).collect();
         let voters = elections.first()?;
-        // A node that holds the entries from before its empty log has lost nothing.
+        // A node that has regained the entries from before its log was reset has lost nothing.
         let lacks = |(host, before): &(usize, EntryId)| {
-            self.logs.get(host).is_some_and(|log| !log.harmed && !log.holds(*before))
+            self.logs.get(host).is_some_and(|log| !log.is_corrupted && !log.holds(*before))
         };
-        self.anew.retain(|_, begun| lacks(begun));
-        // A later entry may have removed this voter, and be committed though all nodes that hold it are down.
+        self.recreated.retain(|_, started| lacks(started));
+        // A later entry may have removed this voter, and may be committed even though all nodes
+        // that hold it are down.
         let still_votes = |node: &NodeId| {
             let mut later = self.logs.values().flat_map(|log| log.voters.range(voting..));
             later.all(|(_, groups)| groups.last().is_none_or(|voters| voters.contains(node)))
         };
         // A node that has not rejoined consensus yet cannot vote.
-        let takes_part = |(node, (host, _)): &(&NodeId, &(usize, EntryId))| {
+        let participates = |(node, (host, _)): &(&NodeId, &(usize, EntryId))| {
             voters.contains(*node)
                 && still_votes(node)
                 && self.logs.get(host).is_some_and(|log| log.node == Some(**node))
         };
-        // Entries that a snapshot has skipped may have changed the voters.
-        let passed_over = self.logs.values().any(|log| log.committed > index);
+        // Do not report a reset voter if a snapshot skipped entries, because they may have changed
+        // the voters.
+        let is_superseded = self.logs.values().any(|log| log.committed > index);
         if let Some((_, (host, EntryId { index, leader_term }))) =
-            self.anew.iter().find(takes_part).filter(|_| !passed_over)
+            self.recreated.iter().find(participates).filter(|_| !is_superseded)
         {
             return Some(format!(
-                "h{host} votes, and has begun its log anew without entry {index} of term {leader_term}"
+                "h{host} is a voter, but has reset its log and lacks entry {index} of term {leader_term}"
             ));
         }
-        let of = |id: &NodeId| self.logs.values().find(|log| log.node == Some(*id) && !log.harmed);
-        // Nodes whose disks were wiped or damaged are excused.
+        let of = |id: &NodeId| self.logs.values().find(|log| log.node == Some(*id) && !log.is_corrupted);
+        // Nodes whose disks were wiped or corrupted are exempt.
         let fail = |voters: &BTreeSet<NodeId>| {
             voters.iter().filter(|id| of(id).is_some_and(|log| !log.holds(at))).count()
         };
         elections.iter().all(|voters| fail(voters) * 2 >= voters.len()).then(|| {
             let (fails, voters) = (fail(voters), voters.len());
             format!(
-                "entry {index} of term {leader_term} is committed, and {fails} of {voters} voters do not hold it"
+                "entry {index} of term {leader_term} is committed, but {fails} of {voters} voters lack it"
             )
         })
     }
@@ -384,19 +393,19 @@ mod tests {
     }
 
     fn entry(term: u64, index: u64) -> Written {
-        Written { at: at(term, index), says: term * 1_000 + index, voters: None }
+        Written { at: at(term, index), payload_hash: term * 1_000 + index, voters: None }
     }
 
     fn with_voters(term: u64, index: u64, groups: &[&[u128]]) -> Written {
         Written { voters: Some(groups.iter().map(|ids| group(ids)).collect()), ..entry(term, index) }
     }
 
-    /// Three voters with the same three entries, all committed.
+    /// Returns the logs of three voters with the same three committed entries.
     fn logs() -> Logs {
         let mut logs = Logs::default();
         for host in 1..=3 {
             let node = node(host as u128);
-            assert!(logs.take(host, Record::Begins { node, purged: None, last: None }).is_empty());
+            assert!(logs.take(host, Record::SegmentStart { node, purged: None, last: None }).is_empty());
             let entries = vec![with_voters(1, 0, &[&[1, 2, 3]]), entry(1, 1), entry(1, 2)];
             assert!(logs.take(host, Record::Entries(entries)).is_empty());
             assert!(logs.applied(host, 2).is_empty());
@@ -406,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_were_never_committed_may_be_replaced() {
+    fn uncommitted_entries_may_be_replaced() {
         let mut logs = logs();
         assert!(logs.take(1, Record::Entries(vec![entry(1, 3), entry(1, 4)])).is_empty());
         assert!(logs.take(2, Record::Entries(vec![entry(2, 3)])).is_empty());
@@ -416,20 +425,24 @@ mod tests {
         assert!(logs.take(1, Record::Entries(vec![entry(2, 3)])).is_empty());
         assert!(logs.take(1, Record::Entries(vec![entry(2, 3), entry(2, 4)])).is_empty());
         assert!(logs.applied(1, 3).is_empty() && logs.majority().is_none());
-        // What is in a snapshot is not lost.
+        // Entries covered by a snapshot are not lost.
         assert!(logs.take(3, Record::Purged(at(2, 3))).is_empty());
         assert!(
-            logs.take(3, Record::Begins { node: node(3), purged: Some(at(2, 3)), last: Some(at(2, 3)) })
-                .is_empty()
+            logs.take(
+                3,
+                Record::SegmentStart { node: node(3), purged: Some(at(2, 3)), last: Some(at(2, 3)) }
+            )
+            .is_empty()
         );
         assert!(logs.take(3, Record::Entries(vec![entry(2, 4)])).is_empty());
         assert!(logs.applied(3, 4).is_empty() && logs.applied(1, 4).is_empty() && logs.majority().is_none());
     }
 
     #[test]
-    fn voters_that_a_snapshot_has_skipped_are_not_relied_on() {
+    fn membership_replaced_by_snapshot_is_ignored() {
         let mut logs = logs();
-        // A leader that was cut off removed itself from the voters, and got a snapshot from those who went on without it.
+        // A partitioned leader removed itself from the voters, then received a snapshot from the
+        // majority that continued without it.
         let leaves = vec![with_voters(1, 3, &[&[1, 2, 3], &[1, 3]])];
         assert!(logs.take(2, Record::Entries(leaves)).is_empty());
         let later = |from: u64| (from..=9).map(|index| entry(2, index)).collect::<Vec<_>>();
@@ -439,7 +452,7 @@ mod tests {
         logs.logs.get_mut(&2).unwrap().snapshot = 8;
         assert!(logs.take(2, Record::Purged(at(2, 8))).is_empty());
         assert!(logs.take(2, Record::Entries(later(9))).is_empty());
-        // It and another are a majority.
+        // Host 2 and one other host form a majority.
         for host in [2, 3] {
             assert!(logs.take(host, Record::Entries(vec![entry(3, 10)])).is_empty());
             assert!(logs.applied(host, 10).is_empty());
@@ -448,103 +461,103 @@ mod tests {
     }
 
     #[test]
-    fn a_committed_entry_that_goes_or_is_another_is_found() {
+    fn lost_or_conflicting_committed_entry_is_reported() {
         for record in [
             Record::Truncated(2),
-            Record::Begins { node: node(1), purged: None, last: Some(at(1, 1)) },
+            Record::SegmentStart { node: node(1), purged: None, last: Some(at(1, 1)) },
             Record::Entries(vec![entry(2, 2)]),
         ] {
-            assert_eq!(logs().take(1, record), ["h1 lost entry 2, which is committed"]);
+            assert_eq!(logs().take(1, record), ["h1 lost committed entry 2"]);
         }
-        let mut harmed = logs();
-        harmed.logs.entry(1).or_default().harmed = true;
-        assert!(harmed.take(1, Record::Truncated(2)).is_empty());
+        let mut is_corrupted = logs();
+        is_corrupted.logs.entry(1).or_default().is_corrupted = true;
+        assert!(is_corrupted.take(1, Record::Truncated(2)).is_empty());
         let mut two = logs();
         two.take(1, Record::Entries(vec![entry(2, 3)]));
         two.take(2, Record::Entries(vec![entry(3, 3)]));
         two.applied(1, 3);
-        assert_eq!(two.applied(2, 3), ["entry 3 is committed of term 2, and on h2 of term 3"]);
-        assert_eq!(two.applied(3, 3), ["h3 applied entry 3, and its disk ends with 2"]);
+        assert_eq!(two.applied(2, 3), ["entry 3 was committed with term 2, but with term 3 on h2"]);
+        assert_eq!(two.applied(3, 3), ["h3 applied entry 3, but its durable log ends at 2"]);
     }
 
     #[test]
-    fn voters_are_unknown_where_entries_went_unread() {
+    fn voter_log_reset_is_allowed_if_entries_were_purged_unread() {
         let mut logs = logs();
-        logs.anew.insert(node(2), (2, at(1, 2)));
+        logs.recreated.insert(node(2), (2, at(1, 2)));
         logs.take(2, Record::Truncated(0));
         logs.take(1, Record::Entries(vec![entry(1, 3)]));
         assert!(logs.applied(1, 3).is_empty());
-        assert!(logs.majority().is_some_and(|found| found.contains("begun its log anew")));
+        assert!(logs.majority().is_some_and(|found| found.contains("has reset its log")));
         logs.take(1, Record::Purged(at(1, 9)));
         logs.take(1, Record::Entries(vec![entry(1, 10)]));
         logs.applied(1, 10);
-        assert_eq!(logs.majority(), None, "entries 4 to 9 may have taken its seat");
+        assert_eq!(logs.majority(), None, "entries 4 to 9 may have removed it from the voters");
     }
 
     #[test]
-    fn voters_are_unknown_where_a_snapshot_has_skipped_entries() {
+    fn voter_log_reset_is_allowed_if_snapshot_skips_entries() {
         let mut logs = logs();
-        logs.anew.insert(node(2), (2, at(1, 2)));
+        logs.recreated.insert(node(2), (2, at(1, 2)));
         logs.take(2, Record::Truncated(0));
         logs.logs.entry(1).or_default().snapshot = 5;
         logs.applied(1, 5);
-        assert_eq!(logs.majority(), None, "entries 3 to 5 may have taken its seat");
+        assert_eq!(logs.majority(), None, "entries 3 to 5 may have removed it from the voters");
         logs.take(1, Record::Entries((3..7).map(|index| entry(1, index)).collect()));
         logs.applied(1, 6);
-        assert!(logs.majority().is_some_and(|found| found.contains("begun its log anew")));
+        assert!(logs.majority().is_some_and(|found| found.contains("has reset its log")));
     }
 
     #[test]
-    fn a_voter_that_an_entry_of_a_lost_node_has_removed_does_not_vote() {
+    fn voter_log_reset_is_allowed_if_later_entry_removes_it() {
         let mut logs = logs();
-        logs.anew.insert(node(2), (2, at(1, 2)));
+        logs.recreated.insert(node(2), (2, at(1, 2)));
         logs.take(2, Record::Truncated(0));
-        assert!(logs.majority().is_some_and(|found| found.contains("begun its log anew")));
+        assert!(logs.majority().is_some_and(|found| found.contains("has reset its log")));
         logs.take(1, Record::Entries(vec![with_voters(1, 3, &[&[1, 3]])]));
         assert_eq!(logs.majority(), None, "entry 3 may be committed");
     }
 
     #[test]
-    fn two_entries_of_one_term_at_one_place_are_found() {
+    fn different_entries_with_same_term_and_index_are_reported() {
         let mut logs = logs();
         assert!(logs.take(1, Record::Entries(vec![entry(2, 3)])).is_empty());
-        let other = Written { says: 7, ..entry(2, 3) };
+        let other = Written { payload_hash: 7, ..entry(2, 3) };
         assert_eq!(logs.take(2, Record::Entries(vec![other])).len(), 1);
-        // So is the same entry after another predecessor.
+        // The same entry with a different predecessor is reported too.
         logs.take(3, Record::Entries(vec![entry(3, 3), entry(3, 4)]));
         logs.take(1, Record::Entries(vec![entry(2, 3), entry(3, 4)]));
         assert_eq!(logs.take(1, Record::Entries(vec![entry(3, 4)])).len(), 1);
     }
 
     #[test]
-    fn what_too_few_hold_is_found_unless_their_disks_were_lost() {
+    fn entry_without_majority_is_reported_unless_disks_failed() {
         let mut logs = logs();
         logs.take(1, Record::Entries(vec![entry(1, 3)]));
         logs.applied(1, 3);
         assert_eq!(
             logs.majority().as_deref(),
-            Some("entry 3 of term 1 is committed, and 2 of 3 voters do not hold it")
+            Some("entry 3 of term 1 is committed, but 2 of 3 voters lack it")
         );
-        logs.logs.entry(2).or_default().harmed = true;
+        logs.logs.entry(2).or_default().is_corrupted = true;
         assert_eq!(logs.majority(), None);
         logs.take(2, Record::Entries(vec![entry(1, 3)]));
-        assert!(logs.majority().is_none() && !logs.logs[&2].harmed);
+        assert!(logs.majority().is_none() && !logs.logs[&2].is_corrupted);
     }
 
     #[test]
-    fn one_that_votes_and_begins_its_log_anew_is_found() {
+    fn voter_with_reset_log_is_reported() {
         let mut logs = logs();
         logs.read(1, &Files::from([(KEY.to_owned(), vec![1; 32])]));
-        assert_eq!(logs.majority(), None, "it does not take part");
-        logs.take(1, Record::Begins { node: node(1), purged: None, last: None });
+        assert_eq!(logs.majority(), None, "the node does not participate in Raft");
+        logs.take(1, Record::SegmentStart { node: node(1), purged: None, last: None });
         assert!(
             logs.majority()
-                .is_some_and(|violation| violation.starts_with("h1 votes, and has begun its log anew"))
+                .is_some_and(|violation| violation.starts_with("h1 is a voter, but has reset its log"))
         );
-        // It is excused once it has caught up.
+        // The violation clears once the node has caught up.
         logs.take(1, Record::Entries(vec![with_voters(1, 0, &[&[1, 2, 3]]), entry(1, 1), entry(1, 2)]));
         assert_eq!(logs.majority(), None);
-        // A node that is no voter any more may do so.
+        // A node that is no longer a voter may reset its log.
         for host in 1..=2 {
             logs.take(
                 host,
@@ -560,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_that_goes_back_is_found() {
+    fn decreasing_commit_index_is_reported() {
         let mut logs = logs();
         assert_eq!(logs.stored_commit(1, at(1, 2)), None);
         assert_eq!(logs.stored_commit(2, at(1, 1)), None);
@@ -568,28 +581,29 @@ mod tests {
     }
 
     #[test]
-    fn voters_change_by_steps_whose_majorities_overlap() {
+    fn membership_change_requires_overlapping_majorities() {
         let change =
             |groups: &[&[u128]]| logs().take(1, Record::Entries(vec![with_voters(1, 3, groups)])).len();
         assert_eq!(change(&[&[1, 2, 3]]), 0);
-        assert_eq!(change(&[&[1, 2, 3, 4]]), 0, "one more");
-        assert_eq!(change(&[&[1, 2]]), 0, "one less");
+        assert_eq!(change(&[&[1, 2, 3, 4]]), 0, "one voter added");
+        assert_eq!(change(&[&[1, 2]]), 0, "one voter removed");
         assert_eq!(change(&[&[1, 2, 3], &[3, 4, 5]]), 0, "both at once");
-        assert_eq!(change(&[&[1, 2, 4]]), 1, "another in one's place");
-        assert_eq!(change(&[&[1, 2, 3, 4, 5]]), 1, "two more at once");
+        assert_eq!(change(&[&[1, 2, 4]]), 1, "one voter replaced");
+        assert_eq!(change(&[&[1, 2, 3, 4, 5]]), 1, "two voters added at once");
         let mut logs = logs();
         let steps = vec![with_voters(1, 3, &[&[1, 2, 3], &[3, 4, 5]]), with_voters(1, 4, &[&[3, 4, 5]])];
         assert!(logs.take(1, Record::Entries(steps)).is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_disks_are_read_at_each_fall_and_now_and_then() {
+    async fn disks_are_read_periodically_and_when_host_goes_down() {
         let mut logs = Logs::default();
         let disks = [SimDisk::new(1, Default::default())];
         // The host claims to have applied entries that its disk does not hold.
-        let mut look = |up: &[usize]| logs.look(&disks, &BTreeMap::from([(1, 5)]), up.iter().copied()).len();
-        assert_eq!((look(&[1, 2]), look(&[1, 2]), look(&[1]), look(&[1])), (1, 0, 1, 0));
-        tokio::time::advance(LOOK_EVERY).await;
-        assert_eq!(look(&[1]), 1);
+        let mut observe =
+            |up: &[usize]| logs.observe(&disks, &BTreeMap::from([(1, 5)]), up.iter().copied()).len();
+        assert_eq!((observe(&[1, 2]), observe(&[1, 2]), observe(&[1]), observe(&[1])), (1, 0, 1, 0));
+        tokio::time::advance(POLL_INTERVAL).await;
+        assert_eq!(observe(&[1]), 1);
     }
 }

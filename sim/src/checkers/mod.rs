@@ -1,12 +1,13 @@
-//! Checkers: each watches one kind of promise and reports violations.
+//! Invariant checkers. Each one watches a single property of the cluster and reports violations.
 
 mod at_most_one;
 mod bounded;
-mod deaths;
-mod duties;
 mod engine_outages;
 mod engines;
+mod evictions;
 mod failure_delays;
+mod failure_detection;
+mod false_down;
 mod healed;
 mod healing;
 mod leader_terms;
@@ -18,7 +19,6 @@ mod scaling;
 mod slots;
 mod states;
 mod trust;
-mod verdicts;
 mod volumes;
 mod waiting;
 mod watch;
@@ -26,9 +26,9 @@ mod world_history;
 
 pub use at_most_one::AtMostOne;
 pub use bounded::Bounded;
-pub use deaths::Deaths;
 pub use engines::Engines;
 pub use failure_delays::FailureDelays;
+pub use false_down::FalseDownChecker;
 pub use healed::healed;
 pub use healing::{calls, healing};
 pub use leaders::Leaders;

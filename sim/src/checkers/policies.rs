@@ -1,34 +1,37 @@
-//! Whether restarts and updates keep to their service's policies, from one state to the next.
+//! Checks that restarts and updates follow their service's policies, by comparing consecutive
+//! states.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_core::model::{
-    Availability, NodeId, NodeState, PortMode, Service, ServiceId, Task, TaskState, UpdateConfig, UpdateOrder,
+    Availability, NodeId, NodeState, PortMode, Service, ServiceId, Slot, Task, TaskState, UpdateConfig,
+    UpdateOrder,
 };
 use shoal_core::store::State;
 
-/// Compares each state with the one before; if states were skipped, nothing is checked.
+/// Compares each state with its predecessor. Nothing is checked across skipped states.
 #[derive(Default)]
 pub(super) struct Policies {
     last: Option<State>,
-    /// The index at which each node was last seen to take no tasks.
+    /// The last index at which each node was seen to be unschedulable.
     away: BTreeMap<NodeId, u64>,
 }
 
-/// A decision is committed within so many entries: a node that was down when it was made may be back by then.
+/// Maximum number of log entries between a decision and its commit. A node that was down at the
+/// time of the decision may be back by the commit.
 const DECIDED_WITHIN: u64 = 8;
 
-fn ended_by_itself(task: &Task) -> bool {
+fn exited_on_its_own(task: &Task) -> bool {
     matches!(task.status.state, TaskState::Complete | TaskState::Failed | TaskState::Rejected)
 }
 
-/// Whether the later state asks the task to stop.
+/// Returns whether the task's desired state in `after` is past running.
 fn stops(after: &State, task: &Task) -> bool {
     after.task(task.id).is_some_and(|now| now.desired > TaskState::Running)
 }
 
-/// The task that `new` follows because it ended by itself.
+/// Returns the task that `new` restarts, if that task exited on its own.
 fn followed<'a>(before: &'a State, after: &State, new: &Task) -> Option<&'a Task> {
     let mut of_slot = before.tasks_of_service(new.service_id).filter(|task| task.slot == new.slot);
     let old = of_slot.find(|old| {
@@ -37,11 +40,11 @@ fn followed<'a>(before: &'a State, after: &State, new: &Task) -> Option<&'a Task
     let here = old.node_id.and_then(|id| before.node(id)).is_some_and(|node| {
         node.status.state != NodeState::Down && node.spec.availability != Availability::Drain
     });
-    (ended_by_itself(old) && here && old.spec == new.spec).then_some(old.as_ref())
+    (exited_on_its_own(old) && here && old.spec == new.spec).then_some(old.as_ref())
 }
 
 impl Policies {
-    pub(super) fn look(&mut self, state: &State) -> Vec<String> {
+    pub(super) fn observe(&mut self, state: &State) -> Vec<String> {
         if self.last.as_ref().is_some_and(|last| last.applied() == state.applied()) {
             return Vec::new();
         }
@@ -59,24 +62,24 @@ impl Policies {
         let mut updated: BTreeMap<ServiceId, u64> = BTreeMap::new();
         for new in state.tasks().filter(|task| before.task(task.id).is_none()) {
             let Some(service) = state.service(new.service_id) else { continue };
-            // The runs of a schedule have nothing to do with each other.
+            // Runs of a scheduled job are independent of each other.
             if state.schedule(service.id).is_some() {
                 continue;
             }
             if let Some(old) = followed(&before, state, new) {
-                // The decision was based on the service as it was before: the same entry may roll its update back.
+                // Use the previous service spec, because the same entry may roll the update back.
                 let decided_by = before.service(new.service_id).unwrap_or(service);
                 found.extend(restarted(&before, decided_by, old, new));
                 continue;
             }
             if service.spec.mode.is_job() {
-                // A changed job runs anew, all of it.
+                // An updated job reruns all of its tasks.
                 continue;
             }
             let Some(old) = self.outdated_task_replaced_by(&before, state, new) else { continue };
-            if is_alike(old, new) {
+            if is_equivalent(old, new) {
                 found.push(format!(
-                    "task {} takes the place of {}, which runs and is no other",
+                    "task {} replaces running task {}, which has the same spec",
                     new.id, old.id
                 ));
             }
@@ -85,11 +88,11 @@ impl Policies {
         for (id, count) in updated {
             let Some(service) = state.service(id) else { continue };
             let parallelism = rollout(service).parallelism;
-            let busy = updates_in_progress(&before, state, service);
+            let busy = self.updates_in_progress(&before, state, service);
             if parallelism > 0 && count + busy > parallelism {
                 found.push(format!(
-                    "{count} tasks of service {id} are updated while {busy} are not there yet, \
-                     {parallelism} may be at once"
+                    "{count} tasks of service {id} are updated while {busy} are still in progress, but the \
+                     parallelism is {parallelism}"
                 ));
             }
         }
@@ -97,22 +100,48 @@ impl Policies {
         found
     }
 
-    /// Whether a task of the earlier state runs on a healthy node, and still satisfies its constraints there.
+    /// Returns whether a task in `before` runs on a healthy node that still satisfies its
+    /// constraints.
     fn is_healthy(&self, before: &State, after: &State, task: &Task) -> bool {
-        task.runs_well()
+        task.is_running_healthy()
             && task.desired == TaskState::Running
             && task.node_id.and_then(|id| before.node(id)).is_some_and(|node| {
-                let back = self.away.get(&node.id).is_none_or(|at| at + DECIDED_WITHIN < after.applied());
+                let back = !self.was_unavailable(node.id, after);
                 let fits =
                     |task: &Task| task.spec.placement.constraints.iter().all(|wanted| wanted.matches(node));
                 let wanted = after.service(task.service_id).map(|service| &service.spec.task.placement);
-                let fits_still =
+                let still_fits =
                     wanted.is_none_or(|wanted| wanted.constraints.iter().all(|it| it.matches(node)));
-                node.is_schedulable() && back && fits(task) && fits_still
+                node.is_schedulable() && back && fits(task) && still_fits
             })
     }
 
-    /// Healthy tasks of start-first services that are asked to stop before their successor runs.
+    /// Returns whether the node was unavailable recently enough to have influenced the latest
+    /// decision.
+    fn was_unavailable(&self, node: NodeId, now: &State) -> bool {
+        self.away.get(&node).is_some_and(|at| at + DECIDED_WITHIN >= now.applied())
+    }
+
+    /// Counts the slots whose updated task has been created but is not running yet.
+    fn updates_in_progress(&self, state: &State, after: &State, service: &Service) -> u64 {
+        let is_newest = |task: &Task| task.spec_version >= service.task_spec_version;
+        let waits = state.tasks_of_service(service.id).filter(|task| {
+            let of_slot = || state.tasks_of_service(service.id).filter(|other| other.slot == task.slot);
+            let participates = of_slot().any(|other| !is_newest(other));
+            // An update does not wait for tasks that failed, or are unhealthy.
+            let has_failed = |task: &Task| task.status.state.is_terminal() || task.is_unhealthy();
+            let fails = of_slot().any(|other| is_newest(other) && has_failed(other));
+            let is_starting = task.desired <= TaskState::Running && task.status.state < TaskState::Running;
+            let is_kept = after.task(task.id).is_some_and(|now| now.desired <= TaskState::Running);
+            // A global task waits for its unavailable node, and the update continues without it.
+            let is_suspended = matches!(task.slot, Slot::Node(node) if self.was_unavailable(node, after));
+            is_newest(task) && is_starting && is_kept && participates && !fails && !is_suspended
+        });
+        waits.count() as u64
+    }
+
+    /// Reports healthy tasks of start-first services that are stopped before their replacement is
+    /// running.
     fn stopped_too_early(&self, before: &State, after: &State) -> Vec<String> {
         let stopped = before.tasks().filter(|old| stops(after, old) && self.is_healthy(before, after, old));
         let alone = stopped.filter(|old| {
@@ -131,11 +160,11 @@ impl Policies {
             first && is_updated && !others(before).iter().any(runs) && !others(after).iter().any(runs)
         });
         alone
-            .map(|old| format!("task {} is stopped, and what comes first does not run yet", old.id))
+            .map(|old| format!("task {} was stopped before its start-first replacement was running", old.id))
             .collect()
     }
 
-    /// The healthy but outdated task that `new` replaces.
+    /// Returns the healthy but outdated task that `new` replaces.
     fn outdated_task_replaced_by<'a>(
         &self,
         before: &'a State,
@@ -148,15 +177,15 @@ impl Policies {
     }
 }
 
-/// The service's update configuration, or the one for rollbacks during a rollback.
+/// Returns the service's update config, or its rollback config during a rollback.
 fn rollout(service: &Service) -> UpdateConfig {
-    let is_back = service.update.as_ref().is_some_and(|update| update.state.is_rollback());
-    let config = if is_back { &service.spec.rollback } else { &service.spec.update };
+    let is_rolling_back = service.update.as_ref().is_some_and(|update| update.state.is_rollback());
+    let config = if is_rolling_back { &service.spec.rollback } else { &service.spec.update };
     config.clone().unwrap_or_default()
 }
 
-/// Whether nothing differs that needs a new container.
-fn is_alike(old: &Task, new: &Task) -> bool {
+/// Returns whether the tasks are equal in everything that would require a new container.
+fn is_equivalent(old: &Task, new: &Task) -> bool {
     let (a, b) = (&old.spec, &new.spec);
     a.container == b.container
         && a.resources == b.resources
@@ -166,41 +195,31 @@ fn is_alike(old: &Task, new: &Task) -> bool {
         && old.ports.len() == new.ports.len()
 }
 
-/// Slots in which an updated task has been created, and does not run yet.
-fn updates_in_progress(state: &State, after: &State, service: &Service) -> u64 {
-    let is_newest = |task: &Task| task.spec_version >= service.task_spec_version;
-    let waits = state.tasks_of_service(service.id).filter(|task| {
-        let of_slot = || state.tasks_of_service(service.id).filter(|other| other.slot == task.slot);
-        let takes_part = of_slot().any(|other| !is_newest(other));
-        // An update does not wait for tasks that failed, or are unhealthy.
-        let has_failed = |task: &Task| task.status.state.is_terminal() || task.is_unhealthy();
-        let fails = of_slot().any(|other| is_newest(other) && has_failed(other));
-        let is_coming = task.desired <= TaskState::Running && task.status.state < TaskState::Running;
-        let stays = after.task(task.id).is_some_and(|now| now.desired <= TaskState::Running);
-        is_newest(task) && is_coming && stays && takes_part && !fails
-    });
-    waits.count() as u64
-}
-
 fn restarted(before: &State, service: &Service, old: &Task, new: &Task) -> Vec<String> {
     let policy = &service.spec.task.restart;
     let mut found = Vec::new();
     let waits = new.start_after.is_some_and(|at| at.since(new.meta.created_at) >= policy.delay);
     if !policy.delay.is_zero() && !waits {
-        found.push(format!("task {} follows {} without the delay of {:?}", new.id, old.id, policy.delay));
+        found.push(format!(
+            "task {} replaced {} before the delay of {:?} had passed",
+            new.id, old.id, policy.delay
+        ));
     }
-    // The end of a task may have been reported only after this decision.
+    // Count only exits that were reported early enough to be known at this decision.
     let was_known = |task: &Task| task.meta.revision + DECIDED_WITHIN <= before.applied();
-    // Attempts count anew if a service returns to an earlier specification.
+    // The attempt count restarts if a service returns to an earlier spec.
     let is_current = |task: &Task| task.spec_version >= service.task_spec_version;
     let attempts = before.tasks_of_service(service.id).filter(|task| {
         let replaced = task.slot == new.slot && task.desired == TaskState::Shutdown;
-        let known = replaced && ended_by_itself(task) && was_known(task);
+        let known = replaced && exited_on_its_own(task) && was_known(task);
         known && task.spec == new.spec && is_current(task) == is_current(new)
     });
     let attempt = attempts.count() as u64 + 1;
     if policy.max_attempts > 0 && policy.window.is_zero() && attempt > policy.max_attempts {
-        found.push(format!("task {} is attempt {attempt}, {} are allowed", new.id, policy.max_attempts));
+        found.push(format!(
+            "task {} is restart attempt {attempt}, but the limit is {}",
+            new.id, policy.max_attempts
+        ));
     }
     found
 }
@@ -239,7 +258,8 @@ mod tests {
         }))
     }
 
-    /// A service with one task, and the checker that has seen its state.
+    /// Returns a state with a service and one failed task, a checker that has seen it, and the
+    /// service spec.
     fn restarting() -> (State, Policies, ServiceSpec) {
         let mut state = State::default();
         let restart =
@@ -259,20 +279,20 @@ mod tests {
         let first = task(&state, 1, None);
         apply(&mut state, vec![first]);
         let mut policies = Policies::default();
-        assert!(policies.look(&state).is_empty());
+        assert!(policies.observe(&state).is_empty());
         (state, policies, spec)
     }
 
-    /// The task of this number takes the place of the one before.
-    fn successor(state: &State, number: u128, at: Option<Timestamp>) -> Vec<Write> {
+    /// Returns the writes that replace task `number - 1` with task `number`.
+    fn replacement_task(state: &State, number: u128, at: Option<Timestamp>) -> Vec<Write> {
         let stop = Write::TaskDesired(TaskId::from_u128(number - 1), TaskState::Shutdown);
         vec![stop, task(state, number, at)]
     }
 
-    /// Let so many entries pass that the ends of all tasks are known.
+    /// Applies enough empty entries for all task exits to count as known.
     fn wait(state: &mut State, policies: &mut Policies) {
         (0..DECIDED_WITHIN).for_each(|_| apply(state, Vec::new()));
-        assert!(policies.look(state).is_empty());
+        assert!(policies.observe(state).is_empty());
     }
 
     fn follow(
@@ -282,13 +302,13 @@ mod tests {
         at: Option<Timestamp>,
     ) -> Vec<String> {
         wait(state, policies);
-        let writes = successor(state, number, at);
+        let writes = replacement_task(state, number, at);
         apply(state, writes);
-        policies.look(state)
+        policies.observe(state)
     }
 
     #[test]
-    fn a_restart_without_delay_or_too_many_of_them_are_found() {
+    fn restart_without_delay_or_above_max_attempts_is_reported() {
         let (mut state, mut policies, _) = restarting();
         assert!(follow(&mut state, &mut policies, 2, Some(Timestamp(2_000))).is_empty());
         let found = follow(&mut state, &mut policies, 3, None);
@@ -296,50 +316,50 @@ mod tests {
     }
 
     #[test]
-    fn an_end_that_was_reported_during_the_decision_is_no_attempt_yet() {
+    fn recently_reported_exit_does_not_count_as_attempt() {
         let (mut state, mut policies, _) = restarting();
         assert!(follow(&mut state, &mut policies, 2, Some(Timestamp(2_000))).is_empty());
         let first = Arc::clone(state.task(TaskId::from_u128(1)).expect("made"));
         let status = TaskStatus { message: "failed".into(), ..first.status.clone() };
         apply(&mut state, vec![Write::TaskStatus(first.id, status)]);
-        assert!(policies.look(&state).is_empty());
-        let third = successor(&state, 3, Some(Timestamp(2_000)));
+        assert!(policies.observe(&state).is_empty());
+        let third = replacement_task(&state, 3, Some(Timestamp(2_000)));
         apply(&mut state, third);
-        assert!(policies.look(&state).is_empty());
+        assert!(policies.observe(&state).is_empty());
     }
 
     #[test]
-    fn attempts_begin_anew_when_the_same_is_asked_for_again() {
+    fn attempt_count_resets_when_spec_is_restored() {
         let (mut state, mut policies, spec) = restarting();
         assert!(follow(&mut state, &mut policies, 2, Some(Timestamp(2_000))).is_empty());
         let mut other = spec.clone();
         Arc::make_mut(&mut other.task).container.image = "other".into();
         for spec in [other, spec] {
             apply(&mut state, vec![Write::ServiceSpec(S, spec)]);
-            assert!(policies.look(&state).is_empty());
+            assert!(policies.observe(&state).is_empty());
         }
         let found = follow(&mut state, &mut policies, 3, Some(Timestamp(2_000)));
         assert!(found.is_empty(), "{found:?}");
     }
 
     #[test]
-    fn an_attempt_counts_by_what_the_service_was_when_it_was_decided() {
+    fn attempts_are_counted_against_spec_at_decision_time() {
         let (mut state, mut policies, spec) = restarting();
         let mut other = spec.clone();
         Arc::make_mut(&mut other.task).container.image = "other".into();
         for spec in [other.clone(), spec] {
             apply(&mut state, vec![Write::ServiceSpec(S, spec)]);
-            policies.look(&state);
+            policies.observe(&state);
         }
-        let second = successor(&state, 2, Some(Timestamp(2_000)));
+        let second = replacement_task(&state, 2, Some(Timestamp(2_000)));
         apply(&mut state, second);
-        policies.look(&state);
+        policies.observe(&state);
         wait(&mut state, &mut policies);
         // The entry that creates the third task changes the service, too.
-        let mut third = successor(&state, 3, Some(Timestamp(2_000)));
+        let mut third = replacement_task(&state, 3, Some(Timestamp(2_000)));
         third.push(Write::ServiceSpec(S, other));
         apply(&mut state, third);
-        let found = policies.look(&state);
+        let found = policies.observe(&state);
         assert!(found.is_empty(), "{found:?}");
     }
 }

@@ -1,21 +1,20 @@
-//! Whether services that are scaled by their load stay within their limits, and do not swing.
+//! Checks that autoscaled services stay within their replica limits and do not oscillate.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_core::autoscale::ScaleOptions;
 use shoal_core::model::{ServiceId, Timestamp};
 use shoal_core::store::State;
 
-/// Within this a service turns from growing to shrinking, or back, once at most.
-const CALM: Duration = Duration::from_secs(600);
+/// Window in which a service may reverse its scaling direction at most once.
+const REVERSAL_COOLDOWN: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 struct Seen {
     newest: Timestamp,
-    way: Option<Ordering>,
-    turned_at: Option<Timestamp>,
+    direction: Option<Ordering>,
+    reversed_at: Option<Timestamp>,
     count: u64,
 }
 
@@ -23,12 +22,11 @@ struct Seen {
 pub struct Scaling(BTreeMap<ServiceId, Seen>);
 
 impl Scaling {
-    /// To be shown each state within a second or two.
-    pub fn look(&mut self, state: &State) -> Vec<String> {
+    /// Checks new scaling decisions. Must be called every second or two, so that none is missed.
+    pub fn observe(&mut self, state: &State) -> Vec<String> {
         let mut found = Vec::new();
         for service in state.services() {
-            let (Some(status), Ok(Some(options))) =
-                (state.scale(service.id), ScaleOptions::of_labels(&service.spec.labels))
+            let (Some(status), Some(options)) = (state.scale(service.id), service.spec.settings().scale())
             else {
                 continue;
             };
@@ -41,19 +39,21 @@ impl Scaling {
             if !(options.min..=options.max).contains(&status.to) {
                 found.push(format!("{name} is scaled to {}, outside its limits: {}", status.to, status.why));
             }
-            let way = status.to.cmp(&status.from);
-            if seen.way.replace(way).is_some_and(|before| before != way) {
-                let turned_at = seen.turned_at.replace(status.at);
-                if turned_at.is_some_and(|at| status.at.since(at) < CALM) {
+            let direction = status.to.cmp(&status.from);
+            if seen.direction.replace(direction).is_some_and(|before| before != direction) {
+                let reversed_at = seen.reversed_at.replace(status.at);
+                if reversed_at.is_some_and(|at| status.at.since(at) < REVERSAL_COOLDOWN) {
                     let why = &status.why;
-                    found.push(format!("{name} swings: it turned twice within 10 min, because {why}"));
+                    found.push(format!(
+                        "{name} is flapping: scaling reversed direction twice within 10 min, because {why}"
+                    ));
                 }
             }
         }
         found
     }
 
-    /// How often a service was scaled.
+    /// Returns how many times a service was scaled.
     #[must_use]
     pub fn count(&self, service: ServiceId) -> u64 {
         self.0.get(&service).map_or(0, |seen| seen.count)
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_that_swings_or_leaves_its_limits_is_found() {
+    fn oscillation_and_scaling_outside_limits_are_reported() {
         let id = ServiceId::from_u128(1);
         let labels = [("shoal.scale", "2..5"), ("shoal.scale.requests", "10")];
         let spec = ServiceSpec {
@@ -86,7 +86,7 @@ mod tests {
         let mut write = |write: Write| {
             let index = state.applied() + 1;
             state.apply(index, 1, Command { writes: vec![write], ..Command::default() }).expect("legal");
-            checker.look(&state).len()
+            checker.observe(&state).len()
         };
         write(Write::ServiceCreate(Box::new(Service::new(id, spec))));
         let mut scale = |minute: u64, from, to| {

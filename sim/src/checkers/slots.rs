@@ -1,32 +1,35 @@
-//! The containers that run for a slot: one, or two during a start-first update.
+//! Checks that a slot has one running container, or two during a start-first update.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_core::labels::Overlap;
 use shoal_core::model::{
     NodeId, NodeState, ServiceId, Slot, Task, TaskId, TaskState, Timestamp, UpdateOrder,
 };
-use shoal_core::orchestrator::{JobOptions, Overlap, STOP_LIMIT};
+use shoal_core::orchestrator::STOP_LIMIT;
 use shoal_core::store::State;
 use tokio::time::Instant;
 
 #[derive(Default)]
 pub(super) struct Slots {
     of: BTreeMap<TaskId, (ServiceId, Slot, u64)>,
-    /// Tasks whose node was lost or removed, or whose service updates start-first or has two releases: their successor does not wait for their
-    /// end.
+    /// Tasks whose replacement need not wait for them: their node was lost or removed, or their
+    /// service uses start-first or runs two revisions at once.
     excused: BTreeSet<TaskId>,
-    /// When each task was first seen to be asked to stop: its successor waits for [`STOP_LIMIT`] at most.
+    /// When each task was first seen with a stop request. Its replacement waits at most
+    /// [`STOP_LIMIT`].
     stopping: BTreeMap<TaskId, Instant>,
-    /// State of each node, and since when, according to the cluster state.
+    /// Each node's state and the time it entered that state, according to the cluster.
     since: BTreeMap<NodeId, (NodeState, Timestamp)>,
     index: u64,
-    /// Running tasks and applied index of the last check without violations: unless either changes, there can be none.
-    sound: (Vec<TaskId>, u64),
+    /// Running tasks and applied index of the last clean check. The check is skipped until either
+    /// changes.
+    last_valid: (Vec<TaskId>, u64),
 }
 
 fn starts_first(state: &State, id: ServiceId) -> bool {
-    let has_two_releases = state.rollout(id).is_some();
-    has_two_releases
+    let has_two_revisions = state.rollout(id).is_some();
+    has_two_revisions
         || state.service(id).is_none_or(|service| {
             let first = |spec: &shoal_core::model::ServiceSpec| {
                 [&spec.update, &spec.rollback]
@@ -43,9 +46,10 @@ fn is_lost(state: &State, task: &Task) -> bool {
     state.node(id).is_none_or(|node| node.status.state == NodeState::Down)
 }
 
-/// Whether a node may have been down between two checks; `next`: no state was skipped between them. A disconnected node
-/// is reached by others, and not down.
-fn hides(before: (NodeState, Timestamp), now: (NodeState, Timestamp), next: bool) -> bool {
+/// Returns whether a node may have been down between two checks. `next` means that exactly one log
+/// entry was applied in between. A disconnected node is still reachable by its peers and does not
+/// count as down.
+fn may_hide_downtime(before: (NodeState, Timestamp), now: (NodeState, Timestamp), next: bool) -> bool {
     before.1 != now.1 && !next && now.0 != NodeState::Disconnected
 }
 
@@ -59,13 +63,14 @@ impl Slots {
         let mut found_again = BTreeSet::new();
         for node in state.nodes() {
             let now = (node.status.state, node.status.since);
-            if self.since.insert(node.id, now).is_some_and(|before| hides(before, now, next)) {
+            if self.since.insert(node.id, now).is_some_and(|before| may_hide_downtime(before, now, next)) {
                 found_again.insert(node.id);
             }
         }
         for task in state.tasks() {
             self.of.insert(task.id, (task.service_id, task.slot, own_run(state, task)));
-            // Tasks that their node reported as ended are not excused: other checkers find them if they still run.
+            // Tasks that their node reported as finished are not exempt. Other checkers report them
+            // if they still run.
             let again = task.node_id.is_some_and(|node| found_again.contains(&node));
             if again || is_lost(state, task) || starts_first(state, task.service_id) {
                 self.excused.insert(task.id);
@@ -76,19 +81,19 @@ impl Slots {
         }
     }
 
-    /// Whether a task was asked to stop so long ago that its successor may have been started all the same.
+    /// Returns whether a task's stop has taken so long that its replacement may start anyway.
     fn is_overdue(&self, task: TaskId) -> bool {
         self.stopping.get(&task).is_some_and(|since| since.elapsed() >= STOP_LIMIT)
     }
 
-    /// Check all tasks whose containers run.
-    pub(super) fn look(&mut self, running: &[TaskId]) -> Vec<String> {
-        if self.sound.1 == self.index && self.sound.0 == running {
+    /// Checks all tasks with a running container.
+    pub(super) fn observe(&mut self, running: &[TaskId]) -> Vec<String> {
+        if self.last_valid.1 == self.index && self.last_valid.0 == running {
             return Vec::new();
         }
         let found = self.twice(running);
         if found.is_empty() {
-            self.sound = (running.to_vec(), self.index);
+            self.last_valid = (running.to_vec(), self.index);
         }
         found
     }
@@ -105,10 +110,9 @@ impl Slots {
     }
 }
 
-/// The run that the task belongs to, if runs of its schedule may be under way at once.
+/// Returns the task's job run if its schedule allows overlapping runs, and 0 otherwise.
 fn own_run(state: &State, task: &Task) -> u64 {
-    let labels = state.service(task.service_id).map(|service| &service.spec.labels);
-    let options = labels.and_then(|labels| JobOptions::of_labels(labels).ok());
+    let options = state.service(task.service_id).and_then(|service| service.spec.settings().job().ok());
     let schedule = options.and_then(|options| options.schedule);
     schedule.filter(|schedule| schedule.overlap == Overlap::Allow).map_or(0, |_| task.spec_version)
 }
@@ -118,15 +122,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_may_have_been_lost_unseen_only_if_states_were_skipped() {
+    fn node_outage_is_suspected_only_if_checker_skipped_log_entries() {
         let (ready, later) = ((NodeState::Ready, Timestamp(1)), (NodeState::Ready, Timestamp(2)));
-        let others_hear_it = (NodeState::Disconnected, Timestamp(2));
-        assert!(hides(ready, later, false) && !hides(ready, ready, false) && !hides(ready, later, true));
-        assert!(hides(others_hear_it, (NodeState::Ready, Timestamp(3)), false));
-        assert!(!hides(ready, others_hear_it, false));
+        let reachable_by_peers = (NodeState::Disconnected, Timestamp(2));
+        assert!(
+            may_hide_downtime(ready, later, false)
+                && !may_hide_downtime(ready, ready, false)
+                && !may_hide_downtime(ready, later, true)
+        );
+        assert!(may_hide_downtime(reachable_by_peers, (NodeState::Ready, Timestamp(3)), false));
+        assert!(!may_hide_downtime(ready, reachable_by_peers, false));
     }
 
-    /// Two tasks of one slot.
+    /// Returns a checker that tracks two tasks of one slot.
     fn two() -> (Slots, TaskId, TaskId) {
         let mut slots = Slots::default();
         let (one, two) = (TaskId::from_u128(1), TaskId::from_u128(2));
@@ -137,21 +145,21 @@ mod tests {
     }
 
     #[test]
-    fn two_containers_of_a_slot_are_found_unless_one_was_lost() {
+    fn two_containers_in_slot_are_reported_unless_exempt() {
         let (mut slots, one, two) = two();
-        assert!(slots.look(&[one]).is_empty() && slots.look(&[two]).is_empty());
-        assert_eq!(slots.look(&[one, two]).len(), 1);
+        assert!(slots.observe(&[one]).is_empty() && slots.observe(&[two]).is_empty());
+        assert_eq!(slots.observe(&[one, two]).len(), 1);
         slots.excused.insert(one);
-        assert!(slots.look(&[one, two]).is_empty());
+        assert!(slots.observe(&[one, two]).is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_that_does_not_stop_is_not_waited_for_for_ever() {
+    async fn two_containers_in_slot_are_allowed_after_stop_timeout() {
         let (mut slots, one, two) = two();
         slots.stopping.insert(one, Instant::now());
         tokio::time::sleep(STOP_LIMIT / 2).await;
-        assert_eq!(slots.look(&[one, two]).len(), 1);
+        assert_eq!(slots.observe(&[one, two]).len(), 1);
         tokio::time::sleep(STOP_LIMIT / 2).await;
-        assert!(slots.look(&[one, two]).is_empty());
+        assert!(slots.observe(&[one, two]).is_empty());
     }
 }

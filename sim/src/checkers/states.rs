@@ -1,11 +1,11 @@
-//! The managers' states: consistent, only moving forward, and equal at the same index.
+//! Checks that the managers' states are valid, only move forward and are equal at the same index.
 
 use std::collections::BTreeMap;
 
 use shoal_core::check::{Violation, check, check_transition};
 use shoal_core::store::State;
 
-/// States that are kept to compare those of other managers with.
+/// Maximum number of states kept for comparison between managers.
 const KEPT_MAX: usize = 2_000;
 
 #[derive(Default)]
@@ -17,13 +17,13 @@ pub struct States {
 }
 
 impl States {
-    /// Whether this manager's state has changed since it was checked.
+    /// Returns whether this manager's state has changed since the last check.
     #[must_use]
     pub fn is_new(&self, host: usize, state: &State) -> bool {
         self.seen.get(&host) != Some(&state.applied())
     }
 
-    pub fn look(&mut self, host: usize, state: &State) -> Vec<String> {
+    pub fn observe(&mut self, host: usize, state: &State) -> Vec<String> {
         let index = state.applied();
         if self.seen.insert(host, index) == Some(index) {
             return Vec::new();
@@ -32,7 +32,7 @@ impl States {
             if known == state {
                 return Vec::new();
             }
-            return vec![format!("h{host} has another state at index {index} than another manager")];
+            return vec![format!("the state of h{host} at index {index} differs from another manager's")];
         }
         let mut found: Vec<String> = check(state).iter().map(ToString::to_string).collect();
         if let Some((before, old)) = self.by_index.range(..index).next_back() {
@@ -48,14 +48,15 @@ impl States {
         found
     }
 
-    /// Check the digest of the proposals that a manager remembers at an index.
+    /// Checks that all managers have the same proposal deduplication digest at `index`.
     pub fn remembers(&mut self, host: usize, index: u64, digest: u64) -> Vec<String> {
         let known = *self.remembered.entry(index).or_insert(digest);
         while self.remembered.len() > KEPT_MAX {
             self.remembered.pop_first();
         }
         let differs = known != digest;
-        let violation = || format!("h{host} remembers other proposals at index {index} than another manager");
+        let violation =
+            || format!("the recorded proposals of h{host} at index {index} differ from another manager's");
         differs.then(violation).into_iter().collect()
     }
 
@@ -65,13 +66,14 @@ impl States {
     }
 }
 
-/// Placements and counts are only checked between neighbours: they must fit the state on which they were decided.
+/// Checks a transition. Placement and replica count rules apply only to consecutive states, because
+/// they depend on the state at the decision.
 fn between(before: &State, after: &State, neighbours: bool) -> Vec<String> {
     let always = |violation: &Violation| {
-        neighbours || !matches!(violation, Violation::Misplaced { .. } | Violation::AboveCount { .. })
+        neighbours || !matches!(violation, Violation::Misplaced { .. } | Violation::ExcessReplicas { .. })
     };
-    // If states were skipped, the end of the task may have been reported in one of them.
-    let lasting = |violation: &Violation| neighbours || !matches!(violation, Violation::ForgottenAlive(_));
+    // If states were skipped, the task's exit may have been reported in one of them.
+    let lasting = |violation: &Violation| neighbours || !matches!(violation, Violation::LiveTaskDeleted(_));
     check_transition(before, after)
         .iter()
         .filter(|violation| always(violation) && lasting(violation))
@@ -92,7 +94,7 @@ mod tests {
         for (at, write) in writes.into_iter().enumerate() {
             state
                 .apply(at as u64 + 1, 1, Command { writes: vec![write], ..Command::default() })
-                .expect("a legal command");
+                .expect("the command is valid");
         }
         state
     }
@@ -110,15 +112,15 @@ mod tests {
     }
 
     #[test]
-    fn managers_that_disagree_are_found() {
+    fn diverging_manager_states_are_reported() {
         let mut states = States::default();
-        assert!(states.look(1, &applied([node(1)])).is_empty());
-        assert!(states.look(2, &applied([node(1)])).is_empty());
-        assert_eq!(states.look(3, &applied([node(2)])).len(), 1);
+        assert!(states.observe(1, &applied([node(1)])).is_empty());
+        assert!(states.observe(2, &applied([node(1)])).is_empty());
+        assert_eq!(states.observe(3, &applied([node(2)])).len(), 1);
     }
 
     #[test]
-    fn managers_that_remember_other_proposals_are_found() {
+    fn diverging_dedup_tables_are_reported() {
         let mut states = States::default();
         assert!(states.remembers(1, 7, 1).is_empty() && states.remembers(2, 7, 1).is_empty());
         assert!(states.remembers(2, 8, 2).is_empty());
@@ -126,10 +128,10 @@ mod tests {
     }
 
     #[test]
-    fn a_task_that_goes_back_is_found() {
+    fn task_state_regression_is_reported() {
         let mut states = States::default();
-        states.look(1, &applied([node(1), task(TaskState::Running)]));
-        let found = states.look(2, &applied([node(1), task(TaskState::Starting), node(3)]));
-        assert!(found.iter().any(|violation| violation.contains("went back")), "{found:?}");
+        states.observe(1, &applied([node(1), task(TaskState::Running)]));
+        let found = states.observe(2, &applied([node(1), task(TaskState::Starting), node(3)]));
+        assert!(found.iter().any(|violation| violation.contains("regressed")), "{found:?}");
     }
 }

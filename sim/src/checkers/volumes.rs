@@ -4,6 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_core::model::Timestamp;
+
 use crate::engine::activity::{Activity, Instance};
 use crate::engine::volumes::{DataId, MountedVolume};
 use crate::faults::schedule::Fault;
@@ -14,10 +16,12 @@ use crate::workload::client::Pins;
 pub struct VolumeData {
     /// The copies of each volume on which a task has run.
     used: BTreeMap<String, BTreeSet<DataId>>,
-    /// Copies that are older than the cluster, on hosts that are still members.
+    /// Copies that predate the cluster, on hosts that are still members.
     existing: BTreeMap<String, BTreeSet<DataId>>,
     /// Used copies whose node was lost or has left the cluster.
     lost: BTreeSet<DataId>,
+    /// The creation time of the first task that has used each volume.
+    first_user: BTreeMap<String, Timestamp>,
 }
 
 fn owned(instance: &Instance) -> impl Iterator<Item = &MountedVolume> {
@@ -30,7 +34,7 @@ impl VolumeData {
         self.existing.entry(name.to_owned()).or_default().insert(data);
     }
 
-    pub fn look(&mut self, activity: &Activity, faults: &[Fault], pins: &Pins) -> Vec<String> {
+    pub fn observe(&mut self, activity: &Activity, faults: &[Fault], pins: &Pins) -> Vec<String> {
         for fault in faults {
             // The cluster forgets the unused volumes of a node that is removed.
             if let Fault::Wipe(host) = fault {
@@ -50,14 +54,20 @@ impl VolumeData {
 
     fn misplaced(&mut self, instance: &Instance, volume: &MountedVolume, pins: &Pins) -> Option<String> {
         let MountedVolume { name, data, .. } = volume;
+        let created_at = instance.task.meta.created_at;
+        let first_user = *self.first_user.entry(name.clone()).or_insert(created_at);
+        // A slow engine may finish a start that was requested before an operator moved the volume.
+        if created_at < first_user && pins.iter().any(|pin| pin.0 == *name) {
+            return None;
+        }
         let used = self.used.entry(name.clone()).or_default();
         let expected = if used.is_empty() { self.existing.get(name) } else { Some(&*used) };
         let is_ambiguous = used.is_empty() && expected.is_some_and(|copies| copies.len() > 1);
         let is_wrong = is_ambiguous || expected.is_some_and(|copies| !copies.contains(data));
         // An operator has accepted the loss, and no task has written new data since.
-        let is_given_up =
+        let is_abandoned =
             used.is_subset(&self.lost) && !used.is_empty() && pins.iter().any(|pin| pin.0 == *name);
-        if is_wrong && !is_given_up && !pins.contains(&(name.clone(), instance.host)) {
+        if is_wrong && !is_abandoned && !pins.contains(&(name.clone(), instance.host)) {
             let (task, host) = (instance.task.id, instance.host);
             let hosts: Vec<usize> = expected.into_iter().flatten().map(|data| data.host).collect();
             return Some(format!(
@@ -69,7 +79,8 @@ impl VolumeData {
     }
 }
 
-/// Services are compared by name, because a redeployed service has a new ID.
+/// Reports a volume that two running tasks of one service write to, unless the service uses
+/// start-first updates. Services are compared by name, because a redeployed service has a new ID.
 fn second_writer(instance: &Instance, volume: &MountedVolume, activity: &Activity) -> Option<String> {
     let writes = |other: &Instance| {
         other.task.service_name == instance.task.service_name
@@ -106,20 +117,31 @@ mod tests {
     }
 
     #[test]
-    fn start_on_another_host_needs_a_pin() {
+    fn start_away_from_data_is_reported_unless_pinned() {
         let mut checker = VolumeData::default();
-        let mut violations = |host, pins: &Pins| checker.look(&start_on(host), &[], pins).len();
+        let mut violations = |host, pins: &Pins| checker.observe(&start_on(host), &[], pins).len();
         let (none, second) = (Pins::new(), Pins::from([("db".to_owned(), 2)]));
         assert_eq!([violations(1, &none), violations(1, &none), violations(2, &none)], [0, 0, 1]);
         assert_eq!([violations(3, &second), violations(2, &second)], [1, 0]);
     }
 
     #[test]
-    fn existing_copies_decide_the_first_start_unless_there_are_several() {
+    fn late_start_of_an_older_task_is_allowed_only_after_a_pin() {
+        let violations = |pins: Pins| {
+            let mut checker = VolumeData::default();
+            checker.first_user.insert("db".to_owned(), Timestamp(u64::MAX));
+            checker.used.insert("db".to_owned(), [data(3)].into());
+            checker.observe(&start_on(2), &[], &pins).len()
+        };
+        assert_eq!([violations(Pins::new()), violations([("db".to_owned(), 3)].into())], [1, 0]);
+    }
+
+    #[test]
+    fn first_start_must_use_the_only_existing_copy() {
         let violations = |copies: &[usize], host| {
             let mut checker = VolumeData::default();
             copies.iter().for_each(|copy| checker.add_existing("db", data(*copy)));
-            checker.look(&start_on(host), &[], &Pins::new()).len()
+            checker.observe(&start_on(host), &[], &Pins::new()).len()
         };
         assert_eq!([violations(&[2], 2), violations(&[2], 1), violations(&[1, 2], 1)], [0, 1, 1]);
     }

@@ -1,4 +1,4 @@
-//! Tasks that any node could take must be placed after a while.
+//! Checks that tasks that fit on any node are scheduled in time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,15 +12,16 @@ use tokio::time::Instant;
 
 use crate::workload::apps::may_be_pinned;
 
-/// A task is overdue if for so long it was pending, a node was ready and the leader was the same.
-pub(super) const PLACED_AFTER: Duration = Duration::from_secs(20);
+/// A task is overdue after being pending this long while a node was ready and the leader did not
+/// change.
+pub(super) const SCHEDULING_DEADLINE: Duration = Duration::from_secs(20);
 
-/// Since when tasks are pending and nodes are ready, under one leader.
+/// Tracks how long tasks have been pending and nodes have been ready, under the current leader.
 #[derive(Default)]
 pub(super) struct Waiting {
     time_scale: TimeScale,
     leader: Option<(usize, u64)>,
-    /// Applied index of the state that was checked last.
+    /// Applied index of the last checked state.
     index: Option<u64>,
     tasks: BTreeMap<TaskId, Instant>,
     ready: BTreeMap<NodeId, Instant>,
@@ -36,7 +37,8 @@ fn waits(state: &State, task: &Task) -> bool {
         && !is_held_back(state, task)
 }
 
-/// A restarted task is not placed before it may start, and that needs its predecessor to stop.
+/// Returns whether a restarted task is waiting for its predecessor to stop. It is not scheduled
+/// until then.
 fn is_held_back(state: &State, task: &Task) -> bool {
     let is_stopping = |other: &Task| other.desired > TaskState::Running && other.occupies_node();
     task.desired == TaskState::Ready
@@ -44,7 +46,8 @@ fn is_held_back(state: &State, task: &Task) -> bool {
         && state.tasks_of_service(task.service_id).any(|other| other.slot == task.slot && is_stopping(other))
 }
 
-/// Whether any ready node can take the task: it needs nothing that other tasks may have used up.
+/// Returns whether any ready node can run the task, because it has no constraints and needs no
+/// exhaustible resources.
 fn fits_anywhere(state: &State, task: &Task) -> bool {
     let placement = &task.spec.placement;
     placement.constraints.is_empty()
@@ -64,8 +67,8 @@ impl Waiting {
         Self { time_scale, ..Self::default() }
     }
 
-    /// There is no healthy leader.
-    pub(super) fn nobody_leads(&mut self) {
+    /// Resets the tracking because there is no healthy leader.
+    pub(super) fn on_no_leader(&mut self) {
         *self = Self::new(self.time_scale);
     }
 
@@ -79,15 +82,15 @@ impl Waiting {
         self.tasks = waiting.map(|task| (task.id, since.get(&task.id).copied().unwrap_or(now))).collect();
     }
 
-    /// Check the state of the healthy host that leads in this term.
-    pub(super) fn look(&mut self, leader: usize, term: u64, state: &State) -> Vec<String> {
+    /// Checks the state of the healthy leader of `term`.
+    pub(super) fn observe(&mut self, leader: usize, term: u64, state: &State) -> Vec<String> {
         if self.leader != Some((leader, term)) {
             *self = Self { leader: Some((leader, term)), ..Self::new(self.time_scale) };
         }
         if self.index.replace(state.applied()) != Some(state.applied()) {
             self.learn(state);
         }
-        let after = self.time_scale.of(PLACED_AFTER);
+        let after = self.time_scale.of(SCHEDULING_DEADLINE);
         let long = |since: &Instant| since.elapsed() >= after;
         let mut found = Vec::new();
         for (id, _) in self.tasks.iter().filter(|(_, since)| long(since)) {
@@ -95,8 +98,9 @@ impl Waiting {
             let mut free =
                 self.ready.iter().filter(|(node, since)| long(since) && given.is_none_or(|id| id == **node));
             if let Some((node, _)) = free.next() {
-                found
-                    .push(format!("task {id} waits for a node for {after:?}, and node {node} could take it"));
+                found.push(format!(
+                    "task {id} has been pending for {after:?}, although it fits on node {node}"
+                ));
             }
         }
         found
@@ -114,7 +118,7 @@ mod tests {
     use crate::runner::sample;
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_that_waits_though_a_node_could_take_it_is_found() {
+    async fn schedulable_task_left_pending_is_reported() {
         let (node, service) = (NodeId::from_u128(1), ServiceId::from_u128(1));
         let task = Task { service_id: service, node_id: None, ..sample::task(1) };
         let service = Service::new(
@@ -141,12 +145,16 @@ mod tests {
         ready.status.state = NodeState::Ready;
         let somewhere = apply(Write::NodeCreate(Box::new(ready)));
         let mut waiting = Waiting::default();
-        let mut look = |leader, state| waiting.look(leader, 1, state).len();
-        let long = || tokio::time::advance(PLACED_AFTER);
-        assert_eq!(look(1, &nowhere), 0);
+        let mut observe = |leader, state| waiting.observe(leader, 1, state).len();
+        let long = || tokio::time::advance(SCHEDULING_DEADLINE);
+        assert_eq!(observe(1, &nowhere), 0);
         long().await;
-        assert_eq!([look(1, &nowhere), look(1, &somewhere)], [0, 0]);
+        assert_eq!([observe(1, &nowhere), observe(1, &somewhere)], [0, 0]);
         long().await;
-        assert_eq!([look(1, &somewhere), look(2, &somewhere)], [1, 0], "a new leader has its own time");
+        assert_eq!(
+            [observe(1, &somewhere), observe(2, &somewhere)],
+            [1, 0],
+            "the deadline restarts with a new leader"
+        );
     }
 }

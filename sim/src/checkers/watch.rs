@@ -1,4 +1,4 @@
-//! All checkers that need the history of the simulated cluster.
+//! Runs the checkers that depend on the history of the simulated cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,29 +6,29 @@ use std::time::Duration;
 use shoal_core::model::TaskId;
 use shoal_core::time_scale::TimeScale;
 
-use super::duties::Duties;
 use super::engine_outages::EngineOutages;
-use super::leader_terms::{ANSWERED, CUT_OFF, Cut, DONE, LeaderTerms, is_cut_off, lost_quorum};
+use super::evictions::EvictionChecker;
+use super::failure_detection::FailureDetectionChecker;
+use super::leader_terms::{CUT_OFF, Cut, DONE, LATE_RESPONSE_WINDOW, LeaderTerms, is_cut_off, lost_quorum};
 use super::policies::Policies;
 use super::slots::Slots;
-use super::verdicts::Verdicts;
-use super::waiting::{PLACED_AFTER, Waiting};
+use super::waiting::{SCHEDULING_DEADLINE, Waiting};
 use super::world_history::{Voters, WorldHistory, WorldSnapshot};
 
-/// A manager that has been down for so long does not count when a voter is removed.
+/// A manager that has been down this long does not count toward the quorum for removing a voter.
 const GONE: Duration = Duration::from_secs(4);
 
 #[derive(Default)]
 pub struct Watch {
     history: WorldHistory,
     terms: LeaderTerms,
-    verdicts: Verdicts,
-    duties: Duties,
+    verdicts: FailureDetectionChecker,
+    evictions: EvictionChecker,
     engine_outages: EngineOutages,
     waiting: Waiting,
     slots: Slots,
     policies: Policies,
-    /// Voters as each manager knows them.
+    /// Each manager's view of the voters.
     voters: BTreeMap<usize, Voters>,
     /// The voters of each leader at the last check.
     led: BTreeMap<usize, BTreeSet<usize>>,
@@ -39,16 +39,21 @@ impl Watch {
     pub fn new(time_scale: TimeScale) -> Self {
         Self {
             history: WorldHistory::new(time_scale),
-            verdicts: Verdicts::new(time_scale),
-            duties: Duties::new(time_scale),
+            verdicts: FailureDetectionChecker::new(time_scale),
+            evictions: EvictionChecker::new(time_scale),
             waiting: Waiting::new(time_scale),
             ..Self::default()
         }
     }
 
-    /// Check the cluster; `running`: the tasks whose containers run, on any host.
-    pub fn look(&mut self, snapshot: &WorldSnapshot<'_>, running: &[TaskId]) -> Vec<String> {
-        self.history.look(snapshot);
+    /// Runs all checks. `running` lists the tasks with a running container on any host.
+    pub fn observe(
+        &mut self,
+        snapshot: &WorldSnapshot<'_>,
+        has_liar: bool,
+        running: &[TaskId],
+    ) -> Vec<String> {
+        self.history.observe(snapshot);
         let mut found = Vec::new();
         let mut leaders = Vec::new();
         let (mut managers, mut by_host) = (BTreeMap::new(), Vec::new());
@@ -60,17 +65,17 @@ impl Watch {
                 continue;
             };
             let leadership = raft.leadership().borrow().clone();
-            found.extend(self.terms.look(*host, leadership.term));
+            found.extend(self.terms.observe(*host, leadership.term));
             let Some(state) = snapshot.states.get(host) else { continue };
             managers.insert(*host, (leadership.term, state.applied(), leadership.is_me));
             let voters = self.voters.entry(*host).or_default();
-            voters.look(node, state);
+            voters.observe(node, state);
             let is_cut = |time| is_cut_off(*host, &voters.now, &self.history, time);
             let alone = is_cut(CUT_OFF);
-            let cut = || Cut { well: self.history.well(*host, DONE), for_long: alone };
-            by_host.push((*host, leadership.term, is_cut(ANSWERED).then(cut)));
+            let cut = || Cut { healthy: self.history.healthy(*host, DONE), is_prolonged: alone };
+            by_host.push((*host, leadership.term, is_cut(LATE_RESPONSE_WINDOW).then(cut)));
             self.slots.learn(state);
-            found.extend(self.policies.look(state));
+            found.extend(self.policies.observe(state));
             if leadership.is_me {
                 leaders.push((leadership.term, *host, state, alone));
             }
@@ -79,54 +84,59 @@ impl Watch {
         for (host, term, cut) in by_host {
             found.extend(self.terms.isolated(host, term, cut));
         }
-        // Of two leaders the one of the older term was replaced, and does not know it yet.
+        // If there are two leaders, the one with the lower term has been deposed and has not
+        // noticed yet.
         leaders.sort_by_key(|(term, host, ..)| (*term, *host));
         for (_, host, _, alone) in &leaders {
             found.extend(self.leads(*host, *alone));
         }
         match leaders.last() {
             Some((term, host, state, _)) => {
-                found.extend(self.verdicts.look((*host, *term), state, &self.history, snapshot.hosts));
-                found.extend(self.duties.look(*host, *term, state));
-                if self.history.well(*host, PLACED_AFTER) {
-                    found.extend(self.waiting.look(*host, *term, state));
+                found.extend(self.verdicts.observe((*host, *term), state, &self.history, snapshot.hosts));
+                found.extend(self.evictions.observe(*host, *term, state));
+                if self.history.healthy(*host, SCHEDULING_DEADLINE) {
+                    found.extend(self.waiting.observe(*host, *term, state));
                 } else {
-                    self.waiting.nobody_leads();
+                    self.waiting.on_no_leader();
                 }
             }
             None => {
-                self.duties.nobody_leads();
-                self.waiting.nobody_leads();
-                self.verdicts.nobody_leads();
+                self.evictions.on_no_leader();
+                self.waiting.on_no_leader();
+                self.verdicts.on_no_leader();
             }
         }
         let state = leaders.last().map(|(_, _, state, _)| *state);
-        found.extend(self.engine_outages.look(snapshot, &self.history, state, running));
-        found.extend(self.slots.look(running));
+        found.extend(self.engine_outages.observe(snapshot, &self.history, has_liar, state, running));
+        found.extend(self.slots.observe(running));
         found
     }
 
-    /// The retained vote of a removed voter is damaged: its term begins anew, and it votes for nobody.
+    /// Forgets the term of a removed voter whose stored vote was corrupted. Its term starts over,
+    /// and it no longer votes.
     pub fn forgets(&mut self, host: usize) {
         self.terms.forget(host);
     }
 
-    /// Check a host that believes to lead; `alone`: it is cut off from a majority of the voters.
+    /// Checks a host that claims leadership. `alone` means that it is partitioned from a majority
+    /// of the voters.
     fn leads(&mut self, host: usize, alone: bool) -> Vec<String> {
         let mut found = Vec::new();
         let Some(voters) = self.voters.get(&host) else { return found };
-        if alone && self.history.well(host, GONE) {
+        if alone && self.history.healthy(host, GONE) {
             let voters = &voters.now;
-            found.push(format!("h{host} leads {voters:?}, and has heard no majority of them for long"));
+            found.push(format!(
+                "h{host} is still leader of {voters:?}, long after losing contact with the majority"
+            ));
         }
-        // The removal of a voter needs a majority of the remaining ones, too.
+        // Removing a voter also requires a majority of the remaining voters.
         let remaining = &voters.next;
         if self.led.get(&host) != Some(remaining)
             && let Some(before) = self.led.insert(host, remaining.clone())
             && lost_quorum(&before, remaining, |voter| self.history.dead(voter, GONE))
         {
             found.push(format!(
-                "h{host} took a seat: of {remaining:?} too few are there, before it was {before:?}"
+                "h{host} removed a voter, but too few of {remaining:?} are alive; the voters were {before:?}"
             ));
         }
         found

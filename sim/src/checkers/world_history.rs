@@ -1,4 +1,4 @@
-//! What the checkers know of the simulation itself: which hosts are up, which can reach each other, and since when.
+//! Ground truth for the checkers: which hosts are up, which can reach each other, and since when.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,30 +15,31 @@ use crate::faults::schedule::{Fault, MembershipChurn};
 pub struct WorldSnapshot<'a> {
     /// The nodes that are up, by host.
     pub nodes: &'a BTreeMap<usize, Node>,
-    /// The state of each of them that is a manager.
+    /// The cluster state on each running manager.
     pub states: &'a BTreeMap<usize, State>,
-    /// Hosts whose nodes are being started or stopped: their process runs, and may send messages.
+    /// Hosts whose node is starting or stopping. The process is running and may send messages.
     pub turning: &'a BTreeSet<usize>,
     pub faults: &'a [Fault],
     pub hosts: usize,
 }
 
-/// Since when hosts are healthy, and pairs of them can reach each other.
+/// Tracks how long hosts have been healthy and pairs of hosts have been connected.
 #[derive(Default)]
 pub(super) struct WorldHistory {
-    /// Stretches the durations that are asked about.
+    /// Scales the durations passed to the query methods.
     time_scale: TimeScale,
     up: BTreeMap<usize, Instant>,
     gone: BTreeMap<usize, Instant>,
     linked: BTreeMap<(usize, usize), Instant>,
     apart: BTreeMap<(usize, usize), Instant>,
-    /// Network faults have overlapped: the end of one may have mended another, so connectivity is unknown until all have ended.
+    /// Whether network faults have overlapped. Ending one may have undone another, so partitions
+    /// are uncertain until all have ended.
     unsure: bool,
-    /// Hosts and faults of the last snapshot: if they are the same, nothing has changed.
+    /// Hosts and faults of the last snapshot, used to skip the update if nothing has changed.
     seen: Option<(Vec<usize>, BTreeSet<usize>, Vec<Fault>)>,
 }
 
-/// Whether the fault keeps the host from its work.
+/// Returns whether the fault impairs the host itself.
 fn affects(fault: &Fault, host: usize) -> bool {
     match fault {
         Fault::Blackout(all) | Fault::Shorthanded(all, _) => all.contains(&host),
@@ -72,7 +73,7 @@ fn affects(fault: &Fault, host: usize) -> bool {
     }
 }
 
-/// Whether the fault may hold up or lose messages between the two.
+/// Returns whether the fault may delay or drop messages between hosts `a` and `b`.
 fn disturbs(fault: &Fault, a: usize, b: usize) -> bool {
     match fault {
         Fault::Flap(it) => *it == a || *it == b,
@@ -80,7 +81,7 @@ fn disturbs(fault: &Fault, a: usize, b: usize) -> bool {
             side.contains(&a) != side.contains(&b)
         }
         Fault::Storm(_) => true,
-        // Both are cut off at some time during the fault.
+        // Both hosts are partitioned at some point during this fault.
         Fault::Reseated(MembershipChurn { away, again, .. }) => {
             [a, b].iter().any(|it| it == away || it == again)
         }
@@ -88,7 +89,7 @@ fn disturbs(fault: &Fault, a: usize, b: usize) -> bool {
     }
 }
 
-/// Whether nothing at all passes between the two, in either way.
+/// Returns whether the fault blocks all traffic between `a` and `b` in both directions.
 fn cuts(fault: &Fault, a: usize, b: usize) -> bool {
     match fault {
         Fault::Unplug(it) => *it == a || *it == b,
@@ -113,7 +114,7 @@ fn is_network_fault(fault: &Fault) -> bool {
     )
 }
 
-/// Remember since when a condition holds; forget it once it does not.
+/// Records when a condition became true, and removes the entry once it is false.
 pub(super) fn track<K: Ord>(since: &mut BTreeMap<K, Instant>, key: K, holds: bool) {
     if holds {
         since.entry(key).or_insert_with(Instant::now);
@@ -131,7 +132,7 @@ impl WorldHistory {
         since.get(key).is_some_and(|at| at.elapsed() >= self.time_scale.of(time))
     }
 
-    pub(super) fn look(&mut self, snapshot: &WorldSnapshot<'_>) {
+    pub(super) fn observe(&mut self, snapshot: &WorldSnapshot<'_>) {
         if let Some((up, turning, faults)) = &self.seen
             && snapshot.nodes.keys().eq(up)
             && turning == snapshot.turning
@@ -157,7 +158,8 @@ impl WorldHistory {
         }
     }
 
-    /// From now on the first hosts are up and connected, and the others are gone.
+    /// Creates a history in which the `up` hosts are healthy and connected and the `gone` hosts are
+    /// down.
     #[cfg(test)]
     pub(super) fn of(up: &[usize], gone: &[usize]) -> Self {
         let mut history = Self::default();
@@ -171,44 +173,44 @@ impl WorldHistory {
         history
     }
 
-    /// Whether the host has been up and well for so long.
+    /// Returns whether the host has been up and unaffected by faults for at least `time`.
     #[must_use]
-    pub(super) fn well(&self, host: usize, time: Duration) -> bool {
+    pub(super) fn healthy(&self, host: usize, time: Duration) -> bool {
         self.long(&self.up, &host, time)
     }
 
-    /// Whether no process has been on the host for so long.
+    /// Returns whether the host has had no node process for at least `time`.
     #[must_use]
     pub(super) fn dead(&self, host: usize, time: Duration) -> bool {
         self.long(&self.gone, &host, time)
     }
 
-    /// Whether nothing has disturbed messages between the two for so long.
+    /// Returns whether the link between `a` and `b` has been free of faults for at least `time`.
     #[must_use]
     pub(super) fn linked(&self, a: usize, b: usize, time: Duration) -> bool {
         a == b || self.long(&self.linked, &(a.min(b), a.max(b)), time)
     }
 
-    /// Whether nothing has passed between the two for so long.
+    /// Returns whether `a` and `b` have been fully partitioned for at least `time`.
     #[must_use]
     pub(super) fn apart(&self, a: usize, b: usize, time: Duration) -> bool {
         a != b && self.long(&self.apart, &(a.min(b), a.max(b)), time)
     }
 
-    /// Whether two healthy hosts could reach each other for so long.
+    /// Returns whether both hosts have been healthy and connected for at least `time`.
     #[must_use]
-    pub(super) fn sound(&self, a: usize, b: usize, time: Duration) -> bool {
-        self.well(a, time) && self.well(b, time) && self.linked(a, b, time)
+    pub(super) fn healthy_link(&self, a: usize, b: usize, time: Duration) -> bool {
+        self.healthy(a, time) && self.healthy(b, time) && self.linked(a, b, time)
     }
 }
 
-/// The number of a host, from the name of its node.
+/// Parses the host number from a hostname such as `h3`.
 #[must_use]
 pub fn host_number(name: &str) -> Option<usize> {
     name.strip_prefix('h')?.parse().ok()
 }
 
-/// The hosts that vote, as one manager knows them.
+/// One manager's view of the voters, as host numbers.
 #[derive(Default)]
 pub(super) struct Voters {
     /// Voter groups and applied index from which the hosts were computed.
@@ -220,8 +222,8 @@ pub(super) struct Voters {
 }
 
 impl Voters {
-    /// Read the voters of this node's manager; `state` names their hosts.
-    pub(super) fn look(&mut self, node: &Node, state: &State) {
+    /// Updates the voters from the node's Raft membership, using `state` to map node IDs to hosts.
+    pub(super) fn observe(&mut self, node: &Node, state: &State) {
         let groups = node.raft().map(|raft| raft.voter_groups()).unwrap_or_default();
         let known = (groups, state.applied());
         if self.known == known {
@@ -242,11 +244,11 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn connectivity_counts_from_the_end_of_a_fault() {
+    async fn link_and_partition_durations_follow_faults() {
         let (nodes, second) = (BTreeMap::new(), Duration::from_secs(1));
         let mut history = WorldHistory::default();
-        let mut look = |faults: &[Fault]| {
-            history.look(&WorldSnapshot {
+        let mut observe = |faults: &[Fault]| {
+            history.observe(&WorldSnapshot {
                 nodes: &nodes,
                 states: &BTreeMap::new(),
                 turning: &BTreeSet::new(),
@@ -260,20 +262,20 @@ mod tests {
                 history.dead(1, second),
             )
         };
-        assert_eq!(look(&[Fault::Unplug(1)]), (false, false, false, false));
+        assert_eq!(observe(&[Fault::Unplug(1)]), (false, false, false, false));
         tokio::time::advance(second).await;
-        assert_eq!(look(&[Fault::Unplug(1)]), (false, true, true, true));
-        assert_eq!(look(&[Fault::OneWay([1, 2].into())]), (false, false, false, true));
+        assert_eq!(observe(&[Fault::Unplug(1)]), (false, true, true, true));
+        assert_eq!(observe(&[Fault::OneWay([1, 2].into())]), (false, false, false, true));
         tokio::time::advance(second).await;
-        assert_eq!(look(&[]), (true, false, false, true));
+        assert_eq!(observe(&[]), (true, false, false, true));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_takes_long_to_stop_is_not_dead() {
+    async fn stopping_node_does_not_count_as_dead() {
         let (nodes, second) = (BTreeMap::new(), Duration::from_secs(1));
         let mut history = WorldHistory::default();
-        let mut look = |turning: &BTreeSet<usize>| {
-            history.look(&WorldSnapshot {
+        let mut observe = |turning: &BTreeSet<usize>| {
+            history.observe(&WorldSnapshot {
                 nodes: &nodes,
                 states: &BTreeMap::new(),
                 turning,
@@ -282,11 +284,11 @@ mod tests {
             });
             history.dead(1, second)
         };
-        assert!(!look(&[1].into()));
+        assert!(!observe(&[1].into()));
         tokio::time::advance(second).await;
-        assert!(!look(&[1].into()));
-        assert!(!look(&[].into()));
+        assert!(!observe(&[1].into()));
+        assert!(!observe(&[].into()));
         tokio::time::advance(second).await;
-        assert!(look(&[].into()));
+        assert!(observe(&[].into()));
     }
 }

@@ -1,4 +1,4 @@
-//! What an engine did with its containers, recorded for the checkers.
+//! Container activity that a simulated engine records for the checkers.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use shoal_core::model::Task;
 
 use super::volumes::MountedVolume;
 
-/// A container as it was created.
+/// A container's configuration at creation.
 #[derive(Debug)]
 pub struct Instance {
     pub host: usize,
@@ -16,7 +16,7 @@ pub struct Instance {
 }
 
 impl Instance {
-    /// Whether the container's environment has this entry.
+    /// Returns whether the container's environment contains `entry`.
     #[must_use]
     pub fn has_env(&self, entry: &str) -> bool {
         self.task.spec.container.env.iter().any(|it| it == entry)
@@ -26,7 +26,7 @@ impl Instance {
 #[derive(Debug, Default)]
 pub struct Activity {
     pub started: Vec<Arc<Instance>>,
-    /// Healthy containers that their node stopped although it had not been asked to.
+    /// Healthy containers that their node stopped although the task was still meant to run.
     pub self_stopped: Vec<Arc<Instance>>,
     /// The containers that are running now.
     pub running: Vec<Arc<Instance>>,

@@ -1,5 +1,5 @@
-//! The bridges of a simulated engine: like a real one it refuses a network whose range overlaps with another of its own, and
-//! keeps the bridges of removed containers until it is asked to remove them.
+//! Bridge networks of a simulated engine. Like Docker, it rejects overlapping subnets and keeps
+//! unused bridges until they are removed explicitly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,19 +13,19 @@ use crate::workload::client::NAMED_RANGES;
 #[derive(Default)]
 pub struct Bridges {
     there: BTreeMap<NetworkId, Bridge>,
-    /// Violations: ranges that were assigned to a node that still used them.
+    /// Violations in which a subnet was reassigned while the same node still used it.
     broken: Vec<String>,
 }
 
 struct Bridge {
     network: Arc<NetworkInfo>,
-    /// The node, if a task of it needed the network first.
+    /// The node whose task first needed the bridge, or `None` for a standalone container.
     node: Option<NodeId>,
 }
 
 fn overlap(one: &NetworkInfo, other: &NetworkInfo) -> bool {
-    let meet = |a: IpNet, b: IpNet| a.contains(&b.network()) || b.contains(&a.network());
-    one.pools.iter().any(|one| other.pools.iter().any(|other| meet(one.subnet, other.subnet)))
+    let intersects = |a: IpNet, b: IpNet| a.contains(&b.network()) || b.contains(&a.network());
+    one.pools.iter().any(|one| other.pools.iter().any(|other| intersects(one.subnet, other.subnet)))
 }
 
 fn is_named(network: &NetworkInfo) -> bool {
@@ -33,18 +33,18 @@ fn is_named(network: &NetworkInfo) -> bool {
 }
 
 impl Bridges {
-    /// Create the bridges of a container of this node. Unneeded bridges with the same range are removed first.
+    /// Creates the bridges for a container. On a subnet overlap, removes unneeded bridges first.
     ///
     /// # Errors
-    /// If another network has the range.
+    /// Returns an error if a needed bridge still uses the subnet.
     pub fn make(
         &mut self,
-        places: &[TaskNetwork],
+        memberships: &[TaskNetwork],
         node: Option<NodeId>,
         needed: impl Fn(NetworkId) -> bool,
     ) -> Result<(), ControllerError> {
-        for place in places {
-            let network = &place.network;
+        for membership in memberships {
+            let network = &membership.network;
             if self.there.contains_key(&network.id) {
                 continue;
             }
@@ -54,11 +54,11 @@ impl Bridges {
             }
             if let Some(other) = self.there.values().find(|bridge| in_the_way(bridge)) {
                 let name = &other.network.name;
-                // A node that left and joined again may find bridges that its engine had no time to remove, and clients may reuse
-                // a range of their choice at once.
+                // An overlap is legitimate if the bridge predates the node's rejoin, or if a client
+                // chose the subnet explicitly.
                 if node.is_some() && other.node == node && !is_named(network) {
                     let violation =
-                        format!("network {} is given the range that {name} has still", network.name);
+                        format!("network {} was assigned a subnet that {name} still uses", network.name);
                     self.broken.push(violation);
                 }
                 let reason = format!("simulated: pool overlaps with that of {name}");
@@ -69,19 +69,19 @@ impl Bridges {
         Ok(())
     }
 
-    /// Remove those that nobody needs. Returns which are left.
+    /// Removes unneeded bridges and returns the IDs of the remaining ones.
     pub fn tidy(&mut self, needed: impl Fn(NetworkId) -> bool) -> BTreeSet<NetworkId> {
         self.there.retain(|id, _| needed(*id));
         self.there.keys().copied().collect()
     }
 
-    /// Networks that have a bridge.
+    /// Returns the networks that have a bridge.
     pub fn there(&self) -> impl Iterator<Item = &Arc<NetworkInfo>> {
         self.there.values().map(|bridge| &bridge.network)
     }
 
-    /// What was found broken, since the last time.
-    pub fn take_broken(&mut self) -> Vec<String> {
+    /// Returns and clears the recorded violations.
+    pub fn take_violations(&mut self) -> Vec<String> {
         std::mem::take(&mut self.broken)
     }
 }
@@ -92,7 +92,7 @@ mod tests {
 
     use super::*;
 
-    fn place(id: u128, subnet: &str) -> TaskNetwork {
+    fn membership(id: u128, subnet: &str) -> TaskNetwork {
         let subnet: IpNet = subnet.parse().unwrap();
         let pools = vec![Pool { subnet, gateway: subnet.addr(), range: None }];
         let spec = NetworkSpec { name: format!("n{id}"), pools, ..NetworkSpec::default() };
@@ -101,16 +101,16 @@ mod tests {
     }
 
     #[test]
-    fn a_range_that_is_still_needed_is_refused_and_reported_if_the_same_node_got_it() {
+    fn overlapping_subnet_is_rejected_and_same_node_reuse_is_reported() {
         let (one, two) = (Some(NodeId::from_u128(1)), Some(NodeId::from_u128(2)));
         let mut bridges = Bridges::default();
-        bridges.make(&[place(1, "10.1.0.0/24")], one, |_| true).unwrap();
-        bridges.make(&[place(2, "10.2.0.0/24")], one, |_| true).unwrap();
-        let again = [place(3, "10.1.0.0/16")];
+        bridges.make(&[membership(1, "10.1.0.0/24")], one, |_| true).unwrap();
+        bridges.make(&[membership(2, "10.2.0.0/24")], one, |_| true).unwrap();
+        let again = [membership(3, "10.1.0.0/16")];
         assert!(bridges.make(&again, two, |_| true).is_err());
-        assert!(bridges.take_broken().is_empty());
+        assert!(bridges.take_violations().is_empty());
         assert!(bridges.make(&again, one, |_| true).is_err());
-        assert_eq!(bridges.take_broken().len(), 1);
+        assert_eq!(bridges.take_violations().len(), 1);
         bridges.make(&again, one, |id| id == NetworkId::from_u128(2)).unwrap();
         assert_eq!(bridges.there().count(), 2);
         assert_eq!(bridges.tidy(|_| false), BTreeSet::new());

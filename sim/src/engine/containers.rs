@@ -1,5 +1,5 @@
-//! Simulated containers: a runtime whose containers fail, start slowly, end by themselves and hang on stop,
-//! as the seed has it. It outlives its node, as an engine does.
+//! A simulated container engine. Depending on the seed, containers fail, start slowly, crash or
+//! hang on stop. Like a real engine, it survives restarts of its node.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,14 +29,14 @@ use crate::report::trace::Trace;
 use crate::transport::mesh::Slot;
 use crate::workload::operations::CRASHES;
 
-/// There is no such image.
+/// Prefix of images that do not exist.
 pub const ABSENT: &str = "absent:";
-/// Containers of such an image ignore their stop signal.
+/// Prefix of images whose containers ignore their stop signal.
 pub const DEAF: &str = "deaf:";
-/// Containers of such an image end by themselves, with the code behind it.
+/// Prefix of images whose containers exit on their own. The exit code follows, as in `ends:3`.
 pub const ENDS: &str = "ends:";
 
-/// How containers of such an image end by themselves.
+/// Returns the exit code for an image whose containers exit on their own.
 fn ends_with(image: &str) -> Option<i64> {
     let code = image
         .strip_prefix(ENDS)
@@ -45,27 +45,28 @@ fn ends_with(image: &str) -> Option<i64> {
     code.or_else(|| image.starts_with(CRASHES).then_some(1))
 }
 
-/// Probability of each mishap, for one container.
+/// Per-container probability of each kind of failure.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Mishaps {
-    /// Preparing fails for good.
+pub struct FailureRates {
+    /// Container creation fails permanently.
     pub prepare_fails: f64,
-    /// The container ends by itself soon after its start.
+    /// The container exits shortly after it starts.
     pub crashes: f64,
-    /// Its start takes seconds.
+    /// The container takes seconds to start.
     pub slow_starts: f64,
-    /// It ignores its stop signal: it is killed when its grace period is over.
+    /// The container ignores its stop signal and is killed after the grace period.
     pub slow_stops: f64,
-    /// With a health check: it never becomes healthy, or only for a while.
+    /// A container with a health check never becomes healthy, or later turns unhealthy.
     #[serde(default, rename = "sick")]
     pub unhealthy: f64,
 }
 
-/// What becomes of a container's health once it is started.
+/// The planned health check results of a started container.
 #[derive(Debug, Clone, Copy)]
 struct Health {
     healthy_after: Duration,
-    /// Found unhealthy so long after that, or instead of it.
+    /// Delay after `healthy_after` at which the container turns unhealthy, if it does. If `never`
+    /// is set, it never becomes healthy before that.
     unhealthy_after: Option<Duration>,
     never: bool,
 }
@@ -73,7 +74,7 @@ struct Health {
 struct Container {
     state: watch::Sender<RunState>,
     number: u64,
-    /// Found unhealthy for good.
+    /// Whether the container has permanently failed its health check.
     unhealthy: bool,
     networks: BTreeSet<NetworkId>,
     instance: Arc<Instance>,
@@ -84,7 +85,8 @@ impl Container {
         matches!(*self.state.borrow(), RunState::Running { .. })
     }
 
-    /// An ended container is kept for its logs, and needs no network.
+    /// Returns whether the container needs `network`. An exited container is kept only for its logs
+    /// and needs none.
     fn needs(&self, network: NetworkId) -> bool {
         self.networks.contains(&network) && !matches!(*self.state.borrow(), RunState::Exited(_))
     }
@@ -94,11 +96,12 @@ struct EngineState {
     containers: BTreeMap<TaskId, Container>,
     bridges: Bridges,
     rng: ChaCha8Rng,
-    mishaps: Mishaps,
+    mishaps: FailureRates,
     numbers: u64,
-    /// How often the machine was wiped.
+    /// Number of times the host was wiped.
     wipes: u64,
-    /// Tasks whose containers could serve once: they were started, and healthy where that is checked.
+    /// Tasks whose container has been ready at some point: started, and healthy if it has a health
+    /// check.
     ready: BTreeSet<TaskId>,
     /// Secrets and configs in this host's memory.
     files: BTreeMap<TaskId, Vec<TaskFile>>,
@@ -110,7 +113,7 @@ struct EngineState {
 pub struct Engine {
     pub(crate) host: usize,
     inner: Arc<Mutex<EngineState>>,
-    /// The mesh that sends its containers traffic.
+    /// The routing mesh that sends traffic to this host's containers.
     mesh: Slot,
     pub standalone: StandaloneEngine,
     pub volumes: Volumes,
@@ -125,7 +128,7 @@ impl Engine {
             containers: BTreeMap::new(),
             bridges: Bridges::default(),
             rng: ChaCha8Rng::seed_from_u64(seed),
-            mishaps: Mishaps::default(),
+            mishaps: FailureRates::default(),
             numbers: 0,
             wipes: 0,
             ready: BTreeSet::new(),
@@ -147,17 +150,17 @@ impl Engine {
         self.inner.lock()
     }
 
-    pub fn set_mishaps(&self, mishaps: Mishaps) {
+    pub fn set_failure_rates(&self, mishaps: FailureRates) {
         self.lock().mishaps = mishaps;
     }
 
-    /// The tasks whose containers run now.
+    /// Returns the tasks whose containers are running.
     #[must_use]
     pub fn running(&self) -> Vec<TaskId> {
         self.lock().containers.iter().filter(|(_, c)| c.runs()).map(|(id, _)| *id).collect()
     }
 
-    /// Adds the running containers to `all`, and what has happened since the last call.
+    /// Adds the running containers and the events since the last call to `all`.
     pub fn collect_activity(&self, all: &mut Activity) {
         let EngineState { containers, activity, .. } = &mut *self.lock();
         all.started.append(&mut activity.started);
@@ -165,25 +168,25 @@ impl Engine {
         all.running.extend(containers.values().filter(|c| c.runs()).map(|c| Arc::clone(&c.instance)));
     }
 
-    /// The tasks that have a container, whether it runs or not.
+    /// Returns all tasks that have a container, running or not.
     #[must_use]
     pub fn all(&self) -> Vec<TaskId> {
         self.lock().containers.keys().copied().collect()
     }
 
-    /// The tasks that have secrets or configs here.
+    /// Returns the tasks whose secrets or configs are stored on this host.
     #[must_use]
     pub fn given(&self) -> Vec<TaskId> {
         self.lock().files.keys().copied().collect()
     }
 
-    /// Whether the task's container runs.
+    /// Returns whether the task's container is running.
     #[must_use]
-    pub fn serves(&self, task: TaskId) -> bool {
+    pub fn is_serving(&self, task: TaskId) -> bool {
         self.lock().containers.get(&task).is_some_and(Container::runs)
     }
 
-    /// Whether the task has a container, and none of its containers was ready yet: started, and healthy if that is checked.
+    /// Returns whether the task's container is still starting and has never been ready.
     #[must_use]
     pub fn is_unready(&self, task: TaskId) -> bool {
         let inner = self.lock();
@@ -196,7 +199,7 @@ impl Engine {
         inner.containers.get(&task).is_some_and(unready) && !inner.ready.contains(&task)
     }
 
-    /// The machine is lost, and all containers and volumes with it.
+    /// Simulates losing the host with all of its containers and volumes.
     pub fn wipe(&self) {
         let mut inner = self.lock();
         inner.containers.clear();
@@ -207,9 +210,9 @@ impl Engine {
         self.volumes.wipe();
     }
 
-    /// The machine goes down and comes up again: no container of a task runs any more.
+    /// Simulates a host reboot, which kills all task containers.
     pub fn reboot(&self) {
-        self.all().into_iter().filter(|task| self.serves(*task)).for_each(|task| {
+        self.all().into_iter().filter(|task| self.is_serving(*task)).for_each(|task| {
             self.exit(task, 137);
             self.step(task, "exited");
         });
@@ -220,29 +223,33 @@ impl Engine {
         self.trace.event(event);
     }
 
-    /// Make what a container needs to be in these networks.
-    pub(crate) fn bridge(&self, places: &[TaskNetwork], node: Option<NodeId>) -> Result<(), ControllerError> {
+    /// Creates the bridges for a container's networks.
+    pub(crate) fn bridge(
+        &self,
+        memberships: &[TaskNetwork],
+        node: Option<NodeId>,
+    ) -> Result<(), ControllerError> {
         let EngineState { containers, bridges, .. } = &mut *self.lock();
         let needed = |id| self.standalone.is_held(id) || containers.values().any(|it| it.needs(id));
-        bridges.make(places, node, needed)
+        bridges.make(memberships, node, needed)
     }
 
-    /// Networks for which the engine has a bridge.
+    /// Returns the networks that have a bridge on this engine.
     #[must_use]
     pub fn bridges(&self) -> Vec<Arc<NetworkInfo>> {
         self.lock().bridges.there().cloned().collect()
     }
 
-    /// What was found broken of its networks, since the last time.
+    /// Returns and clears the recorded network violations.
     #[must_use]
-    pub fn take_broken(&self) -> Vec<String> {
-        self.lock().bridges.take_broken()
+    pub fn take_violations(&self) -> Vec<String> {
+        self.lock().bridges.take_violations()
     }
 
-    /// Make a container, unless the machine was lost since.
+    /// Creates a container, unless the host has been wiped since `wipes` was read.
     fn make(&self, task: &Task, wipes: u64) -> Result<ContainerStatus, ControllerError> {
         let (id, image) = (task.id, &task.spec.container.image);
-        if self.happens(|mishaps| mishaps.prepare_fails) || image.starts_with(ABSENT) {
+        if self.should_inject(|mishaps| mishaps.prepare_fails) || image.starts_with(ABSENT) {
             return Err(ControllerError::Task("simulated: no such image".into()));
         }
         let granted = task.spec.container.options.grants.len();
@@ -262,7 +269,7 @@ impl Engine {
                 inner.numbers += 1;
                 let number = inner.numbers;
                 let state = watch::channel(RunState::Created).0;
-                let networks = task.networks.iter().map(|place| place.network.id).collect();
+                let networks = task.networks.iter().map(|membership| membership.network.id).collect();
                 let volumes = self.volumes.mount(task);
                 let instance = Arc::new(Instance { host: self.host, task: task.clone(), volumes });
                 inner
@@ -274,12 +281,12 @@ impl Engine {
         self.status(id)
     }
 
-    fn pause(&self, least_ms: u64, most_ms: u64) -> tokio::time::Sleep {
-        let ms = self.lock().rng.random_range(least_ms..=most_ms);
+    fn pause(&self, min_ms: u64, max_ms: u64) -> tokio::time::Sleep {
+        let ms = self.lock().rng.random_range(min_ms..=max_ms);
         tokio::time::sleep(Duration::from_millis(ms))
     }
 
-    fn happens(&self, chance: impl Fn(&Mishaps) -> f64) -> bool {
+    fn should_inject(&self, chance: impl Fn(&FailureRates) -> f64) -> bool {
         let mut inner = self.lock();
         let chance = chance(&inner.mishaps);
         inner.rng.random::<f64>() < chance
@@ -314,14 +321,14 @@ impl Engine {
         }
     }
 
-    /// Draw how the health check of a container will fare.
+    /// Randomly plans a container's health check results.
     fn health(&self) -> Health {
         let (healthy_after, unhealthy_after, never) = {
             let mut inner = self.lock();
             let rng = &mut inner.rng;
             (rng.random_range(50..3_000), rng.random_range(500..10_000), rng.random::<bool>())
         };
-        let unhealthy = self.happens(|mishaps| mishaps.unhealthy);
+        let unhealthy = self.should_inject(|mishaps| mishaps.unhealthy);
         Health {
             healthy_after: Duration::from_millis(healthy_after),
             unhealthy_after: unhealthy.then(|| Duration::from_millis(unhealthy_after)),
@@ -329,7 +336,7 @@ impl Engine {
         }
     }
 
-    /// It becomes healthy, and perhaps unhealthy again.
+    /// Applies the planned health transitions over time.
     async fn live(self, id: TaskId, health: Health) {
         tokio::time::sleep(health.healthy_after).await;
         if health.unhealthy_after.is_none() || !health.never {
@@ -361,23 +368,24 @@ impl Engine {
 
     fn record_stop(&self, task: &Task) {
         let EngineState { containers, activity, .. } = &mut *self.lock();
-        let is_wanted = |c: &&Container| c.runs() && !c.unhealthy && task.desired <= TaskState::Running;
+        let is_desired = |c: &&Container| c.runs() && !c.unhealthy && task.desired <= TaskState::Running;
         activity
             .self_stopped
-            .extend(containers.get(&task.id).filter(is_wanted).map(|c| Arc::clone(&c.instance)));
+            .extend(containers.get(&task.id).filter(is_desired).map(|c| Arc::clone(&c.instance)));
     }
 
     fn is_unhealthy(&self, id: TaskId) -> bool {
         self.lock().containers.get(&id).is_some_and(|container| container.unhealthy)
     }
 
-    /// Wait until it has ended or is unhealthy, or also until it is healthy.
-    async fn until_verdict(&self, id: TaskId, or_healthy: bool) -> Result<RunState, ControllerError> {
+    /// Waits until the container exits or turns unhealthy. With `or_healthy`, also returns once it
+    /// is healthy.
+    async fn wait_for_outcome(&self, id: TaskId, or_healthy: bool) -> Result<RunState, ControllerError> {
         let mut watched = self.watch(id)?;
         loop {
             let state = watched.borrow_and_update().clone();
             let waits = match state {
-                // It may run on.
+                // Report an unhealthy container as exited, although it keeps running.
                 RunState::Running { healthy: Some(false) } if self.is_unhealthy(id) => {
                     let error = "unhealthy container".into();
                     return Ok(RunState::Exited(ExitStatus { code: 1, error, ..ExitStatus::default() }));
@@ -449,12 +457,12 @@ impl Controller for Engine {
         Box::pin(self.volumes.changed())
     }
 
-    fn give_files(&self, task: TaskId, files: Vec<TaskFile>) -> BoxFuture<'_, Result<(), ControllerError>> {
-        let given = self.answer().map(|()| drop(self.lock().files.insert(task, files)));
+    fn store_files(&self, task: TaskId, files: Vec<TaskFile>) -> BoxFuture<'_, Result<(), ControllerError>> {
+        let given = self.ensure_responsive().map(|()| drop(self.lock().files.insert(task, files)));
         Box::pin(std::future::ready(given))
     }
 
-    fn forget_files(&self, task: TaskId) {
+    fn remove_files(&self, task: TaskId) {
         self.lock().files.remove(&task);
     }
 
@@ -465,12 +473,12 @@ impl Controller for Engine {
     ) -> BoxFuture<'a, Result<ContainerStatus, ControllerError>> {
         Box::pin(async move {
             self.respond().await?;
-            // An engine completes a request although its caller is gone.
+            // Like Docker, complete the request even if the caller is cancelled.
             let (reply, created) = oneshot::channel();
             let (engine, task, wipes) = (self.clone(), task.clone(), self.lock().wipes);
             tokio::spawn(async move {
                 engine.pause(5, 50).await;
-                if engine.happens(|mishaps| mishaps.slow_starts) {
+                if engine.should_inject(|mishaps| mishaps.slow_starts) {
                     engine.pause(200, 5_000).await;
                 }
                 let _ = reply.send(engine.make(&task, wipes));
@@ -485,13 +493,13 @@ impl Controller for Engine {
         Box::pin(async move {
             self.respond().await?;
             self.pause(50, 400).await;
-            if self.happens(|mishaps| mishaps.slow_starts) {
+            if self.should_inject(|mishaps| mishaps.slow_starts) {
                 self.pause(1_000, 10_000).await;
             }
             self.respond().await?;
             let container = &task.spec.container;
             let ends = ends_with(&container.image);
-            let crashes = self.happens(|mishaps| mishaps.crashes);
+            let crashes = self.should_inject(|mishaps| mishaps.crashes);
             let checked = container.healthcheck.is_some().then(|| self.health());
             let (ends_after, started) = {
                 let mut inner = self.lock();
@@ -530,16 +538,16 @@ impl Controller for Engine {
     fn wait_healthy(&self, task: TaskId) -> BoxFuture<'_, Result<RunState, ControllerError>> {
         Box::pin(async move {
             self.respond().await?;
-            self.long_poll(self.until_verdict(task, true)).await
+            self.long_poll(self.wait_for_outcome(task, true)).await
         })
     }
 
     fn wait(&self, task: TaskId) -> BoxFuture<'_, Result<ExitStatus, ControllerError>> {
         Box::pin(async move {
             self.respond().await?;
-            match self.long_poll(self.until_verdict(task, false)).await? {
+            match self.long_poll(self.wait_for_outcome(task, false)).await? {
                 RunState::Exited(exit) => Ok(exit),
-                state => Err(ControllerError::Unavailable(format!("{state:?} is no end"))),
+                state => Err(ControllerError::Unavailable(format!("{state:?} is not a terminal state"))),
             }
         })
     }
@@ -547,15 +555,15 @@ impl Controller for Engine {
     fn stop<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>> {
         Box::pin(async move {
             self.respond().await?;
-            // An expired lease does not wait for connections to end.
-            let must_drain = task.spec.container.options.lease.is_none() && self.serves(task.id);
+            // Tasks with a lease may be stopped without draining when it expires.
+            let must_drain = task.spec.container.options.lease.is_none() && self.is_serving(task.id);
             if let Some(mesh) = self.mesh.get().filter(|_| must_drain) {
                 mesh.stops(task.id);
             }
             self.record_stop(task);
             self.pause(10, 100).await;
-            let deaf = self.happens(|mishaps| mishaps.slow_stops)
-                || task.spec.container.image.starts_with(DEAF) && self.serves(task.id);
+            let deaf = self.should_inject(|mishaps| mishaps.slow_stops)
+                || task.spec.container.image.starts_with(DEAF) && self.is_serving(task.id);
             if deaf {
                 tokio::time::sleep(task.spec.container.stop_grace()).await;
             }
@@ -596,7 +604,7 @@ impl Controller for Engine {
         })
     }
 
-    fn tidy_networks<'a>(
+    fn prune_networks<'a>(
         &'a self,
         _removed: &'a BTreeSet<NetworkId>,
     ) -> BoxFuture<'a, Result<BTreeSet<NetworkId>, ControllerError>> {
@@ -649,14 +657,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn simulated_containers_keep_the_contract_of_every_runtime() {
+    async fn simulated_engine_satisfies_controller_contract() {
         let programs = Programs {
             pause: Arc::new(|| Box::pin(tokio::time::sleep(Duration::from_secs(3)))),
             sleeps: container("image:1"),
-            ends_well: container("ends:0"),
-            ends_with_3: container("ends:3:1"),
-            is_stubborn: container("deaf:1"),
-            is_impossible: container("absent:1"),
+            exits_0: container("ends:0"),
+            exits_3: container("ends:3:1"),
+            ignores_stop_signal: container("deaf:1"),
+            fails_to_prepare: container("absent:1"),
         };
         for seed in 0..20 {
             check(&engine(seed), &task(100, container("image:1")), &programs).await.unwrap();
@@ -664,16 +672,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_checked_container_is_ready_once_it_is_healthy_and_its_end_is_reported_when_it_is_unhealthy() {
+    async fn health_check_gates_readiness_and_reports_failure() {
         let test = ["CMD", "check"].map(str::to_owned).into();
         let healthcheck = Some(HealthConfig { test, ..HealthConfig::default() });
         let checked = task(1, ContainerSpec { healthcheck, ..container("image:1") });
         let (mut healthy, mut unhealthy) = (0, 0);
         for seed in 0..40 {
             let engine = engine(seed);
-            engine.set_mishaps(Mishaps { unhealthy: 0.5, ..Mishaps::default() });
+            engine.set_failure_rates(FailureRates { unhealthy: 0.5, ..FailureRates::default() });
             started(&engine, &checked).await;
-            assert!(engine.is_unready(checked.id) && engine.serves(checked.id));
+            assert!(engine.is_unready(checked.id) && engine.is_serving(checked.id));
             match engine.wait_healthy(checked.id).await.unwrap() {
                 RunState::Running { healthy: Some(true) } => assert!(!engine.is_unready(checked.id)),
                 state => {

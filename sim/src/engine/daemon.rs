@@ -16,7 +16,7 @@ fn unavailable() -> ControllerError {
 
 impl Engine {
     /// Kills or restarts the daemon. Requests fail while it is dead.
-    pub fn set_away(&self, away: bool) {
+    pub fn set_dead(&self, away: bool) {
         self.daemon.send_modify(|daemon| daemon.is_dead = away);
     }
 
@@ -26,21 +26,21 @@ impl Engine {
     }
 
     #[must_use]
-    pub fn is_away(&self) -> bool {
+    pub fn is_unavailable(&self) -> bool {
         self.daemon.borrow().is_dead
     }
 
-    pub(crate) fn answer(&self) -> Result<(), ControllerError> {
-        if self.is_away() { Err(unavailable()) } else { Ok(()) }
+    pub(crate) fn ensure_responsive(&self) -> Result<(), ControllerError> {
+        if self.is_unavailable() { Err(unavailable()) } else { Ok(()) }
     }
 
     /// Waits while the daemon is hung, and fails if it is dead.
     pub(super) async fn respond(&self) -> Result<(), ControllerError> {
         self.until(|daemon| daemon.is_dead || !daemon.is_hung).await;
-        self.answer()
+        self.ensure_responsive()
     }
 
-    /// Runs a long request, which breaks off if the daemon dies.
+    /// Runs a long request, which fails if the daemon dies.
     pub(super) async fn long_poll<T>(
         &self,
         request: impl Future<Output = Result<T, ControllerError>>,

@@ -1,4 +1,4 @@
-//! A host's containers, and the bridges and volumes of its engine.
+//! The simulated container engine of a host, with its containers, bridges and volumes.
 
 pub mod activity;
 pub mod bridges;

@@ -1,4 +1,4 @@
-//! Standalone containers on a simulated host, in networks of the cluster, as `docker run --network` creates them.
+//! Simulated standalone containers on overlay networks, as created by `docker run --network`.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,21 +11,21 @@ use tokio::sync::broadcast;
 
 use crate::engine::containers::Engine;
 
-/// Events that are kept for a slow node; with more it learns that it missed some.
+/// Size of the event buffer. A node that falls further behind gets an error.
 const EVENTS_MAX: usize = 64;
 
-/// A container, and the node that promised it its networks.
+/// A standalone container and the node that acknowledged its attachment.
 #[derive(Debug, Clone)]
 struct Run {
     container: StandaloneContainer,
     /// The node that acknowledged its attachment, if one did.
-    promised_by: Option<NodeId>,
+    acknowledged_by: Option<NodeId>,
 }
 
 #[derive(Default)]
 struct StandaloneState {
     runs: BTreeMap<String, Run>,
-    /// Networks that are held for each attachment, since the node's last start.
+    /// Networks held for each attachment since the node last started.
     held: BTreeMap<AttachmentId, Vec<TaskNetwork>>,
     made: u64,
 }
@@ -34,7 +34,7 @@ struct StandaloneState {
 #[derive(Clone)]
 pub struct StandaloneEngine {
     inner: Arc<Mutex<StandaloneState>>,
-    /// Sends the id of each container that is removed or leaves a network.
+    /// Broadcasts the ID of each container that is removed or leaves a network.
     gone: broadcast::Sender<String>,
 }
 
@@ -49,7 +49,7 @@ impl StandaloneEngine {
         self.inner.lock()
     }
 
-    /// Create a container in these networks. Returns its id and its name.
+    /// Creates a container on the given networks. Returns its ID and name.
     #[must_use]
     pub fn run(&self, host: usize, id: AttachmentId, networks: BTreeSet<String>) -> (String, String) {
         let mut inner = self.lock();
@@ -57,42 +57,43 @@ impl StandaloneEngine {
         let (container, name) = (format!("h{host}-c{}", inner.made), format!("c{}", inner.made));
         let made =
             StandaloneContainer { id: container.clone(), name: name.clone(), attachment: Some(id), networks };
-        inner.runs.insert(container.clone(), Run { container: made, promised_by: None });
+        inner.runs.insert(container.clone(), Run { container: made, acknowledged_by: None });
         (container, name)
     }
 
-    /// The node acknowledges the attachment of a container.
+    /// Records that node `by` acknowledged the container's attachment.
     pub fn promised(&self, container: &str, by: NodeId) {
         if let Some(run) = self.lock().runs.get_mut(container) {
-            run.promised_by = Some(by);
+            run.acknowledged_by = Some(by);
         }
     }
 
-    /// Remove one of the containers, or disconnect it from one of its networks. Returns its id.
+    /// Removes the container selected by `number`, or disconnects it from one network. Returns its
+    /// ID.
     pub fn disturb(&self, number: u64) -> Option<String> {
         let mut inner = self.lock();
-        let place = usize::try_from(number).unwrap_or_default() % inner.runs.len().max(1);
-        let id = inner.runs.keys().nth(place)?.clone();
+        let membership = usize::try_from(number).unwrap_or_default() % inner.runs.len().max(1);
+        let id = inner.runs.keys().nth(membership)?.clone();
         match inner.runs.get_mut(&id) {
             Some(run) if number.is_multiple_of(5) && run.container.networks.len() > 1 => {
                 run.container.networks.pop_first();
             }
             _ => drop(inner.runs.remove(&id)),
         }
-        // Fails while the node is down.
+        // Sending fails while the node is down, which is fine.
         let _ = self.gone.send(id.clone());
         Some(id)
     }
 
-    /// The node restarts: it must hold the networks of each attachment again.
+    /// Simulates a node restart, after which each attachment's networks must be held again.
     pub fn begin(&self) {
         self.lock().held.clear();
     }
 
-    /// Whether the network is held for an attachment.
+    /// Returns whether the network is held for any attachment.
     #[must_use]
     pub fn is_held(&self, network: NetworkId) -> bool {
-        self.lock().held.values().flatten().any(|place| place.network.id == network)
+        self.lock().held.values().flatten().any(|membership| membership.network.id == network)
     }
 
     pub fn wipe(&self) {
@@ -100,19 +101,22 @@ impl StandaloneEngine {
         (inner.runs, inner.held) = Default::default();
     }
 
-    /// Whether the attachment belongs to a container here that is in its networks, and these are held.
+    /// Checks that the attachment's container exists and is on its networks, and that those
+    /// networks are held.
     ///
     /// # Errors
-    /// The first difference.
+    /// Returns the first mismatch.
     pub fn matches(&self, attachment: &Attachment) -> Result<(), String> {
         let inner = self.lock();
         let id = attachment.id;
         let run = inner.runs.get(&attachment.container);
-        let run = run.ok_or_else(|| format!("the places of {id} belong to no container"))?;
-        if let Some(place) =
-            attachment.networks.iter().find(|place| !run.container.networks.contains(&*place.network.name))
+        let run = run.ok_or_else(|| format!("attachment {id} has no container"))?;
+        if let Some(membership) = attachment
+            .networks
+            .iter()
+            .find(|membership| !run.container.networks.contains(&*membership.network.name))
         {
-            return Err(format!("{} left network {}", run.container.id, place.network.name));
+            return Err(format!("{} left network {}", run.container.id, membership.network.name));
         }
         if inner.held.get(&id) != Some(&attachment.networks) {
             return Err(format!("the host is not ready for {}", run.container.id));
@@ -120,11 +124,11 @@ impl StandaloneEngine {
         Ok(())
     }
 
-    /// Containers whose attachment this node acknowledged, with their current networks.
+    /// Returns the containers whose attachment node `by` acknowledged, with their current networks.
     #[must_use]
-    pub fn promises(&self, by: NodeId) -> Vec<StandaloneContainer> {
+    pub fn acknowledged_containers(&self, by: NodeId) -> Vec<StandaloneContainer> {
         let inner = self.lock();
-        let promised = inner.runs.values().filter(|run| run.promised_by == Some(by));
+        let promised = inner.runs.values().filter(|run| run.acknowledged_by == Some(by));
         promised.map(|run| run.container.clone()).collect()
     }
 }
@@ -133,23 +137,23 @@ impl StandaloneContainers for Engine {
     fn hold<'a>(
         &'a self,
         id: AttachmentId,
-        places: &'a [TaskNetwork],
+        memberships: &'a [TaskNetwork],
     ) -> BoxFuture<'a, Result<(), ControllerError>> {
         Box::pin(async move {
-            self.answer()?;
-            self.standalone.lock().held.insert(id, places.to_vec());
-            self.bridge(places, None)
+            self.ensure_responsive()?;
+            self.standalone.lock().held.insert(id, memberships.to_vec());
+            self.bridge(memberships, None)
         })
     }
 
-    fn let_go(&self, id: AttachmentId) -> BoxFuture<'_, ()> {
+    fn release_attachment(&self, id: AttachmentId) -> BoxFuture<'_, ()> {
         self.standalone.lock().held.remove(&id);
         Box::pin(std::future::ready(()))
     }
 
     fn containers(&self) -> BoxFuture<'_, Result<Vec<StandaloneContainer>, ControllerError>> {
         Box::pin(async move {
-            self.answer()?;
+            self.ensure_responsive()?;
             Ok(self.standalone.lock().runs.values().map(|run| run.container.clone()).collect())
         })
     }
@@ -158,7 +162,7 @@ impl StandaloneContainers for Engine {
         Box::pin(async move {
             let mut gone = self.standalone.gone.subscribe();
             loop {
-                if let Err(error) = self.answer() {
+                if let Err(error) = self.ensure_responsive() {
                     return error;
                 }
                 match gone.recv().await {
@@ -176,25 +180,25 @@ mod tests {
 
     use super::*;
 
-    fn place(network: &str) -> TaskNetwork {
+    fn membership(network: &str) -> TaskNetwork {
         let network = Arc::new(NetworkInfo { name: network.into(), ..Network::default().info() });
         TaskNetwork { network, aliases: Vec::new(), addresses: Vec::new() }
     }
 
     #[test]
-    fn an_attachment_matches_a_container_that_is_in_its_networks_on_a_host_that_holds_them() {
+    fn attachment_check_requires_container_and_held_networks() {
         let (standalone, id) = (StandaloneEngine::default(), AttachmentId::from_u128(1));
         let (container, _) = standalone.run(1, id, ["n0".to_owned()].into());
         let mut attachment = Attachment {
             id,
             container: container.clone(),
-            networks: vec![place("n0")],
+            networks: vec![membership("n0")],
             ..Attachment::default()
         };
         assert!(standalone.matches(&attachment).unwrap_err().contains("not ready"));
         standalone.lock().held.insert(id, attachment.networks.clone());
         assert_eq!(standalone.matches(&attachment), Ok(()));
-        attachment.networks.push(place("n1"));
+        attachment.networks.push(membership("n1"));
         assert!(standalone.matches(&attachment).unwrap_err().contains("left network n1"));
         assert_eq!(standalone.disturb(1), Some(container));
         assert!(standalone.matches(&attachment).unwrap_err().contains("no container"));
@@ -202,14 +206,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_promised_is_remembered_as_long_as_the_container_is_there() {
+    fn acknowledged_attachments_are_tracked_until_wipe() {
         let (standalone, node) = (StandaloneEngine::default(), NodeId::from_u128(7));
         let (container, _) = standalone.run(1, AttachmentId::from_u128(1), ["n0".to_owned()].into());
-        assert!(standalone.promises(node).is_empty());
+        assert!(standalone.acknowledged_containers(node).is_empty());
         standalone.promised(&container, node);
-        assert_eq!(standalone.promises(node).len(), 1);
-        assert!(standalone.promises(NodeId::from_u128(8)).is_empty());
+        assert_eq!(standalone.acknowledged_containers(node).len(), 1);
+        assert!(standalone.acknowledged_containers(NodeId::from_u128(8)).is_empty());
         standalone.wipe();
-        assert!(standalone.promises(node).is_empty());
+        assert!(standalone.acknowledged_containers(node).is_empty());
     }
 }

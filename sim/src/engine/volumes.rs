@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn recreated_volume_has_different_data() {
+    fn recreated_volume_has_different_data_id() {
         let volumes = Volumes::new(1);
         let first = volumes.create("db");
         assert_eq!(volumes.create("db"), first);

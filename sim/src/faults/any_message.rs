@@ -1,22 +1,23 @@
-//! Messages with any bytes in them, of every kind, as a member may send them that was broken into.
+//! Sends messages of any kind with arbitrary bytes, as a compromised member could.
 
 use std::time::Duration;
 
 use shoal_net::{CallError, Endpoint, Kind, Peer};
 
-const ANSWER_MAX: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Send a message, and these frames behind it if it begins a stream. Returns whether the other end was reached.
+/// Sends a message, followed by `frames` if it opens a stream. Returns whether the peer was
+/// reachable.
 pub async fn send(from: &Endpoint, to: &Peer, kind: Kind, body: Vec<u8>, frames: Vec<Vec<u8>>) -> bool {
     let frame = match kind {
         Kind::Session => Kind::FromNode,
         Kind::Connect | Kind::Packets => kind,
         _ => {
-            let answer = from.call(to, kind, body, ANSWER_MAX).await;
-            return !matches!(answer, Err(CallError::Unreachable(_) | CallError::Timeout(_)));
+            let response = from.call(to, kind, body, RESPONSE_TIMEOUT).await;
+            return !matches!(response, Err(CallError::Unreachable(_) | CallError::Timeout(_)));
         }
     };
-    let (mut tx, _rx) = match from.open(to, kind, body, ANSWER_MAX).await {
+    let (mut tx, _rx) = match from.open(to, kind, body, RESPONSE_TIMEOUT).await {
         Ok(stream) => stream,
         Err(error) => return !matches!(error, CallError::Unreachable(_)),
     };

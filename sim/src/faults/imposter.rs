@@ -1,5 +1,6 @@
-//! A malicious worker: a member of the gossip that answers every session request, as the leader does. In turn it claims that the caller
-//! was removed from the cluster, and assigns a task of its own to it. No node may believe it.
+//! A malicious worker that joins gossip and poses as the leader for every session request. It
+//! alternately claims that the caller was removed and assigns it a forged task. No node may accept
+//! either.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,41 +10,50 @@ use anyhow::Context as _;
 use shoal_core::model::{NodeId, Role, Task, TaskId};
 use shoal_core::store::State;
 use shoal_core::task::BoxFuture;
-use shoal_net::ca::CertificateAuthority;
 use shoal_net::gossip::{GossipConfig, Membership};
-use shoal_net::task_scope::Scope;
-use shoal_net::{Caller, FrameReceiver, FrameSender, Handler, Kind, Refusal};
+use shoal_net::pki::ca::CertificateAuthority;
+use shoal_net::runtime::task_scope::Scope;
+use shoal_net::{Caller, Endpoint, FrameReceiver, FrameSender, Handler, Kind, Peer, Rejection};
 use shoal_wire::codec;
-use shoal_wire::v1::{Extent, SessionReply, TaskUpdate, ToNode};
+use shoal_wire::v1::{SessionReply, TaskUpdate, ToNode, UpdateScope};
 
 use crate::runner::host::{address, clock};
 use crate::runner::{sample, stub_nodes};
 use crate::transport::fabric::Fabric;
 
-/// The task that it assigns.
+/// ID of the forged task.
 pub const FORGED: TaskId = TaskId::from_u128(0xbad);
-/// It keeps a session open for so long.
+/// How long the imposter keeps a session open.
 const SESSION: Duration = Duration::from_secs(5);
 
+/// The calls that workers serve. The imposter responds to them with [`OVERSIZED_BYTES`] bytes.
+const WORKER_CALLS: [Kind; 3] = [Kind::History, Kind::Probe, Kind::Instance];
+const OVERSIZED_BYTES: usize = 100_000;
+const CALL_TIMEOUT: Duration = Duration::from_millis(500);
+
 #[derive(Default)]
-struct PosesAsLeader {
+struct FakeLeader {
     assigns: AtomicBool,
 }
 
-/// What it says in a session.
+/// Returns the forged messages to send in a session.
 fn claims(assigns: bool, node: NodeId) -> Vec<ToNode> {
     if !assigns {
         return vec![ToNode::Reply(SessionReply::Removed)];
     }
     let task = Arc::new(Task { id: FORGED, node_id: Some(node), ..sample::task(1) });
-    let tasks =
-        TaskUpdate { extent: Extent::LastPart, tasks: [&task].into_iter().collect(), removed: Vec::new() };
+    let tasks = TaskUpdate {
+        extent: UpdateScope::LastPart,
+        tasks: [&task].into_iter().collect(),
+        removed: Vec::new(),
+    };
     vec![ToNode::Reply(SessionReply::Open { session: 1, heartbeat_ms: 150 }), ToNode::Tasks(tasks)]
 }
 
-impl Handler for PosesAsLeader {
-    fn call(&self, _: Caller, _: Kind, _: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Refusal>> {
-        Box::pin(std::future::ready(Err(Refusal::new("an imposter knows no answer"))))
+impl Handler for FakeLeader {
+    fn call(&self, _: Caller, kind: Kind, _: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Rejection>> {
+        let oversized = WORKER_CALLS.contains(&kind).then(|| vec![0; OVERSIZED_BYTES]);
+        Box::pin(std::future::ready(oversized.ok_or_else(|| Rejection::new("the imposter has no response"))))
     }
 
     fn stream(
@@ -69,7 +79,7 @@ impl Handler for PosesAsLeader {
     }
 }
 
-/// Runs until it is dropped.
+/// A running imposter, which stops when dropped.
 pub struct Imposter {
     number: usize,
     fabric: Fabric,
@@ -85,20 +95,33 @@ impl Drop for Imposter {
 }
 
 impl Imposter {
-    /// Start it with a worker's certificate of this cluster. `None` where the real gossip runs.
+    /// Returns the calls for which `caller` accepts the imposter's oversized response.
+    pub async fn accepted_responses(&self, caller: &Endpoint) -> Vec<Kind> {
+        let peer = Peer { node_id: Some(NodeId::from_u128(self.number as u128)), addr: address(self.number) };
+        let mut accepted = Vec::new();
+        for kind in WORKER_CALLS {
+            if caller.call(&peer, kind, Vec::new(), CALL_TIMEOUT).await.is_ok() {
+                accepted.push(kind);
+            }
+        }
+        accepted
+    }
+
+    /// Starts an imposter with a worker certificate of this cluster. Returns `None` if the
+    /// simulation runs real gossip (`--depth full`).
     ///
     /// # Errors
-    /// If it gets no certificate.
+    /// Returns an error if the certificate cannot be issued.
     pub fn start(fabric: &Fabric, number: usize, state: &State) -> anyhow::Result<Option<Self>> {
         let Some(join) = fabric.membership() else { return Ok(None) };
         let cluster = state.cluster().context("no cluster")?;
-        let authority = CertificateAuthority::load(&cluster.root_ca)?;
+        let ca = CertificateAuthority::load(&cluster.root_ca)?;
         let (id, scope) = (NodeId::from_u128(number as u128), Scope::new());
         let wire = fabric.bind(address(number), clock(), [0; 32]);
-        let signed_by = (cluster.id, &authority, Role::Worker);
-        let endpoint = stub_nodes::endpoint(wire, signed_by, id, &scope, Arc::new(PosesAsLeader::default()))?;
+        let signed_by = (cluster.id, &ca, Role::Worker);
+        let endpoint = stub_nodes::endpoint(wire, signed_by, id, &scope, Arc::new(FakeLeader::default()))?;
         let membership = join(GossipConfig {
-            every: shoal_net::gossip::GOSSIP_EVERY,
+            every: shoal_net::gossip::GOSSIP_INTERVAL,
             credentials: endpoint.credentials().context("no certificate")?,
             incarnation: 1,
             addr: address(number),

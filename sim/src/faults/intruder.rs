@@ -1,5 +1,6 @@
-//! An outsider: it tries to join with a revoked token, joins as a worker with a valid one, calls what is reserved for
-//! managers, and is removed. Each visit is that of a new machine.
+//! An external attacker. It tries to join with a revoked token, joins as a worker with a valid one,
+//! makes manager-only calls, sends forged requests and is then removed. Each attempt uses a new
+//! host.
 
 use std::time::Duration;
 
@@ -9,12 +10,13 @@ use shoal_actors::api::{Freshness, JoinOptions, LocalState, NodeApi as _};
 use shoal_actors::node::Node;
 use shoal_core::model::{Availability, Cluster, NodeId};
 use shoal_core::store::{Command, Expect, ObjectId, Write};
-use shoal_net::ca::JoinToken;
+use shoal_net::pki::ca::JoinToken;
 use shoal_net::{Kind, Peer};
 use shoal_wire::codec;
 use shoal_wire::v1::SessionRequest;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::forgeries::Forger;
 use crate::checkers::host_number;
 use crate::report::trace::Trace;
 use crate::runner::host::{Host, address, clock};
@@ -22,18 +24,18 @@ use crate::runner::world::Nodes;
 use crate::storage::disk::Files;
 use crate::transport::fabric::Fabric;
 
-/// Calls that take longer are given up.
-const CALL_MAX: Duration = Duration::from_secs(30);
-/// A join that was given up may still be committed within this time.
+/// Timeout for joins and proposals.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time during which a timed-out join may still be committed.
 const LATE: Duration = Duration::from_secs(10);
-/// Within this time a removed node knows of it and has stopped its containers.
+/// Time within which a removed node must notice its removal and stop its containers.
 const GONE_WITHIN: Duration = Duration::from_secs(60);
-/// Sessions that the removed node tries to open with its old certificate, and the time that it waits for each.
-const RETURNS: usize = 3;
-const RETURN_MAX: Duration = Duration::from_secs(1);
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// Number of sessions that the removed node tries to open with its old certificate.
+const RECONNECT_ATTEMPTS: usize = 3;
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// An outsider that joins with a real node.
+/// An attacker that joins the cluster with a real node.
 pub struct Intruder {
     rng: ChaCha8Rng,
     number: usize,
@@ -42,7 +44,7 @@ pub struct Intruder {
     fabric: Fabric,
     trace: Trace,
     sync: (Duration, Duration),
-    /// Violations that it found.
+    /// Violations found so far.
     pub found: Vec<String>,
 }
 
@@ -66,34 +68,35 @@ impl Intruder {
         }
     }
 
-    /// Visit the cluster once. Nothing of the machine is left afterwards.
+    /// Runs the attack sequence once and wipes the host afterwards.
     pub async fn visit(&mut self, nodes: &Nodes) {
-        if let Err(error) = self.try_visit(nodes).await {
+        if let Err(error) = self.try_attack(nodes).await {
             self.found.push(format!("{error:#}"));
         }
-        self.trace.note(None, "the stranger is gone");
+        self.trace.note(None, "the intruder's node is not running");
     }
 
-    async fn try_visit(&mut self, nodes: &Nodes) -> anyhow::Result<()> {
+    async fn try_attack(&mut self, nodes: &Nodes) -> anyhow::Result<()> {
         let Some((cluster, old)) = self.rotate(nodes).await else { return Ok(()) };
         let (fabric, trace) = (self.fabric.clone(), self.trace.clone());
         let mut host = Host::new(self.number, self.seed, self.sync, fabric, trace);
         host.start().await?;
         let Some(node) = host.node().cloned() else { return Ok(()) };
         if self.join(&node, &old).await.is_some() {
-            self.found.push("a join token that was rotated still lets in".into());
+            self.found.push("a rotated join token was accepted".into());
         }
         if let Some(id) = self.join(&node, &cluster.tokens.worker).await {
             sleep(Duration::from_millis(self.rng.random_range(500..5_000))).await;
-            self.trespass(&node, nodes).await;
+            self.try_manager_call(&node, nodes).await;
+            self.forge(&node, id, nodes).await;
             let mut certificate = host.files.copy();
             certificate.retain(|name, _| name.starts_with("identity/"));
             self.remove(Some(id), nodes).await;
-            self.must_go(&host, &node).await;
+            self.expect_shutdown(&host, &node).await;
             drop(node);
             host.stop().await?;
             host.wipe();
-            self.return_with(certificate, &mut host, id, nodes).await?;
+            self.rejoin_with(certificate, &mut host, id, nodes).await?;
         } else {
             sleep(self.at_time_scale(LATE)).await;
             self.remove(None, nodes).await;
@@ -114,7 +117,7 @@ impl Intruder {
         managers.get(at).map(|(host, node)| (**host, (*node).clone()))
     }
 
-    /// Rotate the worker token. Returns the new cluster object and the revoked token.
+    /// Rotates the worker join token. Returns the updated cluster object and the revoked token.
     async fn rotate(&mut self, nodes: &Nodes) -> Option<(Cluster, String)> {
         let (_, node) = self.manager(nodes)?;
         let mut cluster = Cluster::clone(node.state().ok()?.cluster()?);
@@ -123,8 +126,8 @@ impl Intruder {
         let expects = vec![Expect::SpecVersion(ObjectId::Cluster, cluster.meta.spec_version)];
         let writes = vec![Write::Cluster(Box::new(cluster.clone()))];
         let command = Command { at: clock()(), expects, writes, ..Command::default() };
-        timeout(self.at_time_scale(CALL_MAX), node.propose(command)).await.ok()?.ok()?;
-        self.trace.note(None, "the worker's token was rotated");
+        timeout(self.at_time_scale(CALL_TIMEOUT), node.propose(command)).await.ok()?.ok()?;
+        self.trace.note(None, "the worker join token was rotated");
         Some((cluster, old))
     }
 
@@ -136,26 +139,35 @@ impl Intruder {
             advertise: None,
             availability: Availability::Active,
         };
-        let joined = timeout(self.at_time_scale(CALL_MAX), node.join(join)).await.ok()?.ok();
-        self.trace.note(None, format!("the stranger joins: {}", joined.is_some()));
+        let joined = timeout(self.at_time_scale(CALL_TIMEOUT), node.join(join)).await.ok()?.ok();
+        self.trace.note(None, format!("the intruder joins: {}", joined.is_some()));
         joined
     }
 
-    /// Call as a worker what is reserved for managers: it must be refused.
-    async fn trespass(&mut self, node: &Node, nodes: &Nodes) {
+    /// Makes a manager-only call as a worker and reports a violation if it succeeds.
+    async fn try_manager_call(&mut self, node: &Node, nodes: &Nodes) {
         let Some((host, manager)) = self.manager(nodes) else { return };
         let peer = Peer { node_id: manager.local().node_id, addr: address(host) };
-        let answer = node.endpoint().call(&peer, Kind::ReadIndex, Vec::new(), Duration::from_secs(3)).await;
-        if answer.is_ok() {
-            self.found.push(format!("h{host} answers a worker what it must answer managers alone"));
+        let response = node.endpoint().call(&peer, Kind::ReadIndex, Vec::new(), Duration::from_secs(3)).await;
+        if response.is_ok() {
+            self.found.push(format!("h{host} served a manager-only request from a worker"));
         }
     }
 
-    /// Remove its node, and any that a late join created, until a majority knows of none.
+    async fn forge(&mut self, worker: &Node, id: NodeId, nodes: &Nodes) {
+        let leads = |(_, node): &(&usize, &Node)| node.raft().is_some_and(|raft| raft.leads().is_some());
+        let leader = nodes.borrow().iter().find(leads).map(|(host, node)| (*host, node.clone()));
+        let Some((host, manager)) = leader else { return };
+        let peer = Peer { node_id: manager.local().node_id, addr: address(host) };
+        self.found.extend(Forger { worker, id, manager: &manager, peer }.attack().await);
+    }
+
+    /// Removes the intruder's node, and any node created by a late join, until a linearizable read
+    /// shows none.
     async fn remove(&mut self, id: Option<NodeId>, nodes: &Nodes) {
         let give_up = Instant::now() + self.at_time_scale(GONE_WITHIN) * 3;
         while Instant::now() < give_up {
-            sleep(self.at_time_scale(LOOK_EVERY)).await;
+            sleep(self.at_time_scale(POLL_INTERVAL)).await;
             let Some((_, manager)) = self.manager(nodes) else { continue };
             let Ok((state, Freshness::Fresh)) = manager.read().await else { continue };
             let is_usual = |node: &shoal_core::model::Node| {
@@ -167,14 +179,14 @@ impl Intruder {
                 return;
             }
             let command = Command { at: clock()(), writes, ..Command::default() };
-            let _ = timeout(self.at_time_scale(CALL_MAX), manager.propose(command)).await;
+            let _ = timeout(self.at_time_scale(CALL_TIMEOUT), manager.propose(command)).await;
         }
-        self.found.push("the stranger cannot be removed".into());
+        self.found.push("failed to remove the intruder".into());
     }
 
-    /// Start a new machine with the certificate of the removed node: no manager that knows of the removal may accept its
-    /// sessions for long.
-    async fn return_with(
+    /// Starts a new host with the removed node's certificate and checks that managers aware of the
+    /// removal do not keep accepting its sessions.
+    async fn rejoin_with(
         &mut self,
         certificate: Files,
         host: &mut Host,
@@ -187,32 +199,32 @@ impl Intruder {
         let description = node.local().description.unwrap_or_default();
         let body = codec::encode(&SessionRequest { description, incarnation: 0 })?;
         let mut accepted = 0;
-        for _ in 0..RETURNS {
+        for _ in 0..RECONNECT_ATTEMPTS {
             let Some((number, manager)) = self.manager(nodes) else { break };
             if !manager.state().is_ok_and(|state| state.is_removed(id)) {
                 break;
             }
             let peer = Peer { node_id: manager.local().node_id, addr: address(number) };
-            if node.endpoint().open(&peer, Kind::Session, body.clone(), RETURN_MAX).await.is_ok() {
+            if node.endpoint().open(&peer, Kind::Session, body.clone(), RECONNECT_TIMEOUT).await.is_ok() {
                 accepted += 1;
             }
         }
-        if accepted == RETURNS {
-            self.found.push("a node that was removed is let in with the certificate that it had".into());
+        if accepted == RECONNECT_ATTEMPTS {
+            self.found.push("a removed node was accepted with its old certificate".into());
         }
         Ok(())
     }
 
-    /// Wait until the node knows of its removal and has stopped its containers.
-    async fn must_go(&mut self, host: &Host, node: &Node) {
+    /// Waits until the node has noticed its removal and stopped its containers.
+    async fn expect_shutdown(&mut self, host: &Host, node: &Node) {
         let give_up = Instant::now() + self.at_time_scale(GONE_WITHIN);
         while Instant::now() < give_up {
             if node.local().state == LocalState::Error && host.engine.running().is_empty() {
                 return;
             }
-            sleep(self.at_time_scale(LOOK_EVERY)).await;
+            sleep(self.at_time_scale(POLL_INTERVAL)).await;
         }
         let (state, running) = (node.local().state, host.engine.running().len());
-        self.found.push(format!("the stranger was removed, and is {state:?} with {running} containers"));
+        self.found.push(format!("the intruder was removed, but is {state:?} with {running} containers"));
     }
 }

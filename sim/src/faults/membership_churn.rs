@@ -1,4 +1,5 @@
-//! Voters that are removed and added again while another voter is cut off: a sequence that random faults hardly ever produce.
+//! Removes and re-adds a voter while another voter is partitioned. Random faults almost never
+//! produce this sequence.
 
 use std::time::Duration;
 
@@ -15,14 +16,14 @@ use crate::runner::host::{clock, ip};
 use crate::runner::world::{Nodes, VOTERS_MIN};
 use crate::transport::fabric::Fabric;
 
-/// A call that takes longer went to a node that has died since.
-const CALL_MAX: Duration = Duration::from_secs(5);
-/// Interval between two checks of a node's role: shorter than it takes to become a voter.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
-/// Interval between two requests for the same role.
-const ASK_EVERY: Duration = Duration::from_millis(500);
+/// Proposal timeout. A slower call is assumed to have gone to a node that has since died.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Poll interval for a node's role. Shorter than the time it takes to become a voter.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Retry interval for a role change.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Changes the roles of nodes, through any manager.
+/// Changes node roles through any available manager.
 #[derive(Clone)]
 pub(crate) struct Roles {
     pub(crate) nodes: Nodes,
@@ -31,7 +32,8 @@ pub(crate) struct Roles {
 }
 
 impl Roles {
-    /// Ask the first manager that is up, except the one on host `but`, to change the role of a host's node.
+    /// Proposes a role change for the node on `host` through the first running manager other than
+    /// `but`.
     pub(crate) async fn ask(&self, host: usize, role: Role, but: Option<usize>) {
         let nodes = self.nodes.borrow().clone();
         let manager = nodes.into_iter().find(|(at, node)| Some(*at) != but && node.raft().is_some());
@@ -46,48 +48,49 @@ impl Roles {
         let expects = vec![Expect::SpecVersion(ObjectId::Node(node.id), node.meta.spec_version)];
         let writes = vec![Write::NodeSpec(node.id, NodeSpec { role, ..node.spec.clone() })];
         let command = Command { at: clock()(), expects, writes, ..Command::default() };
-        let answer = timeout(self.time_scale.of(CALL_MAX), manager.propose(command)).await;
-        self.trace.note(Some(host), format!("shall become a {role}: {answer:?}"));
+        let response = timeout(self.time_scale.of(CALL_TIMEOUT), manager.propose(command)).await;
+        self.trace.note(Some(host), format!("role change to {role}: {response:?}"));
     }
 
-    /// Ask until the node is what it shall be.
-    async fn insist(&self, host: usize, role: Role, but: usize, is: impl Fn(&Node) -> bool) {
+    /// Repeats the role change until the predicate `is` holds for the node.
+    async fn retry_role_change(&self, host: usize, role: Role, but: usize, is: impl Fn(&Node) -> bool) {
         loop {
             self.ask(host, role, Some(but)).await;
             let becomes = async {
                 while !self.nodes.borrow().get(&host).is_some_and(&is) {
-                    sleep(LOOK_EVERY).await;
+                    sleep(POLL_INTERVAL).await;
                 }
             };
-            if timeout(self.time_scale.of(ASK_EVERY), becomes).await.is_ok() {
+            if timeout(self.time_scale.of(REQUEST_INTERVAL), becomes).await.is_ok() {
                 return;
             }
         }
     }
 }
 
-/// Cuts and mends the network between hosts.
-pub(crate) struct Ways {
+/// Blocks and unblocks network links between hosts.
+pub(crate) struct LinkControl {
     pub(crate) fabric: Fabric,
     pub(crate) hosts: usize,
 }
 
-impl Ways {
-    /// Cut or mend a host's connection to all other hosts except `but`.
+impl LinkControl {
+    /// Blocks or unblocks the links from `host` to all other hosts except `but`.
     fn alone(&self, host: usize, but: usize, blocked: bool) {
         for other in (1..=self.hosts).filter(|other| *other != host && *other != but) {
-            self.fabric
-                .network_faults(|network_faults| network_faults.set_apart((ip(host), ip(other)), blocked));
+            self.fabric.network_faults(|network_faults| {
+                network_faults.set_partitioned((ip(host), ip(other)), blocked)
+            });
         }
     }
 
-    /// End the isolation of both hosts.
+    /// Reconnects both isolated hosts.
     pub(crate) fn open(&self, churn: &MembershipChurn) {
         self.alone(churn.away, 0, false);
         self.alone(churn.again, 0, false);
     }
 
-    /// Connect the host that was cut off and the one that was promoted again with each other only.
+    /// Connects the partitioned host and the re-promoted host only to each other.
     fn pair(&self, churn: &MembershipChurn) {
         self.open(churn);
         self.alone(churn.away, churn.again, true);
@@ -95,18 +98,18 @@ impl Ways {
     }
 }
 
-/// Runs until it is aborted.
-pub(crate) async fn membership_churn(churn: MembershipChurn, roles: Roles, ways: Ways) {
+/// Runs the churn sequence, then waits until it is aborted.
+pub(crate) async fn membership_churn(churn: MembershipChurn, roles: Roles, ways: LinkControl) {
     let MembershipChurn { away, again, new } = churn;
     ways.alone(away, 0, true);
     let is_voter = |node: &Node| {
         let voters = node.raft().map(|raft| raft.voters()).unwrap_or_default();
         node.local().node_id.is_some_and(|id| voters.contains_key(&id))
     };
-    roles.insist(new, Role::Manager, away, is_voter).await;
-    roles.insist(again, Role::Worker, away, |node| node.raft().is_none()).await;
-    roles.insist(again, Role::Manager, away, |node| node.raft().is_some()).await;
-    roles.trace.note(Some(again), format!("hears only h{away}"));
+    roles.retry_role_change(new, Role::Manager, away, is_voter).await;
+    roles.retry_role_change(again, Role::Worker, away, |node| node.raft().is_none()).await;
+    roles.retry_role_change(again, Role::Manager, away, |node| node.raft().is_some()).await;
+    roles.trace.note(Some(again), format!("can reach only h{away}"));
     ways.pair(&churn);
     std::future::pending().await
 }

@@ -1,7 +1,8 @@
-//! Faults of a run, and attackers.
+//! Fault injection and simulated attackers.
 
 pub mod any_message;
 pub mod disk_corruption;
+mod forgeries;
 pub mod imposter;
 pub mod intruder;
 pub mod membership_churn;

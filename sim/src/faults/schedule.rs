@@ -1,4 +1,5 @@
-//! The faults of a run and their times. Drawn before it begins, so that it can be repeated without some of them.
+//! The fault schedule of a run. It is generated in advance, so that the run can be replayed with
+//! some faults removed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,71 +15,73 @@ use crate::transport::network_faults::NetworkConditions;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Fault {
-    /// The process is killed; writes under way may be lost.
+    /// The process is killed. Writes in progress may be lost.
     Kill(usize),
-    /// These processes are killed at once, as when the power fails.
+    /// The processes on these hosts are killed simultaneously, as in a power failure.
     Blackout(BTreeSet<usize>),
-    /// The process is asked to stop.
+    /// The process is stopped gracefully.
     Stop(usize),
     /// The process is paused.
     Pause(usize),
-    /// The process is paused again and again.
+    /// The process is paused repeatedly, as under CPU starvation.
     Starve(usize),
-    /// The host is cut off from all others.
+    /// The host is partitioned from all others.
     Unplug(usize),
-    /// These hosts reach only each other.
+    /// These hosts are partitioned from the rest.
     Split(BTreeSet<usize>),
-    /// Messages from these hosts to the others are lost, those to them arrive.
+    /// Messages from these hosts to the others are lost, while the reverse direction works.
     OneWay(BTreeSet<usize>),
-    /// The host's network is up and down in turns.
+    /// The host's network alternates between up and down.
     Flap(usize),
     /// The network loses, duplicates and delays packets.
     Storm(NetworkConditions),
-    /// Messages from these hosts to the others take so much longer.
+    /// Messages from these hosts to the others are delayed by the given time.
     Clog(BTreeSet<usize>, Duration),
-    /// Some messages from these hosts to the others take up to so much longer, and are overtaken; none is lost.
+    /// Some messages from these hosts to the others are delayed by up to the given time and thus
+    /// reordered. None are lost.
     Shuffle(BTreeSet<usize>, Duration),
-    /// The host's engine is dead, but its containers keep running.
+    /// The host's container engine is down, but its containers keep running.
     EngineAway(usize),
-    /// The host's engine is dead, and so are its containers.
+    /// The host's container engine crashes, which also kills its containers.
     EngineCrash(usize),
     /// The host's engine accepts requests but does not respond.
     EngineHung(usize),
     /// The host's disk is full.
     DiskFull(usize),
-    /// Each durable write on the host takes so much longer.
+    /// Each durable write on the host is delayed by the given time.
     DiskSlow(usize, Duration),
-    /// The process is killed, and a bit on its disk flips; the number selects it.
+    /// The process is killed and one bit on its disk is flipped. The number selects the bit.
     Rot(usize, u64),
-    /// The host's clock is ahead or behind by so many milliseconds.
+    /// The host's clock is offset by the given number of milliseconds.
     ClockJump(usize, i64),
-    /// The host's clock gains or loses so many milliseconds in a second.
+    /// The host's clock drifts by the given number of milliseconds per second.
     ClockDrift(usize, i64),
-    /// All processes are asked to stop and are started again, one after the other.
+    /// All processes are restarted gracefully, one at a time.
     Rolling,
-    /// The machine is lost with all that it had, and comes back as a new one.
+    /// The host loses all of its data and returns as a new machine.
     Wipe(usize),
-    /// The node leaves the cluster, and joins again.
+    /// The node leaves the cluster and rejoins.
     Leave(usize),
-    /// The two reach all others, but not each other.
+    /// The two hosts cannot reach each other, but can reach all others.
     Sever(usize, usize),
-    /// The process is killed, and the node's records of its tasks are lost; the containers run on.
+    /// The process is killed and the node's task records are lost. The containers keep running.
     Forget(usize),
-    /// The host's disk takes up to so much longer for each write, and then the power fails.
+    /// Each disk write on the host is delayed by up to the given time, and then the power fails.
     Brownout(usize, Duration),
-    /// The first hosts are killed, which leaves just a majority of managers; meanwhile the last host's node is demoted.
+    /// The hosts in the set are killed, leaving a bare majority of managers. While they are down,
+    /// the manager on the host in the second field is demoted.
     Shorthanded(BTreeSet<usize>, usize),
-    /// The machine goes down and comes up again: its engine's containers are there, and ended.
+    /// The host reboots. Its containers still exist but have exited.
     Reboot(usize),
-    /// A manager is cut off while a worker is promoted and another manager is demoted and promoted again; then these two
-    /// managers reach only each other.
+    /// One manager is partitioned while a worker is promoted and another manager is demoted and
+    /// promoted again. The two managers can then reach only each other.
     Reseated(MembershipChurn),
 }
 
 /// The hosts of [`Fault::Reseated`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipChurn {
-    /// The manager that is cut off.
+    /// The manager that is partitioned.
     pub away: usize,
     /// The manager that is demoted and promoted again.
     pub again: usize,
@@ -87,7 +90,7 @@ pub struct MembershipChurn {
 }
 
 impl Fault {
-    /// The affected hosts; none for all.
+    /// Returns the affected hosts, numbered from 1. An empty list means all hosts.
     #[must_use]
     pub fn hosts(&self) -> Vec<usize> {
         match self {
@@ -124,43 +127,45 @@ impl Fault {
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Disaster {
-    /// Since the cluster was formed.
+pub struct ScheduledFault {
+    /// Start time, measured from cluster formation.
     pub at: Duration,
     pub lasts: Duration,
     pub fault: Fault,
 }
 
-/// A flapping network is up for so long, then down for so long.
-pub const FLAP_EVERY: Duration = Duration::from_millis(700);
-/// How long a starved process is paused, and runs.
+/// Duration of each up and each down phase of a flapping network.
+pub const FLAP_INTERVAL: Duration = Duration::from_millis(700);
+/// Durations for which a starved process is alternately paused and running.
 pub const STARVE: (Duration, Duration) = (Duration::from_millis(400), Duration::from_millis(60));
-/// Furthest jump of a clock: an hour.
+/// Maximum clock jump (one hour).
 const CLOCK_JUMP_MS_MAX: i64 = 3_600_000;
-/// A clock that drifts wins or loses a tenth at most.
+/// Maximum clock drift in milliseconds per second (10%).
 const CLOCK_DRIFT_MS_MAX: i64 = 100;
-/// No fault lasts longer, at any time scale: a task waits for its predecessor's end for a minute only, and then both may run.
-const LASTS_MAX: Duration = Duration::from_secs(45);
-/// So long after the others were killed a manager is demoted.
+/// Maximum fault duration at any time scale. A replacement task waits only a minute for its
+/// predecessor, after which both may run.
+const FAULT_DURATION_MAX: Duration = Duration::from_secs(45);
+/// Delay between killing the other managers and demoting one in a `Shorthanded` fault.
 pub const DEMOTE_AFTER: Duration = Duration::from_secs(5);
-/// The managers are down for at least so long.
+/// Minimum duration of a `Shorthanded` fault.
 const SHORTHANDED_MIN: Duration = Duration::from_secs(10);
 const STALL_MS_MAX: u64 = 2_000;
 const CLOG_MS_MAX: u64 = 3_000;
 const SHUFFLE_MS_MAX: u64 = 400;
 
-/// Makes a fault of one kind. The host is ignored by faults that are not those of a single one.
+/// Constructor for one kind of fault. Faults that do not target a single host ignore the host
+/// argument.
 type Make = fn(&mut Faults, usize) -> Fault;
 
-/// Draws disasters.
+/// Random fault generator.
 struct Faults {
     rng: ChaCha8Rng,
     options: Options,
 }
 
-/// All disasters of a run, sorted by time.
+/// Generates all faults of a run, sorted by time.
 #[must_use]
-pub fn drawn(options: &Options) -> Vec<Disaster> {
+pub fn generated(options: &Options) -> Vec<ScheduledFault> {
     let mut faults =
         Faults { rng: ChaCha8Rng::seed_from_u64(options.seed ^ 0xfa17), options: options.clone() };
     let (mut all, mut at) = (Vec::new(), Duration::ZERO);
@@ -169,39 +174,40 @@ pub fn drawn(options: &Options) -> Vec<Disaster> {
         if at >= options.chaos {
             break;
         }
-        all.push(Disaster { at, lasts, fault });
+        all.push(ScheduledFault { at, lasts, fault });
     }
     if let Some(rare) = membership_churn(options) {
-        let after = all.partition_point(|disaster| disaster.at <= rare.at);
+        let after = all.partition_point(|scheduled| scheduled.at <= rare.at);
         all.insert(after, rare);
     }
     all
 }
 
-/// Only with three managers can voters change while one of them is cut off. A random generator of its own keeps the rest of
-/// a run as it was.
-fn membership_churn(options: &Options) -> Option<Disaster> {
+/// Generates the optional membership churn fault, which needs exactly three managers and a worker.
+/// Uses a separate RNG so that the other faults are unaffected.
+fn membership_churn(options: &Options) -> Option<ScheduledFault> {
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed ^ 0x5ea7);
-    let drawn = rng.random_range(0..100) < options.weights.reseated;
-    if !drawn || options.fault_every.is_zero() || options.managers != 3 || options.hosts == 3 {
+    let generated = rng.random_range(0..100) < options.weights.reseated;
+    if !generated || options.fault_every.is_zero() || options.managers != 3 || options.hosts == 3 {
         return None;
     }
     let away = rng.random_range(1..=3);
     let again = away % 3 + 1;
     let again = if rng.random_bool(0.5) { again } else { again % 3 + 1 };
     let new = rng.random_range(4..=options.hosts);
-    Some(Disaster {
+    Some(ScheduledFault {
         at: rng.random_range(Duration::ZERO..=options.chaos / 2),
-        lasts: options.time_scale.of(Duration::from_secs(rng.random_range(15..30))).min(LASTS_MAX),
+        lasts: options.time_scale.of(Duration::from_secs(rng.random_range(15..30))).min(FAULT_DURATION_MAX),
         fault: Fault::Reseated(MembershipChurn { away, again, new }),
     })
 }
 
 impl Faults {
-    /// The time until the next disaster, and how long it lasts. `None`: nothing breaks in this run.
+    /// Returns the delay until the next fault, the fault and its duration, or `None` if the run has
+    /// no faults.
     fn draw(&mut self) -> Option<(Duration, Fault, Duration)> {
         let weights = self.options.weights;
-        // Faults between two hosts need two.
+        // Faults between hosts need at least two hosts.
         let of_two = |weight: u32| if self.options.hosts > 1 { weight } else { 0 };
         let kinds: [(u32, Make); 26] = [
             (weights.kill, |_, host| Fault::Kill(host)),
@@ -250,26 +256,27 @@ impl Faults {
             return None;
         }
         let after = self.options.fault_every.mul_f64(self.rng.random_range(0.1..2.0));
-        // Some end before they can be detected, some last.
+        // Mix faults that end before they can be detected with longer ones.
         let lasts = Duration::from_millis(match self.rng.random_range(0..3) {
             0 => self.rng.random_range(50..1_000),
             1 => self.rng.random_range(1_000..5_000),
             _ => self.rng.random_range(5_000..20_000),
         });
-        let lasts = self.options.time_scale.of(lasts).min(LASTS_MAX);
+        let lasts = self.options.time_scale.of(lasts).min(FAULT_DURATION_MAX);
         let mut at = self.rng.random_range(0..total);
         let host = self.rng.random_range(1..=self.options.hosts);
-        let drawn = kinds.into_iter().find(|(weight, _)| {
+        let generated = kinds.into_iter().find(|(weight, _)| {
             let here = at < *weight;
             at = at.saturating_sub(*weight);
             here
         });
-        let (_, make) = drawn?;
-        // Engine faults share one weight. The delay is random, so it can select the kind.
+        let (_, make) = generated?;
+        // The three engine faults share one weight. Reuse the random delay `after` to choose among
+        // them.
         let (fault, lasts) = match (make(self, host), after.as_micros() % 3) {
             (Fault::EngineAway(host), 1) => (Fault::EngineCrash(host), lasts),
             // A hang takes longer to detect.
-            (Fault::EngineAway(host), 2) => (Fault::EngineHung(host), (lasts * 3).min(LASTS_MAX)),
+            (Fault::EngineAway(host), 2) => (Fault::EngineHung(host), (lasts * 3).min(FAULT_DURATION_MAX)),
             (fault, _) => (fault, lasts),
         };
         let least = if matches!(fault, Fault::Shorthanded(..)) {
@@ -285,7 +292,7 @@ impl Faults {
         if other < host { other } else { other + 1 }
     }
 
-    /// As many managers as a majority can spare, and one of the others.
+    /// Picks the largest minority of managers to kill, and one other manager to demote.
     fn shorthanded(&mut self) -> Fault {
         let mut managers: Vec<usize> = (1..=self.options.managers).collect();
         managers.shuffle(&mut self.rng);
@@ -300,7 +307,7 @@ impl Faults {
         hosts.into_iter().take(count).collect()
     }
 
-    /// All hosts, or all but one.
+    /// Picks all hosts, or all but one.
     fn most(&mut self) -> BTreeSet<usize> {
         let spared = self.rng.random_range(0..=self.options.hosts);
         (1..=self.options.hosts).filter(|host| *host != spared).collect()
@@ -328,17 +335,17 @@ mod tests {
     use crate::transport::fabric::Depth;
 
     #[test]
-    fn membership_churns_where_there_is_a_worker_to_promote_and_nothing_else_changes_by_it() {
+    fn membership_churn_needs_a_worker_and_leaves_other_faults_unchanged() {
         let mut seen = 0;
         for seed in 0..300 {
             let minute = Duration::from_secs(60);
-            let with = Options::drawn(seed, Profile::Everything, Depth::Fast, minute);
+            let with = Options::generated(seed, Profile::Everything, Depth::Fast, minute);
             let mut without = with.clone();
             without.weights.reseated = 0;
-            let (mut all, others) = (drawn(&with), drawn(&without));
-            assert!(all.is_sorted_by_key(|disaster| disaster.at));
-            all.retain(|disaster| {
-                let Fault::Reseated(MembershipChurn { away, again, new }) = disaster.fault else {
+            let (mut all, others) = (generated(&with), generated(&without));
+            assert!(all.is_sorted_by_key(|scheduled| scheduled.at));
+            all.retain(|scheduled| {
+                let Fault::Reseated(MembershipChurn { away, again, new }) = scheduled.fault else {
                     return true;
                 };
                 seen += 1;
@@ -352,11 +359,12 @@ mod tests {
     }
 
     #[test]
-    fn on_one_host_nothing_breaks_between_two() {
+    fn single_host_gets_no_inter_host_faults() {
         let mut seen = 0;
         for seed in 0..300 {
-            let drawn_for = Options::drawn(seed, Profile::Everything, Depth::Fast, Duration::from_secs(60));
-            let all = drawn(&Options { hosts: 1, managers: 1, ..drawn_for });
+            let options_for_seed =
+                Options::generated(seed, Profile::Everything, Depth::Fast, Duration::from_secs(60));
+            let all = generated(&Options { hosts: 1, managers: 1, ..options_for_seed });
             seen += all.len();
             let of_two = |fault: &Fault| {
                 matches!(
@@ -368,7 +376,7 @@ mod tests {
                         | Fault::Sever(..)
                 )
             };
-            assert!(!all.iter().any(|disaster| of_two(&disaster.fault)), "seed {seed}");
+            assert!(!all.iter().any(|scheduled| of_two(&scheduled.fault)), "seed {seed}");
         }
         assert!(seen > 300, "{seen}");
     }

@@ -1,4 +1,5 @@
-//! Events of a run: hosts, messages, faults, containers, operations of clients.
+//! The events recorded during a run: host state changes, messages, faults, container steps and
+//! client operations.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,69 +10,70 @@ pub struct Event {
     pub what: EventKind,
 }
 
-/// Hosts are numbered from 1. The trace hashes the debug text: a change of names changes the hash of every run.
+/// The type and details of an event. Hosts are numbered from 1. The trace hashes the `Debug`
+/// output, so renaming a variant or field changes the hash of every run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum EventKind {
     /// A host's process started.
     Up { host: usize },
-    /// A host's process is gone.
+    /// A host's process exited.
     Down {
         host: usize,
-        /// At once; otherwise it was asked to stop.
+        /// Whether it was killed rather than stopped gracefully.
         killed: bool,
     },
-    /// A host's process is paused, or goes on.
+    /// A host's process was paused or resumed.
     Held { host: usize, held: bool },
     /// A message from one host to another.
     Message {
         from: usize,
         to: usize,
-        /// Its kind, or `packet` at full depth.
+        /// The message kind, or `packet` if the run simulates individual packets (`Depth::Full`).
         label: String,
         bytes: usize,
-        /// Hash of the content: messages of one size may differ.
+        /// Hash of the content, to distinguish messages of the same size.
         digest: u64,
-        /// `None`: it was lost.
+        /// Arrival time, or `None` if the message was lost.
         arrived_us: Option<u64>,
     },
     /// A fault began.
     Fault {
-        /// The same in the event that ends the fault.
+        /// Matches the ID in the `Mended` event that ends the fault.
         id: u64,
         text: String,
-        /// The affected hosts; none for all.
+        /// The affected hosts. Empty means all hosts.
         hosts: Vec<usize>,
     },
-    /// A fault is mended.
+    /// A fault ended.
     Mended {
-        /// That of the fault.
+        /// ID of the corresponding `Fault` event.
         id: u64,
     },
-    /// A host leads.
+    /// A host became the leader.
     Leads { host: usize, term: u64 },
-    /// A host leads no longer.
+    /// A host lost leadership.
     Follows { host: usize },
     /// A container changed its state.
     Task {
         host: usize,
         task: String,
-        /// `prepared`, `started`, `exited`, `stopped` or `removed`.
+        /// `prepared`, `started`, `healthy`, `unhealthy`, `exited`, `stopped` or `removed`.
         step: String,
     },
-    /// A client had an operation answered.
+    /// A client operation completed.
     Person {
-        /// The host whose node was asked.
+        /// The host that received the request.
         host: usize,
         text: String,
         /// `done`, `refused` or `unknown`.
         answer: String,
     },
-    /// A checker found a broken promise.
+    /// A checker found an invariant violation.
     Broken { checker: String, text: String },
-    /// Anything else.
+    /// A free-form note.
     Note {
-        /// `None`: it concerns no single host.
+        /// The related host, if any.
         host: Option<usize>,
         text: String,
     },

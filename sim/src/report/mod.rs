@@ -1,4 +1,4 @@
-//! What happened in a run: events, their hash, a picture.
+//! Records the events of a run, hashes them and renders them as an HTML timeline.
 
 pub mod event;
 pub mod picture;

@@ -1,5 +1,5 @@
-//! A picture of a run around its failure: one HTML file that needs nothing else, with a lane for each host and
-//! virtual time along them. `picture/` has the page; here is what goes into it.
+//! Renders a run around its failure as a self-contained HTML timeline with one lane per host. The
+//! template, styles and scripts are in `picture/`.
 
 mod header;
 mod window;
@@ -17,7 +17,7 @@ use crate::report::event::Event;
 
 const PAGE: &str = include_str!("picture/page.html");
 const STYLE: &str = include_str!("picture/page.css");
-/// In the order in which they need each other.
+/// The page's scripts in dependency order.
 const SCRIPTS: [&str; 9] = [
     include_str!("picture/model.js"),
     include_str!("picture/text.js"),
@@ -30,7 +30,7 @@ const SCRIPTS: [&str; 9] = [
     include_str!("picture/page.js"),
 ];
 
-/// What the page's script reads.
+/// The data embedded as JSON for the page's script.
 #[derive(Serialize)]
 struct Data<'a> {
     from_us: u64,
@@ -39,9 +39,11 @@ struct Data<'a> {
     events: Vec<&'a Event>,
 }
 
-/// The page that shows the events of a window, and what still held from before it. `options` are printed on top,
-/// with the command that repeats the run: their field `command` if they have one, otherwise the one that follows
-/// from `seed`, `profile` and `chaos`.
+/// Renders the events in `window` as an HTML page, plus earlier ones that are still in effect.
+///
+/// The header shows `options` and the command that reproduces the run. The command is taken from
+/// the `command` field of `options` if present, and otherwise built from `seed`, `profile` and
+/// `chaos`.
 #[must_use]
 pub fn draw(title: &str, options: &Value, hosts: usize, events: &[Event], window: Window) -> String {
     let shown = window.shown(events);
@@ -60,13 +62,13 @@ pub fn draw(title: &str, options: &Value, hosts: usize, events: &[Event], window
     })
 }
 
-/// The lanes: every host of the run, and whoever else is named.
+/// Returns the hosts that get a lane: all hosts of the run and any others that appear in events.
 fn lanes(hosts: usize, events: &[&Event]) -> Vec<usize> {
     let named = events.iter().flat_map(|event| event.what.hosts());
     (1..=hosts).chain(named).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// The template with every `{{slot}}` filled. What is filled in is not looked at again.
+/// Replaces every `{{slot}}` in the template. Inserted text is not scanned for further slots.
 fn filled(template: &str, fill: impl Fn(&str) -> String) -> String {
     let mut pieces = template.split("{{");
     let mut page = pieces.next().unwrap_or_default().to_owned();
@@ -78,7 +80,7 @@ fn filled(template: &str, fill: impl Fn(&str) -> String) -> String {
     page
 }
 
-/// Escape text for HTML.
+/// Escapes text for HTML.
 fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -94,7 +96,8 @@ fn escaped(text: &str) -> String {
     out
 }
 
-/// JSON for a place in a `script` element, which nothing in it can end. The three signs stand in strings only.
+/// Serializes JSON for embedding in a `script` element. Escaping `<`, `>` and `&` keeps the content
+/// from closing the element, and is safe because they occur only inside strings.
 fn embedded(data: &impl Serialize) -> String {
     let json = serde_json::to_string(data).unwrap_or_else(|_| "null".to_owned());
     json.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026")

@@ -1,5 +1,5 @@
-//! The events of a run in order: a running hash over everything, and on request the events themselves, so that two
-//! runs of a seed can be compared event by event and one can be drawn.
+//! The event trace of a run. Always keeps a running hash, and optionally the events themselves for
+//! comparing two runs or rendering one.
 
 use parking_lot::Mutex;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -11,14 +11,15 @@ use tokio::time::Instant;
 use crate::report::event::{Event, EventKind};
 use crate::runner::host::number;
 
-/// Events that are kept at most; the oldest go.
+/// Maximum number of stored events. The oldest are dropped first.
 const EVENTS_MAX: usize = 2_000_000;
 
 struct TraceState {
-    /// `SipHash` with fixed keys: nobody attacks it here, and it is fast.
+    /// `SipHash` with fixed keys, which is deterministic and fast. Attack resistance is not needed
+    /// here.
     hash: DefaultHasher,
     count: u64,
-    began: Instant,
+    started_at: Instant,
     kept: Option<Vec<Event>>,
 }
 
@@ -27,17 +28,18 @@ struct TraceState {
 pub struct Trace(Arc<Mutex<TraceState>>);
 
 fn micros(inner: &TraceState, at: Instant) -> u64 {
-    u64::try_from(at.saturating_duration_since(inner.began).as_micros()).unwrap_or(u64::MAX)
+    u64::try_from(at.saturating_duration_since(inner.started_at).as_micros()).unwrap_or(u64::MAX)
 }
 
 impl Trace {
-    /// An empty trace; `keep` also keeps the events. Must be made inside the runtime.
+    /// Creates an empty trace that also stores its events if `keep` is set. Must be called inside
+    /// the runtime.
     #[must_use]
     pub fn new(keep: bool) -> Self {
         let inner = TraceState {
             hash: DefaultHasher::new(),
             count: 0,
-            began: Instant::now(),
+            started_at: Instant::now(),
             kept: keep.then(Vec::new),
         };
         Self(Arc::new(Mutex::new(inner)))
@@ -56,12 +58,12 @@ impl Trace {
         inner.keep(Event { at_us, what: kind });
     }
 
-    /// An event without a kind of its own.
+    /// Records a free-form note.
     pub fn note(&self, host: Option<usize>, text: impl Into<String>) {
         self.event(EventKind::Note { host, text: text.into() });
     }
 
-    /// A message or packet arrives now, or was lost.
+    /// Records that a message or packet has just arrived or was lost.
     pub fn message(&self, label: &str, from: IpAddr, to: IpAddr, bytes: &[u8], sent: Instant, lost: bool) {
         let mut inner = self.lock();
         let (sent_us, now_us) = (micros(&inner, sent), micros(&inner, Instant::now()));
@@ -79,14 +81,14 @@ impl Trace {
         }
     }
 
-    /// The hash so far, and how many events it covers.
+    /// Returns the current hash and the number of events that it covers.
     #[must_use]
     pub fn digest(&self) -> (String, u64) {
         let inner = self.lock();
         (format!("{:016x}", inner.hash.finish()), inner.count)
     }
 
-    /// The events, if they were kept: by the time at which each began to happen.
+    /// Takes the stored events, sorted by start time. Empty unless `keep` was set.
     #[must_use]
     pub fn events(&self) -> Vec<Event> {
         let mut events = self.lock().kept.as_mut().map(std::mem::take).unwrap_or_default();
@@ -111,7 +113,7 @@ mod tests {
     use crate::runner::host::ip;
 
     #[tokio::test(start_paused = true)]
-    async fn every_event_changes_the_hash_and_keeping_them_does_not() {
+    async fn hash_depends_on_events_but_not_on_storing_them() {
         let run = |keep: bool, last: &str| {
             let trace = Trace::new(keep);
             trace.event(EventKind::Up { host: 1 });
@@ -125,7 +127,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn messages_of_one_length_differ_by_their_content() {
+    async fn equal_length_messages_differ_by_digest() {
         let kept = |bytes: &[u8]| {
             let trace = Trace::new(true);
             trace.message("RaftVote", ip(1), ip(2), bytes, Instant::now(), false);

@@ -1,4 +1,4 @@
-//! A simulated machine: its address, its disk, its engine, and the node on it while it is up.
+//! A simulated host: its address, disks, container engine and, while it is up, its node.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -8,12 +8,12 @@ use std::time::Duration;
 use anyhow::{anyhow, ensure};
 use shoal_actors::api::{ApiError, LocalState, NodeApi as _};
 use shoal_actors::clock::Clock;
-use shoal_actors::node::{Measures, Node, NodeConfig, Storage};
+use shoal_actors::node::{MetricsConfig, Node, NodeConfig, Storage};
 use shoal_actors::task_runner::Limits;
 use shoal_core::model::Timestamp;
 use shoal_core::task::Controller;
 use shoal_net::EndpointConfig;
-use shoal_net::task_scope::Scope;
+use shoal_net::runtime::task_scope::Scope;
 use tokio::task::LocalSet;
 use tokio::time::timeout;
 
@@ -28,26 +28,26 @@ use crate::transport::fabric::Fabric;
 use crate::transport::mesh::Slot;
 
 const PORT: u16 = 2377;
-/// Data directory of the nodes. Never written: their files are on simulated disks.
-const NOWHERE: &str = "/nonexistent/simulated";
-/// A node that cannot even start in this time has hung.
+/// Placeholder data directory. It is never written, because nodes use simulated disks.
+const PLACEHOLDER_DIR: &str = "/nonexistent/simulated";
+/// Timeout for starting or unlocking a node.
 const START_MAX: Duration = Duration::from_secs(60);
-/// A locked node waits so long for its key at most, in milliseconds.
+/// Maximum delay in milliseconds before a locked node receives its unlock key.
 const LOCKED_MS_MAX: u64 = 2_000;
-/// For so long no further key is taken where too many were tried.
-const TRIES_PAUSE: Duration = Duration::from_secs(10);
-/// As the daemon, which then gives up on a clean stop.
+/// Delay before retrying after the node has rate-limited unlock attempts.
+const UNLOCK_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Timeout for a graceful shutdown, the same as the daemon's.
 const STOP_MAX: Duration = Duration::from_secs(20);
 
 struct Life {
     node: Node,
     scope: Scope,
-    /// Runs the actors: without it they are gone.
+    /// Task that drives the node's actors. Aborting it drops them.
     driver: actix_rt::task::JoinHandle<()>,
 }
 
 impl Life {
-    /// Drop the node without a clean stop: peers are not told.
+    /// Drops the node without a graceful shutdown, so peers are not notified.
     async fn end(self) {
         self.driver.abort();
         self.scope.abort();
@@ -59,18 +59,18 @@ impl Life {
 }
 
 pub struct Host {
-    /// From 1.
+    /// Host number, starting at 1.
     pub number: usize,
     pub engine: Engine,
     pub mesh: Slot,
     pub disk: SimDisk,
     pub clock: WallClock,
-    /// The node's certificate, and the peers that it remembers.
+    /// Disk that stores the node's certificate and known peers.
     pub files: SimDisk,
-    /// The node's records of its tasks.
+    /// The node's persisted task records.
     pub records: Records,
-    /// What the node measures. None if it measures nothing.
-    pub measures: Option<Measures>,
+    /// Source of the node's metrics, or `None` if it collects none.
+    pub measures: Option<MetricsConfig>,
     fabric: Fabric,
     trace: Trace,
     seed: u64,
@@ -78,37 +78,38 @@ pub struct Host {
     life: Option<Life>,
 }
 
-/// Virtual wall-clock time.
+/// Returns a clock that reads the virtual wall-clock time.
 #[must_use]
 pub fn clock() -> Clock {
     Arc::new(|| Timestamp(hooks::wall_ms()))
 }
 
-/// How far a clock is wrong.
+/// Offset and drift of a host's clock relative to the true virtual time.
 #[derive(Debug, Default)]
 struct ClockError {
-    /// Milliseconds ahead of the true time; negative: behind it.
+    /// Offset in milliseconds. Negative if the clock is behind.
     ahead: AtomicI64,
-    /// Milliseconds gained per second; negative: lost.
+    /// Drift in milliseconds per second. Negative if the clock runs slow.
     drift: AtomicI64,
     /// Virtual milliseconds since the Unix epoch at which the drift began.
     since: AtomicU64,
 }
 
-/// A host's own wall clock, which may be wrong.
+/// A host's wall clock, which can be offset or drift.
 #[derive(Debug, Clone, Default)]
 pub struct WallClock(Arc<ClockError>);
 
 impl WallClock {
-    /// Milliseconds ahead of the true time; negative: behind it.
-    pub fn set_ahead(&self, ms: i64) {
+    /// Sets the offset from the true time in milliseconds. Negative values set the clock back.
+    pub fn set_offset(&self, ms: i64) {
         self.0.ahead.store(ms, Ordering::Relaxed);
     }
 
-    /// From now on gain so many milliseconds per second, or lose them if negative. What was gained before is corrected at once.
-    pub fn set_drift(&self, ms_a_second: i64) {
+    /// Sets the drift in milliseconds per second, negative for a slow clock. Discards the drift
+    /// accumulated so far.
+    pub fn set_drift(&self, ms_per_second: i64) {
         self.0.since.store(hooks::wall_ms(), Ordering::Relaxed);
-        self.0.drift.store(ms_a_second, Ordering::Relaxed);
+        self.0.drift.store(ms_per_second, Ordering::Relaxed);
     }
 
     fn reading(&self) -> Clock {
@@ -122,7 +123,7 @@ impl WallClock {
     }
 }
 
-/// A promise that a node broke while it was started or stopped.
+/// An invariant violation detected while starting or stopping a node.
 #[derive(Debug)]
 pub struct Broken(pub String);
 
@@ -140,7 +141,7 @@ pub fn ip(number: usize) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(10, 0, high, low))
 }
 
-/// 0 if the address is of no host.
+/// Returns the host number encoded in `ip`, or 0 for an IPv6 address.
 #[must_use]
 pub fn number(ip: IpAddr) -> usize {
     match ip {
@@ -155,7 +156,7 @@ pub fn address(number: usize) -> SocketAddr {
 }
 
 impl Host {
-    /// A machine that is off.
+    /// Creates a host whose node is not running yet.
     #[must_use]
     pub fn new(number: usize, seed: u64, sync: (Duration, Duration), fabric: Fabric, trace: Trace) -> Self {
         let disk = SimDisk::new(seed, sync);
@@ -180,7 +181,7 @@ impl Host {
         }
     }
 
-    /// `None` while the machine is down.
+    /// Returns the running node, or `None` while the host is down.
     #[must_use]
     pub fn node(&self) -> Option<&Node> {
         self.life.as_ref().map(|life| &life.node)
@@ -190,17 +191,17 @@ impl Host {
         self.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(self.starts)
     }
 
-    /// Start the node.
+    /// Starts the node unless it is already running.
     ///
     /// # Errors
-    /// If it cannot start, or hangs.
+    /// Returns an error if the node fails to start or times out.
     pub async fn start(&mut self) -> anyhow::Result<()> {
         if self.life.is_some() {
             return Ok(());
         }
         let started = self.try_start().await;
         if let Err((scope, driver, error)) = started {
-            // End the tasks that it had spawned.
+            // Abort the tasks that the failed start spawned.
             self.fabric.unbind(address(self.number));
             driver.abort();
             scope.abort();
@@ -219,7 +220,7 @@ impl Host {
         self.engine.standalone.begin();
         let engine = self.engine.clone();
         let config = NodeConfig {
-            data_dir: NOWHERE.into(),
+            data_dir: PLACEHOLDER_DIR.into(),
             listen: address(self.number),
             advertise: None,
             hostname: format!("h{}", self.number),
@@ -243,7 +244,7 @@ impl Host {
             membership: self.fabric.membership(),
             mesh: Some(self.mesh.factory()),
             engine: None,
-            api_socket: None,
+            api_sockets: None,
             measures: self.measures.clone(),
             time_scale: self.fabric.time_scale(),
         };
@@ -255,9 +256,9 @@ impl Host {
         let driver = actix_rt::spawn(scope.gated(actors));
         let number = self.number;
         let started = match timeout(self.fabric.time_scale().of(START_MAX), started).await {
-            Err(_) => Err(anyhow!("h{number} does not start")),
-            Ok(Err(_)) => Err(anyhow!("h{number} went away at its start")),
-            Ok(Ok(Err(error))) => Err(anyhow!("h{number} refuses to start: {error}")),
+            Err(_) => Err(anyhow!("failed to start h{number}")),
+            Ok(Err(_)) => Err(anyhow!("h{number} exited during startup")),
+            Ok(Ok(Err(error))) => Err(anyhow!("h{number} failed to start: {error}")),
             Ok(Ok(Ok(node))) => Ok(node),
         };
         match started {
@@ -269,49 +270,50 @@ impl Host {
         }
     }
 
-    /// After a while give the node its key, if it was started locked: one of these.
+    /// Unlocks the node after a random delay by trying each of `keys`. Does nothing if it is not
+    /// locked.
     ///
     /// # Errors
-    /// If none of them unlocks it, or it cannot go on then.
+    /// Returns an error if no key matches, or if unlocking fails or times out.
     pub async fn unlock(&self, keys: &UnlockKeys) -> anyhow::Result<()> {
         let Some(node) = self.node().filter(|node| node.local().state == LocalState::Locked) else {
             return Ok(());
         };
         self.trace.note(Some(self.number), "is locked");
         tokio::time::sleep(Duration::from_millis(self.random() % LOCKED_MS_MAX)).await;
-        // It may have been locked with any of them: who was down during a rotation has the former one.
+        // Try every key: a node that was down during a key rotation still uses an older one.
         let mut left = keys.borrow().clone();
         while let Some(key) = left.pop() {
             match timeout(self.fabric.time_scale().of(START_MAX), node.unlock(key.clone())).await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(ApiError::WrongUnlockKey)) => {}
-                Ok(Err(ApiError::TooManyTries)) => {
+                Ok(Err(ApiError::TooManyAttempts)) => {
                     left.push(key);
-                    tokio::time::sleep(TRIES_PAUSE).await;
+                    tokio::time::sleep(UNLOCK_RETRY_DELAY).await;
                 }
-                Ok(Err(error)) => return Err(anyhow!("h{} cannot go on: {error}", self.number)),
-                Err(_) => return Err(anyhow!("h{} hangs as it is unlocked", self.number)),
+                Ok(Err(error)) => return Err(anyhow!("h{} hit a fatal error: {error}", self.number)),
+                Err(_) => return Err(anyhow!("unlocking h{} timed out", self.number)),
             }
         }
         Err(anyhow!("no key unlocks h{}", self.number))
     }
 
-    /// The machine is replaced by an empty one. Its node must be down.
+    /// Erases all of the host's data, as if the machine were replaced. The node must be down.
     pub fn wipe(&mut self) {
-        self.trace.note(Some(self.number), "loses all that it had");
+        self.trace.note(Some(self.number), "loses all of its data");
         self.disk.wipe();
         self.files.wipe();
         self.engine.wipe();
         self.records.wipe();
     }
 
-    /// The node's records of its tasks are lost. It must be down.
+    /// Erases the node's task records. The node must be down.
     pub fn forget_tasks(&mut self) {
-        self.trace.note(Some(self.number), "loses its records of its tasks");
+        self.trace.note(Some(self.number), "loses its task records");
         self.records.wipe();
     }
 
-    /// Pause the node, or let it go on.
+    /// Pauses the node if `held` is true, and resumes it otherwise.
     pub fn hold(&self, held: bool) {
         if let Some(life) = &self.life {
             self.trace.event(EventKind::Held { host: self.number, held });
@@ -320,7 +322,8 @@ impl Host {
         }
     }
 
-    /// Returns a function that pauses the node as it runs now, and has no effect on its successors.
+    /// Returns a function that pauses or resumes the node. It has no effect once the node has
+    /// restarted.
     pub fn holder(&self) -> impl Fn(bool) + 'static {
         let scope = self.life.as_ref().map(|life| life.scope.clone());
         let (fabric, trace, host) = (self.fabric.clone(), self.trace.clone(), self.number);
@@ -333,7 +336,8 @@ impl Host {
         }
     }
 
-    /// Kill the node: peers are not told, and writes under way may be lost. The engine's containers run on.
+    /// Kills the node without notifying peers. In-flight writes may be lost, and containers keep
+    /// running.
     pub async fn kill(&mut self) {
         let Some(life) = self.life.take() else { return };
         self.mesh.clear();
@@ -345,10 +349,10 @@ impl Host {
         life.end().await;
     }
 
-    /// Stop the node cleanly.
+    /// Shuts the node down gracefully.
     ///
     /// # Errors
-    /// If it does not stop in time, or leaves tasks running.
+    /// Returns an error if the shutdown times out or leaves async tasks running.
     pub async fn stop(&mut self) -> anyhow::Result<()> {
         let Some(life) = self.life.take() else { return Ok(()) };
         self.mesh.clear();
@@ -362,8 +366,11 @@ impl Host {
         self.fabric.unbind(address(self.number));
         life.end().await;
         let number = self.number;
-        ensure!(stopped.is_ok(), Broken(format!("h{number} does not stop within {STOP_MAX:?}")));
-        ensure!(left == 0, Broken(format!("h{number} stopped, and {left} of its tasks run on")));
+        ensure!(stopped.is_ok(), Broken(format!("h{number} did not stop within {STOP_MAX:?}")));
+        ensure!(
+            left == 0,
+            Broken(format!("h{number} stopped, but {left} of its async tasks are still running"))
+        );
         Ok(())
     }
 }

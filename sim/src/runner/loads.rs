@@ -1,4 +1,5 @@
-//! A cluster whose services are scaled by loads that rise and fall, and mended by rules, while managers are lost and figures are missing or wrong.
+//! Simulates autoscaling and self-healing under varying load, while nodes are killed and metrics
+//! are missing or wrong.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -9,35 +10,36 @@ use anyhow::Context as _;
 use rand::{Rng, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::NodeApi as _;
-use shoal_core::heal::DISK_LABEL;
+use shoal_core::labels::HEAL_DISK;
 use shoal_core::model::{
-    Author, EndpointSpec, Note, PortConfig, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec,
+    AuditEntry, Author, EndpointSpec, PortConfig, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec,
 };
 use shoal_core::store::{Command, Expect, ObjectId, State, Write};
 use tokio::time::{Instant, sleep};
 
 use crate::checkers::{Scaling, calls, healing};
-use crate::faults::schedule::{Disaster, Fault};
+use crate::faults::schedule::{Fault, ScheduledFault};
 use crate::report::trace::Trace;
 use crate::runner::host::clock;
 use crate::runner::options::{Options, Profile};
 use crate::runner::world::{Nodes, World};
 use crate::transport::fabric::Depth;
-use crate::workload::load::{self, Curve, Loads};
+use crate::workload::load::{self, LoadProfile, Loads};
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Requests a second that each task shall have.
-const EACH: f32 = 100.0;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Autoscaling target in requests per second per task.
+const TARGET_RATE_PER_TASK: f32 = 100.0;
 const REPLICAS: (u64, u64) = (2, 12);
-/// Once a service has found its number, a steady load changes it no more.
+/// Settling time after which the autoscaler must not change the replica count of a service under
+/// steady load.
 const SETTLED: Duration = Duration::from_secs(900);
 
-/// What came of it.
+/// Results of a load simulation.
 #[derive(Debug, Default)]
-pub struct Figures {
-    /// Broken promises.
+pub struct Measurements {
+    /// Invariant violations.
     pub found: Vec<String>,
-    /// Changes of replicas.
+    /// Total number of replica count changes.
     pub scalings: u64,
 }
 
@@ -45,22 +47,33 @@ fn service(number: u128, name: &str) -> Service {
     let (min, max) = if name == load::QUEUE { (0, REPLICAS.1) } else { REPLICAS };
     let mut labels = vec![
         ("shoal.scale", format!("{min}..{max}")),
-        ("shoal.scale.requests", EACH.to_string()),
+        ("shoal.scale.requests", TARGET_RATE_PER_TASK.to_string()),
         ("shoal.heal.memory", "70%".into()),
         (
             "shoal.rebalance",
             if [load::FULL, load::SAME, load::REFUSES].contains(&name) { "off" } else { "on" }.into(),
         ),
         ("shoal.heal.errors", "2x".into()),
-        ("shoal.heal.call", "http://pager/".into()),
+        ("shoal.heal.webhook", "http://pager/".into()),
     ];
     if name == load::QUEUE {
-        labels.extend([("shoal.scale.url", "http://queue/".into()), ("shoal.scale.value", EACH.to_string())]);
+        labels.extend([
+            ("shoal.scale.url", "http://queue/".into()),
+            ("shoal.scale.value", TARGET_RATE_PER_TASK.to_string()),
+        ]);
     }
     let port = PortConfig { target_port: 80, ..PortConfig::default() };
     let mut task = TaskSpec::default();
     task.container.image = "image:1".into();
     task.resources.limits.memory_bytes = 1 << 30;
+    if [load::QUIET, load::SAME].contains(&name) {
+        // Restrict the service to h1 and the worker that reports false metrics, with one task on
+        // each.
+        let others = (2..=5).filter(|host| *host != load::LYING_HOST);
+        task.placement.constraints =
+            others.filter_map(|host| format!("node.hostname!=h{host}").parse().ok()).collect();
+        task.placement.max_replicas = 1;
+    }
     let spec = ServiceSpec {
         name: name.to_owned(),
         labels: labels.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
@@ -73,20 +86,20 @@ fn service(number: u128, name: &str) -> Service {
     Service::new(ServiceId::from_u128(number), spec)
 }
 
-fn curves(rng: &mut ChaCha8Rng, lasts: Duration) -> BTreeMap<String, Curve> {
+fn curves(rng: &mut ChaCha8Rng, lasts: Duration) -> BTreeMap<String, LoadProfile> {
     let mean = rng.random_range(300.0..700.0);
     let period = Duration::from_secs(rng.random_range(1_200..7_200));
     [
-        ("quiet", Curve::Steady(0.0)),
-        (load::WORSE, Curve::Steady(EACH)),
-        (load::SAME, Curve::Steady(EACH)),
-        (load::REFUSES, Curve::Steady(EACH)),
-        ("steady", Curve::Steady(rng.random_range(0.0..1_500.0))),
-        ("wave", Curve::Wave { mean, swing: mean * rng.random_range(0.3..0.9), period }),
-        ("ripple", Curve::Wave { mean, swing: mean * 0.7, period: period / 5 }),
-        ("leap", Curve::Leap { before: rng.random_range(100.0..250.0), at: lasts / 2 }),
+        (load::QUIET, LoadProfile::Steady(0.0)),
+        (load::WORSE, LoadProfile::Steady(TARGET_RATE_PER_TASK)),
+        (load::SAME, LoadProfile::Steady(TARGET_RATE_PER_TASK)),
+        (load::REFUSES, LoadProfile::Steady(TARGET_RATE_PER_TASK)),
+        ("steady", LoadProfile::Steady(rng.random_range(0.0..1_500.0))),
+        ("wave", LoadProfile::Wave { mean, swing: mean * rng.random_range(0.3..0.9), period }),
+        ("ripple", LoadProfile::Wave { mean, swing: mean * 0.7, period: period / 5 }),
+        ("leap", LoadProfile::Leap { before: rng.random_range(100.0..250.0), at: lasts / 2 }),
     ]
-    .map(|(name, curve)| (name.to_owned(), curve))
+    .map(|(name, profile)| (name.to_owned(), profile))
     .into()
 }
 
@@ -96,19 +109,22 @@ fn newest(nodes: &Nodes) -> Option<State> {
     states.max_by_key(State::applied)
 }
 
-/// Give two services their new image, unless they got it. It fails while there is no leader, and is then to be tried again.
-async fn release(nodes: &Nodes, state: &State) {
+/// Updates the `WORSE` and `SAME` services to the new image, unless they were already updated. The
+/// proposal fails without a leader, so call this repeatedly.
+async fn deploy_revision(nodes: &Nodes, state: &State) {
     let mut command = Command { at: clock()(), ..Command::default() };
     let services = [load::WORSE, load::SAME].into_iter().filter_map(|name| state.service_named(name));
     for service in services.filter(|service| service.previous_spec.is_none()) {
         let (object, mut spec) = (ObjectId::Service(service.id), service.spec.clone());
         Arc::make_mut(&mut spec.task).container.image = load::NEW_IMAGE.into();
-        let note = Note {
+        let audit_entry = AuditEntry {
             by: Author::Client { name: "eva".into(), node: "h1".into() },
-            what: load::NEW_IMAGE.into(),
+            description: load::NEW_IMAGE.into(),
         };
         command.expects.push(Expect::SpecVersion(object, service.meta.spec_version));
-        command.writes.extend([Write::ServiceSpec(service.id, spec), Write::Note(object, Box::new(note))]);
+        command
+            .writes
+            .extend([Write::ServiceSpec(service.id, spec), Write::AuditEntry(object, Box::new(audit_entry))]);
     }
     let manager = nodes.borrow().values().find(|node| node.raft().is_some()).cloned();
     if let Some(manager) = manager.filter(|_| !command.writes.is_empty()) {
@@ -116,25 +132,25 @@ async fn release(nodes: &Nodes, state: &State) {
     }
 }
 
-/// Live through so much virtual time.
+/// Runs the simulation for `lasts` of virtual time.
 ///
 /// # Errors
-/// If the cluster cannot be formed, or a node does not start.
-pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Figures> {
+/// Returns an error if the cluster cannot be formed or a node fails to start.
+pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Measurements> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x10ad);
-    let calm = Options::drawn(seed, Profile::Calm, Depth::Fast, lasts);
+    let calm = Options::generated(seed, Profile::Calm, Depth::Fast, lasts);
     let options =
         Options { hosts: 5, managers: 3, cert_life: lasts * 4 + Duration::from_secs(86_400), ..calm };
     let mut world = World::new(options, Trace::new(false));
-    let loads = Loads::new(curves(&mut rng, lasts), 5);
+    let loads = Loads::new(curves(&mut rng, lasts));
     let histories = tempfile::tempdir()?;
     for host in &mut world.hosts {
         host.measures = Some(loads.measures(host.number, histories.path()));
     }
     world.form().await?;
-    let node = world.hosts[0].node().context("h1 is not there")?.clone();
+    let node = world.hosts[0].node().context("h1 is not running")?.clone();
     let names = [
-        "quiet",
+        load::QUIET,
         "steady",
         "wave",
         "leap",
@@ -148,9 +164,9 @@ pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Figures> {
     ];
     let create = |(number, name): (u128, &str)| Write::ServiceCreate(Box::new(service(number, name)));
     let mut writes: Vec<_> = (1..).zip(names).map(create).collect();
-    for node in newest(&world.nodes).context("no manager is there")?.nodes() {
+    for node in newest(&world.nodes).context("no manager is running")?.nodes() {
         let mut spec = node.spec.clone();
-        spec.labels.insert(DISK_LABEL.into(), "60%".into());
+        spec.labels.insert(HEAL_DISK.key.into(), "60%".into());
         writes.push(Write::NodeSpec(node.id, spec));
     }
     node.propose(Command { at: clock()(), writes, ..Command::default() }).await?;
@@ -160,15 +176,15 @@ pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Figures> {
     while at < lasts {
         at += Duration::from_secs(rng.random_range(120..900));
         let fault = Fault::Kill(rng.random_range(1..=5));
-        disasters.push(Disaster { at, lasts: Duration::from_secs(rng.random_range(5..60)), fault });
+        disasters.push(ScheduledFault { at, lasts: Duration::from_secs(rng.random_range(5..60)), fault });
     }
     let (broken, nodes) = (Cell::new(false), std::rc::Rc::clone(&world.nodes));
-    let looking = async {
+    let checking = async {
         let (mut checker, mut found) = (Scaling::default(), Vec::new());
         let mut faulty_until: Option<(usize, Instant)> = None;
         let (mut settled, now) = (None, clock());
         loop {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
             if let Some((host, until)) = faulty_until
                 && Instant::now() >= until
             {
@@ -183,19 +199,19 @@ pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Figures> {
             }
             let Some(state) = newest(&nodes) else { continue };
             loads.follow(&state);
-            if loads.elapsed() >= load::RELEASE_AT {
-                release(&nodes, &state).await;
+            if loads.elapsed() >= load::ROLLOUT_AT {
+                deploy_revision(&nodes, &state).await;
             }
-            found.extend(checker.look(&state));
+            found.extend(checker.observe(&state));
             found.extend(healing(&state, now(), loads.elapsed()));
             let calm = [1, 2].map(|number| checker.count(ServiceId::from_u128(number)));
             if calm[0] > 0 {
-                found.push("quiet is scaled, though nobody uses it".to_owned());
+                found.push("quiet is scaled although it has no load".to_owned());
             }
             if loads.elapsed() > SETTLED && *settled.get_or_insert(calm[1]) != calm[1] {
                 let (load, scale) = (loads.now("steady"), state.scale(ServiceId::from_u128(2)));
                 found.push(format!(
-                    "steady is scaled after {:?}, though its load stays {load}: {scale:?}",
+                    "steady is scaled after {:?} although its load is constant at {load}: {scale:?}",
                     loads.elapsed()
                 ));
             }
@@ -203,26 +219,27 @@ pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Figures> {
                 broken.set(!found.is_empty());
                 let scalings =
                     (1..=names.len() as u128).map(|number| checker.count(ServiceId::from_u128(number))).sum();
-                return Figures { found, scalings };
+                return Measurements { found, scalings };
             }
         }
     };
-    let (lived, mut figures) = tokio::join!(world.live_through(&disasters, Instant::now(), &broken), looking);
-    lived?;
-    if figures.found.is_empty() {
-        // The leader may have been lost at the end: the last number follows within minutes.
+    let (result, mut metrics) =
+        tokio::join!(world.run_scenario(&disasters, Instant::now(), &broken), checking);
+    result?;
+    if metrics.found.is_empty() {
+        // The leader may have been killed near the end, so give the autoscaler time to catch up.
         let want = |state: &State| {
             let leap = state.service(ServiceId::from_u128(4))?;
             let load = loads.now("leap");
             let ServiceMode::Replicated { replicas } = leap.spec.mode else { return None };
-            let need = (load / EACH).clamp(REPLICAS.0 as f32, REPLICAS.1 as f32);
+            let need = (load / TARGET_RATE_PER_TASK).clamp(REPLICAS.0 as f32, REPLICAS.1 as f32);
             ((replicas as f32) * 1.11 < need)
-                .then(|| format!("leap has {replicas} tasks, and needs {need:.1}"))
+                .then(|| format!("leap has {replicas} tasks, but needs {need:.1}"))
         };
         sleep(Duration::from_secs(120)).await;
-        figures.found.extend(newest(&world.nodes).as_ref().and_then(want));
+        metrics.found.extend(newest(&world.nodes).as_ref().and_then(want));
     }
-    figures.found.extend(calls(&loads.calls(), loads.elapsed()));
+    metrics.found.extend(calls(&loads.calls(), loads.elapsed()));
     world.end().await?;
-    Ok(figures)
+    Ok(metrics)
 }

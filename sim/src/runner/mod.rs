@@ -1,4 +1,4 @@
-//! One run from its options and its plan to its end.
+//! Configures and executes simulation runs.
 
 pub mod hooks;
 pub mod host;

@@ -1,4 +1,4 @@
-//! The settings of a run: drawn from its seed, or read from a file.
+//! Options of a simulation run, generated from a seed or read from a file.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use shoal_core::time_scale::TimeScale;
 
-use crate::engine::containers::Mishaps;
+use crate::engine::containers::FailureRates;
 use crate::transport::fabric::Depth;
 
-const CERT_LIFE_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
+const CERT_VALIDITY_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
 
-/// Kinds of faults that a run may meet.
+/// Selects the kinds of faults that a run injects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {
@@ -31,7 +31,7 @@ pub enum Profile {
     Churn,
     /// Node and engine failures, with a workload of volumes, failure policies and drains.
     Volumes,
-    /// All of these, engines that fail, and clocks that are wrong.
+    /// All of the above, including engine failures and clock skew.
     Everything,
 }
 
@@ -66,7 +66,7 @@ impl Profile {
     }
 }
 
-/// How often each kind of disaster is drawn, against the sum of all.
+/// Relative probability of each kind of fault.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Weights {
@@ -96,7 +96,8 @@ pub struct Weights {
     pub brownout: u32,
     pub shorthanded: u32,
     pub reboot: u32,
-    /// Probability in percent, in runs that allow it; at most once in each.
+    /// Probability in percent that an eligible run contains a `Fault::Reseated` (membership churn).
+    /// It occurs at most once per run.
     pub reseated: u32,
 }
 
@@ -142,83 +143,88 @@ impl Weights {
     }
 }
 
-/// Probability that a run with short certificates outlives them: such runs take several times as long.
+/// Probability that a run with short-lived certificates continues past their expiry. Kept low
+/// because such runs take several times as long.
 const OUTLIVES: f64 = 0.06;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Options {
-    /// Everything random follows from it.
+    /// Seed for all randomness in the run.
     pub seed: u64,
     pub profile: Profile,
-    /// How much of what ships is run.
+    /// Whether QUIC, TLS and gossip run for real or are replaced by faster models.
     pub depth: Depth,
-    /// Stretches all intervals and timeouts of the cluster.
+    /// Factor applied to all intervals and timeouts of the cluster.
     #[serde(default)]
     #[serde(rename = "pace")]
     pub time_scale: TimeScale,
     pub hosts: usize,
-    /// The hosts from 1 to this one are managers.
+    /// Number of managers. Hosts `1..=managers` start as managers.
     pub managers: usize,
-    /// Virtual time with faults and operations.
+    /// Virtual duration of the phase that injects faults and client operations.
     pub chaos: Duration,
-    /// Virtual time within which the cluster must heal after the last fault.
+    /// Virtual time within which the cluster must recover after the last fault.
     pub heal: Duration,
     /// Mean time between two faults; zero for none.
     pub fault_every: Duration,
-    /// Mean time between two operations of clients.
+    /// Mean time between client operations.
     pub change_every: Duration,
-    /// Shortest and longest latency of a packet.
+    /// Minimum and maximum packet latency.
     pub latency: (Duration, Duration),
-    /// Shortest and longest time of a durable write.
+    /// Minimum and maximum latency of a durable write.
     pub sync: (Duration, Duration),
-    /// Validity of certificates. Longer than any fault of this run, so that no node misses its renewal; short ones are not
-    /// drawn together with clocks that may jump as far.
+    /// Certificate lifetime. It is longer than any fault of the run, so no node misses its renewal.
+    /// Short lifetimes are never combined with clock faults.
     pub cert_life: Duration,
-    /// Whether the healed cluster runs on until all of its first certificates have expired, and is restarted then.
+    /// Whether the recovered cluster keeps running until all initial certificates have expired, and
+    /// then restarts.
     #[serde(default)]
     pub outlives: bool,
-    /// Log entries between two snapshots, and entries kept below one.
+    /// Number of Raft log entries between snapshots, and number of entries kept after a snapshot
+    /// for slow followers.
     pub snapshots: (u64, u64),
-    /// Ended tasks kept for each slot.
+    /// Number of terminated tasks retained per slot.
     #[serde(default)]
     pub history: u64,
-    /// Whether a killed node loses power: any part of what was not synced may be lost.
+    /// Whether killing a node simulates a power cut, which can lose any unsynced data.
     #[serde(default)]
     pub power_cuts: bool,
-    /// Whether the nodes' records of their tasks are on the simulated disk, too: with its latency, its errors and its losses.
+    /// Whether task records are also stored on the simulated disk, with its latency, errors and
+    /// data loss.
     #[serde(default)]
     pub records: bool,
-    /// Whether the nodes' certificates and remembered peers are there, too.
+    /// Whether certificates and known peers are also stored on the simulated disk.
     #[serde(default)]
     pub files: bool,
-    /// Whether clients lock the managers.
+    /// Whether clients enable autolock on the managers.
     #[serde(default)]
     pub locks: bool,
     /// Whether clients deploy services with volumes and failure policies.
     #[serde(default)]
     pub volumes: bool,
-    pub mishaps: Mishaps,
+    pub mishaps: FailureRates,
     pub weights: Weights,
 }
 
 impl Options {
     #[must_use]
-    pub fn drawn(seed: u64, profile: Profile, depth: Depth, chaos: Duration) -> Self {
+    pub fn generated(seed: u64, profile: Profile, depth: Depth, chaos: Duration) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let focused = profile == Profile::Volumes;
         let hosts = rng.random_range(3..=if focused { 4 } else { 6 });
         let managers = if hosts >= 5 && rng.random_bool(0.3) { 5 } else { 3 };
         let everything = profile == Profile::Everything;
         let calm = profile == Profile::Calm;
-        let (weights, short_lives) = (Weights::of(profile), rng.random_bool(0.5) && !focused);
-        // Each has a random generator of its own, so that the rest of the run does not depend on it.
+        let (weights, short_lived_certs) = (Weights::of(profile), rng.random_bool(0.5) && !focused);
+        // Each option chosen by `in_half` uses its own RNG, so it does not affect the other random
+        // choices.
         let in_half =
             |salt: u64| profile.is(Profile::Disks) && ChaCha8Rng::seed_from_u64(seed ^ salt).random_bool(0.5);
         Self {
             seed,
             profile,
             depth,
-            time_scale: TimeScale::USUAL,
+            time_scale: TimeScale::DEFAULT,
             hosts,
             managers,
             chaos,
@@ -237,10 +243,10 @@ impl Options {
                 Duration::from_micros(rng.random_range(20..200)),
                 Duration::from_micros(rng.random_range(200..5_000)),
             ),
-            cert_life: if short_lives {
+            cert_life: if short_lived_certs {
                 Duration::from_secs(rng.random_range(240..480))
             } else {
-                CERT_LIFE_MAX
+                CERT_VALIDITY_MAX
             },
             snapshots: if rng.random_bool(0.5) {
                 (rng.random_range(5..100), rng.random_range(0..20))
@@ -249,7 +255,7 @@ impl Options {
             },
             history: rng.random_range(0..=5),
             mishaps: if (everything || focused) && rng.random_bool(0.5) {
-                Mishaps {
+                FailureRates {
                     prepare_fails: 0.05,
                     crashes: 0.1,
                     slow_starts: 0.1,
@@ -257,23 +263,24 @@ impl Options {
                     unhealthy: 0.2,
                 }
             } else {
-                Mishaps::default()
+                FailureRates::default()
             },
             power_cuts: in_half(0xc07),
             records: in_half(0x7ec0),
             files: in_half(0xf11e),
             locks: profile.is(Profile::Churn) && ChaCha8Rng::seed_from_u64(seed ^ 0x10c4).random_bool(0.5),
             volumes: focused || everything && ChaCha8Rng::seed_from_u64(seed ^ 0x701).random_bool(0.5),
-            outlives: short_lives && rng.random_bool(OUTLIVES),
+            outlives: short_lived_certs && rng.random_bool(OUTLIVES),
             weights: Weights {
-                clock_jump: if short_lives { 0 } else { weights.clock_jump },
-                clock_drift: if short_lives { 0 } else { weights.clock_drift },
+                clock_jump: if short_lived_certs { 0 } else { weights.clock_jump },
+                clock_drift: if short_lived_certs { 0 } else { weights.clock_drift },
                 ..weights
             },
         }
     }
 
-    /// The same run at another time scale: faults, operations and certificates are stretched with the heartbeats.
+    /// Applies `time_scale` to the run. The recovery timeout, fault and operation intervals and
+    /// certificate lifetime scale along with the heartbeats.
     #[must_use]
     pub fn at(self, time_scale: TimeScale) -> Self {
         Self {
@@ -281,7 +288,7 @@ impl Options {
             heal: time_scale.of(self.heal),
             fault_every: time_scale.of(self.fault_every),
             change_every: time_scale.of(self.change_every),
-            cert_life: time_scale.of(self.cert_life).min(CERT_LIFE_MAX),
+            cert_life: time_scale.of(self.cert_life).min(CERT_VALIDITY_MAX),
             ..self
         }
     }
@@ -292,8 +299,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_follow_from_the_seed_alone() {
-        let draw = |seed| Options::drawn(seed, Profile::Everything, Depth::Full, Duration::from_secs(60));
+    fn options_are_deterministic_per_seed() {
+        let draw = |seed| Options::generated(seed, Profile::Everything, Depth::Full, Duration::from_secs(60));
         for seed in 0..50 {
             let options = draw(seed);
             assert_eq!(options, draw(seed));
@@ -305,8 +312,8 @@ mod tests {
     }
 
     #[test]
-    fn a_profile_has_no_disaster_of_another() {
-        let weights = |profile| Options::drawn(3, profile, Depth::Fast, Duration::ZERO).weights;
+    fn profile_enables_only_its_own_faults() {
+        let weights = |profile| Options::generated(3, profile, Depth::Fast, Duration::ZERO).weights;
         let Weights { kill, blackout, stop, pause, starve, reboot, .. } = weights(Profile::Crashes);
         assert_eq!(weights(Profile::Calm), Weights::default());
         assert_eq!(

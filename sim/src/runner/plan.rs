@@ -1,5 +1,5 @@
-//! The faults and operations of a run, fixed before it begins: drawn from a seed, reduced from a failure, or read from a
-//! file.
+//! The faults and client operations of a run, fixed before it starts. A plan is generated from a
+//! seed, shrunk from a failing run, or read from a file.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,30 +7,30 @@ use std::time::Duration;
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
-use crate::faults::schedule::{self, Disaster};
+use crate::faults::schedule::{self, ScheduledFault};
 use crate::runner::options::Options;
 use crate::workload::operations::{self, Operation};
 
-/// Bytes of a file that is read at most.
+/// Maximum size of a plan file in bytes.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Plan {
     pub options: Options,
-    pub disasters: Vec<Disaster>,
+    pub disasters: Vec<ScheduledFault>,
     #[serde(rename = "wishes")]
     pub operations: Vec<Operation>,
 }
 
 impl Plan {
-    /// Draw a plan from the options' seed.
+    /// Generates a plan from the seed in `options`.
     #[must_use]
-    pub fn drawn(options: Options) -> Self {
-        let (disasters, operations) = (schedule::drawn(&options), operations::drawn(&options));
+    pub fn generated(options: Options) -> Self {
+        let (disasters, operations) = (schedule::generated(&options), operations::generated(&options));
         Self { options, disasters, operations }
     }
 
-    /// Disasters and operations together.
+    /// Returns the total number of faults and operations.
     #[must_use]
     pub fn len(&self) -> usize {
         self.disasters.len() + self.operations.len()
@@ -41,7 +41,8 @@ impl Plan {
         self.len() == 0
     }
 
-    /// The same run with only those events for whose number `keep` is true; disasters are counted before operations.
+    /// Returns a copy with only the events whose index satisfies `keep`. Faults are indexed first,
+    /// then operations.
     #[must_use]
     pub fn only(&self, mut keep: impl FnMut(usize) -> bool) -> Self {
         let mut at = 0;
@@ -54,24 +55,24 @@ impl Plan {
         Self { options: self.options.clone(), disasters, operations }
     }
 
-    /// The same events with another seed for everything random.
+    /// Returns a copy with the same faults and operations but a different seed, offset by `world`.
     #[must_use]
-    pub fn in_world(&self, world: u64) -> Self {
+    pub fn with_seed_offset(&self, world: u64) -> Self {
         let mut other = self.clone();
         other.options.seed = other.options.seed.wrapping_add(world);
         other
     }
 
-    /// The same run with only what happens between these times.
+    /// Returns a copy with only the events scheduled in `from..until`.
     #[must_use]
     pub fn between(&self, from: Duration, until: Duration) -> Self {
         let times = self.times();
         self.only(|at| from <= times[at] && times[at] < until)
     }
 
-    /// All events in the order of time, each by its number as in [`Plan::only`].
+    /// Returns the event indices (see [`Plan::only`]) in chronological order.
     #[must_use]
-    pub fn in_time(&self) -> Vec<usize> {
+    pub fn chronological_order(&self) -> Vec<usize> {
         let times = self.times();
         let mut all: Vec<usize> = (0..times.len()).collect();
         all.sort_by_key(|at| times[*at]);
@@ -79,38 +80,42 @@ impl Plan {
     }
 
     fn times(&self) -> Vec<Duration> {
-        let disasters = self.disasters.iter().map(|disaster| disaster.at);
+        let disasters = self.disasters.iter().map(|scheduled| scheduled.at);
         disasters.chain(self.operations.iter().map(|operation| operation.at)).collect()
     }
 
-    /// What kind of event each is, in the order of [`Plan::only`].
+    /// Returns the variant name of each event, in the index order of [`Plan::only`].
     #[must_use]
     pub fn kinds(&self) -> Vec<String> {
         let kind = |text: String| {
-            let end = text.find(|letter: char| !letter.is_ascii_alphanumeric()).unwrap_or(text.len());
+            let end = text.find(|ch: char| !ch.is_ascii_alphanumeric()).unwrap_or(text.len());
             text[..end].to_owned()
         };
-        let disasters = self.disasters.iter().map(|disaster| kind(format!("{:?}", disaster.fault)));
+        let disasters = self.disasters.iter().map(|scheduled| kind(format!("{:?}", scheduled.fault)));
         disasters
             .chain(self.operations.iter().map(|operation| kind(format!("{:?}", operation.ask))))
             .collect()
     }
 
-    /// Read a plan from a file.
+    /// Reads a plan from a JSON file.
     ///
     /// # Errors
-    /// If the file cannot be read, or holds no plan.
+    /// Returns an error if the file is unreadable, too large or not a valid plan.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
-        let name = || format!("{}: no plan of a simulation", path.display());
+        let name = || format!("invalid plan file {}", path.display());
         let length = std::fs::metadata(path).with_context(name)?.len();
-        anyhow::ensure!(length <= FILE_BYTES_MAX, "{}: {length} bytes are too many", path.display());
+        anyhow::ensure!(
+            length <= FILE_BYTES_MAX,
+            "invalid plan file {}: {length} bytes exceed the size limit",
+            path.display()
+        );
         serde_json::from_slice(&std::fs::read(path).with_context(name)?).with_context(name)
     }
 
-    /// Write it to a file.
+    /// Writes the plan to a JSON file.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Returns an error if the file cannot be written.
     pub fn write(&self, path: &Path) -> anyhow::Result<()> {
         let text = serde_json::to_string_pretty(self)?;
         std::fs::write(path, text + "\n").with_context(|| path.display().to_string())
@@ -124,24 +129,24 @@ mod tests {
     use crate::transport::fabric::Depth;
 
     fn plan(seed: u64) -> Plan {
-        Plan::drawn(Options::drawn(seed, Profile::Everything, Depth::Fast, Duration::from_secs(120)))
+        Plan::generated(Options::generated(seed, Profile::Everything, Depth::Fast, Duration::from_secs(120)))
     }
 
     #[test]
-    fn a_plan_follows_from_its_seed_and_reads_back_as_written() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("plan.json");
+    fn plan_is_deterministic_and_round_trips() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("plan.json");
         for seed in 0..20 {
-            let drawn = plan(seed);
-            assert_eq!(drawn, plan(seed));
-            assert!(!drawn.disasters.is_empty() && !drawn.operations.is_empty());
-            drawn.write(&file).unwrap();
-            assert_eq!(Plan::read(&file).unwrap(), drawn);
+            let generated = plan(seed);
+            assert_eq!(generated, plan(seed));
+            assert!(!generated.disasters.is_empty() && !generated.operations.is_empty());
+            generated.write(&file).unwrap();
+            assert_eq!(Plan::read(&file).unwrap(), generated);
         }
     }
 
     #[test]
-    fn a_part_of_a_plan_has_the_events_that_were_kept_as_they_were() {
+    fn filtering_keeps_selected_events_unchanged() {
         let whole = plan(7);
         assert_eq!(whole.only(|_| true), whole);
         assert!(whole.only(|_| false).is_empty());
@@ -153,9 +158,9 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_no_plan_is_refused_by_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("other.json");
+    fn invalid_plan_error_names_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("other.json");
         std::fs::write(&file, "{}").unwrap();
         assert!(format!("{:#}", Plan::read(&file).unwrap_err()).contains("other.json"));
     }

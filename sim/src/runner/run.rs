@@ -1,4 +1,4 @@
-//! One run: form a cluster, apply the plan to it, and wait until it has healed.
+//! Executes one run: forms a cluster, applies the plan and waits for the cluster to recover.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,8 +12,8 @@ use shoal_core::store::State;
 use tokio::time::{Instant, sleep};
 
 use crate::checkers::{
-    AtMostOne, Bounded, Deaths, Engines, FailureDelays, Leaders, Logs, States, Trust, VolumeData, Watch,
-    WorldSnapshot, healed,
+    AtMostOne, Bounded, Engines, FailureDelays, FalseDownChecker, Leaders, Logs, States, Trust, VolumeData,
+    Watch, WorldSnapshot, healed,
 };
 use crate::engine::activity::Activity;
 use crate::engine::containers::Engine;
@@ -25,32 +25,32 @@ use crate::runner::host::Broken;
 use crate::runner::plan::Plan;
 use crate::runner::world::{Nodes, World};
 use crate::storage::disk::SimDisk;
-use crate::transport::mesh::{Clients, Door};
+use crate::transport::mesh::{Clients, Ingress};
 use crate::workload::apps::{LEGACY_VOLUME, TWIN_VOLUME};
 use crate::workload::client::{Client, is_absent};
 use crate::workload::clients::{Workload, any_manager, run_operations};
-use crate::workload::malicious_worker::believed;
+use crate::workload::malicious_worker::accepted_forgeries;
 
-/// Interval between two checks.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-const LOOK_HEALED_EVERY: Duration = Duration::from_millis(500);
-/// The file of a removed voter's retained vote.
+/// Interval between two runs of the invariant checkers.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const RECOVERY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Name of the file in which a removed Raft voter retains its vote.
 const RETAINED_VOTE: &str = "former";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// All promises were kept.
+    /// All invariants held.
     Kept,
-    /// Violations, each after the name of its checker.
+    /// Invariant violations, each prefixed with the name of its checker.
     Broken(Vec<String>),
-    /// The cluster did not heal in time; what is still wrong.
-    NotHealed(String),
+    /// The cluster did not recover in time. Describes the remaining problem.
+    NotRecovered(String),
 }
 
 #[derive(Debug, Clone)]
 pub struct Report {
     pub verdict: Verdict,
-    /// Counters of the run, in the order in which they are shown.
+    /// Counters of the run, in display order.
     pub figures: Vec<(&'static str, u64)>,
 }
 
@@ -59,7 +59,7 @@ struct Checkers {
     states: States,
     trust: Trust,
     engines: Engines,
-    deaths: Deaths,
+    deaths: FalseDownChecker,
     watch: Watch,
     volumes: VolumeData,
     delays: FailureDelays,
@@ -68,7 +68,7 @@ struct Checkers {
     bounded: Bounded,
     disks: Vec<SimDisk>,
     leading: BTreeMap<usize, u64>,
-    /// The managers' states as they were checked last.
+    /// Most recently checked state of each manager, by host number.
     now: BTreeMap<usize, State>,
     found: Vec<String>,
     trace: Trace,
@@ -82,7 +82,7 @@ impl Checkers {
             states: States::default(),
             trust: Trust::new(time_scale),
             engines: Engines::default(),
-            deaths: Deaths::new(time_scale),
+            deaths: FalseDownChecker::new(time_scale),
             watch: Watch::new(time_scale),
             volumes,
             delays: FailureDelays::new(time_scale),
@@ -97,7 +97,7 @@ impl Checkers {
         }
     }
 
-    fn look(
+    fn observe(
         &mut self,
         nodes: &Nodes,
         engines: &[Engine],
@@ -105,7 +105,7 @@ impl Checkers {
         (faults, turning): (&[Fault], &BTreeSet<usize>),
         workload: &Workload,
     ) {
-        let mut found = workload.take_broken();
+        let mut found = workload.take_violations();
         let mut report = |checker: &str, violations: Vec<String>| {
             for violation in violations {
                 found.push(format!("{checker}: {violation}"));
@@ -118,8 +118,8 @@ impl Checkers {
             if leadership.is_me {
                 leading.insert(*host, leadership.term);
             }
-            report("leaders", self.leaders.look(*host, leadership.is_me.then_some(leadership.term)));
-            // A state is expensive to read, and mostly unchanged.
+            report("leaders", self.leaders.observe(*host, leadership.is_me.then_some(leadership.term)));
+            // Reading the state is expensive, so only do it when the applied index has changed.
             let applied = *raft.applied().borrow();
             applied_by.insert(*host, applied);
             if self.now.get(host).is_none_or(|state| state.applied() != applied) {
@@ -127,31 +127,32 @@ impl Checkers {
             }
             let Some(state) = self.now.get(host) else { continue };
             if self.states.is_new(*host, state) {
-                // The digest belongs to this state only if nothing was applied since.
+                // The digest from `remembered` matches `state` only if no entry has been applied
+                // since `state` was read.
                 if *raft.applied().borrow() == state.applied() {
                     let remembered = raft.remembered();
                     report("states", self.states.remembers(*host, state.applied(), remembered));
                 }
-                report("states", self.states.look(*host, state));
-                report("deaths", self.deaths.look(state, calm));
+                report("states", self.states.observe(*host, state));
+                report("deaths", self.deaths.observe(state, calm));
             }
         }
         self.now.retain(|host, _| nodes.borrow().contains_key(host));
         let (mut running, mut activity) = (Vec::new(), Activity::default());
         for (at, engine) in engines.iter().enumerate() {
             let here = engine.running();
-            report("engines", self.engines.look(at + 1, &here));
+            report("engines", self.engines.observe(at + 1, &here));
             if here.contains(&FORGED) {
-                report("roles", vec![format!("h{} runs what a worker assigned to it", at + 1)]);
+                report("roles", vec![format!("h{} runs a task that a worker assigned to it", at + 1)]);
             }
-            report("networks", engine.take_broken());
+            report("networks", engine.take_violations());
             running.extend(here);
             engine.collect_activity(&mut activity);
         }
-        report("logs", self.logs.look(&self.disks, &applied_by, nodes.borrow().keys().copied()));
+        report("logs", self.logs.observe(&self.disks, &applied_by, nodes.borrow().keys().copied()));
         let (nodes, states) = (&nodes.borrow(), &self.now);
-        report("trust", self.trust.look(nodes, states));
-        report("bounded", self.bounded.look(nodes, states));
+        report("trust", self.trust.observe(nodes, states));
+        report("bounded", self.bounded.observe(nodes, states));
         for (host, disk) in (1..).zip(&self.disks) {
             if disk.take_corrupted().is_some_and(|name| name == RETAINED_VOTE) {
                 self.watch.forgets(host);
@@ -159,22 +160,22 @@ impl Checkers {
         }
         let snapshot = WorldSnapshot { nodes, states, turning, faults, hosts: engines.len() };
         let pins = workload.client.pins();
-        report("volumes", self.volumes.look(&activity, faults, &pins));
-        report("at-most-one", self.at_most_one.look(&snapshot, &activity));
-        report("delays", self.delays.look(&snapshot, workload.has_liar(), &activity, &pins));
-        report("watch", self.watch.look(&snapshot, &running));
+        report("volumes", self.volumes.observe(&activity, faults, &pins));
+        report("at-most-one", self.at_most_one.observe(&snapshot, &activity));
+        report("delays", self.delays.observe(&snapshot, workload.has_liar(), &activity, &pins));
+        report("watch", self.watch.observe(&snapshot, workload.has_liar(), &running));
         self.trace_leaders(leading);
         self.report_violations(found);
     }
 
-    /// Checks that only hold, or are only affordable, once the cluster has healed.
-    fn look_at_last(&mut self, nodes: &Nodes) {
+    /// Runs the checks that are only valid, or only cheap enough, once the cluster has recovered.
+    fn final_check(&mut self, nodes: &Nodes) {
         let nodes = nodes.borrow();
         let managers: Vec<_> = nodes.iter().filter_map(|(host, node)| Some((*host, node.raft()?))).collect();
         let applied = managers.iter().map(|(host, raft)| (*host, *raft.applied().borrow())).collect();
-        let logs = self.logs.look_now(&self.disks, &applied);
+        let logs = self.logs.check_now(&self.disks, &applied);
         let states = managers.iter().map(|(host, raft)| (*host, raft.state())).collect();
-        let bounded = self.bounded.look_at_last(&nodes, &states);
+        let bounded = self.bounded.final_check(&nodes, &states);
         let logs = logs.into_iter().map(|violation| format!("logs: {violation}"));
         let bounded = bounded.into_iter().map(|violation| format!("bounded: {violation}"));
         self.report_violations(logs.chain(bounded).collect());
@@ -183,7 +184,7 @@ impl Checkers {
     fn report_violations(&mut self, found: Vec<String>) {
         for violation in found {
             if !self.found.contains(&violation) {
-                let (checker, text) = violation.split_once(": ").unwrap_or(("people", &violation));
+                let (checker, text) = violation.split_once(": ").unwrap_or(("clients", &violation));
                 self.trace.event(EventKind::Broken { checker: checker.to_owned(), text: text.to_owned() });
                 self.found.push(violation);
             }
@@ -201,16 +202,16 @@ impl Checkers {
     }
 }
 
-/// Run a plan and check every promise.
+/// Runs a plan and checks all invariants.
 ///
 /// # Errors
-/// If the cluster cannot even be formed, or a node cannot be started again.
+/// Returns an error if the cluster cannot be formed or a node fails to restart.
 pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
     let options = &plan.options;
     trace.note(None, format!("{options:?}"));
     let mut world = World::new(options.clone(), trace.clone());
     let volumes = create_existing_volumes(&world);
-    world.form().await.context("the cluster is not formed")?;
+    world.form().await.context("the cluster did not form")?;
     let client = Client::new(options, trace.clone());
     if let Some(node) = any_manager(&world.nodes, 0).filter(|_| options.volumes) {
         client.configure_cluster(&node).await;
@@ -221,45 +222,47 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
     let (nodes, newcomers) = (Rc::clone(&world.nodes), Rc::clone(&world.newcomers));
     let faults = Rc::clone(&world.faults);
     let turning = Rc::clone(&world.turning);
-    let calm_since = Rc::clone(&world.calm_since);
+    let fault_free_since = Rc::clone(&world.fault_free_since);
     let engines: Vec<_> = world.hosts.iter().map(|host| host.engine.clone()).collect();
     let mut checkers = Checkers::new(trace.clone(), &world, volumes);
     let misrouted = RefCell::new(Vec::new());
     let (broken, over) = (Cell::new(false), Rc::new(Cell::new(false)));
-    let doors: Vec<_> = world
+    let ingresses: Vec<_> = world
         .hosts
         .iter()
-        .map(|host| Door { mesh: host.mesh.clone(), engine: host.engine.clone() })
+        .map(|host| Ingress { mesh: host.mesh.clone(), engine: host.engine.clone() })
         .collect();
-    let mut clients = Clients::new(doors.clone(), options.seed ^ 0x636c, options.time_scale);
+    let mut clients = Clients::new(ingresses.clone(), options.seed ^ 0x636c, options.time_scale);
     let rejoining =
         actix_rt::spawn(workload.clone().rejoin_newcomers(options.seed ^ 0x6b65, Rc::clone(&over)));
-    let (lived, verdict) = {
+    let (result, verdict) = {
         let life = async {
-            let (lived, ()) = tokio::join!(
-                world.live_through(&plan.disasters, formed, &broken),
+            let (result, ()) = tokio::join!(
+                world.run_scenario(&plan.disasters, formed, &broken),
                 run_operations(plan, &workload, formed, &broken)
             );
-            let verdict = match &lived {
+            let verdict = match &result {
                 Ok(()) => heal(&client, &mut world, &engines, &broken).await,
                 Err(_) => Verdict::Kept,
             };
             over.set(true);
-            (lived, verdict)
+            (result, verdict)
         };
         let checking = async {
             while !over.get() {
-                let calm = calm_since.get().filter(|_| newcomers.borrow().is_empty());
-                // A lost node cannot be reached until it has joined again.
+                let calm = fault_free_since.get().filter(|_| newcomers.borrow().is_empty());
+                // A node that has lost its membership is unreachable until it rejoins.
                 let lost: Vec<Fault> = newcomers.borrow().keys().map(|host| Fault::Wipe(*host)).collect();
                 let faults = [&faults.borrow()[..], &lost[..]].concat();
-                let drains =
-                    doors.iter().filter_map(|door| door.mesh.get()).flat_map(|mesh| mesh.take_broken());
+                let drains = ingresses
+                    .iter()
+                    .filter_map(|ingress| ingress.mesh.get())
+                    .flat_map(|mesh| mesh.take_violations());
                 let traffic = misrouted.take().into_iter().chain(drains);
                 checkers.report_violations(traffic.map(|text| format!("traffic: {text}")).collect());
-                checkers.look(&nodes, &engines, calm, (&faults, &turning.borrow()), &workload);
+                checkers.observe(&nodes, &engines, calm, (&faults, &turning.borrow()), &workload);
                 broken.set(!checkers.found.is_empty());
-                sleep(options.time_scale.of(LOOK_EVERY)).await;
+                sleep(options.time_scale.of(POLL_INTERVAL)).await;
             }
         };
         let connecting = async {
@@ -273,28 +276,28 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
     let healed_after = Instant::now().saturating_duration_since(formed + options.chaos);
     let _ = rejoining.await;
     if verdict == Verdict::Kept {
-        checkers.look_at_last(&nodes);
+        checkers.final_check(&nodes);
     }
     let mut verdict = verdict;
     if !checkers.found.is_empty() {
         verdict = Verdict::Broken(checkers.found.clone());
-    } else if let Err(error) = lived {
+    } else if let Err(error) = result {
         match error.downcast::<Broken>() {
-            Ok(Broken(what)) => verdict = Verdict::Broken(vec![format!("ends: {what}")]),
-            Err(error) => return Err(error.context("a node does not come back")),
+            Ok(Broken(what)) => verdict = Verdict::Broken(vec![format!("shutdown: {what}")]),
+            Err(error) => return Err(error.context("a node did not restart")),
         }
     }
     if verdict == Verdict::Kept
         && let Err(error) = world.end().await
     {
-        verdict = Verdict::Broken(vec![format!("ends: {error:#}")]);
+        verdict = Verdict::Broken(vec![format!("shutdown: {error:#}")]);
     }
     let (sent, lost) = world.fabric.counts();
-    let [done, refused, unknown] = client.tally();
+    let [done, rejected, unknown] = client.tally();
     let figures = vec![
         ("disasters", plan.disasters.len() as u64),
         ("done", done),
-        ("refused", refused),
+        ("refused", rejected),
         ("unknown", unknown),
         ("index", checkers.states.newest()),
         ("terms", checkers.leaders.terms() as u64),
@@ -308,7 +311,7 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
     Ok(Report { verdict, figures })
 }
 
-/// Creates the volumes that hosts have before they join. Returns the checker that knows them.
+/// Creates the volumes that exist on hosts before they join. Returns a checker that tracks them.
 fn create_existing_volumes(world: &World) -> VolumeData {
     let mut checker = VolumeData::default();
     if world.options.volumes {
@@ -326,11 +329,11 @@ fn newest(world: &World) -> Option<State> {
     states.max_by_key(State::applied)
 }
 
-/// The members as the newest state has them.
+/// Formats the nodes of the most recent cluster state for an error message.
 fn members(world: &World) -> String {
-    let Some(state) = newest(world) else { return "no manager serves".into() };
+    let Some(state) = newest(world) else { return "no manager is serving".into() };
     let nodes = state.nodes().map(|node| {
-        let voter = if node.manager.is_some() { " with a seat" } else { "" };
+        let voter = if node.manager.is_some() { " (voter)" } else { "" };
         format!(
             "{} {} {}{voter} {:?} ({})",
             node.hostname(),
@@ -350,7 +353,7 @@ fn all_active(world: &World) -> bool {
     })
 }
 
-/// Wait until the cluster has healed, then check the promises to clients.
+/// Waits for the cluster to recover, then checks the guarantees made to clients.
 async fn heal(client: &Client, world: &mut World, engines: &[Engine], broken: &Cell<bool>) -> Verdict {
     let mut give_up = Instant::now() + world.options.heal;
     let mut outlives = world.options.outlives;
@@ -358,8 +361,7 @@ async fn heal(client: &Client, world: &mut World, engines: &[Engine], broken: &C
     let mut problem = "the nodes are not active".to_owned();
     while Instant::now() < give_up && !broken.get() {
         if !world.newcomers.borrow().is_empty() {
-            problem =
-                format!("{:?} have not joined again; {}", world.newcomers.borrow().keys(), members(world));
+            problem = format!("{:?} have not rejoined; {}", world.newcomers.borrow().keys(), members(world));
             active = false;
         } else if !active {
             if let Some(node) = any_manager(&world.nodes, client.number()) {
@@ -371,12 +373,12 @@ async fn heal(client: &Client, world: &mut World, engines: &[Engine], broken: &C
                     outlives = false;
                     let until = Instant::now() + world.options.cert_life;
                     while Instant::now() < until && !broken.get() {
-                        sleep(LOOK_HEALED_EVERY).await;
+                        sleep(RECOVERY_CHECK_INTERVAL).await;
                     }
                     match world.restart_all().await.map_err(anyhow::Error::downcast::<Broken>) {
                         Ok(()) => {}
-                        Err(Ok(Broken(what))) => return Verdict::Broken(vec![format!("ends: {what}")]),
-                        Err(Err(error)) => return Verdict::NotHealed(format!("{error:#}")),
+                        Err(Ok(Broken(what))) => return Verdict::Broken(vec![format!("shutdown: {what}")]),
+                        Err(Err(error)) => return Verdict::NotRecovered(format!("{error:#}")),
                     }
                     give_up = Instant::now() + world.options.heal;
                 }
@@ -385,11 +387,11 @@ async fn heal(client: &Client, world: &mut World, engines: &[Engine], broken: &C
                     let violations = raft.map(|raft| {
                         let state = raft.state();
                         let mut violations: Vec<String> = client
-                            .broken_promises(&state)
+                            .violated_expectations(&state)
                             .iter()
-                            .map(|promise| format!("people: {promise}"))
+                            .map(|expectation| format!("clients: {expectation}"))
                             .collect();
-                        violations.extend(believed(&state));
+                        violations.extend(accepted_forgeries(&state));
                         violations
                     });
                     let violations = violations.unwrap_or_default();
@@ -397,7 +399,8 @@ async fn heal(client: &Client, world: &mut World, engines: &[Engine], broken: &C
                 }
                 Some(what) => {
                     problem = what;
-                    // A manager that lags behind may have reported nodes as active that are not.
+                    // A lagging manager may have wrongly reported all nodes as active, so check the
+                    // newest state.
                     active = all_active(world);
                     if world.options.volumes
                         && let Some(node) = any_manager(&world.nodes, client.number())
@@ -407,7 +410,7 @@ async fn heal(client: &Client, world: &mut World, engines: &[Engine], broken: &C
                 }
             }
         }
-        sleep(world.options.time_scale.of(LOOK_HEALED_EVERY)).await;
+        sleep(world.options.time_scale.of(RECOVERY_CHECK_INTERVAL)).await;
     }
-    Verdict::NotHealed(problem)
+    Verdict::NotRecovered(problem)
 }

@@ -1,8 +1,8 @@
-//! A task, of which callers override the fields that matter to them.
+//! A sample task whose fields callers override as needed.
 
 use shoal_core::model::{NodeId, ServiceId, Slot, Task, TaskId, TaskStatus};
 
-/// It shall run in the first slot of the first service, on the first node.
+/// Returns a task for slot 1 of service 1, assigned to node 1, whose desired state is `Running`.
 pub(crate) fn task(number: u128) -> Task {
     Task {
         meta: Default::default(),

@@ -1,5 +1,5 @@
-//! A large cluster: three real managers and thousands of stub nodes. Services are created, a tenth of the nodes is lost,
-//! and all tasks must run again.
+//! Scale test with three real managers and thousands of stub nodes. It creates services, kills a
+//! tenth of the nodes and waits until all tasks run again.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use shoal_core::model::{
 };
 use shoal_core::store::{Command, State, Write};
 use shoal_core::time_scale::TimeScale;
-use shoal_net::ca::CertificateAuthority;
+use shoal_net::pki::ca::CertificateAuthority;
 use tokio::time::{sleep, timeout};
 
 use crate::report::trace::Trace;
@@ -27,28 +27,29 @@ use crate::runner::world::joining;
 use crate::transport::fabric::{Depth, Fabric};
 
 const MANAGERS: usize = 3;
-/// Heartbeats of sessions, as Docker Swarm has them by default.
+/// Session heartbeat interval. Matches Docker Swarm's default.
 const HEARTBEAT: Duration = Duration::from_secs(5);
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-const WRITES_AT_ONCE: usize = 500;
-/// Limit of virtual time for each phase.
-const PHASE_MAX: Duration = Duration::from_secs(3_600);
-/// Reads that are measured.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const WRITE_BATCH_SIZE: usize = 500;
+/// Timeout for each phase, in virtual time.
+const PHASE_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// Number of reads in the latency measurement.
 const READS: usize = 200;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Size {
-    /// Stub nodes, besides the managers.
+    /// Number of stub nodes, excluding the managers.
     pub nodes: usize,
     pub tasks: usize,
     /// Tasks per service.
     pub each: usize,
-    /// Bytes of the environment that a service's tasks have.
+    /// Size in bytes of the environment variable that pads each task spec.
     pub environment: usize,
 }
 
 impl Size {
-    /// So many nodes and tasks, in a hundred services of an ordinary specification.
+    /// Returns the default test size for `nodes` and `tasks`: about 100 services of at most 1,000
+    /// tasks each, with no padding in the task specs.
     #[must_use]
     pub fn usual(nodes: usize, tasks: usize) -> Self {
         Self { nodes, tasks, each: (tasks / 100).clamp(1, 1_000), environment: 0 }
@@ -56,40 +57,40 @@ impl Size {
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct Figures {
+pub struct Measurements {
     pub nodes: usize,
     pub tasks: usize,
     /// Virtual and real time until all tasks ran.
     pub created: (Duration, Duration),
     /// Virtual and real time from the loss of nodes until all tasks ran again.
     pub converged: (Duration, Duration),
-    /// Tasks that had to move.
+    /// Number of tasks on the killed nodes.
     pub moved: usize,
-    /// Log entries that were committed.
+    /// Number of committed Raft log entries.
     pub entries: u64,
-    /// Real time of a read of all tasks of one service, p50 and p99.
+    /// p50 and p99 of the real time needed to read all tasks of one service.
     pub reads: (Duration, Duration),
 }
 
-/// Run the test.
+/// Runs the scale test.
 ///
 /// # Errors
-/// If a phase takes longer than an hour.
-pub async fn run(size: Size) -> anyhow::Result<Figures> {
+/// Returns an error if a phase exceeds one hour of virtual time.
+pub async fn run(size: Size) -> anyhow::Result<Measurements> {
     let Size { nodes, tasks, .. } = size;
     let trace = Trace::new(false);
-    let fabric = Fabric::new(Depth::Fast, 1, TimeScale::USUAL, trace.clone());
+    let fabric = Fabric::new(Depth::Fast, 1, TimeScale::DEFAULT, trace.clone());
     let (mut hosts, leader) = managers(&fabric, &trace).await?;
-    let Fabric::Fast(links, _) = &fabric else { anyhow::bail!("the depth is fast") };
+    let Fabric::Fast(links, _) = &fabric else { anyhow::bail!("the scale test requires fast depth") };
     let all_joined = |state: &State| state.nodes().filter(|node| node.manager.is_some()).count() == MANAGERS;
-    until("all managers have seats", &leader, all_joined).await?;
+    until("all managers are voters", &leader, all_joined).await?;
     let state = leader.state()?;
     let cluster = state.cluster().context("no cluster")?;
-    let authority = CertificateAuthority::load(&cluster.root_ca)?;
+    let ca = CertificateAuthority::load(&cluster.root_ca)?;
     let managers: Vec<(NodeId, SocketAddr)> =
         state.nodes().filter_map(|node| Some((node.id, node.manager.as_ref()?.addr.parse().ok()?))).collect();
-    ensure!(managers.len() == MANAGERS, "the managers' addresses cannot be read");
-    let config = StubConfig { links, cluster: cluster.id, authority: &authority, managers: &managers };
+    ensure!(managers.len() == MANAGERS, "failed to read the managers' addresses");
+    let config = StubConfig { links, cluster: cluster.id, ca: &ca, managers: &managers };
     let mut rng = ChaCha8Rng::seed_from_u64(2);
     let numbered: Vec<(usize, NodeId)> =
         (MANAGERS + 1..=MANAGERS + nodes).map(|number| (number, NodeId::random(&mut rng))).collect();
@@ -99,32 +100,32 @@ pub async fn run(size: Size) -> anyhow::Result<Figures> {
         stubs.push(StubNode::start(&config, number, id)?);
     }
     until("all nodes are ready", &leader, |state| ready(state) == nodes + MANAGERS).await?;
-    let mut figures = Figures { nodes, tasks, ..Figures::default() };
+    let mut metrics = Measurements { nodes, tasks, ..Measurements::default() };
 
     let before = leader.state()?.applied();
-    let (virtual_began, real_began) = (tokio::time::Instant::now(), real_elapsed());
+    let (virtual_start, real_start) = (tokio::time::Instant::now(), real_elapsed());
     create(&leader, size, &mut rng).await?;
-    until("all tasks run", &leader, |state| running(state) == tasks).await?;
-    figures.created = (virtual_began.elapsed(), real_elapsed() - real_began);
+    until("all tasks are running", &leader, |state| running(state) == tasks).await?;
+    metrics.created = (virtual_start.elapsed(), real_elapsed() - real_start);
 
     let lost: Vec<StubNode> = stubs.drain(..nodes / 10).collect();
     let lost_ids: Vec<NodeId> = lost.iter().map(|stub| stub.id).collect();
-    figures.moved =
+    metrics.moved =
         lost_ids.iter().map(|id| leader.state().map_or(0, |s| s.tasks_of_node(*id).count())).sum();
-    let (virtual_began, real_began) = (tokio::time::Instant::now(), real_elapsed());
+    let (virtual_start, real_start) = (tokio::time::Instant::now(), real_elapsed());
     lost.into_iter().for_each(|stub| stub.kill(links));
     let elsewhere = |state: &State| {
         let left = lost_ids.iter().all(|id| state.tasks_of_node(*id).all(|t| t.desired > TaskState::Running));
         left && running(state) >= tasks
     };
-    until("all tasks run elsewhere", &leader, elsewhere).await?;
-    figures.converged = (virtual_began.elapsed(), real_elapsed() - real_began);
-    figures.entries = leader.state()?.applied() - before;
-    figures.reads = reads(&leader).await?;
+    until("all tasks are rescheduled", &leader, elsewhere).await?;
+    metrics.converged = (virtual_start.elapsed(), real_elapsed() - real_start);
+    metrics.entries = leader.state()?.applied() - before;
+    metrics.reads = reads(&leader).await?;
     for host in &mut hosts {
         host.kill().await;
     }
-    Ok(figures)
+    Ok(metrics)
 }
 
 async fn managers(fabric: &Fabric, trace: &Trace) -> anyhow::Result<(Vec<Host>, Node)> {
@@ -135,7 +136,7 @@ async fn managers(fabric: &Fabric, trace: &Trace) -> anyhow::Result<(Vec<Host>, 
     for host in &mut hosts {
         host.start().await?;
     }
-    let node = |host: &Host| host.node().cloned().context("a manager is not there");
+    let node = |host: &Host| host.node().cloned().context("a manager is not running");
     let leader = node(&hosts[0])?;
     let mut spec = ClusterSpec::default();
     spec.dispatcher.heartbeat_period = HEARTBEAT;
@@ -159,9 +160,9 @@ async fn managers(fabric: &Fabric, trace: &Trace) -> anyhow::Result<(Vec<Host>, 
     Ok((hosts, leader))
 }
 
-/// Write the nodes into the state, without a join of each.
+/// Adds the nodes directly to the cluster state, bypassing the join protocol.
 async fn enrol(leader: &Node, nodes: &[(usize, NodeId)]) -> anyhow::Result<()> {
-    for some in nodes.chunks(WRITES_AT_ONCE) {
+    for some in nodes.chunks(WRITE_BATCH_SIZE) {
         let at = clock()();
         let writes = some
             .iter()
@@ -223,24 +224,26 @@ async fn until(what: &str, leader: &Node, holds: impl Fn(&State) -> bool) -> any
             if leader.state().is_ok_and(|state| holds(&state)) {
                 return;
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(PHASE_MAX, wait).await.with_context(|| format!("not within {PHASE_MAX:?}: {what}"))
+    timeout(PHASE_TIMEOUT, wait)
+        .await
+        .with_context(|| format!("timed out after {PHASE_TIMEOUT:?} waiting until {what}"))
 }
 
-/// How long it takes to read all tasks of a service, as its listing does: confirmed by a majority.
+/// Returns the p50 and p99 latency of a quorum-confirmed read of all tasks of one service.
 async fn reads(leader: &Node) -> anyhow::Result<(Duration, Duration)> {
     let mut took = Vec::with_capacity(READS);
     for number in 0..READS {
-        let began = real_elapsed();
+        let started_at = real_elapsed();
         let (state, freshness) = leader.read().await?;
-        ensure!(matches!(freshness, Freshness::Fresh), "the read {number} was not confirmed");
+        ensure!(matches!(freshness, Freshness::Fresh), "read {number} was not confirmed");
         let services = state.services().count().max(1);
         let service = state.services().nth(number % services).context("no service")?;
         let tasks: Vec<_> = state.tasks_of_service(service.id).cloned().collect();
         ensure!(!tasks.is_empty(), "service {} has no tasks", service.spec.name);
-        took.push(real_elapsed() - began);
+        took.push(real_elapsed() - started_at);
     }
     took.sort();
     Ok((took[READS / 2], took[READS * 99 / 100]))

@@ -1,5 +1,6 @@
-//! Stub nodes: workers of which only the session is real. They report each task as running soon after it was assigned;
-//! thousands of them fit in a process. They do not gossip: only their session shows that they are alive.
+//! Stub nodes: workers that implement only the dispatcher session, so thousands fit in one process.
+//! They report each task as running shortly after its assignment. They do not gossip, so the
+//! session is their only sign of liveness.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,34 +13,36 @@ use shoal_core::model::{
     TaskStatus, Timestamp,
 };
 use shoal_core::task::BoxFuture;
-use shoal_net::ca::CertificateAuthority;
-use shoal_net::identity::{Credentials, NodeKey};
-use shoal_net::task_scope::Scope;
+use shoal_net::pki::ca::CertificateAuthority;
+use shoal_net::pki::identity::{Credentials, NodeKey};
+use shoal_net::pki::life_proof;
+use shoal_net::runtime::task_scope::Scope;
 use shoal_net::{
-    Caller, Endpoint, EndpointConfig, FrameReceiver, FrameSender, Handler, Identity, Kind, Peer, Refusal,
-    Wire, life_proof,
+    Caller, Endpoint, EndpointConfig, FrameReceiver, FrameSender, Handler, Identity, Kind, Peer, Rejection,
+    Wire,
 };
 use shoal_wire::codec;
-use shoal_wire::v1::{Extent, FromNode, SessionReply, SessionRequest, TaskReport, TaskUpdate, ToNode};
+use shoal_wire::v1::{FromNode, SessionReply, SessionRequest, TaskReport, TaskUpdate, ToNode, UpdateScope};
 use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
 
 use crate::runner::host::{address, clock};
 use crate::transport::links::Links;
 
-const OPEN_MAX: Duration = Duration::from_secs(1);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_millis(200);
-/// Time from an assignment to the report that the task runs.
+/// Delay between receiving a task assignment and reporting the task's new state.
 const START: Duration = Duration::from_millis(300);
 const REPORTS_MAX: usize = 1_000;
 
-/// Responds to reachability probes, without which a node is not ready.
+/// Handler that responds to reachability probes. A node that does not respond is never marked
+/// ready.
 #[derive(Default)]
 pub(crate) struct ProbeResponder(OnceLock<Arc<Credentials>>);
 
 impl Handler for ProbeResponder {
-    fn call(&self, _: Caller, _: Kind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Refusal>> {
+    fn call(&self, _: Caller, _: Kind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Rejection>> {
         let respond = || codec::encode(&life_proof::sign(self.0.get()?, body.first_chunk()?)?).ok();
-        Box::pin(std::future::ready(respond().ok_or_else(|| Refusal::new("expected a probe"))))
+        Box::pin(std::future::ready(respond().ok_or_else(|| Rejection::new("expected a probe"))))
     }
 
     fn stream(
@@ -63,7 +66,7 @@ pub struct StubNode {
 pub struct StubConfig<'a> {
     pub links: &'a Links,
     pub cluster: ClusterId,
-    pub authority: &'a CertificateAuthority,
+    pub ca: &'a CertificateAuthority,
     pub managers: &'a [(NodeId, SocketAddr)],
 }
 
@@ -78,10 +81,10 @@ pub fn description(number: usize) -> NodeDescription {
     }
 }
 
-/// An endpoint with a certificate of this role.
+/// Creates an endpoint with a new certificate for the given role.
 pub(crate) fn endpoint(
     wire: Wire,
-    (cluster, authority, role): (ClusterId, &CertificateAuthority, Role),
+    (cluster, ca, role): (ClusterId, &CertificateAuthority, Role),
     id: NodeId,
     scope: &Scope,
     handler: Arc<dyn Handler>,
@@ -89,8 +92,8 @@ pub(crate) fn endpoint(
     let (now, key) = (clock()(), NodeKey::generate()?);
     let identity = Identity { node_id: id, role, cluster_id: cluster, as_of: 1 };
     let until = now.plus(Duration::from_secs(90 * 24 * 3_600));
-    let certificate = authority.sign(&key.csr()?, &identity, now, until)?;
-    let credentials = Credentials::new(key, certificate, authority.to_root_ca().cert_der)?;
+    let certificate = ca.sign(&key.csr()?, &identity, now, until)?;
+    let credentials = Credentials::new(key, certificate, ca.to_root_ca().cert_der)?;
     let config = EndpointConfig { wire, reset_key: None, scope: scope.clone(), clock: clock() };
     let endpoint = Endpoint::bind(config, handler).context("an endpoint")?;
     endpoint.set_credentials(Some(Arc::new(credentials)));
@@ -98,14 +101,15 @@ pub(crate) fn endpoint(
 }
 
 impl StubNode {
-    /// Start it with a certificate; it looks for the leader by itself. The caller adds it to the cluster state.
+    /// Issues a certificate and starts the stub, which finds the leader by itself. The caller must
+    /// add the node to the cluster state.
     ///
     /// # Errors
-    /// If the certificate cannot be made.
+    /// Returns an error if the certificate cannot be issued.
     pub fn start(config: &StubConfig<'_>, number: usize, id: NodeId) -> anyhow::Result<Self> {
         let scope = Scope::new();
         let wire = Wire::Other(config.links.bind(address(number), clock()));
-        let signed = (config.cluster, config.authority, Role::Worker);
+        let signed = (config.cluster, config.ca, Role::Worker);
         let responder = Arc::new(ProbeResponder::default());
         let endpoint = endpoint(wire, signed, id, &scope, responder.clone())?;
         let _ = responder.0.set(endpoint.credentials().context("missing certificate")?);
@@ -113,7 +117,7 @@ impl StubNode {
         Ok(Self { number, id, scope })
     }
 
-    /// The machine is lost: no connection is closed.
+    /// Simulates the loss of the machine, without closing any connection.
     pub fn kill(self, links: &Links) {
         links.unbind(address(self.number));
         self.scope.abort();
@@ -121,7 +125,7 @@ impl StubNode {
 }
 
 async fn live(endpoint: Endpoint, number: usize, managers: Vec<(NodeId, SocketAddr)>) {
-    // Not all at the same moment.
+    // Stagger the start of the nodes.
     sleep(Duration::from_micros(number as u64 * 137)).await;
     let mut tasks: BTreeMap<TaskId, TaskState> = BTreeMap::new();
     let (mut at, mut next) = (number, None);
@@ -138,7 +142,8 @@ async fn live(endpoint: Endpoint, number: usize, managers: Vec<(NodeId, SocketAd
     }
 }
 
-/// One session, to its end. Returns the leader if the manager named another one.
+/// Runs one session until it ends. Returns the leader's ID and address if the manager sent a
+/// redirect.
 async fn session(
     endpoint: &Endpoint,
     peer: &Peer,
@@ -147,24 +152,24 @@ async fn session(
 ) -> Option<(NodeId, SocketAddr)> {
     let request = SessionRequest { description: description(number), incarnation: 1 };
     let body = codec::encode(&request).ok()?;
-    let (mut tx, mut rx) = endpoint.open(peer, Kind::Session, body, OPEN_MAX).await.ok()?;
-    let beat = match timeout(OPEN_MAX, receive(&mut rx)).await.ok()?? {
+    let (mut tx, mut rx) = endpoint.open(peer, Kind::Session, body, OPEN_TIMEOUT).await.ok()?;
+    let heartbeat_interval = match timeout(OPEN_TIMEOUT, receive(&mut rx)).await.ok()?? {
         ToNode::Reply(SessionReply::Open { heartbeat_ms, .. }) => Duration::from_millis(heartbeat_ms),
         ToNode::Reply(SessionReply::Elsewhere(Some(hint))) => {
             return Some((hint.node_id, hint.addr.parse().ok()?));
         }
         _ => return None,
     };
-    let mut ticker = tokio::time::interval(beat);
+    let mut ticker = tokio::time::interval(heartbeat_interval);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut beats, mut sent) = (0, 0);
+    let (mut heartbeats, mut sent) = (0, 0);
     let mut due: Vec<(Instant, TaskReport)> = Vec::new();
     let mut partial = Vec::new();
     loop {
         let ready = due.first().map(|(at, _)| *at);
         let message = tokio::select! {
             biased;
-            message = timeout(beat * 5, receive(&mut rx)) => match message.ok()?? {
+            message = timeout(heartbeat_interval * 5, receive(&mut rx)) => match message.ok()?? {
                 ToNode::Tasks(update) => {
                     take(update, tasks, &mut partial, &mut due)?;
                     continue;
@@ -184,15 +189,16 @@ async fn session(
                 FromNode::Reports { number: sent, reports }
             }
             _ = ticker.tick() => {
-                beats += 1;
-                FromNode::Beat(beats)
+                heartbeats += 1;
+                FromNode::Beat(heartbeats)
             }
         };
         tx.send(Kind::FromNode, codec::encode(&message).ok()?).await.ok()?;
     }
 }
 
-/// Schedule the reports that follow from an update. `None` if it cannot be decoded.
+/// Applies a task update and schedules the resulting status reports. Returns `None` if decoding
+/// fails.
 fn take(
     TaskUpdate { extent, tasks: changed, removed }: TaskUpdate,
     tasks: &mut BTreeMap<TaskId, TaskState>,
@@ -200,9 +206,9 @@ fn take(
     due: &mut Vec<(Instant, TaskReport)>,
 ) -> Option<()> {
     let mut changed = changed.open().ok()?;
-    if extent != Extent::Changes {
+    if extent != UpdateScope::Changes {
         partial.append(&mut changed);
-        if extent == Extent::Part {
+        if extent == UpdateScope::Part {
             return Some(());
         }
         changed = std::mem::take(partial);

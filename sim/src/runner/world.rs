@@ -1,4 +1,4 @@
-//! The simulated cluster: its hosts, their network, and the faults that are applied to them.
+//! The simulated cluster: its hosts, their network and fault injection.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,10 +12,10 @@ use shoal_core::model::{Availability, ClusterSpec, Role, UnlockKey};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::engine::containers::Mishaps;
+use crate::engine::containers::FailureRates;
 use crate::faults::disk_corruption;
-use crate::faults::membership_churn::{Roles, Ways, membership_churn};
-use crate::faults::schedule::{DEMOTE_AFTER, Disaster, FLAP_EVERY, Fault, STARVE, addresses};
+use crate::faults::membership_churn::{LinkControl, Roles, membership_churn};
+use crate::faults::schedule::{DEMOTE_AFTER, FLAP_INTERVAL, Fault, STARVE, ScheduledFault, addresses};
 use crate::report::event::EventKind;
 use crate::report::trace::Trace;
 use crate::runner::host::{Host, address, ip};
@@ -23,30 +23,30 @@ use crate::runner::options::Options;
 use crate::transport::fabric::Fabric;
 use crate::transport::network_faults::NetworkConditions;
 
-/// Limit for forming a cluster.
-const FORM_MAX: Duration = Duration::from_secs(60);
-/// Limit for leaving the cluster: a node that takes longer stays a member.
-const LEAVE_MAX: Duration = Duration::from_secs(90);
-/// Between two restarts of a rolling one.
-const ROLLING_EVERY: Duration = Duration::from_millis(1_500);
-/// A manager is only lost for good while there are at least so many.
+/// Timeout for each init or join while forming a cluster.
+const FORM_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for leaving the cluster. A node that exceeds it is still treated as a member.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Delay between nodes in a rolling restart.
+const ROLLING_RESTART_INTERVAL: Duration = Duration::from_millis(1_500);
+/// Minimum number of voters required before a node may be lost permanently.
 pub(crate) const VOTERS_MIN: usize = 3;
 
-/// All unlock keys that were ever asked for, the newest last.
+/// All unlock keys that clients have proposed, oldest first.
 pub type UnlockKeys = Rc<RefCell<Vec<UnlockKey>>>;
 
-/// The nodes that are up, by host.
+/// The running nodes, by host number.
 pub type Nodes = Rc<RefCell<BTreeMap<usize, Node>>>;
 
-/// A host whose node is a member no longer, and shall join again.
+/// A host whose node has lost its membership and must rejoin.
 #[derive(Debug, Clone, Copy)]
 pub struct Newcomer {
     pub role: Role,
-    /// Not before this time.
+    /// Earliest time at which it may rejoin.
     pub from: Instant,
 }
 
-/// Hosts whose nodes shall join again.
+/// Hosts waiting to rejoin, by host number.
 pub type Newcomers = Rc<RefCell<BTreeMap<usize, Newcomer>>>;
 
 pub struct World {
@@ -55,17 +55,17 @@ pub struct World {
     pub hosts: Vec<Host>,
     pub nodes: Nodes,
     pub newcomers: Newcomers,
-    /// When the last fault ended; `None` during one.
-    pub calm_since: Rc<Cell<Option<Instant>>>,
+    /// When the last fault ended, or `None` while a fault is active.
+    pub fault_free_since: Rc<Cell<Option<Instant>>>,
     /// Hosts whose nodes are being started or stopped.
     pub turning: Rc<RefCell<BTreeSet<usize>>>,
     pub faults: Rc<RefCell<Vec<Fault>>>,
-    /// What clients may have locked managers with.
+    /// Keys that managers may be locked with.
     pub unlock_keys: UnlockKeys,
     trace: Trace,
-    /// Hosts whose disk was corrupted, and whose node has not been started since.
+    /// Hosts whose disk was corrupted and whose node has not restarted since.
     corrupted: BTreeSet<usize>,
-    /// By host, the task that repeats a fault: a flapping network, or a starved process.
+    /// Background task of each host's recurring fault (network flapping or CPU starvation).
     repeating: BTreeMap<usize, JoinHandle<()>>,
     /// The task that removes and adds voters during [`Fault::Reseated`].
     churning: Option<JoinHandle<()>>,
@@ -76,7 +76,7 @@ fn conditions(options: &Options) -> NetworkConditions {
 }
 
 impl World {
-    /// Hosts that are off.
+    /// Creates the world without starting any node.
     #[must_use]
     pub fn new(options: Options, trace: Trace) -> Self {
         let fabric = Fabric::new(options.depth, options.seed ^ 0x6e65, options.time_scale, trace.clone());
@@ -87,7 +87,7 @@ impl World {
             hosts: Vec::new(),
             nodes: Nodes::default(),
             newcomers: Newcomers::default(),
-            calm_since: Rc::default(),
+            fault_free_since: Rc::default(),
             turning: Rc::default(),
             faults: Rc::default(),
             unlock_keys: UnlockKeys::default(),
@@ -100,14 +100,14 @@ impl World {
         world
     }
 
-    /// A machine that is off, of this world.
+    /// Creates a stopped host on this world's network.
     #[must_use]
     pub fn host(&self, number: usize) -> Host {
         let seed = self.options.seed.wrapping_mul(1_000).wrapping_add(number as u64);
         let (sync, fabric) = (self.options.sync, self.fabric.clone());
         let mut host = Host::new(number, seed, sync, fabric, self.trace.clone());
         if self.options.files {
-            host.files = host.disk.folder(seed ^ 0xf11e);
+            host.files = host.disk.dir(seed ^ 0xf11e);
         }
         if self.options.power_cuts {
             host.disk.set_power_cuts(seed);
@@ -116,7 +116,7 @@ impl World {
         if self.options.records {
             host.records.set_disk(host.disk.clone(), seed);
         }
-        host.engine.set_mishaps(self.options.mishaps);
+        host.engine.set_failure_rates(self.options.mishaps);
         host
     }
 
@@ -131,17 +131,17 @@ impl World {
         let host = &mut self.hosts[number - 1];
         let started = match host.start().await {
             Ok(()) => host.unlock(&self.unlock_keys).await,
-            refused => refused,
+            rejected => rejected,
         };
         if let Err(error) = started {
-            // The node must refuse a corrupt disk: its machine is replaced.
+            // Only a corrupt disk justifies a failed start. In that case, replace the machine.
             anyhow::ensure!(self.corrupted.remove(&number), error);
             self.trace.note(Some(number), format!("{error:#}"));
             host.kill().await;
             host.wipe();
             host.start().await?;
         } else if self.corrupted.remove(&number) {
-            // The corruption did no harm: the node is still a member.
+            // The corruption was harmless, so the node is still a member.
             self.newcomers.borrow_mut().remove(&number);
         }
         if let Some(node) = host.node() {
@@ -163,16 +163,16 @@ impl World {
         self.hosts[number - 1].kill().await;
     }
 
-    /// Start all nodes, and join them to a cluster.
+    /// Starts all nodes and joins them into one cluster.
     ///
     /// # Errors
-    /// If a node does not start or join in time.
+    /// Returns an error if a node fails to start or join in time.
     pub async fn form(&mut self) -> anyhow::Result<()> {
-        let most = self.options.time_scale.of(FORM_MAX);
+        let most = self.options.time_scale.of(FORM_TIMEOUT);
         for number in 1..=self.options.hosts {
             self.start(number).await?;
         }
-        let first = self.hosts[0].node().context("h1 is not there")?.clone();
+        let first = self.hosts[0].node().context("h1 is not running")?.clone();
         let mut spec = ClusterSpec::default();
         spec.ca.node_cert_expiry = self.options.cert_life;
         spec.task_history_limit = self.options.history;
@@ -186,20 +186,21 @@ impl World {
             force_new_cluster: false,
             unlock_key: None,
         };
-        timeout(most, first.init(init)).await.context("init hangs")??;
+        timeout(most, first.init(init)).await.context("init timed out")??;
         let tokens = first.state()?.cluster().context("no cluster object")?.tokens.clone();
         for number in 2..=self.options.hosts {
             let token = if number <= self.options.managers { &tokens.manager } else { &tokens.worker };
-            let node = self.hosts[number - 1].node().context("a host is not there")?.clone();
+            let node = self.hosts[number - 1].node().context("a host is not running")?.clone();
             timeout(most, node.join(joining(1, token)))
                 .await
-                .with_context(|| format!("h{number}: join hangs"))??;
+                .with_context(|| format!("h{number}: join timed out"))??;
         }
         Ok(())
     }
 
-    /// Whether one more node may be lost for good: no other is being replaced, enough managers stay, and the voters are not
-    /// being changed, which needs more of them.
+    /// Returns whether the cluster can survive the permanent loss of a node. This requires that no
+    /// other node is being replaced, that at least `VOTERS_MIN` voters exist, and that no voter
+    /// change is in progress.
     fn may_lose_one(&self) -> bool {
         let few = |fault: &Fault| matches!(fault, Fault::Shorthanded(..) | Fault::Reseated(_));
         if !self.newcomers.borrow().is_empty() || self.faults.borrow().iter().any(few) {
@@ -213,8 +214,8 @@ impl World {
         newest.is_some_and(|raft| {
             let state = raft.state();
             // A voter that is being demoted does not count.
-            let stays = |id| state.node(id).is_some_and(|node| node.spec.role == Role::Manager);
-            raft.voters().into_keys().filter(|id| stays(*id)).count() >= VOTERS_MIN
+            let is_kept = |id| state.node(id).is_some_and(|node| node.spec.role == Role::Manager);
+            raft.voters().into_keys().filter(|id| is_kept(*id)).count() >= VOTERS_MIN
         })
     }
 
@@ -228,8 +229,9 @@ impl World {
         self.newcomers.borrow_mut().insert(number, newcomer);
     }
 
-    /// Kill a process. True if its node may be lost for good; then the host counts as a newcomer from now on.
-    async fn kill_for_good(&mut self, number: usize, lasts: Duration) -> bool {
+    /// Kills a node. If the cluster can survive its permanent loss, also marks the host as waiting
+    /// to rejoin and returns true.
+    async fn kill_permanently(&mut self, number: usize, lasts: Duration) -> bool {
         let may = self.may_lose_one();
         if may {
             self.lose(number, lasts);
@@ -238,8 +240,9 @@ impl World {
         may
     }
 
-    /// Apply the part of a fault that lasts until it is mended. Faults that happen once have none.
-    fn impose(&self, fault: &Fault) {
+    /// Applies the part of a fault that persists until the fault ends. Does nothing for one-shot
+    /// faults.
+    fn apply_fault(&self, fault: &Fault) {
         match fault {
             Fault::Pause(host) => self.hosts[host - 1].hold(true),
             Fault::Unplug(host) => self.plug(*host, false),
@@ -251,17 +254,20 @@ impl World {
             Fault::Clog(side, by) => self.clog(side, *by),
             Fault::Shuffle(side, by) => self.shuffle(side, *by),
             Fault::EngineHung(host) => self.hosts[host - 1].engine.set_hung(true),
-            Fault::EngineCrash(host) | Fault::EngineAway(host) => self.hosts[host - 1].engine.set_away(true),
+            Fault::EngineCrash(host) | Fault::EngineAway(host) => self.hosts[host - 1].engine.set_dead(true),
             Fault::DiskFull(host) => self.hosts[host - 1].disk.set_full(true),
             Fault::DiskSlow(host, stall) => self.hosts[host - 1].disk.set_stall(*stall),
-            Fault::Brownout(host, most) => self.hosts[host - 1].disk.set_uneven(*most),
+            Fault::Brownout(host, most) => self.hosts[host - 1].disk.set_jitter(*most),
             Fault::Sever(one, other) => self.sever((*one, *other), true),
-            Fault::ClockJump(host, ms) => self.hosts[host - 1].clock.set_ahead(*ms),
+            Fault::ClockJump(host, ms) => self.hosts[host - 1].clock.set_offset(*ms),
             _ => {}
         }
     }
 
-    async fn break_(&mut self, Disaster { fault, lasts, .. }: &Disaster) -> anyhow::Result<()> {
+    async fn inject_fault(
+        &mut self,
+        ScheduledFault { fault, lasts, .. }: &ScheduledFault,
+    ) -> anyhow::Result<()> {
         match fault {
             Fault::Kill(host) => self.kill(*host).await,
             Fault::Blackout(hosts) => {
@@ -274,21 +280,21 @@ impl World {
             Fault::Flap(host) => self.flap(*host),
             Fault::ClockDrift(host, ms) => self.hosts[host - 1].clock.set_drift(*ms),
             Fault::Rot(host, which) => {
-                // Bits flip long after a write, when everything has been synced.
-                self.hosts[host - 1].disk.sync_notes();
-                if self.kill_for_good(*host, *lasts).await {
+                // Bit rot happens long after a write, so sync all pending writes first.
+                self.hosts[host - 1].disk.sync_unsynced();
+                if self.kill_permanently(*host, *lasts).await {
                     self.corrupted.insert(*host);
                     let damage = self.hosts[host - 1].disk.corrupt(*which);
-                    self.trace.note(Some(*host), damage.unwrap_or_else(|| "nothing to rot".into()));
+                    self.trace.note(Some(*host), damage.unwrap_or_else(|| "no data to corrupt".into()));
                 }
             }
             Fault::Wipe(host) => {
-                if self.kill_for_good(*host, *lasts).await {
+                if self.kill_permanently(*host, *lasts).await {
                     self.hosts[host - 1].wipe();
                 }
             }
             Fault::EngineCrash(host) => {
-                self.impose(fault);
+                self.apply_fault(fault);
                 self.hosts[host - 1].engine.reboot();
             }
             Fault::Leave(host) => self.leave(*host, *lasts),
@@ -309,7 +315,7 @@ impl World {
             Fault::Reseated(churn) => {
                 self.end_churn();
                 self.churning =
-                    Some(actix_rt::spawn(membership_churn(*churn, self.roles(), self.every_way())));
+                    Some(actix_rt::spawn(membership_churn(*churn, self.roles(), self.link_control())));
             }
             Fault::Pause(_)
             | Fault::Unplug(_)
@@ -324,35 +330,35 @@ impl World {
             | Fault::DiskSlow(..)
             | Fault::Brownout(..)
             | Fault::Sever(..)
-            | Fault::ClockJump(..) => self.impose(fault),
-            Fault::Rolling => self.roll().await?,
+            | Fault::ClockJump(..) => self.apply_fault(fault),
+            Fault::Rolling => self.rolling_restart().await?,
         }
         Ok(())
     }
 
-    async fn roll(&mut self) -> anyhow::Result<()> {
+    async fn rolling_restart(&mut self) -> anyhow::Result<()> {
         for number in 1..=self.options.hosts {
             self.stop(number).await?;
             self.start(number).await?;
-            sleep(self.options.time_scale.of(ROLLING_EVERY)).await;
+            sleep(self.options.time_scale.of(ROLLING_RESTART_INTERVAL)).await;
         }
         Ok(())
     }
 
-    /// Restart all nodes, one after the other, after the last fault: no earlier connection is left.
+    /// Restarts all nodes one by one after the last fault, so that no earlier connection survives.
     ///
     /// # Errors
-    /// If a node does not start or stop as it must.
+    /// Returns an error if a node fails to start or stop cleanly.
     pub async fn restart_all(&mut self) -> anyhow::Result<()> {
-        self.calm_since.set(None);
+        self.fault_free_since.set(None);
         self.faults.borrow_mut().push(Fault::Rolling);
-        let rolled = self.roll().await;
+        let rolled = self.rolling_restart().await;
         self.forget(&Fault::Rolling);
-        self.calm_since.set(Some(Instant::now()));
+        self.fault_free_since.set(Some(Instant::now()));
         rolled
     }
 
-    async fn mend(&mut self, fault: &Fault) -> anyhow::Result<()> {
+    async fn heal(&mut self, fault: &Fault) -> anyhow::Result<()> {
         match fault {
             Fault::Kill(host)
             | Fault::Stop(host)
@@ -375,7 +381,7 @@ impl World {
             }
             Fault::Reseated(churn) => {
                 self.end_churn();
-                self.every_way().open(churn);
+                self.link_control().open(churn);
             }
             Fault::Sever(one, other) => self.sever((*one, *other), false),
             Fault::Blackout(hosts) => {
@@ -397,14 +403,14 @@ impl World {
             Fault::Clog(side, _) => self.clog(side, Duration::ZERO),
             Fault::Shuffle(side, _) => self.shuffle(side, Duration::ZERO),
             Fault::DiskSlow(host, _) => self.hosts[host - 1].disk.set_stall(Duration::ZERO),
-            Fault::ClockJump(host, _) => self.hosts[host - 1].clock.set_ahead(0),
+            Fault::ClockJump(host, _) => self.hosts[host - 1].clock.set_offset(0),
             Fault::ClockDrift(host, _) => self.hosts[host - 1].clock.set_drift(0),
             Fault::Split(_) => {
                 self.fabric.network_faults(|network_faults| network_faults.split(&Default::default()))
             }
             Fault::Storm(_) => self.fabric.set_conditions(conditions(&self.options)),
             Fault::EngineHung(host) => self.hosts[host - 1].engine.set_hung(false),
-            Fault::EngineCrash(host) | Fault::EngineAway(host) => self.hosts[host - 1].engine.set_away(false),
+            Fault::EngineCrash(host) | Fault::EngineAway(host) => self.hosts[host - 1].engine.set_dead(false),
             Fault::DiskFull(host) => self.restart_stopped(*host).await?,
             // A node that left joins again through `Workload::rejoin_newcomers`.
             Fault::Leave(_) | Fault::Rolling => {}
@@ -416,7 +422,7 @@ impl World {
         self.fabric.network_faults(|network_faults| network_faults.set_plugged(ip(host), plugged));
     }
 
-    /// Repeat a fault of a host in a task of its own, until [`World::calm`].
+    /// Runs a recurring fault in a background task until [`World::calm`] is called for the host.
     fn repeat(&mut self, host: usize, repeating: impl Future<Output = ()> + 'static) {
         self.calm(host);
         self.repeating.insert(host, actix_rt::spawn(repeating));
@@ -430,7 +436,7 @@ impl World {
 
     fn flap(&mut self, host: usize) {
         let (fabric, at) = (self.fabric.clone(), ip(host));
-        let every = self.options.time_scale.of(FLAP_EVERY);
+        let every = self.options.time_scale.of(FLAP_INTERVAL);
         self.repeat(host, async move {
             loop {
                 for plugged in [false, true] {
@@ -459,7 +465,7 @@ impl World {
         others.flat_map(|to| from.iter().map(move |from| (*from, to))).collect()
     }
 
-    /// Block or open every path from these hosts to the others.
+    /// Blocks or unblocks all paths from the hosts in `from` to the other hosts.
     fn one_way(&self, from: &BTreeSet<usize>, blocked: bool) {
         for (from, to) in self.paths(from) {
             self.fabric
@@ -469,18 +475,20 @@ impl World {
 
     fn clog(&self, from: &BTreeSet<usize>, by: Duration) {
         for (from, to) in self.paths(from) {
-            self.fabric.network_faults(|network_faults| network_faults.set_clogged(ip(from), ip(to), by));
+            self.fabric
+                .network_faults(|network_faults| network_faults.set_extra_latency(ip(from), ip(to), by));
         }
     }
 
     fn shuffle(&self, from: &BTreeSet<usize>, by: Duration) {
         for (from, to) in self.paths(from) {
-            self.fabric.network_faults(|network_faults| network_faults.set_shuffled(ip(from), ip(to), by));
+            self.fabric.network_faults(|network_faults| network_faults.set_jitter(ip(from), ip(to), by));
         }
     }
 
     fn sever(&self, (one, other): (usize, usize), blocked: bool) {
-        self.fabric.network_faults(|network_faults| network_faults.set_apart((ip(one), ip(other)), blocked));
+        self.fabric
+            .network_faults(|network_faults| network_faults.set_partitioned((ip(one), ip(other)), blocked));
     }
 
     fn roles(&self) -> Roles {
@@ -491,7 +499,7 @@ impl World {
         }
     }
 
-    /// After a while ask any manager to change the role of a host's node.
+    /// Requests a role change for the host's node through any manager, after the delay `after`.
     fn set_role(&self, host: usize, role: Role, after: Duration) {
         let roles = self.roles();
         actix_rt::spawn(async move {
@@ -506,8 +514,8 @@ impl World {
         }
     }
 
-    fn every_way(&self) -> Ways {
-        Ways { fabric: self.fabric.clone(), hosts: self.options.hosts }
+    fn link_control(&self) -> LinkControl {
+        LinkControl { fabric: self.fabric.clone(), hosts: self.options.hosts }
     }
 
     fn leave(&self, host: usize, lasts: Duration) {
@@ -515,8 +523,8 @@ impl World {
         if !self.may_lose_one() {
             return;
         }
-        // Not before it has left.
-        let most = self.options.time_scale.of(LEAVE_MAX);
+        // Postpone the rejoin until the node has left.
+        let most = self.options.time_scale.of(LEAVE_TIMEOUT);
         self.lose(host, most * 2);
         let (newcomers, trace) = (Rc::clone(&self.newcomers), self.trace.clone());
         actix_rt::spawn(async move {
@@ -536,7 +544,7 @@ impl World {
     async fn restart_stopped(&mut self, host: usize) -> anyhow::Result<()> {
         self.hosts[host - 1].disk.set_full(false);
         self.start(host).await?;
-        // Consensus stops on a full disk, as it must: the operator restarts the node.
+        // Raft is expected to halt on a full disk. Restart the node, as an operator would.
         let stopped = self.hosts[host - 1].node().and_then(Node::raft);
         if stopped.is_some_and(|raft| raft.metrics().failed.is_some()) {
             self.stop(host).await?;
@@ -545,10 +553,10 @@ impl World {
         Ok(())
     }
 
-    /// Apply all active faults again: the end of one may have mended another of the same kind.
-    fn reimpose(&self) {
+    /// Reapplies all active faults, because ending one may have undone another of the same kind.
+    fn reapply_faults(&self) {
         let faults = self.faults.borrow().clone();
-        faults.iter().for_each(|fault| self.impose(fault));
+        faults.iter().for_each(|fault| self.apply_fault(fault));
     }
 
     fn forget(&self, fault: &Fault) {
@@ -558,70 +566,71 @@ impl World {
         }
     }
 
-    /// Begin and end faults until the time is over; then end the remaining ones.
+    /// Starts and ends the scheduled faults until the fault phase is over, then ends the remaining
+    /// ones.
     ///
     /// # Errors
-    /// If a node does not start or stop as it must.
-    pub async fn live_through(
+    /// Returns an error if a node fails to start or stop cleanly.
+    pub async fn run_scenario(
         &mut self,
-        disasters: &[Disaster],
+        disasters: &[ScheduledFault],
         formed: Instant,
         broken: &Cell<bool>,
     ) -> anyhow::Result<()> {
         let until = formed + self.options.chaos;
-        let mut mends: BTreeMap<(Instant, u64), Fault> = BTreeMap::new();
+        let mut pending_heals: BTreeMap<(Instant, u64), Fault> = BTreeMap::new();
         let mut ahead = disasters.iter().zip(1u64..).peekable();
-        self.calm_since.set(Some(Instant::now()));
+        self.fault_free_since.set(Some(Instant::now()));
         while !broken.get() {
-            let next_at = ahead.peek().map(|(disaster, _)| formed + disaster.at);
-            let mend_at = mends.keys().next().map(|(at, _)| *at);
-            let at = [next_at, mend_at, Some(until)].into_iter().flatten().min().unwrap_or(until);
+            let next_at = ahead.peek().map(|(scheduled, _)| formed + scheduled.at);
+            let heal_at = pending_heals.keys().next().map(|(at, _)| *at);
+            let at = [next_at, heal_at, Some(until)].into_iter().flatten().min().unwrap_or(until);
             sleep_until(at).await;
             if at == until {
                 break;
             }
-            if mend_at == Some(at) {
-                if let Some(((_, id), fault)) = mends.pop_first() {
-                    self.mend(&fault).await?;
+            if heal_at == Some(at) {
+                if let Some(((_, id), fault)) = pending_heals.pop_first() {
+                    self.heal(&fault).await?;
                     self.forget(&fault);
-                    self.reimpose();
+                    self.reapply_faults();
                     self.trace.event(EventKind::Mended { id });
                 }
-                if mends.is_empty() {
-                    self.calm_since.set(Some(Instant::now()));
+                if pending_heals.is_empty() {
+                    self.fault_free_since.set(Some(Instant::now()));
                 }
-            } else if let Some((disaster, id)) = ahead.next() {
-                self.calm_since.set(None);
-                let (text, hosts) = (format!("{:?}", disaster.fault), disaster.fault.hosts());
+            } else if let Some((scheduled, id)) = ahead.next() {
+                self.fault_free_since.set(None);
+                let (text, hosts) = (format!("{:?}", scheduled.fault), scheduled.fault.hosts());
                 self.trace.event(EventKind::Fault { id, text, hosts });
-                self.faults.borrow_mut().push(disaster.fault.clone());
-                self.break_(disaster).await?;
-                mends.insert((Instant::now() + disaster.lasts, id), disaster.fault.clone());
+                self.faults.borrow_mut().push(scheduled.fault.clone());
+                self.inject_fault(scheduled).await?;
+                pending_heals.insert((Instant::now() + scheduled.lasts, id), scheduled.fault.clone());
             }
         }
-        for ((_, id), fault) in mends {
-            self.mend(&fault).await?;
+        for ((_, id), fault) in pending_heals {
+            self.heal(&fault).await?;
             self.forget(&fault);
             self.trace.event(EventKind::Mended { id });
         }
         for number in 1..=self.options.hosts {
             self.start(number).await?;
         }
-        self.hosts.iter().for_each(|host| host.engine.set_mishaps(Mishaps::default()));
-        self.calm_since.set(Some(Instant::now()));
+        self.hosts.iter().for_each(|host| host.engine.set_failure_rates(FailureRates::default()));
+        self.fault_free_since.set(Some(Instant::now()));
         Ok(())
     }
 
-    /// Stop every node, and check that nothing of it is left.
+    /// Stops all nodes and runs the final checks on each host.
     ///
     /// # Errors
-    /// If something is.
+    /// Returns an error if a node does not shut down cleanly or fails the disk corruption check.
     pub async fn end(&mut self) -> anyhow::Result<()> {
         self.nodes.borrow_mut().clear();
         for host in &mut self.hosts {
             host.stop().await?;
             if host.node().is_some() {
-                bail!("h{} is still there", host.number);
+                bail!("h{} is still a member", host.number);
             }
             disk_corruption::check(host, &self.unlock_keys).await?;
         }

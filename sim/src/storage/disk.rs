@@ -1,4 +1,5 @@
-//! A simulated disk: writes take time, fail while it is full, and may be lost or torn by a crash.
+//! A simulated disk. Writes take time, fail while the disk is full, and may be lost or torn by a
+//! crash.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -8,17 +9,17 @@ use std::time::Duration;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use shoal_actors::disk::{Disk, DiskFuture};
+use shoal_raft::disk::{Disk, DiskFuture};
 use tokio::time::Instant;
 
-/// Bytes that a disk writes atomically.
+/// Number of bytes that the disk writes atomically.
 const SECTOR: usize = 512;
-/// The system syncs unsynced writes ([`Disk::note`]) after this time.
-const NOTES_SYNCED_AFTER: Duration = Duration::from_secs(5);
-/// Each record of the log begins with it.
+/// Time after which the simulated OS flushes unsynced writes ([`Disk::lazy_write`]).
+const WRITEBACK_DELAY: Duration = Duration::from_secs(5);
+/// Magic bytes at the start of each log record.
 const RECORD: &[u8] = b"\xF7sF1";
 
-struct UnderWay {
+struct PendingWrite {
     name: String,
     offset: usize,
     bytes: Vec<u8>,
@@ -26,36 +27,38 @@ struct UnderWay {
 
 pub type Files = BTreeMap<String, Vec<u8>>;
 
-/// What a power cut can lose beyond a killed process. With a random generator of its own, so that disks without power cuts
-/// do not depend on it.
+/// Tracks the data that a power cut can lose but a process kill cannot. Uses a separate RNG so that
+/// enabling power cuts does not change the disk's other random choices.
 struct PowerCuts {
     rng: ChaCha8Rng,
-    /// Files with unsynced writes: since when, and their content before.
-    notes: BTreeMap<String, (Instant, Option<Vec<u8>>)>,
-    /// Files being replaced, by the number of the write.
+    /// Files with unsynced writes, each with the time of the first such write and the previous
+    /// content.
+    lazy_writes: BTreeMap<String, (Instant, Option<Vec<u8>>)>,
+    /// File replacements in progress, by write sequence number.
     replacing: BTreeMap<u64, (String, Vec<u8>)>,
-    /// Whether an unsynced write was lost, and none was made since.
+    /// Whether an unsynced write was lost and no new one has been made since.
     lost: bool,
 }
 
 impl PowerCuts {
-    /// A file was written without a sync; `before`: its earlier content.
-    fn note(&mut self, name: &str, before: Option<Vec<u8>>) {
+    /// Records an unsynced write to a file whose previous content was `before`.
+    fn lazy_write(&mut self, name: &str, before: Option<Vec<u8>>) {
         self.lost = false;
-        let is_synced = |(since, _): &(Instant, _)| since.elapsed() >= NOTES_SYNCED_AFTER;
-        if self.notes.get(name).is_none_or(is_synced) {
-            self.notes.insert(name.to_owned(), (Instant::now(), before));
+        let is_synced = |(since, _): &(Instant, _)| since.elapsed() >= WRITEBACK_DELAY;
+        if self.lazy_writes.get(name).is_none_or(is_synced) {
+            self.lazy_writes.insert(name.to_owned(), (Instant::now(), before));
         }
     }
 
-    /// The file was replaced or removed: earlier writes to it no longer matter.
+    /// Stops tracking earlier writes to a file that was replaced or removed.
     fn forget(&mut self, name: &str) {
-        self.notes.remove(name);
+        self.lazy_writes.remove(name);
         self.replacing.retain(|_, (other, _)| other != name);
     }
 
-    /// Draw which sectors of a write in place have arrived.
-    fn arrived(&mut self, write: &UnderWay) -> Vec<std::ops::Range<usize>> {
+    /// Randomly selects the sectors of a torn write that reached the disk, as ranges of
+    /// `write.bytes`.
+    fn arrived(&mut self, write: &PendingWrite) -> Vec<std::ops::Range<usize>> {
         let (begin, end) = (write.offset, write.offset + write.bytes.len());
         let sectors = begin / SECTOR..end.div_ceil(SECTOR);
         let within =
@@ -66,32 +69,32 @@ impl PowerCuts {
 
 struct DiskState {
     files: Files,
-    /// Increases with each change of a file.
+    /// Incremented on every file change.
     version: u64,
-    /// Increases whenever durable bytes are lost or damaged.
-    harm: u64,
-    /// The file in which a bit flipped, until it is taken.
+    /// Incremented whenever the disk is wiped or a bit is flipped.
+    damage_count: u64,
+    /// Name of the file with a flipped bit. Cleared by `SimDisk::take_corrupted`.
     corrupted: Option<String>,
-    /// Writes in place that are not finished, by number.
-    under_way: BTreeMap<u64, UnderWay>,
+    /// In-place writes in progress, by sequence number.
+    in_progress: BTreeMap<u64, PendingWrite>,
     number: u64,
-    /// Crashes so far: what was begun before one never ends.
+    /// Incremented on each crash or wipe. Writes started in an earlier epoch fail.
     epoch: u64,
     full: bool,
     sync: (Duration, Duration),
-    /// Added to each durable write; the most that is added if `uneven`.
+    /// Extra latency of each durable write, or its upper bound if `uneven` is set.
     stall: Duration,
     uneven: bool,
     rng: ChaCha8Rng,
-    /// The disk that holds this folder: it has the latency and the free space.
+    /// The disk that this directory is on, if any. It determines latency and free space.
     machine: Option<SimDisk>,
     power_cuts: Option<PowerCuts>,
-    /// Unsynced writes that were lost so far.
-    notes_lost: u64,
+    /// Number of unsynced writes lost so far.
+    unsynced_lost: u64,
 }
 
 impl DiskState {
-    /// Time of one more durable write.
+    /// Samples the latency of a durable write. Fails if the disk is full.
     fn durable(&mut self) -> io::Result<Duration> {
         if let Some(machine) = &self.machine {
             return machine.durable();
@@ -113,28 +116,30 @@ impl DiskState {
         }
     }
 
-    /// A write is finished, and so are earlier ones to the same file.
-    fn land(&mut self, number: u64, write: &UnderWay) {
-        let mut before: Vec<UnderWay> = Vec::new();
-        for (_, other) in self.under_way.range_mut(..number).filter(|(_, other)| other.name == write.name) {
+    /// Applies a completed write, preceded by all earlier pending writes to the same file.
+    fn complete_write(&mut self, number: u64, write: &PendingWrite) {
+        let mut before: Vec<PendingWrite> = Vec::new();
+        for (_, other) in self.in_progress.range_mut(..number).filter(|(_, other)| other.name == write.name) {
             let (name, bytes) = (other.name.clone(), std::mem::take(&mut other.bytes));
-            before.push(UnderWay { name, offset: other.offset, bytes });
+            before.push(PendingWrite { name, offset: other.offset, bytes });
         }
         for write in before.iter().chain([write]).filter(|write| !write.bytes.is_empty()) {
             self.put(&write.name, write.offset, &write.bytes);
         }
     }
 
-    /// The power fails: unsynced files, and those being replaced, have their old or their new content.
-    fn lose_what_was_not_synced(&mut self) {
+    /// Simulates a power cut. Each unsynced or partly replaced file randomly ends up with its old
+    /// or new content.
+    fn drop_unsynced(&mut self) {
         let Some(cuts) = &mut self.power_cuts else { return };
-        let (notes, replacing) = (std::mem::take(&mut cuts.notes), std::mem::take(&mut cuts.replacing));
-        let lost: Vec<_> = notes.into_iter().filter(|_| cuts.rng.random_bool(0.5)).collect();
+        let (lazy_writes, replacing) =
+            (std::mem::take(&mut cuts.lazy_writes), std::mem::take(&mut cuts.replacing));
+        let lost: Vec<_> = lazy_writes.into_iter().filter(|_| cuts.rng.random_bool(0.5)).collect();
         cuts.lost |= !lost.is_empty();
         let arrived: Vec<_> = replacing.into_values().filter(|_| cuts.rng.random_bool(0.5)).collect();
         for (name, (_, before)) in lost {
             self.version += 1;
-            self.notes_lost += 1;
+            self.unsynced_lost += 1;
             match before {
                 Some(before) => self.files.insert(name, before),
                 None => self.files.remove(&name),
@@ -145,7 +150,7 @@ impl DiskState {
     }
 }
 
-/// Files of one folder. Cheap to clone; a clone is the same disk, also after a crash of its node.
+/// A simulated directory of files. Clones share the same state, which survives node crashes.
 #[derive(Clone)]
 pub struct SimDisk(Arc<Mutex<DiskState>>);
 
@@ -165,15 +170,15 @@ async fn wait(time: Duration) {
 }
 
 impl SimDisk {
-    /// An empty disk; `sync`: shortest and longest time of a durable write.
+    /// Creates an empty disk. `sync` is the minimum and maximum latency of a durable write.
     #[must_use]
     pub fn new(seed: u64, sync: (Duration, Duration)) -> Self {
         let inner = DiskState {
             files: BTreeMap::new(),
             version: 0,
-            harm: 0,
+            damage_count: 0,
             corrupted: None,
-            under_way: BTreeMap::new(),
+            in_progress: BTreeMap::new(),
             number: 0,
             epoch: 0,
             full: false,
@@ -183,54 +188,56 @@ impl SimDisk {
             rng: ChaCha8Rng::seed_from_u64(seed),
             machine: None,
             power_cuts: None,
-            notes_lost: 0,
+            unsynced_lost: 0,
         };
         Self(Arc::new(Mutex::new(inner)))
     }
 
-    /// A disk without latency and faults.
+    /// Creates a disk with no latency or faults.
     #[must_use]
     pub fn instant() -> Self {
         Self::new(0, Default::default())
     }
 
-    /// Another folder of this disk. [`SimDisk::crash`] must be called on both.
+    /// Creates a separate directory that shares this disk's latency and free space.
+    /// [`SimDisk::crash`] must be called separately on the disk and on the directory.
     #[must_use]
-    pub fn folder(&self, seed: u64) -> Self {
-        let folder = Self::new(seed, Default::default());
-        folder.lock().machine = Some(self.clone());
-        folder
+    pub fn dir(&self, seed: u64) -> Self {
+        let dir = Self::new(seed, Default::default());
+        dir.lock().machine = Some(self.clone());
+        dir
     }
 
-    /// From now on a crash is a power cut: unsynced writes of the last seconds may be lost, any sectors of a write under way
-    /// may have arrived, and a file that was being replaced may have its new content.
+    /// Makes future crashes behave like power cuts: recent unsynced writes may be lost, in-flight
+    /// writes may be torn at sector boundaries, and in-flight replacements may take effect.
     pub fn set_power_cuts(&self, seed: u64) {
         let rng = ChaCha8Rng::seed_from_u64(seed ^ 0xdead);
         self.lock().power_cuts =
-            Some(PowerCuts { rng, notes: BTreeMap::new(), replacing: BTreeMap::new(), lost: false });
+            Some(PowerCuts { rng, lazy_writes: BTreeMap::new(), replacing: BTreeMap::new(), lost: false });
     }
 
-    /// Sync all writes that were not synced yet.
-    pub fn sync_notes(&self) {
+    /// Makes all unsynced writes durable.
+    pub fn sync_unsynced(&self) {
         if let Some(cuts) = &mut self.lock().power_cuts {
-            cuts.notes.clear();
+            cuts.lazy_writes.clear();
         }
     }
 
-    /// How many unsynced writes were lost so far.
+    /// Returns the number of unsynced writes lost so far.
     #[must_use]
-    pub fn notes_lost(&self) -> u64 {
-        self.lock().notes_lost
+    pub fn unsynced_lost(&self) -> u64 {
+        self.lock().unsynced_lost
     }
 
     fn lock(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock()
     }
 
-    /// Read the files if they have changed since this version. Returns the new version.
-    pub fn look_at<T>(&self, seen: u64, look: impl FnOnce(&Files) -> T) -> Option<(u64, T)> {
+    /// Calls `inspect` on the files if they have changed since version `seen`. Returns the new
+    /// version and the result.
+    pub fn inspect_at<T>(&self, seen: u64, inspect: impl FnOnce(&Files) -> T) -> Option<(u64, T)> {
         let inner = self.lock();
-        (inner.version != seen).then(|| (inner.version, look(&inner.files)))
+        (inner.version != seen).then(|| (inner.version, inspect(&inner.files)))
     }
 
     #[must_use]
@@ -238,19 +245,19 @@ impl SimDisk {
         self.lock().files.clone()
     }
 
-    /// How often durable bytes were lost or damaged.
+    /// Returns how many times the disk was wiped or had a bit flipped.
     #[must_use]
-    pub fn harm(&self) -> u64 {
-        self.lock().harm
+    pub fn damage_count(&self) -> u64 {
+        self.lock().damage_count
     }
 
-    /// The file in which a bit has flipped since the last call.
+    /// Returns the name of the file corrupted since the last call, if any.
     #[must_use]
     pub fn take_corrupted(&self) -> Option<String> {
         self.lock().corrupted.take()
     }
 
-    /// From now on writes fail for want of space, or succeed again.
+    /// Sets whether the disk is full, which makes writes fail.
     pub fn set_full(&self, full: bool) {
         self.lock().full = full;
     }
@@ -260,7 +267,8 @@ impl SimDisk {
         self.lock().full
     }
 
-    /// Damage a record in the middle of the newest log segment. Returns the file as it was, for [`SimDisk::restore`].
+    /// Corrupts a record in the middle of the newest log segment. Returns the original file for
+    /// [`SimDisk::restore`].
     #[must_use]
     pub fn damage(&self) -> Option<(String, Vec<u8>)> {
         let mut inner = self.lock();
@@ -271,7 +279,8 @@ impl SimDisk {
             .filter(|(_, at)| *at == RECORD)
             .map(|(at, _)| at)
             .collect();
-        // The first is the segment's head, and the last might be a torn tail.
+        // Use the second record: the first is the segment header, and the last could pass for a
+        // torn write.
         let (second, third) = (*records.get(1)?, *records.get(2)?);
         let before = file.clone();
         file[second.midpoint(third)] ^= 1;
@@ -282,24 +291,24 @@ impl SimDisk {
         self.lock().files.insert(name, bytes);
     }
 
-    /// From now on each durable write takes so much longer.
+    /// Adds a fixed delay to each durable write.
     pub fn set_stall(&self, stall: Duration) {
         let mut inner = self.lock();
         (inner.stall, inner.uneven) = (stall, false);
     }
 
-    /// From now on each durable write takes up to so much longer.
-    pub fn set_uneven(&self, most: Duration) {
+    /// Adds a random delay of up to `most` to each durable write.
+    pub fn set_jitter(&self, most: Duration) {
         let mut inner = self.lock();
         (inner.stall, inner.uneven) = (most, true);
     }
 
-    /// The machine goes down: of each write under way nothing, a part or all has arrived.
+    /// Simulates a crash. Each in-flight write is lost, partially applied or fully applied.
     pub fn crash(&self) {
         let mut inner = self.lock();
         inner.epoch += 1;
-        inner.lose_what_was_not_synced();
-        for (_, write) in std::mem::take(&mut inner.under_way) {
+        inner.drop_unsynced();
+        for (_, write) in std::mem::take(&mut inner.in_progress) {
             let torn = |cuts: &mut PowerCuts| cuts.rng.random_bool(0.3).then(|| cuts.arrived(&write));
             if let Some(sectors) = inner.power_cuts.as_mut().and_then(torn) {
                 for sector in sectors {
@@ -320,17 +329,18 @@ impl SimDisk {
         let mut inner = self.lock();
         inner.epoch += 1;
         inner.version += 1;
-        inner.harm += 1;
-        inner.under_way.clear();
+        inner.damage_count += 1;
+        inner.in_progress.clear();
         inner.files.clear();
         if let Some(cuts) = &mut inner.power_cuts {
-            cuts.notes.clear();
+            cuts.lazy_writes.clear();
             cuts.replacing.clear();
         }
     }
 
-    /// Flip one bit; `which` selects it. `None` if the disk is empty, or if an unsynced write was lost: the log needs that
-    /// one to detect damage at its end.
+    /// Flips the bit selected by `which` and returns a description of the damage. Returns `None` if
+    /// the disk is empty or the last unsynced write was lost in a power cut, because the Raft log
+    /// needs that write to detect corruption at its tail.
     pub fn corrupt(&self, which: u64) -> Option<String> {
         let mut inner = self.lock();
         let inner = &mut *inner;
@@ -344,7 +354,7 @@ impl SimDisk {
             if bit < file.len() * 8 {
                 file[bit / 8] ^= 1 << (bit % 8);
                 inner.version += 1;
-                inner.harm += 1;
+                inner.damage_count += 1;
                 inner.corrupted = Some(name.clone());
                 return Some(format!("bit {} of byte {} of {name} flips", bit % 8, bit / 8));
             }
@@ -353,10 +363,10 @@ impl SimDisk {
         None
     }
 
-    /// Time of one more durable write.
+    /// Samples the latency of a durable write.
     ///
     /// # Errors
-    /// If the disk is full.
+    /// Returns an error if the disk is full.
     pub fn durable(&self) -> io::Result<Duration> {
         self.lock().durable()
     }
@@ -381,7 +391,7 @@ impl Disk for SimDisk {
     fn write(&self, name: &str, offset: u64, bytes: Vec<u8>) -> DiskFuture<()> {
         let disk = self.clone();
         let name = name.to_owned();
-        // Like on the real disk, writes begin in the order in which they are awaited.
+        // As on the real disk, writes start in the order in which they are awaited.
         Box::pin(async move {
             let Ok(offset) = usize::try_from(offset) else { return Err(io::ErrorKind::FileTooLarge.into()) };
             let (number, epoch, takes) = {
@@ -392,14 +402,14 @@ impl Disk for SimDisk {
                 let takes = inner.durable()?;
                 inner.number += 1;
                 let number = inner.number;
-                inner.under_way.insert(number, UnderWay { name, offset, bytes });
+                inner.in_progress.insert(number, PendingWrite { name, offset, bytes });
                 (number, inner.epoch, takes)
             };
             wait(takes).await;
             let mut inner = disk.lock();
-            match inner.under_way.remove(&number) {
+            match inner.in_progress.remove(&number) {
                 Some(write) if inner.epoch == epoch => {
-                    inner.land(number, &write);
+                    inner.complete_write(number, &write);
                     Ok(())
                 }
                 _ => Err(io::Error::other("the machine went down")),
@@ -413,7 +423,7 @@ impl Disk for SimDisk {
         Box::pin(async move {
             let (epoch, takes) = {
                 let mut inner = disk.lock();
-                // One sync of the file, and one of its folder.
+                // One sync for the file and one for its directory.
                 let takes = inner.durable()? + inner.durable()?;
                 inner.number += 1;
                 let number = inner.number;
@@ -437,13 +447,13 @@ impl Disk for SimDisk {
         })
     }
 
-    fn note(&self, name: &str, bytes: Vec<u8>) {
+    fn lazy_write(&self, name: &str, bytes: Vec<u8>) {
         let mut inner = self.lock();
         if !inner.full {
             inner.version += 1;
             let before = inner.files.insert(name.to_owned(), bytes);
             if let Some(cuts) = &mut inner.power_cuts {
-                cuts.note(name, before);
+                cuts.lazy_write(name, before);
             }
         }
     }
@@ -472,7 +482,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_done_survives_a_crash() {
+    async fn completed_writes_survive_crash() {
         let disk = disk();
         disk.replace("log", vec![0; 4]).await.unwrap();
         disk.write("log", 2, vec![7; 4]).await.unwrap();
@@ -483,7 +493,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_write_under_way_arrives_in_part_and_never_ends() {
+    async fn crash_fails_in_flight_write_and_keeps_a_prefix() {
         for seed in 0..20 {
             let disk = SimDisk::new(seed, (Duration::from_millis(5), Duration::from_millis(5)));
             disk.replace("log", Vec::new()).await.unwrap();
@@ -497,51 +507,52 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_power_cut_leaves_old_or_new_of_what_was_not_synced() {
-        let (mut notes, mut files, mut holes) = (BTreeMap::new(), BTreeMap::new(), 0);
+    async fn power_cut_leaves_old_or_new_content() {
+        let (mut lazy_writes, mut files, mut holes) = (BTreeMap::new(), BTreeMap::new(), 0);
         for seed in 0..100 {
             let millis = Duration::from_millis(5);
             let disk = SimDisk::new(seed, (millis, millis));
             disk.set_power_cuts(seed);
             disk.replace("log", Vec::new()).await.unwrap();
-            disk.note("noted", vec![1]);
-            tokio::time::sleep(NOTES_SYNCED_AFTER).await;
-            disk.note("noted", vec![2]);
-            disk.note("noted", vec![3]);
+            disk.lazy_write("noted", vec![1]);
+            tokio::time::sleep(WRITEBACK_DELAY).await;
+            disk.lazy_write("noted", vec![2]);
+            disk.lazy_write("noted", vec![3]);
             disk.replace("key", vec![1]).await.unwrap();
             let writing = tokio::spawn(disk.write("log", 100, vec![7; 4 * SECTOR]));
             let replacing = tokio::spawn(disk.replace("key", vec![2]));
             tokio::time::sleep(Duration::from_millis(1)).await;
             disk.crash();
             assert!(writing.await.unwrap().is_err() && replacing.await.unwrap().is_err());
-            *notes.entry(disk.read("noted").await.unwrap()).or_insert(0) += 1;
+            *lazy_writes.entry(disk.read("noted").await.unwrap()).or_insert(0) += 1;
             *files.entry(disk.read("key").await.unwrap()).or_insert(0) += 1;
             let log = disk.read("log").await.unwrap();
             let first = log.iter().position(|byte| *byte == 7).unwrap_or(log.len());
             holes += u32::from(first > 100 && first < log.len() || log[first..].contains(&0));
         }
-        // Writes that are seconds old are synced, and no content is there that was never written.
-        assert_eq!(notes.keys().cloned().collect::<Vec<_>>(), [vec![1], vec![3]], "{notes:?}");
+        // The first write to `noted` was flushed before the crash, and each file holds content that
+        // was actually written.
+        assert_eq!(lazy_writes.keys().cloned().collect::<Vec<_>>(), [vec![1], vec![3]], "{lazy_writes:?}");
         assert_eq!(files.keys().cloned().collect::<Vec<_>>(), [vec![1], vec![2]], "{files:?}");
         assert!(holes > 5, "{holes}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_folder_has_the_time_and_space_of_its_disk_and_files_of_its_own() {
+    async fn directory_shares_latency_and_space_but_not_files() {
         let disk = disk();
-        let folder = disk.folder(2);
+        let dir = disk.dir(2);
         disk.set_stall(Duration::from_secs(1));
-        let begun = Instant::now();
-        folder.replace("key", vec![1]).await.unwrap();
-        assert!(begun.elapsed() >= Duration::from_secs(2));
+        let started = Instant::now();
+        dir.replace("key", vec![1]).await.unwrap();
+        assert!(started.elapsed() >= Duration::from_secs(2));
         assert!(disk.read("key").await.is_err());
         disk.set_full(true);
-        assert_eq!(folder.replace("key", vec![2]).await.unwrap_err().kind(), io::ErrorKind::StorageFull);
-        assert_eq!(folder.read("key").await.unwrap(), [1]);
+        assert_eq!(dir.replace("key", vec![2]).await.unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert_eq!(dir.read("key").await.unwrap(), [1]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_full_disk_says_so() {
+    async fn full_disk_returns_storage_full() {
         let disk = disk();
         disk.replace("log", Vec::new()).await.unwrap();
         disk.set_full(true);

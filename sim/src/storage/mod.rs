@@ -1,4 +1,4 @@
-//! Simulated disks, and the nodes' records of their tasks.
+//! Simulated disks and task stores.
 
 pub mod disk;
 pub mod task_records;

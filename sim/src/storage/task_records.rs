@@ -1,4 +1,5 @@
-//! A node's records of its tasks on a simulated disk: changes are atomic, take the disk's time, and fail while it is full.
+//! A node's task store on a simulated disk. Saves are atomic, incur the disk's latency and fail
+//! while it is full.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -13,21 +14,22 @@ use crate::storage::disk::SimDisk;
 
 #[derive(Default)]
 struct RecordsState {
-    /// What is durable.
+    /// The durable contents.
     store: MemoryTaskStore,
-    /// Changes that are being written, by number.
-    under_way: BTreeMap<u64, Vec<Change>>,
+    /// Batches of changes being written, by sequence number.
+    in_progress: BTreeMap<u64, Vec<Change>>,
     number: u64,
-    /// The disk that they are on, and the generator that decides what a crash loses; `None`: they are written at once.
+    /// The backing disk and the RNG that decides which changes a crash loses. If `None`, saves
+    /// complete immediately.
     disk: Option<(SimDisk, ChaCha8Rng)>,
 }
 
-/// Records of tasks. Cheap to clone; a clone is the same file, also after a crash of its node.
+/// A simulated task store. Clones share the same state, which survives node crashes.
 #[derive(Clone, Default)]
 pub struct Records(Arc<Mutex<RecordsState>>);
 
 fn error(reason: impl ToString) -> StoreError {
-    StoreError { path: "tasks".into(), words: reason.to_string() }
+    StoreError { path: "tasks".into(), message: reason.to_string() }
 }
 
 impl Records {
@@ -39,11 +41,11 @@ impl Records {
         self.0.lock()
     }
 
-    /// The machine goes down: changes under way are there or not.
+    /// Simulates a crash. Each in-flight batch is either applied in full or lost.
     pub fn crash(&self) {
         let mut inner = self.lock();
-        for changes in std::mem::take(&mut inner.under_way).into_values() {
-            // No change is there without those before it.
+        for changes in std::mem::take(&mut inner.in_progress).into_values() {
+            // Batches persist in order, so losing one also loses all later ones.
             if !inner.disk.as_mut().is_some_and(|(_, rng)| rng.random_bool(0.5)) {
                 break;
             }
@@ -54,7 +56,7 @@ impl Records {
     pub fn wipe(&self) {
         let mut inner = self.lock();
         inner.store = MemoryTaskStore::default();
-        inner.under_way.clear();
+        inner.in_progress.clear();
     }
 }
 
@@ -76,12 +78,12 @@ impl TaskStore for Records {
                 let takes = disk.durable().map_err(error)?;
                 inner.number += 1;
                 let number = inner.number;
-                inner.under_way.insert(number, changes);
+                inner.in_progress.insert(number, changes);
                 (number, takes)
             };
             tokio::time::sleep(takes).await;
             let mut inner = records.lock();
-            let changes = inner.under_way.remove(&number).ok_or_else(|| error("the machine went down"))?;
+            let changes = inner.in_progress.remove(&number).ok_or_else(|| error("the machine went down"))?;
             inner.store.apply(changes);
             Ok(())
         })
@@ -119,7 +121,7 @@ mod tests {
         ids
     }
 
-    async fn keeps_the_contract(store: &dyn TaskStore) {
+    async fn assert_contract(store: &dyn TaskStore) {
         assert!(ids(store).await.is_empty());
         store.save(vec![put(1), put(2), put(1)]).await.unwrap();
         store
@@ -130,15 +132,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_real_records_and_the_simulated_ones_keep_the_contract() {
+    async fn real_and_simulated_stores_behave_alike() {
         let dir = tempfile::tempdir().unwrap();
-        keeps_the_contract(&RedbTaskStore::open(&dir.path().join("tasks.redb")).unwrap()).await;
-        keeps_the_contract(&Records::default()).await;
-        keeps_the_contract(&on_disk(1).0).await;
+        assert_contract(&RedbTaskStore::open(&dir.path().join("tasks.redb")).unwrap()).await;
+        assert_contract(&Records::default()).await;
+        assert_contract(&on_disk(1).0).await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_a_crash_meets_is_there_whole_or_not_at_all() {
+    async fn save_is_atomic_across_crash() {
         let mut ends = std::collections::BTreeSet::new();
         for seed in 0..20 {
             let (records, _) = on_disk(seed);
@@ -156,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_full_disk_takes_none() {
+    async fn save_fails_while_disk_is_full() {
         let (records, disk) = on_disk(1);
         disk.set_full(true);
         assert!(records.save(vec![put(1)]).await.is_err());

@@ -1,4 +1,5 @@
-//! The network between the hosts, at either depth: the same faults for both.
+//! The simulated network between hosts, with the same fault injection interface for both `Depth`
+//! modes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,30 +16,30 @@ use crate::transport::members::Members;
 use crate::transport::network_faults::{NetworkConditions, NetworkFaults};
 use crate::transport::udp::Network;
 
-/// How much of what ships is run.
+/// How much of the production network stack a simulation runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Depth {
-    /// All: QUIC, TLS and gossip over simulated UDP.
+    /// Real QUIC, TLS and gossip over simulated UDP.
     Full,
-    /// The actors and their messages; connections and membership by their contracts.
+    /// Real actors and messages, with connections and membership replaced by models.
     Fast,
 }
 
-/// With a higher loss of packets, live members are declared dead by mistake.
+/// Packet loss rate above which the membership model occasionally declares live members dead.
 const STORM_LOSS: f64 = 0.1;
 
 /// The network of one simulation. Cheap to clone.
 #[derive(Clone)]
 pub enum Fabric {
-    /// Packets.
+    /// Packet-level network.
     Full(Network, TimeScale),
-    /// Messages, and membership by its contract.
+    /// Message-level network with a membership model.
     Fast(Links, Members),
 }
 
 impl Fabric {
-    /// A network that follows from the seed. Must be made inside the runtime.
+    /// Creates a network that is deterministic for `seed`. Must be called inside the Tokio runtime.
     #[must_use]
     pub fn new(depth: Depth, seed: u64, time_scale: TimeScale, trace: Trace) -> Self {
         match depth {
@@ -58,7 +59,7 @@ impl Fabric {
         }
     }
 
-    /// The transport of a node at this address.
+    /// Binds a node's transport to `addr`.
     #[must_use]
     pub fn bind(&self, addr: SocketAddr, clock: Clock, rng_seed: [u8; 32]) -> Wire {
         match self {
@@ -69,7 +70,8 @@ impl Fabric {
         }
     }
 
-    /// Stands in for gossip; `None` where the real one runs.
+    /// Returns the membership model that replaces gossip, or `None` with `Depth::Full`, which runs
+    /// real gossip.
     #[must_use]
     pub fn membership(&self) -> Option<MembershipFactory> {
         match self {
@@ -81,21 +83,22 @@ impl Fabric {
         }
     }
 
-    /// The process at this address says by gossip that it is elsewhere. No effect where the real gossip runs.
+    /// Makes the node at `addr` advertise the false address `elsewhere`. Has no effect with
+    /// `Depth::Full`.
     pub fn lie(&self, addr: SocketAddr, elsewhere: SocketAddr) {
         if let Self::Fast(_, members) = self {
             members.lie(addr, elsewhere);
         }
     }
 
-    /// The process at this address gossips the truth again.
-    pub fn recant(&self, addr: SocketAddr) {
+    /// Makes the node at `addr` advertise its real address again.
+    pub fn restore_address(&self, addr: SocketAddr) {
         if let Self::Fast(_, members) = self {
-            members.recant(addr);
+            members.restore_address(addr);
         }
     }
 
-    /// The process at this address is gone, without closing its connections.
+    /// Removes the process at `addr` without closing its connections.
     pub fn unbind(&self, addr: SocketAddr) {
         match self {
             Self::Full(network, _) => network.unbind(addr),
@@ -106,7 +109,7 @@ impl Fabric {
         }
     }
 
-    /// The process at this address is paused, or goes on.
+    /// Marks the process at `addr` as paused or resumed.
     pub fn hold(&self, addr: SocketAddr, held: bool) {
         if let Self::Fast(links, members) = self {
             links.hold(addr, held);
@@ -123,12 +126,13 @@ impl Fabric {
 
     pub fn set_conditions(&self, conditions: NetworkConditions) {
         if let Self::Fast(_, members) = self {
-            members.set_stormy(conditions.loss > STORM_LOSS);
+            members.set_lossy(conditions.loss > STORM_LOSS);
         }
         self.network_faults(|network_faults| network_faults.set_conditions(conditions));
     }
 
-    /// Connections that are open at either end; 0 at full depth, which carries packets.
+    /// Returns the number of connections open at either end. Always 0 with `Depth::Full`, which
+    /// tracks only packets.
     #[must_use]
     pub fn connections(&self) -> usize {
         match self {
@@ -137,7 +141,7 @@ impl Fabric {
         }
     }
 
-    /// Packets or messages that were sent, and how many of them were lost.
+    /// Returns the numbers of sent and lost packets or messages.
     #[must_use]
     pub fn counts(&self) -> (u64, u64) {
         self.network_faults(|network_faults| (network_faults.sent, network_faults.lost))

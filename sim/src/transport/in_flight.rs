@@ -1,4 +1,4 @@
-//! Messages or packets on their way, in the order of arrival, then of sending.
+//! Queue of in-flight messages or packets, ordered by arrival time and then by send order.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -39,25 +39,26 @@ impl<T> InFlightQueue<T> {
         Self { heap: BinaryHeap::new(), sent: 0 }
     }
 
-    /// Send an item that arrives at this time.
+    /// Schedules `item` to arrive at time `at`.
     pub(crate) fn send(&mut self, at: Instant, item: T) {
         self.sent += 1;
         self.heap.push(Reverse(InFlight { at, number: self.sent, item }));
     }
 
-    /// When the next item arrives.
+    /// Returns the arrival time of the next item.
     pub(crate) fn next_at(&self) -> Option<Instant> {
         self.heap.peek().map(|Reverse(in_flight)| in_flight.at)
     }
 
-    /// Take the next item that has arrived by now.
+    /// Pops the next item if it has arrived by `now`.
     pub(crate) fn arrived(&mut self, now: Instant) -> Option<T> {
         self.next_at().filter(|at| *at <= now)?;
         self.heap.pop().map(|Reverse(in_flight)| in_flight.item)
     }
 }
 
-/// Call `deliver` for ever: whenever `changed` is notified, and at the time that it returned as that of the next arrival.
+/// Calls `deliver` in an endless loop. Between calls, waits until `changed` is notified or the next
+/// arrival time returned by `deliver` is reached.
 pub(crate) async fn deliver_all(changed: &Notify, mut deliver: impl FnMut() -> Option<Instant>) {
     loop {
         match deliver() {
@@ -78,7 +79,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_arrives_at_once_arrives_in_the_order_of_sending() {
+    async fn simultaneous_arrivals_keep_send_order() {
         let (now, later) = (Instant::now(), Instant::now() + Duration::from_secs(1));
         let mut in_flight = InFlightQueue::new();
         for (at, item) in [(later, 'c'), (now, 'a'), (now, 'b')] {

@@ -1,6 +1,8 @@
-//! Membership by its contract, in place of gossip, whose cost grows with the square of the nodes: nodes that reach each other
-//! have the same view, changes of a node's entry arrive a few rounds later, and a silent node is declared dead after about
-//! as long as phi-accrual would take. While many packets are lost, live nodes are now and then declared dead by mistake.
+//! A membership model that replaces gossip, whose cost is quadratic in the number of nodes.
+//!
+//! Nodes that can reach each other share one view, and changes to a node's entry take effect in a
+//! later round. An unreachable node is declared dead after roughly the time that phi-accrual
+//! detection takes. Under heavy packet loss, live nodes are occasionally declared dead.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,27 +16,27 @@ use shoal_core::model::{ClusterId, NodeId};
 use shoal_core::task::BoxFuture;
 use shoal_core::time_scale::TimeScale;
 use shoal_net::gossip::{GossipConfig, Member, Membership, View};
-use shoal_net::identity::Credentials;
+use shoal_net::pki::identity::Credentials;
 use tokio::time::Instant;
 
 use crate::transport::links::Links;
 
 const ROUND: Duration = Duration::from_millis(100);
-/// A node without messages for so long is declared dead.
+/// Time without contact after which a node is declared dead.
 const SILENCE: Duration = Duration::from_millis(450);
-/// A mistaken verdict lasts so long.
-const MISTAKE: Duration = Duration::from_millis(300);
-/// Probability of a mistaken verdict in each round with many lost packets.
-const MISTAKES: f64 = 0.01;
+/// How long a live node stays wrongly marked as dead.
+const FALSE_DEATH_DURATION: Duration = Duration::from_millis(300);
+/// Probability per round, under heavy packet loss, that a live node is declared dead.
+const FALSE_DEATH_PROBABILITY: f64 = 0.01;
 
-/// A group of nodes that gossip with each other.
-type Talk = u64;
+/// ID of a group of nodes that can gossip with each other.
+type PartitionId = u64;
 
 struct Process {
-    /// What it says of itself, true or not.
+    /// The entry that the node advertises, which may be false.
     advertised: Member,
     cluster: ClusterId,
-    talk: Talk,
+    gossip_group: PartitionId,
     held: bool,
     view: View,
 }
@@ -42,7 +44,7 @@ struct Process {
 #[derive(Debug, Clone)]
 struct Known {
     member: Member,
-    last_heard: Instant,
+    last_seen: Instant,
 }
 
 struct State {
@@ -50,23 +52,24 @@ struct State {
     links: Links,
     rng: ChaCha8Rng,
     processes: BTreeMap<SocketAddr, Process>,
-    /// The members that each group knows.
-    known: BTreeMap<Talk, BTreeMap<NodeId, Known>>,
-    /// The views of the last round.
-    views: BTreeMap<Talk, View>,
-    mistakes: BTreeMap<NodeId, Instant>,
-    stormy: bool,
-    talks: Talk,
+    /// The members known to each group.
+    known: BTreeMap<PartitionId, BTreeMap<NodeId, Known>>,
+    /// Each group's view from the previous round.
+    views: BTreeMap<PartitionId, View>,
+    false_deaths: BTreeMap<NodeId, Instant>,
+    is_lossy: bool,
+    partition: PartitionId,
     network_faults: u64,
     dirty: bool,
 }
 
-/// The membership of one simulation. Cheap to clone.
+/// The membership model of one simulation. Cheap to clone.
 #[derive(Clone)]
 pub struct Members(Arc<Mutex<State>>);
 
 impl Members {
-    /// Membership over the network of these links. Must be made inside the runtime.
+    /// Creates a model that follows the reachability of `links`. Must be called inside the Tokio
+    /// runtime.
     #[must_use]
     pub fn new(seed: u64, time_scale: TimeScale, links: Links) -> Self {
         let state = State {
@@ -76,9 +79,9 @@ impl Members {
             processes: BTreeMap::new(),
             known: BTreeMap::new(),
             views: BTreeMap::new(),
-            mistakes: BTreeMap::new(),
-            stormy: false,
-            talks: 0,
+            false_deaths: BTreeMap::new(),
+            is_lossy: false,
+            partition: 0,
             network_faults: 0,
             dirty: false,
         };
@@ -108,12 +111,12 @@ impl Members {
             forgotten: false,
             role: identity.role,
         };
-        state.talks += 1;
-        let talk = state.talks;
-        let known = Known { member: advertised, last_heard: Instant::now() };
-        state.known.insert(talk, BTreeMap::from([(identity.node_id, known)]));
+        state.partition += 1;
+        let gossip_group = state.partition;
+        let known = Known { member: advertised, last_seen: Instant::now() };
+        state.known.insert(gossip_group, BTreeMap::from([(identity.node_id, known)]));
         let view = View::from([advertised]);
-        let process = Process { advertised, cluster: identity.cluster_id, talk, held: false, view };
+        let process = Process { advertised, cluster: identity.cluster_id, gossip_group, held: false, view };
         state.processes.insert(config.addr, process);
         state.dirty = true;
         drop(state);
@@ -125,7 +128,7 @@ impl Members {
         state.dirty |= state.processes.remove(&addr).is_some();
     }
 
-    /// The process at this address is paused, or goes on.
+    /// Marks the process at `addr` as paused or resumed.
     pub fn hold(&self, addr: SocketAddr, held: bool) {
         let mut state = self.lock();
         if let Some(process) = state.processes.get_mut(&addr) {
@@ -134,21 +137,22 @@ impl Members {
         }
     }
 
-    /// The process at this address says that it is elsewhere: all else that it can say of itself is in its certificate.
+    /// Makes the node at `addr` advertise the false address `elsewhere`. It cannot forge its
+    /// identity or role, which come from its certificate.
     pub fn lie(&self, addr: SocketAddr, elsewhere: SocketAddr) {
         if let Some(process) = self.lock().processes.get_mut(&addr) {
             process.advertised.addr = elsewhere;
         }
     }
 
-    /// The process at this address gossips the truth again.
-    pub fn recant(&self, addr: SocketAddr) {
+    /// Makes the node at `addr` advertise its real address again.
+    pub fn restore_address(&self, addr: SocketAddr) {
         self.lie(addr, addr);
     }
 
-    /// Whether so many packets are lost that live nodes are declared dead.
-    pub fn set_stormy(&self, stormy: bool) {
-        self.lock().stormy = stormy;
+    /// Sets whether packet loss is high enough for live nodes to be declared dead.
+    pub fn set_lossy(&self, is_lossy: bool) {
+        self.lock().is_lossy = is_lossy;
     }
 }
 
@@ -160,7 +164,7 @@ async fn rounds(members: Members, time_scale: TimeScale) {
 }
 
 impl State {
-    /// One round of gossip.
+    /// Simulates one round of gossip.
     fn round(&mut self) {
         let now = Instant::now();
         let network_faults = self.links.network_faults(|network_faults| network_faults.version());
@@ -168,17 +172,19 @@ impl State {
             (self.dirty, self.network_faults) = (false, network_faults);
             self.regroup();
         }
-        if self.stormy && self.rng.random_bool(MISTAKES) && !self.processes.is_empty() {
+        if self.is_lossy && self.rng.random_bool(FALSE_DEATH_PROBABILITY) && !self.processes.is_empty() {
             let at = self.rng.random_range(0..self.processes.len());
             if let Some(process) = self.processes.values().nth(at) {
-                self.mistakes.insert(process.advertised.node_id, now + self.time_scale.of(MISTAKE));
+                self.false_deaths
+                    .insert(process.advertised.node_id, now + self.time_scale.of(FALSE_DEATH_DURATION));
             }
         }
-        self.mistakes.retain(|_, until| *until > now);
-        self.talk(now);
+        self.false_deaths.retain(|_, until| *until > now);
+        self.gossip_group(now);
     }
 
-    /// Group the processes that reach each other in both directions. A paused one reaches none.
+    /// Groups the processes that are connected in both directions, directly or through others. A
+    /// paused process is isolated.
     fn regroup(&mut self) {
         let addrs: Vec<(SocketAddr, ClusterId, bool)> =
             self.processes.iter().map(|(addr, p)| (*addr, p.cluster, p.held)).collect();
@@ -210,15 +216,18 @@ impl State {
         }
         let mut known = BTreeMap::new();
         for group in groups {
-            self.talks += 1;
+            self.partition += 1;
             let mut together: BTreeMap<NodeId, Known> = BTreeMap::new();
-            let before: BTreeSet<Talk> =
-                group.iter().filter_map(|at| self.processes.get(&addrs[*at].0)).map(|p| p.talk).collect();
-            for talk in before {
-                for (id, theirs) in self.known.get(&talk).into_iter().flatten() {
+            let before: BTreeSet<PartitionId> = group
+                .iter()
+                .filter_map(|at| self.processes.get(&addrs[*at].0))
+                .map(|p| p.gossip_group)
+                .collect();
+            for gossip_group in before {
+                for (id, theirs) in self.known.get(&gossip_group).into_iter().flatten() {
                     let newer = together.get(id).is_none_or(|ours| {
-                        (ours.member.incarnation, ours.last_heard)
-                            < (theirs.member.incarnation, theirs.last_heard)
+                        (ours.member.incarnation, ours.last_seen)
+                            < (theirs.member.incarnation, theirs.last_seen)
                     });
                     if newer {
                         together.insert(*id, theirs.clone());
@@ -227,40 +236,44 @@ impl State {
             }
             for at in group {
                 if let Some(process) = self.processes.get_mut(&addrs[at].0) {
-                    process.talk = self.talks;
+                    process.gossip_group = self.partition;
                 }
             }
-            known.insert(self.talks, together);
+            known.insert(self.partition, together);
         }
         self.known = known;
     }
 
-    /// Exchange news within each group.
-    fn talk(&mut self, now: Instant) {
+    /// Propagates member entries within each group and updates the views.
+    fn gossip_group(&mut self, now: Instant) {
         for process in self.processes.values() {
-            let Some(known) = self.known.get_mut(&process.talk) else { continue };
+            let Some(known) = self.known.get_mut(&process.gossip_group) else { continue };
             let id = process.advertised.node_id;
             match known.get_mut(&id) {
                 Some(ours) if ours.member.incarnation > process.advertised.incarnation => {}
                 _ => {
-                    known.insert(id, Known { member: process.advertised, last_heard: now });
+                    known.insert(id, Known { member: process.advertised, last_seen: now });
                 }
             }
         }
-        let mut views: BTreeMap<Talk, View> = BTreeMap::new();
-        let (known, mistakes, silence) = (&self.known, &self.mistakes, self.time_scale.of(SILENCE));
+        let mut views: BTreeMap<PartitionId, View> = BTreeMap::new();
+        let (known, false_deaths, silence) = (&self.known, &self.false_deaths, self.time_scale.of(SILENCE));
         for process in self.processes.values_mut() {
-            let view = views.entry(process.talk).or_insert_with(|| {
-                let members = known.get(&process.talk).into_iter().flat_map(BTreeMap::values);
+            let view = views.entry(process.gossip_group).or_insert_with(|| {
+                let members = known.get(&process.gossip_group).into_iter().flat_map(BTreeMap::values);
                 let now: View = members
                     .map(|known| {
-                        let silent = now.duration_since(known.last_heard) > silence;
-                        let alive = !silent && !mistakes.contains_key(&known.member.node_id);
+                        let silent = now.duration_since(known.last_seen) > silence;
+                        let alive = !silent && !false_deaths.contains_key(&known.member.node_id);
                         Member { alive, ..known.member }
                     })
                     .collect();
-                // Reuse the slice of an unchanged view: pointers are cheaper to compare.
-                self.views.get(&process.talk).filter(|before| ***before == *now).cloned().unwrap_or(now)
+                // Reuse the allocation of an unchanged view, because comparing pointers is cheaper.
+                self.views
+                    .get(&process.gossip_group)
+                    .filter(|before| ***before == *now)
+                    .cloned()
+                    .unwrap_or(now)
             });
             process.view = Arc::clone(view);
         }
@@ -293,8 +306,8 @@ impl Membership for Handle {
 mod tests {
     use shoal_core::model::{Role, Timestamp};
     use shoal_net::Identity;
-    use shoal_net::ca::CertificateAuthority;
-    use shoal_net::identity::NodeKey;
+    use shoal_net::pki::ca::CertificateAuthority;
+    use shoal_net::pki::identity::NodeKey;
 
     use super::*;
     use crate::report::trace::Trace;
@@ -306,22 +319,22 @@ mod tests {
     }
 
     fn world() -> World {
-        let links = Links::new(1, TimeScale::USUAL, Trace::new(false));
-        World { members: Members::new(2, TimeScale::USUAL, links.clone()), links }
+        let links = Links::new(1, TimeScale::DEFAULT, Trace::new(false));
+        World { members: Members::new(2, TimeScale::DEFAULT, links.clone()), links }
     }
 
     fn join(world: &World, number: usize, incarnation: u64) -> Arc<dyn Membership> {
         let cluster_id = ClusterId::from_u128(1);
         let (now, until) = (Timestamp(1_800_000_000_000), Timestamp(1_900_000_000_000));
-        let authority = CertificateAuthority::create(cluster_id, now, until).unwrap();
+        let ca = CertificateAuthority::create(cluster_id, now, until).unwrap();
         let (node_id, role) = (NodeId::from_u128(number as u128), Role::Worker);
         let key = NodeKey::generate().unwrap();
         let identity = Identity { node_id, role, cluster_id, as_of: 1 };
-        let certificate = authority.sign(&key.csr().unwrap(), &identity, now, until).unwrap();
-        let credentials = Credentials::new(key, certificate, authority.to_root_ca().cert_der).unwrap();
+        let certificate = ca.sign(&key.csr().unwrap(), &identity, now, until).unwrap();
+        let credentials = Credentials::new(key, certificate, ca.to_root_ca().cert_der).unwrap();
         world.members.join(&GossipConfig {
-            every: shoal_net::gossip::GOSSIP_EVERY,
-            time_scale: TimeScale::USUAL,
+            every: shoal_net::gossip::GOSSIP_INTERVAL,
+            time_scale: TimeScale::DEFAULT,
             credentials: Arc::new(credentials),
             incarnation,
             addr: address(number),
@@ -338,19 +351,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn all_who_reach_each_other_know_the_same() {
+    async fn connected_nodes_share_one_view() {
         let world = world();
         let all: Vec<_> = (1..=3).map(|number| join(&world, number, 1)).collect();
         world.members.lie(address(1), address(9));
         rounds(3).await;
         for member in &all {
             assert_eq!(alive(member), [1, 2, 3]);
-            assert_eq!(member.view()[0].addr, address(9), "what a node says of itself is heard");
+            assert_eq!(member.view()[0].addr, address(9), "the node's advertised address is propagated");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_silent_are_dead_and_come_back_with_a_newer_incarnation() {
+    async fn dead_node_is_alive_again_after_restart() {
         let world = world();
         let one = join(&world, 1, 1);
         let _two = join(&world, 2, 1);
@@ -360,7 +373,7 @@ mod tests {
         assert_eq!(alive(&one), [1, 2], "not yet");
         rounds(6).await;
         assert_eq!(alive(&one), [1]);
-        assert_eq!(one.view().len(), 2, "the dead are known");
+        assert_eq!(one.view().len(), 2, "dead members remain known");
         let _two = join(&world, 2, 2);
         rounds(3).await;
         assert_eq!(alive(&one), [1, 2]);
@@ -368,7 +381,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn both_sides_of_a_split_take_each_other_for_dead_until_it_heals() {
+    async fn partitioned_nodes_appear_dead_until_healed() {
         let world = world();
         let all: Vec<_> = (1..=3).map(|number| join(&world, number, 1)).collect();
         rounds(3).await;
@@ -381,7 +394,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn two_that_reach_a_third_know_each_other_through_it() {
+    async fn indirectly_connected_nodes_stay_alive() {
         let world = world();
         let all: Vec<_> = (1..=3).map(|number| join(&world, number, 1)).collect();
         world.links.network_faults(|network_faults| network_faults.set_blocked(ip(1), ip(2), true));

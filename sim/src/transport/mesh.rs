@@ -1,5 +1,6 @@
-//! A host's part of a simulated mesh: it chooses backends as the real one does, but carries no bytes: a connection is a count
-//! that goes up and, later, down. This shows which tasks get traffic, and whether a task is stopped while it has some.
+//! A host's simulated routing mesh. It selects backends like the real mesh but only counts
+//! connections instead of carrying data. This shows which tasks receive traffic and whether a task
+//! is stopped with connections open.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +10,7 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::mesh::{Mesh, MeshFactory};
-use shoal_core::mesh::{Load, Options, Route, RouteOwner, Routes, choose};
+use shoal_core::mesh::{Load, Options, Route, RouteOwner, Routes, SelectionCause, choose};
 use shoal_core::model::{NodeId, Task, TaskId};
 use shoal_core::task::BoxFuture;
 use shoal_core::time_scale::TimeScale;
@@ -21,10 +22,10 @@ use tokio::time::Instant;
 
 use crate::engine::containers::Engine;
 
-/// Shortest and longest interval between two connections.
-const ASK_EVERY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_millis(1_800));
-/// Shortest and longest duration of a connection.
-const LASTS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(4_000));
+/// Minimum and maximum interval between client connections.
+const REQUEST_INTERVAL: (Duration, Duration) = (Duration::from_millis(200), Duration::from_millis(1_800));
+/// Minimum and maximum duration of a connection.
+const CONNECTION_DURATION: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(4_000));
 
 #[derive(Default)]
 struct MeshState {
@@ -37,7 +38,7 @@ struct MeshState {
     stopped: bool,
 }
 
-/// The mesh of one node's life.
+/// The simulated mesh of one node process. A restart creates a new one.
 #[derive(Clone, Default)]
 pub struct SimMesh {
     inner: Arc<Mutex<MeshState>>,
@@ -54,7 +55,8 @@ impl SimMesh {
         self.lock().node
     }
 
-    /// Whether it still takes connections: the process may outlive its node's membership.
+    /// Returns whether the mesh accepts connections. It can stop while the process keeps running,
+    /// after the node has left the cluster.
     fn is_up(&self) -> bool {
         !self.lock().stopped
     }
@@ -64,13 +66,13 @@ impl SimMesh {
         self.lock().routes.values().cloned().collect()
     }
 
-    /// What was found broken, since the last time.
+    /// Returns the violations found since the last call.
     #[must_use]
-    pub fn take_broken(&self) -> Vec<String> {
+    pub fn take_violations(&self) -> Vec<String> {
         std::mem::take(&mut self.lock().broken)
     }
 
-    /// Open a connection to a task. False while the task drains.
+    /// Opens a connection to a task. Returns false if the task is draining.
     fn enter(&self, task: TaskId) -> bool {
         let mut inner = self.lock();
         if inner.draining.contains_key(&task) {
@@ -92,20 +94,21 @@ impl SimMesh {
         self.fewer.notify_waiters();
     }
 
-    /// The engine is asked to stop a task.
+    /// Records a violation if the task was not drained, or still has open connections before its
+    /// drain timeout. Called when the engine stops a task.
     pub fn stops(&self, task: TaskId) {
         let mut inner = self.lock();
         let open = inner.open.get(&task).copied().unwrap_or_default();
         let most = inner.options.get(&task).copied().unwrap_or_default().drain;
         let since = inner.draining.get(&task).copied();
         let reason = match since {
-            None => Some("nobody let its traffic end".to_owned()),
+            None => Some("its connections were not drained".to_owned()),
             Some(since) if open > 0 && since.elapsed() < most => Some(format!("it has {open} connections")),
             Some(_) => None,
         };
         let node = inner.node;
         inner.broken.extend(
-            reason.map(|reason| format!("task {task} on node {node} is asked to stop, and {reason}")),
+            reason.map(|reason| format!("task {task} on node {node} is being stopped, but {reason}")),
         );
     }
 }
@@ -113,8 +116,8 @@ impl SimMesh {
 impl Mesh for SimMesh {
     fn set_routes(&self, routes: Routes) {
         let mut inner = self.lock();
-        let changes = routes.take_into(&mut inner.routes).into_iter();
-        for change in changes.filter(|change| !change.is_of_hostname()) {
+        let changes = routes.apply_to(&mut inner.routes).into_iter();
+        for change in changes.filter(|change| !change.is_hostname_route()) {
             let options: Vec<_> = change.options_on(inner.node).collect();
             inner.options.extend(options);
         }
@@ -160,18 +163,18 @@ impl Mesh for SimMesh {
     }
 }
 
-/// The mesh of a host's node while it is up.
+/// Holds a host's mesh while its node is up.
 #[derive(Clone, Default)]
 pub struct Slot(Arc<Mutex<Option<SimMesh>>>);
 
 impl Slot {
-    /// `None` while the node is down.
+    /// Returns the mesh, or `None` while the node is down.
     #[must_use]
     pub fn get(&self) -> Option<SimMesh> {
         self.0.lock().clone()
     }
 
-    /// The node is gone, and all of its connections.
+    /// Drops the mesh and its connections when the node goes down.
     pub fn clear(&self) {
         *self.0.lock() = None;
     }
@@ -188,39 +191,42 @@ impl Slot {
     }
 }
 
-/// A host as clients see it.
+/// A host through which clients can connect to services.
 #[derive(Clone)]
-pub struct Door {
+pub struct Ingress {
     pub mesh: Slot,
     pub engine: Engine,
 }
 
 /// Clients that connect to any service through any host.
 pub struct Clients {
-    doors: Vec<Door>,
+    ingresses: Vec<Ingress>,
     rng: ChaCha8Rng,
     time_scale: TimeScale,
-    /// Connections made, and those that no task took.
+    /// Counts of successful connections and of connections that no task accepted.
     pub tally: [u64; 2],
 }
 
 impl Clients {
     #[must_use]
-    pub fn new(doors: Vec<Door>, seed: u64, time_scale: TimeScale) -> Self {
-        Self { doors, rng: ChaCha8Rng::seed_from_u64(seed), time_scale, tally: [0; 2] }
+    pub fn new(ingresses: Vec<Ingress>, seed: u64, time_scale: TimeScale) -> Self {
+        Self { ingresses, rng: ChaCha8Rng::seed_from_u64(seed), time_scale, tally: [0; 2] }
     }
 
-    /// Time until the next connection.
+    /// Samples the delay before the next connection.
     pub fn pause(&mut self) -> Duration {
-        let pause = self.rng.random_range(ASK_EVERY.0..ASK_EVERY.1);
+        let pause = self.rng.random_range(REQUEST_INTERVAL.0..REQUEST_INTERVAL.1);
         self.time_scale.of(pause)
     }
 
-    /// Open one connection. Returns violations.
+    /// Opens one connection to a random service. Returns any violations.
     pub fn ask(&mut self) -> Vec<String> {
-        let at = self.rng.random_range(0..self.doors.len());
-        let (turn, lasts) = (self.rng.random_range(0..1_000), self.rng.random_range(LASTS.0..LASTS.1));
-        let Some(mesh) = self.doors[at].mesh.get().filter(SimMesh::is_up) else { return Vec::new() };
+        let at = self.rng.random_range(0..self.ingresses.len());
+        let (turn, lasts) = (
+            self.rng.random_range(0..1_000),
+            self.rng.random_range(CONNECTION_DURATION.0..CONNECTION_DURATION.1),
+        );
+        let Some(mesh) = self.ingresses[at].mesh.get().filter(SimMesh::is_up) else { return Vec::new() };
         let routes = mesh.routes();
         if routes.is_empty() {
             return Vec::new();
@@ -233,24 +239,24 @@ impl Clients {
                 failed: false,
                 tried: tried.contains(&backend.task),
             };
-            let Some(backend) = choose(&route.backends, load, mesh.node(), turn) else {
+            let Some(backend) = choose(route, load, mesh.node(), SelectionCause::New(turn)) else {
                 self.tally[1] += 1;
                 return Vec::new();
             };
             tried.insert(backend.task);
-            let there = self.doors.iter().find_map(|door| {
-                let mesh = door.mesh.get().filter(|mesh| mesh.node() == backend.node && mesh.is_up())?;
-                Some((mesh, &door.engine))
+            let there = self.ingresses.iter().find_map(|ingress| {
+                let mesh = ingress.mesh.get().filter(|mesh| mesh.node() == backend.node && mesh.is_up())?;
+                Some((mesh, &ingress.engine))
             });
             let Some((there, engine)) = there else { continue };
-            if !engine.serves(backend.task) || !there.enter(backend.task) {
+            if !engine.is_serving(backend.task) || !there.enter(backend.task) {
                 if engine.is_unready(backend.task) {
-                    return vec![format!("task {} is given traffic, and was not started yet", backend.task)];
+                    return vec![format!("task {} received traffic before it started", backend.task)];
                 }
                 continue;
             }
             if engine.is_unready(backend.task) {
-                return vec![format!("task {} is given traffic, and was never healthy yet", backend.task)];
+                return vec![format!("task {} received traffic before it was healthy", backend.task)];
             }
             self.tally[0] += 1;
             let task = backend.task;
@@ -270,17 +276,17 @@ mod tests {
     const TASK: TaskId = TaskId::from_u128(7);
 
     #[tokio::test(start_paused = true)]
-    async fn a_stop_during_traffic_is_found() {
+    async fn stopping_undrained_task_is_reported() {
         let mesh = SimMesh::default();
         assert!(mesh.enter(TASK));
         mesh.stops(TASK);
-        assert!(mesh.take_broken()[0].contains("nobody let its traffic end"));
+        assert!(mesh.take_violations()[0].contains("its connections were not drained"));
         mesh.lock().draining.insert(TASK, Instant::now());
         mesh.stops(TASK);
-        assert!(mesh.take_broken()[0].contains("it has 1 connections"));
-        assert!(!mesh.enter(TASK), "it drains, and was let in");
+        assert!(mesh.take_violations()[0].contains("it has 1 connections"));
+        assert!(!mesh.enter(TASK), "a draining task accepted a connection");
         mesh.leave(TASK);
         mesh.stops(TASK);
-        assert!(mesh.take_broken().is_empty());
+        assert!(mesh.take_violations().is_empty());
     }
 }

@@ -1,5 +1,5 @@
-//! The network between hosts, for packets and for messages: latency, loss, duplication, slow and reordering paths, unplugged
-//! hosts, partitions.
+//! Fault model for packets and messages: latency, loss, duplication, slow and reordering paths,
+//! unplugged hosts and partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,10 +9,10 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 
-/// Conditions on all paths. Drawn from the seed, changed by faults.
+/// Conditions that apply to all paths. Initially derived from the seed, then changed by faults.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NetworkConditions {
-    /// Shortest and longest time on the way.
+    /// Minimum and maximum one-way latency.
     pub latency: (Duration, Duration),
     /// Probability that a packet is lost.
     pub loss: f64,
@@ -30,17 +30,17 @@ pub(crate) struct NetworkFaults {
     rng: ChaCha8Rng,
     conditions: NetworkConditions,
     unplugged: BTreeSet<IpAddr>,
-    /// Paths, from and to, on which nothing passes.
+    /// Blocked paths, as `(from, to)`.
     blocked: BTreeSet<(IpAddr, IpAddr)>,
-    /// Paths on which everything takes so much longer.
-    clogged: BTreeMap<(IpAddr, IpAddr), Duration>,
-    /// Paths on which some packets take up to so much longer, and are overtaken.
-    shuffled: BTreeMap<(IpAddr, IpAddr), Duration>,
-    /// A generator of its own: packets on other paths do not depend on shuffled ones.
+    /// Fixed extra latency, by path.
+    extra_latency: BTreeMap<(IpAddr, IpAddr), Duration>,
+    /// Maximum random extra latency, by path. The variation causes packets to be reordered.
+    jitter: BTreeMap<(IpAddr, IpAddr), Duration>,
+    /// Separate RNG for reordering, so that it does not affect packets on other paths.
     shuffle: ChaCha8Rng,
-    /// Addresses by side; no packet crosses sides. Empty: no partition.
+    /// Partition side of each address. No packet crosses sides. Empty if there is no partition.
     sides: BTreeMap<IpAddr, u8>,
-    /// Counts up with each change of what can reach what.
+    /// Incremented whenever reachability changes.
     version: u64,
     pub(crate) sent: u64,
     pub(crate) lost: u64,
@@ -53,8 +53,8 @@ impl NetworkFaults {
             conditions: NetworkConditions::default(),
             unplugged: BTreeSet::new(),
             blocked: BTreeSet::new(),
-            clogged: BTreeMap::new(),
-            shuffled: BTreeMap::new(),
+            extra_latency: BTreeMap::new(),
+            jitter: BTreeMap::new(),
             shuffle: ChaCha8Rng::seed_from_u64(seed ^ 0x5fff),
             sides: BTreeMap::new(),
             version: 0,
@@ -85,25 +85,25 @@ impl NetworkFaults {
         }
     }
 
-    /// Nothing passes between the two in either way, or all does.
-    pub(crate) fn set_apart(&mut self, (one, other): (IpAddr, IpAddr), apart: bool) {
+    /// Blocks or unblocks both directions between two hosts.
+    pub(crate) fn set_partitioned(&mut self, (one, other): (IpAddr, IpAddr), apart: bool) {
         self.set_blocked(one, other, apart);
         self.set_blocked(other, one, apart);
     }
 
-    pub(crate) fn set_clogged(&mut self, from: IpAddr, to: IpAddr, by: Duration) {
+    pub(crate) fn set_extra_latency(&mut self, from: IpAddr, to: IpAddr, by: Duration) {
         if by.is_zero() {
-            self.clogged.remove(&(from, to));
+            self.extra_latency.remove(&(from, to));
         } else {
-            self.clogged.insert((from, to), by);
+            self.extra_latency.insert((from, to), by);
         }
     }
 
-    pub(crate) fn set_shuffled(&mut self, from: IpAddr, to: IpAddr, by: Duration) {
+    pub(crate) fn set_jitter(&mut self, from: IpAddr, to: IpAddr, by: Duration) {
         if by.is_zero() {
-            self.shuffled.remove(&(from, to));
+            self.jitter.remove(&(from, to));
         } else {
-            self.shuffled.insert((from, to), by);
+            self.jitter.insert((from, to), by);
         }
     }
 
@@ -112,17 +112,17 @@ impl NetworkFaults {
         self.sides = left.iter().map(|host| (*host, 1)).collect();
     }
 
-    /// Counts up with each change of what can reach what.
+    /// Returns a counter that is incremented whenever reachability changes.
     pub(crate) const fn version(&self) -> u64 {
         self.version
     }
 
-    /// Whether nothing is cut.
+    /// Returns whether the network is fully connected.
     pub(crate) fn whole(&self) -> bool {
         self.unplugged.is_empty() && self.blocked.is_empty() && self.sides.is_empty()
     }
 
-    /// Whether nothing passes from one to the other.
+    /// Returns whether traffic from `from` to `to` is blocked.
     pub(crate) fn cut(&self, from: IpAddr, to: IpAddr) -> bool {
         from != to
             && !self.whole()
@@ -132,25 +132,26 @@ impl NetworkFaults {
                 || self.sides.get(&from) != self.sides.get(&to))
     }
 
-    /// Draw the latency of one packet.
+    /// Samples the latency of one packet.
     pub(crate) fn latency(&mut self, from: IpAddr, to: IpAddr) -> Duration {
         let (least, most) = self.conditions.latency;
-        let clogged = if self.clogged.is_empty() { None } else { self.clogged.get(&(from, to)).copied() };
-        self.rng.random_range(least..=most) + clogged.unwrap_or_default() + self.held_up(from, to)
+        let extra_latency =
+            if self.extra_latency.is_empty() { None } else { self.extra_latency.get(&(from, to)).copied() };
+        self.rng.random_range(least..=most) + extra_latency.unwrap_or_default() + self.sample_jitter(from, to)
     }
 
-    /// Draw the extra latency on a shuffled path: every other packet has none.
-    fn held_up(&mut self, from: IpAddr, to: IpAddr) -> Duration {
-        let most = if self.shuffled.is_empty() { None } else { self.shuffled.get(&(from, to)).copied() };
+    /// Samples the extra latency on a reordering path. It is zero for about half of the packets.
+    fn sample_jitter(&mut self, from: IpAddr, to: IpAddr) -> Duration {
+        let most = if self.jitter.is_empty() { None } else { self.jitter.get(&(from, to)).copied() };
         match most {
             Some(most) if self.shuffle.random_bool(0.5) => self.shuffle.random_range(Duration::ZERO..=most),
             _ => Duration::ZERO,
         }
     }
 
-    /// Draw whether the next packet is lost, and whether it arrives twice. Both are always drawn, so that later random numbers
-    /// do not depend on the conditions.
-    pub(crate) fn mishap(&mut self) -> (bool, bool) {
+    /// Samples whether the next packet is lost and whether it is duplicated. Always consumes two
+    /// random numbers, so that later ones do not depend on the conditions.
+    pub(crate) fn sample_loss_and_duplication(&mut self) -> (bool, bool) {
         let (lost, twice) = (self.rng.random::<f64>(), self.rng.random::<f64>());
         (lost < self.conditions.loss, twice < self.conditions.duplication)
     }
@@ -162,7 +163,7 @@ mod tests {
     use crate::runner::host::ip;
 
     #[test]
-    fn a_cut_is_what_was_cut_and_nothing_else() {
+    fn faults_cut_only_the_affected_paths() {
         let mut network_faults = NetworkFaults::new(1);
         let (a, b, c) = (ip(1), ip(2), ip(3));
         assert!(network_faults.whole() && !network_faults.cut(a, b));
@@ -179,31 +180,33 @@ mod tests {
     }
 
     #[test]
-    fn a_clogged_path_is_slow_in_one_direction() {
+    fn one_way_delay_does_not_slow_reverse_path() {
         let mut network_faults = NetworkFaults::new(1);
-        network_faults.set_clogged(ip(1), ip(2), Duration::from_secs(2));
+        network_faults.set_extra_latency(ip(1), ip(2), Duration::from_secs(2));
         assert!(network_faults.latency(ip(1), ip(2)) >= Duration::from_secs(2));
         assert!(network_faults.latency(ip(2), ip(1)) < Duration::from_secs(1));
     }
 
     #[test]
-    fn on_a_shuffled_path_packets_are_overtaken_and_none_is_lost() {
+    fn reordering_path_varies_latency_without_loss() {
         let mut network_faults = NetworkFaults::new(1);
         let by = Duration::from_millis(500);
-        network_faults.set_shuffled(ip(1), ip(2), by);
+        network_faults.set_jitter(ip(1), ip(2), by);
         let takes: Vec<Duration> = (0..100).map(|_| network_faults.latency(ip(1), ip(2))).collect();
         let (quick, slow) = (Duration::from_millis(2), Duration::from_millis(250));
         assert!(takes.iter().any(|time| *time <= quick) && takes.iter().any(|time| *time > slow));
-        assert!(takes.iter().all(|time| *time <= quick + by) && !network_faults.mishap().0);
+        assert!(
+            takes.iter().all(|time| *time <= quick + by) && !network_faults.sample_loss_and_duplication().0
+        );
         assert!(network_faults.latency(ip(2), ip(1)) <= quick);
-        network_faults.set_shuffled(ip(1), ip(2), Duration::ZERO);
+        network_faults.set_jitter(ip(1), ip(2), Duration::ZERO);
         assert!((0..100).all(|_| network_faults.latency(ip(1), ip(2)) <= quick));
     }
 
     #[test]
-    fn a_shuffled_path_does_not_change_other_latencies() {
+    fn reordering_path_does_not_affect_other_paths() {
         let (mut one, mut other) = (NetworkFaults::new(1), NetworkFaults::new(1));
-        one.set_shuffled(ip(1), ip(2), Duration::from_secs(1));
+        one.set_jitter(ip(1), ip(2), Duration::from_secs(1));
         for _ in 0..10 {
             let _ = (one.latency(ip(1), ip(2)), other.latency(ip(1), ip(2)));
         }

@@ -1,4 +1,4 @@
-//! The network of full depth: UDP datagrams over the simulated network.
+//! Simulated UDP network for `Depth::Full`.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -18,7 +18,7 @@ use crate::report::trace::Trace;
 use crate::transport::in_flight::{self, InFlightQueue};
 use crate::transport::network_faults::NetworkFaults;
 
-/// Packets that wait at a socket at most; more are lost, as in a kernel.
+/// Capacity of a socket's receive queue. Further packets are dropped, as in a kernel.
 const SOCKET_PACKETS_MAX: usize = 4096;
 
 struct Packet {
@@ -27,7 +27,7 @@ struct Packet {
     ecn: Option<EcnCodepoint>,
 }
 
-struct Flying {
+struct InFlightItem {
     sent: Instant,
     to: SocketAddr,
     packet: Packet,
@@ -35,14 +35,15 @@ struct Flying {
 
 #[derive(Default)]
 struct Port {
-    /// Number of the binding: sockets of earlier ones at the same address are closed.
+    /// Generation of this binding. Sockets from earlier bindings of the address are treated as
+    /// closed.
     number: u64,
     queue: VecDeque<Packet>,
     wakers: Vec<Waker>,
 }
 
 struct NetworkState {
-    flying: InFlightQueue<Flying>,
+    in_flight: InFlightQueue<InFlightItem>,
     number: u64,
     ports: BTreeMap<SocketAddr, Port>,
     network_faults: NetworkFaults,
@@ -57,11 +58,11 @@ pub struct Network {
 }
 
 impl Network {
-    /// A network that follows from the seed. Must be made inside the runtime.
+    /// Creates a network that is deterministic for `seed`. Must be called inside the Tokio runtime.
     #[must_use]
     pub fn new(seed: u64, trace: Trace) -> Self {
         let inner = NetworkState {
-            flying: InFlightQueue::new(),
+            in_flight: InFlightQueue::new(),
             number: 0,
             ports: BTreeMap::new(),
             network_faults: NetworkFaults::new(seed),
@@ -90,7 +91,7 @@ impl Network {
         Arc::new(Socket { network: self.clone(), addr, number })
     }
 
-    /// Nothing is delivered to this address any more.
+    /// Stops delivering packets to `addr`.
     pub fn unbind(&self, addr: SocketAddr) {
         self.lock().ports.remove(&addr);
     }
@@ -99,7 +100,7 @@ impl Network {
         let mut inner = self.lock();
         let sent = Instant::now();
         inner.network_faults.sent += 1;
-        let (lost, twice) = inner.network_faults.mishap();
+        let (lost, twice) = inner.network_faults.sample_loss_and_duplication();
         for copy in 0..if twice { 2 } else { 1 } {
             let latency = inner.network_faults.latency(from.ip(), to.ip());
             if lost && copy == 0 {
@@ -108,32 +109,32 @@ impl Network {
                 continue;
             }
             let packet = Packet { from, bytes: bytes.to_vec(), ecn };
-            inner.flying.send(sent + latency, Flying { sent, to, packet });
+            inner.in_flight.send(sent + latency, InFlightItem { sent, to, packet });
         }
         drop(inner);
         self.changed.notify_one();
     }
 
-    /// Deliver the packets that have arrived. Returns when the next one does.
+    /// Delivers all due packets. Returns the arrival time of the next one.
     fn deliver(&self) -> Option<Instant> {
         let now = Instant::now();
         let mut wakers = Vec::new();
         let mut inner = self.lock();
-        while let Some(flying) = inner.flying.arrived(now) {
-            let (from, to) = (flying.packet.from.ip(), flying.to.ip());
+        while let Some(in_flight) = inner.in_flight.arrived(now) {
+            let (from, to) = (in_flight.packet.from.ip(), in_flight.to.ip());
             let there = !inner.network_faults.cut(from, to)
-                && inner.ports.get(&flying.to).is_some_and(|p| p.queue.len() < SOCKET_PACKETS_MAX);
-            self.trace.message("packet", from, to, &flying.packet.bytes, flying.sent, !there);
+                && inner.ports.get(&in_flight.to).is_some_and(|p| p.queue.len() < SOCKET_PACKETS_MAX);
+            self.trace.message("packet", from, to, &in_flight.packet.bytes, in_flight.sent, !there);
             if !there {
                 inner.network_faults.lost += 1;
                 continue;
             }
-            if let Some(port) = inner.ports.get_mut(&flying.to) {
-                port.queue.push_back(flying.packet);
+            if let Some(port) = inner.ports.get_mut(&in_flight.to) {
+                port.queue.push_back(in_flight.packet);
                 wakers.append(&mut port.wakers);
             }
         }
-        let next = inner.flying.next_at();
+        let next = inner.in_flight.next_at();
         drop(inner);
         wakers.into_iter().for_each(Waker::wake);
         next
@@ -147,7 +148,7 @@ struct Socket {
 }
 
 impl NetworkState {
-    /// The port of this binding, if it was not closed or bound anew.
+    /// Returns the port of this binding, unless the address was unbound or rebound.
     fn port(&mut self, addr: SocketAddr, number: u64) -> Option<&mut Port> {
         self.ports.get_mut(&addr).filter(|port| port.number == number)
     }

@@ -1,32 +1,35 @@
-//! Services with volumes or a failure policy. Each has a fixed name, so that it can be removed and
-//! deployed again.
+//! Simulated applications: services with volumes or a failure policy. Each has a fixed name, so
+//! that it can be removed and deployed again.
 //!
-//! A container states what it expects of the cluster in its mount paths and its environment. The
-//! checkers read these markers instead of asking the code under test.
+//! A container's mount paths and environment variables mark the guarantees that it expects. The
+//! checkers read these markers, so they do not depend on the code under test.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use shoal_core::failure_policy::{AT_MOST_ONE_LABEL, DELAY_LABEL};
+use shoal_core::labels::{AT_MOST_ONE, FAILURE_DELAY, VOLUME_DISPOSABLE};
 use shoal_core::model::{ContainerSpec, Mount, MountKind};
-use shoal_core::storage::DISPOSABLE_LABEL;
 
 /// Mount path of a volume that belongs to one slot. The task must always find the same data there.
 pub const DATA_PATH: &str = "/data";
-/// Mount path of a volume that several replicas share with its owner, while there is one.
+/// Mount path of a volume that several replicas share with the service that owns it, if that
+/// service exists.
 pub const SHARED_PATH: &str = "/shared";
 /// Mount path of a host directory.
 pub const BIND_PATH: &str = "/uploads";
 const CACHE_PATH: &str = "/cache";
 
-/// Environment entry of a container that may overlap with its replacement during an update.
+/// Environment variable that marks a container that may overlap with its replacement during an
+/// update.
 pub const START_FIRST_ENV: &str = "START_FIRST=1";
-/// Environment entry of a container that must never overlap with another one of its slot.
+/// Environment variable that marks a container that must never run alongside another one in the
+/// same slot.
 pub const AT_MOST_ONE_ENV: &str = "AT_MOST_ONE=1";
 
-/// Exists on one host before the cluster is formed.
+/// Name of a volume that exists on one host before the cluster is formed.
 pub const LEGACY_VOLUME: &str = "legacy";
-/// Exists on two hosts before the cluster is formed, so an operator has to choose.
+/// Name of a volume that exists on two hosts before the cluster is formed, so an operator has to
+/// choose a copy.
 pub const TWIN_VOLUME: &str = "twin";
 pub const DB_VOLUME: &str = "db";
 
@@ -50,13 +53,13 @@ pub enum App {
     Uploads,
     /// One replica with a disposable volume.
     Cache,
-    /// At-most-one execution with a short delay.
+    /// A service with at-most-one execution and a short failure delay.
     Singleton,
-    /// At-most-one execution with the default delay and a volume.
+    /// A service with at-most-one execution, the default failure delay and a volume.
     Ledger,
-    /// A longer delay than the default.
+    /// A service with a longer than default delay before tasks on a down node are replaced.
     Patient,
-    /// Never replaced while its node is down.
+    /// A service whose tasks are never replaced while their node is down.
     Anchored,
 }
 
@@ -87,7 +90,8 @@ impl App {
         Self::ALL.into_iter().find(|app| app.name() == name)
     }
 
-    /// With more replicas than this, a volume would no longer belong to one slot.
+    /// Returns the maximum replica count. Applications whose volume must belong to a single slot
+    /// are limited to one.
     #[must_use]
     pub const fn replicas_max(self) -> u64 {
         match self {
@@ -116,27 +120,27 @@ impl App {
             Self::Singleton | Self::Patient | Self::Anchored => None,
         });
         let label = match self {
-            Self::Cache => Some((DISPOSABLE_LABEL, "cache")),
-            Self::Singleton => Some((DELAY_LABEL, "2s")),
-            Self::Patient => Some((DELAY_LABEL, "12s")),
-            Self::Anchored => Some((DELAY_LABEL, "never")),
+            Self::Cache => Some((VOLUME_DISPOSABLE.key, "cache")),
+            Self::Singleton => Some((FAILURE_DELAY.key, "2s")),
+            Self::Patient => Some((FAILURE_DELAY.key, "12s")),
+            Self::Anchored => Some((FAILURE_DELAY.key, "never")),
             _ => None,
         };
         labels.extend(label.map(|(key, value)| (key.to_owned(), value.to_owned())));
         if self.is_at_most_one() {
-            labels.insert(AT_MOST_ONE_LABEL.to_owned(), "true".to_owned());
+            labels.insert(AT_MOST_ONE.key.to_owned(), "true".to_owned());
             container.env.push(AT_MOST_ONE_ENV.to_owned());
         }
     }
 }
 
-/// Whether the container mounts something at this path.
+/// Returns whether the container has a mount at `path`.
 #[must_use]
 pub fn mounts_at(container: &ContainerSpec, path: &str) -> bool {
     container.mounts.iter().any(|mount| mount.target == path)
 }
 
-/// Whether a volume may keep the container on one node.
+/// Returns whether the container mounts a volume that may pin it to one node.
 #[must_use]
 pub fn may_be_pinned(container: &ContainerSpec) -> bool {
     mounts_at(container, DATA_PATH) || mounts_at(container, SHARED_PATH)

@@ -1,5 +1,5 @@
-//! Everyone outside the cluster, in tasks of their own: clients with their operations, the operator of the machines, an outsider with
-//! an old token.
+//! Simulated parties outside the cluster, each running in its own task: API clients, the operator
+//! who rejoins lost nodes, and an outsider with a revoked join token.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -25,21 +25,21 @@ use crate::workload::client::{Client, host_of, pick};
 use crate::workload::operations::{Action, Operation};
 use crate::workload::reader::Reader;
 
-/// Operations that run at once; more are skipped.
-const AT_ONCE_MAX: usize = 16;
-const REJOIN_EVERY: Duration = Duration::from_millis(500);
-const JOIN_MAX: Duration = Duration::from_secs(40);
-/// Host number of the outsider with an old token.
+/// Maximum number of concurrent operations. Further ones are skipped.
+const CONCURRENCY_MAX: usize = 16;
+const REJOIN_INTERVAL: Duration = Duration::from_millis(500);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(40);
+/// Host number of the outsider that uses a revoked join token.
 const OUTSIDER: usize = 250;
 
-/// Any of the managers that are up.
+/// Returns a running manager selected by `number`.
 #[must_use]
 pub fn any_manager(nodes: &Nodes, number: u64) -> Option<Node> {
     let managers: Vec<Node> = nodes.borrow().values().filter(|node| node.raft().is_some()).cloned().collect();
     pick(&managers, number).cloned()
 }
 
-/// Run the operations of a plan, each at its time.
+/// Runs each operation of a plan at its scheduled time and waits for all to finish.
 pub async fn run_operations(plan: &Plan, workload: &Workload, formed: Instant, broken: &Cell<bool>) {
     let open = Rc::new(Cell::new(0));
     for operation in &plan.operations {
@@ -47,7 +47,7 @@ pub async fn run_operations(plan: &Plan, workload: &Workload, formed: Instant, b
         if broken.get() {
             break;
         }
-        if open.get() >= AT_ONCE_MAX {
+        if open.get() >= CONCURRENCY_MAX {
             continue;
         }
         open.set(open.get() + 1);
@@ -62,11 +62,11 @@ pub async fn run_operations(plan: &Plan, workload: &Workload, formed: Instant, b
     }
 }
 
-/// What operations and attackers share. Cheap to clone.
+/// State shared by client operations and attackers. Cheap to clone.
 #[derive(Clone)]
 pub struct Workload {
     pub(crate) nodes: Nodes,
-    /// The engines of the hosts, in their order.
+    /// Container engines of the hosts, in host order.
     pub(crate) engines: Rc<[Engine]>,
     newcomers: Newcomers,
     pub(crate) client: Client,
@@ -98,15 +98,18 @@ impl Workload {
         }
     }
 
-    /// What was found broken, since the last time.
+    /// Returns the violations found since the last call.
     #[must_use]
-    pub fn take_broken(&self) -> Vec<String> {
+    pub fn take_violations(&self) -> Vec<String> {
         let mut broken = std::mem::take(&mut *self.broken.borrow_mut());
-        broken.extend(self.client.take_broken().into_iter().map(|violation| format!("people: {violation}")));
+        broken.extend(
+            self.client.take_violations().into_iter().map(|violation| format!("clients: {violation}")),
+        );
         broken
     }
 
-    /// Whether a malicious worker may be interrupting the session of its own node.
+    /// Returns whether an `Action::Lie` attack is running, which may interrupt the session of the
+    /// attacking worker.
     #[must_use]
     pub fn has_liar(&self) -> bool {
         self.liars.get() > 0
@@ -136,11 +139,12 @@ impl Workload {
         }
     }
 
-    /// Let hosts whose node was lost join again, and remove their old nodes from the cluster.
+    /// Rejoins hosts whose node was lost and removes their old nodes from the cluster, until `over`
+    /// is set.
     pub async fn rejoin_newcomers(self, seed: u64, over: Rc<Cell<bool>>) {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         while !over.get() {
-            sleep(self.options.time_scale.of(REJOIN_EVERY)).await;
+            sleep(self.options.time_scale.of(REJOIN_INTERVAL)).await;
             let waiting: Vec<_> = self.newcomers.borrow().iter().map(|(host, n)| (*host, *n)).collect();
             for (host, newcomer) in waiting {
                 let Some(manager) = any_manager(&self.nodes, rng.random()) else { continue };
@@ -161,7 +165,7 @@ impl Workload {
                             self.newcomers.borrow_mut().remove(&host);
                         }
                     }
-                    LocalState::Error => drop(timeout(self.join_max(), node.leave(true)).await),
+                    LocalState::Error => drop(timeout(self.join_timeout(), node.leave(true)).await),
                     LocalState::Inactive => self.join(&node, &manager, newcomer.role).await,
                     LocalState::Active | LocalState::Pending | LocalState::Locked => {}
                 }
@@ -177,7 +181,7 @@ impl Workload {
             Role::Manager => &cluster.tokens.manager,
             Role::Worker => &cluster.tokens.worker,
         };
-        let answer = match timeout(self.join_max(), node.join(joining(through, token))).await {
+        let answer = match timeout(self.join_timeout(), node.join(joining(through, token))).await {
             Ok(Ok(id)) => format!("done: {id}"),
             Ok(Err(error)) => format!("refused: {error}"),
             Err(_) => "unknown".to_owned(),
@@ -185,8 +189,8 @@ impl Workload {
         self.trace.event(EventKind::Person { host: through, text: format!("joins as a {role}"), answer });
     }
 
-    fn join_max(&self) -> Duration {
-        self.options.time_scale.of(JOIN_MAX)
+    fn join_timeout(&self) -> Duration {
+        self.options.time_scale.of(JOIN_TIMEOUT)
     }
 
     fn report(&self, checker: &str, found: Vec<String>) {
@@ -194,7 +198,7 @@ impl Workload {
     }
 
     async fn send_intruder(&self, seed: u64) {
-        // One at a time: they use the same host number.
+        // Only one intruder runs at a time, because all use the same host number.
         if self.intruder_active.replace(true) {
             return;
         }
@@ -206,7 +210,7 @@ impl Workload {
     }
 
     async fn join_with_old_token(&self, through: u64) {
-        let Some(token) = self.client.old_token() else { return };
+        let Some(token) = self.client.revoked_token() else { return };
         let Some(manager) = any_manager(&self.nodes, through) else { return };
         let through = host_of(&manager);
         let (options, fabric) = (&self.options, self.fabric.clone());
@@ -216,11 +220,11 @@ impl Workload {
             return;
         }
         if let Some(node) = host.node().cloned() {
-            let joined = timeout(self.join_max(), node.join(joining(through, &token))).await;
+            let joined = timeout(self.join_timeout(), node.join(joining(through, &token))).await;
             if matches!(joined, Ok(Ok(_))) {
-                self.broken.borrow_mut().push("tokens: a replaced token let somebody in".into());
+                self.broken.borrow_mut().push("tokens: a rotated join token was accepted".into());
             }
-            let text = "joins with a replaced token".to_owned();
+            let text = "joins with a rotated token".to_owned();
             let answer = format!("{joined:?}");
             self.trace.event(EventKind::Person { host: through, text, answer });
         }

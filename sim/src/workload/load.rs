@@ -1,4 +1,5 @@
-//! What clients want of services in the course of time, and what nodes tell of it: sometimes nothing, and sometimes lies.
+//! Simulated client load on services, and the metrics that nodes report for it, which can be
+//! missing or false.
 
 use std::collections::BTreeMap;
 use std::f32::consts::TAU;
@@ -8,52 +9,61 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_actors::figures::GivenFigures;
-use shoal_actors::node::{FigureSource, Measures};
+use shoal_actors::metrics::MetricsCallback;
+use shoal_actors::node::{MetricsConfig, MetricsSource};
 use shoal_actors::task_runner::RunningTask;
-use shoal_core::figures::{Figure, NodeFigures, Sample, TELL_EVERY};
 use shoal_core::heal::Message;
+use shoal_core::metrics::{Metric, NodeMetrics, Sample};
 use shoal_core::model::TaskId;
 use shoal_core::store::State;
 use tokio::time::Instant;
 
-/// The service whose tasks fill their memory within [`LEAK_FILLS`].
+/// Host number of the compromised worker. It reports false traffic for all services and for the
+/// tasks of other nodes, false load for its own task of [`QUIET`], and false errors for its own
+/// task of [`SAME`].
+pub const LYING_HOST: usize = 4;
+const FORGED_RATE: f32 = 1e6;
+/// The service without clients.
+pub const QUIET: &str = "quiet";
+/// The service whose tasks leak memory and reach their limit after [`LEAK_FILL_TIME`].
 pub const LEAKS: &str = "leaks";
-/// The service whose tasks are nearly full from their start, and stay so.
+/// The service whose tasks stay close to their memory limit from the start.
 pub const FULL: &str = "full";
-pub const LEAK_FILLS: Duration = Duration::from_mins(45);
-/// Services that get [`NEW_IMAGE`] at [`RELEASE_AT`]: one fails more often with it, the other as often as before.
+pub const LEAK_FILL_TIME: Duration = Duration::from_mins(45);
+/// The service whose error rate rises when it is updated to [`NEW_IMAGE`] at [`ROLLOUT_AT`].
+/// [`SAME`] gets the same update, but its error rate stays unchanged.
 pub const WORSE: &str = "worse";
 pub const SAME: &str = "same";
 pub const NEW_IMAGE: &str = "image:2";
-pub const RELEASE_AT: Duration = Duration::from_mins(10);
-/// The service that refuses some clients all the time.
+pub const ROLLOUT_AT: Duration = Duration::from_mins(10);
+/// The service that constantly refuses some connections.
 pub const REFUSES: &str = "refuses";
-/// The service that is scaled by the length of a queue, which has work and none by turns of [`QUEUE_TURN`].
+/// The service that scales on a queue length. The queue alternates between busy and empty every
+/// [`QUEUE_TURN`].
 pub const QUEUE: &str = "queue";
 pub const QUEUE_TURN: Duration = Duration::from_mins(20);
-/// The host whose disk fills within [`DISK_FILLS`], and is then emptied.
+/// The host whose disk repeatedly fills up over [`DISK_FILL_TIME`] and is then emptied.
 pub const FILLING_HOST: usize = 5;
-pub const DISK_FILLS: Duration = Duration::from_mins(30);
+pub const DISK_FILL_TIME: Duration = Duration::from_mins(30);
 
-/// Requests a second, by the time since the beginning.
+/// Request rate per second as a function of elapsed time.
 #[derive(Debug, Clone, Copy)]
-pub enum Curve {
+pub enum LoadProfile {
     Steady(f32),
-    /// A sine, as of day and night.
+    /// A sine wave, like a daily traffic cycle.
     Wave {
         mean: f32,
         swing: f32,
         period: Duration,
     },
-    /// Four times as many from a moment on.
+    /// A rate that quadruples at time `at`.
     Leap {
         before: f32,
         at: Duration,
     },
 }
 
-impl Curve {
+impl LoadProfile {
     #[must_use]
     pub fn at(self, time: Duration) -> f32 {
         match self {
@@ -67,79 +77,130 @@ impl Curve {
     }
 }
 
-/// Whether the queue has work, so long after the beginning.
+/// Returns whether the queue has work at the elapsed `time`.
 #[must_use]
 pub const fn has_work(time: Duration) -> bool {
     (time.as_secs() / QUEUE_TURN.as_secs()).is_multiple_of(2)
 }
 
-/// What is wrong with a node's figures.
+/// A fault in a node's metrics reporting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// It tells nothing.
+    /// The node reports no metrics.
     Silent,
-    /// It tells what cannot be.
+    /// The node reports impossible values.
     Absurd,
 }
 
+struct Backend {
+    service: String,
+    /// This task's fraction of the service's requests.
+    share: f32,
+    has_new_image: bool,
+}
+
+impl Backend {
+    /// Adds a false error rate, high enough to trigger a rollback, if the task runs the new image.
+    fn with_forged_errors(&self, sample: Sample) -> Sample {
+        let failing = sample.with(Metric::Responses, FORGED_RATE).with(Metric::Errors, FORGED_RATE);
+        if self.has_new_image { failing } else { sample }
+    }
+}
+
 struct Clients {
-    begun: Instant,
-    /// By service.
-    curves: BTreeMap<String, Curve>,
-    /// By host.
+    started: Instant,
+    /// Load curves by service name.
+    curves: BTreeMap<String, LoadProfile>,
+    /// Active metrics faults by host number.
     faults: BTreeMap<usize, Fault>,
-    /// When each host last told its figures: clients come to those that are up.
-    told: BTreeMap<usize, Instant>,
     /// When each task was first measured.
-    born: BTreeMap<TaskId, Instant>,
-    /// Whether a task of [`WORSE`] runs its new image.
-    is_worse: bool,
-    /// What the addresses of services were told.
+    first_measured_at: BTreeMap<TaskId, Instant>,
+    /// The tasks that receive traffic.
+    backends: BTreeMap<TaskId, Backend>,
+    /// Webhook messages received so far.
     calls: Vec<Message>,
 }
 
 impl Clients {
     fn used(&mut self, task: &RunningTask) -> Sample {
-        let age = self.born.entry(task.id).or_insert_with(Instant::now).elapsed();
+        let age = self.first_measured_at.entry(task.id).or_insert_with(Instant::now).elapsed();
         let part = match task.name.split('.').next() {
-            Some(LEAKS) => age.div_duration_f32(LEAK_FILLS),
+            Some(LEAKS) => age.div_duration_f32(LEAK_FILL_TIME),
             Some(FULL) => 0.95,
             _ => 0.3,
         };
-        Sample::default().with(Figure::Memory, part * task.memory_max as f32)
+        Sample::default().with(Metric::Memory, part * task.memory_max as f32)
+    }
+
+    fn served(&self, task: TaskId, is_lying: bool) -> Sample {
+        let Some(backend) = self.backends.get(&task) else { return Sample::default() };
+        let profile = self.curves.get(&backend.service);
+        let rate = profile.map_or(0.0, |profile| profile.at(self.started.elapsed())) * backend.share;
+        let is_worse = backend.service == WORSE && backend.has_new_image;
+        let sample = Sample::default()
+            .with(Metric::Requests, rate)
+            .with(Metric::Connections, rate / 10.0)
+            .with(Metric::Responses, rate)
+            .with(Metric::Errors, rate * if is_worse { 0.2 } else { 0.03 });
+        match backend.service.as_str() {
+            QUIET if is_lying => sample.with(Metric::Requests, FORGED_RATE),
+            SAME if is_lying => backend.with_forged_errors(sample),
+            _ => sample,
+        }
+    }
+
+    fn report(&mut self, host: usize, running: &[RunningTask]) -> Option<NodeMetrics> {
+        let is_lying = host == LYING_HOST;
+        let mut tasks: BTreeMap<TaskId, Sample> = running
+            .iter()
+            .map(|task| (task.id, self.used(task).or(&self.served(task.id, is_lying))))
+            .collect();
+        let mut traffic = vec![(REFUSES.to_owned(), Sample::default().with(Metric::Refused, 20.0))];
+        if is_lying {
+            let busy = Sample::default().with(Metric::Requests, FORGED_RATE);
+            for (id, backend) in &self.backends {
+                tasks.entry(*id).or_insert_with(|| backend.with_forged_errors(busy));
+                traffic.push((backend.service.clone(), backend.with_forged_errors(busy)));
+            }
+        }
+        let filled = self.started.elapsed().div_duration_f32(DISK_FILL_TIME).fract();
+        let node = match self.faults.get(&host) {
+            Some(Fault::Silent) => return None,
+            Some(Fault::Absurd) => Sample::default().with(Metric::Disk, f32::MAX),
+            None => Sample::default().with(Metric::Disk, if host == FILLING_HOST { filled } else { 0.4 }),
+        };
+        Some(NodeMetrics { node, tasks: tasks.into_iter().collect(), traffic, alerts: Vec::new() })
     }
 }
 
-/// The clients of a simulated cluster. A copy is the same clients.
+/// The simulated client load on a cluster. Clones share the same state.
 #[derive(Clone)]
 pub struct Loads(Arc<Mutex<Clients>>);
 
 impl Loads {
     #[must_use]
-    pub fn new(curves: BTreeMap<String, Curve>, hosts: usize) -> Self {
-        let (faults, told) = (BTreeMap::new(), (1..=hosts).map(|host| (host, Instant::now())).collect());
+    pub fn new(curves: BTreeMap<String, LoadProfile>) -> Self {
         Self(Arc::new(Mutex::new(Clients {
-            begun: Instant::now(),
+            started: Instant::now(),
             curves,
-            faults,
-            told,
-            born: BTreeMap::new(),
-            is_worse: false,
+            faults: BTreeMap::new(),
+            first_measured_at: BTreeMap::new(),
+            backends: BTreeMap::new(),
             calls: Vec::new(),
         })))
     }
 
-    /// How long they have come.
+    /// Returns the time since the load started.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
-        self.0.lock().begun.elapsed()
+        self.0.lock().started.elapsed()
     }
 
-    /// What they want of a service now.
+    /// Returns the current request rate of a service, per second.
     #[must_use]
     pub fn now(&self, service: &str) -> f32 {
         let clients = self.0.lock();
-        clients.curves.get(service).map_or(0.0, |curve| curve.at(clients.begun.elapsed()))
+        clients.curves.get(service).map_or(0.0, |profile| profile.at(clients.started.elapsed()))
     }
 
     pub fn set_fault(&self, host: usize, fault: Option<Fault>) {
@@ -150,66 +211,48 @@ impl Loads {
         }
     }
 
-    /// They are served by the tasks of this state from now on.
+    /// Distributes the load evenly over the healthy running tasks in `state`.
     pub fn follow(&self, state: &State) {
-        let mut tasks = state.tasks().filter(|task| &*task.service_name == WORSE && task.runs_well());
-        self.0.lock().is_worse = tasks.any(|task| task.spec.container.image == NEW_IMAGE);
+        let mut backends = BTreeMap::new();
+        for service in state.services() {
+            let live = state.tasks_of_service(service.id).filter(|task| task.is_live());
+            let running: Vec<_> =
+                live.filter(|task| task.is_running_healthy() && state.is_running(task)).collect();
+            for task in &running {
+                let (service, share) = (service.spec.name.clone(), 1.0 / running.len() as f32);
+                let has_new_image = task.spec.container.image == NEW_IMAGE;
+                backends.insert(task.id, Backend { service, share, has_new_image });
+            }
+        }
+        self.0.lock().backends = backends;
     }
 
-    /// What the addresses of services were told so far.
+    /// Returns the webhook messages received so far.
     #[must_use]
     pub fn calls(&self) -> Vec<Message> {
         self.0.lock().calls.clone()
     }
 
-    /// What a host measures, asks and tells. It keeps its history in this folder.
+    /// Returns a host's simulated metrics source, queue length endpoint and webhook sender. Its
+    /// metrics history is stored in `dir`.
     #[must_use]
-    pub fn measures(&self, host: usize, folder: &Path) -> Measures {
-        let (asked, told) = (self.clone(), self.clone());
-        Measures {
-            source: FigureSource::Given(self.figures(host)),
-            file: folder.join(format!("h{host}")),
-            ask: Arc::new(move |_| {
+    pub fn measures(&self, host: usize, dir: &Path) -> MetricsConfig {
+        let (asked, webhook_load) = (self.clone(), self.clone());
+        MetricsConfig {
+            source: MetricsSource::Callback(self.metrics(host)),
+            file: dir.join(format!("h{host}")),
+            query: Arc::new(move |_, _| {
                 Box::pin(ready(Some(if has_work(asked.elapsed()) { 300.0 } else { 0.0 })))
             }),
-            tell: Arc::new(move |message| {
-                told.0.lock().calls.push(message);
+            send_webhook: Arc::new(move |message, _| {
+                webhook_load.0.lock().calls.push(message);
                 Box::pin(ready(Ok(())))
             }),
         }
     }
 
-    fn figures(&self, host: usize) -> GivenFigures {
+    fn metrics(&self, host: usize) -> MetricsCallback {
         let clients = Arc::clone(&self.0);
-        Arc::new(move |running| {
-            let mut clients = clients.lock();
-            let now = Instant::now();
-            clients.told.insert(host, now);
-            clients.told.retain(|_, told| now.duration_since(*told) < TELL_EVERY * 2);
-            let hosts = clients.told.len() as f32;
-            let is_worse = clients.is_worse;
-            let sample = |name: &str, load: f32| {
-                let load = load / hosts;
-                Sample::default()
-                    .with(Figure::Requests, load)
-                    .with(Figure::Connections, load / 10.0)
-                    .with(Figure::Answers, load)
-                    .with(Figure::Errors, load * if name == WORSE && is_worse { 0.2 } else { 0.03 })
-                    .with(Figure::Refused, if name == REFUSES { load } else { 0.0 })
-            };
-            let time = clients.begun.elapsed();
-            let tasks = running.iter().map(|task| (task.id, clients.used(task))).collect();
-            let disk = if host == FILLING_HOST { time.div_duration_f32(DISK_FILLS).fract() } else { 0.4 };
-            let traffic = clients.curves.iter().map(|(name, curve)| match clients.faults.get(&host) {
-                Some(Fault::Absurd) => (name.clone(), sample(name, f32::MAX)),
-                _ => (name.clone(), sample(name, curve.at(time))),
-            });
-            (clients.faults.get(&host) != Some(&Fault::Silent)).then(|| NodeFigures {
-                traffic: traffic.collect(),
-                tasks,
-                node: Sample::default().with(Figure::Disk, disk),
-                ..NodeFigures::default()
-            })
-        })
+        Arc::new(move |running| clients.lock().report(host, running))
     }
 }

@@ -1,4 +1,4 @@
-//! The clients of the cluster: their operations, and the promises that they were given.
+//! Simulated cluster clients: their operations and the guarantees they check.
 
 pub mod apps;
 pub mod client;

@@ -1,5 +1,5 @@
-//! The operations of clients and their times, drawn before a run begins. A `pick` selects an object, modulo how many there are
-//! by then.
+//! Client operations and their schedule, generated before a run starts. A `pick` field selects an
+//! object, modulo the number of objects that exist when the operation runs.
 
 use std::time::Duration;
 
@@ -12,65 +12,67 @@ use shoal_core::model::{Availability, Role};
 use crate::runner::options::{Options, Profile};
 use crate::workload::apps::App;
 
-/// Replicas of one service at most.
+/// Maximum number of replicas per service.
 pub(crate) const REPLICAS_MAX: u64 = 6;
 
-/// Containers of such an image end with an error soon after their start.
+/// Image prefix of containers that fail shortly after starting.
 pub const CRASHES: &str = "crash:";
 
-/// Operations of [`Action::Unrest`] are rarer than other changes by this.
+/// Mean interval between [`Action::Unrest`] operations, as a multiple of `change_every`.
 const UNREST_EVERY: u32 = 20;
-/// Changes of networks are rarer than other changes by this.
+/// Mean interval between network operations, as a multiple of `change_every`.
 const NETWORKS_EVERY: u32 = 4;
-/// Stacks are deployed or removed more rarely than other changes are made, by this.
+/// Mean interval between stack operations, as a multiple of `change_every`.
 const STACKS_EVERY: u32 = 6;
-/// Managers are locked or unlocked more rarely than other changes are made, by this.
+/// Mean interval between autolock operations, as a multiple of `change_every`.
 const LOCKS_EVERY: u32 = 6;
-/// The root is replaced more rarely than other changes are made, by this.
+/// Mean interval between root CA rotations, as a multiple of `change_every`.
 const ROOTS_EVERY: u32 = 25;
-/// Standalone containers are rarer than other changes by this.
+/// Mean interval between standalone container operations, as a multiple of `change_every`.
 const RUNS_EVERY: u32 = 3;
-/// Applications that are deployed at once, so that they are running when the first fault begins.
+/// Number of applications deployed at the start, so that they run when the first fault begins.
 const FIRST_APPS: usize = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Shape {
-    /// So many replicas anywhere.
+    /// A replicated service without constraints.
     Plain,
-    /// Not on this host.
+    /// A service constrained to avoid this host.
     NotOn(usize),
-    /// On managers alone.
+    /// A service constrained to managers.
     OnManagers,
-    /// One on every node.
+    /// A global service.
     Global,
-    /// Each takes a port of its host.
+    /// Each task publishes a port in host mode.
     HostPort,
-    /// Each reserves a good part of a host.
+    /// Each task reserves more than half of a host's CPUs.
     Heavy,
-    /// One on a node at most.
+    /// At most one task per node.
     Apart,
-    /// Each ends with an error soon after its start, and is started again so often.
+    /// Each task fails shortly after starting and is restarted up to this many times.
     Crashing(u64),
-    /// The health of each is checked.
+    /// Tasks have a health check.
     Checked,
-    /// Each ends soon after its start, with this code, and is restarted if that is an error.
+    /// Each task exits shortly after starting and is restarted on failure.
     Work {
         /// Exit code.
         code: i64,
-        /// Restarts at most.
+        /// Maximum number of restarts.
         attempts: u64,
     },
-    /// Each ignores its stop signal.
+    /// Tasks ignore the stop signal.
     Deaf,
-    /// A job: each ends soon after its start, so many at once, or one on every node.
+    /// A job with short tasks. It is global if `on_all` is set, and otherwise runs `concurrent`
+    /// tasks at a time.
     Job { concurrent: u64, on_all: bool },
-    /// A job that runs again every so many seconds; what becomes of a run that is due before the last one is over differs.
+    /// A job scheduled every `every_s` seconds. `overlap` applies when a run is due before the
+    /// previous one has finished.
     Scheduled { every_s: u64, overlap: Overlap, on_all: bool },
     /// A service with volumes or a failure policy.
     App(App),
 }
 
-/// See the label `shoal.schedule.overlap`.
+/// Value of the `shoal.schedule.overlap` label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Overlap {
     Allow,
@@ -78,140 +80,144 @@ pub enum Overlap {
     Replace,
 }
 
-/// How changes of a service roll out.
+/// Update configuration of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rollout {
-    /// No update configuration: one after the other, as by default.
+    /// No update configuration. By default, tasks are updated one at a time.
     Unsaid,
-    /// So many at once; failures are ignored.
+    /// Updates `parallelism` tasks at a time and ignores failures.
     Careful { parallelism: u64, start_first: bool },
-    /// So many at once; with too many failures the update is rolled back or paused.
+    /// Updates `parallelism` tasks at a time, and rolls back or pauses after too many failures.
     Watched {
         parallelism: u64,
         start_first: bool,
-        /// Whether it goes back to what was before, or stops where it is.
+        /// Whether a failed update rolls back instead of pausing.
         rolls_back: bool,
-        /// Milliseconds between one and the next.
+        /// Delay between task updates in milliseconds.
         delay_ms: u64,
-        /// Millionths of the tasks that may fail.
+        /// Tolerated ratio of failed tasks, in millionths.
         may_fail: u32,
     },
 }
 
-/// What is changed of a service, beside its count and its image.
+/// A service change other than scaling or a regular image update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Revision {
-    /// A label alone.
+    /// Changes only a label.
     Label,
-    /// A host on which it shall not run, or on which it would not anyway.
+    /// Adds a constraint that excludes this host, which may not exist.
     NotOn(usize),
-    /// It becomes what it was before.
+    /// Rolls back to the previous spec.
     Back,
-    /// It comes into a network, or leaves all.
+    /// Attaches the service to networks, or detaches it from all if it has any.
     Network(u64),
-    /// An image that is not there.
+    /// Switches to a nonexistent image.
     Absent(u64),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
-    /// A new service.
+    /// Creates a service.
     Create {
         /// Ignored for a global service.
         replicas: u64,
         shape: Shape,
         rollout: Rollout,
     },
-    /// Another count.
+    /// Changes a service's replica count.
     Scale { pick: u64, replicas: u64 },
-    /// Another image.
+    /// Changes a service's image tag.
     Image { pick: u64, version: u64 },
-    /// Something else of a service changes.
+    /// Applies a `Revision` to a service.
     Revise { pick: u64, what: Revision },
-    /// A service goes.
+    /// Removes a service.
     Remove { pick: u64 },
-    /// A change that is based on an outdated version of a service: it must be refused.
+    /// Updates a service based on a stale spec version, which must be rejected.
     Overwrite { pick: u64 },
-    /// Another availability.
+    /// Changes a node's availability.
     Available { pick: u64, availability: Availability },
-    /// Another role.
+    /// Promotes or demotes a node.
     Role {
-        /// Which node, of those with the other role.
+        /// Selects one of the nodes that currently have the other role.
         pick: u64,
         role: Role,
     },
-    /// A service is scaled up and down again and again, as fast as it is answered.
+    /// Repeatedly scales a service up and down without delay.
     Hurry { pick: u64, rounds: u64 },
-    /// A service is scaled up and down while somebody else pauses nodes and lets them go on, both as fast as they are answered.
+    /// Repeatedly scales a service while another client pauses and reactivates nodes, both without
+    /// delay.
     Unrest {
-        /// Which service, and which node first.
+        /// Selects the service and the first node.
         pick: u64,
         rounds: u64,
     },
-    /// An outdated status of a task is written: it must be ignored.
+    /// Writes an outdated task status, which must be ignored.
     Outdated { pick: u64 },
-    /// New join tokens.
+    /// Rotates the join tokens.
     RotateTokens,
-    /// Certificates that are made from now on are good for so many times as long as the first ones.
+    /// Sets the lifetime of new certificates to `times` the initial lifetime.
     CertLife { times: u32 },
-    /// A read that a majority confirms.
+    /// Performs a quorum-confirmed read.
     Read,
-    /// A malicious worker sends messages of managers, reports on tasks of others, and gossips false values.
+    /// A malicious worker sends manager-only messages, reports on other nodes' tasks and gossips a
+    /// false address.
     Lie { pick: u64 },
-    /// An outsider tries to join with a token that was replaced.
+    /// An outsider tries to join with a revoked token.
     OldToken,
-    /// An outsider joins as a worker, calls what is reserved for managers, and is removed while it runs.
+    /// An outsider joins as a worker, sends manager-only requests and is removed while still
+    /// running.
     #[serde(rename = "Stranger")]
     Intruder { seed: u64 },
-    /// A client writes at one manager and reads at all, again and again.
+    /// Repeatedly writes through one manager and reads from all of them.
     WriteAndRead { rounds: u64 },
-    /// A new network, for some of the services to come.
+    /// Creates a network that later services may use.
     Network {
-        /// Which of the names it gets, and whether it names its addresses.
+        /// Selects the name and options, such as an explicit subnet.
         pick: u64,
     },
-    /// A network goes, unless somebody is in it.
+    /// Removes a network, unless it is in use.
     Unnetwork { pick: u64 },
-    /// A stack is deployed, or deployed again in another version: services that share a secret.
+    /// Deploys or updates a stack of services that share a secret.
     Stack { pick: u64, version: u64 },
-    /// A stack goes.
+    /// Removes a stack.
     Unstack { pick: u64 },
-    /// A standalone container is started in some networks.
+    /// Starts a standalone container attached to cluster networks.
     Run {
         /// Selects the host and the networks.
         pick: u64,
     },
-    /// Autolock is turned on, or its key rotated.
+    /// Enables autolock or rotates the unlock key.
     Lock,
-    /// Autolock is turned off.
+    /// Disables autolock.
     Unlock,
-    /// One of those containers is removed, or leaves a network.
+    /// Removes a standalone container or disconnects it from a network.
     Disturb { pick: u64 },
-    /// The cluster gets another root certificate, also while one is being replaced, or (`back`) goes back to the one that it has.
+    /// Starts a root CA rotation, even if one is in progress. With `back`, reverts to the current
+    /// root instead.
     RotateRoot { back: bool },
-    /// An application is deployed. If it exists, it is removed first.
+    /// Deploys an application, removing it first if it exists.
     Deploy { app: App, replicas: u64, rollout: Rollout },
-    /// A node is drained, with or without a deadline.
+    /// Drains a node, optionally with a deadline.
     Drain { pick: u64, deadline_s: Option<u64> },
-    /// An operator moves a volume to another node without copying its data.
+    /// Pins a volume to another node without copying its data.
     Pin { pick: u64 },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
-    /// Since the cluster was formed.
+    /// Start time, relative to the formation of the cluster.
     pub at: Duration,
-    /// Selects the manager that is asked.
+    /// Selects the manager that receives the request.
     pub through: u64,
     pub ask: Action,
 }
 
-/// Operations that add an object, and that remove one.
+/// Constructors for the actions that add and remove one kind of object.
 type Pair = [fn(u64) -> Action; 2];
 
-/// All operations of a run, sorted by time.
+/// Generates all operations of a run, sorted by time.
 #[must_use]
-pub fn drawn(options: &Options) -> Vec<Operation> {
+pub fn generated(options: &Options) -> Vec<Operation> {
     let mut all = if options.profile == Profile::Volumes { Vec::new() } else { general(options) };
     if options.volumes {
         all.extend(with_volumes(options));
@@ -223,7 +229,8 @@ pub fn drawn(options: &Options) -> Vec<Operation> {
 fn with_volumes(options: &Options) -> Vec<Operation> {
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed ^ 0x766f);
     let first: Vec<App> = App::ALL.choose_multiple(&mut rng, FIRST_APPS).copied().collect();
-    // Later deployments mostly repeat these, and so replace a running service.
+    // Later deployments mostly pick one of the initial applications, so they replace a running
+    // service.
     let mut apps = first.repeat(FIRST_APPS);
     apps.extend(App::ALL);
     let mut all = Vec::new();
@@ -280,7 +287,7 @@ fn general(options: &Options) -> Vec<Operation> {
         let ask = Action::RotateRoot { back: rng.random_bool(0.2) };
         all.push(Operation { at, through: rng.random(), ask });
     });
-    // More objects are added than removed.
+    // Actions that add and remove stacks, networks and containers. Additions are more frequent.
     let pairs: [(u64, u32, Pair); 3] = [
         (
             0x7374,

@@ -1,5 +1,5 @@
-//! A client that writes at one manager and reads at others: a read that is marked as fresh must hold every write that was
-//! acknowledged before it began.
+//! A client that writes through one manager and reads from all. A read marked as fresh must include
+//! every write acknowledged before it began.
 
 use std::time::Duration;
 
@@ -14,13 +14,13 @@ use tokio::time::{sleep, timeout};
 use crate::runner::host::clock;
 use crate::runner::world::Nodes;
 
-/// Short, so that reads follow soon after a write.
-const CALL_MAX: Duration = Duration::from_millis(300);
+/// Request timeout. It is short so that reads closely follow a write.
+const CALL_TIMEOUT: Duration = Duration::from_millis(300);
 
 pub struct Reader {
     rng: ChaCha8Rng,
     acknowledged: u64,
-    /// Violations that it found.
+    /// Violations found so far.
     pub found: Vec<String>,
 }
 
@@ -42,38 +42,38 @@ impl Reader {
         }
     }
 
-    /// One write at all managers until the first acknowledges it, then a read at each.
+    /// Sends a write to all managers, waits for the first acknowledgement, then reads from each.
     async fn round(&mut self, managers: Vec<(usize, Node)>) {
         let mut writes = JoinSet::new();
         for (_, node) in managers.clone() {
-            writes.spawn(async move { timeout(CALL_MAX, node.propose(empty_command())).await });
+            writes.spawn(async move { timeout(CALL_TIMEOUT, node.propose(empty_command())).await });
         }
-        while let Some(answer) = writes.join_next().await {
-            if let Ok(Ok(Ok(index))) = answer {
+        while let Some(result) = writes.join_next().await {
+            if let Ok(Ok(Ok(index))) = result {
                 self.acknowledged = self.acknowledged.max(index);
                 break;
             }
         }
         let mut reads = JoinSet::new();
         for (host, node) in managers {
-            reads.spawn(async move { (host, timeout(CALL_MAX, node.read()).await) });
+            reads.spawn(async move { (host, timeout(CALL_TIMEOUT, node.read()).await) });
         }
         let acknowledged = self.acknowledged;
-        while let Some(answer) = reads.join_next().await {
-            if let Ok((host, Ok(Ok((state, freshness))))) = answer {
+        while let Some(result) = reads.join_next().await {
+            if let Ok((host, Ok(Ok((state, freshness))))) = result {
                 self.found.extend(stale(host, state.applied(), &freshness, acknowledged));
             }
         }
     }
 }
 
-/// The violation if a fresh read returned an older index than was acknowledged before it began.
+/// Returns a violation if a fresh read is older than the index acknowledged before it began.
 fn stale(host: usize, index: u64, freshness: &Freshness, acknowledged: u64) -> Option<String> {
     let is_stale = *freshness == Freshness::Fresh && index < acknowledged;
-    is_stale.then(|| format!("h{host} reads index {index} as fresh, {acknowledged} was promised before"))
+    is_stale.then(|| format!("a linearizable read on h{host} returned index {index}, but {acknowledged} was already acknowledged"))
 }
 
-/// It changes nothing, but gets an index.
+/// Returns a command that changes nothing but takes a log index.
 fn empty_command() -> Command {
     Command { at: clock()(), ..Command::default() }
 }
@@ -83,10 +83,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fresh_read_holds_what_was_acknowledged_and_a_stale_one_is_marked() {
+    fn outdated_read_is_a_violation_only_if_marked_fresh() {
         assert!(
             stale(1, 7, &Freshness::Fresh, 8)
-                .is_some_and(|violation| violation.contains("reads index 7 as fresh"))
+                .is_some_and(|violation| violation.contains("returned index 7, but"))
         );
         assert_eq!(stale(1, 8, &Freshness::Fresh, 8), None);
         assert_eq!(stale(1, 7, &Freshness::Stale("no majority".into()), 8), None);

@@ -1,33 +1,34 @@
-//! What the simulator can do on this machine.
+//! `sim bench`: measures the simulator's performance on this machine.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use shoal_actors::raft::Timing;
 use shoal_core::time_scale::TimeScale;
+use shoal_raft::Timing;
 use shoal_sim::runner::hooks;
 use shoal_sim::runner::options::{Options, Profile};
 use shoal_sim::runner::plan::Plan;
 use shoal_sim::runner::rotation;
-use shoal_sim::runner::scale_test::{self, Figures, Size};
+use shoal_sim::runner::scale_test::{self, Measurements, Size};
 use shoal_sim::transport::fabric::Depth;
 
 use crate::cli;
 use crate::jobs;
 
-/// Time scales that are measured: as it ships, as Swarm, whose leaders send a heartbeat each second, and slower still.
+/// Time scales measured at fast depth: the default, one that matches Swarm's 1 s leader heartbeat,
+/// and a slower one.
 const FAST: [u32; 3] = [1, 20, 50];
 const FULL: [u32; 3] = [1, 5, 10];
-/// Intervals between changes: in a cluster that is being set up, and in one that is in use.
+/// Intervals between workload changes, for a cluster during setup and one in steady use.
 const CHANGES: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(300)];
 
 const YEAR_S: f64 = 365.25 * 24.0 * 3_600.0;
 
-/// `sim bench`
+/// Runs `sim bench`.
 pub(crate) fn run(args: &cli::Bench) -> anyhow::Result<ExitCode> {
     for changes in CHANGES.into_iter().filter(|_| args.seconds > 0) {
-        println!("Five hosts, three of them managers, a change by people every {} s:", changes.as_secs());
+        println!("Five hosts (three managers), one client change every {} s:", changes.as_secs());
         for (depth, name, time_scales) in [(Depth::Fast, "fast", &FAST[..]), (Depth::Full, "full", &FULL[..])]
         {
             for time_scale in time_scales.iter().copied().filter_map(TimeScale::slower) {
@@ -45,7 +46,7 @@ pub(crate) fn run(args: &cli::Bench) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// One process for each processor, each with a seed of its own, all at once.
+/// Measures simulation speed with one process per CPU, each running its own seed.
 fn speed(
     depth: Depth,
     name: &str,
@@ -54,11 +55,11 @@ fn speed(
     changes: Duration,
 ) -> anyhow::Result<()> {
     let seconds = seconds * u64::from(time_scale.times());
-    let folder = tempfile::tempdir().context("no folder for the plans")?;
+    let dir = tempfile::tempdir().context("failed to create a directory for the plans")?;
     let mut open = Vec::new();
     for seed in 1..=jobs::count(None) as u64 {
-        let plan = Plan::drawn(options(seed, depth, time_scale, seconds, changes));
-        let args = jobs::replay_args(&plan, &folder.path().join(format!("{seed}.json")))?;
+        let plan = Plan::generated(options(seed, depth, time_scale, seconds, changes));
+        let args = jobs::replay_args(&plan, &dir.path().join(format!("{seed}.json")))?;
         open.push(jobs::start(seed, &args)?);
     }
     let (mut processes, mut speed, mut disasters, mut minutes) = (0, 0.0, 0, 0.0);
@@ -66,7 +67,7 @@ fn speed(
         let outcome = ended.outcome;
         if outcome.code != 0 {
             jobs::stop(&mut open);
-            anyhow::bail!("seed {} at {name} depth ended badly: {:?}", ended.tag, outcome.found);
+            anyhow::bail!("seed {} failed at {name} depth: {:?}", ended.tag, outcome.found);
         }
         processes += 1;
         speed += outcome.virtual_s / outcome.wall_s.max(0.001);
@@ -74,7 +75,8 @@ fn speed(
         minutes += outcome.virtual_s / 60.0;
     }
     println!(
-        "  {name} depth, a heartbeat of consensus every {} ms: {:.0} virtual s a second in each of {processes} processes, {speed:.0} in all, {:.1} disasters a virtual minute; a virtual year takes {:.1} h",
+        "  {name} depth, Raft heartbeat every {} ms: {:.0} virtual s per second in each of \
+         {processes} processes, {speed:.0} in total, {:.1} faults per virtual minute; a virtual year takes {:.1} h",
         Timing::at(time_scale).heartbeat.as_millis(),
         speed / f64::from(processes),
         disasters as f64 / minutes,
@@ -84,23 +86,25 @@ fn speed(
 }
 
 fn options(seed: u64, depth: Depth, time_scale: TimeScale, seconds: u64, changes: Duration) -> Options {
-    let drawn = Options::drawn(seed, Profile::Everything, depth, Duration::from_secs(seconds)).at(time_scale);
+    let generated =
+        Options::generated(seed, Profile::Everything, depth, Duration::from_secs(seconds)).at(time_scale);
     Options {
         hosts: 5,
         managers: 3,
-        // A little more often than once a minute.
+        // Inject faults slightly more often than once a minute.
         fault_every: Duration::from_secs(50),
         change_every: changes,
-        ..drawn
+        ..generated
     }
 }
 
 fn rotation(nodes: usize) -> anyhow::Result<()> {
     for (depth, name) in [(Depth::Fast, "fast"), (Depth::Full, "full")] {
         let took = hooks::pinned(1, move || hooks::in_virtual_time(rotation::run(nodes, depth)));
-        let (virtual_time, real_time) = took.map_err(|_| anyhow::anyhow!("the rotation crashed"))??;
+        let (virtual_time, real_time) =
+            took.map_err(|_| anyhow::anyhow!("the CA rotation simulation crashed"))??;
         println!(
-            "{nodes} nodes in one process, {name} depth: a new root certificate on all of them after {:.1} virtual s, {:.1} real s",
+            "{nodes} nodes in one process, {name} depth: CA rotation completed after {:.1} virtual s, {:.1} real s",
             virtual_time.as_secs_f64(),
             real_time.as_secs_f64(),
         );
@@ -108,26 +112,26 @@ fn rotation(nodes: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn scale_test(nodes: usize, tasks: usize) -> anyhow::Result<Figures> {
+fn scale_test(nodes: usize, tasks: usize) -> anyhow::Result<Measurements> {
     let figures =
         hooks::pinned(1, move || hooks::in_virtual_time(scale_test::run(Size::usual(nodes, tasks))));
-    figures.map_err(|_| anyhow::anyhow!("the large cluster crashed"))?
+    figures.map_err(|_| anyhow::anyhow!("the large cluster simulation crashed"))?
 }
 
-fn print(figures: &Figures) -> anyhow::Result<()> {
-    let a_second = |count: usize, time: Duration| count as f64 / time.as_secs_f64().max(0.001);
+fn print(figures: &Measurements) -> anyhow::Result<()> {
+    let per_second = |count: usize, time: Duration| count as f64 / time.as_secs_f64().max(0.001);
     let (created, converged) = (figures.created, figures.converged);
-    println!("{} light nodes, {} tasks, three managers, one process:", figures.nodes, figures.tasks);
+    println!("{} stub nodes, {} tasks, three managers, one process:", figures.nodes, figures.tasks);
     println!(
         "  created and running after {:.1} virtual s, {:.1} real s: {:.0} placements/s, {:.0} task writes/s",
         created.0.as_secs_f64(),
         created.1.as_secs_f64(),
-        a_second(figures.tasks, created.1),
-        // Each task is made, placed and reported.
-        a_second(figures.tasks * 3, created.1),
+        per_second(figures.tasks, created.1),
+        // Each task takes three writes: creation, assignment and a status report.
+        per_second(figures.tasks * 3, created.1),
     );
     println!(
-        "  a tenth of the nodes lost: {} tasks run elsewhere after {:.1} virtual s, {:.1} real s",
+        "  10% of the nodes lost: {} tasks rescheduled after {:.1} virtual s, {:.1} real s",
         figures.moved,
         converged.0.as_secs_f64(),
         converged.1.as_secs_f64(),
@@ -138,13 +142,16 @@ fn print(figures: &Figures) -> anyhow::Result<()> {
         figures.reads.1.as_secs_f64() * 1_000.0,
         figures.entries,
     );
-    println!("  most memory: {:.2} GiB", peak_kib()? / f64::from(1 << 20));
+    println!("  peak memory: {:.2} GiB", peak_kib()? / f64::from(1 << 20));
     Ok(())
 }
 
-/// Most memory that this process had, in KiB.
+/// Returns this process's peak resident memory in KiB.
 fn peak_kib() -> anyhow::Result<f64> {
     let status = std::fs::read_to_string("/proc/self/status").context("/proc/self/status")?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no VmHWM")?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmHWM:"))
+        .context("missing VmHWM in the process status")?;
     line.trim().trim_end_matches("kB").trim().parse().context("VmHWM")
 }

@@ -1,16 +1,17 @@
-//! Plants known bugs one after the other, and measures how soon the simulator finds them.
+//! `sim bugs`: injects known bugs one at a time and measures how many seeds it takes to detect
+//! each.
 
 use std::process::ExitCode;
 use std::time::Instant;
 
-use shoal_core::planted::Bug;
+use shoal_core::injected_bugs::Bug;
 
 use crate::cli::{self, Kind};
 use crate::jobs;
 use crate::many;
 use crate::outcome::Outcome;
 
-/// The first seed that finds it, and how that run ended.
+/// Returns the first seed that detects `bug`, and that run's outcome.
 fn find(bug: Bug, args: &cli::Bugs) -> anyhow::Result<Option<(u64, Outcome)>> {
     let kind = Kind { bug: Some(bug), ..args.kind.clone() };
     let (mut open, mut next) = (Vec::new(), args.first);
@@ -30,7 +31,7 @@ fn find(bug: Bug, args: &cli::Bugs) -> anyhow::Result<Option<(u64, Outcome)>> {
     }
 }
 
-/// A row of the Markdown table.
+/// Formats one row of the Markdown results table.
 fn table_row(bug: Bug, args: &cli::Bugs, found: Option<&(u64, Outcome)>) -> String {
     let Some((seed, outcome)) = found else {
         return format!("| `{}` | not found | {} |", bug.name(), args.seeds);
@@ -40,11 +41,11 @@ fn table_row(bug: Bug, args: &cli::Bugs, found: Option<&(u64, Outcome)>) -> Stri
     format!("| `{}` | {by} | {} |", bug.name(), seed - args.first + 1)
 }
 
-/// `sim bugs`
+/// Runs `sim bugs`.
 pub(crate) fn run(args: &cli::Bugs) -> anyhow::Result<ExitCode> {
     let bugs = if args.bugs.is_empty() { Bug::ALL.to_vec() } else { args.bugs.clone() };
-    println!("| Bug | Found by | After seeds |\n|---|---|---|");
-    let (mut count, began) = (0, Instant::now());
+    println!("| Bug | Found by | Seeds needed |\n|---|---|---|");
+    let (mut count, started_at) = (0, Instant::now());
     for bug in &bugs {
         let found = find(*bug, args)?;
         count += usize::from(found.is_some());
@@ -54,7 +55,7 @@ pub(crate) fn run(args: &cli::Bugs) -> anyhow::Result<ExitCode> {
         "\n{count} of {} bugs were found ({:.1} %) in {:.0} s",
         bugs.len(),
         count as f64 * 100.0 / bugs.len().max(1) as f64,
-        began.elapsed().as_secs_f64()
+        started_at.elapsed().as_secs_f64()
     );
     Ok(if count == bugs.len() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

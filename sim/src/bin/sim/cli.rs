@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line arguments of `sim`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,63 +10,65 @@ use shoal_sim::runner::options::{Options, Profile};
 use shoal_sim::runner::plan::Plan;
 use shoal_sim::transport::fabric::Depth;
 
-/// Simulated clusters, from seeds and from files.
+/// Run deterministic simulations of Shoal clusters from seeds or plan files.
 ///
-/// Exit codes: 0 all well, 1 wrong use, 2 a crash, 3 a broken promise, 4 not healed, 5 two runs of a seed differ.
+/// Exit codes: 0 success, 1 usage error, 2 crash, 3 invariant violated, 4 cluster did not recover,
+/// 5 two runs of a seed differ.
 #[derive(Parser)]
 #[command(name = "sim")]
 pub(crate) struct Cli {
     #[command(subcommand)]
-    pub(crate) verb: Verb,
+    pub(crate) subcommand: CliCommand,
 }
 
 #[derive(Subcommand)]
-pub(crate) enum Verb {
-    /// Run one seed, or many.
+pub(crate) enum CliCommand {
+    /// Run one or more seeds.
     Run(Run),
-    /// Run several seeds, each twice in processes of their own, and compare their traces.
+    /// Check determinism by running each seed twice in separate processes and comparing the traces.
     Check(Check),
-    /// Run what a file says.
+    /// Replay a plan file.
     Replay(Replay),
-    /// Write what a seed draws to a file, to be changed and replayed.
+    /// Write a seed's plan to a file for editing and replay.
     Plan(PlanArgs),
-    /// Reduce a failing run to the events that matter.
+    /// Reduce a failing run to the events needed to reproduce it.
     Shrink(Shrink),
-    /// Draw a run, around its failure.
+    /// Render the events around a run's failure as HTML.
     Show(Show),
-    /// Run twice, and show the first event that differs.
+    /// Run a plan twice and show the first event that differs.
     Differ(Differ),
-    /// Measure: virtual seconds a second at both depths, and a large cluster.
+    /// Benchmark simulation speed, CA rotation and a large cluster.
     Bench(Bench),
-    /// Services that are scaled by loads which rise and fall, while managers are lost and figures are missing or wrong.
+    /// Simulate autoscaling under varying load, with manager failures and missing or wrong metrics.
     Loads(Loads),
-    /// Plant bugs one after the other, and see after how many seeds each is found.
+    /// Inject known bugs one at a time and report how many seeds it takes to detect each.
     Bugs(Bugs),
 }
 
-/// Most virtual seconds of disasters.
+/// Maximum duration of fault injection, in virtual seconds.
 const YEAR_S: u64 = 366 * 24 * 3_600;
 
 #[derive(Args, Clone)]
 pub(crate) struct Kind {
-    /// Which disasters.
+    /// Fault profile, which selects the kinds of faults to inject.
     #[arg(long, default_value = "everything", value_parser = profile)]
     pub(crate) profile: Profile,
-    /// full: QUIC, TLS and gossip as they ship; fast: lines and membership by their contracts.
+    /// Simulation depth: "full" runs real QUIC, TLS and gossip, "fast" uses simplified models of
+    /// them.
     #[arg(long, default_value = "full", value_enum)]
     pub(crate) depth: DepthArg,
-    /// Virtual seconds of disasters, a year of them at most.
+    /// Duration of fault injection in virtual seconds (at most one year).
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(..=YEAR_S))]
     pub(crate) seconds: u64,
-    /// How many hosts; drawn from the seed if not said, as how many of them are managers.
+    /// Number of hosts (default: derived from the seed).
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=240))]
     pub(crate) hosts: Option<u16>,
-    /// How many times slower than usual the cluster beats and loses patience, and all happens to it.
+    /// Slowdown factor for heartbeats, timeouts and simulated events.
     #[arg(long = "pace", default_value = "1", value_name = "TIMES", value_parser = time_scale)]
     pub(crate) time_scale: TimeScale,
-    /// A bug that is planted.
+    /// Known bug to inject.
     #[arg(long, value_name = "NAME", value_parser = bug)]
-    pub(crate) bug: Option<shoal_core::planted::Bug>,
+    pub(crate) bug: Option<shoal_core::injected_bugs::Bug>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -81,13 +83,13 @@ impl Kind {
             DepthArg::Full => Depth::Full,
             DepthArg::Fast => Depth::Fast,
         };
-        let drawn =
-            Options::drawn(seed, self.profile, depth, Duration::from_secs(self.seconds)).at(self.time_scale);
-        let hosts = self.hosts.map_or(drawn.hosts, usize::from);
-        Options { hosts, managers: drawn.managers.min(hosts), ..drawn }
+        let generated = Options::generated(seed, self.profile, depth, Duration::from_secs(self.seconds))
+            .at(self.time_scale);
+        let hosts = self.hosts.map_or(generated.hosts, usize::from);
+        Options { hosts, managers: generated.managers.min(hosts), ..generated }
     }
 
-    /// Arguments for another process that make the same choice.
+    /// Returns the arguments that reproduce these options in another process.
     pub(crate) fn args(&self) -> Vec<String> {
         let depth = match self.depth {
             DepthArg::Full => "full",
@@ -117,61 +119,62 @@ impl Kind {
 fn time_scale(text: &str) -> Result<TimeScale, String> {
     let times = text.parse().ok().and_then(TimeScale::slower);
     times.ok_or_else(|| {
-        format!("a whole number from 1 to {} is wanted, not {text:?}", TimeScale::SLOWEST.times())
+        format!("invalid value {text:?}: expected an integer from 1 to {}", TimeScale::SLOWEST.times())
     })
 }
 
 fn profile(name: &str) -> Result<Profile, String> {
     Profile::ALL.into_iter().find(|profile| profile.name() == name).ok_or_else(|| {
         let names = Profile::ALL.map(Profile::name).join(", ");
-        format!("one of {names} is wanted, not {name:?}")
+        format!("invalid value {name:?}: expected one of {names}")
     })
 }
 
-fn bug(name: &str) -> Result<shoal_core::planted::Bug, String> {
-    shoal_core::planted::Bug::from_name(name).ok_or_else(|| {
-        let names: Vec<_> = shoal_core::planted::Bug::ALL.iter().map(|bug| bug.name()).collect();
-        format!("one of {} is wanted, not {name:?}", names.join(", "))
+fn bug(name: &str) -> Result<shoal_core::injected_bugs::Bug, String> {
+    shoal_core::injected_bugs::Bug::from_name(name).ok_or_else(|| {
+        let names: Vec<_> = shoal_core::injected_bugs::Bug::ALL.iter().map(|bug| bug.name()).collect();
+        format!("invalid value {name:?}: expected one of {}", names.join(", "))
     })
 }
 
-/// `90`, `90s`, `10m`, `2h`.
+/// Parses a duration such as `90`, `90s`, `10m` or `2h`.
 fn time(text: &str) -> Result<Duration, String> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let seconds = match unit {
         "" | "s" => 1,
         "m" => 60,
         "h" => 3_600,
-        _ => return Err(format!("a time such as 90s, 10m or 2h is wanted, not {text:?}")),
+        _ => return Err(format!("invalid duration {text:?}: expected a value such as 90s, 10m or 2h")),
     };
-    let number: u64 = number.parse().map_err(|_| format!("a time such as 90s is wanted, not {text:?}"))?;
+    let number: u64 =
+        number.parse().map_err(|_| format!("invalid duration {text:?}: expected a value such as 90s"))?;
     Ok(Duration::from_secs(number.saturating_mul(seconds)))
 }
 
 #[derive(Args)]
 pub(crate) struct Run {
-    /// The seed, or the first of many.
+    /// Seed to run, or the first seed of a range.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// How many seeds. One of a number is run in this process, and says more.
+    /// Number of seeds to run. A single seed runs in this process and prints more detail.
     #[arg(long, default_value_t = 1, conflicts_with = "time")]
     pub(crate) seeds: u64,
-    /// Go on for so long: 90s, 10m, 2h.
+    /// Keep running seeds for this long (e.g. 90s, 10m, 2h).
     #[arg(long, value_parser = time)]
     pub(crate) time: Option<Duration>,
-    /// Processes at once; as many as there are processors if not said.
+    /// Number of parallel processes (default: number of CPUs).
     #[arg(long, value_name = "N")]
     pub(crate) jobs: Option<usize>,
     /// Stop at the first failure.
     #[arg(long)]
     pub(crate) fail_fast: bool,
-    /// With many seeds: write what was found to this file, as JSON.
+    /// Write a JSON summary to this file (multiple seeds only).
     #[arg(long, value_name = "FILE")]
     pub(crate) summary: Option<PathBuf>,
-    /// With one seed: write every event to this file, a JSON object each.
+    /// Write every event to this file as JSON lines (single seed only).
     #[arg(long, value_name = "FILE")]
     pub(crate) events: Option<PathBuf>,
-    /// With one seed: print the outcome as one line of JSON and nothing else.
+    /// Print only the outcome, as one line of JSON (single seed only).
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -180,10 +183,10 @@ pub(crate) struct Run {
 
 #[derive(Args)]
 pub(crate) struct Check {
-    /// How many.
+    /// Number of seeds to check.
     #[arg(long, default_value_t = 8)]
     pub(crate) seeds: u64,
-    /// The first of them.
+    /// First seed.
     #[arg(long, default_value_t = 1)]
     pub(crate) first: u64,
     #[command(flatten)]
@@ -192,24 +195,27 @@ pub(crate) struct Check {
 
 #[derive(Args)]
 pub(crate) struct Loads {
-    /// The first seed.
+    /// First seed.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// How many.
+    /// Number of seeds to run.
     #[arg(long, default_value_t = 1)]
     pub(crate) seeds: u64,
-    /// Virtual time of each.
+    /// Virtual duration of each run.
     #[arg(long, default_value = "3h", value_parser = time)]
     pub(crate) time: Duration,
+    /// Known bug to inject.
+    #[arg(long, value_name = "NAME", value_parser = bug)]
+    pub(crate) bug: Option<shoal_core::injected_bugs::Bug>,
 }
 
-/// What is to be run: a file, or what a seed draws.
+/// The plan to run, either read from a file or generated from a seed.
 #[derive(Args)]
 pub(crate) struct Source {
-    /// A file made by `sim plan` or `sim shrink`.
+    /// Plan file created by `sim plan` or `sim shrink`.
     #[arg(value_name = "FILE", required_unless_present = "seed", conflicts_with = "seed")]
     pub(crate) file: Option<PathBuf>,
-    /// What this seed draws.
+    /// Generate the plan from this seed.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
     #[command(flatten)]
@@ -220,11 +226,13 @@ impl Source {
     pub(crate) fn plan(&self) -> anyhow::Result<Plan> {
         match (&self.file, self.seed) {
             (Some(file), _) => Plan::read(file),
-            (None, seed) => Ok(Plan::drawn(self.kind.options(seed.context("a file or --seed is wanted")?))),
+            (None, seed) => {
+                Ok(Plan::generated(self.kind.options(seed.context("a plan file or --seed is required")?)))
+            }
         }
     }
 
-    /// The command that runs it.
+    /// Returns the command line that reproduces this run.
     pub(crate) fn again(&self) -> String {
         match (&self.file, self.seed) {
             (Some(file), _) => format!("sim replay {}", file.display()),
@@ -237,25 +245,25 @@ impl Source {
 
 #[derive(Args)]
 pub(crate) struct Replay {
-    /// A file made by `sim plan` or `sim shrink`.
+    /// Plan file created by `sim plan` or `sim shrink`.
     pub(crate) file: PathBuf,
-    /// Write every event to this file, a JSON object each.
+    /// Write every event to this file as JSON lines.
     #[arg(long, value_name = "FILE")]
     pub(crate) events: Option<PathBuf>,
-    /// Print the outcome as one line of JSON and nothing else.
+    /// Print only the outcome, as one line of JSON.
     #[arg(long)]
     pub(crate) json: bool,
-    /// A bug that is planted.
+    /// Known bug to inject.
     #[arg(long, value_name = "NAME", value_parser = bug)]
-    pub(crate) bug: Option<shoal_core::planted::Bug>,
+    pub(crate) bug: Option<shoal_core::injected_bugs::Bug>,
 }
 
 #[derive(Args)]
 pub(crate) struct PlanArgs {
-    /// The seed.
+    /// Seed to generate the plan from.
     #[arg(long)]
     pub(crate) seed: u64,
-    /// Where to; standard output if not said.
+    /// Output file (default: stdout).
     #[arg(long, short, value_name = "FILE")]
     pub(crate) output: Option<PathBuf>,
     #[command(flatten)]
@@ -266,13 +274,13 @@ pub(crate) struct PlanArgs {
 pub(crate) struct Shrink {
     #[command(flatten)]
     pub(crate) source: Source,
-    /// Where to.
+    /// Output file for the reduced plan.
     #[arg(long, short, value_name = "FILE")]
     pub(crate) output: PathBuf,
-    /// Processes at once; as many as there are processors if not said.
+    /// Number of parallel processes (default: number of CPUs).
     #[arg(long, value_name = "N")]
     pub(crate) jobs: Option<usize>,
-    /// Runs at most.
+    /// Maximum number of runs.
     #[arg(long, default_value_t = 2_000)]
     pub(crate) runs: u64,
 }
@@ -281,16 +289,16 @@ pub(crate) struct Shrink {
 pub(crate) struct Show {
     #[command(flatten)]
     pub(crate) source: Source,
-    /// Where to: one file of HTML.
+    /// Output HTML file.
     #[arg(long, short, value_name = "FILE")]
     pub(crate) output: PathBuf,
-    /// Virtual seconds before the failure, or before the end.
+    /// Virtual seconds to show before the failure, or before the end if there is none.
     #[arg(long, default_value_t = 20)]
     pub(crate) before: u64,
-    /// Begin at this virtual second, wherever the failure is.
+    /// Start at this virtual second, regardless of where the failure is.
     #[arg(long, value_name = "SECOND")]
     pub(crate) from: Option<u64>,
-    /// Virtual seconds after it.
+    /// Virtual seconds to show after the failure.
     #[arg(long, default_value_t = 2)]
     pub(crate) after: u64,
 }
@@ -303,32 +311,32 @@ pub(crate) struct Differ {
 
 #[derive(Args)]
 pub(crate) struct Bench {
-    /// StubNode nodes of the large cluster; 0 leaves it out.
+    /// Number of stub nodes in the large cluster (0 skips this benchmark).
     #[arg(long, default_value_t = 10_000)]
     pub(crate) nodes: usize,
-    /// Its tasks.
+    /// Number of tasks in the large cluster.
     #[arg(long, default_value_t = 1_000_000)]
     pub(crate) tasks: usize,
-    /// Nodes of a cluster whose root certificate is replaced; 0 leaves it out.
+    /// Number of nodes in the CA rotation benchmark (0 skips it).
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u16).range(0..=240))]
     pub(crate) rotated: u16,
-    /// Virtual seconds of the runs at both depths; 0 leaves them out.
+    /// Virtual seconds per speed benchmark at each depth (0 skips them).
     #[arg(long, default_value_t = 600, value_parser = clap::value_parser!(u64).range(..=YEAR_S))]
     pub(crate) seconds: u64,
 }
 
 #[derive(Args)]
 pub(crate) struct Bugs {
-    /// Only these; all if none is named.
+    /// Bugs to inject (default: all).
     #[arg(value_parser = bug)]
-    pub(crate) bugs: Vec<shoal_core::planted::Bug>,
-    /// Seeds at most for each.
+    pub(crate) bugs: Vec<shoal_core::injected_bugs::Bug>,
+    /// Maximum number of seeds per bug.
     #[arg(long, default_value_t = 1_000)]
     pub(crate) seeds: u64,
-    /// The first seed.
+    /// First seed.
     #[arg(long, default_value_t = 1)]
     pub(crate) first: u64,
-    /// Processes at once; as many as there are processors if not said.
+    /// Number of parallel processes (default: number of CPUs).
     #[arg(long, value_name = "N")]
     pub(crate) jobs: Option<usize>,
     #[command(flatten)]
@@ -342,12 +350,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn cli_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn a_time_is_read_with_its_unit() {
+    fn duration_is_parsed_with_unit() {
         assert_eq!(time("90"), Ok(Duration::from_secs(90)));
         assert_eq!(time("2h"), Ok(Duration::from_secs(7_200)));
         assert!(time("2 days").unwrap_err().contains("2 days"));
@@ -355,11 +363,11 @@ mod tests {
     }
 
     #[test]
-    fn the_arguments_of_a_kind_parse_to_the_same_kind() {
+    fn simulation_options_round_trip_through_arguments() {
         let kind = |args: &[&str]| {
             let all = [&["sim", "run"], args].concat();
-            match Cli::try_parse_from(all).unwrap().verb {
-                Verb::Run(run) => run.kind,
+            match Cli::try_parse_from(all).unwrap().subcommand {
+                CliCommand::Run(run) => run.kind,
                 _ => unreachable!(),
             }
         };

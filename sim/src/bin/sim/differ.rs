@@ -1,4 +1,4 @@
-//! The first event in which two runs of the same differ.
+//! `sim differ`: finds the first event that differs between two runs of the same plan.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -8,17 +8,17 @@ use anyhow::{Context as _, bail};
 
 use crate::cli;
 use crate::jobs;
-use crate::outcome::DIFFERS;
+use crate::outcome::EXIT_NONDETERMINISTIC;
 
-/// Events shown before the first that differs.
+/// Number of context events shown before the first difference.
 const BEFORE: usize = 8;
 
-/// `sim differ`
+/// Runs `sim differ`.
 pub(crate) fn run(args: &cli::Differ) -> anyhow::Result<ExitCode> {
-    let folder = tempfile::tempdir().context("no folder for the events")?;
-    let plan = folder.path().join("plan.json");
+    let dir = tempfile::tempdir().context("failed to create a directory for the events")?;
+    let plan = dir.path().join("plan.json");
     args.source.plan()?.write(&plan)?;
-    let files = [folder.path().join("one"), folder.path().join("two")];
+    let files = [dir.path().join("one"), dir.path().join("two")];
     let mut both = Vec::new();
     for file in &files {
         let options = ["replay", "--json", "--events"].map(str::to_owned).into_iter();
@@ -30,38 +30,38 @@ pub(crate) fn run(args: &cli::Differ) -> anyhow::Result<ExitCode> {
     while let Some(ended) = jobs::any(&mut both)? {
         outcomes.push(ended.outcome);
     }
-    let [one, two] = &outcomes[..] else { bail!("a run is missing") };
+    let [one, two] = &outcomes[..] else { bail!("a run produced no result") };
     match first(&files[0], &files[1])? {
         None if one.fingerprint() != two.fingerprint() => {
-            println!("the events that were kept are the same, and the runs are not:");
+            println!("the runs differ, although their recorded events are identical:");
             println!("< {}\n> {}", one.line(), two.line());
-            Ok(ExitCode::from(DIFFERS))
+            Ok(ExitCode::from(EXIT_NONDETERMINISTIC))
         }
         None => {
-            println!("both runs are the same: {}", args.source.again());
+            println!("both runs are identical: {}", args.source.again());
             Ok(ExitCode::SUCCESS)
         }
         Some((number, before, one, two)) => {
             before.iter().for_each(|line| println!("  {line}"));
             println!("event {number} differs:\n< {one}\n> {two}");
-            Ok(ExitCode::from(DIFFERS))
+            Ok(ExitCode::from(EXIT_NONDETERMINISTIC))
         }
     }
 }
 
-/// The number of the first line that differs, some lines before it, and both lines.
+/// The first differing line's number, the preceding lines and both versions of the line.
 type Difference = (usize, Vec<String>, String, String);
 
 fn first(one: &Path, two: &Path) -> anyhow::Result<Option<Difference>> {
     let open = |path: &Path| -> anyhow::Result<_> {
-        Ok(BufReader::new(std::fs::File::open(path).context("a run left no events")?).lines())
+        Ok(BufReader::new(std::fs::File::open(path).context("a run wrote no event file")?).lines())
     };
     let (mut one, mut two) = (open(one)?, open(two)?);
     let mut before: Vec<String> = Vec::new();
     for number in 1.. {
         let (a, b) = (one.next().transpose()?, two.next().transpose()?);
         if a != b {
-            let end = || "(the end)".to_owned();
+            let end = || "(end of trace)".to_owned();
             return Ok(Some((number, before, a.unwrap_or_else(end), b.unwrap_or_else(end))));
         }
         let Some(line) = a else { break };
@@ -78,10 +78,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_line_that_differs_is_found_and_equal_files_have_none() {
-        let folder = tempfile::tempdir().unwrap();
+    fn first_differing_line_is_found() {
+        let dir = tempfile::tempdir().unwrap();
         let file = |name: &str, text: &str| {
-            let path = folder.path().join(name);
+            let path = dir.path().join(name);
             std::fs::write(&path, text).unwrap();
             path
         };
@@ -89,6 +89,6 @@ mod tests {
         assert!(first(&a, &a).unwrap().is_none());
         let (number, before, one, two) = first(&a, &b).unwrap().unwrap();
         assert_eq!((number, before.len(), one.as_str(), two.as_str()), (3, 2, "3", "4"));
-        assert_eq!(first(&a, &c).unwrap().unwrap().3, "(the end)");
+        assert_eq!(first(&a, &c).unwrap().unwrap().3, "(end of trace)");
     }
 }

@@ -1,4 +1,5 @@
-//! Runs in separate processes, several at once: runs share no state, and a crash ends only one of them.
+//! Runs simulations in parallel child processes, so that they share no state and a crash affects
+//! only one.
 
 use std::io::Read;
 use std::path::Path;
@@ -9,62 +10,64 @@ use std::time::Duration;
 use anyhow::Context as _;
 use shoal_sim::runner::plan::Plan;
 
-use crate::outcome::{CRASHED, Outcome};
+use crate::outcome::{EXIT_CRASHED, Outcome};
 
-/// How often a process is asked whether it has ended.
-const ASK_EVERY: Duration = Duration::from_millis(2);
+/// Poll interval for child process exits.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
 
-/// A run in a process of its own.
+/// A simulation running in a child process.
 pub(crate) struct Job<T> {
-    /// Chosen by the caller: a seed, or the index of a plan.
+    /// Caller-defined tag, such as a seed or a plan index.
     pub(crate) tag: T,
     child: Child,
-    /// Read while it runs: one that says more than a pipe holds would never end otherwise.
+    /// Reader threads for the child's output. Without them, a child that fills its pipe would block
+    /// forever.
     stdout: JoinHandle<String>,
     stderr: JoinHandle<String>,
 }
 
-fn text_of(pipe: Option<impl Read + Send + 'static>) -> JoinHandle<String> {
+fn read_in_thread(pipe: Option<impl Read + Send + 'static>) -> JoinHandle<String> {
     std::thread::spawn(move || {
         let mut text = String::new();
-        // What is no text is of no use, and a broken pipe is its end.
+        // Ignore errors: non-UTF-8 output is useless, and a broken pipe ends the output.
         let _ = pipe.map(|mut pipe| pipe.read_to_string(&mut text));
         text
     })
 }
 
-/// A finished run, and what it wrote to standard error.
+/// A finished run and its stderr output.
 pub(crate) struct Ended<T> {
     pub(crate) tag: T,
     pub(crate) outcome: Outcome,
     pub(crate) stderr: String,
 }
 
-/// The wanted number of processes; by default that of processors.
+/// Returns the number of parallel processes, which defaults to the number of CPUs.
 pub(crate) fn count(wanted: Option<usize>) -> usize {
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    wanted.unwrap_or(processors).clamp(1, 1024)
+    let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
+    wanted.unwrap_or(cpu_count).clamp(1, 1024)
 }
 
-/// Write the plan to a file. Returns the arguments of a process that replays it.
+/// Writes `plan` to `file` and returns the arguments that replay it.
 pub(crate) fn replay_args(plan: &Plan, file: &Path) -> anyhow::Result<Vec<String>> {
     plan.write(file)?;
     Ok(vec!["replay".to_owned(), "--json".to_owned(), file.display().to_string()])
 }
 
 pub(crate) fn start<T>(tag: T, args: &[String]) -> anyhow::Result<Job<T>> {
-    let program = std::env::current_exe().context("this program's own file")?;
+    let program = std::env::current_exe().context("failed to locate the sim executable")?;
     let mut child = Command::new(program)
         .args(args)
         .env_remove("RUST_LOG")
-        // The allocator reads virtual time, and would return memory at once that is needed again at once.
+        // Disable purging. mimalloc sees virtual time and would release memory that is needed again
+        // immediately.
         .env("MIMALLOC_PURGE_DELAY", "-1")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .context("another process of this program")?;
-    let (stdout, stderr) = (text_of(child.stdout.take()), text_of(child.stderr.take()));
+        .context("failed to run a sim subprocess")?;
+    let (stdout, stderr) = (read_in_thread(child.stdout.take()), read_in_thread(child.stderr.take()));
     Ok(Job { tag, child, stdout, stderr })
 }
 
@@ -72,14 +75,14 @@ fn finish<T>(job: Job<T>, code: Option<i32>) -> Ended<T> {
     let (stdout, stderr) = (job.stdout.join().unwrap_or_default(), job.stderr.join().unwrap_or_default());
     let reported: Option<Outcome> = stdout.lines().last().and_then(|line| serde_json::from_str(line).ok());
     let outcome = reported.unwrap_or_else(|| Outcome {
-        code: CRASHED,
-        found: vec![format!("the process ended with {code:?} and told nothing")],
+        code: EXIT_CRASHED,
+        found: vec![format!("the subprocess exited with {code:?} and no result")],
         ..Outcome::default()
     });
     Ended { tag: job.tag, outcome, stderr }
 }
 
-/// Wait until one of them has ended. `None` if there are none.
+/// Waits for any job to finish. Returns `None` if there are no jobs.
 pub(crate) fn any<T>(jobs: &mut Vec<Job<T>>) -> anyhow::Result<Option<Ended<T>>> {
     while !jobs.is_empty() {
         for at in 0..jobs.len() {
@@ -87,7 +90,7 @@ pub(crate) fn any<T>(jobs: &mut Vec<Job<T>>) -> anyhow::Result<Option<Ended<T>>>
                 return Ok(Some(finish(jobs.swap_remove(at), status.code())));
             }
         }
-        std::thread::sleep(ASK_EVERY);
+        std::thread::sleep(REQUEST_INTERVAL);
     }
     Ok(None)
 }

@@ -1,4 +1,4 @@
-//! `sim loads`.
+//! `sim loads`: runs autoscaling simulations.
 
 use std::process::ExitCode;
 
@@ -7,21 +7,22 @@ use shoal_sim::runner::{hooks, loads};
 use super::cli::Loads;
 use super::one::log;
 
-/// As of a run with a broken promise.
-const BROKEN: u8 = 3;
+/// Exit code for an invariant violation, the same as for other runs.
+const EXIT_VIOLATION: u8 = 3;
 
 pub(crate) fn run(args: &Loads) -> anyhow::Result<ExitCode> {
     log()?;
+    shoal_core::injected_bugs::set(args.bug)?;
     for seed in args.seed..args.seed.saturating_add(args.seeds) {
         let lasts = args.time;
-        let lived = hooks::pinned(seed, move || hooks::in_virtual_time(loads::run(seed, lasts)));
-        let figures = lived.map_err(|_| anyhow::anyhow!("seed {seed} crashed"))??;
-        if !figures.found.is_empty() {
-            println!("seed {seed}: {}", figures.found.join("; "));
-            println!("again: sim loads --seed {seed} --time {}s", lasts.as_secs());
-            return Ok(ExitCode::from(BROKEN));
+        let result = hooks::pinned(seed, move || hooks::in_virtual_time(loads::run(seed, lasts)));
+        let metrics = result.map_err(|_| anyhow::anyhow!("seed {seed} crashed"))??;
+        if !metrics.found.is_empty() {
+            println!("seed {seed}: {}", metrics.found.join("; "));
+            println!("to reproduce: sim loads --seed {seed} --time {}s", lasts.as_secs());
+            return Ok(ExitCode::from(EXIT_VIOLATION));
         }
-        println!("seed {seed}: kept, replicas changed {} times", figures.scalings);
+        println!("seed {seed}: passed, replica count changed {} times", metrics.scalings);
     }
     Ok(ExitCode::SUCCESS)
 }

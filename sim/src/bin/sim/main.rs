@@ -1,4 +1,4 @@
-//! `sim`: simulated clusters, from seeds and from files.
+//! The `sim` binary, which runs simulated clusters from seeds or plan files.
 
 mod bench;
 mod bugs;
@@ -15,14 +15,15 @@ use std::process::ExitCode;
 
 use clap::Parser as _;
 
-use cli::{Cli, Verb};
+use cli::{Cli, CliCommand};
 
-/// A tenth faster than the system's for one thread with millions of small allocations.
+/// mimalloc is about 10% faster than the system allocator for one thread with millions of small
+/// allocations.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> anyhow::Result<ExitCode> {
-    end_with_the_reader();
+    restore_sigpipe();
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
@@ -30,22 +31,23 @@ fn main() -> anyhow::Result<ExitCode> {
             return Ok(if error.use_stderr() { ExitCode::FAILURE } else { ExitCode::SUCCESS });
         }
     };
-    match cli.verb {
-        Verb::Run(args) => many::run(&args),
-        Verb::Check(args) => many::check(&args),
-        Verb::Replay(args) => one::replay(&args),
-        Verb::Plan(args) => one::plan(&args),
-        Verb::Shrink(args) => shrink::run(&args),
-        Verb::Show(args) => one::show(&args),
-        Verb::Differ(args) => differ::run(&args),
-        Verb::Bench(args) => bench::run(&args),
-        Verb::Loads(args) => loads::run(&args),
-        Verb::Bugs(args) => bugs::run(&args),
+    match cli.subcommand {
+        CliCommand::Run(args) => many::run(&args),
+        CliCommand::Check(args) => many::check(&args),
+        CliCommand::Replay(args) => one::replay(&args),
+        CliCommand::Plan(args) => one::plan(&args),
+        CliCommand::Shrink(args) => shrink::run(&args),
+        CliCommand::Show(args) => one::show(&args),
+        CliCommand::Differ(args) => differ::run(&args),
+        CliCommand::Bench(args) => bench::run(&args),
+        CliCommand::Loads(args) => loads::run(&args),
+        CliCommand::Bugs(args) => bugs::run(&args),
     }
 }
 
-/// End quietly when standard output is closed, as `head` does: by default the next `println!` would panic.
-fn end_with_the_reader() {
-    // SAFETY: the signal gets its default action back, which is none of our code.
+/// Restores the default SIGPIPE action, so that piping into `head` exits quietly instead of
+/// panicking in `println!`.
+fn restore_sigpipe() {
+    // SAFETY: restoring the default action installs no handler.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
 }

@@ -1,4 +1,4 @@
-//! Many seeds.
+//! `sim run` and `sim check`: run a range of seeds in child processes.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
@@ -13,12 +13,12 @@ use shoal_sim::runner::plan::Plan;
 use crate::cli::{self, Kind};
 use crate::jobs::{self, Ended};
 use crate::one;
-use crate::outcome::{DIFFERS, Outcome};
+use crate::outcome::{EXIT_NONDETERMINISTIC, Outcome};
 
-const SHOW_EVERY: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 const BAR: usize = 24;
 
-/// Arguments of a process that runs one seed.
+/// Returns the arguments for a child process that runs one seed.
 pub(crate) fn run_args(seed: u64, kind: &Kind) -> Vec<String> {
     let mut args: Vec<String> = ["run", "--json", "--seed", &seed.to_string()].map(str::to_owned).to_vec();
     args.extend(kind.args());
@@ -53,9 +53,9 @@ struct Summary {
     failures: Vec<Failure>,
 }
 
-/// One line that says how far it is, rewritten in place on a terminal.
+/// A progress line, updated in place on a terminal.
 struct Progress {
-    began: Instant,
+    started_at: Instant,
     shown: Instant,
     terminal: bool,
 }
@@ -63,20 +63,20 @@ struct Progress {
 impl Progress {
     fn new() -> Self {
         let now = Instant::now();
-        Self { began: now, shown: now, terminal: std::io::stderr().is_terminal() }
+        Self { started_at: now, shown: now, terminal: std::io::stderr().is_terminal() }
     }
 
     fn show(&mut self, summary: &Summary, share: f64, last: bool) {
-        let every = if self.terminal { SHOW_EVERY } else { SHOW_EVERY * 150 };
+        let every = if self.terminal { PROGRESS_INTERVAL } else { PROGRESS_INTERVAL * 150 };
         if !last && self.shown.elapsed() < every {
             return;
         }
         self.shown = Instant::now();
-        let took = self.began.elapsed().as_secs_f64();
+        let took = self.started_at.elapsed().as_secs_f64();
         let full = ((share.clamp(0.0, 1.0) * BAR as f64) as usize).min(BAR);
         let rest = if share > 0.0 { took / share - took } else { 0.0 };
         let line = format!(
-            "[{}{}] {} seeds, {:.1}/s, {} virtual, {} failed, {} to go",
+            "[{}{}] {} seeds, {:.1}/s, {} virtual, {} failed, {} remaining",
             "#".repeat(full),
             ".".repeat(BAR - full),
             summary.seeds,
@@ -108,36 +108,39 @@ fn span(seconds: f64) -> String {
     }
 }
 
-/// The wanted seeds. No seeds are an error: they would prove nothing and pass.
+/// Returns the range of seeds. An empty range is an error, because it would pass without testing
+/// anything.
 fn seeds(first: u64, count: u64) -> anyhow::Result<Range<u64>> {
     if count == 0 {
-        bail!("--seeds: at least one is wanted");
+        bail!("invalid --seeds: expected at least 1");
     }
     let last = first.checked_add(count);
-    Ok(first..last.with_context(|| format!("--seeds: there are not {count} from {first} on"))?)
+    Ok(first..last.with_context(|| {
+        format!("invalid --seeds: {count} seeds starting at {first} exceed the maximum seed")
+    })?)
 }
 
-/// `sim run`
+/// Runs `sim run`.
 pub(crate) fn run(args: &cli::Run) -> anyhow::Result<ExitCode> {
     let (kind, seeds) = (&args.kind, seeds(args.seed, args.seeds)?);
     if args.seeds == 1 && args.time.is_none() {
-        shoal_core::planted::set(kind.bug)?;
-        let plan = Plan::drawn(kind.options(args.seed));
+        shoal_core::injected_bugs::set(kind.bug)?;
+        let plan = Plan::generated(kind.options(args.seed));
         return one::run(&plan, args.events.as_deref(), args.json, &again(args.seed, kind));
     }
     if args.events.is_some() || args.json {
-        bail!("--events and --json are for one seed; --summary is for many");
+        bail!("--events and --json require a single seed; use --summary for several");
     }
     let summary = many(args, seeds)?;
     if summary.seeds == 0 {
-        bail!("--time: it is over before the first seed");
+        bail!("--time expired before the first seed started");
     }
     if let Some(file) = &args.summary {
         std::fs::write(file, serde_json::to_string_pretty(&summary)? + "\n")
             .with_context(|| file.display().to_string())?;
     }
     println!(
-        "{} seeds of {}: {} passed, {} failed; {} virtual in {}, {:.1} seeds/s, {:.0} virtual s a second and process",
+        "{} seeds of {}: {} passed, {} failed; {} virtual in {}, {:.1} seeds/s, {:.0} virtual s per second per process",
         summary.seeds,
         summary.profile,
         summary.passed,
@@ -152,7 +155,9 @@ pub(crate) fn run(args: &cli::Run) -> anyhow::Result<ExitCode> {
 }
 
 fn code(verdict: &str) -> u8 {
-    (2..=DIFFERS).find(|code| Outcome { code: *code, ..Outcome::default() }.status() == verdict).unwrap_or(0)
+    (2..=EXIT_NONDETERMINISTIC)
+        .find(|code| Outcome { code: *code, ..Outcome::default() }.status() == verdict)
+        .unwrap_or(0)
 }
 
 fn many(run: &cli::Run, mut seeds: Range<u64>) -> anyhow::Result<Summary> {
@@ -169,7 +174,7 @@ fn many(run: &cli::Run, mut seeds: Range<u64>) -> anyhow::Result<Summary> {
     }
     let (mut open, mut stop) = (Vec::new(), false);
     loop {
-        let over = stop || run.time.is_some_and(|time| progress.began.elapsed() >= time);
+        let over = stop || run.time.is_some_and(|time| progress.started_at.elapsed() >= time);
         if !over
             && open.len() < summary.processes
             && let Some(seed) = seeds.next()
@@ -180,16 +185,16 @@ fn many(run: &cli::Run, mut seeds: Range<u64>) -> anyhow::Result<Summary> {
         let Some(ended) = jobs::any(&mut open)? else { break };
         stop |= take(&mut summary, ended, kind, &progress) && run.fail_fast;
         let share = run.time.map_or(summary.seeds as f64 / run.seeds as f64, |time| {
-            progress.began.elapsed().as_secs_f64() / time.as_secs_f64().max(0.001)
+            progress.started_at.elapsed().as_secs_f64() / time.as_secs_f64().max(0.001)
         });
         progress.show(&summary, share, false);
     }
-    summary.wall_s = progress.began.elapsed().as_secs_f64();
+    summary.wall_s = progress.started_at.elapsed().as_secs_f64();
     progress.show(&summary, 1.0, true);
     Ok(summary)
 }
 
-/// Count one. True if it failed.
+/// Adds a finished run to `summary` and prints any failure. Returns whether the run failed.
 fn take(summary: &mut Summary, ended: Ended<u64>, kind: &Kind, progress: &Progress) -> bool {
     let Ended { tag: seed, outcome, stderr } = ended;
     summary.seeds += 1;
@@ -206,18 +211,18 @@ fn take(summary: &mut Summary, ended: Ended<u64>, kind: &Kind, progress: &Progre
     let again = again(seed, kind);
     println!("seed {seed}: {}", outcome.status());
     outcome.found.iter().take(5).for_each(|violation| println!("  {violation}"));
-    if outcome.code == crate::outcome::CRASHED {
+    if outcome.code == crate::outcome::EXIT_CRASHED {
         stderr.lines().take(20).for_each(|line| println!("  {line}"));
     }
-    println!("  again: {again}");
+    println!("  to reproduce: {again}");
     summary.failures.push(Failure { seed, verdict: outcome.status(), found: outcome.found, again });
     true
 }
 
-/// `sim check`
+/// Runs `sim check`.
 pub(crate) fn check(check: &cli::Check) -> anyhow::Result<ExitCode> {
     let seeds = seeds(check.first, check.seeds)?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     let (mut passed, mut failed, mut worst) = (0, 0, 0);
     for seed in seeds {
         let args = run_args(seed, &check.kind);
@@ -227,10 +232,11 @@ pub(crate) fn check(check: &cli::Check) -> anyhow::Result<ExitCode> {
             ended.push(one);
         }
         ended.sort_by_key(|one| one.tag);
-        let [one, two] = &ended[..] else { bail!("a run is missing") };
+        let [one, two] = &ended[..] else { bail!("a run produced no result") };
         let differs = one.outcome.fingerprint() != two.outcome.fingerprint();
-        // This outweighs any other outcome: a run that cannot be repeated proves nothing.
-        let code = if differs { DIFFERS } else { one.outcome.code };
+        // Nondeterminism takes precedence over other outcomes, because such a run cannot be
+        // reproduced.
+        let code = if differs { EXIT_NONDETERMINISTIC } else { one.outcome.code };
         println!("test seed {seed} ... {} {}", if code == 0 { "ok" } else { "FAILED" }, one.outcome.line());
         if code == 0 {
             passed += 1;
@@ -239,21 +245,21 @@ pub(crate) fn check(check: &cli::Check) -> anyhow::Result<ExitCode> {
         failed += 1;
         worst = worst.max(code);
         one.outcome.found.iter().for_each(|violation| println!("  {violation}"));
-        if code == DIFFERS {
-            println!("  two runs differ; the other was: {}", two.outcome.line());
+        if code == EXIT_NONDETERMINISTIC {
+            println!("  the two runs differ; the other result was: {}", two.outcome.line());
             println!(
-                "  the first event that differs: sim differ --seed {seed} {}",
+                "  to find the first differing event: sim differ --seed {seed} {}",
                 check.kind.args().join(" ")
             );
         } else {
             print!("{}", one.stderr);
-            println!("  again: {}", again(seed, &check.kind));
+            println!("  to reproduce: {}", again(seed, &check.kind));
         }
     }
     println!(
         "\ntest result: {}. {passed} passed; {failed} failed; 0 ignored; 0 measured; 0 filtered out; finished in {:.1}s",
         if failed == 0 { "ok" } else { "FAILED" },
-        began.elapsed().as_secs_f64()
+        started_at.elapsed().as_secs_f64()
     );
     Ok(ExitCode::from(worst))
 }
@@ -263,10 +269,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_that_are_not_there_are_refused() {
+    fn empty_or_overflowing_seed_range_is_rejected() {
         assert_eq!(seeds(7, 3).expect("there are three"), 7..10);
-        let refused = |first, count| seeds(first, count).expect_err("there are none").to_string();
-        assert!(refused(7, 0).contains("--seeds: at least one"));
-        assert!(refused(u64::MAX - 1, 3).contains("there are not 3"));
+        let rejected = |first, count| seeds(first, count).expect_err("there are none").to_string();
+        assert!(rejected(7, 0).contains("--seeds: expected at least 1"));
+        assert!(rejected(u64::MAX - 1, 3).contains("3 seeds starting at"));
     }
 }

@@ -1,4 +1,4 @@
-//! One run, in this process.
+//! Runs a single simulation in the current process.
 
 use std::io::{BufWriter, Write as _};
 use std::panic;
@@ -20,7 +20,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::cli;
-use crate::outcome::{BROKEN, CRASHED, NOT_HEALED, Outcome};
+use crate::outcome::{EXIT_CRASHED, EXIT_NOT_RECOVERED, EXIT_VIOLATION, Outcome};
 
 static PANICKED: AtomicBool = AtomicBool::new(false);
 
@@ -32,7 +32,7 @@ struct RunResult {
     events: Vec<Event>,
 }
 
-/// Show what nodes log, if `RUST_LOG` asks for that.
+/// Enables node logging to stderr if `RUST_LOG` is set.
 pub(crate) fn log() -> anyhow::Result<()> {
     if let Ok(filter) = std::env::var("RUST_LOG") {
         let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
@@ -41,7 +41,7 @@ pub(crate) fn log() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Run a plan. `keep` also returns its events, which take memory.
+/// Runs a plan. If `keep` is set, also returns its events, which uses more memory.
 pub(crate) fn live(plan: &Plan, keep: bool) -> anyhow::Result<(Outcome, Vec<Event>)> {
     log()?;
     let default_hook = panic::take_hook();
@@ -50,21 +50,21 @@ pub(crate) fn live(plan: &Plan, keep: bool) -> anyhow::Result<(Outcome, Vec<Even
         default_hook(info);
     }));
     let seed = plan.options.seed;
-    let began = hooks::real_elapsed();
+    let started_at = hooks::real_elapsed();
     let plan = plan.clone();
     let result = hooks::pinned(seed, move || simulate(&plan, keep));
-    let wall_s = (hooks::real_elapsed() - began).as_secs_f64();
+    let wall_s = (hooks::real_elapsed() - started_at).as_secs_f64();
     let Ok(result) = result else {
-        return Ok((Outcome { seed, code: CRASHED, wall_s, ..Outcome::default() }, Vec::new()));
+        return Ok((Outcome { seed, code: EXIT_CRASHED, wall_s, ..Outcome::default() }, Vec::new()));
     };
     let result = result?;
     let (code, found) = match (&result.report, PANICKED.load(Ordering::SeqCst)) {
-        (_, true) => (CRASHED, vec!["a part of the program panicked".to_owned()]),
-        (Err(error), _) => (NOT_HEALED, vec![format!("{error:#}")]),
-        (Ok(Report { verdict: Verdict::NotHealed(violation), .. }), _) => {
-            (NOT_HEALED, vec![violation.clone()])
+        (_, true) => (EXIT_CRASHED, vec!["a simulated component panicked".to_owned()]),
+        (Err(error), _) => (EXIT_NOT_RECOVERED, vec![format!("{error:#}")]),
+        (Ok(Report { verdict: Verdict::NotRecovered(violation), .. }), _) => {
+            (EXIT_NOT_RECOVERED, vec![violation.clone()])
         }
-        (Ok(Report { verdict: Verdict::Broken(found), .. }), _) => (BROKEN, found.clone()),
+        (Ok(Report { verdict: Verdict::Broken(found), .. }), _) => (EXIT_VIOLATION, found.clone()),
         (Ok(_), _) => (0, Vec::new()),
     };
     let figures = result.report.map(|report| report.figures).unwrap_or_default();
@@ -83,11 +83,11 @@ pub(crate) fn live(plan: &Plan, keep: bool) -> anyhow::Result<(Outcome, Vec<Even
 
 fn simulate(plan: &Plan, keep: bool) -> anyhow::Result<RunResult> {
     hooks::in_virtual_time(async {
-        let began = tokio::time::Instant::now();
+        let started_at = tokio::time::Instant::now();
         let trace = Trace::new(keep);
         let report = run::run(plan, &trace).await;
         let (hash, count) = trace.digest();
-        Ok(RunResult { report, hash, count, virtual_time: began.elapsed(), events: trace.events() })
+        Ok(RunResult { report, hash, count, virtual_time: started_at.elapsed(), events: trace.events() })
     })
 }
 
@@ -101,7 +101,7 @@ fn write_events(file: &Path, events: &[Event]) -> anyhow::Result<()> {
     out.flush().with_context(name)
 }
 
-/// Run a plan and print its outcome.
+/// Runs a plan and prints its outcome.
 pub(crate) fn run(plan: &Plan, events: Option<&Path>, json: bool, again: &str) -> anyhow::Result<ExitCode> {
     if !json {
         println!("{}", serde_json::to_string(&plan.options)?);
@@ -114,26 +114,29 @@ pub(crate) fn run(plan: &Plan, events: Option<&Path>, json: bool, again: &str) -
         println!("{}", serde_json::to_string(&outcome)?);
     } else {
         for violation in &outcome.found {
-            println!("{}: {violation}", if outcome.code == NOT_HEALED { "still" } else { "broken" });
+            println!(
+                "{}: {violation}",
+                if outcome.code == EXIT_NOT_RECOVERED { "not healed" } else { "violation" }
+            );
         }
         println!("{}", outcome.line());
         if outcome.code != 0 {
-            println!("again: {again}");
+            println!("to reproduce: {again}");
         }
     }
     Ok(ExitCode::from(outcome.code))
 }
 
-/// `sim replay`
+/// Runs `sim replay`.
 pub(crate) fn replay(args: &cli::Replay) -> anyhow::Result<ExitCode> {
-    shoal_core::planted::set(args.bug)?;
+    shoal_core::injected_bugs::set(args.bug)?;
     let plan = Plan::read(&args.file)?;
     run(&plan, args.events.as_deref(), args.json, &format!("sim replay {}", args.file.display()))
 }
 
-/// `sim plan`
+/// Runs `sim plan`.
 pub(crate) fn plan(args: &cli::PlanArgs) -> anyhow::Result<ExitCode> {
-    let plan = Plan::drawn(args.kind.options(args.seed));
+    let plan = Plan::generated(args.kind.options(args.seed));
     match &args.output {
         Some(file) => plan.write(file)?,
         None => println!("{}", serde_json::to_string_pretty(&plan)?),
@@ -141,19 +144,19 @@ pub(crate) fn plan(args: &cli::PlanArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// `sim show`
+/// Runs `sim show`.
 pub(crate) fn show(args: &cli::Show) -> anyhow::Result<ExitCode> {
-    shoal_core::planted::set(args.source.kind.bug)?;
+    shoal_core::injected_bugs::set(args.source.kind.bug)?;
     let plan = args.source.plan()?;
     let (outcome, events) = live(&plan, true)?;
     let (before, after) = (Duration::from_secs(args.before), Duration::from_secs(args.after));
-    // A cluster that did not heal has no violation: show the end of the run.
-    let broken_at = match outcome.code {
-        NOT_HEALED => Some(events.last().map_or(0, |event| event.at_us)),
+    // A run that failed to recover has no violation event, so show the end of the run.
+    let violation_at = match outcome.code {
+        EXIT_NOT_RECOVERED => Some(events.last().map_or(0, |event| event.at_us)),
         _ => None,
     };
     let window = args.from.map_or_else(
-        || Window::around(&events, broken_at, before, after),
+        || Window::around(&events, violation_at, before, after),
         |from| Window { from_us: from * 1_000_000, to_us: (from + args.before + args.after) * 1_000_000 },
     );
     let mut options = serde_json::to_value(&plan.options)?;
@@ -165,6 +168,6 @@ pub(crate) fn show(args: &cli::Show) -> anyhow::Result<ExitCode> {
         .with_context(|| args.output.display().to_string())?;
     println!("{}", outcome.line());
     outcome.found.iter().take(5).for_each(|violation| println!("  {violation}"));
-    println!("drawn: {}", args.output.display());
+    println!("wrote {}", args.output.display());
     Ok(ExitCode::SUCCESS)
 }

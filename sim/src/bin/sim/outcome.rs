@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// A part of the program panicked.
-pub(crate) const CRASHED: u8 = 2;
-/// A promise was broken.
-pub(crate) const BROKEN: u8 = 3;
-/// The cluster did not heal.
-pub(crate) const NOT_HEALED: u8 = 4;
-/// Two runs of one seed differ.
-pub(crate) const DIFFERS: u8 = 5;
+/// Exit code: a thread or task panicked.
+pub(crate) const EXIT_CRASHED: u8 = 2;
+/// Exit code: an invariant was violated.
+pub(crate) const EXIT_VIOLATION: u8 = 3;
+/// Exit code: the cluster did not recover after the faults ended.
+pub(crate) const EXIT_NOT_RECOVERED: u8 = 4;
+/// Exit code: two runs of the same seed differ.
+pub(crate) const EXIT_NONDETERMINISTIC: u8 = 5;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Outcome {
     pub(crate) seed: u64,
     /// Exit code of the process: 0 is success.
     pub(crate) code: u8,
-    /// Violations, each after the name of its checker.
+    /// Violations, each prefixed with the name of its checker.
     pub(crate) found: Vec<String>,
     /// Hash over all events.
     pub(crate) hash: String,
@@ -32,18 +32,18 @@ impl Outcome {
     pub(crate) const fn status(&self) -> &'static str {
         match self.code {
             0 => "ok",
-            CRASHED => "CRASHED",
-            BROKEN => "BROKEN",
-            NOT_HEALED => "NOT HEALED",
-            DIFFERS => "DIFFERS",
+            EXIT_CRASHED => "CRASHED",
+            EXIT_VIOLATION => "BROKEN",
+            EXIT_NOT_RECOVERED => "NOT HEALED",
+            EXIT_NONDETERMINISTIC => "DIFFERS",
             _ => "FAILED",
         }
     }
 
-    /// Exit code and checker: failures of one kind are most likely the same bug.
+    /// Returns the exit code and checker name. Failures that share both are probably the same bug.
     pub(crate) fn kind(&self) -> (u8, String) {
         let checker = match self.code {
-            BROKEN => {
+            EXIT_VIOLATION => {
                 self.found.first().and_then(|violation| violation.split_once(':')).map(|(checker, _)| checker)
             }
             _ => None,
@@ -51,16 +51,17 @@ impl Outcome {
         (self.code, checker.unwrap_or_default().to_owned())
     }
 
-    /// The kind with the text of the first violation, without the words that hold numbers: hosts, indexes, ids.
+    /// Returns a failure signature: the kind plus the first violation's text, without words that
+    /// contain digits, such as hosts, indexes and IDs.
     pub(crate) fn shape(&self) -> String {
         let (code, checker) = self.kind();
-        let first = self.found.first().filter(|_| code == BROKEN).map_or("", String::as_str);
-        let is_word = |word: &&str| !word.contains(|letter: char| letter.is_ascii_digit());
+        let first = self.found.first().filter(|_| code == EXIT_VIOLATION).map_or("", String::as_str);
+        let is_word = |word: &&str| !word.contains(|ch: char| ch.is_ascii_digit());
         let words: Vec<&str> = first.split_whitespace().filter(is_word).collect();
         format!("{code} {checker} {}", words.join(" "))
     }
 
-    /// What must be the same in two runs.
+    /// Returns the values that must match between two runs of the same plan.
     pub(crate) fn fingerprint(&self) -> (u8, &str, u64) {
         (self.code, &self.hash, self.events)
     }
@@ -86,12 +87,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_that_differ_in_names_and_numbers_have_one_shape() {
+    fn failure_signature_ignores_hosts_and_numbers() {
         let shape =
             |code, what: &str| Outcome { code, found: vec![what.to_owned()], ..Outcome::default() }.shape();
-        assert_eq!(shape(BROKEN, "watch: h1 took 2 seats"), shape(BROKEN, "watch: h12 took 3 seats"));
-        assert_ne!(shape(BROKEN, "watch: h1 took 2 seats"), shape(BROKEN, "watch: h1 took 2 ports"));
-        assert_ne!(shape(BROKEN, "watch: h1"), shape(BROKEN, "logs: h1"));
-        assert_eq!(shape(NOT_HEALED, "a task waits"), shape(NOT_HEALED, "h2 is down"));
+        assert_eq!(
+            shape(EXIT_VIOLATION, "watch: h1 removed 2 voters"),
+            shape(EXIT_VIOLATION, "watch: h12 removed 3 voters")
+        );
+        assert_ne!(
+            shape(EXIT_VIOLATION, "watch: h1 removed 2 voters"),
+            shape(EXIT_VIOLATION, "watch: h1 removed 2 ports")
+        );
+        assert_ne!(shape(EXIT_VIOLATION, "watch: h1"), shape(EXIT_VIOLATION, "logs: h1"));
+        assert_eq!(shape(EXIT_NOT_RECOVERED, "a task is pending"), shape(EXIT_NOT_RECOVERED, "h2 is down"));
     }
 }

@@ -1,8 +1,8 @@
-//! A failing run, reduced to the events that matter.
+//! `sim shrink`: reduces a failing run to the events needed to reproduce it.
 //!
-//! Removing an event changes all later random numbers of a run: a failure that needs a race disappears, although the events
-//! that cause it are all there. So the remaining events are also tried in other worlds: at the same times, but with other
-//! seeds for everything random.
+//! Removing an event changes all later random numbers, so a failure that depends on a race can
+//! disappear even though its causes remain. Each candidate is therefore also tried in other
+//! "worlds", which keep the events and their times but use different random seeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -14,23 +14,23 @@ use shoal_sim::runner::plan::Plan;
 
 use crate::cli;
 use crate::jobs;
-use crate::outcome::{NOT_HEALED, Outcome};
+use crate::outcome::{EXIT_NOT_RECOVERED, Outcome};
 
-/// Each reduction is tried in so many worlds; the remaining events then in more.
+/// Number of worlds in which each candidate is tried, increasing with each round.
 const WORLDS: [u64; 4] = [1, 4, 16, 64];
-/// With so few events no more worlds are tried.
+/// Shrinking stops after a round that leaves at most this many events.
 const ENOUGH: usize = 2;
-/// Only the events of the last seconds before the failure are tried.
+/// Lengths in seconds of the windows before the failure to which the plan is trimmed.
 const WINDOWS_S: [u64; 5] = [3, 8, 15, 30, 60];
 
-struct Failing {
+struct FailingPlan {
     plan: Plan,
     outcome: Outcome,
 }
 
-/// Runs plans in processes of their own.
-struct Tries<'a> {
-    folder: &'a Path,
+/// Runs candidate plans in child processes, within a budget of runs.
+struct CandidateRunner<'a> {
+    dir: &'a Path,
     jobs: usize,
     left: u64,
     done: u64,
@@ -38,19 +38,19 @@ struct Tries<'a> {
     extra: Vec<String>,
 }
 
-impl Tries<'_> {
+impl CandidateRunner<'_> {
     fn args(&self, plan: &Plan, at: usize) -> anyhow::Result<Vec<String>> {
-        let mut args = jobs::replay_args(plan, &self.folder.join(format!("try-{at}.json")))?;
+        let mut args = jobs::replay_args(plan, &self.dir.join(format!("try-{at}.json")))?;
         args.extend(self.extra.iter().cloned());
         Ok(args)
     }
 
-    /// The first of these plans that fails in the wanted way: each in its own world first, then in others. Runs of later plans
-    /// are stopped.
-    fn first(&mut self, plans: &[Plan], worlds: u64) -> anyhow::Result<Option<Failing>> {
-        let plans = (0..worlds).flat_map(|world| plans.iter().map(move |plan| plan.in_world(world)));
+    /// Returns the first plan that fails with the wanted signature. Tries all plans in their own
+    /// world before other worlds, and stops later runs after a match.
+    fn first(&mut self, plans: &[Plan], worlds: u64) -> anyhow::Result<Option<FailingPlan>> {
+        let plans = (0..worlds).flat_map(|world| plans.iter().map(move |plan| plan.with_seed_offset(world)));
         let mut next = plans.enumerate();
-        let (mut open, mut tried, mut best) = (Vec::new(), BTreeMap::new(), None::<(usize, Failing)>);
+        let (mut open, mut tried, mut best) = (Vec::new(), BTreeMap::new(), None::<(usize, FailingPlan)>);
         loop {
             let more = best.is_none() && self.left > 0 && open.len() < self.jobs;
             if let Some((at, plan)) = more.then(|| next.next()).flatten() {
@@ -63,7 +63,7 @@ impl Tries<'_> {
             let Some(plan) = tried.remove(&ended.tag) else { continue };
             let sooner = best.as_ref().is_none_or(|(best, _)| ended.tag < *best);
             if sooner && ended.outcome.shape() == self.wanted {
-                best = Some((ended.tag, Failing { plan, outcome: ended.outcome }));
+                best = Some((ended.tag, FailingPlan { plan, outcome: ended.outcome }));
             }
             if best.as_ref().is_some_and(|(best, _)| open.iter().all(|job| job.tag > *best)) {
                 jobs::stop(&mut open);
@@ -71,28 +71,29 @@ impl Tries<'_> {
         }
     }
 
-    /// Take the first of these that fails in the wanted way, if one does.
-    fn take(&mut self, failing: &mut Failing, plans: &[Plan], worlds: u64) -> anyhow::Result<bool> {
+    /// Replaces `failing` with the first plan that reproduces the failure. Returns whether there
+    /// was one.
+    fn take(&mut self, failing: &mut FailingPlan, plans: &[Plan], worlds: u64) -> anyhow::Result<bool> {
         let Some(found) = self.first(plans, worlds)? else { return Ok(false) };
         if found.plan.len() < failing.plan.len() {
-            eprintln!("{} events are left, after {} runs", found.plan.len(), self.done);
+            eprintln!("{} events remain after {} runs", found.plan.len(), self.done);
         }
         *failing = found;
         Ok(true)
     }
 }
 
-/// `sim shrink`
+/// Runs `sim shrink`.
 pub(crate) fn run(args: &cli::Shrink) -> anyhow::Result<ExitCode> {
-    let folder = tempfile::tempdir().context("no folder for the tries")?;
+    let dir = tempfile::tempdir().context("failed to create a directory for the candidate plans")?;
     let whole = args.source.plan()?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut extra = Vec::new();
     if let Some(bug) = args.source.kind.bug {
         extra.extend(["--bug".to_owned(), bug.name().to_owned()]);
     }
-    let mut tries = Tries {
-        folder: folder.path(),
+    let mut tries = CandidateRunner {
+        dir: dir.path(),
         jobs: jobs::count(args.jobs),
         left: args.runs,
         done: 0,
@@ -101,15 +102,15 @@ pub(crate) fn run(args: &cli::Shrink) -> anyhow::Result<ExitCode> {
     };
     let outcome = once(&mut tries, &whole)?;
     if outcome.code == 0 {
-        bail!("this run does not fail, so there is nothing to reduce: {}", args.source.again());
+        bail!("nothing to shrink, because this run does not fail: {}", args.source.again());
     }
     tries.wanted = outcome.shape();
     println!("seed {}: {} {:?}", outcome.seed, outcome.status(), outcome.found.first());
-    let mut failing = Failing { plan: whole.clone(), outcome };
+    let mut failing = FailingPlan { plan: whole.clone(), outcome };
     for worlds in WORLDS {
         reduce(&mut tries, &mut failing, worlds)?;
         if tries.left == 0 {
-            eprintln!("no more runs are allowed; --runs says how many");
+            eprintln!("reached the maximum number of runs; raise it with --runs");
         }
         if tries.left == 0 || failing.plan.len() <= ENOUGH {
             break;
@@ -118,39 +119,40 @@ pub(crate) fn run(args: &cli::Shrink) -> anyhow::Result<ExitCode> {
     let plan = failing.plan;
     plan.write(&args.output)?;
     println!(
-        "{} of {} events are left ({:.1} %), {} hosts of {}; {} runs in {:.0} s",
+        "{} of {} events remain ({:.1} %), {} of {} hosts; {} runs in {:.0} s",
         plan.len(),
         whole.len(),
         plan.len() as f64 * 100.0 / whole.len().max(1) as f64,
         plan.options.hosts,
         whole.options.hosts,
         tries.done,
-        began.elapsed().as_secs_f64(),
+        started_at.elapsed().as_secs_f64(),
     );
     println!("{:?}", failing.outcome.found.first());
-    println!("again: sim replay {}", args.output.display());
+    println!("to reproduce: sim replay {}", args.output.display());
     Ok(ExitCode::SUCCESS)
 }
 
-fn once(tries: &mut Tries<'_>, plan: &Plan) -> anyhow::Result<Outcome> {
+fn once(tries: &mut CandidateRunner<'_>, plan: &Plan) -> anyhow::Result<Outcome> {
     let mut open = vec![jobs::start((), &tries.args(plan, 0)?)?];
     tries.done += 1;
-    jobs::any(&mut open)?.map(|ended| ended.outcome).context("the run is gone")
+    jobs::any(&mut open)?.map(|ended| ended.outcome).context("the run produced no result")
 }
 
-/// Remove all that the failure does not need, in so many worlds.
-fn reduce(tries: &mut Tries<'_>, failing: &mut Failing, worlds: u64) -> anyhow::Result<()> {
-    cut_time(tries, failing, worlds)?;
+/// Applies all reduction passes, trying each candidate in `worlds` worlds.
+fn reduce(tries: &mut CandidateRunner<'_>, failing: &mut FailingPlan, worlds: u64) -> anyhow::Result<()> {
+    trim_time(tries, failing, worlds)?;
     classes(tries, failing, worlds)?;
     fewer(tries, failing, worlds)?;
-    cut_time(tries, failing, worlds)?;
-    smaller(tries, failing, worlds)
+    trim_time(tries, failing, worlds)?;
+    reduce_hosts(tries, failing, worlds)
 }
 
-/// Remove events after the failure, and those long before it.
-fn cut_time(tries: &mut Tries<'_>, failing: &mut Failing, worlds: u64) -> anyhow::Result<()> {
-    // A cluster that does not heal is reported long after its failure.
-    if failing.outcome.code == NOT_HEALED {
+/// Removes events after the failure and long before it.
+fn trim_time(tries: &mut CandidateRunner<'_>, failing: &mut FailingPlan, worlds: u64) -> anyhow::Result<()> {
+    // Skip this pass if the cluster did not recover. That is reported long after its cause, so the
+    // time of the failure is no help.
+    if failing.outcome.code == EXIT_NOT_RECOVERED {
         return Ok(());
     }
     let until = Duration::from_secs_f64(failing.outcome.virtual_s);
@@ -168,8 +170,8 @@ fn cut_time(tries: &mut Tries<'_>, failing: &mut Failing, worlds: u64) -> anyhow
     tries.take(failing, &shorter, worlds).map(drop)
 }
 
-/// Remove all events of a kind at once.
-fn classes(tries: &mut Tries<'_>, failing: &mut Failing, worlds: u64) -> anyhow::Result<()> {
+/// Tries removing all events of one kind at a time.
+fn classes(tries: &mut CandidateRunner<'_>, failing: &mut FailingPlan, worlds: u64) -> anyhow::Result<()> {
     let kinds = failing.plan.kinds();
     let disasters: BTreeSet<&str> =
         kinds[..failing.plan.disasters.len()].iter().map(|kind| &**kind).collect();
@@ -187,11 +189,12 @@ fn classes(tries: &mut Tries<'_>, failing: &mut Failing, worlds: u64) -> anyhow:
     Ok(())
 }
 
-/// Remove ever smaller parts (Zeller's ddmin) while the failure stays. Events that are close in time are removed together.
-fn fewer(tries: &mut Tries<'_>, failing: &mut Failing, worlds: u64) -> anyhow::Result<()> {
+/// Removes progressively smaller chunks of consecutive events while the failure persists (Zeller's
+/// ddmin).
+fn fewer(tries: &mut CandidateRunner<'_>, failing: &mut FailingPlan, worlds: u64) -> anyhow::Result<()> {
     let mut parts = 2;
     while failing.plan.len() > 1 && tries.left > 0 {
-        let order = failing.plan.in_time();
+        let order = failing.plan.chronological_order();
         let size = order.len().div_ceil(parts);
         let without = |part: &[usize]| failing.plan.only(|at| !part.contains(&at));
         let candidates: Vec<Plan> = order.chunks(size).map(without).collect();
@@ -210,15 +213,19 @@ fn fewer(tries: &mut Tries<'_>, failing: &mut Failing, worlds: u64) -> anyhow::R
     Ok(())
 }
 
-/// Fewer hosts.
-fn smaller(tries: &mut Tries<'_>, failing: &mut Failing, worlds: u64) -> anyhow::Result<()> {
+/// Reduces the number of hosts while the failure persists.
+fn reduce_hosts(
+    tries: &mut CandidateRunner<'_>,
+    failing: &mut FailingPlan,
+    worlds: u64,
+) -> anyhow::Result<()> {
     loop {
-        let named = failing.plan.disasters.iter().flat_map(|disaster| disaster.fault.hosts()).max();
-        let mut smaller = failing.plan.clone();
-        smaller.options.hosts -= 1;
-        smaller.options.managers = smaller.options.managers.min(smaller.options.hosts);
-        let allowed = smaller.options.hosts >= named.unwrap_or_default().max(3);
-        if !allowed || !tries.take(failing, &[smaller], worlds)? {
+        let named = failing.plan.disasters.iter().flat_map(|scheduled| scheduled.fault.hosts()).max();
+        let mut reduce_hosts = failing.plan.clone();
+        reduce_hosts.options.hosts -= 1;
+        reduce_hosts.options.managers = reduce_hosts.options.managers.min(reduce_hosts.options.hosts);
+        let allowed = reduce_hosts.options.hosts >= named.unwrap_or_default().max(3);
+        if !allowed || !tries.take(failing, &[reduce_hosts], worlds)? {
             return Ok(());
         }
     }

@@ -1,10 +1,10 @@
-//! The top of the page: what the run was like, and how to repeat it.
+//! The page header, which shows the run's options and the command that reproduces it.
 
 use serde_json::Value;
 
 use super::{Window, escaped};
 
-/// The command that repeats the run.
+/// Returns the command that reproduces the run.
 pub(super) fn command(options: &Value) -> String {
     if let Some(command) = options.get("command").and_then(Value::as_str) {
         return command.to_owned();
@@ -22,7 +22,7 @@ pub(super) fn command(options: &Value) -> String {
     command
 }
 
-/// Options with a short value, and the part of the run that is shown.
+/// Renders the scalar options, the time window and the event count as HTML.
 pub(super) fn facts(options: &Value, window: Window, events: usize) -> String {
     let mut facts: Vec<(&str, String)> = Vec::new();
     for (name, value) in options.as_object().into_iter().flatten().filter(|(name, _)| *name != "command") {
@@ -30,7 +30,7 @@ pub(super) fn facts(options: &Value, window: Window, events: usize) -> String {
             facts.push((name, value));
         }
     }
-    // What a reader asks for first.
+    // Show the most important options first.
     facts.sort_by_key(|(name, _)| match *name {
         "seed" => 0,
         "profile" => 1,
@@ -54,7 +54,7 @@ fn plain(value: &Value) -> Option<String> {
     }
 }
 
-/// A `Duration` as serde writes it.
+/// Formats a serde-serialized `Duration` in seconds.
 fn seconds(value: &Value) -> Option<String> {
     let (secs, nanos) = (value.get("secs")?.as_u64()?, value.get("nanos")?.as_u64()?);
     let micros = secs.checked_mul(1_000_000)?.checked_add(nanos / 1_000)?;

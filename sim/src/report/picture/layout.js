@@ -1,4 +1,4 @@
-// What is in view, what is switched on, and where things are.
+// Viewport state, visibility toggles and layout.
 
 const GUTTER = 96;
 const AXIS = 24;
@@ -34,7 +34,7 @@ function hash(text) {
   return sum;
 }
 
-// Tasks of one service share a colour: what stands before the last dot, or all of it.
+// Tasks of one service share a color, derived from the task name up to its last dot.
 function taskColour(task) {
   const dot = task.lastIndexOf(".");
   return colours.tasks[hash(dot > 0 ? task.slice(0, dot) : task) % colours.tasks.length];
@@ -42,7 +42,8 @@ function taskColour(task) {
 
 const verdictRows = () => Math.min(3, model.broken.length);
 
-// Where each lane is, from the top of the sheet: `y` its line, `top` and `bottom` its band.
+// Computes the vertical position of each lane: `y` is its line, and `top` and `bottom` bound its
+// band.
 function layOut(available) {
   const head = AXIS + verdictRows() * CAPTION + (shown.faults ? model.captions * CAPTION : 0) + 4;
   const traffic = shown.messages ? TRAFFIC : 0;

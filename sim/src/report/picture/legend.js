@@ -1,4 +1,4 @@
-// The legend, which switches things on and off.
+// The legend and its visibility toggles.
 
 const SWATCHES = {
   life: '<path d="M1 7H8" stroke="var(--up)" stroke-width="2.5"/>' +
@@ -14,8 +14,8 @@ const SWATCHES = {
   faint: '<path d="M2 1L6 13M8 1L12 13M14 1L18 13M20 1L24 13" stroke="var(--dim)" opacity=".5"/>',
 };
 const SWITCHES = [
-  ["leaders", "leads", "l"], ["tasks", "container", "c"], ["faults", "fault", "f"], ["persons", "person ✓ done ✗ refused ? unknown", "p"],
-  ["notes", "notes", "n"], ["messages", "messages", "m"], ["faint", "frequent ones faint", "h"],
+  ["leaders", "leader", "l"], ["tasks", "container", "c"], ["faults", "fault", "f"], ["persons", "client ✓ succeeded ✗ rejected ? unknown", "p"],
+  ["notes", "notes", "n"], ["messages", "messages", "m"], ["faint", "dim frequent messages", "h"],
 ];
 
 function swatch(inner) {
@@ -28,7 +28,7 @@ function buildLegend() {
   const key = (inner, text) => { const made = swatch(inner); made.append(text); return made; };
   const labels = [...model.labels.values()].sort((a, b) => a.colour - b.colour);
   $("legend").replaceChildren(
-    key(SWATCHES.life, "up, still, down"), key(SWATCHES.broken, "broken"), ...SWITCHES.map(toggle),
+    key(SWATCHES.life, "up, paused, down"), key(SWATCHES.broken, "violation"), ...SWITCHES.map(toggle),
     key(SWATCHES.lost, "lost"), element("hr", ""), ...labels.map(labelToggle),
   );
 }
@@ -53,7 +53,7 @@ function labelToggle(label) {
   line.style.setProperty("--c", labelColour(label));
   const change = (on) => (on ? shown.labels.add(label.name) : shown.labels.delete(label.name));
   const made = check(shown.labels.has(label.name), change, [line, label.name, element("small", `${label.count}${label.lost ? `, ${label.lost} lost` : ""}`)]);
-  made.title = "Double click: only this kind, or all again";
+  made.title = "Double-click to show only this kind, or all kinds again";
   made.ondblclick = () => only(label.name);
   return made;
 }

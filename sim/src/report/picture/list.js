@@ -1,4 +1,4 @@
-// The list of the events in view.
+// The list of events in the visible time range.
 
 const CLASS_OF = {
   up: "life", down: "life", held: "life", leads: "leaders", follows: "leaders", message: "messages", fault: "faults",

@@ -1,4 +1,4 @@
-// The small map of the whole window.
+// The minimap of the whole time window.
 
 function drawMap() {
   const g = map.getContext("2d");

@@ -1,10 +1,12 @@
-// Messages: arrows while they are few, bundles where they are many. The frequent kinds are the background.
+// Draws messages as arrows when there are few and as bundles when there are many. Frequent kinds
+// are drawn faintly in the background.
 
 const ARROWS_MAX = 1500;
 const HEADS_MAX = 700;
 const LABELS_MAX = 80;
 
-// The kinds in the background, or the others.
+// Returns the visible messages of the faintly drawn kinds if `background` is true, and of all other
+// kinds otherwise.
 function visibleMessages(background) {
   const first = lowerBound(model.messages, view.from - model.slowest);
   const visible = [];
@@ -28,7 +30,8 @@ function lowerBound(sorted, at) {
   return low;
 }
 
-// The ends on the lanes; a lost message gets as far as most in a bit more than half of their time.
+// Returns an arrow's endpoints. A lost message is drawn 55% of the way, at the median transit
+// speed.
 function arrow(message) {
   const [y0, y1] = [message.a.y, message.b.y];
   if (!message.lost) return [x(message.at), y0, x(message.to), y1];
@@ -75,7 +78,7 @@ function head(g, x0, y0, x1, y1) {
   g.fill();
 }
 
-// The kind along the arrow, where there is room for it.
+// Draws the message kind along the arrow if it fits.
 function drawLabel(g, message) {
   const [x0, y0, x1, y1] = arrow(message);
   g.font = SMALL;
@@ -97,7 +100,8 @@ function drawLabel(g, message) {
   g.font = FONT;
 }
 
-// One for each pair of hosts and piece of time; the pieces stay where they are while the picture moves.
+// Groups messages by host pair and time bucket. Buckets are aligned to absolute time, so they do
+// not shift while panning.
 function bundles(visible) {
   const piece = 2 ** Math.round(Math.log2(((view.to - view.from) / (view.width - GUTTER)) * 12));
   const all = new Map();
@@ -132,7 +136,7 @@ function drawBundles(g, all, background) {
   g.globalAlpha = 1;
 }
 
-// Under each line, how many messages the host received, and in red those to it that were lost.
+// Draws a histogram of received messages under each lane, with lost ones in red.
 function drawTraffic(g) {
   const bins = traffic();
   const most = Math.max(4, ...bins.map((bin) => bin.received + bin.lost));
@@ -151,7 +155,7 @@ function drawTraffic(g) {
   g.globalAlpha = 1;
 }
 
-// Of each lane and piece of time.
+// Counts received and lost messages per lane and time bucket.
 function traffic() {
   const piece = 2 ** Math.round(Math.log2(((view.to - view.from) / (view.width - GUTTER)) * 6));
   const bins = new Map();

@@ -1,6 +1,6 @@
 "use strict";
-// From events to things that can be drawn. A thing has a class (what switches it on and off), a time or a span, and
-// the lanes it is on; `things[n]` is the thing that event n is a part of.
+// Converts events to drawable items, called "things". Each has a class (its visibility toggle), a
+// time or span, and its lanes. `things[n]` is the item that event n belongs to.
 
 const data = JSON.parse(document.getElementById("data").textContent);
 
@@ -26,7 +26,7 @@ function buildModel(data) {
   return model;
 }
 
-// Ends the last span of a lane's line.
+// Closes the last open span in `lane[line]`.
 function cut(lane, line, at) {
   const last = lane[line].at(-1);
   if (last && last.to === null) last.to = at;
@@ -134,7 +134,7 @@ const TAKE = {
   },
 };
 
-// Gives each span the first row that is free; says how many rows there are.
+// Assigns each span to the first free row and returns the number of rows.
 function pack(spans) {
   const ends = [];
   for (const span of spans) {
@@ -146,7 +146,8 @@ function pack(spans) {
   return ends.length;
 }
 
-// A fault's caption stands over the first lane of every run of lanes it touches; over all, if it touches all.
+// Places a fault's caption above each group of adjacent affected lanes, or at the top if it affects
+// all lanes.
 function placeCaptions(model) {
   const CAPTIONS_MAX = 4;
   model.captions = Math.min(CAPTIONS_MAX, pack(model.faults.filter((fault) => fault.all)));
@@ -165,7 +166,8 @@ function placeCaptions(model) {
   }
 }
 
-// Kinds of messages of which there is one a second or more are the background; each kind gets a colour.
+// Assigns each message kind a color, and marks frequent kinds for drawing in the background:
+// packets, and kinds that occur more than 60 times and more than once per second.
 function rankLabels(model) {
   const transits = model.messages.filter((m) => !m.lost).map((m) => m.to - m.at).sort((a, b) => a - b);
   model.transit = transits[transits.length >> 1] || 1000;

@@ -1,4 +1,4 @@
-// What the reader does: move, zoom, switch, point, read the list.
+// User interaction: panning, zooming, toggles, tooltips and the event list.
 
 const $ = (id) => document.getElementById(id);
 const [stage, sheet, base, over, map, list, rows, tip] = ["stage", "sheet", "base", "over", "map", "list", "rows", "tip"].map($);
@@ -6,7 +6,7 @@ const ROW = 20;
 const SPAN_MIN = 50;
 const state = { pointer: null, thing: null, drag: null, row: -1, listed: [], pending: false, find: "" };
 
-// ---- drawing, once a frame at most
+// ---- Drawing, at most once per frame
 
 function redraw() {
   if (state.pending) return;
@@ -42,7 +42,7 @@ function sized(canvas, width, height) {
   }
 }
 
-// The pointer's line, what every host does there, and the thing that is pointed at.
+// Draws the overlay: the cursor line, each host's state at that time and the highlighted item.
 function drawOver() {
   const g = over.getContext("2d");
   g.setTransform(devicePixelRatio, 0, 0, devicePixelRatio, 0, 0);
@@ -107,7 +107,7 @@ function halo(g, thing) {
   }
 }
 
-// ---- moving along time
+// ---- Panning and zooming
 
 function show(from, to) {
   const whole = model.to - model.from;
@@ -136,7 +136,7 @@ function goToBroken(broken = model.broken[0]) {
   show(broken.at - half * 1.4, broken.at + half * 0.6);
 }
 
-// ---- pointing
+// ---- Hit testing and tooltips
 
 function thingsAt(px, py) {
   const y = py + view.scroll;
@@ -190,7 +190,7 @@ function element(name, text, children = []) {
   return made;
 }
 
-// ---- input
+// ---- Input
 
 const KEYS = {
   "+": () => zoom(0.6), "=": () => zoom(0.6), "-": () => zoom(1 / 0.6), "0": () => show(model.from, model.to),

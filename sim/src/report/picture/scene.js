@@ -1,10 +1,10 @@
-// The picture but for the messages. Each thing drawn leaves its place in `hits`.
+// Draws everything except messages. Each drawn item records its bounds in `hits` for hit testing.
 
 function hit(thing, x0, y0, x1, y1, line = false) {
   view.hits.push({ thing, x0, y0, x1, y1, line });
 }
 
-// The text, shortened to a width.
+// Truncates text with an ellipsis to fit `width`.
 function fit(g, text, width) {
   if (g.measureText(text).width <= width) return text;
   let [low, high] = [0, text.length];
@@ -34,7 +34,7 @@ function drawGrid(g) {
   for (const { at } of ticks()) g.fillRect(Math.round(x(at)), AXIS - 5, 1, view.sheet);
 }
 
-// The times, which stay on top when the lanes are scrolled.
+// Draws the time axis, which stays at the top while the lanes scroll.
 function drawAxis(g) {
   g.fillStyle = colours.bg;
   g.fillRect(0, view.scroll, view.width, AXIS - 5);
@@ -64,7 +64,8 @@ function drawBands(g) {
   }
 }
 
-// Captions are drawn from left to right; one may reach beyond its fault until the next in its row begins.
+// Draws captions from left to right. A caption may extend past its fault, up to the next one in its
+// row.
 function drawCaptions(g, spans, top, caption) {
   const rows = new Map();
   for (const span of spans) rows.set(span.row, [...(rows.get(span.row) || []), span]);
@@ -100,7 +101,7 @@ function drawLeaders(g, lane) {
   }
 }
 
-// After the messages, so that the text stays legible.
+// Draws term labels. Called after the messages, so that the text stays legible.
 function drawTerms(g, lane) {
   for (const lead of lane.leads) {
     if (!inView(lead.from, lead.to)) continue;

@@ -35,23 +35,23 @@ fn task(at_us: u64, task: &str, step: &str) -> Event {
     event(at_us, EventKind::Task { host: 1, task: task.to_owned(), step: step.to_owned() })
 }
 
-/// What the page's script will read.
+/// Extracts the embedded JSON data from the page.
 fn data(page: &str) -> Value {
     let (_, rest) = page.split_once("id=\"data\">").unwrap();
     serde_json::from_str(rest.split_once("</script>").unwrap().0).unwrap()
 }
 
-fn drawn(events: &[Event], window: Window) -> Vec<Event> {
+fn rendered(events: &[Event], window: Window) -> Vec<Event> {
     let page = draw("a run", &json!({ "seed": 7 }), 3, events, window);
     serde_json::from_value(data(&page)["events"].clone()).unwrap()
 }
 
 #[test]
-fn nothing_that_happened_can_leave_its_place_in_the_page() {
+fn untrusted_text_is_escaped_in_page() {
     let evil = "</script><script>alert('1 & \"2\"')</script><!--{{data}}";
     let options = json!({ "seed": 7, "profile": evil, "more": [evil] });
     let page = draw(evil, &options, 1, &[note(1, evil)], ALL);
-    assert_eq!(page.matches("<script").count(), 2, "the data and the program");
+    assert_eq!(page.matches("<script").count(), 2, "the data and the script");
     assert_eq!(page.matches("</script").count(), 2);
     assert!(!page.contains("<!--"));
     assert!(page.contains("<title>&lt;/script&gt;&lt;script&gt;alert(&#39;1 &amp; &quot;2&quot;&#39;)"));
@@ -59,7 +59,7 @@ fn nothing_that_happened_can_leave_its_place_in_the_page() {
 }
 
 #[test]
-fn the_page_asks_nobody_for_anything() {
+fn page_loads_no_external_resources() {
     let page = draw("a run", &json!({}), 3, &sample::events(), ALL);
     for reference in ["http:", "https:", "src=", "@import", "url(", "fetch(", "{{"] {
         assert!(!page.contains(reference), "{reference}");
@@ -68,7 +68,7 @@ fn the_page_asks_nobody_for_anything() {
 }
 
 #[test]
-fn the_events_in_the_page_are_those_that_happened() {
+fn page_embeds_all_events_in_time_order() {
     let mut events = sample::events();
     let page = draw("a run", &json!({}), 5, &events, ALL);
     let read: Vec<Event> = serde_json::from_value(data(&page)["events"].clone()).unwrap();
@@ -77,7 +77,7 @@ fn the_events_in_the_page_are_those_that_happened() {
 }
 
 #[test]
-fn a_lost_message_is_in_the_page_as_one_that_never_arrives() {
+fn lost_message_has_null_arrival_time() {
     let events = [message(5, Some(9)), message(6, None)];
     let page = draw("a run", &json!({}), 2, &events, ALL);
     assert_eq!(data(&page)["events"][0]["what"]["arrived_us"], 9);
@@ -85,7 +85,7 @@ fn a_lost_message_is_in_the_page_as_one_that_never_arrives() {
 }
 
 #[test]
-fn every_host_has_a_lane_and_so_has_one_that_is_only_named() {
+fn lanes_include_all_hosts_and_hosts_named_in_events() {
     let held = event(1, EventKind::Held { host: 7, held: true });
     let fault = event(2, EventKind::Fault { id: 1, text: String::new(), hosts: vec![2, 9] });
     let page = draw("a run", &json!({}), 3, &[held, fault], ALL);
@@ -93,14 +93,14 @@ fn every_host_has_a_lane_and_so_has_one_that_is_only_named() {
 }
 
 #[test]
-fn only_the_window_is_shown() {
+fn events_outside_window_are_omitted() {
     let events: Vec<_> = (0..10).map(|at| note(at, "")).collect();
-    let shown = drawn(&events, Window { from_us: 3, to_us: 6 });
+    let shown = rendered(&events, Window { from_us: 3, to_us: 6 });
     assert_eq!(shown, events[3..=6]);
 }
 
 #[test]
-fn what_began_before_the_window_and_still_holds_is_shown() {
+fn earlier_events_still_in_effect_are_shown() {
     let fault = |at, id| event(at, EventKind::Fault { id, text: String::new(), hosts: vec![] });
     let events = [
         event(1, EventKind::Up { host: 1 }),
@@ -117,12 +117,12 @@ fn what_began_before_the_window_and_still_holds_is_shown() {
         event(8, EventKind::Down { host: 2, killed: true }),
         note(11, ""),
     ];
-    let shown = drawn(&events, Window { from_us: 10, to_us: 20 });
+    let shown = rendered(&events, Window { from_us: 10, to_us: 20 });
     assert_eq!(shown, [0, 2, 4, 7, 10, 11, 12].map(|at| events[at].clone()));
 }
 
 #[test]
-fn the_window_is_around_what_broke() {
+fn window_surrounds_first_violation() {
     let second = Duration::from_secs(1);
     let broken = event(5_000_000, EventKind::Broken { checker: String::new(), text: String::new() });
     let events = [note(0, ""), broken, message(8_000_000, Some(9_000_000))];
@@ -131,14 +131,18 @@ fn the_window_is_around_what_broke() {
         (window.from_us / 1_000_000, window.to_us / 1_000_000)
     };
     assert_eq!(around(None, 2, 1), (3, 6), "the first violation");
-    assert_eq!(around(Some(7_000_000), 2, 1), (5, 8), "as told");
-    assert_eq!(around(None, 60, 60), (0, 9), "no longer than the run");
+    assert_eq!(around(Some(7_000_000), 2, 1), (5, 8), "the requested time");
+    assert_eq!(around(None, 60, 60), (0, 9), "limited to the duration of the run");
     let quiet = Window::around(&events[2..], None, second, second);
-    assert_eq!(quiet, Window { from_us: 8_000_000, to_us: 9_000_000 }, "nothing broke: the end");
+    assert_eq!(
+        quiet,
+        Window { from_us: 8_000_000, to_us: 9_000_000 },
+        "the end of the run if there is no violation"
+    );
 }
 
 #[test]
-fn the_command_repeats_the_run() {
+fn header_command_reproduces_run() {
     let options = json!({ "seed": u64::MAX, "profile": "lossy", "chaos": { "secs": 60, "nanos": 0 } });
     let command = header::command(&options);
     assert!(command.ends_with(" run --seed 18446744073709551615 --profile lossy --seconds 60"), "{command}");
@@ -146,7 +150,7 @@ fn the_command_repeats_the_run() {
 }
 
 #[test]
-fn the_facts_are_the_short_options_with_the_seed_first() {
+fn header_lists_scalar_options_with_seed_first() {
     let options =
         json!({ "chaos": { "secs": 2, "nanos": 500_000_000 }, "weights": { "kill": 1 }, "seed": 7 });
     let facts = header::facts(&options, Window { from_us: 1_500_000, to_us: 2_000_000 }, 3);
@@ -157,8 +161,8 @@ fn the_facts_are_the_short_options_with_the_seed_first() {
 }
 
 #[test]
-#[ignore = "writes a page to look at into the folder for temporary files"]
-fn a_sample_to_look_at() {
+#[ignore = "writes a sample report to the temporary directory"]
+fn write_sample_page() {
     let options = json!({ "seed": 4711, "profile": "everything", "hosts": 5, "managers": 3, "chaos": { "secs": 60, "nanos": 0 } });
     let page =
         draw("seed 4711: BROKEN", &options, 5, &sample::events(), Window { from_us: 0, to_us: 60_000_000 });

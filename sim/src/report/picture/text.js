@@ -1,4 +1,4 @@
-// Texts for times and for things.
+// Text formatting for times, events and tooltips.
 
 function seconds(us, digits = 6) {
   return (us / 1e6).toFixed(digits);
@@ -13,14 +13,14 @@ function span(us) {
 const EVENT_TEXTS = {
   up: (w) => `h${w.host} starts`,
   down: (w) => `h${w.host} ${w.killed ? "is killed" : "stopped"}`,
-  held: (w) => `h${w.host} ${w.held ? "stands still" : "goes on"}`,
+  held: (w) => `h${w.host} ${w.held ? "is paused" : "resumes"}`,
   message: (w, at) => `h${w.from} → h${w.to} ${w.label} ${w.arrived_us === null ? "LOST" : span(w.arrived_us - at)}`,
   fault: (w) => `fault: ${w.text}`,
-  mended: (w, at, thing) => `mended: ${thing ? thing.text : "a fault from before"}`,
-  leads: (w) => `h${w.host} leads in term ${w.term}`,
-  follows: (w) => `h${w.host} leads no longer`,
+  mended: (w, at, thing) => `healed: ${thing ? thing.text : "an earlier fault"}`,
+  leads: (w) => `h${w.host} is leader in term ${w.term}`,
+  follows: (w) => `h${w.host} is no longer leader`,
   task: (w) => `h${w.host} ${w.task} ${w.step}`,
-  person: (w) => `person at h${w.host}: ${w.text}: ${w.answer}`,
+  person: (w) => `client at h${w.host}: ${w.text}: ${w.answer}`,
   broken: (w) => `BROKEN ${w.checker}: ${w.text}`,
   note: (w) => `${w.host === null ? "" : `h${w.host} `}${w.text}`,
 };
@@ -37,21 +37,21 @@ function fromTo(thing, open) {
 
 function lifeText(part) {
   if (part.state === "down") return part.killed ? "is killed" : "is stopped";
-  return part.state === "held" ? "stands still" : "is up";
+  return part.state === "held" ? "is paused" : "is up";
 }
 
-// A title and a line of details for the thing under the pointer.
+// Tooltip title and detail line for each class of item.
 const THING_TEXTS = {
   life: (t) => [`h${t.lane.host} ${lifeText(t)}`, fromTo(t, t.to >= model.to)],
-  leaders: (t) => [`h${t.lane.host} leads in term ${t.term}`, fromTo(t, t.to >= model.to)],
+  leaders: (t) => [`h${t.lane.host} is leader in term ${t.term}`, fromTo(t, t.to >= model.to)],
   faults: (t) => [t.text, `${fromTo(t, t.mended === null)} · ${t.all ? "all hosts" : t.lanes.map((lane) => `h${lane.host}`).join(" ")}`],
   tasks: (t) => [`${t.task} on h${t.lane.host}`, t.steps.map((s) => `${s.step} ${seconds(s.at)}`).join(" · ")],
-  persons: (t) => [`${t.text}: ${t.answer}`, `${seconds(t.at)} · asked through h${t.lane.host}`],
+  persons: (t) => [`${t.text}: ${t.answer}`, `${seconds(t.at)} · sent to h${t.lane.host}`],
   notes: (t) => [t.text, `${seconds(t.at)}${t.lane ? ` · h${t.lane.host}` : ""}`],
-  broken: (t) => [`${t.checker}: ${t.text}`, `${seconds(t.at)} · broken`],
+  broken: (t) => [`${t.checker}: ${t.text}`, `${seconds(t.at)} · violation`],
   messages: (t) => [`${t.label} h${t.a.host} → h${t.b.host}`,
     t.lost ? `sent ${seconds(t.at)} · LOST · ${t.bytes} bytes` : `${seconds(t.at)} → ${seconds(t.to)} · ${span(t.to - t.at)} · ${t.bytes} bytes`],
-  traffic: (t) => [`h${t.lane.host} hears ${t.received} messages${t.lost ? `, ${t.lost} for it LOST` : ""}`,
+  traffic: (t) => [`h${t.lane.host} received ${t.received} messages${t.lost ? `, ${t.lost} LOST` : ""}`,
     `within ${span(t.to - t.from)} from ${seconds(Math.max(t.from, model.from))}`],
   bundle: (t) => [`${t.count} messages h${t.a.host} → h${t.b.host}${t.lost ? `, ${t.lost} LOST` : ""}`,
     `${seconds(t.at, 3)} to ${seconds(t.last, 3)} · ${t.bytes} bytes · ${counts(t.labels)}`],

@@ -1,18 +1,19 @@
-//! The part of a run that is shown.
+//! Selects the part of a run that is shown.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::report::event::{Event, EventKind};
 
-/// A part of virtual time, both ends included.
+/// An inclusive range of virtual time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Window {
     pub from_us: u64,
     pub to_us: u64,
 }
 
-/// A later event of the same key replaces an earlier one.
+/// Identifies the state that an event changes. A later event with the same key supersedes an
+/// earlier one.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Key<'a> {
     Life(usize),
@@ -23,22 +24,23 @@ enum Key<'a> {
 }
 
 impl Window {
-    /// The time around `broken_at`, else around the first violation that a checker found, else around the end of the
-    /// events. It ends with the events at the latest.
+    /// Returns a window around `violation_at`, falling back to the first violation and then to the
+    /// last event. The window does not extend past the end of the run.
     #[must_use]
-    pub fn around(events: &[Event], broken_at: Option<u64>, before: Duration, after: Duration) -> Self {
+    pub fn around(events: &[Event], violation_at: Option<u64>, before: Duration, after: Duration) -> Self {
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let end = events.iter().map(last_moment).max().unwrap_or_default();
         let first_violation = || {
             let violations = events.iter().filter(|event| matches!(event.what, EventKind::Broken { .. }));
             violations.map(|event| event.at_us).min()
         };
-        let at = broken_at.or_else(first_violation).unwrap_or(end);
+        let at = violation_at.or_else(first_violation).unwrap_or(end);
         let to_us = at.saturating_add(micros(after)).min(end.max(at));
         Self { from_us: at.saturating_sub(micros(before)), to_us }
     }
 
-    /// What is in the window, in order, after what began before it and still holds.
+    /// Returns the events inside the window and the earlier events that are still in effect, in
+    /// time order.
     pub(super) fn shown(self, events: &[Event]) -> Vec<&Event> {
         let mut events: Vec<&Event> = events.iter().filter(|event| event.at_us <= self.to_us).collect();
         events.sort_by_key(|event| event.at_us);
@@ -60,7 +62,8 @@ fn last_moment(event: &Event) -> u64 {
     }
 }
 
-/// Of events in order, those whose effect lasts beyond the last.
+/// Returns the events whose effect still lasts at the end of `events`, such as an ongoing fault.
+/// `events` must be in time order.
 fn holding<'a>(events: &[&'a Event]) -> Vec<&'a Event> {
     let mut last: BTreeMap<Key<'_>, &Event> = BTreeMap::new();
     for event in events {
@@ -77,7 +80,8 @@ fn holding<'a>(events: &[&'a Event]) -> Vec<&'a Event> {
     last.into_values().collect()
 }
 
-/// What an event has an effect on, and whether it begins or changes it; otherwise it ends it.
+/// Returns the state that an event affects, with `true` if the event sets it and `false` if it ends
+/// it.
 fn effect(kind: &EventKind) -> Option<(Key<'_>, bool)> {
     Some(match kind {
         EventKind::Up { host } | EventKind::Down { host, .. } => (Key::Life(*host), true),

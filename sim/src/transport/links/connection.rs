@@ -1,4 +1,4 @@
-//! One end of a connection.
+//! One end of a simulated connection.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -10,7 +10,7 @@ use shoal_net::transport::{Closed, Connection, PresentedCertificate, STREAMS_MAX
 use shoal_wire::Protocol;
 
 use super::stream::{Half, LinkRx, LinkTx};
-use super::{Links, Side, State, Streaming};
+use super::{Links, Side, State, StreamState};
 
 pub(super) struct LinkConnection {
     pub(super) links: Links,
@@ -28,10 +28,10 @@ impl fmt::Debug for LinkConnection {
 }
 
 pub(super) fn gone() -> Closed {
-    Closed::Broken("the line is gone".into())
+    Closed::Broken("the connection is closed".into())
 }
 
-/// Why this end is closed, if it is.
+/// Returns the close reason of the connection's end at `side`, or `None` if that end is open.
 pub(super) fn over(state: &State, connection: u64, side: Side) -> Option<Closed> {
     match state.connections.get(&connection) {
         None => Some(gone()),
@@ -47,7 +47,7 @@ impl LinkConnection {
         let half =
             |dir| Half { links: self.links.clone(), connection: self.id, side: self.side, stream, dir };
         let mine = if opener == self.side { 0 } else { 1 };
-        // Direction 0 is the opener's.
+        // Direction 0 carries the data sent by the side that opened the stream.
         (Box::new(LinkTx(half(mine))), Box::new(LinkRx(half(1 - mine))))
     }
 }
@@ -59,7 +59,7 @@ impl Drop for LinkConnection {
                 let end = &mut connection.ends[self.side];
                 end.handles = end.handles.saturating_sub(1);
             }
-            state.let_go(self.id, self.side);
+            state.release_handle(self.id, self.side);
         });
     }
 }
@@ -108,7 +108,7 @@ impl Connection for LinkConnection {
                 connection.next_stream += 1;
                 let mut halves = [0, 0];
                 halves[self.side] = 2;
-                let streaming = Streaming { opener: self.side, dirs: Default::default(), halves };
+                let streaming = StreamState { opener: self.side, dirs: Default::default(), halves };
                 connection.streams.insert(connection.next_stream, streaming);
                 Poll::Ready(Ok(connection.next_stream))
             });

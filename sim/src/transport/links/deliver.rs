@@ -1,4 +1,4 @@
-//! Delivery of messages, in order, and their effects.
+//! Message delivery and the resulting connection and stream state changes.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use shoal_net::CallError;
-use shoal_net::identity::Credentials;
-use shoal_net::transport::{Closed, Expected, PresentedCertificate, Proof, verify_client, verify_server};
+use shoal_net::pki::identity::Credentials;
+use shoal_net::transport::{Closed, ExpectedPeer, PresentedCertificate, Proof, verify_client, verify_server};
 use shoal_wire::Kind;
 use tokio::time::Instant;
 
 use super::connection::over;
 use super::{
-    AGAIN_AFTER, AGAIN_AFTER_MAX, End, Flying, IDLE_TIMEOUT, Message, Port, Side, State, VERIFIED_MAX,
+    End, IDLE_TIMEOUT, InFlightItem, Message, Port, RETRY_AFTER, RETRY_DELAY_MAX, Side, State, VERIFIED_MAX,
 };
 
 impl State {
-    /// The port of this end, unless it is closed.
+    /// Returns the port that the connection end is bound to, unless the port is closed.
     pub(super) fn port(&self, end: &End) -> Option<&Port> {
         self.ports.get(&end.port).filter(|port| !port.closed)
     }
@@ -30,32 +30,32 @@ impl State {
         self.ports.get(self.numbers.get(addr)?)
     }
 
-    /// Nobody listens at this address any more.
+    /// Removes the port bound to `addr`.
     pub(super) fn unbind(&mut self, addr: SocketAddr) {
         if let Some(number) = self.numbers.remove(&addr) {
             self.ports.remove(&number);
         }
     }
 
-    /// Sender and receiver of what goes to this end.
-    pub(super) fn way(&self, connection: u64, to: Side) -> Option<(IpAddr, IpAddr)> {
+    /// Returns the source and destination IP addresses of messages sent to side `to`.
+    pub(super) fn path(&self, connection: u64, to: Side) -> Option<(IpAddr, IpAddr)> {
         let connection = self.connections.get(&connection)?;
         Some((connection.ends[1 - to].addr.ip(), connection.ends[to].addr.ip()))
     }
 
     pub(super) fn send(&mut self, connection: u64, to: Side, message: Message) {
-        let Some((from, at)) = self.way(connection, to) else { return };
+        let Some((from, at)) = self.path(connection, to) else { return };
         self.network_faults.sent += 1;
         let now = Instant::now();
         let mut takes = self.network_faults.latency(from, at);
         let mut tries = 0;
-        // Lost messages are sent again until one arrives. Whether the path is cut by then is checked on arrival.
-        while self.network_faults.mishap().0 {
+        // Each loss adds a retransmission delay. Partitions are checked on arrival.
+        while self.network_faults.sample_loss_and_duplication().0 {
             self.network_faults.lost += 1;
-            takes += again_after(tries);
+            takes += retry_delay(tries);
             tries += 1;
         }
-        self.flying.send(now + takes, Flying { sent: now, tries, connection, to, message });
+        self.in_flight.send(now + takes, InFlightItem { sent: now, tries, connection, to, message });
     }
 
     pub(super) fn wake(&mut self, connection: u64, side: Side) {
@@ -64,40 +64,43 @@ impl State {
         }
     }
 
-    /// Deliver the messages that have arrived. Returns when the next one does.
+    /// Delivers all due messages. Returns the arrival time of the next one.
     pub(super) fn deliver(&mut self) -> Option<Instant> {
         let now = Instant::now();
-        while let Some(flying) = self.flying.arrived(now) {
-            self.arrive(flying, now);
+        while let Some(in_flight) = self.in_flight.arrived(now) {
+            self.arrive(in_flight, now);
         }
-        self.flying.next_at()
+        self.in_flight.next_at()
     }
 
-    pub(super) fn arrive(&mut self, mut flying: Flying, now: Instant) {
-        let Some((from, at)) = self.way(flying.connection, flying.to) else { return };
-        let from_process = self.port_of(flying.connection, 1 - flying.to).is_some();
-        // A close is sent once, everything else until it arrives or its sender is gone.
-        let is_close = matches!(flying.message, Message::Close(_));
-        let waits = matches!(flying.message, Message::Knock) && !self.answers(flying.connection);
+    pub(super) fn arrive(&mut self, mut in_flight: InFlightItem, now: Instant) {
+        let Some((from, at)) = self.path(in_flight.connection, in_flight.to) else { return };
+        let from_process = self.port_of(in_flight.connection, 1 - in_flight.to).is_some();
+        // A close is sent once. Other messages are retried until they arrive or their sender is
+        // gone.
+        let is_close = matches!(in_flight.message, Message::Close(_));
+        let waits =
+            matches!(in_flight.message, Message::ConnectRequest) && !self.is_responding(in_flight.connection);
         if waits || self.network_faults.cut(from, at) {
             self.network_faults.lost += u64::from(!waits);
             if !is_close && from_process {
-                let at = now + again_after(flying.tries);
-                flying.tries += 1;
-                self.flying.send(at, flying);
+                let at = now + retry_delay(in_flight.tries);
+                in_flight.tries += 1;
+                self.in_flight.send(at, in_flight);
             }
             return;
         }
-        let (connection, to) = (flying.connection, flying.to);
-        self.trace_message(&flying, from, at);
-        match flying.message {
-            Message::Knock => self.knocked(connection, now),
-            Message::Answer => self.answered(connection, now),
+        let (connection, to) = (in_flight.connection, in_flight.to);
+        self.trace_message(&in_flight, from, at);
+        match in_flight.message {
+            Message::ConnectRequest => self.on_connect_request(connection, now),
+            Message::DialResponse => self.on_response(connection, now),
             Message::Close(closed) => self.over(connection, to, closed),
             Message::Stop { stream, dir } => self.stopped(connection, stream, dir),
-            Message::Piece { stream, dir, seq, bytes } => {
+            Message::Chunk { stream, dir, seq, bytes } => {
                 if self.port_of(connection, to).is_none() {
-                    // The process that had this connection is gone: one that was started in its place resets it.
+                    // The process that owned this connection is gone. If it was restarted, reset
+                    // the connection.
                     let addr = self.connections.get(&connection).map(|connection| connection.ends[to].addr);
                     if addr.is_some_and(|addr| self.port_at(&addr).is_some_and(|port| !port.held)) {
                         self.send(connection, 1 - to, Message::Close(Closed::Broken("reset by peer".into())));
@@ -109,29 +112,29 @@ impl State {
         }
     }
 
-    /// Whether the dialled address answers. Paused processes do not, nor those without a certificate; their machine keeps the
-    /// dial for them.
-    pub(super) fn answers(&self, connection: u64) -> bool {
+    /// Returns whether the dialed address responds. There is no response while its process is down,
+    /// paused or without a certificate, and the dial is then retried.
+    pub(super) fn is_responding(&self, connection: u64) -> bool {
         let port =
             self.connections.get(&connection).and_then(|connection| self.port_at(&connection.ends[1].addr));
         port.is_some_and(|port| !port.held && (port.closed || port.credentials.is_some()))
     }
 
-    pub(super) fn trace_message(&self, flying: &Flying, from: IpAddr, to: IpAddr) {
-        let (label, bytes): (&str, &[u8]) = match &flying.message {
-            Message::Knock => ("Knock", &[]),
-            Message::Answer => ("Answer", &[]),
+    pub(super) fn trace_message(&self, in_flight: &InFlightItem, from: IpAddr, to: IpAddr) {
+        let (label, bytes): (&str, &[u8]) = match &in_flight.message {
+            Message::ConnectRequest => ("Knock", &[]),
+            Message::DialResponse => ("Answer", &[]),
             Message::Stop { .. } => ("Stop", &[]),
             Message::Close(_) => ("Close", &[]),
-            Message::Piece { bytes: None, .. } => ("Finish", &[]),
-            Message::Piece { stream, dir, seq, bytes: Some(bytes) } => {
-                (self.label(flying.connection, *stream, *dir, *seq, bytes), bytes)
+            Message::Chunk { bytes: None, .. } => ("Finish", &[]),
+            Message::Chunk { stream, dir, seq, bytes: Some(bytes) } => {
+                (self.label(in_flight.connection, *stream, *dir, *seq, bytes), bytes)
             }
         };
-        self.trace.message(label, from, to, bytes, flying.sent, false);
+        self.trace.message(label, from, to, bytes, in_flight.sent, false);
     }
 
-    /// Name of a piece: the kind of its frame, or that of a reply.
+    /// Returns the trace label of a stream chunk: its frame kind, `Reply` or `Bytes`.
     pub(super) fn label(
         &self,
         connection: u64,
@@ -154,7 +157,7 @@ impl State {
         }
     }
 
-    pub(super) fn knocked(&mut self, connection: u64, now: Instant) {
+    pub(super) fn on_connect_request(&mut self, connection: u64, now: Instant) {
         let outcome = self.admit(connection);
         let Some(state) = self.connections.get_mut(&connection) else { return };
         match outcome {
@@ -163,8 +166,9 @@ impl State {
                 state.ends[1].received_at = now;
                 state.outcome = Some(Ok(()));
                 if let Err(why) = client {
-                    // As in TLS 1.3: the dialling end takes the connection as open until the rejection arrives.
-                    self.send(connection, 0, Message::Answer);
+                    // As in TLS 1.3, the client considers the connection open until the rejection
+                    // arrives.
+                    self.send(connection, 0, Message::DialResponse);
                     self.send(
                         connection,
                         0,
@@ -174,20 +178,21 @@ impl State {
                 } else if let Some(port) = self.ports.get_mut(&number) {
                     port.arrived.push_back(connection);
                     self.wakers.extend(port.waker.take());
-                    self.send(connection, 0, Message::Answer);
+                    self.send(connection, 0, Message::DialResponse);
                 }
             }
             Err(Some(why)) => {
                 state.outcome = Some(Err(CallError::Unreachable(why)));
-                self.send(connection, 0, Message::Answer);
+                self.send(connection, 0, Message::DialResponse);
             }
-            // No process, no answer.
+            // No process is listening, so there is no response.
             Err(None) => {}
         }
     }
 
-    /// The port that answers the dial, and its verdict on the caller. An error without a text is no answer at all.
-    #[allow(clippy::type_complexity, reason = "three outcomes, each with its own words")]
+    /// Simulates the TLS handshake. Returns the accepting port and the result of verifying the
+    /// client. `Err(None)` means that there is no response at all.
+    #[allow(clippy::type_complexity, reason = "each of the three outcomes has its own message")]
     pub(super) fn admit(&mut self, connection: u64) -> Result<(u64, Result<(), String>), Option<String>> {
         let state = self.connections.get(&connection).ok_or(None)?;
         let (dial, from) = (state.dial.clone(), state.ends[0].addr);
@@ -216,11 +221,12 @@ impl State {
         Ok((number, client))
     }
 
-    /// Verify the server. The result is cached: it does not change while the certificate is valid.
+    /// Verifies the server certificate. The result is cached because it cannot change while the
+    /// certificate is valid.
     pub(super) fn verify(
         &mut self,
         proof: &Proof,
-        expected: Expected,
+        expected: ExpectedPeer,
         server: &Arc<Credentials>,
         now: shoal_core::model::Timestamp,
     ) -> Result<(), String> {
@@ -259,7 +265,7 @@ impl State {
         self.verified.entry(key).or_insert_with(verdict).clone()
     }
 
-    pub(super) fn answered(&mut self, connection: u64, now: Instant) {
+    pub(super) fn on_response(&mut self, connection: u64, now: Instant) {
         if let Some(state) = self.connections.get_mut(&connection) {
             state.ends[0].received_at = now;
             state.ends[0].received += 1;
@@ -275,7 +281,8 @@ impl State {
         now: Instant,
     ) {
         let held = self.port_of(connection, to).is_some_and(|port| port.held);
-        let back_is_cut = self.way(connection, to).is_none_or(|(from, at)| self.network_faults.cut(at, from));
+        let back_is_cut =
+            self.path(connection, to).is_none_or(|(from, at)| self.network_faults.cut(at, from));
         let Some(state) = self.connections.get_mut(&connection) else { return };
         if state.ends[to].closed.is_some() {
             let sent = state.ends[to].sent_close.clone();
@@ -284,14 +291,15 @@ impl State {
         }
         state.ends[to].received += 1;
         state.ends[to].received_at = now;
-        // Its arrival is acknowledged if the receiver runs and the way back is open.
+        // The chunk is acknowledged if the receiver is not paused and the return path is open.
         if !held && !back_is_cut {
             state.ends[1 - to].received += 1;
             state.ends[1 - to].received_at = now;
         }
         let Some(streaming) = state.streams.get_mut(&stream) else { return };
         if streaming.opener != to && stream > state.ends[to].announced {
-            // Earlier streams are announced with it, even if none of their messages has arrived.
+            // As in QUIC, data on a new stream implicitly opens all earlier streams, even if none
+            // of their data has arrived.
             let from = std::mem::replace(&mut state.ends[to].announced, stream) + 1;
             let before = state.streams.range(from..=stream).filter(|(_, s)| s.opener != to);
             state.ends[to].accepted.extend(before.map(|(number, _)| *number));
@@ -299,13 +307,13 @@ impl State {
         }
         let Some(streaming) = state.streams.get_mut(&stream) else { return };
         let dir = &mut streaming.dirs[dir];
-        let mut came = if seq == dir.next {
+        let mut deliverable = if seq == dir.next {
             Some(bytes)
         } else {
             dir.early.insert(seq, bytes);
             None
         };
-        while let Some(bytes) = came.take().or_else(|| dir.early.remove(&dir.next)) {
+        while let Some(bytes) = deliverable.take().or_else(|| dir.early.remove(&dir.next)) {
             dir.next += 1;
             match bytes {
                 Some(bytes) if dir.reader_gone => dir.bytes = dir.bytes.saturating_sub(bytes.len()),
@@ -321,7 +329,7 @@ impl State {
         self.forget_stream(connection, stream);
     }
 
-    /// The writer of this direction learns that nobody reads.
+    /// Notifies the writer of this direction that the reader was dropped.
     pub(super) fn stopped(&mut self, connection: u64, stream: u32, dir: Side) {
         let Some(state) = self.connections.get_mut(&connection) else { return };
         let Some(streaming) = state.streams.get_mut(&stream) else { return };
@@ -329,7 +337,7 @@ impl State {
         self.wakers.extend(streaming.dirs[dir].writer.take());
     }
 
-    /// Close one end without telling the other.
+    /// Closes one end without notifying the peer.
     pub(super) fn end(&mut self, connection: u64, side: Side, why: Closed) {
         let Some(state) = self.connections.get_mut(&connection) else { return };
         if state.ends[side].closed.is_none() {
@@ -345,7 +353,7 @@ impl State {
         self.forget_connection(connection);
     }
 
-    /// One end learns that the other has closed the connection.
+    /// Handles a close received from the peer.
     pub(super) fn over(&mut self, connection: u64, side: Side, why: Closed) {
         if let Some(state) = self.connections.get_mut(&connection) {
             state.ends[side].received += 1;
@@ -353,13 +361,13 @@ impl State {
         self.end(connection, side, why);
     }
 
-    /// Close one end, and tell the other why.
+    /// Closes one end and sends the reason to the peer.
     pub(super) fn close(&mut self, connection: u64, side: Side, code: u32, why: &str) {
         // An end whose process is gone sends nothing.
         if over(self, connection, side).is_some() {
             return;
         }
-        let closed = Closed::Told { code, why: why.to_owned() };
+        let closed = Closed::ByPeer { code, why: why.to_owned() };
         self.send(connection, 1 - side, Message::Close(closed.clone()));
         if let Some(state) = self.connections.get_mut(&connection) {
             state.ends[side].sent_close = Some(closed);
@@ -367,8 +375,8 @@ impl State {
         self.end(connection, side, Closed::Broken("closed".into()));
     }
 
-    /// A handle or stream was dropped: the last one of an end closes it.
-    pub(super) fn let_go(&mut self, connection: u64, side: Side) {
+    /// Closes the connection's end at `side` if no handles or streams use it anymore.
+    pub(super) fn release_handle(&mut self, connection: u64, side: Side) {
         let Some(state) = self.connections.get(&connection) else { return };
         if state.ends[side].handles == 0 && !state.is_used(side) {
             self.close(connection, side, 0, "");
@@ -391,7 +399,7 @@ impl State {
         }
     }
 
-    /// Forget a connection once both ends are closed and no handle is left.
+    /// Removes a connection once both ends are closed and no handles remain.
     pub(super) fn forget_connection(&mut self, connection: u64) {
         let Some(state) = self.connections.get(&connection) else { return };
         let gone = |side: Side| {
@@ -403,17 +411,17 @@ impl State {
         }
     }
 
-    /// Close the ends that have received nothing for too long.
+    /// Closes connection ends that have exceeded the idle timeout.
     pub(super) fn sweep(&mut self) {
         let (now, ports, network_faults) = (Instant::now(), &self.ports, &self.network_faults);
-        let is_there = |end: &End| ports.get(&end.port).is_some_and(|port| !port.closed && !port.held);
+        let exists = |end: &End| ports.get(&end.port).is_some_and(|port| !port.closed && !port.held);
         let mut idle = Vec::new();
         for (id, connection) in &mut self.connections {
-            let there = [0, 1].map(|side| is_there(&connection.ends[side]));
+            let there = [0, 1].map(|side| exists(&connection.ends[side]));
             let [one, other] = [0, 1].map(|side| connection.ends[side].addr.ip());
             let connected =
                 there == [true, true] && !network_faults.cut(one, other) && !network_faults.cut(other, one);
-            // A dial without an answer has no other end yet.
+            // A dial that has not been accepted has no remote end yet.
             let established = connection.ends[1].port != 0;
             for side in [0, 1].into_iter().filter(|side| established && there[*side]) {
                 let end = &mut connection.ends[side];
@@ -432,6 +440,6 @@ impl State {
     }
 }
 
-pub(super) fn again_after(tries: u32) -> Duration {
-    AGAIN_AFTER.saturating_mul(1 << tries.min(6)).min(AGAIN_AFTER_MAX)
+pub(super) fn retry_delay(tries: u32) -> Duration {
+    RETRY_AFTER.saturating_mul(1 << tries.min(6)).min(RETRY_DELAY_MAX)
 }

@@ -1,4 +1,4 @@
-//! The transport of a node: it dials, and accepts connections.
+//! A node's simulated transport, which dials and accepts connections.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -9,9 +9,9 @@ use std::task::Poll;
 
 use shoal_core::task::BoxFuture;
 use shoal_net::CallError;
-use shoal_net::admission::Admission;
-use shoal_net::identity::Credentials;
-use shoal_net::transport::{Arriving, Closed, Connection, Dial, PresentedCertificate, Transport};
+use shoal_net::limits::admission::Admission;
+use shoal_net::pki::identity::Credentials;
+use shoal_net::transport::{Closed, Connection, Dial, IncomingConnection, PresentedCertificate, Transport};
 use tokio::time::Instant;
 
 use super::connection::{LinkConnection, over};
@@ -54,7 +54,7 @@ impl Transport for LinkTransport {
         Ok(())
     }
 
-    fn accept<'a>(&'a self, _: &'a Admission) -> BoxFuture<'a, Option<Arriving>> {
+    fn accept<'a>(&'a self, _: &'a Admission) -> BoxFuture<'a, Option<IncomingConnection>> {
         Box::pin(poll_fn(move |cx| {
             let arrived = self.links.with(|state| match self.port(state) {
                 Some(port) if !port.closed => match port.arrived.pop_front() {
@@ -69,7 +69,7 @@ impl Transport for LinkTransport {
             arrived.map(|id| {
                 let connection = self.connection(id?, 1);
                 let from = connection.remote();
-                Some(Arriving { from, handshake: Box::pin(std::future::ready(Ok(connection))) })
+                Some(IncomingConnection { from, handshake: Box::pin(std::future::ready(Ok(connection))) })
             })
         }))
     }
@@ -103,23 +103,23 @@ impl Transport for LinkTransport {
                 streams: BTreeMap::new(),
                 next_stream: 0,
             };
-            // The handle of the dial, until its caller has one.
+            // The pending dial holds a handle until the caller gets its own.
             connection.ends[0].handles = 1;
             state.connections.insert(id, connection);
-            state.send(id, 1, Message::Knock);
+            state.send(id, 1, Message::ConnectRequest);
             Some(id)
         });
         let Some(id) = id else {
             return Box::pin(async { Err(CallError::Unreachable("the transport is closed".into())) });
         };
-        // A dial that is given up is forgotten.
+        // The guard cleans up the connection if the dial is cancelled.
         let guard = Dialling { links: self.links.clone(), id, opened: false };
         Box::pin(async move {
             poll_fn(|cx| {
                 self.links.with(|state| {
                     let closed = over(state, id, 0);
                     let Some(connection) = state.connections.get_mut(&id) else {
-                        return Poll::Ready(Err(CallError::Unreachable("the line is gone".into())));
+                        return Poll::Ready(Err(CallError::Unreachable("the connection is closed".into())));
                     };
                     match (&connection.outcome, closed) {
                         (Some(outcome), _) if connection.ends[0].received > 0 => Poll::Ready(outcome.clone()),
@@ -138,7 +138,7 @@ impl Transport for LinkTransport {
         })
     }
 
-    fn open_lines(&self) -> usize {
+    fn open_connections(&self) -> usize {
         self.links.with(|state| {
             let mine = |end: &End| end.addr == self.addr && end.port == self.number && end.closed.is_none();
             state.connections.values().filter(|connection| connection.ends.iter().any(mine)).count()
@@ -189,7 +189,7 @@ impl Drop for Dialling {
             connection.ends[0].handles = connection.ends[0].handles.saturating_sub(1);
             let unanswered = connection.ends[1].port == 0;
             if !opened {
-                state.end(id, 0, Closed::Broken("given up".into()));
+                state.end(id, 0, Closed::Broken("dial canceled".into()));
             }
             if !opened && unanswered {
                 state.connections.remove(&id);

@@ -1,5 +1,6 @@
-//! The connections of fast depth: the same messages as over QUIC, without packets, cryptography and acknowledgements. QUIC's
-//! guarantees are kept (streams in order, whole or broken; certificates verified; idle timeouts), its mechanisms are not.
+//! Connections at `Depth::Fast`. They carry the same messages as QUIC, without packets, encryption
+//! or acknowledgements, and keep QUIC's guarantees: streams arrive in order and complete or else
+//! fail, certificates are verified, and idle connections time out.
 
 mod connection;
 mod deliver;
@@ -17,7 +18,7 @@ use parking_lot::Mutex;
 use shoal_actors::clock::Clock;
 use shoal_core::time_scale::TimeScale;
 use shoal_net::CallError;
-use shoal_net::identity::Credentials;
+use shoal_net::pki::identity::Credentials;
 use shoal_net::transport::{Closed, Dial, PresentedCertificate, Transport};
 use shoal_wire::Protocol;
 use tokio::sync::Notify;
@@ -29,40 +30,40 @@ use crate::transport::in_flight;
 use crate::transport::in_flight::InFlightQueue;
 use crate::transport::network_faults::NetworkFaults;
 
-/// As QUIC's: a connection is closed if nothing arrives for so long.
+/// A connection that receives nothing for this long is closed, as with QUIC.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval between two searches for idle connections.
-const SWEEP_EVERY: Duration = Duration::from_millis(500);
-/// Bytes of one stream that may be on their way or unread.
+/// Interval between scans for idle connections.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
+/// Flow control window: in-flight and unread bytes allowed per stream.
 const WINDOW_BYTES: usize = 1 << 20;
-/// Results of certificate verification that are cached.
+/// Maximum number of cached certificate verification results.
 const VERIFIED_MAX: usize = 8_192;
-/// Lost messages are sent again after this time, then after twice the time, and so on.
-const AGAIN_AFTER: Duration = Duration::from_millis(25);
-const AGAIN_AFTER_MAX: Duration = Duration::from_secs(1);
+/// Initial retransmission delay. It doubles with each attempt.
+const RETRY_AFTER: Duration = Duration::from_millis(25);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// One of the two ends of a connection: 0 dialled, 1 accepted.
+/// Index of a connection end: 0 for the dialling side, 1 for the accepting side.
 type Side = usize;
 
 #[derive(Debug)]
 enum Message {
-    /// A dial.
-    Knock,
-    /// The answer to a dial.
-    Answer,
-    /// A piece of a stream; `None` ends it.
-    Piece { stream: u32, dir: Side, seq: u64, bytes: Option<Bytes> },
-    /// The reader of a stream's direction is gone.
+    /// A connection request.
+    ConnectRequest,
+    /// The response to a connection request.
+    DialResponse,
+    /// A chunk of stream data. `bytes: None` ends the stream.
+    Chunk { stream: u32, dir: Side, seq: u64, bytes: Option<Bytes> },
+    /// The reader of this stream direction was dropped.
     Stop { stream: u32, dir: Side },
-    /// The connection is closed, and why.
+    /// Closes the connection with a reason.
     Close(Closed),
 }
 
-struct Flying {
+struct InFlightItem {
     sent: Instant,
     tries: u32,
     connection: u64,
-    /// The end that receives it.
+    /// The receiving end.
     to: Side,
     message: Message,
 }
@@ -80,48 +81,49 @@ struct End {
     addr: SocketAddr,
     port: u64,
     presented: PresentedCertificate,
-    /// What the other end has shown.
+    /// Certificates presented by the peer.
     certificates: Option<Vec<u8>>,
     closed: Option<Closed>,
-    /// The close that this end has sent, if it did: it is sent again in reply to later messages.
+    /// The close message that this end sent, if any. It is resent in reply to later messages.
     sent_close: Option<Closed>,
     accepted: VecDeque<u32>,
-    /// Handles of this end that are held.
+    /// Number of live handles to this end.
     handles: u32,
-    /// Tasks that wait for a stream, for the dial's answer, or to open a stream.
+    /// Tasks waiting to accept a stream, open a stream or complete the dial.
     wakers: Vec<Waker>,
     streams_open: usize,
-    /// The last of the other side's streams that is known here.
+    /// Highest ID of the peer's streams known at this end.
     announced: u32,
     received: u64,
     received_at: Instant,
 }
 
 #[derive(Default)]
-struct Dir {
+struct StreamDirection {
     sent: u64,
     sent_at: Option<Instant>,
-    /// The piece that also ends the stream, if the end followed it at once.
+    /// Sequence number of the chunk that also ends the stream. Set if the stream was finished
+    /// immediately after a write.
     last: Option<u64>,
     next: u64,
     early: BTreeMap<u64, Option<Bytes>>,
     ready: VecDeque<Bytes>,
     bytes: usize,
-    /// The sender has sent all.
+    /// Whether the sender has ended the stream.
     finishing: bool,
-    /// All of it has arrived.
+    /// Whether all data has arrived.
     finished: bool,
     reader_gone: bool,
-    /// The sender knows that nobody reads.
+    /// Whether the sender has been notified that the reader was dropped.
     stopped: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
 }
 
-struct Streaming {
+struct StreamState {
     opener: Side,
-    dirs: [Dir; 2],
-    /// Halves that are still held, by side.
+    dirs: [StreamDirection; 2],
+    /// Number of live stream halves on each side.
     halves: [u8; 2],
 }
 
@@ -129,14 +131,14 @@ struct ConnectionState {
     protocol: Protocol,
     dial: Dial,
     ends: [End; 2],
-    /// The dial's outcome, once it is known at the dialling end.
+    /// Result of the handshake. The dialling side reads it once the response arrives.
     outcome: Option<Result<(), CallError>>,
-    streams: BTreeMap<u32, Streaming>,
+    streams: BTreeMap<u32, StreamState>,
     next_stream: u32,
 }
 
 impl ConnectionState {
-    /// Whether a stream of it is held at this end.
+    /// Returns whether the end at `side` still holds the send or receive half of any stream.
     fn is_used(&self, side: Side) -> bool {
         self.streams.values().any(|streaming| streaming.halves[side] > 0)
     }
@@ -144,7 +146,7 @@ impl ConnectionState {
 
 struct State {
     network_faults: NetworkFaults,
-    flying: InFlightQueue<Flying>,
+    in_flight: InFlightQueue<InFlightItem>,
     number: u64,
     /// The port that is bound to each address.
     numbers: BTreeMap<SocketAddr, u64>,
@@ -156,7 +158,7 @@ struct State {
     trace: Trace,
 }
 
-/// The links of one simulation. Cheap to clone.
+/// The simulated message-level network that carries all connections of a run. Cheap to clone.
 #[derive(Clone)]
 pub struct Links {
     state: Arc<Mutex<State>>,
@@ -167,12 +169,12 @@ fn reason(closed: &Closed) -> String {
     closed.to_string()
 }
 impl Links {
-    /// Links that follow from the seed. Must be made inside the runtime.
+    /// Creates links that are deterministic for `seed`. Must be called inside the Tokio runtime.
     #[must_use]
     pub fn new(seed: u64, time_scale: TimeScale, trace: Trace) -> Self {
         let state = State {
             network_faults: NetworkFaults::new(seed),
-            flying: InFlightQueue::new(),
+            in_flight: InFlightQueue::new(),
             number: 0,
             numbers: BTreeMap::new(),
             ports: BTreeMap::new(),
@@ -183,16 +185,16 @@ impl Links {
         };
         let links = Self { state: Arc::new(Mutex::new(state)), changed: Arc::default() };
         tokio::spawn(deliver(links.clone()));
-        tokio::spawn(sweep(links.clone(), time_scale.of(SWEEP_EVERY).min(IDLE_TIMEOUT / 2)));
+        tokio::spawn(sweep(links.clone(), time_scale.of(SWEEP_INTERVAL).min(IDLE_TIMEOUT / 2)));
         links
     }
 
-    /// Work on the state, then wake the tasks that wait for the change.
+    /// Runs `work` on the state, then wakes the affected tasks.
     fn with<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock();
-        let first = state.flying.next_at();
+        let first = state.in_flight.next_at();
         let result = work(&mut state);
-        let sooner = state.flying.next_at() != first;
+        let sooner = state.in_flight.next_at() != first;
         let wakers = std::mem::take(&mut state.wakers);
         drop(state);
         wakers.into_iter().for_each(Waker::wake);
@@ -206,13 +208,13 @@ impl Links {
         self.with(|state| work(&mut state.network_faults))
     }
 
-    /// Connections that are known: those that are open, and those of which an end is still held.
+    /// Returns the number of tracked connections, including closed ones that still have a handle.
     #[must_use]
     pub fn connections(&self) -> usize {
         self.with(|state| state.connections.len())
     }
 
-    /// The transport of a host's node.
+    /// Binds a node's transport to `addr`, replacing any earlier binding.
     #[must_use]
     pub fn bind(&self, addr: SocketAddr, clock: Clock) -> Arc<dyn Transport> {
         let number = self.with(|state| {
@@ -234,12 +236,12 @@ impl Links {
         Arc::new(LinkTransport { links: self.clone(), addr, number })
     }
 
-    /// The process at this address is gone, without closing its connections.
+    /// Removes the process at `addr` without closing its connections.
     pub fn unbind(&self, addr: SocketAddr) {
         self.with(|state| state.unbind(addr));
     }
 
-    /// The process at this address is paused, or goes on.
+    /// Marks the process at `addr` as paused or resumed.
     pub fn hold(&self, addr: SocketAddr, held: bool) {
         self.with(|state| {
             if let Some(port) = state.numbers.get(&addr).and_then(|number| state.ports.get_mut(number)) {

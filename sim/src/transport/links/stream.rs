@@ -1,4 +1,4 @@
-//! Halves of streams.
+//! The send and receive halves of simulated streams.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -10,7 +10,7 @@ use shoal_net::transport::{Rx, Tx};
 use tokio::time::Instant;
 
 use super::connection::over;
-use super::{Dir, Links, Message, Side, State, WINDOW_BYTES, reason};
+use super::{Links, Message, Side, State, StreamDirection, WINDOW_BYTES, reason};
 
 /// One half of a stream, at one end.
 pub(super) struct Half {
@@ -22,7 +22,7 @@ pub(super) struct Half {
 }
 
 impl Half {
-    pub(super) fn dir<'a>(&self, state: &'a mut State) -> Option<&'a mut Dir> {
+    pub(super) fn dir<'a>(&self, state: &'a mut State) -> Option<&'a mut StreamDirection> {
         Some(&mut state.connections.get_mut(&self.connection)?.streams.get_mut(&self.stream)?.dirs[self.dir])
     }
 
@@ -40,25 +40,25 @@ impl Half {
             return Ok(());
         }
         dir.sent += 1;
-        let piece = Message::Piece { stream: self.stream, dir: self.dir, seq, bytes: None };
+        let piece = Message::Chunk { stream: self.stream, dir: self.dir, seq, bytes: None };
         state.send(self.connection, 1 - self.side, piece);
         Ok(())
     }
 
-    pub(super) fn let_go(&self, state: &mut State) {
+    pub(super) fn release_handle(&self, state: &mut State) {
         if let Some(connection) = state.connections.get_mut(&self.connection)
             && let Some(streaming) = connection.streams.get_mut(&self.stream)
         {
             streaming.halves[self.side] = streaming.halves[self.side].saturating_sub(1);
         }
         state.forget_stream(self.connection, self.stream);
-        state.let_go(self.connection, self.side);
+        state.release_handle(self.connection, self.side);
     }
 }
 
 impl fmt::Debug for Half {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "stream {} of line {}", self.stream, self.connection)
+        write!(f, "stream {} of connection {}", self.stream, self.connection)
     }
 }
 
@@ -89,7 +89,7 @@ impl Tx for LinkTx {
                 dir.sent_at = Some(Instant::now());
                 let seq = dir.sent;
                 dir.sent += 1;
-                let piece = Message::Piece { stream: half.stream, dir: half.dir, seq, bytes: Some(bytes) };
+                let piece = Message::Chunk { stream: half.stream, dir: half.dir, seq, bytes: Some(bytes) };
                 state.send(half.connection, 1 - half.side, piece);
                 Poll::Ready(Ok(()))
             })
@@ -109,7 +109,7 @@ impl Drop for LinkTx {
     fn drop(&mut self) {
         self.0.links.with(|state| {
             let _ = self.0.finish(state);
-            self.0.let_go(state);
+            self.0.release_handle(state);
         });
     }
 }
@@ -124,7 +124,8 @@ impl Rx for LinkRx {
             half.links.with(|state| {
                 let closed = over(state, half.connection, half.side);
                 let Some(dir) = half.dir(state) else {
-                    let why = closed.as_ref().map_or_else(|| "the stream is gone".to_owned(), reason);
+                    let why =
+                        closed.as_ref().map_or_else(|| "the stream no longer exists".to_owned(), reason);
                     return Poll::Ready(Err(why));
                 };
                 if let Some(bytes) = dir.ready.pop_front() {
@@ -162,7 +163,7 @@ impl Drop for LinkRx {
                     state.send(half.connection, 1 - half.side, stop);
                 }
             }
-            half.let_go(state);
+            half.release_handle(state);
         });
     }
 }

@@ -1,4 +1,4 @@
-//! Nodes, roles, tokens and the life of certificates.
+//! Client operations on nodes, roles, join tokens and certificates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
 use shoal_core::model::{Availability, Cluster, JoinTokens, NodeSpec, Role, UnlockKey};
 use shoal_core::store::{Expect, ObjectId, RootChange, State, Write};
-use shoal_net::ca::JoinToken;
-use shoal_net::next_root::next_root;
+use shoal_net::pki::ca::JoinToken;
+use shoal_net::pki::next_root::next_root;
 
-use super::promise::Outcome;
+use super::expectation::Outcome;
 use super::spec::is_absent;
 use super::{Client, MANAGERS_MAX, MANAGERS_MIN, pick};
 use crate::checkers::host_number;
@@ -29,17 +29,20 @@ impl Client {
         self.propose(node, &text, expects, vec![Write::NodeSpec(other.id, spec)]).await;
     }
 
-    /// Promote a worker, or demote a manager while enough are left.
+    /// Promotes a worker or demotes a manager, keeping the manager count within its limits.
     pub(super) async fn change_role(&self, node: &Node, state: &State, number: u64, role: Role) {
         let managers = state.nodes().filter(|node| node.spec.role == Role::Manager).count();
         let may = match role {
             Role::Manager => managers < MANAGERS_MAX,
             Role::Worker => managers > MANAGERS_MIN,
         };
-        // An intruder stays a worker until it is removed.
-        let stays = |name: &str| host_number(name).is_some_and(|host| host <= self.hosts);
-        let others: Vec<_> =
-            state.nodes().filter(|node| node.spec.role != role && stays(node.hostname())).cloned().collect();
+        // Skip intruder nodes, which must stay workers until they are removed.
+        let is_kept = |name: &str| host_number(name).is_some_and(|host| host <= self.hosts);
+        let others: Vec<_> = state
+            .nodes()
+            .filter(|node| node.spec.role != role && is_kept(node.hostname()))
+            .cloned()
+            .collect();
         if let Some(other) = pick(&others, number).filter(|_| may) {
             self.set_role(node, other, role).await;
         }
@@ -61,8 +64,8 @@ impl Client {
         let mut new = (**cluster).clone();
         let tokens = JoinTokens { worker: worker.to_string(), manager: manager.to_string() };
         let old = std::mem::replace(&mut new.tokens, tokens);
-        if let Outcome::Done(_) = self.change_cluster(node, "new join tokens", new).await {
-            self.memory.borrow_mut().old_tokens = Some(old);
+        if let Outcome::Done(_) = self.change_cluster(node, "rotate join tokens", new).await {
+            self.memory.borrow_mut().revoked_tokens = Some(old);
         }
     }
 
@@ -77,44 +80,45 @@ impl Client {
             return;
         };
         let expects = vec![Expect::SpecVersion(ObjectId::Cluster, cluster.meta.spec_version)];
-        let text = if back { "back to the present root" } else { "another root" };
+        let text = if back { "cancel the CA rotation" } else { "rotate the CA" };
         self.propose(node, text, expects, vec![Write::RootRotate(Box::new(change))]).await;
     }
 
-    pub(super) async fn set_cert_life(&self, node: &Node, state: &State, life: Duration) {
+    pub(super) async fn set_cert_validity(&self, node: &Node, state: &State, life: Duration) {
         let Some(cluster) = state.cluster() else { return };
         let mut new = (**cluster).clone();
         new.spec.ca.node_cert_expiry = life;
-        self.change_cluster(node, &format!("certificates live {} s", life.as_secs()), new).await;
+        self.change_cluster(node, &format!("set certificate lifetime to {} s", life.as_secs()), new).await;
     }
 
-    /// Lock the managers with a new key, or unlock them.
-    pub(super) async fn set_lock(&self, node: &Node, state: &State, locked: bool) {
+    /// Enables autolock with a new key, or disables it.
+    pub(super) async fn set_autolock(&self, node: &Node, state: &State, locked: bool) {
         let Some(cluster) = state.cluster().filter(|_| locked || state.unlock_key().is_some()) else {
             return;
         };
         let key = locked.then(|| UnlockKey::random(&mut *self.rng.borrow_mut()));
-        // Before it is asked for: it may be taken though no answer comes.
+        // Record the key first: the proposal may commit even if no response arrives.
         self.unlock_keys.borrow_mut().extend(key.clone());
         let expects = vec![Expect::SpecVersion(ObjectId::Cluster, cluster.meta.spec_version)];
         let writes = vec![Write::Cluster(Box::new((**cluster).clone())), Write::UnlockKey(key)];
-        let text = if locked { "managers are locked with a new key" } else { "managers are not locked" };
+        let text = if locked { "enable autolock with a new key" } else { "disable autolock" };
         self.propose(node, text, expects, writes).await;
     }
 
-    /// Make the cluster object this one, unless somebody else has changed it since it was read.
+    /// Replaces the cluster object, unless it has changed since it was read.
     pub(super) async fn change_cluster(&self, node: &Node, text: &str, new: Cluster) -> Outcome {
         let expects = vec![Expect::SpecVersion(ObjectId::Cluster, new.meta.spec_version)];
         self.propose(node, text, expects, vec![Write::Cluster(Box::new(new))]).await
     }
 
-    /// A worker token that was replaced; `None` until there is one.
+    /// Returns a revoked worker join token, or `None` before the first rotation.
     #[must_use]
-    pub fn old_token(&self) -> Option<String> {
-        self.memory.borrow().old_tokens.as_ref().map(|tokens| tokens.worker.clone())
+    pub fn revoked_token(&self) -> Option<String> {
+        self.memory.borrow().revoked_tokens.as_ref().map(|tokens| tokens.worker.clone())
     }
 
-    /// Activate every node, and give every service an image that exists. True if nothing was left to do.
+    /// Sets all nodes to active availability and gives every service with a nonexistent image a
+    /// valid one. Returns true if there was nothing to do.
     pub async fn activate_all(&self, node: &Node) -> bool {
         let Ok(state) = node.state() else { return false };
         let without_image: Vec<_> =
@@ -132,7 +136,8 @@ impl Client {
         inactive.is_empty() && without_image.is_empty()
     }
 
-    /// Remove nodes that are gone for good. Managers among them are demoted first, and removed by a later call.
+    /// Removes the nodes for which `is_gone` returns true, once they are down. Managers are demoted
+    /// first and removed by a later call.
     pub async fn remove_gone(&self, node: &Node, is_gone: impl Fn(&shoal_core::model::Node) -> bool) {
         let Ok(state) = node.state() else { return };
         let gone: Vec<_> = state.nodes().filter(|other| is_gone(other)).cloned().collect();

@@ -1,8 +1,8 @@
-//! Clients that change services, nodes and networks, and remember every answer.
+//! Simulated API clients that change services, nodes and networks and record every response.
 
 mod cluster;
+mod expectation;
 mod networks;
-mod promise;
 mod services;
 mod spec;
 mod stacks;
@@ -22,9 +22,9 @@ use shoal_actors::node::Node;
 use shoal_core::model::{JoinTokens, ServiceId, ServiceSpec};
 use shoal_core::store::{ApplyError, Command, Expect, State, Write};
 
-use self::promise::{Outcome, Promise};
+use self::expectation::{Expectation, Outcome};
 pub use self::spec::is_absent;
-use self::spec::looks_text;
+use self::spec::summary_text;
 pub use self::volumes::Pins;
 use crate::report::event::EventKind;
 use crate::report::trace::Trace;
@@ -33,31 +33,31 @@ use crate::runner::options::Options;
 use crate::runner::world::UnlockKeys;
 use crate::workload::operations::{Action, Shape};
 
-/// A call that takes longer went to a node that has died since.
-const CALL_MAX: Duration = Duration::from_secs(10);
-/// Clients choose address ranges within this one.
+/// Timeout for API calls, so that a call to a node that has since died does not hang.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Address range from which clients choose explicit subnets.
 pub(crate) const NAMED_RANGES: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 9, 0, 0), 16);
-/// Names that clients give to networks; two share a range.
+/// Number of distinct network names that clients use. Each pair of names shares a subnet.
 pub(crate) const NETWORKS: u64 = 4;
-/// Services at most.
+/// Maximum number of services, excluding those in stacks.
 const SERVICES_MAX: usize = 8;
-/// Clients demote no manager if only so many are left.
+/// Clients never reduce the number of managers below this.
 const MANAGERS_MIN: usize = 3;
 const MANAGERS_MAX: usize = 5;
-/// What a heavy task reserves of a host's eight processors: one fits, and a second does not.
+/// CPU reservation of a heavy task. Only one fits on a host, which has eight CPUs.
 const HEAVY_NANO_CPUS: u64 = 5_000_000_000;
 const HOST_PORT_FIRST: u16 = 8_000;
 
 #[derive(Default)]
 struct Memory {
-    /// By id: people make services anew under a name that another one had.
-    services: BTreeMap<ServiceId, Promise>,
+    /// Expected state of each service. Keyed by ID because names are reused.
+    services: BTreeMap<ServiceId, Expectation>,
     named: u64,
-    /// The newest tokens whose replacement was acknowledged.
-    old_tokens: Option<JoinTokens>,
-    /// Newest index that any client knows: no later answer may be older.
+    /// Join tokens replaced by the latest acknowledged rotation.
+    revoked_tokens: Option<JoinTokens>,
+    /// Highest log index that any client has seen. No later response may be older.
     seen: u64,
-    /// Heavy services that were ever asked for.
+    /// IDs of all `Shape::Heavy` services ever requested.
     heavy: Vec<ServiceId>,
     tally: [u64; 3],
     broken: Vec<String>,
@@ -72,16 +72,16 @@ pub struct Client {
     pins: Rc<RefCell<Pins>>,
     hosts: usize,
     cert_life: Duration,
-    call_max: Duration,
+    call_timeout: Duration,
     trace: Trace,
 }
 
-fn looks(spec: &ServiceSpec) -> (u64, String) {
+fn summary(spec: &ServiceSpec) -> (u64, String) {
     let replicas = spec.mode.slots().unwrap_or_default();
     (replicas, spec.task.container.image.clone())
 }
 
-/// One of them, by a number that is taken modulo how many there are.
+/// Returns the element at `number` modulo the length, or `None` if `from` is empty.
 pub(crate) fn pick<T>(from: &[T], number: u64) -> Option<&T> {
     let count = u64::try_from(from.len()).ok().filter(|count| *count > 0)?;
     from.get(usize::try_from(number % count).ok()?)
@@ -92,51 +92,54 @@ pub(crate) fn host_of(node: &Node) -> usize {
 }
 
 impl Client {
-    /// Operations follow from the plan, ids from the seed.
+    /// Creates the clients. Object IDs are generated from the seed in `options`.
     #[must_use]
     pub fn new(options: &Options, trace: Trace) -> Self {
         let rng = Rc::new(RefCell::new(ChaCha8Rng::seed_from_u64(options.seed ^ 0x7777)));
-        let call_max = options.time_scale.of(CALL_MAX);
+        let call_timeout = options.time_scale.of(CALL_TIMEOUT);
         let (hosts, cert_life) = (options.hosts, options.cert_life);
         let (memory, unlock_keys) = (Rc::default(), UnlockKeys::default());
-        Self { memory, rng, unlock_keys, pins: Rc::default(), hosts, cert_life, call_max, trace }
+        Self { memory, rng, unlock_keys, pins: Rc::default(), hosts, cert_life, call_timeout, trace }
     }
 
-    /// All keys that managers may be locked with.
+    /// Returns all keys that managers may be locked with.
     #[must_use]
     pub fn unlock_keys(&self) -> UnlockKeys {
         Rc::clone(&self.unlock_keys)
     }
 
-    /// Every pin that an operator has requested.
+    /// Returns every volume pin that an operator has requested.
     #[must_use]
     pub fn pins(&self) -> Ref<'_, Pins> {
         self.pins.borrow()
     }
 
-    /// Operations that were done, refused, and left without an answer.
+    /// Returns the numbers of operations that succeeded, were rejected, and had an unknown outcome.
     #[must_use]
     pub fn tally(&self) -> [u64; 3] {
         self.memory.borrow().tally
     }
 
-    /// Promises that an answer itself contradicted, since the last time.
+    /// Returns the violations detected in responses since the last call.
     #[must_use]
-    pub fn take_broken(&self) -> Vec<String> {
+    pub fn take_violations(&self) -> Vec<String> {
         std::mem::take(&mut self.memory.borrow_mut().broken)
     }
 
-    /// A second heavy service might not fit, so none is created while an earlier one may exist. The state of one manager cannot
-    /// tell: it may lag behind.
-    fn may_ask_for(&self, shape: Shape) -> bool {
+    /// Returns whether a service of this shape may be created. A second heavy service might not
+    /// fit, so it is not allowed while an earlier one may exist. This uses the clients' records,
+    /// because a manager's state may be stale.
+    fn may_create(&self, shape: Shape) -> bool {
         let memory = self.memory.borrow();
-        let is_gone = |promise: &Promise| {
-            promise.kept.1.is_none() && promise.perhaps.iter().all(|(_, perhaps)| perhaps.is_none())
+        let is_gone = |expectation: &Expectation| {
+            expectation.kept.1.is_none()
+                && expectation.uncertain.iter().all(|(_, uncertain)| uncertain.is_none())
         };
         shape != Shape::Heavy || memory.heavy.iter().filter_map(|id| memory.services.get(id)).all(is_gone)
     }
 
-    /// Perform one action through one manager. Actions that need more than a manager are left to the caller.
+    /// Performs one action through the manager `node`. Ignores actions that need access to more
+    /// than a manager, which `Workload` handles.
     pub async fn ask(&self, node: &Node, ask: &Action) {
         let Ok(state) = node.state() else { return };
         match ask {
@@ -144,7 +147,7 @@ impl Client {
                 if state.services().filter(|service| !stacks::is_part(&service.spec.name)).count()
                     < SERVICES_MAX
                 {
-                    let shape = if self.may_ask_for(*shape) { *shape } else { Shape::Plain };
+                    let shape = if self.may_create(*shape) { *shape } else { Shape::Plain };
                     self.create(node, &state, self.next_name(), *replicas, shape, *rollout).await;
                 }
             }
@@ -161,11 +164,11 @@ impl Client {
             Action::Role { pick, role } => self.change_role(node, &state, *pick, *role).await,
             Action::RotateTokens => self.rotate_tokens(node, &state).await,
             Action::RotateRoot { back } => self.rotate_root(node, &state, *back).await,
-            Action::CertLife { times } => self.set_cert_life(node, &state, self.cert_life * *times).await,
+            Action::CertLife { times } => self.set_cert_validity(node, &state, self.cert_life * *times).await,
             Action::Read => self.read(node).await,
             Action::Overwrite { pick } => self.overwrite(node, &state, *pick).await,
-            Action::Hurry { pick, rounds } => self.hurry(node, *pick, *rounds).await,
-            Action::Unrest { pick, rounds } => self.unrest(node, *pick, *rounds).await,
+            Action::Hurry { pick, rounds } => self.scale_rapidly(node, *pick, *rounds).await,
+            Action::Unrest { pick, rounds } => self.scale_while_pausing_nodes(node, *pick, *rounds).await,
             Action::Outdated { pick } => self.write_outdated_status(node, &state, *pick).await,
             Action::Network { pick } => self.create_network(node, *pick).await,
             Action::Unnetwork { pick } => self.remove_network(node, &state, *pick).await,
@@ -176,8 +179,8 @@ impl Client {
             }
             Action::Drain { pick, deadline_s } => self.drain(node, &state, *pick, *deadline_s).await,
             Action::Pin { pick } => self.pin_any(node, &state, *pick).await,
-            Action::Lock => self.set_lock(node, &state, true).await,
-            Action::Unlock => self.set_lock(node, &state, false).await,
+            Action::Lock => self.set_autolock(node, &state, true).await,
+            Action::Unlock => self.set_autolock(node, &state, false).await,
             Action::Lie { .. }
             | Action::OldToken
             | Action::Intruder { .. }
@@ -190,23 +193,25 @@ impl Client {
     async fn propose(&self, node: &Node, text: &str, expects: Vec<Expect>, writes: Vec<Write>) -> Outcome {
         let command = Command { at: clock()(), expects, writes, ..Command::default() };
         let before = self.memory.borrow().seen;
-        let answer = tokio::time::timeout(self.call_max, node.propose(command)).await;
+        let answer = tokio::time::timeout(self.call_timeout, node.propose(command)).await;
         let outcome = match answer {
             Ok(Ok(index)) => Outcome::Done(index),
-            Ok(Err(ApiError::Refused(ApplyError::OutOfSequence(_)))) => Outcome::OutOfSequence,
-            Ok(Err(ApiError::Refused(_) | ApiError::NotManager | ApiError::NotInCluster)) => Outcome::Refused,
+            Ok(Err(ApiError::Rejected(ApplyError::OutOfSequence(_)))) => Outcome::OutOfSequence,
+            Ok(Err(ApiError::Rejected(_) | ApiError::NotManager | ApiError::NotInCluster)) => {
+                Outcome::Rejected
+            }
             Ok(Err(_)) | Err(_) => Outcome::Unknown,
         };
         let mut memory = self.memory.borrow_mut();
         memory.tally[match outcome {
             Outcome::Done(_) => 0,
-            Outcome::Refused | Outcome::OutOfSequence => 1,
+            Outcome::Rejected | Outcome::OutOfSequence => 1,
             Outcome::Unknown => 2,
         }] += 1;
         if let Outcome::Done(index) = outcome {
             if index <= before {
                 memory.broken.push(format!(
-                    "{text}: written at index {index}, and index {before} had been told before it was asked for"
+                    "{text}: committed at index {index}, but index {before} was observed before the request was sent"
                 ));
             }
             memory.seen = memory.seen.max(index);
@@ -216,16 +221,17 @@ impl Client {
         outcome
     }
 
-    /// A fresh read is never older than what any client knew before it began.
+    /// Reads the state and checks that a fresh read is not older than any index seen before it
+    /// began.
     async fn read(&self, node: &Node) {
         let before = self.memory.borrow().seen;
-        let answer = tokio::time::timeout(self.call_max, node.read()).await;
+        let answer = tokio::time::timeout(self.call_timeout, node.read()).await;
         let status = match answer {
             Ok(Ok((state, Freshness::Fresh))) => {
                 let mut memory = self.memory.borrow_mut();
                 if state.applied() < before {
                     memory.broken.push(format!(
-                        "a fresh read saw index {}, and index {before} had been told before it began",
+                        "a linearizable read returned index {}, but index {before} was observed before it began",
                         state.applied()
                     ));
                 }
@@ -240,26 +246,26 @@ impl Client {
         self.trace.event(EventKind::Person { host: host_of(node), text, answer: status.to_owned() });
     }
 
-    /// Acknowledged changes that this state lacks.
+    /// Returns a violation for each service in `state` that does not match the clients' records.
     #[must_use]
-    pub fn broken_promises(&self, state: &State) -> Vec<String> {
+    pub fn violated_expectations(&self, state: &State) -> Vec<String> {
         let memory = self.memory.borrow();
         let mut broken = Vec::new();
-        for (id, promise) in &memory.services {
-            let is = state.service(*id).map(|service| looks(&service.spec));
-            if !promise.may_be(&is) {
-                broken.push(format!("service {id} is {}, it may be {promise:?}", looks_text(&is)));
+        for (id, expectation) in &memory.services {
+            let is = state.service(*id).map(|service| summary(&service.spec));
+            if !expectation.allows(&is) {
+                broken.push(format!("service {id} is {}, expected {expectation:?}", summary_text(&is)));
             }
         }
         for service in state.services() {
             if !memory.services.contains_key(&service.id) {
-                broken.push(format!("service {} was never asked for", service.spec.name));
+                broken.push(format!("service {} was never created by a client", service.spec.name));
             }
         }
         broken
     }
 
-    /// A random number from the clients' own generator.
+    /// Returns a random number from the clients' RNG.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.rng.borrow_mut().random()

@@ -1,4 +1,4 @@
-//! Networks of the cluster, and which services are in them.
+//! Client operations on networks and on the network attachments of services.
 
 use std::sync::Arc;
 
@@ -11,18 +11,18 @@ use shoal_core::store::{State, Write};
 use super::{Client, NAMED_RANGES, NETWORKS, pick};
 
 impl Client {
-    /// Names and ranges are few, so that some requests conflict.
+    /// Creates a network. Names and subnets come from a small set, so that some requests conflict.
     pub(super) async fn create_network(&self, node: &Node, number: u64) {
         let id = NetworkId::random(&mut *self.rng.borrow_mut());
-        let place = number % NETWORKS;
+        let position = number % NETWORKS;
         let pools = if (number / NETWORKS).is_multiple_of(3) {
             let mut subnets = NAMED_RANGES.subnets(24).into_iter().flatten();
-            let subnet = subnets.nth(usize::try_from(place / 2).unwrap_or_default());
+            let subnet = subnets.nth(usize::try_from(position / 2).unwrap_or_default());
             subnet.and_then(|subnet| Pool::new(subnet.into(), None).ok()).into_iter().collect()
         } else {
             Vec::new()
         };
-        let name = format!("n{place}");
+        let name = format!("n{position}");
         let text = format!("create network {name}");
         let ipv6 = (number / NETWORKS).is_multiple_of(2);
         let attachable = !(number / NETWORKS).is_multiple_of(5);
@@ -38,7 +38,7 @@ impl Client {
         self.propose(node, &text, Vec::new(), vec![Write::NetworkRemove(network.id)]).await;
     }
 
-    /// Some services are in networks, if there are any.
+    /// Attaches `spec` to one or two existing networks if `number` is a multiple of 3.
     pub(super) fn join_networks(&self, state: &State, number: u64, spec: &mut ServiceSpec) {
         let networks: Vec<_> = state.networks().collect();
         if !number.is_multiple_of(3) || networks.is_empty() {

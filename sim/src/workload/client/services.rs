@@ -1,4 +1,4 @@
-//! Services: made, changed and removed, and what is remembered of each.
+//! Client operations that create, update and remove services and track their expected state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,26 +13,26 @@ use shoal_core::model::{
 use shoal_core::orchestrator::{Promote, promote};
 use shoal_core::store::{Expect, ObjectId, State, Write};
 
-use super::promise::{Looks, Outcome, Promise};
-use super::spec::{is_absent, is_bounded, looks_text, spec};
-use super::{Client, Memory, looks, pick};
+use super::expectation::{Expectation, Outcome, ServiceSummary};
+use super::spec::{is_absent, is_bounded, spec, summary_text};
+use super::{Client, Memory, pick, summary};
 use crate::engine::containers::ABSENT;
 use crate::runner::host::clock;
 use crate::workload::apps::{App, may_be_pinned};
 use crate::workload::operations::{REPLICAS_MAX, Revision, Rollout, Shape};
 
-/// One in so many services has a secret.
+/// Every n-th service has a secret.
 const SECRET_EVERY: u64 = 3;
 
-/// What a new service is called.
+/// Name, sequence number and optional secret of a new service.
 pub(super) struct Named {
     pub(super) name: String,
     pub(super) number: u64,
-    /// A secret that is there; without one, some services bring their own.
+    /// An existing secret to use. If `None`, some services create their own.
     pub(super) secret: Option<ContentId>,
 }
 
-/// A task's right to a secret.
+/// Returns a grant that gives a task access to a secret.
 pub(super) fn grant(content: ContentId, name: &str) -> Grant {
     let (kind, target) = (ContentKind::Secret, "key".into());
     Grant { kind, content, name: name.to_owned(), target, uid: 0, gid: 0, mode: 0o400 }
@@ -69,20 +69,23 @@ impl Client {
             grants.push(grant(secret, &key));
             writes.push(create);
         }
-        let now = Some(looks(&spec));
+        let now = Some(summary(&spec));
         let text = format!("create {name}: {shape:?} of {replicas}");
         let service = Service::new(id, spec);
-        // Remembered before the answer: the state may contain the service earlier.
-        let goes_back = matches!(rollout, Rollout::Watched { rolls_back: true, .. });
-        let was = goes_back.then(|| vec![now.clone()]);
-        let promise = Promise { name: name.clone(), kept: (0, None), perhaps: vec![(0, now.clone())], was };
-        self.remember(id, promise, shape);
+        // Record the service before proposing, because it may appear in the state before the
+        // response arrives.
+        let rolls_back_update = matches!(rollout, Rollout::Watched { rolls_back: true, .. });
+        let was = rolls_back_update.then(|| vec![now.clone()]);
+        let expectation =
+            Expectation { name: name.clone(), kept: (0, None), uncertain: vec![(0, now.clone())], was };
+        self.remember(id, expectation, shape);
         writes.push(Write::ServiceCreate(Box::new(service)));
         let outcome = self.propose(node, &text, expects, writes).await;
         self.learn(id, 0, outcome, &now);
     }
 
-    /// A new secret, in which each task's slot is filled in.
+    /// Generates a secret whose content is a template for the task's slot. Returns its ID and the
+    /// write that creates it.
     pub(super) fn content(&self, name: &str) -> (ContentId, Write) {
         let id = ContentId::random(&mut *self.rng.borrow_mut());
         let (labels, data) = (BTreeMap::new(), Secret(b"{{.Task.Slot}}".to_vec()));
@@ -91,13 +94,13 @@ impl Client {
         (id, Write::ContentCreate(Box::new(Content { meta: Meta::default(), id, spec })))
     }
 
-    pub(super) fn remember(&self, id: ServiceId, promise: Promise, shape: Shape) {
+    pub(super) fn remember(&self, id: ServiceId, expectation: Expectation, shape: Shape) {
         let mut memory = self.memory.borrow_mut();
-        memory.services.insert(id, promise);
+        memory.services.insert(id, expectation);
         memory.heavy.extend((shape == Shape::Heavy).then_some(id));
     }
 
-    /// Limit the replicas of services of which only one fits on a host.
+    /// Caps `replicas` at the host count for one-per-host shapes, or at the application's limit.
     pub(super) fn capped(&self, shape: Shape, replicas: u64) -> u64 {
         let hosts = self.hosts as u64;
         match shape {
@@ -116,35 +119,37 @@ impl Client {
         }
     }
 
-    pub(super) fn learn(&self, id: ServiceId, base: u64, outcome: Outcome, new: &Looks) {
+    pub(super) fn learn(&self, id: ServiceId, base: u64, outcome: Outcome, new: &ServiceSummary) {
         let mut memory = self.memory.borrow_mut();
         let Memory { services, broken, .. } = &mut *memory;
-        let Some(promise) = services.get_mut(&id) else { return };
-        let violation = promise.contradicts(base, outcome);
-        broken.extend(violation.map(|violation| format!("service {}: {violation}", promise.name)));
-        let forget = |promise: &mut Promise| {
-            if let Some(at) = promise.perhaps.iter().position(|perhaps| *perhaps == (base, new.clone())) {
-                promise.perhaps.remove(at);
+        let Some(expectation) = services.get_mut(&id) else { return };
+        let violation = expectation.contradicts(base, outcome);
+        broken.extend(violation.map(|violation| format!("service {}: {violation}", expectation.name)));
+        let forget = |expectation: &mut Expectation| {
+            if let Some(at) =
+                expectation.uncertain.iter().position(|uncertain| *uncertain == (base, new.clone()))
+            {
+                expectation.uncertain.remove(at);
             }
         };
         match outcome {
             Outcome::Done(index) => {
-                forget(promise);
-                // Changes that were based on the same version or an older one cannot be made any more.
-                promise.perhaps.retain(|(other, _)| *other > base);
-                if index > promise.kept.0 {
-                    promise.kept = (index, new.clone());
+                forget(expectation);
+                // Changes based on the same or an older spec version can no longer be applied.
+                expectation.uncertain.retain(|(other, _)| *other > base);
+                if index > expectation.kept.0 {
+                    expectation.kept = (index, new.clone());
                 }
             }
-            Outcome::Refused | Outcome::OutOfSequence => forget(promise),
+            Outcome::Rejected | Outcome::OutOfSequence => forget(expectation),
             Outcome::Unknown => {}
         }
     }
 
-    pub(super) fn expect(&self, id: ServiceId, base: u64, new: &Looks) {
-        if let Some(promise) = self.memory.borrow_mut().services.get_mut(&id) {
-            promise.perhaps.push((base, new.clone()));
-            if let Some(was) = &mut promise.was {
+    pub(super) fn expect(&self, id: ServiceId, base: u64, new: &ServiceSummary) {
+        if let Some(expectation) = self.memory.borrow_mut().services.get_mut(&id) {
+            expectation.uncertain.push((base, new.clone()));
+            if let Some(was) = &mut expectation.was {
                 was.push(new.clone());
             }
         }
@@ -174,7 +179,7 @@ impl Client {
         }
         if let Some(version) = image {
             let image = &mut Arc::make_mut(&mut spec.task).container.image;
-            // Only the version changes, not the behaviour.
+            // Change only the tag, because the image name determines the container's behaviour.
             let kind = image.rfind(':').map_or("image", |at| &image[..at]);
             let kind = if kind == ABSENT.trim_end_matches(':') { "image" } else { kind };
             *image = format!("{kind}:{version}");
@@ -182,7 +187,7 @@ impl Client {
         self.put(node, service, spec, service.update.is_some().then_some(None)).await;
     }
 
-    /// Replace the specification of a service, and its update status if one is given.
+    /// Replaces the spec of a service, and its update status if `update` is `Some`.
     pub(super) async fn put(
         &self,
         node: &Node,
@@ -190,11 +195,11 @@ impl Client {
         spec: ServiceSpec,
         update: Option<Option<UpdateStatus>>,
     ) {
-        self.put_relying(node, service, spec, update, Vec::new()).await;
+        self.put_with_preconditions(node, service, spec, update, Vec::new()).await;
     }
 
-    /// The same if this holds, too.
-    pub(super) async fn put_relying(
+    /// Like `put`, with the additional preconditions in `expects`.
+    pub(super) async fn put_with_preconditions(
         &self,
         node: &Node,
         service: &Service,
@@ -202,8 +207,8 @@ impl Client {
         update: Option<Option<UpdateStatus>>,
         mut expects: Vec<Expect>,
     ) {
-        let new = Some(looks(&spec));
-        let text = format!("change {} to {}", spec.name, looks_text(&new));
+        let new = Some(summary(&spec));
+        let text = format!("change {} to {}", spec.name, summary_text(&new));
         let base = service.meta.spec_version;
         let mut writes = vec![Write::ServiceSpec(service.id, spec)];
         writes.extend(update.map(|update| Write::ServiceUpdate(service.id, update)));
@@ -213,7 +218,8 @@ impl Client {
         self.learn(service.id, base, outcome, &new);
     }
 
-    /// Make another change than of replicas or version, or roll back.
+    /// Changes a service's label, placement or networks, sets a nonexistent image, or rolls it
+    /// back.
     pub(super) async fn revise(&self, node: &Node, state: &State, number: u64, what: Revision) {
         let services: Vec<_> = state.services().cloned().collect();
         let Some(service) = pick(&services, number) else { return };
@@ -222,7 +228,7 @@ impl Client {
         if what == Revision::Label
             && let Ok(writes) = promote(state, service, Promote::Next)
         {
-            // Whoever comes by where an update waits for somebody decides on it.
+            // If a rollout is waiting for promotion, promote it instead of changing the label.
             let expects = vec![Expect::SpecVersion(ObjectId::Service(service.id), service.meta.spec_version)];
             self.propose(node, &format!("promote {}", spec.name), expects, writes).await;
             return;
@@ -231,7 +237,7 @@ impl Client {
             Revision::Label => drop(spec.labels.insert("revision".into(), number.to_string())),
             Revision::NotOn(host) => {
                 let task = Arc::make_mut(&mut spec.task);
-                // Its replicas may need every host, or its volume this one.
+                // The replicas may need every host, or a volume may be on the excluded one.
                 if is_bounded(task, &spec.endpoint) || may_be_pinned(&task.container) {
                     return;
                 }
@@ -255,11 +261,11 @@ impl Client {
             }
             Revision::Absent(version) => {
                 let image = &mut Arc::make_mut(&mut spec.task).container.image;
-                // Only where the update rolls back by itself.
-                let mends = spec.update.as_ref().is_some_and(|update| {
+                // Only use a nonexistent image if the update will roll back automatically.
+                let self_heals = spec.update.as_ref().is_some_and(|update| {
                     update.failure_action == FailureAction::Rollback && update.max_failure_millionths == 0
                 });
-                if !mends || !image.starts_with("image:") {
+                if !self_heals || !image.starts_with("image:") {
                     return;
                 }
                 *image = format!("{ABSENT}{version}");
@@ -284,13 +290,13 @@ impl Client {
         self.learn(service.id, base, outcome, &None);
     }
 
-    /// Change a service based on an outdated version: that must be refused.
+    /// Attempts an update based on a stale spec version, which must be rejected.
     pub(super) async fn overwrite(&self, node: &Node, state: &State, number: u64) {
         let services: Vec<_> = state.services().filter(|s| s.previous_spec.is_some()).cloned().collect();
         let Some(service) = pick(&services, number) else { return };
         let Some(old) = service.previous_spec.clone() else { return };
         let (name, base) = (old.name.clone(), service.meta.spec_version - 1);
-        let new = Some(looks(&old));
+        let new = Some(summary(&old));
         self.expect(service.id, base, &new);
         let expects = vec![Expect::SpecVersion(ObjectId::Service(service.id), base)];
         let writes = vec![Write::ServiceSpec(service.id, old)];
@@ -298,8 +304,8 @@ impl Client {
         self.learn(service.id, base, outcome, &new);
     }
 
-    /// Scale a service up and down, again and again.
-    pub(super) async fn hurry(&self, node: &Node, number: u64, rounds: u64) {
+    /// Scales a service alternately up and down, `rounds` times.
+    pub(super) async fn scale_rapidly(&self, node: &Node, number: u64, rounds: u64) {
         for round in 0..rounds {
             let Ok(state) = node.state() else { return };
             let replicas = if round % 2 == 0 { REPLICAS_MAX } else { 1 };
@@ -307,9 +313,10 @@ impl Client {
         }
     }
 
-    /// Scale a service up and down, and up at last, while nodes are paused and activated: a placement on a node that changes
-    /// meanwhile is refused, and must be repeated elsewhere.
-    pub(super) async fn unrest(&self, node: &Node, number: u64, rounds: u64) {
+    /// Repeatedly scales a service up and down, while concurrently pausing and reactivating nodes.
+    /// The service ends up scaled up. An assignment to a node that changed concurrently is rejected
+    /// and must be retried elsewhere.
+    pub(super) async fn scale_while_pausing_nodes(&self, node: &Node, number: u64, rounds: u64) {
         let pausing = async {
             for round in 0..rounds * 2 {
                 for availability in [Availability::Pause, Availability::Active] {
@@ -320,10 +327,10 @@ impl Client {
                 }
             }
         };
-        tokio::join!(self.hurry(node, number, rounds * 2 + 1), pausing);
+        tokio::join!(self.scale_rapidly(node, number, rounds * 2 + 1), pausing);
     }
 
-    /// Write an earlier state and desired state of a task: neither may go back.
+    /// Tries to move a task's observed and desired states backward, which must have no effect.
     pub(super) async fn write_outdated_status(&self, node: &Node, state: &State, number: u64) {
         let tasks: Vec<_> =
             state.tasks().filter(|task| task.status.state > TaskState::Preparing).cloned().collect();
@@ -333,6 +340,6 @@ impl Client {
         if task.desired > TaskState::Running {
             writes.push(Write::TaskDesired(task.id, TaskState::Running));
         }
-        self.propose(node, &format!("task {} is as it was", task.id), Vec::new(), writes).await;
+        self.propose(node, &format!("no-op update of task {}", task.id), Vec::new(), writes).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Specifications of the services that clients create.
+//! Builds the specs of the services that clients create.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,46 +9,50 @@ use shoal_core::model::{
     RestartCondition, RestartPolicy, ServiceMode, ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder,
 };
 
-use super::promise::Looks;
+use super::expectation::ServiceSummary;
 use super::{HEAVY_NANO_CPUS, HOST_PORT_FIRST};
 use crate::engine::containers::{ABSENT, DEAF, ENDS};
 use crate::workload::apps::{App, START_FIRST_ENV};
 use crate::workload::operations::{CRASHES, Rollout, Shape};
 
-/// One in so many services says how much it matters.
+/// Every n-th service has a priority label.
 const PRIORITY_EVERY: u64 = 4;
 
-/// Whether its image does not exist.
+/// Returns whether the service uses a nonexistent image.
 #[must_use]
 pub fn is_absent(spec: &ServiceSpec) -> bool {
     spec.task.container.image.starts_with(ABSENT)
 }
 
-/// Whether only so many fit on a host.
+/// Returns whether the number of tasks per host is limited.
 pub(super) fn is_bounded(task: &TaskSpec, endpoint: &EndpointSpec) -> bool {
     endpoint.ports_in(PortMode::Host).next().is_some()
         || task.placement.max_replicas > 0
         || task.resources.reservations.nano_cpus > 0
 }
 
-pub(super) fn looks_text(looks: &Looks) -> String {
-    looks.as_ref().map_or_else(|| "absent".to_owned(), |(replicas, image)| format!("{replicas} x {image}"))
+pub(super) fn summary_text(summary: &ServiceSummary) -> String {
+    summary.as_ref().map_or_else(|| "absent".to_owned(), |(replicas, image)| format!("{replicas} x {image}"))
 }
 
-/// One in so many of the services whose updates are watched has its releases side by side.
-const BESIDE_EVERY: u64 = 3;
+/// Every n-th service with a `Rollout::Watched` update uses a canary or blue-green rollout.
+const STAGED_ROLLOUT_EVERY: u64 = 3;
 
-/// How releases of a service come: some by canaries, some all at once beside the old ones, and people decide on every other.
-fn release_labels(number: u64, shape: Shape, rollout: Rollout) -> BTreeMap<String, String> {
+/// Returns the rollout labels of a service, alternating between canary and blue-green and between
+/// automatic and manual promotion. Empty for most services.
+fn rollout_labels(number: u64, shape: Shape, rollout: Rollout) -> BTreeMap<String, String> {
     let is_light =
         matches!(shape, Shape::Plain | Shape::Checked | Shape::Global | Shape::OnManagers | Shape::NotOn(_));
-    if !is_light || !matches!(rollout, Rollout::Watched { .. }) || !number.is_multiple_of(BESIDE_EVERY) {
+    if !is_light
+        || !matches!(rollout, Rollout::Watched { .. })
+        || !number.is_multiple_of(STAGED_ROLLOUT_EVERY)
+    {
         return BTreeMap::new();
     }
-    let turn = number / BESIDE_EVERY;
-    let way = if turn.is_multiple_of(2) { ("strategy", "blue-green") } else { ("canary", "1,50%") };
+    let turn = number / STAGED_ROLLOUT_EVERY;
+    let strategy = if turn.is_multiple_of(2) { ("strategy", "blue-green") } else { ("canary", "1,50%") };
     let promotion = ("promotion", if turn % 4 < 2 { "auto" } else { "manual" });
-    let labels = [way, promotion, ("watch", "1s"), ("keep", "5s")];
+    let labels = [strategy, promotion, ("watch", "1s"), ("keep", "5s")];
     labels.map(|(label, value)| (format!("shoal.update.{label}"), value.to_owned())).into()
 }
 
@@ -61,7 +65,7 @@ pub(super) fn spec(name: &str, number: u64, replicas: u64, shape: Shape, rollout
     };
     let mut task = TaskSpec { container, restart, ..TaskSpec::default() };
     let mut endpoint = EndpointSpec::default();
-    let mut labels = release_labels(number, shape, rollout);
+    let mut labels = rollout_labels(number, shape, rollout);
     let constrain =
         |task: &mut TaskSpec, constraint: &str| task.placement.constraints.extend(constraint.parse());
     match shape {
@@ -93,7 +97,8 @@ pub(super) fn spec(name: &str, number: u64, replicas: u64, shape: Shape, rollout
         }
         Shape::Deaf => task.container.image = format!("{DEAF}1"),
         Shape::App(app) => {
-            // Slow stops give a replacement the time to overlap.
+            // Most applications ignore the stop signal. The slow stop gives a faulty replacement
+            // time to overlap with them.
             task.container.image = match app {
                 App::Backup => format!("{ENDS}0:1"),
                 _ if number.is_multiple_of(3) => task.container.image,
@@ -142,7 +147,7 @@ pub(super) fn spec(name: &str, number: u64, replicas: u64, shape: Shape, rollout
     if update.as_ref().is_some_and(|update| update.order == UpdateOrder::StartFirst) {
         task.container.env.push(START_FIRST_ENV.to_owned());
     }
-    // Some are published, at a port that the cluster chooses.
+    // Every other service publishes a port that the cluster assigns.
     if shape != Shape::HostPort && number % 2 == 1 {
         endpoint.ports.push(PortConfig { target_port: 80, ..PortConfig::default() });
     }

@@ -1,5 +1,5 @@
-//! Whole stacks, as people deploy them: a new version of their secret, one service after the other, and the old secret goes. Whoever has no
-//! answer asks again.
+//! Client operations on stacks. A deployment creates a new secret, updates the services one by one
+//! and removes the old secrets. Requests without a response are retried.
 
 use std::sync::Arc;
 
@@ -13,12 +13,12 @@ use super::services::Named;
 use crate::workload::operations::{Rollout, Shape};
 
 const SERVICES: [&str; 3] = ["db", "api", "web"];
-/// Stacks that there may be at once.
+/// Maximum number of stacks at a time.
 pub(crate) const STACKS: u64 = 2;
-/// Requests for one thing. Who gives up then leaves half a stack.
+/// Maximum attempts per step. Giving up leaves the stack partially deployed.
 const TRIES_MAX: usize = 4;
 
-/// Whether a service is part of a stack.
+/// Returns whether a service belongs to a stack.
 pub(super) fn is_part(service: &str) -> bool {
     service.starts_with("stack")
 }
@@ -56,12 +56,13 @@ impl Client {
             .filter(|other| other.spec.name.starts_with(&stack) && other.id != id);
         for old in old.cloned().collect::<Vec<_>>() {
             let text = format!("remove secret {}", old.spec.name);
-            // Refused while a service has it.
+            // The removal is rejected while a service still uses the secret.
             self.propose(node, &text, Vec::new(), vec![Write::ContentRemove(old.id)]).await;
         }
     }
 
-    /// Whether the service is as wanted; if not it is asked for.
+    /// Returns true if nothing is left to do for the service. Otherwise requests its creation or
+    /// update and returns false.
     async fn is_deployed(&self, node: &Node, state: &State, (name, key): (&str, &str), version: u64) -> bool {
         let Some(secret) = secret(state, key) else { return true };
         let image = format!("image:{version}");
@@ -78,7 +79,8 @@ impl Client {
             return true;
         }
         let expects = vec![Expect::Exists(ObjectId::Content(secret))];
-        self.put_relying(node, &service, spec, service.update.is_some().then_some(None), expects).await;
+        self.put_with_preconditions(node, &service, spec, service.update.is_some().then_some(None), expects)
+            .await;
         false
     }
 

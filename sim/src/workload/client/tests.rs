@@ -1,10 +1,9 @@
-//! Tests of what a client remembers.
+//! Tests for the clients' tracking of expected service state.
 
-use shoal_core::failure_policy::validate_service;
+use shoal_core::labels::ServiceSettings;
 use shoal_core::model::Service;
-use shoal_core::orchestrator::ReleaseSettings;
 
-use super::promise::Looks;
+use super::expectation::ServiceSummary;
 use super::spec::spec;
 use super::*;
 use crate::runner::options::Profile;
@@ -12,49 +11,49 @@ use crate::transport::fabric::Depth;
 use crate::workload::operations::{self, Rollout};
 
 fn options() -> Options {
-    Options::drawn(1, Profile::Calm, Depth::Fast, Duration::ZERO)
+    Options::generated(1, Profile::Calm, Depth::Fast, Duration::ZERO)
 }
 
 const S: ServiceId = ServiceId::from_u128(1);
 
-fn client(promise: Promise) -> Client {
+fn client(expectation: Expectation) -> Client {
     let client = Client::new(&options(), Trace::new(false));
-    client.memory.borrow_mut().services.insert(S, promise);
+    client.memory.borrow_mut().services.insert(S, expectation);
     client
 }
 
 fn lost(client: &Client) -> usize {
-    client.broken_promises(&State::default()).len()
+    client.violated_expectations(&State::default()).len()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_change_is_found_and_one_that_may_have_been_made_is_not() {
+async fn only_acknowledged_changes_are_reported_as_lost() {
     let two = Some((2, "image:1".to_owned()));
-    assert_eq!(lost(&client(Promise::default())), 0);
-    let unknown = client(Promise::default());
+    assert_eq!(lost(&client(Expectation::default())), 0);
+    let unknown = client(Expectation::default());
     unknown.expect(S, 4, &two);
     unknown.learn(S, 4, Outcome::Unknown, &two);
     assert_eq!(lost(&unknown), 0);
-    let done = client(Promise::default());
+    let done = client(Expectation::default());
     done.expect(S, 4, &two);
     done.learn(S, 4, Outcome::Done(9), &two);
     assert_eq!(lost(&done), 1);
-    // A later removal may have been made.
+    // An unacknowledged later removal would explain the missing service.
     done.expect(S, 9, &None);
     assert_eq!(lost(&done), 0);
-    done.learn(S, 9, Outcome::Refused, &None);
+    done.learn(S, 9, Outcome::Rejected, &None);
     assert_eq!(lost(&done), 1);
 }
 
 #[test]
-fn a_second_heavy_service_is_not_asked_for_while_the_first_may_be_there() {
+fn second_cpu_heavy_service_is_denied_while_first_may_exist() {
     let one = Some((1, "image:1".to_owned()));
-    let may = |kept: &Looks, perhaps: &[&Looks]| {
-        let perhaps = perhaps.iter().map(|looks| (1, (*looks).clone())).collect();
-        let client = client(Promise { kept: (1, kept.clone()), perhaps, ..Promise::default() });
+    let may = |kept: &ServiceSummary, uncertain: &[&ServiceSummary]| {
+        let uncertain = uncertain.iter().map(|summary| (1, (*summary).clone())).collect();
+        let client = client(Expectation { kept: (1, kept.clone()), uncertain, ..Expectation::default() });
         client.memory.borrow_mut().heavy.push(S);
-        assert!(client.may_ask_for(Shape::Plain));
-        client.may_ask_for(Shape::Heavy)
+        assert!(client.may_create(Shape::Plain));
+        client.may_create(Shape::Heavy)
     };
     assert_eq!(
         [may(&one, &[]), may(&one, &[&None]), may(&None, &[&one]), may(&None, &[])],
@@ -63,38 +62,41 @@ fn a_second_heavy_service_is_not_asked_for_while_the_first_may_be_there() {
 }
 
 #[test]
-fn answers_that_contradict_the_versions_are_found() {
-    let promise = Promise { kept: (9, None), perhaps: vec![(9, None)], ..Promise::default() };
-    assert!(promise.contradicts(9, Outcome::Done(12)).is_none());
-    assert!(promise.contradicts(4, Outcome::Done(12)).is_some());
-    assert!(promise.contradicts(4, Outcome::Done(8)).is_none(), "it was before that");
-    assert!(promise.contradicts(9, Outcome::OutOfSequence).is_some());
-    assert!(promise.contradicts(4, Outcome::OutOfSequence).is_none());
-    let other = Promise { perhaps: vec![(9, None), (9, None)], ..promise };
-    assert!(other.contradicts(9, Outcome::OutOfSequence).is_none(), "somebody else may have been faster");
+fn responses_contradicting_spec_versions_are_detected() {
+    let expectation = Expectation { kept: (9, None), uncertain: vec![(9, None)], ..Expectation::default() };
+    assert!(expectation.contradicts(9, Outcome::Done(12)).is_none());
+    assert!(expectation.contradicts(4, Outcome::Done(12)).is_some());
+    assert!(expectation.contradicts(4, Outcome::Done(8)).is_none(), "the write was committed earlier");
+    assert!(expectation.contradicts(9, Outcome::OutOfSequence).is_some());
+    assert!(expectation.contradicts(4, Outcome::OutOfSequence).is_none());
+    let other = Expectation { uncertain: vec![(9, None), (9, None)], ..expectation };
+    assert!(
+        other.contradicts(9, Outcome::OutOfSequence).is_none(),
+        "another client may have updated it first"
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_that_come_in_another_order_than_they_were_written_do_not_confuse() {
+async fn out_of_order_responses_keep_the_newest_change() {
     let (two, three) = (Some((2, "image:1".to_owned())), Some((3, "image:1".to_owned())));
-    let client = client(Promise::default());
+    let client = client(Expectation::default());
     client.expect(S, 4, &two);
     client.expect(S, 9, &three);
     client.learn(S, 9, Outcome::Done(12), &three);
     client.learn(S, 4, Outcome::Done(9), &two);
     let memory = client.memory.borrow();
-    let promise = &memory.services[&S];
-    assert!(promise.may_be(&three) && !promise.may_be(&two), "{promise:?}");
+    let expectation = &memory.services[&S];
+    assert!(expectation.allows(&three) && !expectation.allows(&two), "{expectation:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_service_that_nobody_asked_for_is_found() {
+async fn unrequested_service_is_reported() {
     let service = Service::new(ServiceId::from_u128(2), spec("s2", 2, 1, Shape::Plain, Rollout::Unsaid));
     let mut state = State::default();
     let writes = vec![Write::ServiceCreate(Box::new(service))];
-    state.apply(1, 1, Command { writes, ..Command::default() }).expect("a legal command");
-    let broken = Client::new(&options(), Trace::new(false)).broken_promises(&state);
-    assert_eq!(broken, ["service s2 was never asked for"]);
+    state.apply(1, 1, Command { writes, ..Command::default() }).expect("the command is valid");
+    let broken = Client::new(&options(), Trace::new(false)).violated_expectations(&state);
+    assert_eq!(broken, ["service s2 was never created by a client"]);
 }
 
 #[test]
@@ -106,11 +108,11 @@ fn every_placement_constraint_parses() {
 }
 
 #[test]
-fn generated_services_pass_the_validation_of_the_api() {
+fn generated_services_pass_api_validation() {
     let mut apps = 0;
     for seed in 0..50 {
-        let options = Options::drawn(seed, Profile::Everything, Depth::Fast, Duration::from_secs(120));
-        for (number, operation) in (1..).zip(operations::drawn(&options)) {
+        let options = Options::generated(seed, Profile::Everything, Depth::Fast, Duration::from_secs(120));
+        for (number, operation) in (1..).zip(operations::generated(&options)) {
             let (shape, replicas, rollout) = match operation.ask {
                 Action::Create { shape, replicas, rollout } => (shape, replicas, rollout),
                 Action::Deploy { app, replicas, rollout } => {
@@ -120,8 +122,7 @@ fn generated_services_pass_the_validation_of_the_api() {
                 _ => continue,
             };
             let spec = spec("s", number, replicas, shape, rollout);
-            assert_eq!(validate_service(&spec), Ok(()), "{shape:?} {rollout:?}");
-            assert_eq!(ReleaseSettings::of(&spec).err(), None, "{shape:?} {rollout:?}");
+            assert_eq!(ServiceSettings::parse(&spec).err(), None, "{shape:?} {rollout:?}");
         }
     }
     assert!(apps > 100, "{apps}");

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
-use shoal_core::failure_policy::{DELAY_LABEL, DRAIN_DEADLINE_LABEL};
-use shoal_core::model::{Availability, Node as NodeObject, NodeSpec, NodeState, Note, TaskState};
+use shoal_core::labels::{DRAIN_DEADLINE, FAILURE_DELAY};
+use shoal_core::model::{AuditEntry, Availability, Node as NodeObject, NodeSpec, NodeState, TaskState};
 use shoal_core::storage::{self, PinRequest};
 use shoal_core::store::{Expect, ObjectId, State, Write};
 
@@ -20,26 +20,29 @@ use crate::workload::operations::{Rollout, Shape};
 
 /// Time for all nodes of a new cluster to report their volumes.
 const REPORT_TIME: Duration = Duration::from_secs(1);
-/// One in this many runs overrides the failure delay for the cluster, and as many for one node.
+/// One in this many runs overrides the cluster's failure delay. Independently, one in this many
+/// overrides a single node's.
 const OVERRIDE_EVERY: u64 = 4;
 
 /// The volumes that an operator has pinned, each with the chosen host.
 pub type Pins = BTreeSet<(String, usize)>;
 
-/// The volume for which a pending task's message suggests `shoal volume pin`.
+/// Returns the volume name from the `shoal volume pin` hint in a pending task's status message.
 fn suggested_volume(message: &str) -> Option<&str> {
     message.split_once("`shoal volume pin ")?.1.split(' ').next()
 }
 
 impl Client {
-    /// Makes the first change of the cluster, which enables volume records, and may set delays.
-    /// The delays never change afterwards, so the checkers know which ones applied to a decision.
+    /// Makes the first change to the cluster object, which enables volume records, and sometimes
+    /// overrides failure delays. The delays never change afterwards, so the checkers can tell which
+    /// ones applied to a decision.
     pub async fn configure_cluster(&self, node: &Node) {
         let Ok(state) = node.state() else { return };
-        let mut writes = vec![Write::Note(ObjectId::Cluster, Box::new(Note::of_cluster("configured")))];
+        let mut writes =
+            vec![Write::AuditEntry(ObjectId::Cluster, Box::new(AuditEntry::by_cluster("configured")))];
         if let Some(cluster) = state.cluster().filter(|_| self.number().is_multiple_of(OVERRIDE_EVERY)) {
             let mut cluster = (**cluster).clone();
-            cluster.spec.labels.insert(DELAY_LABEL.to_owned(), "6s".to_owned());
+            cluster.spec.labels.insert(FAILURE_DELAY.key.to_owned(), "6s".to_owned());
             writes.push(Write::Cluster(Box::new(cluster)));
         }
         let nodes: Vec<_> = state.nodes().collect();
@@ -47,7 +50,7 @@ impl Client {
             pick(&nodes, self.number()).filter(|_| self.number().is_multiple_of(OVERRIDE_EVERY))
         {
             let mut spec = other.spec.clone();
-            spec.labels.insert(DELAY_LABEL.to_owned(), "8s".to_owned());
+            spec.labels.insert(FAILURE_DELAY.key.to_owned(), "8s".to_owned());
             writes.push(Write::NodeSpec(other.id, spec));
         }
         self.propose(node, "configure the cluster", Vec::new(), writes).await;
@@ -68,15 +71,14 @@ impl Client {
         let nodes: Vec<_> = state.nodes().collect();
         let Some(other) = pick(&nodes, number) else { return };
         let mut spec = NodeSpec { availability: Availability::Drain, ..other.spec.clone() };
-        spec.labels.remove(DRAIN_DEADLINE_LABEL);
-        spec.labels
-            .extend(deadline_s.map(|seconds| (DRAIN_DEADLINE_LABEL.to_owned(), format!("{seconds}s"))));
+        spec.labels.remove(DRAIN_DEADLINE.key);
+        spec.labels.extend(deadline_s.map(|seconds| (DRAIN_DEADLINE.key.to_owned(), format!("{seconds}s"))));
         let expects = vec![Expect::SpecVersion(ObjectId::Node(other.id), other.meta.spec_version)];
         let text = format!("drain {} with deadline {deadline_s:?}", other.hostname());
         self.propose(node, &text, expects, vec![Write::NodeSpec(other.id, spec)]).await;
     }
 
-    /// Moves any pinned volume to any node, even if that has no data.
+    /// Pins an already pinned volume to an arbitrary node, even one without a copy of its data.
     pub(super) async fn pin_any(&self, node: &Node, state: &State, number: u64) {
         let volumes: Vec<_> = state.volumes().filter(|(_, volume)| !volume.pins.is_empty()).collect();
         let is_permanent = |host: usize| host <= self.hosts;
@@ -87,8 +89,8 @@ impl Client {
         }
     }
 
-    /// Follows the advice of tasks that wait for an operator's decision, but only where one is
-    /// needed: the volume's node has been removed, or several hosts have the volume.
+    /// Runs the `shoal volume pin` hint of a pending task, as an operator would. Does so only if
+    /// the volume's node has been removed or several hosts have the volume.
     pub async fn resolve_volumes(&self, node: &Node, engines: &[Engine]) {
         let Ok(state) = node.state() else { return };
         if state.nodes().any(|it| it.status.state != NodeState::Ready) {
@@ -123,7 +125,7 @@ impl Client {
     ) {
         let request = PinRequest { volume, node: target, service, allow_empty: true };
         let Ok(step) = storage::pin(state, request, clock()()) else { return };
-        // Recorded first: the change may be committed although no response arrives.
+        // Record the pin first, because the change may be committed even if no response arrives.
         self.pins.borrow_mut().extend(host_number(target.hostname()).map(|host| (volume.to_owned(), host)));
         let text = format!("pin volume {volume} to {}", target.hostname());
         self.propose(node, &text, step.expects, step.writes).await;

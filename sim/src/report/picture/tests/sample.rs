@@ -1,10 +1,11 @@
-//! An invented run: five hosts for a minute, a partition, a crash, packet loss, and a broken promise.
+//! A synthetic one-minute run of five hosts, with a partition, a crash, packet loss and an
+//! invariant violation.
 
 use crate::report::event::{Event, EventKind};
 
 const SECOND: u64 = 1_000_000;
 const HOSTS: usize = 5;
-/// Host, task, start, and when and how it ended.
+/// A sample task: its host, name, start time and, if it ends, the end time and final step.
 type Ran = (usize, &'static str, u64, Option<(u64, &'static str)>);
 
 const BROKEN_AT: u64 = 52_413_870;
@@ -14,7 +15,7 @@ struct Sample {
     random: u64,
 }
 
-/// The events, not in order.
+/// Returns the sample's events, unsorted.
 pub(super) fn events() -> Vec<Event> {
     let mut sample = Sample { events: Vec::new(), random: 7 };
     sample.lives();
@@ -28,7 +29,7 @@ pub(super) fn events() -> Vec<Event> {
     sample.events
 }
 
-/// The leader at a time, and its term, as hosts that it reaches know them.
+/// Returns the leader and its term at time `at`, as seen by the hosts that can reach it.
 fn leader(at: u64) -> (usize, u64) {
     if at < 22_100_000 { (1, 1) } else { (3, 2) }
 }
@@ -58,7 +59,8 @@ impl Sample {
         self.random % most
     }
 
-    /// One message, as the network of the moment has it. When it arrived, if it did.
+    /// Records a message, subject to the faults active at that time. Returns its arrival time
+    /// unless it was lost.
     fn send(&mut self, at: u64, from: usize, to: usize, label: &str, bytes: usize) -> Option<u64> {
         if from == to || !up(from, at) {
             return None;
@@ -82,17 +84,17 @@ impl Sample {
         self.put(56 * SECOND, EventKind::Down { host: 5, killed: false });
         let text = "snapshot of 41 KiB installed".to_owned();
         self.put(46_100_000, EventKind::Note { host: Some(4), text });
-        self.put(58 * SECOND, EventKind::Note { host: None, text: "all faults are mended".to_owned() });
+        self.put(58 * SECOND, EventKind::Note { host: None, text: "all faults are healed".to_owned() });
     }
 
     fn faults(&mut self) {
         let faults: [(u64, u64, &str, &[usize]); 6] = [
             (20 * SECOND, 34 * SECOND, "split: h1 h2 | h3 h4 h5", &[1, 2]),
-            (26 * SECOND, 29 * SECOND, "engine away: h3", &[3]),
+            (26 * SECOND, 29 * SECOND, "engine outage: h3", &[3]),
             (38 * SECOND, 45_200_000, "killed: h4", &[4]),
-            (41 * SECOND, 48 * SECOND, "storm: 20% lost, up to 44 ms late", &[]),
-            (43 * SECOND, 55 * SECOND, "slow disk: h2, 1.8 s a write", &[2]),
-            (50 * SECOND, 51_700_000, "stands still: h2", &[2]),
+            (41 * SECOND, 48 * SECOND, "network storm: 20% loss, up to 44 ms delay", &[]),
+            (43 * SECOND, 55 * SECOND, "slow disk: h2, 1.8 s per write", &[2]),
+            (50 * SECOND, 51_700_000, "paused: h2", &[2]),
         ];
         for (id, (from, to, text, hosts)) in (1..).zip(faults) {
             self.put(from, EventKind::Fault { id, text: text.to_owned(), hosts: hosts.to_vec() });

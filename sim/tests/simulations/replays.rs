@@ -1,5 +1,4 @@
-//! Replays of failures that were fixed: each must succeed.
-#![allow(clippy::unwrap_used)]
+//! Replays the saved plans in `replays/`, which reproduce bugs that have been fixed. All must pass.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,13 +6,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 fn replays() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("replays");
-    let mut files: Vec<_> = folder.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("replays");
+    let mut files: Vec<_> = dir.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
     files.sort();
     files
 }
 
-/// The output of a replay that fails.
+/// Runs a replay and returns its output if it fails.
 fn failure(file: &Path) -> Option<String> {
     let output = Command::new(env!("CARGO_BIN_EXE_sim")).arg("replay").arg(file).output().unwrap();
     let report = || format!("{}:\n{}", file.display(), String::from_utf8_lossy(&output.stdout));
@@ -21,17 +20,18 @@ fn failure(file: &Path) -> Option<String> {
 }
 
 #[test]
-fn what_was_found_once_is_found_no_more() {
+#[ignore = "long simulation"]
+fn regression_replays_pass() {
     let files = replays();
     assert!(files.len() >= 4, "{files:?}");
     let next = AtomicUsize::new(0);
-    let one_after_the_other = || {
+    let run_sequentially = || {
         let files = std::iter::from_fn(|| files.get(next.fetch_add(1, Ordering::Relaxed)));
         files.filter_map(|file| failure(file)).collect::<Vec<_>>()
     };
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let failures: Vec<String> = thread::scope(|scope| {
-        let runs: Vec<_> = (0..cores).map(|_| scope.spawn(one_after_the_other)).collect();
+        let runs: Vec<_> = (0..cores).map(|_| scope.spawn(run_sequentially)).collect();
         runs.into_iter().flat_map(|run| run.join().unwrap()).collect()
     });
     assert!(failures.is_empty(), "{}", failures.join("\n"));

@@ -1,4 +1,4 @@
-//! No healthy node is declared dead.
+//! Checks that no healthy node is marked down.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,33 +8,34 @@ use shoal_core::store::State;
 use shoal_core::time_scale::TimeScale;
 use tokio::time::Instant;
 
-/// A node may still be declared dead so long after the last fault.
-const EXCUSED: Duration = Duration::from_secs(20);
+/// Time after the last fault during which a node may still be marked down.
+const GRACE_PERIOD: Duration = Duration::from_secs(20);
 
-pub struct Deaths {
+pub struct FalseDownChecker {
     time_scale: TimeScale,
     known: BTreeMap<NodeId, NodeState>,
     index: u64,
 }
 
-impl Deaths {
+impl FalseDownChecker {
     #[must_use]
     pub fn new(time_scale: TimeScale) -> Self {
         Self { time_scale, known: BTreeMap::new(), index: 0 }
     }
 
-    /// Check a manager's state; `calm_since`: when the last fault ended, `None` during one.
-    pub fn look(&mut self, state: &State, calm_since: Option<Instant>) -> Vec<String> {
+    /// Checks a manager's state. `fault_free_since` is when the last fault ended, or `None` while
+    /// one is active.
+    pub fn observe(&mut self, state: &State, fault_free_since: Option<Instant>) -> Vec<String> {
         if state.applied() <= self.index {
             return Vec::new();
         }
         self.index = state.applied();
-        let calm = calm_since.is_some_and(|since| since.elapsed() > self.time_scale.of(EXCUSED));
+        let calm = fault_free_since.is_some_and(|since| since.elapsed() > self.time_scale.of(GRACE_PERIOD));
         let mut found = Vec::new();
         for node in state.nodes() {
             let before = self.known.insert(node.id, node.status.state);
             if calm && node.status.state == NodeState::Down && before != Some(NodeState::Down) {
-                found.push(format!("{} was declared dead though it is well", node.hostname()));
+                found.push(format!("{} was marked down although it is healthy", node.hostname()));
             }
         }
         found
@@ -53,15 +54,16 @@ mod tests {
         let node = Node { id: NodeId::from_u128(1), status, ..Node::default() };
         let mut state = State::default();
         let writes = vec![Write::NodeCreate(Box::new(node))];
-        state.apply(1, 1, Command { writes, ..Command::default() }).expect("a legal command");
+        state.apply(1, 1, Command { writes, ..Command::default() }).expect("the command is valid");
         state
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_death_in_calm_is_found_and_one_in_a_storm_is_not() {
+    async fn node_marked_down_is_reported_only_without_recent_fault() {
         let long_ago = Instant::now();
-        tokio::time::advance(EXCUSED * 2).await;
-        let violations = |life, calm| Deaths::new(TimeScale::USUAL).look(&state(life), calm).len();
+        tokio::time::advance(GRACE_PERIOD * 2).await;
+        let violations =
+            |life, calm| FalseDownChecker::new(TimeScale::DEFAULT).observe(&state(life), calm).len();
         assert_eq!(violations(NodeState::Down, Some(long_ago)), 1);
         assert_eq!(violations(NodeState::Down, Some(Instant::now())), 0);
         assert_eq!(violations(NodeState::Down, None), 0);

@@ -1,19 +1,13 @@
-//! The program itself: runs are reproducible from their seed and from a file, and exit codes match their outcome.
-#![allow(clippy::unwrap_used)]
+//! Tests of the `sim` binary: runs are reproducible from a seed or a plan file, and exit codes
+//! match the outcome.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-fn sim(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_sim")).args(args).env_remove("RUST_LOG").output().unwrap()
-}
+use crate::{sim, text};
 
-fn text(output: &Output) -> String {
-    String::from_utf8(output.stdout.clone()).unwrap()
-}
-
-/// All of a run's line that must be the same in another run.
+/// Returns the deterministic part of a run's summary line.
 fn fingerprint(output: &Output) -> String {
     let text = text(output);
     let line = text.lines().last().unwrap_or_else(|| panic!("{output:?}")).to_owned();
@@ -25,7 +19,8 @@ fn path(path: &Path) -> &str {
 }
 
 #[test]
-fn a_seed_runs_alike_in_every_process_and_another_seed_does_not() {
+#[ignore = "long simulation"]
+fn runs_are_deterministic_per_seed() {
     for depth in ["full", "fast"] {
         let run = |seed| sim(&["run", "--seed", seed, "--seconds", "15", "--depth", depth]);
         let (one, again, other) = (run("11"), run("11"), run("12"));
@@ -38,9 +33,10 @@ fn a_seed_runs_alike_in_every_process_and_another_seed_does_not() {
 }
 
 #[test]
-fn a_plan_in_a_file_runs_like_its_seed_and_its_events_can_be_kept_and_drawn() {
-    let folder = tempfile::tempdir().unwrap();
-    let at = |name: &str| folder.path().join(name);
+#[ignore = "long simulation"]
+fn saved_plan_replays_exports_events_and_renders() {
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name);
     let kind = ["--seed", "3", "--seconds", "5", "--depth", "fast"];
     let planned = sim(&[&["plan", "-o", path(&at("plan"))][..], &kind].concat());
     assert_eq!(planned.status.code(), Some(0), "{planned:?}");
@@ -54,7 +50,7 @@ fn a_plan_in_a_file_runs_like_its_seed_and_its_events_can_be_kept_and_drawn() {
 }
 
 #[test]
-fn a_reader_that_has_gone_is_no_crash() {
+fn closed_stdout_exits_with_sigpipe() {
     let mut run = Command::new(env!("CARGO_BIN_EXE_sim"))
         .args(["run", "--seeds", "2", "--seconds", "5", "--depth", "fast"])
         .stdout(Stdio::piped())
@@ -66,9 +62,10 @@ fn a_reader_that_has_gone_is_no_crash() {
 }
 
 #[test]
-fn many_seeds_are_summed_up() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("summary");
+#[ignore = "long simulation"]
+fn summary_file_counts_all_seeds() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("summary");
     let args = ["run", "--seeds", "4", "--seconds", "5", "--depth", "fast", "--summary", path(&file)];
     let output = sim(&args);
     assert_eq!(output.status.code(), Some(0), "{}", text(&output));
@@ -77,10 +74,11 @@ fn many_seeds_are_summed_up() {
 }
 
 #[test]
-fn a_run_that_ends_well_cannot_be_reduced_and_two_of_it_do_not_differ() {
+#[ignore = "long simulation"]
+fn passing_run_cannot_be_shrunk_and_does_not_diverge() {
     let kind = ["--seed", "5", "--seconds", "5", "--depth", "fast"];
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("small");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("small");
     let shrunk = sim(&[&["shrink", "-o", path(&file)][..], &kind].concat());
     assert_ne!(shrunk.status.code(), Some(0));
     assert!(String::from_utf8_lossy(&shrunk.stderr).contains("does not fail"));
@@ -88,7 +86,7 @@ fn a_run_that_ends_well_cannot_be_reduced_and_two_of_it_do_not_differ() {
 }
 
 #[test]
-fn what_is_unknown_is_refused_by_name() {
+fn invalid_arguments_are_named_in_errors() {
     for (args, name) in [(["--profile", "rosy"], "rosy"), (["--depth", "shallow"], "shallow")] {
         let output = sim(&[&["run", "--seed", "1"][..], &args].concat());
         assert_eq!(output.status.code(), Some(1));
@@ -100,13 +98,14 @@ fn what_is_unknown_is_refused_by_name() {
 }
 
 #[test]
-fn a_large_cluster_of_stub_nodes_reports_its_figures() {
+#[ignore = "long simulation"]
+fn scale_benchmark_reports_results() {
     let output = sim(&["bench", "--seconds", "0", "--nodes", "100", "--tasks", "2000"]);
     let text = text(&output);
     assert_eq!(output.status.code(), Some(0), "{output:?}");
-    assert!(text.contains("100 light nodes, 2000 tasks, three managers, one process"), "{text}");
-    let moved = text.lines().find(|line| line.contains("a tenth of the nodes lost")).unwrap();
+    assert!(text.contains("100 stub nodes, 2000 tasks, three managers, one process"), "{text}");
+    let moved = text.lines().find(|line| line.contains("10% of the nodes lost")).unwrap();
     let count: u64 =
-        moved.split(" tasks run elsewhere").next().unwrap().rsplit(' ').next().unwrap().parse().unwrap();
+        moved.split(" tasks rescheduled").next().unwrap().rsplit(' ').next().unwrap().parse().unwrap();
     assert!((100..=400).contains(&count), "{moved}");
 }

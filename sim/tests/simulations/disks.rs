@@ -1,14 +1,13 @@
-//! The contract of disks under consensus, on a real one and on the simulated one.
-#![allow(clippy::unwrap_used)]
+//! Tests the `Disk` contract that Raft relies on, against the real and the simulated disk.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_actors::disk::{Disk, FileDisk};
+use shoal_raft::disk::{Disk, FileDisk};
 use shoal_sim::storage::disk::SimDisk;
 
-/// Unsynced writes arrive soon.
+/// Waits until an unsynced write becomes visible.
 async fn wait_for(disk: &Arc<dyn Disk>, name: &str, bytes: &[u8]) {
     for _ in 0..1_000 {
         if disk.read(name).await.is_ok_and(|read| read == bytes) {
@@ -16,7 +15,7 @@ async fn wait_for(disk: &Arc<dyn Disk>, name: &str, bytes: &[u8]) {
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    panic!("the note never came");
+    panic!("the unsynced write never became visible");
 }
 
 async fn names(disk: &Arc<dyn Disk>) -> Vec<String> {
@@ -25,7 +24,7 @@ async fn names(disk: &Arc<dyn Disk>) -> Vec<String> {
     names
 }
 
-async fn keeps_the_contract(disk: Arc<dyn Disk>) {
+async fn assert_contract(disk: Arc<dyn Disk>) {
     assert!(names(&disk).await.is_empty());
     let absent = disk.read("log").await.unwrap_err().kind();
     assert_eq!((absent, disk.read_at("log", 0, 1).await.is_err()), (ErrorKind::NotFound, true));
@@ -42,15 +41,15 @@ async fn keeps_the_contract(disk: Arc<dyn Disk>) {
     disk.write("log", 4, b"uno".to_vec()).await.unwrap();
     assert_eq!(disk.read_at("log", 0, 10).await.unwrap(), b"headunotwo");
 
-    // Writes are done in the order in which they were awaited.
+    // Writes are applied in the order in which they were awaited.
     let (one, other) = tokio::join!(disk.write("log", 20, vec![1; 4]), disk.write("log", 22, vec![2; 4]));
     assert!(one.is_ok() && other.is_ok());
     assert_eq!(disk.read_at("log", 20, 6).await.unwrap(), [1, 1, 2, 2, 2, 2]);
 
     disk.replace("log", b"new".to_vec()).await.unwrap();
     assert_eq!(disk.read("log").await.unwrap(), b"new");
-    disk.note("noted", b"first".to_vec());
-    disk.note("noted", b"other".to_vec());
+    disk.lazy_write("noted", b"first".to_vec());
+    disk.lazy_write("noted", b"other".to_vec());
     wait_for(&disk, "noted", b"other").await;
     assert_eq!(names(&disk).await, ["log", "noted"]);
     disk.remove("log").await.unwrap();
@@ -59,20 +58,20 @@ async fn keeps_the_contract(disk: Arc<dyn Disk>) {
 }
 
 #[tokio::test]
-async fn a_real_disk_keeps_the_contract() {
-    let folder = tempfile::tempdir().unwrap();
-    keeps_the_contract(Arc::new(FileDisk::open(folder.path()).unwrap())).await;
+async fn file_disk_satisfies_contract() {
+    let dir = tempfile::tempdir().unwrap();
+    assert_contract(Arc::new(FileDisk::open(dir.path()).unwrap())).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_simulated_disk_keeps_the_contract_with_and_without_power_cuts() {
+async fn sim_disk_satisfies_contract_in_both_crash_modes() {
     for seed in 0..20 {
         for cuts in [false, true] {
             let disk = SimDisk::new(seed, (Duration::from_micros(20), Duration::from_millis(2)));
             if cuts {
                 disk.set_power_cuts(seed);
             }
-            keeps_the_contract(Arc::new(disk)).await;
+            assert_contract(Arc::new(disk)).await;
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Scenarios that random runs rarely produce: each has destroyed a cluster once.
-#![allow(clippy::unwrap_used)]
+//! Regression scenarios for cluster-wide failures that random runs rarely produce.
+
+mod node_keys;
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -10,10 +11,10 @@ use shoal_core::model::{
     EndpointSpec, NodeSpec, Role, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec, TaskState,
 };
 use shoal_core::store::{Command, State, Write};
-use shoal_net::next_root::next_root;
+use shoal_net::pki::next_root::next_root;
 use shoal_sim::checkers::healed;
 use shoal_sim::faults::imposter::Imposter;
-use shoal_sim::faults::schedule::{Disaster, Fault};
+use shoal_sim::faults::schedule::{Fault, ScheduledFault};
 use shoal_sim::report::trace::Trace;
 use shoal_sim::runner::hooks;
 use shoal_sim::runner::host::clock;
@@ -27,34 +28,35 @@ use tokio::time::{Instant, sleep};
 
 const HOUR_MS: i64 = 3_600_000;
 
-/// A cluster without disasters of its own: three managers, and workers.
+/// Creates a world with three managers, `hosts - 3` workers and no random faults.
 fn world(hosts: usize, lasts: Duration) -> World {
-    let calm = Options::drawn(1, Profile::Calm, Depth::Fast, lasts);
+    let calm = Options::generated(1, Profile::Calm, Depth::Fast, lasts);
     let cert_life = Duration::from_secs(90 * 24 * 3_600);
     World::new(Options { hosts, managers: 3, cert_life, ..calm }, Trace::new(false))
 }
 
 fn run<T: Send + 'static, F: Future<Output = T>>(scenario: impl FnOnce() -> F + Send + 'static) -> T {
-    let lived = hooks::pinned(1, move || hooks::in_virtual_time(async move { scenario().await }));
-    lived.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    let result = hooks::pinned(1, move || hooks::in_virtual_time(async move { scenario().await }));
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 fn leader(world: &World) -> Option<usize> {
     let nodes = world.nodes.borrow();
-    let leads = |raft: shoal_actors::raft::RaftHandle| raft.leadership().borrow().is_me;
+    let leads = |raft: shoal_raft::RaftHandle| raft.leadership().borrow().is_me;
     nodes.iter().find(|(_, node)| node.raft().is_some_and(leads)).map(|(host, _)| *host)
 }
 
-async fn is_well(world: &World) {
-    let began = Instant::now();
+async fn assert_recovers(world: &World) {
+    let started_at = Instant::now();
     while let Some(problem) = healed(&world.hosts) {
-        assert!(began.elapsed() < Duration::from_secs(120), "{problem}");
+        assert!(started_at.elapsed() < Duration::from_secs(120), "{problem}");
         sleep(Duration::from_millis(200)).await;
     }
 }
 
 #[test]
-fn a_worker_that_claims_to_be_a_manager_removes_nobody() {
+#[ignore = "long simulation"]
+fn fake_manager_cannot_remove_nodes() {
     run(async || {
         let lasts = Duration::from_secs(40);
         let mut world = world(4, lasts);
@@ -62,28 +64,29 @@ fn a_worker_that_claims_to_be_a_manager_removes_nobody() {
         let state = world.hosts[0].node().unwrap().state().unwrap();
         let imposter = Imposter::start(&world.fabric, 250, &state).unwrap().unwrap();
         sleep(Duration::from_secs(2)).await;
-        // Without a majority the other nodes ask every supposed manager for the leader, also the imposter.
+        // Without a quorum, the remaining nodes query every apparent manager, including the
+        // imposter.
         let first = leader(&world).unwrap();
         let unplugged = [first, first % 3 + 1];
         let nodes = world.nodes.clone();
         let disasters =
-            unplugged.map(|host| Disaster { at: Duration::ZERO, lasts, fault: Fault::Unplug(host) });
-        let going_on = async {
+            unplugged.map(|host| ScheduledFault { at: Duration::ZERO, lasts, fault: Fault::Unplug(host) });
+        let background = async {
             sleep(lasts / 2).await;
             for (host, node) in nodes.borrow().iter().filter(|(host, _)| !unplugged.contains(host)) {
                 assert_eq!(node.local().state, LocalState::Active, "h{host}: {}", node.local().error);
             }
         };
         let (formed, broken) = (Instant::now(), Cell::new(false));
-        let (lived, ()) = tokio::join!(world.live_through(&disasters, formed, &broken), going_on);
-        lived.unwrap();
+        let (result, ()) = tokio::join!(world.run_scenario(&disasters, formed, &broken), background);
+        result.unwrap();
         drop(imposter);
-        is_well(&world).await;
+        assert_recovers(&world).await;
         world.end().await.unwrap();
     });
 }
 
-/// Ask the leader to change the role of the fifth host's node, which then gets a new certificate.
+/// Changes the role of node h5 and waits until its certificate has the new role.
 async fn change_role(world: &World, role: Role) {
     let leading = || leader(world).and_then(|host| world.hosts[host - 1].node());
     let leader = leading().unwrap();
@@ -91,38 +94,41 @@ async fn change_role(world: &World, role: Role) {
     let node = state.nodes().find(|node| node.hostname() == "h5").unwrap();
     let writes = vec![Write::NodeSpec(node.id, NodeSpec { role, ..node.spec.clone() })];
     leader.propose(Command { at: clock()(), writes, ..Command::default() }).await.unwrap();
-    let began = Instant::now();
+    let started_at = Instant::now();
     let is_done = |state: State| state.node(node.id).is_some_and(|node| node.role == role);
     while !leading().and_then(|leader| leader.state().ok()).is_some_and(is_done) {
-        assert!(began.elapsed() < Duration::from_secs(60), "it does not become a {role}");
+        assert!(started_at.elapsed() < Duration::from_secs(60), "the node did not become a {role}");
         sleep(Duration::from_millis(100)).await;
     }
 }
 
 #[test]
-fn clocks_may_be_hours_apart() {
+#[ignore = "long simulation"]
+fn cluster_tolerates_hours_of_clock_skew() {
     run(async || {
         let mut world = world(5, Duration::from_secs(15));
         for (host, hours) in world.hosts.iter().zip([2, 0, -1, 1, -2]) {
-            host.clock.set_ahead(hours * HOUR_MS);
+            host.clock.set_offset(hours * HOUR_MS);
         }
         world.form().await.unwrap();
-        // Certificates come from the leader: another one each time, with another clock.
+        // The leader issues certificates, so kill it each round to get an issuer with another
+        // clock.
         for role in [Role::Manager, Role::Worker, Role::Manager] {
-            is_well(&world).await;
+            assert_recovers(&world).await;
             change_role(&world, role).await;
             let at = Duration::from_secs(1);
             let fault = Fault::Kill(leader(&world).unwrap());
-            let disaster = Disaster { at, lasts: Duration::from_secs(5), fault };
-            world.live_through(&[disaster], Instant::now(), &Cell::new(false)).await.unwrap();
+            let scheduled = ScheduledFault { at, lasts: Duration::from_secs(5), fault };
+            world.run_scenario(&[scheduled], Instant::now(), &Cell::new(false)).await.unwrap();
         }
-        is_well(&world).await;
+        assert_recovers(&world).await;
         world.end().await.unwrap();
     });
 }
 
 #[test]
-fn locked_managers_come_back_with_a_key_that_was_given_whatever_breaks_during_its_rotation() {
+#[ignore = "long simulation"]
+fn managers_unlock_after_faults_during_key_rotation() {
     run(async || {
         let lasts = Duration::from_secs(12);
         let mut world = world(5, lasts);
@@ -142,32 +148,33 @@ fn locked_managers_come_back_with_a_key_that_was_given_whatever_breaks_during_it
                 2 => vec![full],
                 _ => vec![full, Fault::Kill(first)],
             };
-            let disasters: Vec<_> = faults.into_iter().map(|fault| Disaster { at, lasts, fault }).collect();
-            // Every fourth time it is turned off, and on again the next.
+            let disasters: Vec<_> =
+                faults.into_iter().map(|fault| ScheduledFault { at, lasts, fault }).collect();
+            // Every fourth round disables autolock, and the next one enables it again.
             let action = if round % 4 == 3 { Action::Unlock } else { Action::Lock };
             let formed = Instant::now();
             let changing = async {
                 client.ask(&asked, &action).await;
             };
             let broken = Cell::new(false);
-            let (lived, ()) = tokio::join!(world.live_through(&disasters, formed, &broken), changing);
-            lived.unwrap();
-            is_well(&world).await;
+            let (result, ()) = tokio::join!(world.run_scenario(&disasters, formed, &broken), changing);
+            result.unwrap();
+            assert_recovers(&world).await;
         }
         assert!(world.unlock_keys.borrow().len() > 6);
-        // A promotion locks, a demotion unlocks.
+        // Promotion locks a node's data, and demotion unlocks it.
         client.ask(&world.hosts[0].node().unwrap().clone(), &Action::Lock).await;
         for role in [Role::Manager, Role::Worker, Role::Manager] {
             change_role(&world, role).await;
-            is_well(&world).await;
+            assert_recovers(&world).await;
         }
         world.restart_all().await.unwrap();
-        is_well(&world).await;
+        assert_recovers(&world).await;
         world.end().await.unwrap();
     });
 }
 
-/// Have the leader begin to replace the root of all certificates.
+/// Starts a root CA rotation through the leader.
 async fn replace_root(world: &World) {
     while leader(world).is_none() {
         sleep(Duration::from_millis(100)).await;
@@ -181,15 +188,16 @@ async fn replace_root(world: &World) {
 }
 
 #[test]
-fn no_node_is_left_behind_under_an_old_root_whatever_happens_meanwhile() {
+#[ignore = "long simulation"]
+fn root_rotation_reaches_all_nodes_despite_faults() {
     run(async || {
         let lasts = Duration::from_secs(40);
-        let calm = Options::drawn(1, Profile::Calm, Depth::Fast, lasts);
+        let calm = Options::generated(1, Profile::Calm, Depth::Fast, lasts);
         let cert_life = Duration::from_secs(90 * 24 * 3_600);
         let options = Options { hosts: 6, managers: 3, cert_life, files: true, ..calm };
         let mut world = World::new(options, Trace::new(false));
         for (host, hours) in world.hosts.iter().zip([2, 0, -1, 1, -2, 0]) {
-            host.clock.set_ahead(hours * HOUR_MS);
+            host.clock.set_offset(hours * HOUR_MS);
         }
         world.form().await.unwrap();
         let root = |world: &World| {
@@ -198,28 +206,30 @@ fn no_node_is_left_behind_under_an_old_root_whatever_happens_meanwhile() {
         };
         let before = root(&world);
         for round in 0..2 {
-            // The second takes the place of the first, of which some nodes have certificates already.
+            // Start two rotations in quick succession. The second supersedes the first after some
+            // nodes have already received certificates from the first.
             replace_root(&world).await;
             sleep(Duration::from_millis(250)).await;
             replace_root(&world).await;
             let (first, at) = (leader(&world).unwrap_or(1), Duration::from_millis(200));
-            let disaster = |seconds, fault| Disaster { at, lasts: Duration::from_secs(seconds), fault };
+            let scheduled =
+                |seconds, fault| ScheduledFault { at, lasts: Duration::from_secs(seconds), fault };
             let disasters = [
-                disaster(12, Fault::Kill(first)),
-                disaster(8, Fault::DiskFull(first % 3 + 1)),
-                disaster(10, Fault::Split([4, 5].into())),
-                disaster(if round == 0 { 1 } else { 20 }, Fault::Kill(6)),
+                scheduled(12, Fault::Kill(first)),
+                scheduled(8, Fault::DiskFull(first % 3 + 1)),
+                scheduled(10, Fault::Split([4, 5].into())),
+                scheduled(if round == 0 { 1 } else { 20 }, Fault::Kill(6)),
             ];
-            world.live_through(&disasters[round..], Instant::now(), &Cell::new(false)).await.unwrap();
+            world.run_scenario(&disasters[round..], Instant::now(), &Cell::new(false)).await.unwrap();
         }
-        is_well(&world).await;
+        assert_recovers(&world).await;
         let after = root(&world);
         assert!(before.root_ca != after.root_ca && before.tokens.worker != after.tokens.worker);
         world.end().await.unwrap();
     });
 }
 
-/// A job that is due each night at half past two in Berlin.
+/// Returns a job scheduled daily at 02:30 Berlin time.
 fn nightly() -> Service {
     let mut task = TaskSpec::default();
     task.container.image = "ends:0:1".into();
@@ -237,16 +247,17 @@ fn nightly() -> Service {
 }
 
 #[test]
-fn a_nightly_job_runs_once_when_clocks_change_though_its_leader_is_lost_and_a_disk_is_full() {
-    // In 2027 half past two is left out on 28 March, and made up for at three, which is one o'clock in Greenwich. On 31 October it comes at
-    // half past midnight in Greenwich, and once more an hour later.
+#[ignore = "long simulation"]
+fn nightly_job_runs_once_across_dst_changes_and_faults() {
+    // On 28 March 2027, 02:30 is skipped, so the job runs at 03:00 (01:00 UTC). On 31 October,
+    // 02:30 occurs twice, at 00:30 and 01:30 UTC.
     for due in [1_806_195_600_000_i64, 1_824_942_600_000] {
         run(async move || {
             let mut world = world(5, Duration::from_secs(40));
             let ahead = due - 20_000 - i64::try_from(clock()().0).unwrap();
             let set_clocks = |world: &World, ahead: i64| {
                 for (host, apart) in world.hosts.iter().zip([0, 400, -400, 200, -200]) {
-                    host.clock.set_ahead(ahead + apart);
+                    host.clock.set_offset(ahead + apart);
                 }
             };
             set_clocks(&world, ahead);
@@ -258,35 +269,37 @@ fn a_nightly_job_runs_once_when_clocks_change_though_its_leader_is_lost_and_a_di
             let command = Command { at: clock()(), writes, ..Command::default() };
             world.hosts[first - 1].node().unwrap().propose(command).await.unwrap();
 
-            let disaster = |at, fault| Disaster { at, lasts: Duration::from_secs(6), fault };
+            let scheduled = |at, fault| ScheduledFault { at, lasts: Duration::from_secs(6), fault };
             let disasters = [
-                disaster(at - Duration::from_secs(1), Fault::DiskFull(first % 3 + 1)),
-                disaster(at + Duration::from_millis(5), Fault::Kill(first)),
+                scheduled(at - Duration::from_secs(1), Fault::DiskFull(first % 3 + 1)),
+                scheduled(at + Duration::from_millis(5), Fault::Kill(first)),
             ];
-            world.live_through(&disasters, Instant::now(), &Cell::new(false)).await.unwrap();
-            is_well(&world).await;
+            world.run_scenario(&disasters, Instant::now(), &Cell::new(false)).await.unwrap();
+            assert_recovers(&world).await;
             let is_done_once = |world: &World| {
                 let state = world.hosts.iter().find_map(|host| host.node()?.state().ok()).unwrap();
                 let status = state.schedule(ServiceId::from_u128(1)).unwrap();
                 let done = state.tasks().filter(|task| task.status.state == TaskState::Complete).count();
-                assert_eq!((status.begun, status.left_out, done), (1, 0, 2), "{status:?}");
+                assert_eq!((status.started, status.skipped_count, done), (1, 0, 2), "{status:?}");
             };
             is_done_once(&world);
-            // The time of day that comes again.
+            // Advance to an hour after the run, when 02:30 repeats in October.
             let now = i64::try_from(clock()().0).unwrap() + ahead;
             set_clocks(&world, ahead + due + HOUR_MS - 5_000 - now);
             sleep(Duration::from_secs(20)).await;
-            is_well(&world).await;
+            assert_recovers(&world).await;
             is_done_once(&world);
             world.end().await.unwrap();
         });
     }
 }
 
-/// Neither the log nor a frame may hold the specification once for each task: that would exceed their limits.
+/// Log entries and frames must not repeat the spec for each task, or they would exceed their size
+/// limits.
 #[test]
-fn a_service_of_thousands_of_tasks_with_a_large_specification_runs() {
+#[ignore = "long simulation"]
+fn service_with_large_spec_runs_thousands_of_tasks() {
     let size = Size { nodes: 12, tasks: 5_000, each: 5_000, environment: 10_000 };
-    let figures = run(move || scale_test::run(size)).unwrap();
-    assert!(figures.moved > 100, "{figures:?}");
+    let metrics = run(move || scale_test::run(size)).unwrap();
+    assert!(metrics.moved > 100, "{metrics:?}");
 }

@@ -1,4 +1,4 @@
-//! Whether node states are true: a healthy node that can be reached is not declared down, and a dead node is.
+//! Checks failure detection: healthy, reachable nodes are not marked down, and dead nodes are.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,34 +11,36 @@ use tokio::time::Instant;
 
 use super::world_history::{WorldHistory, host_number};
 
-/// A node must not be declared down if for so long another node has reached it, and the leader that other node.
+/// A node must not be marked down if the leader has had a working path to it through another host
+/// for this long.
 const REACHED: Duration = Duration::from_secs(4);
-/// The same if a fault affects the leader itself: its decision may have waited long for its disk.
+/// Replaces `REACHED` if the leader itself had a fault, since its decision may have been delayed by
+/// its disk.
 const REACHED_BY_FAULTY_LEADER: Duration = Duration::from_secs(12);
-/// A leader that is healthy for so long must know of nodes that are dead for so long.
-const KNOWN_AFTER: Duration = Duration::from_secs(8);
-/// What a new leader's state changes after this time was decided by that leader.
-const OWN_AFTER: Duration = Duration::from_millis(500);
+/// Time within which a healthy leader must detect a dead node.
+const DETECTION_DEADLINE: Duration = Duration::from_secs(8);
+/// Time after an election from which state changes are attributed to the new leader.
+const ATTRIBUTION_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
-pub(super) struct Verdicts {
+pub(super) struct FailureDetectionChecker {
     time_scale: TimeScale,
     known: BTreeMap<NodeId, NodeState>,
     index: u64,
     leader: Option<(usize, u64, Instant)>,
 }
 
-impl Verdicts {
+impl FailureDetectionChecker {
     pub(super) fn new(time_scale: TimeScale) -> Self {
         Self { time_scale, ..Self::default() }
     }
 
-    pub(super) fn nobody_leads(&mut self) {
+    pub(super) fn on_no_leader(&mut self) {
         self.leader = None;
     }
 
-    /// Check the state of the host that leads in this term.
-    pub(super) fn look(
+    /// Checks the state of the leader of `term`.
+    pub(super) fn observe(
         &mut self,
         (leader, term): (usize, u64),
         state: &State,
@@ -51,33 +53,41 @@ impl Verdicts {
         if self.leader.is_none_or(|(who, when, _)| (who, when) != (leader, term)) {
             self.leader = Some((leader, term, Instant::now()));
         }
-        // Changes in the state of a new leader may still be its predecessor's.
-        let long = self.leader.is_some_and(|(.., since)| since.elapsed() > self.time_scale.of(KNOWN_AFTER));
-        let its_own = self.leader.is_some_and(|(.., since)| since.elapsed() > self.time_scale.of(OWN_AFTER));
-        let reached = if history.well(leader, REACHED) { REACHED } else { REACHED_BY_FAULTY_LEADER };
+        // Changes seen just after an election may have been made by the previous leader.
+        let long =
+            self.leader.is_some_and(|(.., since)| since.elapsed() > self.time_scale.of(DETECTION_DEADLINE));
+        let by_this_leader =
+            self.leader.is_some_and(|(.., since)| since.elapsed() > self.time_scale.of(ATTRIBUTION_DELAY));
+        let reached = if history.healthy(leader, REACHED) { REACHED } else { REACHED_BY_FAULTY_LEADER };
         let mut found = Vec::new();
         self.index = state.applied();
         for node in state.nodes() {
             let Some(host) = host_number(node.hostname()).filter(|host| *host <= hosts) else { continue };
             let now = node.status.state;
             let before = self.known.insert(node.id, now);
-            if its_own
+            if by_this_leader
                 && now == NodeState::Down
                 && before.is_some_and(|before| before != NodeState::Down)
                 && let Some(witness) = (1..=hosts).find(|witness| {
                     *witness != host
                         && *witness != leader
-                        && history.sound(*witness, host, reached)
+                        && history.healthy_link(*witness, host, reached)
                         && history.linked(*witness, leader, reached)
                 })
             {
                 let why = &node.status.message;
-                found.push(format!("h{host} was declared dead by h{leader}, and h{witness} hears it: {why}"));
+                found.push(format!(
+                    "h{host} was marked down by h{leader}, but h{witness} can reach it: {why}"
+                ));
             }
             let still_ready = now == NodeState::Ready && before == Some(NodeState::Ready);
-            if long && still_ready && history.dead(host, KNOWN_AFTER) && leads_well(leader, history, hosts) {
+            if long
+                && still_ready
+                && history.dead(host, DETECTION_DEADLINE)
+                && is_leader_healthy(leader, history, hosts)
+            {
                 found.push(format!(
-                    "h{host} is dead for {KNOWN_AFTER:?}, and h{leader} says that it is ready"
+                    "h{host} has been dead for {DETECTION_DEADLINE:?}, but h{leader} reports it as ready"
                 ));
             }
         }
@@ -85,9 +95,9 @@ impl Verdicts {
     }
 }
 
-/// Whether the leader was healthy, and reached a majority of healthy hosts.
-fn leads_well(leader: usize, history: &WorldHistory, hosts: usize) -> bool {
-    let others = (1..=hosts).filter(|host| history.sound(leader, *host, KNOWN_AFTER)).count();
+/// Returns whether the leader has been healthy and connected to a majority of healthy hosts.
+fn is_leader_healthy(leader: usize, history: &WorldHistory, hosts: usize) -> bool {
+    let others = (1..=hosts).filter(|host| history.healthy_link(leader, *host, DETECTION_DEADLINE)).count();
     others > hosts / 2
 }
 
@@ -114,51 +124,52 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_dead_node_that_stays_ready_is_excused_without_a_healthy_leader() {
+    async fn no_violation_is_reported_without_healthy_leader_or_peer() {
         let (mut verdicts, mut history, mut state) =
-            (Verdicts::default(), WorldHistory::default(), State::default());
+            (FailureDetectionChecker::default(), WorldHistory::default(), State::default());
         set_state(&mut state, NodeState::Ready);
         let nodes = BTreeMap::new();
         for _ in 0..2 {
-            history.look(&WorldSnapshot {
+            history.observe(&WorldSnapshot {
                 nodes: &nodes,
                 states: &BTreeMap::new(),
                 turning: &Default::default(),
                 faults: &[],
                 hosts: 3,
             });
-            assert!(verdicts.look((2, 1), &state, &history, 3).is_empty());
-            tokio::time::advance(KNOWN_AFTER).await;
+            assert!(verdicts.observe((2, 1), &state, &history, 3).is_empty());
+            tokio::time::advance(DETECTION_DEADLINE).await;
         }
-        // No host is up: neither a healthy leader nor a peer that reaches the dead node.
+        // No host is up, so there is neither a healthy leader nor a peer that reaches the dead
+        // node.
         set_state(&mut state, NodeState::Down);
-        assert!(verdicts.look((2, 1), &state, &history, 3).is_empty());
+        assert!(verdicts.observe((2, 1), &state, &history, 3).is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_dead_node_that_stays_ready_under_a_healthy_leader_is_found() {
-        let (mut verdicts, mut state) = (Verdicts::default(), State::default());
+    async fn dead_node_left_ready_by_healthy_leader_is_reported() {
+        let (mut verdicts, mut state) = (FailureDetectionChecker::default(), State::default());
         let history = WorldHistory::of(&[2, 3], &[1]);
         set_state(&mut state, NodeState::Ready);
-        assert!(verdicts.look((2, 1), &state, &history, 3).is_empty());
-        tokio::time::advance(KNOWN_AFTER + OWN_AFTER).await;
-        let found = verdicts.look((2, 1), &state, &history, 3);
-        assert!(found.len() == 1 && found[0].contains("h1 is dead for"), "{found:?}");
-        // A leader that was just elected has not had time to find out.
-        assert!(verdicts.look((3, 2), &state, &history, 3).is_empty());
+        assert!(verdicts.observe((2, 1), &state, &history, 3).is_empty());
+        tokio::time::advance(DETECTION_DEADLINE + ATTRIBUTION_DELAY).await;
+        let found = verdicts.observe((2, 1), &state, &history, 3);
+        assert!(found.len() == 1 && found[0].contains("h1 has been dead for"), "{found:?}");
+        // A newly elected leader has not had time to detect the failure.
+        assert!(verdicts.observe((3, 2), &state, &history, 3).is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_others_reach_is_not_to_be_declared_dead() {
-        let (mut verdicts, mut state) = (Verdicts::default(), State::default());
+    async fn reachable_node_marked_down_is_reported() {
+        let (mut verdicts, mut state) = (FailureDetectionChecker::default(), State::default());
         let history = WorldHistory::of(&[1, 2, 3], &[]);
         set_state(&mut state, NodeState::Ready);
-        assert!(verdicts.look((2, 1), &state, &history, 3).is_empty());
+        assert!(verdicts.observe((2, 1), &state, &history, 3).is_empty());
         tokio::time::advance(REACHED).await;
         set_state(&mut state, NodeState::Down);
-        let found = verdicts.look((2, 1), &state, &history, 3);
+        let found = verdicts.observe((2, 1), &state, &history, 3);
         assert!(
-            found.len() == 1 && found[0].contains("h1 was declared dead by h2, and h3 hears it"),
+            found.len() == 1 && found[0].contains("h1 was marked down by h2, but h3 can reach it"),
             "{found:?}"
         );
     }

@@ -1,0 +1,125 @@
+//! Tests that deliberately injected bugs (`--bug`) are detected, produce the right exit codes and
+//! can be shrunk.
+
+use std::process::Output;
+
+use crate::{sim, text};
+
+const SEEDS: u64 = 40;
+const KIND: [&str; 4] = ["--depth", "fast", "--seconds", "30"];
+/// Flags for a shorter run, used by tests that repeat it dozens of times.
+const SHORT: [&str; 4] = ["--depth", "fast", "--seconds", "8"];
+
+/// Returns the first seed that detects `bug`.
+fn first(bug: &str, kind: &[&str]) -> String {
+    let output = sim(&[&["bugs", bug, "--seeds", &SEEDS.to_string()], kind].concat());
+    assert_eq!(output.status.code(), Some(0), "{}", text(&output));
+    let text = text(&output);
+    let row = text.lines().find(|line| line.contains(&format!("`{bug}`"))).unwrap();
+    row.trim_end_matches(" |").rsplit(' ').next().unwrap().to_owned()
+}
+
+fn again(bug: &str, seed: &str) -> Output {
+    sim(&[&["run", "--seed", seed, "--bug", bug][..], &KIND].concat())
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn exit_code_identifies_failure_kind() {
+    for (bug, code, status) in [
+        ("lost-update", 3, "BROKEN"),
+        ("silence-counted-as-ack", 2, "CRASHED"),
+        ("wish-not-sent", 4, "NOT HEALED"),
+        ("tasks-left-at-stop", 3, "BROKEN"),
+    ] {
+        // A bug can fail in several ways, depending on the seed.
+        let mut runs = (1..=SEEDS).map(|seed| again(bug, &seed.to_string()));
+        let output = runs.find(|output| text(output).contains(status));
+        let output = output.unwrap_or_else(|| panic!("{bug}: no seed up to {SEEDS} reports {status}"));
+        assert_eq!(output.status.code(), Some(code), "{bug}: {}", text(&output));
+    }
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn shrunk_plan_reproduces_the_failure() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("small.json");
+    let file = file.to_str().unwrap();
+    let seed = first("lost-update", &SHORT);
+    let args = ["shrink", "--seed", &seed, "--bug", "lost-update", "--runs", "60", "-o", file];
+    let shrunk = sim(&[&args[..], &SHORT].concat());
+    assert_eq!(shrunk.status.code(), Some(0), "{shrunk:?}");
+    let plan: serde_json::Value = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
+    let events = ["disasters", "wishes"].map(|kind| plan[kind].as_array().unwrap().len());
+    assert!(events.iter().sum::<usize>() <= 5, "{events:?}");
+    assert_eq!(sim(&["replay", file, "--bug", "lost-update"]).status.code(), Some(3));
+    assert_eq!(sim(&["replay", file]).status.code(), Some(0), "the plan fails without the bug");
+}
+
+/// Asserts that replaying a plan with `bug` reports `violation`. `replays.rs` checks that the plan
+/// passes without the bug.
+fn assert_detected(replay: &str, bug: &str, violation: &str) {
+    let plan = format!("{}/replays/{replay}.json", env!("CARGO_MANIFEST_DIR"));
+    let output = text(&sim(&["replay", &plan, "--bug", bug]));
+    assert!(output.contains(violation), "{bug}: {output}");
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn engine_outage_checker_detects_planted_bugs() {
+    assert_detected(
+        "worker-engine-outages",
+        "outage-ends-running-tasks",
+        "reported as ended by an engine outage",
+    );
+    assert_detected("worker-engine-outages", "engine-health-ignored", "with engine failure Hung");
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn volume_checker_detects_planted_bugs() {
+    assert_detected("orchestrator-node-failures", "volume-location-ignored", "away from its data");
+    assert_detected("orchestrator-node-failures", "volume-writer-not-awaited", "has two writers");
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn failure_delay_checker_detects_planted_bug() {
+    assert_detected(
+        "orchestrator-node-failures",
+        "failure-delay-ignored",
+        "was replaced after an interruption",
+    );
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn at_most_one_checker_detects_planted_bugs() {
+    assert_detected("orchestrator-node-failures", "lease-not-awaited", "runs twice");
+    assert_detected("orchestrator-node-failures", "lease-never-expires", "runs twice");
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn load_checkers_detect_trust_in_false_metrics() {
+    for (bug, violation) in [
+        ("worker-load-uncapped", "quiet is scaled"),
+        ("worker-errors-unconfirmed", "self-healing acted on same"),
+        ("foreign-metrics-accepted", "was called without a cause"),
+    ] {
+        let output = text(&sim(&["loads", "--time", "15m", "--bug", bug]));
+        assert!(output.contains(violation), "{bug}: {output}");
+    }
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn missing_size_limits_on_worker_messages_are_detected() {
+    for (bug, violation) in
+        [("worker-response-unlimited", "oversized response"), ("reported-ports-unlimited", "too many ports")]
+    {
+        let output = text(&again(bug, &first(bug, &KIND)));
+        assert!(output.contains(violation), "{bug}: {output}");
+    }
+}

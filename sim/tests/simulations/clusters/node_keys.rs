@@ -1,0 +1,201 @@
+//! Attackers that know the CA key or a join token, but not the key of the node they claim to be.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_actors::api::NodeApi as _;
+use shoal_core::model::{Availability, NodeId, Role};
+use shoal_core::store::{Command, State, Write};
+use shoal_core::task::BoxFuture;
+use shoal_net::pki::ca::{CertificateAuthority, JoinToken};
+use shoal_net::pki::identity::{Credentials, NodeKey};
+use shoal_net::runtime::task_scope::Scope;
+use shoal_net::{
+    Caller, Endpoint, EndpointConfig, FrameReceiver, FrameSender, Handler, Identity, Kind, Peer, Rejection,
+};
+use shoal_sim::runner::host::{address, clock};
+use shoal_sim::runner::world::World;
+use shoal_wire::codec;
+use shoal_wire::v1::{JoinRejection, JoinRequest, JoinResponse, MembershipRequest, RenewRequest};
+use tokio::time::sleep;
+
+use super::{assert_recovers, leader, replace_root, run, world};
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+const WORKER: usize = 4;
+
+/// RPC handler that returns an empty response to every call.
+struct AcceptAll;
+
+impl Handler for AcceptAll {
+    fn call(&self, _: Caller, _: Kind, _: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Rejection>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
+    fn stream(
+        &self,
+        _: Caller,
+        _: Kind,
+        _: Vec<u8>,
+        _: FrameSender,
+        _: FrameReceiver,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::ready(()))
+    }
+}
+
+fn outsider(world: &World, host: usize) -> Endpoint {
+    let wire = world.fabric.bind(address(host), clock(), [0; 32]);
+    let config = EndpointConfig { wire, reset_key: None, scope: Scope::new(), clock: clock() };
+    Endpoint::bind(config, Arc::new(AcceptAll)).unwrap()
+}
+
+/// Signs a manager certificate with the CA key in `state`.
+fn forge(state: &State, node_id: NodeId, key: NodeKey) -> Option<Arc<Credentials>> {
+    let (cluster, now) = (state.cluster().unwrap(), clock()());
+    let identity = Identity { node_id, role: Role::Manager, cluster_id: cluster.id, as_of: 1 << 40 };
+    let ca = CertificateAuthority::load(&cluster.root_ca).unwrap();
+    let certificate = ca.sign(&key.csr().unwrap(), &identity, now, now.plus(TIMEOUT * 1_000)).unwrap();
+    Some(Arc::new(Credentials::new(key, certificate, cluster.root_ca.cert_der.clone()).unwrap()))
+}
+
+fn endpoint(world: &World, host: usize) -> &Endpoint {
+    world.hosts[host - 1].node().unwrap().endpoint()
+}
+
+fn id(world: &World, host: usize) -> NodeId {
+    endpoint(world, host).identity().unwrap().node_id
+}
+
+fn peer(world: &World, host: usize) -> Peer {
+    Peer { node_id: Some(id(world, host)), addr: address(host) }
+}
+
+fn state(world: &World) -> State {
+    world.hosts[leader(world).unwrap() - 1].node().unwrap().state().unwrap()
+}
+
+async fn rejection(from: &Endpoint, to: Peer, kind: Kind, body: Vec<u8>) -> String {
+    from.call(&to, kind, body, TIMEOUT).await.unwrap_err().to_string()
+}
+
+/// Forms a cluster and starts a root CA rotation that cannot finish because a worker is dead. Also
+/// returns the state from before the rotation.
+async fn rotating() -> (World, State) {
+    let mut world = world(5, Duration::from_secs(40));
+    world.form().await.unwrap();
+    let before = state(&world);
+    world.hosts[4].kill().await;
+    replace_root(&world).await;
+    sleep(Duration::from_secs(15)).await;
+    (world, before)
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn old_ca_key_cannot_impersonate_a_node_during_rotation() {
+    run(async || {
+        let (mut world, before) = rotating().await;
+        let (attacker, leader) = (outsider(&world, 250), leader(&world).unwrap());
+        let follower = leader % 3 + 1;
+        // Impersonate every node, including the worker that is down.
+        for victim in before.nodes() {
+            let key = NodeKey::generate().unwrap();
+            let request = codec::encode(&RenewRequest { csr_der: key.csr().unwrap() }).unwrap();
+            attacker.set_credentials(forge(&before, victim.id, key));
+            let response = attacker.call(&peer(&world, leader), Kind::Renew, request, TIMEOUT).await.unwrap();
+            let error = codec::decode::<JoinResponse>(&response).unwrap().unwrap_err();
+            assert!(error.to_string().contains("not registered"), "{error}");
+            for kind in [Kind::ReadIndex, Kind::RaftAppend, Kind::Input, Kind::History] {
+                for host in [leader, follower] {
+                    let error = rejection(&attacker, peer(&world, host), kind, Vec::new()).await;
+                    assert!(error.contains("not registered"), "{kind:?}: {error}");
+                }
+            }
+            let error = rejection(&attacker, peer(&world, WORKER), Kind::History, Vec::new()).await;
+            assert!(error.contains("not a manager"), "{error}");
+        }
+
+        // Nodes do not send requests to a forged manager either.
+        attacker.set_credentials(forge(&before, id(&world, follower), NodeKey::generate().unwrap()));
+        let forged = Peer { addr: address(250), ..peer(&world, follower) };
+        for (host, kind) in [(leader, Kind::RaftAppend), (WORKER, Kind::Renew)] {
+            let error = rejection(endpoint(&world, host), forged, kind, Vec::new()).await;
+            assert!(error.contains("not registered"), "{kind:?}: {error}");
+        }
+
+        attacker.shutdown().await;
+        world.hosts[4].start().await.unwrap();
+        assert_recovers(&world).await;
+        world.end().await.unwrap();
+    });
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn old_ca_key_cannot_promote_a_worker_or_invent_a_manager() {
+    run(async || {
+        let (mut world, before) = rotating().await;
+        let (attacker, leader) = (outsider(&world, 250), leader(&world).unwrap());
+        let worker_key = endpoint(&world, WORKER).credentials().unwrap().node_key().unwrap();
+        let removal = MembershipRequest { node_id: id(&world, leader % 3 + 1), addr: String::new() };
+        for (node, key) in
+            [(id(&world, WORKER), worker_key), (NodeId::from_u128(7), NodeKey::generate().unwrap())]
+        {
+            attacker.set_credentials(forge(&before, node, key));
+            for kind in [Kind::ReadIndex, Kind::RaftVote, Kind::RemoveVoter] {
+                let error =
+                    rejection(&attacker, peer(&world, leader), kind, codec::encode(&removal).unwrap()).await;
+                assert!(error.contains("not registered for a manager"), "{kind:?}: {error}");
+            }
+        }
+        attacker.shutdown().await;
+        world.end().await.unwrap();
+    });
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn join_can_only_be_repeated_with_the_same_key() {
+    run(async || {
+        let mut world = world(3, Duration::from_secs(10));
+        world.form().await.unwrap();
+        let (joiner, token) = (outsider(&world, 250), state(&world).cluster().unwrap().tokens.worker.clone());
+        let (pin, node_id) = (token.parse::<JoinToken>().unwrap().ca_digest(), NodeId::from_u128(7));
+        let join = async |host, key: &NodeKey| {
+            let request = JoinRequest {
+                token: token.clone(),
+                csr_der: key.csr().unwrap(),
+                node_id,
+                availability: Availability::Active,
+                addr: address(250).to_string(),
+                hostname: "new".into(),
+            };
+            let request = codec::encode(&request).unwrap();
+            let response = joiner.join_call(address(host), pin, Kind::Join, request, TIMEOUT).await.unwrap();
+            codec::decode::<JoinResponse>(&response).unwrap().map(drop)
+        };
+        let key = NodeKey::generate().unwrap();
+        assert_eq!(join(1, &key).await, Ok(()));
+        assert_eq!(join(1, &NodeKey::generate().unwrap()).await, Err(JoinRejection::IdInUse(node_id)));
+        assert_eq!(join(2, &key).await, Ok(()));
+        joiner.shutdown().await;
+        world.end().await.unwrap();
+    });
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn nodes_without_registered_keys_register_them_on_renewal() {
+    run(async || {
+        let mut world = world(5, Duration::from_secs(20));
+        world.form().await.unwrap();
+        let command = Command { at: clock()(), writes: vec![Write::NodeKeysReset], ..Command::default() };
+        world.hosts[0].node().unwrap().propose(command).await.unwrap();
+        sleep(Duration::from_secs(15)).await;
+        let state = state(&world);
+        assert!(state.nodes().all(|node| state.node_keys(node.id).is_some()));
+        assert_recovers(&world).await;
+        world.end().await.unwrap();
+    });
+}

@@ -1,0 +1,25 @@
+//! Integration tests of the simulator. They share one binary, which shortens the build.
+//!
+//! The long simulations are ignored by default. CI runs them with `cargo test --workspace --test
+//! simulations -- --ignored`.
+#![allow(clippy::unwrap_used)]
+
+mod bugs;
+mod clusters;
+mod disks;
+mod hosts;
+mod loads;
+mod repeat;
+mod replays;
+
+use std::process::{Command, Output};
+
+/// Runs the `sim` binary.
+fn sim(args: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_sim")).args(args).env_remove("RUST_LOG").output().unwrap()
+}
+
+/// Returns the standard output of a finished command.
+fn text(output: &Output) -> String {
+    String::from_utf8(output.stdout.clone()).unwrap()
+}
