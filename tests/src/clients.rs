@@ -1,4 +1,5 @@
-//! Clients that change the cluster without a pause, and remember what was promised to them.
+//! Background clients that change the cluster continuously and track which changes were
+//! acknowledged.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::http::Api;
 
-/// A service that runs nothing: the cheapest change there is.
+/// Returns the spec of a service with zero replicas, which is the cheapest possible change.
 pub fn empty_service(name: &str) -> Value {
     json!({
         "Name": name,
@@ -23,16 +24,16 @@ pub fn empty_service(name: &str) -> Value {
 
 /// The last known outcome of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Promise {
-    /// It was acknowledged that it is there.
-    There,
-    /// It was acknowledged that it is gone.
+enum Expectation {
+    /// The creation was acknowledged.
+    Present,
+    /// The removal was acknowledged.
     Gone,
-    /// A call failed on the way: either may be true.
+    /// A request failed, so the service may or may not exist.
     Open,
 }
 
-/// How the clients fared.
+/// Counts of acknowledged and failed requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tally {
     pub acknowledged: usize,
@@ -49,13 +50,13 @@ pub struct Clients {
 
 #[derive(Debug, Default)]
 struct Ledger {
-    promises: BTreeMap<String, Promise>,
+    expectations: BTreeMap<String, Expectation>,
     tally: Tally,
     last_failure: String,
 }
 
 impl Clients {
-    /// Each client keeps to one of these APIs, creates services and removes every third again.
+    /// Starts one client per API. Each creates services and removes every third one.
     pub fn start(apis: &[Api]) -> Self {
         let ledger = Arc::new(Mutex::new(Ledger::default()));
         let stop = Arc::new(AtomicBool::new(false));
@@ -74,27 +75,27 @@ impl Clients {
         locked(&self.ledger).tally
     }
 
-    /// End the work, and hold what a manager lists against what was promised.
+    /// Stops the clients and checks each manager's service list against the acknowledged changes.
     ///
     /// # Errors
-    /// An acknowledged change is missing.
+    /// Returns an error if an acknowledged change was lost or none was acknowledged.
     pub fn finish(mut self, managers: &[Api]) -> Result<Tally> {
         self.end();
         let ledger = locked(&self.ledger);
         for manager in managers {
             let there = services(manager)?;
             let lost: Vec<_> = ledger
-                .promises
+                .expectations
                 .iter()
-                .filter(|(name, promise)| match promise {
-                    Promise::There => !there.contains(*name),
-                    Promise::Gone => there.contains(*name),
-                    Promise::Open => false,
+                .filter(|(name, expectation)| match expectation {
+                    Expectation::Present => !there.contains(*name),
+                    Expectation::Gone => there.contains(*name),
+                    Expectation::Open => false,
                 })
                 .collect();
             ensure!(lost.is_empty(), "acknowledged changes were lost: {lost:?} (of {:?})", ledger.tally);
         }
-        ensure!(ledger.tally.acknowledged > 0, "no change was accepted at all: {}", ledger.last_failure);
+        ensure!(ledger.tally.acknowledged > 0, "no change was accepted: {}", ledger.last_failure);
         Ok(ledger.tally)
     }
 
@@ -112,10 +113,10 @@ impl Drop for Clients {
     }
 }
 
-/// Names of all services that a manager lists.
+/// Returns the names of all services that a manager lists.
 pub fn services(manager: &Api) -> Result<BTreeSet<String>> {
     let list = manager.get("/services")?;
-    let list = list.as_array().context("no list of services")?;
+    let list = list.as_array().context("expected a list of services")?;
     Ok(list.iter().filter_map(|service| service["Spec"]["Name"].as_str().map(str::to_owned)).collect())
 }
 
@@ -126,19 +127,19 @@ fn work(client: usize, api: &Api, ledger: &Mutex<Ledger>, stop: &AtomicBool) {
         }
         let name = format!("load-{client}-{number}");
         let created = api.post("/services/create", &empty_service(&name)).map(drop);
-        let kept = record(ledger, &name, created, Promise::There);
+        let kept = record(ledger, &name, created, Expectation::Present);
         if kept && number % 3 == 2 {
             let removed = api.delete(&format!("/services/{name}"));
-            record(ledger, &name, removed, Promise::Gone);
+            record(ledger, &name, removed, Expectation::Gone);
         }
         thread::sleep(Duration::from_millis(if kept { 10 } else { 100 }));
     }
 }
 
-fn record(ledger: &Mutex<Ledger>, name: &str, result: Result<()>, promise: Promise) -> bool {
+fn record(ledger: &Mutex<Ledger>, name: &str, result: Result<()>, expectation: Expectation) -> bool {
     let mut ledger = locked(ledger);
     let kept = result.is_ok();
-    ledger.promises.insert(name.to_owned(), if kept { promise } else { Promise::Open });
+    ledger.expectations.insert(name.to_owned(), if kept { expectation } else { Expectation::Open });
     match result {
         Ok(()) => ledger.tally.acknowledged += 1,
         Err(error) => {

@@ -1,35 +1,35 @@
-//! What really runs, asked from the engines themselves.
+//! Lists service containers directly from a Docker engine, bypassing the cluster.
 
 use anyhow::{Context, Result};
 use serde_json::Value;
 
 use crate::http::Api;
 
-/// A running container of a service.
+/// A container that belongs to a service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Container {
     pub id: String,
-    /// Its service's name.
+    /// Service name.
     pub service: String,
-    /// Its task's id.
+    /// Task ID.
     pub task: String,
-    /// Its task's name: the service and the slot or node.
+    /// Task name without the ID: the service name plus the slot or node.
     pub slot: String,
 }
 
-/// All running containers of services.
+/// Lists the running containers of all services.
 pub fn running(engine: &Api) -> Result<Vec<Container>> {
     list(engine, "")
 }
 
-/// All containers of services, running or not.
+/// Lists the containers of all services, including stopped ones.
 pub fn all(engine: &Api) -> Result<Vec<Container>> {
     list(engine, "?all=1")
 }
 
 fn list(engine: &Api, query: &str) -> Result<Vec<Container>> {
     let list = engine.get(&format!("/containers/json{query}"))?;
-    Ok(list.as_array().context("no list of containers")?.iter().filter_map(container).collect())
+    Ok(list.as_array().context("expected a list of containers")?.iter().filter_map(container).collect())
 }
 
 fn container(value: &Value) -> Option<Container> {

@@ -1,31 +1,34 @@
-//! The few calls that are made without a command line, over a unix socket or a stream that somebody opened.
+//! A minimal blocking HTTP client for Unix sockets and other streams.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use httparse::Status;
 use serde_json::Value;
 
-/// The largest answer taken.
-const ANSWER_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// Maximum response size in bytes.
+const RESPONSE_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// Maximum number of response headers.
+const HEADERS_MAX: usize = 128;
 
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
-    /// Header names are in small letters.
+    /// Response headers, with lowercase names.
     pub head: Vec<(String, String)>,
     pub body: Vec<u8>,
 }
 
-impl Answer {
-    /// The body as JSON.
+impl HttpResponse {
+    /// Parses the body as JSON.
     pub fn json(&self) -> Result<Value> {
-        serde_json::from_slice(&self.body).with_context(|| format!("not JSON: {}", self.text()))
+        serde_json::from_slice(&self.body).with_context(|| format!("invalid JSON: {}", self.text()))
     }
 
-    /// The body as text.
+    /// Returns the body as text, replacing invalid UTF-8.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
@@ -33,9 +36,13 @@ impl Answer {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.head.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
+
+    fn is_chunked(&self) -> bool {
+        self.header("transfer-encoding").is_some_and(|encoding| encoding.contains("chunked"))
+    }
 }
 
-/// Somebody who answers HTTP on a unix socket.
+/// An HTTP client for an API on a Unix socket.
 #[derive(Debug, Clone)]
 pub struct Api {
     socket: PathBuf,
@@ -43,69 +50,72 @@ pub struct Api {
 }
 
 impl Api {
-    /// On this socket; a call that takes longer than `limit` fails.
+    /// Creates a client for `socket` with the request timeout `limit`.
     pub fn new(socket: &Path, limit: Duration) -> Self {
         Self { socket: socket.to_owned(), limit }
     }
 
-    /// Make a call.
+    /// Sends a request and returns the response.
     ///
     /// # Errors
-    /// No answer in time, or none that is HTTP.
-    pub fn call(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Answer> {
+    /// Returns an error if the connection fails, the request times out or the response is not valid
+    /// HTTP.
+    pub fn call(&self, method: &str, path: &str, body: Option<&Value>) -> Result<HttpResponse> {
         let stream = UnixStream::connect(&self.socket)
-            .with_context(|| format!("connecting to {}", self.socket.display()))?;
+            .with_context(|| format!("failed to connect to {}", self.socket.display()))?;
         stream.set_write_timeout(Some(self.limit))?;
         exchange(stream, |stream, left| stream.set_read_timeout(Some(left)), self.limit, method, path, body)
             .with_context(|| format!("{method} {path} on {}", self.socket.display()))
     }
 
-    /// Read JSON.
+    /// Sends a GET request and parses the JSON response.
     ///
     /// # Errors
-    /// As [`Self::call`], or another status than 200.
+    /// Fails like [`Self::call`], or if the status is not 200.
     pub fn get(&self, path: &str) -> Result<Value> {
-        let answer = self.call("GET", path, None)?;
-        ensure!(answer.status == 200, "GET {path} answered {}: {}", answer.status, answer.text());
-        answer.json()
+        let response = self.call("GET", path, None)?;
+        ensure!(response.status == 200, "GET {path} returned {}: {}", response.status, response.text());
+        response.json()
     }
 
-    /// Write JSON (null: no body), and read what comes back (null: an empty body).
+    /// Sends a POST request and parses the JSON response. `Value::Null` stands for an empty body in
+    /// both directions.
     ///
     /// # Errors
-    /// As [`Self::call`], or another status than one of success.
+    /// Fails like [`Self::call`], or if the status is not 2xx.
     pub fn post(&self, path: &str, body: &Value) -> Result<Value> {
-        // A body that nobody reads makes the server reset the connection, and its answer may be lost.
-        let answer = self.call("POST", path, Some(body).filter(|body| !body.is_null()))?;
+        // An unread request body makes the server reset the connection, which can lose the
+        // response.
+        let response = self.call("POST", path, Some(body).filter(|body| !body.is_null()))?;
         ensure!(
-            (200..300).contains(&answer.status),
-            "POST {path} answered {}: {}",
-            answer.status,
-            answer.text()
+            (200..300).contains(&response.status),
+            "POST {path} returned {}: {}",
+            response.status,
+            response.text()
         );
-        if answer.body.is_empty() { Ok(Value::Null) } else { answer.json() }
+        if response.body.is_empty() { Ok(Value::Null) } else { response.json() }
     }
 
-    /// Delete something.
+    /// Sends a DELETE request.
     ///
     /// # Errors
-    /// As [`Self::call`], or another status than one of success.
+    /// Fails like [`Self::call`], or if the status is not 2xx.
     pub fn delete(&self, path: &str) -> Result<()> {
-        let answer = self.call("DELETE", path, None)?;
+        let response = self.call("DELETE", path, None)?;
         ensure!(
-            (200..300).contains(&answer.status),
-            "DELETE {path} answered {}: {}",
-            answer.status,
-            answer.text()
+            (200..300).contains(&response.status),
+            "DELETE {path} returned {}: {}",
+            response.status,
+            response.text()
         );
         Ok(())
     }
 }
 
-/// One request and its answer on a stream of any kind. `arm` sets how long the next read may wait.
+/// Performs one HTTP exchange on `stream`. `arm` sets the timeout of the next read.
 ///
 /// # Errors
-/// The stream breaks, ends early, is too slow, or does not speak HTTP.
+/// Returns an error if the stream fails, ends early, times out or carries invalid HTTP.
 pub fn exchange<S: Read + Write>(
     mut stream: S,
     arm: impl Fn(&S, Duration) -> std::io::Result<()>,
@@ -113,7 +123,7 @@ pub fn exchange<S: Read + Write>(
     method: &str,
     path: &str,
     body: Option<&Value>,
-) -> Result<Answer> {
+) -> Result<HttpResponse> {
     let deadline = Instant::now() + limit;
     let body = body.map(Value::to_string).unwrap_or_default();
     write!(
@@ -126,21 +136,21 @@ pub fn exchange<S: Read + Write>(
     let mut chunk = [0; 16 * 1024];
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
-        ensure!(!left.is_zero(), "no answer within {limit:?}");
+        ensure!(!left.is_zero(), "no response within {limit:?}");
         arm(&stream, left)?;
         let read = match stream.read(&mut chunk) {
             Ok(0) => break,
             Ok(read) => read,
-            // This process was stopped, and goes on.
+            // Retry a read that was interrupted because this process was suspended and resumed.
             Err(error) if error.kind() == std::io::ErrorKind::Interrupted => continue,
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
-                bail!("no answer within {limit:?}")
+                bail!("no response within {limit:?}")
             }
             Err(error) => return Err(error.into()),
         };
         bytes.extend_from_slice(&chunk[..read]);
-        ensure!(bytes.len() as u64 <= ANSWER_BYTES_MAX, "an answer above {ANSWER_BYTES_MAX} bytes");
-        // Some servers keep the connection in spite of the request: the answer's own length tells its end.
+        ensure!(bytes.len() as u64 <= RESPONSE_BYTES_MAX, "the response exceeds {RESPONSE_BYTES_MAX} bytes");
+        // Some servers ignore `Connection: close`, so stop as soon as the response is complete.
         if complete(&bytes) {
             break;
         }
@@ -148,7 +158,7 @@ pub fn exchange<S: Read + Write>(
     parse(&bytes)
 }
 
-/// A text as part of a query.
+/// Percent-encodes `text` for a query string.
 pub fn encode(text: &str) -> String {
     let mut encoded = String::new();
     for byte in text.bytes() {
@@ -161,55 +171,51 @@ pub fn encode(text: &str) -> String {
     encoded
 }
 
-/// Where the head ends.
-fn head_end(bytes: &[u8]) -> Option<usize> {
-    bytes.windows(4).position(|window| window == b"\r\n\r\n")
+/// Parses the status line and the headers. Returns the response without its body, and the remaining
+/// bytes.
+fn parse_head(bytes: &[u8]) -> Result<(HttpResponse, &[u8])> {
+    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+    let mut response = httparse::Response::new(&mut headers);
+    let parsed = response.parse(bytes).map_err(|error| anyhow!("invalid response headers: {error}"))?;
+    let (Status::Complete(length), Some(status)) = (parsed, response.code) else {
+        bail!("truncated response headers");
+    };
+    let head = response
+        .headers
+        .iter()
+        .map(|header| (header.name.to_ascii_lowercase(), String::from_utf8_lossy(header.value).into_owned()))
+        .collect();
+    Ok((HttpResponse { status, head, body: Vec::new() }, &bytes[length..]))
 }
 
-/// Whether a whole answer is there, as far as its own head can tell.
+/// Returns whether `bytes` is a complete response, based on its content length or final chunk.
 fn complete(bytes: &[u8]) -> bool {
-    let Some(end) = head_end(bytes) else { return false };
-    let head = String::from_utf8_lossy(&bytes[..end]).to_ascii_lowercase();
-    let length =
-        head.lines().find_map(|line| line.strip_prefix("content-length:")?.trim().parse::<usize>().ok());
-    match length {
-        Some(length) => bytes.len() >= end + 4 + length,
-        None => head.contains("transfer-encoding: chunked") && bytes.ends_with(b"0\r\n\r\n"),
+    let Ok((response, body)) = parse_head(bytes) else { return false };
+    match response.header("content-length").and_then(|length| length.parse::<usize>().ok()) {
+        Some(length) => body.len() >= length,
+        None => response.is_chunked() && body.ends_with(b"0\r\n\r\n"),
     }
 }
 
-fn parse(bytes: &[u8]) -> Result<Answer> {
-    let end = head_end(bytes).context("the answer ended within its head")?;
-    let head = std::str::from_utf8(&bytes[..end]).context("a head that is not text")?;
-    let mut lines = head.split("\r\n");
-    let status = lines
-        .next()
-        .and_then(|line| line.split(' ').nth(1)?.parse().ok())
-        .context("an answer without a status")?;
-    let head: Vec<_> = lines
-        .filter_map(|line| line.split_once(':'))
-        .map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned()))
-        .collect();
-    let chunked = head.iter().any(|(name, value)| name == "transfer-encoding" && value.contains("chunked"));
-    let rest = &bytes[end + 4..];
-    let body = if chunked { unchunk(rest)? } else { rest.to_vec() };
-    Ok(Answer { status, head, body })
+fn parse(bytes: &[u8]) -> Result<HttpResponse> {
+    let (response, body) = parse_head(bytes)?;
+    let body = if response.is_chunked() { unchunk(body)? } else { body.to_vec() };
+    Ok(HttpResponse { body, ..response })
 }
 
-/// The body inside chunks.
+/// Decodes a body with chunked transfer encoding.
 fn unchunk(mut rest: &[u8]) -> Result<Vec<u8>> {
     let mut body = Vec::new();
     loop {
-        let line = rest.windows(2).position(|window| window == b"\r\n").context("a chunk without a size")?;
-        let size = std::str::from_utf8(&rest[..line])?.split(';').next().unwrap_or_default();
-        let size = usize::from_str_radix(size.trim(), 16).context("a chunk's size")?;
-        rest = &rest[line + 2..];
+        let Ok(Status::Complete((start, size))) = httparse::parse_chunk_size(rest) else {
+            bail!("invalid or truncated chunk size");
+        };
         if size == 0 {
             return Ok(body);
         }
-        ensure!(rest.len() >= size + 2, "the answer ended within a chunk");
-        body.extend_from_slice(&rest[..size]);
-        rest = &rest[size + 2..];
+        let (chunk, after) = rest[start..].split_at_checked(size.try_into()?).context("truncated chunk")?;
+        body.extend_from_slice(chunk);
+        rest = after.strip_prefix(b"\r\n").context("truncated chunk")?;
     }
 }
 
@@ -218,22 +224,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunked_answer_is_put_together() {
-        let answer = parse(
+    fn chunked_response_is_decoded() {
+        let response = parse(
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2;x=y\r\nde\r\n0\r\n\r\n",
         )
         .unwrap();
-        assert_eq!((answer.status, answer.text().as_str()), (200, "abcde"));
+        assert_eq!((response.status, response.text().as_str()), (200, "abcde"));
     }
 
     #[test]
-    fn answer_cut_within_a_chunk_is_refused() {
+    fn truncated_response_is_rejected() {
         assert!(parse(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nff\r\nabc").is_err());
         assert!(parse(b"HTTP/1.1 200 OK\r\nContent").is_err());
     }
 
     #[test]
-    fn answer_is_complete_with_its_length() {
+    fn response_is_complete_at_content_length() {
         assert!(!complete(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nab"));
         assert!(complete(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc"));
     }

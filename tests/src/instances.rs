@@ -1,6 +1,7 @@
 //! Detects two containers that run the same program at the same time.
 //!
-//! Reads cgroups instead of asking the engines, so it also sees hosts whose engine is dead or hung.
+//! Reads cgroups instead of querying the engines, so it also covers hosts whose engine is dead or
+//! hung.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::lab::{ContainerProcess, Lab, container_processes};
 
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// Watches all hosts of a lab until it is dropped.
+/// Monitors all hosts of a lab for concurrent instances of a program, until it is dropped.
 #[derive(Debug)]
 pub struct InstanceWatcher(Arc<Mutex<Seen>>);
 
@@ -25,7 +26,7 @@ struct Seen {
 }
 
 impl InstanceWatcher {
-    /// `program` is the file name of an executable.
+    /// Starts monitoring the lab. `program` is the file name of the executable to look for.
     pub fn start(lab: &Lab, program: &'static str) -> Self {
         let seen = Arc::new(Mutex::new(Seen::default()));
         let (weak, cgroup) = (Arc::downgrade(&seen), lab.cgroup().to_owned());
@@ -43,7 +44,7 @@ impl InstanceWatcher {
     /// Returns the hosts that have run the program so far.
     ///
     /// # Errors
-    /// Two containers ran it at the same time.
+    /// Returns an error if two containers ran it at the same time.
     pub fn ensure_no_overlap(&self) -> Result<BTreeSet<usize>> {
         let seen = self.0.lock();
         if let Some(processes) = &seen.overlap {

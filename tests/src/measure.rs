@@ -1,4 +1,4 @@
-//! Times that both the scenarios and the benchmark take.
+//! Failover measurements shared by the scenarios and the benchmarks.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -11,30 +11,33 @@ use crate::clients::empty_service;
 use crate::cluster::Cluster;
 use crate::starts::Starts;
 
-/// A client gives up on one call after this, and tries again.
-const ATTEMPT_MAX: Duration = Duration::from_secs(1);
+/// Timeout for one write attempt, after which the client retries.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// From now until the first write is acknowledged by any of these managers, each asked by a client that tries without a pause.
+/// Returns the time until any of `managers` acknowledges a write. One client per manager retries
+/// continuously.
 ///
 /// # Errors
-/// None is within `limit`: the message has the last answer.
+/// Returns the last error if no write succeeds within `limit`.
 pub fn next_write(cluster: &Cluster<'_>, managers: &[usize], tag: &str, limit: Duration) -> Result<Duration> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let done = AtomicBool::new(false);
     let (report, reports) = mpsc::channel();
-    let mut last = anyhow!("nobody was asked");
+    let mut last = anyhow!("no request was sent");
     thread::scope(|scope| {
         for &manager in managers {
-            let (api, report, done) = (cluster.api_within(manager, ATTEMPT_MAX), report.clone(), &done);
+            let (api, report, done) =
+                (cluster.api_with_timeout(manager, ATTEMPT_TIMEOUT), report.clone(), &done);
             scope.spawn(move || {
                 for attempt in 0.. {
-                    if done.load(Ordering::Relaxed) || begun.elapsed() > limit {
+                    if done.load(Ordering::Relaxed) || started.elapsed() > limit {
                         return;
                     }
                     let name = format!("{tag}-{manager}-{attempt}");
-                    let answer = api.post("/services/create", &empty_service(&name)).map(|_| begun.elapsed());
-                    if report.send(answer).is_err() {
+                    let response =
+                        api.post("/services/create", &empty_service(&name)).map(|_| started.elapsed());
+                    if report.send(response).is_err() {
                         return;
                     }
                     thread::sleep(PAUSE);
@@ -42,8 +45,8 @@ pub fn next_write(cluster: &Cluster<'_>, managers: &[usize], tag: &str, limit: D
             });
         }
         drop(report);
-        for answer in &reports {
-            match answer {
+        for response in &reports {
+            match response {
                 Ok(took) => {
                     done.store(true, Ordering::Relaxed);
                     return Ok(took);
@@ -55,10 +58,11 @@ pub fn next_write(cluster: &Cluster<'_>, managers: &[usize], tag: &str, limit: D
     })
 }
 
-/// Pull the leader's cable; how long until a write is accepted elsewhere. The cable stays pulled; whose it was comes first.
+/// Disconnects the leader and leaves it disconnected. Returns its host number and the time until
+/// another manager accepts a write.
 ///
 /// # Errors
-/// There is no leader, or no write is accepted within `limit`.
+/// Returns an error if there is no leader or no write succeeds within `limit`.
 pub fn leader_cut(
     cluster: &Cluster<'_>,
     managers: &[usize],
@@ -72,19 +76,21 @@ pub fn leader_cut(
     Ok((leader, next_write(cluster, &others, tag, limit)?))
 }
 
-/// How long it took from a pulled cable.
+/// Failover times, measured from the moment a worker was disconnected.
 #[derive(Debug, Clone, Copy)]
 pub struct Failover {
-    /// Until all containers were created elsewhere: by then the loss was noticed, decided on and sent to the nodes. The rest is the engines'.
+    /// Time until all replacement containers were created. This covers failure detection,
+    /// scheduling and dispatch.
     pub made: Duration,
-    /// Until all of them ran.
+    /// Time until all replacement containers were running.
     pub running: Duration,
 }
 
-/// Pull a worker's cable; how long until all of a service's tasks are made and run on other hosts. The cable stays pulled.
+/// Disconnects a worker and leaves it disconnected. Measures how long it takes to replace the
+/// service's `count` tasks on other hosts.
 ///
 /// # Errors
-/// They do not within `limit`.
+/// Returns an error if they are not running within `limit`.
 pub fn worker_cut(
     cluster: &Cluster<'_>,
     worker: usize,
@@ -95,9 +101,9 @@ pub fn worker_cut(
     let others = cluster.lab.hosts().iter().filter(|host| host.number() != worker && host.has_engine());
     let starts = Starts::listen(others, service)?;
     cluster.lab.cut(worker)?;
-    let begun = Instant::now();
-    let (made, running) = (starts.await_made(count, limit)?, starts.await_count(count, limit)?);
-    // A container that started and failed would have been counted, too.
+    let started = Instant::now();
+    let (made, running) = (starts.await_created(count, limit)?, starts.await_count(count, limit)?);
+    // Start events also count containers that failed right away, so confirm that all are running.
     cluster.await_running(service, count, &[worker], limit)?;
-    Ok(Failover { made: made.duration_since(begun), running: running.duration_since(begun) })
+    Ok(Failover { made: made.duration_since(started), running: running.duration_since(started) })
 }

@@ -1,4 +1,4 @@
-//! A continuous look at all engines: does any service run more often than asked?
+//! Polls all engines to detect services that run more containers than desired.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,37 +14,37 @@ use crate::http::Api;
 use crate::lab::Lab;
 
 const EVERY: Duration = Duration::from_millis(200);
-/// An engine's picture older than this counts for nothing.
-const PICTURE_AGE_MAX: Duration = Duration::from_secs(2);
+/// Maximum age of a host's container list. Older lists are ignored.
+const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(2);
 
-/// The longest time that a service was above its count, and by how many.
+/// How long and how far a service exceeded its expected container count.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Excess {
-    /// Without a break.
+    /// Longest continuous period above the count.
     pub longest: Duration,
-    /// Most tasks above the count in all the time.
+    /// Highest number of excess containers at any time.
     pub most: usize,
 }
 
-/// Watches until it is finished or dropped.
+/// Polls the engines in background threads until it is finished or dropped.
 #[derive(Debug)]
 pub struct Observer {
-    shared: Arc<Mutex<Picture>>,
+    shared: Arc<Mutex<Snapshot>>,
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Observer {
-    /// Watch all engines of a lab.
+    /// Starts observing all engines of a lab.
     pub fn start(lab: &Lab) -> Self {
-        let shared = Arc::new(Mutex::new(Picture::default()));
+        let shared = Arc::new(Mutex::new(Snapshot::default()));
         let stop = Arc::new(AtomicBool::new(false));
         let threads = lab
             .hosts()
             .iter()
             .map(|host| {
                 let (shared, stop) = (Arc::clone(&shared), Arc::clone(&stop));
-                let (number, engine) = (host.number(), Api::new(&host.engine_socket(), PICTURE_AGE_MAX));
+                let (number, engine) = (host.number(), Api::new(&host.engine_socket(), SNAPSHOT_AGE_MAX));
                 thread::spawn(move || {
                     while !stop.load(Ordering::Relaxed) {
                         let seen = engine::running(&engine).ok();
@@ -57,32 +57,32 @@ impl Observer {
         Self { shared, stop, threads }
     }
 
-    /// From now on a service shall run no more often than this.
+    /// Sets the maximum number of containers that a service should run from now on.
     pub fn expect(&self, service: &str, count: usize) {
         locked(&self.shared).expect(service, count, Instant::now());
     }
 
-    /// Nobody can tell this host to stop anything (its cable is pulled): leave it out.
+    /// Ignores a host's containers, for use while the cluster cannot reach the host to stop them.
     pub fn mute(&self, host: usize) {
         locked(&self.shared).muted.insert(host);
     }
 
-    /// It is in reach again: from now on what it runs counts.
+    /// Counts a host's containers again.
     pub fn unmute(&self, host: usize) {
         locked(&self.shared).muted.remove(&host);
     }
 
-    /// End the watch.
+    /// Stops observing and returns the worst excess of each service.
     ///
     /// # Errors
-    /// A service was above its count for longer than `allowed`, without a break.
+    /// Returns an error if a service continuously exceeded its count for longer than `allowed`.
     pub fn finish(mut self, allowed: Duration) -> Result<BTreeMap<String, Excess>> {
         self.end();
         let worst = locked(&self.shared).worst.clone();
         for (service, excess) in &worst {
             if excess.longest > allowed {
                 bail!(
-                    "{service} ran up to {} tasks above its count, for {:?} without a break ({allowed:?} allowed)",
+                    "{service} exceeded its replica count by up to {} tasks for {:?} ({allowed:?} allowed)",
                     excess.most,
                     excess.longest
                 );
@@ -105,9 +105,9 @@ impl Drop for Observer {
     }
 }
 
-/// What was seen last on each host, and what that means.
+/// The latest container counts per host, and the excess derived from them.
 #[derive(Debug, Default)]
-struct Picture {
+struct Snapshot {
     hosts: BTreeMap<usize, (Instant, BTreeMap<String, usize>)>,
     counts: BTreeMap<String, usize>,
     above_since: BTreeMap<String, Instant>,
@@ -115,10 +115,10 @@ struct Picture {
     muted: BTreeSet<usize>,
 }
 
-impl Picture {
+impl Snapshot {
     fn expect(&mut self, service: &str, count: usize, now: Instant) {
         self.counts.insert(service.to_owned(), count);
-        // What is above only the new count may take its time from now.
+        // Restart the timer, so that the cluster has time to reach the new count.
         if let Some(since) = self.above_since.get_mut(service) {
             *since = now;
         }
@@ -137,16 +137,16 @@ impl Picture {
                 self.hosts.insert(host, (now, counts));
             }
         }
-        self.judge(now);
+        self.evaluate(now);
     }
 
-    fn judge(&mut self, now: Instant) {
+    fn evaluate(&mut self, now: Instant) {
         for (service, &count) in &self.counts {
             let running: usize = self
                 .hosts
                 .iter()
                 .filter(|(host, (at, _))| {
-                    !self.muted.contains(host) && now.duration_since(*at) <= PICTURE_AGE_MAX
+                    !self.muted.contains(host) && now.duration_since(*at) <= SNAPSHOT_AGE_MAX
                 })
                 .filter_map(|(_, (_, counts))| counts.get(service))
                 .sum();
@@ -162,7 +162,7 @@ impl Picture {
     }
 }
 
-fn locked(shared: &Mutex<Picture>) -> MutexGuard<'_, Picture> {
+fn locked(shared: &Mutex<Snapshot>) -> MutexGuard<'_, Snapshot> {
     shared.lock()
 }
 
@@ -181,29 +181,29 @@ mod tests {
     }
 
     #[test]
-    fn excess_over_all_hosts_is_timed_without_breaks() {
-        let (mut picture, begin) = (Picture::default(), Instant::now());
+    fn excess_is_summed_over_hosts_and_timed_per_period() {
+        let (mut snapshot, begin) = (Snapshot::default(), Instant::now());
         let at = |seconds| begin + Duration::from_secs(seconds);
-        picture.expect("web", 3, begin);
-        picture.take(1, containers(2), at(0));
-        picture.take(2, containers(2), at(1));
-        assert_eq!(picture.worst["web"].most, 1);
-        picture.take(1, containers(1), at(2));
-        picture.take(2, containers(3), at(3));
-        picture.take(1, containers(1), at(4));
-        assert_eq!(picture.worst["web"].longest, Duration::from_secs(1));
+        snapshot.expect("web", 3, begin);
+        snapshot.take(1, containers(2), at(0));
+        snapshot.take(2, containers(2), at(1));
+        assert_eq!(snapshot.worst["web"].most, 1);
+        snapshot.take(1, containers(1), at(2));
+        snapshot.take(2, containers(3), at(3));
+        snapshot.take(1, containers(1), at(4));
+        assert_eq!(snapshot.worst["web"].longest, Duration::from_secs(1));
     }
 
     #[test]
-    fn muted_and_silent_hosts_do_not_count() {
-        let (mut picture, begin) = (Picture::default(), Instant::now());
-        picture.expect("web", 3, begin);
-        picture.muted.insert(2);
-        picture.take(1, containers(3), begin);
-        picture.take(2, containers(3), begin);
-        picture.take(3, containers(1), begin);
-        assert_eq!(picture.worst["web"].most, 1);
-        picture.take(3, None, begin + Duration::from_secs(9));
-        assert!(picture.above_since.is_empty());
+    fn muted_and_unresponsive_hosts_are_ignored() {
+        let (mut snapshot, begin) = (Snapshot::default(), Instant::now());
+        snapshot.expect("web", 3, begin);
+        snapshot.muted.insert(2);
+        snapshot.take(1, containers(3), begin);
+        snapshot.take(2, containers(3), begin);
+        snapshot.take(3, containers(1), begin);
+        assert_eq!(snapshot.worst["web"].most, 1);
+        snapshot.take(3, None, begin + Duration::from_secs(9));
+        assert!(snapshot.above_since.is_empty());
     }
 }

@@ -1,21 +1,21 @@
-//! Bytes of which each tells its place, so that one that is lost, doubled or moved is noticed.
+//! A position-dependent byte pattern for detecting lost, duplicated or reordered data.
 
 use std::io::{Read, Write};
 
 use anyhow::{Result, ensure};
 
-/// Written and read at once.
+/// Buffer size for reads and writes.
 const CHUNK_BYTES: usize = 64 << 10;
-/// A prime: parts of no usual size begin alike.
+/// Length of the repeating pattern. It is prime so that it does not align with common buffer sizes.
 const PERIOD: u64 = 251;
 
 fn fill(chunk: &mut [u8], from: u64) {
-    for (byte, place) in chunk.iter_mut().zip(from..) {
-        *byte = (place % PERIOD) as u8;
+    for (byte, position) in chunk.iter_mut().zip(from..) {
+        *byte = (position % PERIOD) as u8;
     }
 }
 
-/// Write so many bytes; `progress` is called with the number written so far.
+/// Writes `count` bytes of the pattern, calling `progress` with the total written so far.
 pub fn write(to: &mut impl Write, count: u64, progress: impl Fn(u64)) -> Result<()> {
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut sent = 0;
@@ -29,10 +29,10 @@ pub fn write(to: &mut impl Write, count: u64, progress: impl Fn(u64)) -> Result<
     Ok(())
 }
 
-/// Read to the end; how many bytes it was.
+/// Reads to EOF, verifies the pattern and returns the number of bytes.
 ///
 /// # Errors
-/// The other end breaks off, or a byte is not in its place.
+/// Returns an error if reading fails or a byte does not match.
 pub fn check(from: &mut impl Read) -> Result<u64> {
     let (mut chunk, mut expected) = (vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]);
     let mut got = 0;
@@ -42,7 +42,7 @@ pub fn check(from: &mut impl Read) -> Result<u64> {
             return Ok(got);
         }
         fill(&mut expected[..count], got);
-        ensure!(chunk[..count] == expected[..count], "bytes after {got} are not in their place");
+        ensure!(chunk[..count] == expected[..count], "unexpected data after offset {got}");
         got += count as u64;
     }
 }
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_and_moved_bytes_are_noticed() {
+    fn lost_and_reordered_bytes_are_detected() {
         let mut whole = Vec::new();
         write(&mut whole, 200_000, |_| {}).unwrap();
         assert_eq!(check(&mut whole.as_slice()).unwrap(), 200_000);

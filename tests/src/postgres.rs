@@ -13,16 +13,18 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use parking_lot::Mutex;
 
-use crate::lab::{self, DOCKER_MAX, Lab, Namespace};
+use crate::lab::{self, DOCKER_TIMEOUT, Lab, Namespace};
 use crate::{requirements, sh};
 
-/// Like the official image, it initializes `/var/lib/postgresql/data` if that is empty.
+/// Tag of the PostgreSQL test image. Like the official image, it initializes
+/// `/var/lib/postgresql/data` if that is empty.
 pub const IMAGE: &str = "postgres:lab";
 
 const BUILD_SCRIPT: &str = include_str!("postgres-image.sh");
 const TIMEOUT: Duration = Duration::from_secs(3);
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
-/// Connections are short, because an update waits for the open ones.
+/// Number of rows written before reconnecting. Connections are kept short because a service update
+/// waits for open ones.
 const ROWS_PER_CONNECTION: usize = 10;
 
 /// Builds [`IMAGE`] and imports it into the engines of these hosts.
@@ -33,15 +35,15 @@ pub fn import_image(lab: &Lab, hosts: &[usize]) -> Result<()> {
     let installed = installed.ok_or_else(|| requirements::absent("PostgreSQL", "postgresql"))?;
     let dir = tempfile::tempdir_in(lab.dir())?;
     let mut build = Command::new("bash");
-    sh::must(
+    sh::run_checked(
         build.args(["-c", BUILD_SCRIPT, "postgres-image"]).arg(installed).current_dir(&dir),
-        DOCKER_MAX,
+        DOCKER_TIMEOUT,
     )?;
     let changes = ["USER postgres", r#"CMD ["/start"]"#].map(|it| ["--change", it]);
     for &host in hosts {
         let mut import = lab::docker(&lab.host(host).engine_socket());
         import.arg("import").args(changes.as_flattened()).arg(dir.path().join("image.tar")).arg(IMAGE);
-        sh::must(&mut import, DOCKER_MAX)?;
+        sh::run_checked(&mut import, DOCKER_TIMEOUT)?;
     }
     Ok(())
 }
@@ -52,8 +54,8 @@ pub fn rows(client: &Namespace, server: SocketAddr) -> Result<BTreeSet<u64>> {
     ids.iter().map(|id| id.parse().context("invalid row ID")).collect()
 }
 
-/// One client per server address. Each inserts rows until this is dropped, and reconnects after
-/// any error.
+/// Background database clients, one per server address. Each inserts rows until this value is
+/// dropped, and reconnects after any error.
 #[derive(Debug)]
 pub struct Writers {
     shared: Arc<Shared>,
@@ -89,7 +91,7 @@ impl Writers {
         Ok(Self { shared, threads })
     }
 
-    /// The ID of the next row that any client will send.
+    /// Returns the ID of the next row that any client will insert.
     pub fn next_id(&self) -> u64 {
         self.shared.next_id.load(Ordering::Relaxed)
     }
@@ -101,7 +103,7 @@ impl Writers {
         crate::wait::seen(is_reached, || format!("expected row {id} or later from each client: {latest:?}"))
     }
 
-    /// The IDs of the rows whose commit the server has confirmed.
+    /// Returns the IDs of the rows whose commit the server has confirmed.
     pub fn acknowledged(&self) -> BTreeSet<u64> {
         self.shared.acknowledged.lock().clone()
     }
@@ -132,7 +134,7 @@ impl Shared {
     }
 }
 
-/// PostgreSQL's simple query protocol, without authentication.
+/// A minimal client for PostgreSQL's simple query protocol, without authentication.
 struct Connection(BufReader<TcpStream>);
 
 impl Connection {

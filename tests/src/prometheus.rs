@@ -1,17 +1,17 @@
-//! Parses a metrics page, and finds names on it that are not described.
+//! Parses Prometheus metrics and finds those without HELP or TYPE metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Endings that a family's samples may add to its name.
+/// Suffixes that a sample name may add to its family name.
 const SUFFIXES: [&str; 6] = ["_total", "_created", "_bucket", "_count", "_sum", "_info"];
 
 #[derive(Debug, Default)]
 pub struct Page {
-    /// Text of each family.
+    /// HELP text by family name.
     pub help: BTreeMap<String, String>,
-    /// Type of each family.
+    /// TYPE by family name.
     pub kind: BTreeMap<String, String>,
-    /// Each sample: its name, its labels as written, its value.
+    /// Samples as (name, unparsed labels, value).
     pub samples: Vec<(String, String, f64)>,
 }
 
@@ -32,7 +32,7 @@ impl Page {
         page
     }
 
-    /// Names of samples whose family has no text or no type.
+    /// Returns the names of samples whose family lacks HELP or TYPE.
     pub fn undescribed(&self) -> BTreeSet<String> {
         let described = |name: &str| {
             let has = |map: &BTreeMap<String, String>, name: &str| {
@@ -51,7 +51,7 @@ impl Page {
             .collect()
     }
 
-    /// Sum of all samples with a name.
+    /// Returns the sum of all samples with this name, or `None` if there are none.
     pub fn sum(&self, name: &str) -> Option<f64> {
         let values: Vec<f64> =
             self.samples.iter().filter(|(n, _, _)| n == name).map(|(_, _, v)| *v).collect();
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sample_of_a_family_without_text_is_named() {
+    fn sample_without_help_text_is_reported() {
         let page = Page::parse(
             "# HELP a_seconds Time.\n# TYPE a_seconds histogram\na_seconds_bucket{le=\"+Inf\"} 3\na_seconds_sum 1.5\n\
              # TYPE b counter\nb_total{x=\"{}\"} 2\nb_total 1\n# EOF\n",

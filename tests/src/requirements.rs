@@ -1,8 +1,8 @@
-//! What this machine must have for a lab of real hosts.
+//! Checks that this machine has the privileges and programs that a lab needs.
 
 use std::path::{Path, PathBuf};
 
-/// Commands that a lab calls, and the Debian package of each.
+/// Commands that a lab runs, each with its Debian package.
 const COMMANDS: [(&str, &str); 8] = [
     ("dockerd", "docker.io"),
     ("docker", "docker.io"),
@@ -14,30 +14,30 @@ const COMMANDS: [(&str, &str); 8] = [
     ("bash", "bash"),
 ];
 
-/// Something that a single scenario needs is not here: it is skipped.
+/// Error for a missing requirement of a single scenario. The runner skips that scenario.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Missing(String);
 
-/// Find a command that a single scenario needs, of a Debian package.
+/// Finds a command that a scenario needs. The error suggests installing the Debian `package`.
 pub fn command(name: &str, package: &str) -> Result<PathBuf, Missing> {
     find(name).ok_or_else(|| absent(name, package))
 }
 
-/// Something else than a command is not here, of a Debian package.
+/// Returns the error for a missing requirement that the Debian `package` provides.
 #[must_use]
 pub fn absent(what: &str, package: &str) -> Missing {
     Missing(format!("{what} (install {package})"))
 }
 
-/// The program that every test image is made of.
+/// Path of the busybox binary from which the test image is built.
 pub const BUSYBOX: &str = "/bin/busybox";
 
-/// What is missing here, as the end of the sentence "this needs …"; none where a lab can be.
+/// Returns the missing requirement, worded to follow "this needs", or `None` if a lab can run.
 pub fn missing() -> Option<String> {
     // SAFETY: geteuid has no preconditions and cannot fail.
     if unsafe { libc::geteuid() } != 0 {
-        return Some("root and dockerd (this is not root)".to_owned());
+        return Some("root and dockerd (not running as root)".to_owned());
     }
     for (command, package) in COMMANDS {
         if find(command).is_none() {
@@ -47,11 +47,11 @@ pub fn missing() -> Option<String> {
     (!Path::new(BUSYBOX).exists()).then(|| format!("root and dockerd (no {BUSYBOX}: install busybox-static)"))
 }
 
-/// Where a command is.
+/// Searches for a command in `PATH`, `/usr/sbin` and `/sbin`.
 pub fn find(command: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     std::env::split_paths(&path)
         .chain(["/usr/sbin", "/sbin"].map(PathBuf::from))
-        .map(|folder| folder.join(command))
+        .map(|dir| dir.join(command))
         .find(|file| file.is_file())
 }

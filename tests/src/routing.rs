@@ -11,9 +11,10 @@ use crate::lab::Lab;
 use crate::{engine, http, wait};
 
 const START_MAX: Duration = Duration::from_secs(60);
-/// Shorter than a TCP retransmission or a proxy retry, so a request to a dead backend fails.
+/// Request timeout. It is shorter than a TCP retransmission or a proxy retry, so a request to a
+/// dead backend fails.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(800);
-const SAMPLE_EVERY: Duration = Duration::from_millis(25);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(25);
 /// Rerouting is complete after this long without a failure.
 const QUIET: Duration = Duration::from_secs(2);
 const ENGINE_DNS: &str = "127.0.0.11:53";
@@ -28,12 +29,13 @@ pub enum Access {
     PublishedPort(SocketAddr),
 }
 
-/// A container in the network of the service `web`, which has one task on every other host.
+/// A client container attached to the same network as the `web` service, which runs one task on
+/// each of the other hosts.
 #[derive(Debug)]
 pub struct WebClient {
     host: usize,
     pid: u64,
-    /// Only DNS for Swarm on a kernel without IPVS.
+    /// The ways to reach the service. For Swarm on a kernel without IPVS, this contains only DNS.
     pub accesses: Vec<Access>,
 }
 
@@ -75,8 +77,8 @@ impl WebClient {
 
     /// Waits until DNS lists exactly `count` tasks and a series of requests succeeds.
     pub fn await_backends(&self, lab: &Lab, count: usize) -> Result<()> {
-        wait::until(&format!("{count} working backends"), START_MAX, SAMPLE_EVERY * 4, || {
-            // DNS comes last, because only traffic reveals a partial partition.
+        wait::until(&format!("{count} working backends"), START_MAX, SAMPLE_INTERVAL * 4, || {
+            // Check DNS last, because nodes detect a partial partition only once they send traffic.
             (0..20).try_for_each(|_| {
                 self.accesses.iter().rev().try_for_each(|access| self.check(lab, *access, count))
             })
@@ -84,23 +86,24 @@ impl WebClient {
         .map(drop)
     }
 
-    /// For each access, the time from now until only the `count` surviving backends are used.
+    /// Returns, for each of `accesses`, the time from now until only the `count` surviving backends
+    /// are used.
     pub fn reroute_times(&self, lab: &Lab, count: usize, limit: Duration) -> Result<Vec<Duration>> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut times = vec![Duration::ZERO; self.accesses.len()];
         let (report, failures) = std::sync::mpsc::channel();
         thread::scope(|scope| {
-            while times.iter().any(|time| begun.elapsed() < *time + QUIET) {
-                ensure!(begun.elapsed() < limit, "requests still fail after {limit:?}: {times:?}");
+            while times.iter().any(|time| started.elapsed() < *time + QUIET) {
+                ensure!(started.elapsed() < limit, "requests still fail after {limit:?}: {times:?}");
                 for (index, access) in self.accesses.iter().enumerate() {
-                    let (report, sent) = (&report, begun.elapsed());
+                    let (report, sent) = (&report, started.elapsed());
                     scope.spawn(move || {
                         if self.check(lab, *access, count).is_err() {
-                            report.send((index, sent + SAMPLE_EVERY)).ok();
+                            report.send((index, sent + SAMPLE_INTERVAL)).ok();
                         }
                     });
                 }
-                thread::sleep(SAMPLE_EVERY);
+                thread::sleep(SAMPLE_INTERVAL);
                 for (index, time) in failures.try_iter() {
                     times[index] = time.max(times[index]);
                 }

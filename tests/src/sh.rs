@@ -1,4 +1,4 @@
-//! Commands of the machine, each with a limit on how long it may take.
+//! Runs external commands with timeouts.
 
 use std::ffi::OsStr;
 use std::io::Read;
@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-/// How often a running command is looked at.
+/// Interval for checking whether a child process has exited.
 const POLL: Duration = Duration::from_millis(3);
 
 #[derive(Debug, Clone)]
 pub struct Output {
-    /// Its exit code; none if a signal ended it.
+    /// Exit code, or `None` if the process was killed by a signal.
     pub code: Option<i32>,
     pub stdout: String,
     pub stderr: String,
@@ -25,13 +25,14 @@ impl Output {
         self.code == Some(0)
     }
 
-    /// Both streams, for messages.
+    /// Returns stdout followed by stderr, for use in messages.
     pub fn text(&self) -> String {
         format!("{}{}", self.stdout, self.stderr).trim().to_owned()
     }
 }
 
-/// A command without this program's own settings: `node` and `shoal` would take them for theirs.
+/// Creates a command without the `SHOAL_*` environment variables, which `node` and `shoal` would
+/// read as their own configuration.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("SHOAL_")) {
@@ -40,19 +41,20 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Run a command to its end, however it ends.
+/// Runs a command to completion and returns its output, regardless of the exit code.
 ///
 /// # Errors
-/// It cannot be started, or is still running after `limit` (it is killed then).
+/// Returns an error if the command cannot be started, or if it is still running after `limit`, in
+/// which case it is killed.
 pub fn run(command: &mut Command, limit: Duration) -> Result<Output> {
     let name = format!("{command:?}");
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut child = command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .with_context(|| format!("starting {name}"))?;
+        .with_context(|| format!("failed to start {name}"))?;
     let stdout = drain(child.stdout.take());
     let stderr = drain(child.stderr.take());
     let status = wait(&mut child, limit);
@@ -65,24 +67,24 @@ pub fn run(command: &mut Command, limit: Duration) -> Result<Output> {
         code: status.and_then(|status| status.code()),
         stdout: collect(stdout),
         stderr: collect(stderr),
-        took: begun.elapsed(),
+        took: started.elapsed(),
     })
 }
 
-/// Run a command that must end well, and take what it wrote.
+/// Runs a command that must succeed and returns its stdout.
 ///
 /// # Errors
-/// As [`run`], or it ended with another code than 0.
-pub fn must(command: &mut Command, limit: Duration) -> Result<String> {
+/// Fails like [`run`], or if the exit code is not 0.
+pub fn run_checked(command: &mut Command, limit: Duration) -> Result<String> {
     let name = format!("{command:?}");
     let output = run(command, limit)?;
     if !output.ok() {
-        bail!("{name} ended with {:?}: {}", output.code, output.text());
+        bail!("{name} exited with {:?}: {}", output.code, output.text());
     }
     Ok(output.stdout)
 }
 
-/// Wait for a child at most so long.
+/// Waits up to `limit` for a child to exit. Returns `None` on timeout.
 pub fn wait(child: &mut Child, limit: Duration) -> Option<ExitStatus> {
     let deadline = Instant::now() + limit;
     loop {
@@ -94,7 +96,7 @@ pub fn wait(child: &mut Child, limit: Duration) -> Option<ExitStatus> {
     }
 }
 
-/// Read a stream to its end beside the command, lest a full pipe stops it.
+/// Reads a stream to EOF in a background thread, so that a full pipe cannot block the command.
 fn drain<R: Read + Send + 'static>(stream: Option<R>) -> Option<thread::JoinHandle<Vec<u8>>> {
     stream.map(|mut stream| {
         thread::spawn(move || {
@@ -115,13 +117,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn command_that_does_not_end_is_killed_and_named() {
+    fn timed_out_command_is_named_in_error() {
         let failure = run(Command::new("sleep").arg("30"), Duration::from_millis(50)).unwrap_err();
         assert!(failure.to_string().contains("sleep"), "{failure}");
     }
 
     #[test]
-    fn exit_code_and_both_streams_are_kept() {
+    fn exit_code_and_both_streams_are_captured() {
         let output =
             run(Command::new("sh").args(["-c", "echo out; echo err >&2; exit 3"]), Duration::from_secs(5))
                 .unwrap();
@@ -129,6 +131,6 @@ mod tests {
             (output.code, output.stdout.as_str(), output.stderr.as_str()),
             (Some(3), "out\n", "err\n")
         );
-        assert!(must(Command::new("sh").args(["-c", "exit 3"]), Duration::from_secs(5)).is_err());
+        assert!(run_checked(Command::new("sh").args(["-c", "exit 3"]), Duration::from_secs(5)).is_err());
     }
 }

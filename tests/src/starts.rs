@@ -1,5 +1,5 @@
-//! Containers of a service as they are made and started, from the engines' events, at no cost while nothing happens: asking again and
-//! again would take processor time from what is measured.
+//! Tracks the creation and start of a service's containers through engine events. Polling would
+//! take CPU time from the system being measured.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::Shutdown;
@@ -14,10 +14,10 @@ use serde_json::json;
 use crate::http;
 use crate::lab::Host;
 
-/// A line of a stream of events is no longer than this.
+/// Maximum length of a line in the event stream.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
-/// Listens to engines until dropped.
+/// Listens to engine events until dropped.
 #[derive(Debug)]
 pub struct Starts {
     streams: Vec<UnixStream>,
@@ -26,7 +26,7 @@ pub struct Starts {
     started: Receiver<Instant>,
 }
 
-/// Where a stream's events go.
+/// Channels that receive the times of create and start events.
 #[derive(Clone)]
 struct Reports {
     made: Sender<Instant>,
@@ -34,13 +34,13 @@ struct Reports {
 }
 
 impl Starts {
-    /// Listen to these hosts' engines; what started before does not count.
+    /// Subscribes to the events of these hosts' engines. Earlier events are not counted.
     pub fn listen<'a>(hosts: impl IntoIterator<Item = &'a Host>, service: &str) -> Result<Self> {
         let label = format!("com.docker.swarm.service.name={service}");
         let filters =
             json!({"type": ["container"], "event": ["create", "start"], "label": [label]}).to_string();
-        let ((report_made, made), (report_started, started)) = (channel(), channel());
-        let reports = Reports { made: report_made, started: report_started };
+        let ((report_created, made), (report_started, started)) = (channel(), channel());
+        let reports = Reports { made: report_created, started: report_started };
         let mut starts = Self { streams: Vec::new(), threads: Vec::new(), made, started };
         for host in hosts {
             let mut stream = UnixStream::connect(host.engine_socket())?;
@@ -50,7 +50,7 @@ impl Starts {
             let mut status = String::new();
             lines.read_line(&mut status)?;
             if !status.contains(" 200 ") {
-                bail!("the engine of h{} tells no events: {status}", host.number());
+                bail!("failed to stream events from the engine of h{}: {status}", host.number());
             }
             starts.streams.push(stream);
             let reports = reports.clone();
@@ -59,18 +59,18 @@ impl Starts {
         Ok(starts)
     }
 
-    /// Wait until so many were made; when the last of them was.
+    /// Waits for `count` create events and returns the time of the last one.
     ///
     /// # Errors
-    /// They are not within `limit`.
-    pub fn await_made(&self, count: usize, limit: Duration) -> Result<Instant> {
+    /// Returns an error if they do not arrive within `limit`.
+    pub fn await_created(&self, count: usize, limit: Duration) -> Result<Instant> {
         await_count(&self.made, count, limit, "made")
     }
 
-    /// Wait for so many starts; when the last of them was.
+    /// Waits for `count` start events and returns the time of the last one.
     ///
     /// # Errors
-    /// They do not come within `limit`.
+    /// Returns an error if they do not arrive within `limit`.
     pub fn await_count(&self, count: usize, limit: Duration) -> Result<Instant> {
         await_count(&self.started, count, limit, "started")
     }
@@ -101,7 +101,7 @@ impl Drop for Starts {
 fn follow(mut lines: impl BufRead, reports: &Reports) {
     let mut line = String::new();
     while lines.read_line(&mut line).is_ok_and(|read| read > 0 && read <= LINE_BYTES_MAX) {
-        // One event a line; the lines between them are the sizes of chunks.
+        // Each event is on its own line. The other lines are HTTP chunk sizes.
         let report = if line.contains("\"Action\":\"start\"") {
             Some(&reports.started)
         } else if line.contains("\"Action\":\"create\"") {
@@ -121,11 +121,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn starts_are_counted_among_chunks_and_other_events() {
+    fn create_and_start_events_are_counted() {
         let text = "\r\n5a\r\n{\"Action\":\"create\",\"Type\":\"container\"}\n\r\n5a\r\n{\"Action\":\"start\"}\n\r\n5\r\n\
                     {\"Action\":\"die\"}\n\r\n5a\r\n{\"Action\":\"start\",\"Type\":\"container\"}\n\r\n0\r\n\r\n";
-        let ((report_made, made), (report_started, started)) = (channel(), channel());
-        follow(text.as_bytes(), &Reports { made: report_made, started: report_started });
+        let ((report_created, made), (report_started, started)) = (channel(), channel());
+        follow(text.as_bytes(), &Reports { made: report_created, started: report_started });
         assert_eq!((made.iter().count(), started.iter().count()), (1, 2));
     }
 }

@@ -1,4 +1,4 @@
-//! Services of the program `traffic` (`src/bin/traffic.rs`), which serves and asks.
+//! Helpers that run the `traffic` test server and client (`src/bin/traffic`) in a cluster.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,15 +8,15 @@ use anyhow::{Result, ensure};
 use crate::cluster::Cluster;
 use crate::wait;
 
-/// The program of a benchmark, which is beside the benchmark itself.
+/// Returns the path of the `traffic` binary, which must be next to the current executable.
 pub fn program() -> Result<String> {
     let program = std::env::current_exe()?.with_file_name("traffic");
     ensure!(program.exists(), "{} is missing: build shoal-tests", program.display());
     Ok(program.display().to_string())
 }
 
-/// Wait until `program`, run on a host, is answered at `HOST:PORT`.
-pub fn await_answer(
+/// Runs `program` on host `from` until it gets an HTTP response from `at` (`HOST:PORT`).
+pub fn await_response(
     cluster: &Cluster<'_>,
     program: &str,
     from: usize,
@@ -24,19 +24,19 @@ pub fn await_answer(
     limit: Duration,
 ) -> Result<()> {
     let url = format!("http://{at}/");
-    wait::until(&format!("an answer of {at}"), limit, Duration::from_millis(100), || {
+    wait::until(&format!("a response from {at}"), limit, Duration::from_millis(100), || {
         let output = cluster.lab.host(from).inside().run(&[program, "load", &url, "requests=1"])?;
         wait::seen(output.contains("\"lost\":0"), || output)
     })
     .map(drop)
 }
 
-/// Create a service on h1 whose tasks run `program` with this verb, on port 80. It is linked with the machine's own libraries,
-/// so each task gets those, too.
+/// Creates a service through h1 whose tasks run `subcommand` of `program` on port 80. The
+/// binary is dynamically linked, so the machine's libraries are mounted too.
 pub fn create(
     cluster: &Cluster<'_>,
     program: &str,
-    verb: &str,
+    subcommand: &str,
     (name, replicas): (&str, usize),
     flags: &[&str],
 ) -> Result<()> {
@@ -46,11 +46,11 @@ pub fn create(
     args.extend(["--replicas", &replicas]);
     mounts.iter().for_each(|mount| args.extend(["--mount", mount]));
     args.extend(flags);
-    args.extend(["busybox:latest", "/traffic", verb, "80"]);
+    args.extend(["busybox:latest", "/traffic", subcommand, "80"]);
     cluster.docker(1, &args).map(drop)
 }
 
-/// Run a container that is no task, with the same program in it.
+/// Starts a standalone container that runs `program` as a server on port 80. Returns its ID.
 pub fn run(
     cluster: &Cluster<'_>,
     program: &str,
@@ -69,8 +69,8 @@ fn mounts(program: &str) -> Vec<String> {
     let bind = |source: &str, destination: &str| {
         format!("type=bind,source={source},destination={destination},readonly")
     };
-    let folders = ["/lib", "/lib64", "/usr/lib"].into_iter().filter(|folder| Path::new(folder).exists());
+    let dirs = ["/lib", "/lib64", "/usr/lib"].into_iter().filter(|dir| Path::new(dir).exists());
     let mut mounts = vec![bind(program, "/traffic")];
-    mounts.extend(folders.map(|folder| bind(folder, folder)));
+    mounts.extend(dirs.map(|dir| bind(dir, dir)));
     mounts
 }

@@ -1,34 +1,35 @@
-//! Waiting for something to become true, never for ever.
+//! Polling with a timeout.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// Ask until there is an answer; the time it took comes with it.
+/// Calls `attempt` repeatedly until it succeeds. Returns its value and the elapsed time.
 ///
 /// # Errors
-/// No answer within `limit`: the message names what was waited for and the last thing seen instead.
+/// After `limit`, returns an error that includes `what` and the last failure.
 pub fn until<T>(
     what: &str,
     limit: Duration,
     every: Duration,
-    mut ask: impl FnMut() -> Result<T>,
+    mut attempt: impl FnMut() -> Result<T>,
 ) -> Result<(T, Duration)> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
-        let seen = match ask() {
-            Ok(answer) => return Ok((answer, begun.elapsed())),
+        let seen = match attempt() {
+            Ok(result) => return Ok((result, started.elapsed())),
             Err(seen) => seen,
         };
-        if begun.elapsed() >= limit {
+        if started.elapsed() >= limit {
             bail!("waited {limit:?} for {what}; last seen: {seen:#}");
         }
         thread::sleep(every);
     }
 }
 
-/// An `Ok` where `condition` holds, else an error with what was seen; for [`until`].
+/// Returns `Ok` if `condition` holds, or else an error with the message from `what`. For use with
+/// [`until`].
 pub fn seen(condition: bool, what: impl FnOnce() -> String) -> Result<()> {
     if condition {
         return Ok(());
@@ -41,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_ends_with_the_last_thing_seen() {
+    fn timeout_error_includes_last_failure() {
         let mut asked = 0;
         let failure =
             until("the moon", Duration::from_millis(20), Duration::from_millis(5), || -> Result<()> {
@@ -54,14 +55,14 @@ mod tests {
     }
 
     #[test]
-    fn answer_ends_the_wait() {
+    fn wait_ends_on_first_success() {
         let mut asked = 0;
-        let (answer, _) = until("three", Duration::from_secs(5), Duration::from_millis(1), || {
+        let (result, _) = until("three", Duration::from_secs(5), Duration::from_millis(1), || {
             asked += 1;
             seen(asked == 3, || format!("{asked}"))?;
             Ok(asked)
         })
         .unwrap();
-        assert_eq!(answer, 3);
+        assert_eq!(result, 3);
     }
 }

@@ -1,23 +1,49 @@
-//! Refuses every dependency between Shoal's packages that the architecture does not name, and everything in the core
-//! that could do IO, keep time or run threads.
+//! Enforces the architecture: only the listed dependencies may exist between Shoal's packages, and
+//! the core must not depend on crates that do IO, read clocks or run threads. The largest
+//! modules must also be free of import cycles.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, TargetKind};
 
-/// Which package may depend on which; ARCHITECTURE.md says why.
-const ARROWS: [(&str, &[&str]); 8] = [
+/// Allowed dependencies of each package. See ARCHITECTURE.md for the reasons.
+const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("shoal-core", &[]),
     ("shoal-wire", &["shoal-core"]),
     ("shoal-net", &["shoal-wire", "shoal-core"]),
-    ("shoal-actors", &["shoal-net", "shoal-wire", "shoal-core"]),
+    ("shoal-raft", &["shoal-net", "shoal-wire", "shoal-core"]),
+    ("shoal-actors", &["shoal-raft", "shoal-net", "shoal-wire", "shoal-core"]),
     ("shoal-runtime-docker", &["shoal-core"]),
     ("shoal-runtime-process", &["shoal-core"]),
-    ("shoal-sim", &["shoal-actors", "shoal-net", "shoal-wire", "shoal-core"]),
+    ("shoal-sim", &["shoal-actors", "shoal-raft", "shoal-net", "shoal-wire", "shoal-core"]),
+    ("shoal-api-types", &[]),
+    ("shoal-config", &["shoal-core"]),
+    ("shoal-cli", &["shoal-api-types", "shoal-config", "shoal-core"]),
+    // Only the API's tests use the CLI.
+    (
+        "shoal-api",
+        &[
+            "shoal-api-types",
+            "shoal-actors",
+            "shoal-net",
+            "shoal-wire",
+            "shoal-core",
+            "shoal-runtime-docker",
+            "shoal-cli",
+        ],
+    ),
+    ("shoal-dashboard", &["shoal-api", "shoal-api-types", "shoal-actors", "shoal-net", "shoal-core"]),
     (
         "shoal",
         &[
+            "shoal-api",
+            "shoal-api-types",
+            "shoal-cli",
+            "shoal-config",
+            "shoal-dashboard",
             "shoal-actors",
+            "shoal-raft",
             "shoal-net",
             "shoal-wire",
             "shoal-core",
@@ -28,12 +54,12 @@ const ARROWS: [(&str, &[&str]); 8] = [
 ];
 
 /// The package of the end-to-end tests may depend on any other.
-const ANYTHING: &str = "shoal-tests";
+const UNRESTRICTED_PACKAGE: &str = "shoal-tests";
 
-/// What the core may use of the world, for its library. Whatever is added must be free of IO, time and threads.
-const CORE_MAY_USE: [&str; 7] = ["croner", "imbl", "ipnet", "jiff", "rand", "serde", "thiserror"];
+/// Allowed external dependencies of the core. Additions must not do IO, read clocks or run threads.
+const CORE_MAY_USE: [&str; 8] = ["croner", "imbl", "ipnet", "jiff", "rand", "serde", "strsim", "thiserror"];
 
-/// What the core must not reach even through others.
+/// Crates that the core must not depend on, even transitively.
 const CORE_MUST_NOT_REACH: [&str; 12] = [
     "actix",
     "actix-rt",
@@ -49,16 +75,24 @@ const CORE_MUST_NOT_REACH: [&str; 12] = [
     "tokio",
 ];
 
-/// Packages and what each depends on.
+/// Directories whose files must not import each other in a cycle, with their module paths.
+const ACYCLIC: [(&str, &str); 3] = [
+    ("actors/core/src/orchestrator", "crate::orchestrator"),
+    ("actors/raft/src", "crate"),
+    ("actors/src/node", "crate::node"),
+];
+
+/// Direct dependencies by package or module name.
 type Graph = BTreeMap<String, BTreeSet<String>>;
 
-/// Every arrow between packages of the graph that is not named.
-fn unnamed_arrows(graph: &Graph) -> Vec<String> {
-    let named: BTreeMap<&str, &[&str]> = ARROWS.into_iter().collect();
+/// Returns a message for each package, or dependency between packages, that `ALLOWED_DEPENDENCIES`
+/// does not list.
+fn unlisted_dependencies(graph: &Graph) -> Vec<String> {
+    let named: BTreeMap<&str, &[&str]> = ALLOWED_DEPENDENCIES.iter().copied().collect();
     let mut found = Vec::new();
-    for (package, dependencies) in graph.iter().filter(|(package, _)| *package != ANYTHING) {
+    for (package, dependencies) in graph.iter().filter(|(package, _)| *package != UNRESTRICTED_PACKAGE) {
         let Some(may) = named.get(package.as_str()) else {
-            found.push(format!("{package} is a package that the architecture does not name"));
+            found.push(format!("package {package} is not listed in the architecture"));
             continue;
         };
         for dependency in dependencies.iter().filter(|d| graph.contains_key(*d) && !may.contains(&d.as_str()))
@@ -69,7 +103,7 @@ fn unnamed_arrows(graph: &Graph) -> Vec<String> {
     found
 }
 
-/// Everything that is reached from a package.
+/// Returns the transitive dependencies of `from`.
 fn reached(graph: &Graph, from: &str) -> BTreeSet<String> {
     let mut seen = BTreeSet::new();
     let mut open = vec![from.to_owned()];
@@ -85,19 +119,21 @@ fn reached(graph: &Graph, from: &str) -> BTreeSet<String> {
 
 fn metadata() -> Metadata {
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
-    // The lock file alone decides; what other platforms need is not looked for, as nobody has it here.
+    // Use only the lock file, and skip dependencies of other platforms, which are not downloaded.
     let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
     let options = ["--locked".to_owned(), "--filter-platform".to_owned(), platform];
     MetadataCommand::new().manifest_path(manifest).other_options(options).exec().expect("cargo metadata")
 }
 
-/// The workspace as declared; dependencies for tests and builds count too.
+/// Returns the declared dependencies of the workspace packages, including dev and build
+/// dependencies.
 fn workspace(metadata: &Metadata) -> Graph {
     let packages = metadata.workspace_packages().into_iter();
     packages.map(|p| (p.name.to_string(), p.dependencies.iter().map(|d| d.name.clone()).collect())).collect()
 }
 
-/// What is linked into libraries, as resolved: no macros, which run in the compiler, and nothing for tests.
+/// Returns the resolved graph of linked dependencies, excluding proc macros and dev and build
+/// dependencies.
 fn linked(metadata: &Metadata) -> Graph {
     let is_macro =
         |p: &cargo_metadata::Package| p.targets.iter().any(|t| t.kind.contains(&TargetKind::ProcMacro));
@@ -119,21 +155,21 @@ fn linked(metadata: &Metadata) -> Graph {
 }
 
 #[test]
-fn only_the_named_arrows_are_there() {
-    let found = unnamed_arrows(&workspace(&metadata()));
-    assert!(found.is_empty(), "dependencies that ARCHITECTURE.md does not name: {found:#?}");
+fn workspace_has_only_allowed_dependencies() {
+    let found = unlisted_dependencies(&workspace(&metadata()));
+    assert!(found.is_empty(), "dependencies that ARCHITECTURE.md does not allow: {found:#?}");
 }
 
 #[test]
-fn every_named_package_is_there() {
+fn all_listed_packages_exist() {
     let workspace = workspace(&metadata());
-    for (package, _) in ARROWS {
-        assert!(workspace.contains_key(package), "{package} is named and does not exist");
+    for &(package, _) in ALLOWED_DEPENDENCIES {
+        assert!(workspace.contains_key(package), "{package} is listed but does not exist");
     }
 }
 
 #[test]
-fn the_core_uses_nothing_that_could_do_io_or_keep_time() {
+fn core_has_no_io_or_clock_dependencies() {
     let metadata = metadata();
     let core = metadata.workspace_packages().into_iter().find(|p| p.name == "shoal-core").expect("core");
     for dependency in core.dependencies.iter().filter(|d| d.kind != DependencyKind::Development) {
@@ -141,25 +177,26 @@ fn the_core_uses_nothing_that_could_do_io_or_keep_time() {
         assert!(CORE_MAY_USE.contains(&name), "shoal-core depends on {name}: decisions must stay pure");
     }
     let reached = reached(&linked(&metadata), "shoal-core");
-    assert!(reached.contains("imbl"), "the graph of linked packages lacks what is surely there");
+    assert!(reached.contains("imbl"), "the dependency graph lacks a known dependency");
     for forbidden in CORE_MUST_NOT_REACH {
-        assert!(!reached.contains(forbidden), "shoal-core reaches {forbidden}");
+        assert!(!reached.contains(forbidden), "shoal-core depends transitively on {forbidden}");
     }
 }
 
 fn forged(package: &str, dependency: &str) -> Vec<String> {
     let mut graph = workspace(&metadata());
     graph.entry(package.to_owned()).or_default().insert(dependency.to_owned());
-    unnamed_arrows(&graph)
+    unlisted_dependencies(&graph)
 }
 
 #[test]
-fn a_forged_arrow_is_refused_by_name() {
+fn forbidden_dependency_is_reported_by_name() {
     for (package, dependency) in [
         ("shoal-core", "shoal-wire"),
         ("shoal-wire", "shoal-net"),
         ("shoal-runtime-docker", "shoal-net"),
         ("shoal-actors", "shoal-runtime-docker"),
+        ("shoal-api", "shoal-dashboard"),
         ("shoal", "shoal-sim"),
         ("shoal-sim", "shoal"),
     ] {
@@ -168,13 +205,13 @@ fn a_forged_arrow_is_refused_by_name() {
 }
 
 #[test]
-fn an_unnamed_package_is_refused() {
-    let expected = "shoal-extra is a package that the architecture does not name";
+fn unlisted_package_is_reported() {
+    let expected = "package shoal-extra is not listed in the architecture";
     assert_eq!(forged("shoal-extra", "serde"), [expected]);
 }
 
 #[test]
-fn what_is_reached_through_others_counts() {
+fn transitive_dependencies_are_found() {
     let graph = Graph::from([
         ("a".into(), BTreeSet::from(["b".into()])),
         ("b".into(), BTreeSet::from(["tokio".into(), "a".into()])),
@@ -182,9 +219,108 @@ fn what_is_reached_through_others_counts() {
     assert!(reached(&graph, "a").contains("tokio"));
 }
 
-/// All Rust sources of the workspace, as one text.
-fn sources(folder: &std::path::Path) -> String {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+/// Returns the source of each module under `directory` by module path, excluding test modules.
+fn modules(directory: &Path, module: &str) -> BTreeMap<String, String> {
+    let mut found = BTreeMap::new();
+    for entry in std::fs::read_dir(directory).expect("source directory") {
+        let path = entry.expect("directory entry").path();
+        let read = || std::fs::read_to_string(&path).expect("source file");
+        match path.file_stem().and_then(|stem| stem.to_str()).expect("file name") {
+            "tests" => {}
+            "mod" | "lib" => found.extend([(module.to_owned(), read())]),
+            name if path.is_dir() => found.extend(modules(&path, &format!("{module}::{name}"))),
+            name => found.extend([(format!("{module}::{name}"), read())]),
+        }
+    }
+    found
+}
+
+/// Returns the qualified paths in `source` outside comments and tests, with `use` groups expanded.
+fn qualified_paths(source: &str) -> Vec<String> {
+    let lines = source.lines().take_while(|line| *line != "mod tests {");
+    let code = lines.flat_map(|line| line.split("//").next().unwrap_or(line).chars().chain([' ']));
+    let (mut found, mut groups, mut word) = (Vec::new(), Vec::<String>::new(), String::new());
+    for c in code {
+        if c.is_alphanumeric() || c == '_' || c == ':' {
+            word.push(c);
+            continue;
+        }
+        let path = format!("{}{word}", groups.last().map_or("", String::as_str));
+        if c == '{' && word.ends_with("::") {
+            groups.push(path);
+        } else if !word.is_empty() && path.contains("::") {
+            found.push(path);
+        }
+        if c == '}' {
+            groups.pop();
+        }
+        word.clear();
+    }
+    found
+}
+
+/// Returns the imports that are part of a cycle. A re-export counts as an import, so a path through
+/// it cannot hide a cycle.
+fn cyclic_imports(modules: &BTreeMap<String, String>) -> Vec<String> {
+    let resolve = |from: &str, path: &str| {
+        let mut module = from.to_owned();
+        for segment in path.split("::") {
+            match segment {
+                "self" => {}
+                "crate" => module = segment.to_owned(),
+                "super" => module.truncate(module.rfind("::").unwrap_or(0)),
+                _ if modules.contains_key(&format!("{module}::{segment}")) => {
+                    module += &format!("::{segment}")
+                }
+                _ => break,
+            }
+        }
+        module
+    };
+    let mut graph = Graph::new();
+    for (from, source) in modules {
+        let imports = qualified_paths(source).into_iter().map(|path| resolve(from, &path));
+        graph.insert(from.clone(), imports.filter(|to| to != from).collect());
+    }
+    let edges = graph.iter().flat_map(|(from, imports)| imports.iter().map(move |to| (from, to)));
+    let cyclic = edges.filter(|(from, to)| reached(&graph, to).contains(*from));
+    cyclic.map(|(from, to)| format!("{from} -> {to}")).collect()
+}
+
+#[test]
+fn listed_directories_have_no_import_cycles() {
+    for (directory, module) in ACYCLIC {
+        let modules = modules(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(directory), module);
+        assert!(modules.len() > 10, "too few modules in {directory}");
+        let found = cyclic_imports(&modules);
+        assert!(found.is_empty(), "import cycle in {directory}: {found:#?}");
+    }
+}
+
+#[test]
+fn import_cycle_is_reported() {
+    let cycles = |source: &str| {
+        let modules = [
+            ("crate", "mod a; mod b; mod c; pub use a::A;"),
+            ("crate::a", "use super::{b::{B, new}, c};"),
+            ("crate::b", source),
+            ("crate::c", ""),
+        ];
+        cyclic_imports(&modules.map(|(module, source)| (module.to_owned(), source.to_owned())).into())
+    };
+    for source in ["use crate::a::A;", "use super::{c, a};", "use super::a::*;", "fn f() { super::a::f() }"] {
+        assert_eq!(cycles(source), ["crate::a -> crate::b", "crate::b -> crate::a"], "{source}");
+    }
+    assert_eq!(cycles("use crate::A;"), ["crate -> crate::a", "crate::a -> crate::b", "crate::b -> crate"]);
+    for source in ["use super::c;", "use other::a::A;", "// crate::a::A", "mod tests {\nuse crate::a::A;\n}"]
+    {
+        assert!(cycles(source).is_empty(), "{source}");
+    }
+}
+
+/// Returns the concatenated content of all Rust files under `dir`.
+fn sources(dir: &Path) -> String {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let is_ours = |path: &std::path::PathBuf| !path.ends_with("target") && !path.ends_with(".git");
     let texts = entries.filter(is_ours).map(|path| match path.extension() {
         _ if path.is_dir() => sources(&path),
@@ -195,9 +331,9 @@ fn sources(folder: &std::path::Path) -> String {
 }
 
 #[test]
-fn each_row_of_what_a_worker_can_do_has_its_tests() {
-    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let page = std::fs::read_to_string(root.join("docs/security.md")).unwrap();
+fn threat_model_cites_only_existing_tests() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let page = std::fs::read_to_string(root.join("docs/internals/threat-model.md")).unwrap();
     let table = page.split_once("| It can | It cannot | Tests |").unwrap().1.split_once("\n\n").unwrap().0;
     let (rows, sources) = (table.trim().lines().skip(1), sources(root));
     let mut count = 0;
@@ -205,11 +341,11 @@ fn each_row_of_what_a_worker_can_do_has_its_tests() {
         let tests = row.trim_end_matches(" |").rsplit_once(" | ").unwrap().1;
         let names: Vec<_> = tests.split(", ").map(|name| name.trim_matches('`')).collect();
         for name in names {
-            // A function, or a scenario on real hosts.
+            // The name must be a test function or an end-to-end scenario.
             let is_test = [format!("fn {name}("), format!("ours(\"{name}\",")]
                 .iter()
                 .any(|text| sources.contains(text));
-            assert!(is_test, "{name} is no test: {row}");
+            assert!(is_test, "{name} is not a test: {row}");
         }
         count += 1;
     }

@@ -1,11 +1,12 @@
-//! The gate's last word: it succeeds if, and only if, nothing failed.
+//! Tests `.ci/summary`, the last CI step, which must succeed exactly when nothing failed.
 
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
 
-/// What `.ci/summary` says of these steps, each with its log, and whether it succeeds.
+/// Runs `.ci/summary` on steps given as (status, name, log). Returns whether it succeeded and its
+/// output.
 fn summary(steps: &[(&str, &str, &str)]) -> Result<(bool, String)> {
     let logs = tempfile::tempdir()?;
     let mut lines = String::new();
@@ -19,36 +20,54 @@ fn summary(steps: &[(&str, &str, &str)]) -> Result<(bool, String)> {
     Ok((output.status.success(), String::from_utf8(output.stdout)?))
 }
 
-const PASSED: &str = "test a ... ok <1.500s>\ntest b ... ignored, a lab of real hosts\n\
+const PASSED: &str = "test a ... ok <1.500s>\ntest b ... ignored, end-to-end scenario\n\
     test result: ok. 1 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out\n";
 const SCENARIOS: &str =
     "test b ... ok (2.00 s)\ntest result: ok. 1 passed; 0 failed; 0 ignored; 0 measured\n";
 
 #[test]
-fn succeeds_where_nothing_failed() {
-    let (succeeds, says) =
+fn summary_succeeds_when_all_steps_pass() {
+    let (succeeds, summary_text) =
         summary(&[("ok", "format", ""), ("ok", "tests", PASSED), ("ok", "real-hosts", SCENARIOS)]).unwrap();
-    assert!(succeeds, "{says}");
-    assert!(says.ends_with("\n2 passed, 0 failed, 0 skipped\n"), "{says}");
-    assert!(says.contains("      2.0 s  b\n      1.5 s  a\n"), "{says}");
+    assert!(succeeds, "{summary_text}");
+    assert!(summary_text.ends_with("\n2 passed, 0 failed, 0 skipped\n"), "{summary_text}");
+    assert!(summary_text.contains("      2.0 s  b\n      1.5 s  a\n"), "{summary_text}");
 }
 
 #[test]
-fn fails_where_a_test_failed_and_says_why() {
+fn summary_counts_doctests_and_does_not_skip_long_simulations() {
+    let tests = "test a ... ignored, long simulation\n\
+        test result: ok. 0 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out\n\
+        test src/lib.rs - (line 3) ... ok\ntest src/lib.rs - Store (line 9) - compile ... ok\n\
+        test result: ok. 2 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out\n";
+    let simulations = "test a ... ok <9.000s>\ntest result: ok. 1 passed; 0 failed; 0 ignored; 0 measured\n";
+    let (succeeds, output) =
+        summary(&[("ok", "tests", tests), ("ok", "simulator-tests", simulations)]).unwrap();
+    assert!(succeeds, "{output}");
+    assert!(output.ends_with("skipped:\nfailures:\n\n3 passed, 0 failed, 0 skipped\n"), "{output}");
+}
+
+#[test]
+fn summary_fails_and_shows_failed_test_output() {
     let log = "test a ... FAILED <0.100s>\n\nfailures:\n\n---- a stdout ----\nthe reason\n\n\
         test result: FAILED. 0 passed; 1 failed; 0 ignored; 0 measured; 0 filtered out\n";
-    let (succeeds, says) = summary(&[("FAILED", "tests", log), ("ok", "real-hosts", SCENARIOS)]).unwrap();
-    assert!(!succeeds, "{says}");
-    assert!(says.contains("  the reason\n") && says.ends_with("\n1 passed, 1 failed, 0 skipped\n"), "{says}");
+    let (succeeds, summary_text) =
+        summary(&[("FAILED", "tests", log), ("ok", "real-hosts", SCENARIOS)]).unwrap();
+    assert!(!succeeds, "{summary_text}");
+    assert!(
+        summary_text.contains("  the reason\n")
+            && summary_text.ends_with("\n1 passed, 1 failed, 0 skipped\n"),
+        "{summary_text}"
+    );
 }
 
 #[test]
-fn fails_where_a_step_broke_off_or_nothing_ran() {
-    let (succeeds, says) =
+fn summary_fails_on_failed_step_or_no_tests() {
+    let (succeeds, summary_text) =
         summary(&[("ok", "tests", PASSED), ("FAILED", "format", "Diff in main.rs\n")]).unwrap();
-    assert!(!succeeds, "{says}");
-    assert!(says.ends_with("\n1 passed, 1 failed, 0 skipped\n"), "{says}");
+    assert!(!succeeds, "{summary_text}");
+    assert!(summary_text.ends_with("\n1 passed, 1 failed, 0 skipped\n"), "{summary_text}");
 
-    let (succeeds, says) = summary(&[("ok", "format", "")]).unwrap();
-    assert!(!succeeds, "{says}");
+    let (succeeds, summary_text) = summary(&[("ok", "format", "")]).unwrap();
+    assert!(!succeeds, "{summary_text}");
 }

@@ -1,4 +1,5 @@
-//! How quickly traffic leaves a dead node, and how quickly a failed engine is reported.
+//! Benchmarks of how quickly traffic is routed away from a dead node and how quickly a failed
+//! engine is reported.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -6,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
 
-use super::figures::{PATIENCE as TIMEOUT, SETTLE, Settings};
+use super::definitions::{SETTLE, Settings, WAIT_TIMEOUT as TIMEOUT};
 use super::table::{Row, spread};
 use crate::cluster::{Cluster, POLL, Peer};
 use crate::http::Api;
@@ -15,12 +16,12 @@ use crate::routing::WebClient;
 use crate::wait;
 
 const HOSTS: usize = 5;
-/// Longer than the target for reporting a hung engine.
+/// Duration of the busy-engine benchmark. It exceeds the 30 s target for reporting a hung engine.
 const BUSY_FOR: Duration = Duration::from_secs(32);
 const BUSY_CLIENTS: usize = 16;
 
 pub(super) fn reroute(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
-    let mut rows = [("worker cut off", "≤ 1 s"), ("2 of 3 managers cut off (no leader)", "≤ 3 s")].map(
+    let mut rows = [("worker isolated", "≤ 1 s"), ("2 of 3 managers isolated (no leader)", "≤ 3 s")].map(
         |(fault, target)| {
             ["DNS", "the virtual IP", "the published port"]
                 .map(|access| Row::new(&format!("{fault} → removed from {access}"), target))
@@ -40,25 +41,25 @@ pub(super) fn reroute(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
     Ok(rows.concat())
 }
 
-/// The times of each run, with and without a leader.
+/// Measures the rerouting times of each run. Returns the results with a leader and without one.
 fn sample_rerouting(lab: &mut Lab, peer: Peer, runs: usize) -> Result<[Vec<Vec<Duration>>; 2]> {
     let cluster = Cluster::form(lab, peer, 3, HOSTS - 3)?;
     let client = WebClient::deploy(&cluster, HOSTS)?;
     let measure = |victims: &dyn Fn(usize) -> Vec<usize>| {
-        cluster.lab.mend()?;
+        cluster.lab.heal_all()?;
         cluster.await_ready(1, HOSTS)?;
         client.await_backends(cluster.lab, HOSTS - 1)?;
         thread::sleep(SETTLE);
         let victims = victims(cluster.leader(1)?);
         let survivors: Vec<_> = (1..=HOSTS).filter(|host| !victims.contains(host)).collect();
-        // Isolates each victim: two managers together would still have a quorum.
+        // Isolate each victim separately, because two connected managers would still have a quorum.
         cluster.lab.split(&victims.chunks(1).chain([&survivors[..]]).collect::<Vec<_>>())?;
         client.reroute_times(cluster.lab, survivors.len() - 1, TIMEOUT)
     };
     let (mut with_leader, mut without_leader) = (Vec::new(), Vec::new());
     for run in 0..runs {
         with_leader.push(measure(&|_| vec![4])?);
-        // Alternates between losing the leader and leaving it without a quorum.
+        // Alternate between cutting off the leader and leaving it without a quorum.
         let survivor = |leader: usize| if run % 2 == 0 { leader % 3 + 1 } else { leader };
         without_leader.push(measure(&|leader| (1..=3).filter(|host| *host != survivor(leader)).collect())?);
     }
@@ -77,14 +78,14 @@ pub(super) fn engine(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
             cluster.await_ready(1, 3)?;
             thread::sleep(SETTLE);
             // Both faults overlap, on different workers, to keep the run short.
-            let begun = Instant::now();
+            let started = Instant::now();
             cluster.lab.kill_engine(DEAD)?;
             cluster.lab.host(HUNG).hang_engine(true)?;
             let mut reported = [None; 2];
             let times = wait::until("both engine failures to be reported", TIMEOUT, POLL, || {
                 for (time, host) in reported.iter_mut().zip([DEAD, HUNG]) {
                     if time.is_none() && cluster.node(1, host)?.state != "ready" {
-                        *time = Some(begun.elapsed());
+                        *time = Some(started.elapsed());
                     }
                 }
                 reported[0].zip(reported[1]).with_context(|| format!("{peer:?}: dead, hung: {reported:?}"))
@@ -102,7 +103,7 @@ pub(super) fn engine(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
     Ok(vec![dead, hung])
 }
 
-/// Runs once, regardless of `--runs`.
+/// Checks whether a busy engine is wrongly reported as failed. Runs once, regardless of `--runs`.
 pub(super) fn engine_busy(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
     let title =
         format!("engine busy with {BUSY_CLIENTS} clients for {} s → node not ready", BUSY_FOR.as_secs());
@@ -127,7 +128,7 @@ pub(super) fn engine_busy(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>>
     Ok(vec![row])
 }
 
-/// Starts and removes containers until `end`. Returns their number.
+/// Starts and removes containers until `end`. Returns the number of containers started.
 fn churn(api: &Api, end: Instant) -> Result<usize> {
     let mut count = 0;
     while Instant::now() < end {

@@ -1,9 +1,9 @@
-//! What the benchmark takes: figures of Shoal beside those of the peer, from the same lab in the same run.
+//! Benchmarks that compare Shoal with Docker Swarm in the same lab and the same run.
 
+mod definitions;
 mod failures;
-mod figures;
 mod table;
 mod tools;
 
-pub use self::figures::{FAILURES, FIGURES, Figure, Settings};
+pub use self::definitions::{BENCHMARKS, FAILURES, Metric, Settings};
 pub use self::table::{Row, Table, spread};

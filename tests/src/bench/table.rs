@@ -1,31 +1,31 @@
-//! The benchmark's answer: one line a figure.
+//! Table of benchmark results, with one row per measurement.
 
 use std::time::Duration;
 
 use crate::cluster::Peer;
 use crate::stats::{percentile, seconds};
 
-/// One figure of all who were measured.
+/// Results of one measurement for each system.
 #[derive(Debug, Clone)]
 pub struct Row {
-    pub figure: String,
-    /// Shoal's; none if it was not run.
+    pub metric: String,
+    /// Shoal's result, or `None` if it was not measured.
     pub shoal: Option<String>,
-    /// The peer's.
+    /// Docker Swarm's result, or `None` if it was not measured.
     pub swarm: Option<String>,
-    /// Without any orchestrator, where that is worth comparing.
+    /// Baseline without an orchestrator, where applicable.
     pub bare: Option<String>,
-    /// The value that Shoal aims at.
+    /// Shoal's performance target.
     pub target: String,
 }
 
 impl Row {
-    /// One that was not taken yet.
-    pub fn new(figure: &str, target: &str) -> Self {
-        Self { figure: figure.to_owned(), shoal: None, swarm: None, bare: None, target: target.to_owned() }
+    /// Creates a row without results.
+    pub fn new(metric: &str, target: &str) -> Self {
+        Self { metric: metric.to_owned(), shoal: None, swarm: None, bare: None, target: target.to_owned() }
     }
 
-    /// Where this peer's figure goes.
+    /// Returns the result cell for `peer`.
     pub fn of(&mut self, peer: Peer) -> &mut Option<String> {
         match peer {
             Peer::Shoal => &mut self.shoal,
@@ -36,19 +36,19 @@ impl Row {
 
 #[derive(Debug, Default)]
 pub struct Table {
-    /// In the order in which they were taken.
+    /// Rows in the order of measurement.
     pub rows: Vec<Row>,
 }
 
 impl Table {
     pub fn markdown(&self) -> String {
         let mut text =
-            "| Figure | Shoal | Docker Swarm | Bare engines | Target |\n|---|---|---|---|---|\n".to_owned();
+            "| Metric | Shoal | Docker Swarm | Bare engines | Target |\n|---|---|---|---|---|\n".to_owned();
         for row in &self.rows {
             let cell = |value: &Option<String>| value.clone().unwrap_or_else(|| "–".to_owned());
             text += &format!(
                 "| {} | {} | {} | {} | {} |\n",
-                row.figure,
+                row.metric,
                 cell(&row.shoal),
                 cell(&row.swarm),
                 cell(&row.bare),
@@ -59,7 +59,7 @@ impl Table {
     }
 }
 
-/// Several times as their middle, their worst and their number.
+/// Formats durations as p50, p99 and run count. A single duration is printed as is.
 pub fn spread(times: &[Duration]) -> String {
     let at = |percent| percentile(times, percent).map_or_else(|| "–".to_owned(), seconds);
     match times {
@@ -68,7 +68,7 @@ pub fn spread(times: &[Duration]) -> String {
     }
 }
 
-/// The middle of the ratios round by round: what slows a whole round down leaves it alone.
+/// Returns the median of the per-round ratios, which is unaffected by a slowdown of a whole round.
 pub(super) fn ratio(times: &[Duration], others: &[Duration]) -> Option<f64> {
     let mut ratios: Vec<f64> =
         times.iter().zip(others).map(|(time, other)| time.as_secs_f64() / other.as_secs_f64()).collect();
@@ -81,16 +81,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ratio_is_taken_round_by_round() {
+    fn ratio_is_computed_per_round() {
         let seconds = |times: [u64; 3]| times.map(Duration::from_secs);
         assert_eq!(ratio(&seconds([10, 2, 3]), &seconds([20, 2, 3])), Some(1.0));
         assert_eq!(ratio(&[], &[]), None);
     }
 
     #[test]
-    fn figure_that_was_not_taken_is_a_dash() {
+    fn missing_result_is_shown_as_dash() {
         let row = Row {
-            figure: "join".to_owned(),
+            metric: "join".to_owned(),
             shoal: None,
             swarm: Some(spread(&[Duration::from_millis(140), Duration::from_millis(160)])),
             bare: None,

@@ -1,4 +1,4 @@
-//! What people's tools wait for: stacks, long lists, commands in containers, logs.
+//! Benchmarks of client-facing operations: stack deploys, large listings, exec, logs and events.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 
-use super::figures::{PATIENCE, SERVICE, Settings, times};
+use super::definitions::{SERVICE, Settings, WAIT_TIMEOUT, times};
 use super::table::{Row, spread};
 use crate::cluster::Cluster;
 use crate::http;
 use crate::lab::Lab;
 
-/// A stack of sleeping services, deployed and deployed again as it is, through `docker`.
+/// Measures `docker stack deploy` for a new stack and for an unchanged redeploy.
 pub(super) fn stack(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
     const SERVICES: usize = 20;
     let mut accepted = Row::new("docker stack deploy of 20 services → accepted", "≤ 0.5 s");
-    let mut again = Row::new("the same file again", "≤ 0.3 s");
+    let mut again = Row::new("redeploy of the unchanged file", "≤ 0.3 s");
     let file = lab.dir().join("twenty.yml");
     let one =
         |n: usize| format!("  s{n}: {{image: 'busybox:latest', command: sleep 1d, stop_grace_period: 1s}}\n");
@@ -30,17 +30,17 @@ pub(super) fn stack(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
         for run in 0..settings.runs {
             let stack = format!("run{run}");
             let deploy = || {
-                let begun = Instant::now();
+                let started = Instant::now();
                 cluster.docker(1, &["stack", "deploy", "--compose-file", &file, &stack])?;
-                anyhow::Ok(begun.elapsed())
+                anyhow::Ok(started.elapsed())
             };
             first.push(deploy()?);
-            cluster.await_running(&format!("{stack}_s{}", SERVICES - 1), 1, &[], PATIENCE)?;
+            cluster.await_running(&format!("{stack}_s{}", SERVICES - 1), 1, &[], WAIT_TIMEOUT)?;
             second.push(deploy()?);
-            // The peer refuses to remove a network whose tasks still stop.
+            // Ignore failures: Swarm cannot remove a network while its tasks are stopping.
             cluster.try_docker(1, &["stack", "rm", &stack])?;
             for service in 0..SERVICES {
-                cluster.await_running(&format!("{stack}_s{service}"), 0, &[], PATIENCE)?;
+                cluster.await_running(&format!("{stack}_s{service}"), 0, &[], WAIT_TIMEOUT)?;
             }
         }
         *accepted.of(peer) = Some(spread(&first));
@@ -50,16 +50,15 @@ pub(super) fn stack(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
     Ok(vec![accepted, again])
 }
 
-/// Lists of many services, whose tasks wait for a node that is not there.
+/// Measures listing many services and tasks. An unsatisfiable constraint keeps the tasks pending.
 pub(super) fn lists(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
     const SERVICES: usize = 1_000;
     const REPLICAS: usize = 10;
     let mut rows = Vec::new();
-    for (figure, path) in [
-        ("services of 1,000 listed, with 10,000 tasks", "/services?status=true"),
-        ("10,000 tasks listed", "/tasks"),
-    ] {
-        rows.push(times(lab, settings, figure, "≤ 50 ms", |lab, peer| {
+    for (metric, path) in
+        [("list 1,000 services with 10,000 tasks", "/services?status=true"), ("list 10,000 tasks", "/tasks")]
+    {
+        rows.push(times(lab, settings, metric, "≤ 50 ms", |lab, peer| {
             let cluster = Cluster::form(lab, peer, 3, 0)?;
             let api = cluster.api(1);
             for number in 0..SERVICES {
@@ -69,33 +68,34 @@ pub(super) fn lists(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
                 let spec = json!({"Name": format!("{SERVICE}{number}"), "TaskTemplate": task, "Mode": mode});
                 api.post("/services/create", &spec)?;
             }
-            let ask = |_| {
-                let begun = Instant::now();
-                api.call("GET", path, None).map(|_| begun.elapsed())
+            let request = |_| {
+                let started = Instant::now();
+                api.call("GET", path, None).map(|_| started.elapsed())
             };
-            (0..settings.runs).map(ask).collect()
+            (0..settings.runs).map(request).collect()
         })?);
     }
     Ok(rows)
 }
 
-/// A command in a container of the node that is asked, and of another. The peer reaches its own alone.
+/// Measures `docker exec` through the container's node and through another node. Swarm supports
+/// only the former.
 pub(super) fn exec(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
-    for (figure, asked, target) in
+    for (metric, asked, target) in
         [("docker exec on the container's node", 2, "–"), ("through another node", 1, "≤ 20 ms more")]
     {
         let settings = Settings { swarm: settings.swarm && asked == 2, ..settings };
-        rows.push(times(lab, settings, figure, target, |lab, peer| {
+        rows.push(times(lab, settings, metric, target, |lab, peer| {
             let cluster = Cluster::form(lab, peer, 2, 0)?;
             let there = format!("node.id=={}", cluster.node(1, 2)?.id);
             cluster.create(1, SERVICE, 1, &["--constraint", &there])?;
-            cluster.await_running(SERVICE, 1, &[], PATIENCE)?;
+            cluster.await_running(SERVICE, 1, &[], WAIT_TIMEOUT)?;
             let container = cluster.docker(2, &["ps", "--quiet", "--no-trunc"])?;
             let container = container.lines().next().context("no container")?.to_owned();
             let run = |_| {
-                let begun = Instant::now();
-                cluster.docker(asked, &["exec", &container, "true"]).map(|_| begun.elapsed())
+                let started = Instant::now();
+                cluster.docker(asked, &["exec", &container, "true"]).map(|_| started.elapsed())
             };
             (0..settings.runs).map(run).collect()
         })?);
@@ -103,7 +103,7 @@ pub(super) fn exec(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// The logs of a service with tasks on every node, as bytes a second.
+/// Measures the log throughput of a service with tasks on every node, in MB/s.
 pub(super) fn logs(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
     const TASKS: usize = 100;
     const WRITE: &str =
@@ -111,14 +111,14 @@ pub(super) fn logs(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
     let mut row = Row::new("logs of 100 tasks, 6,000 lines each", "≥ 50 MB/s");
     for peer in settings.peers() {
         let cluster = Cluster::form(lab, peer, 3, 0)?;
-        let api = cluster.api_within(1, PATIENCE);
+        let api = cluster.api_with_timeout(1, WAIT_TIMEOUT);
         let container = json!({"Image": "busybox:latest", "Args": ["sh", "-c", WRITE], "StopGracePeriod": 1_000_000_000_u64});
         let mode = json!({"Replicated": {"Replicas": TASKS}});
         api.post(
             "/services/create",
             &json!({"Name": SERVICE, "TaskTemplate": {"ContainerSpec": container}, "Mode": mode}),
         )?;
-        cluster.await_running(SERVICE, TASKS, &[], PATIENCE)?;
+        cluster.await_running(SERVICE, TASKS, &[], WAIT_TIMEOUT)?;
         std::thread::sleep(Duration::from_secs(5));
         if row.bare.is_none() {
             let best = (0..settings.runs).map(|_| read_bare(cluster.lab, 3)).collect::<Result<Vec<_>>>()?;
@@ -126,25 +126,26 @@ pub(super) fn logs(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
         }
         let mut best = 0.0_f64;
         for _ in 0..settings.runs {
-            let begun = Instant::now();
+            let started = Instant::now();
             match api.call("GET", &format!("/services/{SERVICE}/logs?stdout=1"), None) {
-                Ok(answer) => {
-                    best = best.max(answer.body.len() as f64 / 1e6 / begun.elapsed().as_secs_f64());
+                Ok(response) => {
+                    best = best.max(response.body.len() as f64 / 1e6 / started.elapsed().as_secs_f64());
                 }
-                // The peer may never end: that is its figure.
+                // Swarm may never finish, which is reported as its result.
                 Err(error) => {
                     eprintln!("{peer:?}: {error:#}");
                     break;
                 }
             }
         }
-        *row.of(peer) = Some(if best > 0.0 { format!("{best:.0} MB/s") } else { "no end in 120 s".into() });
+        *row.of(peer) =
+            Some(if best > 0.0 { format!("{best:.0} MB/s") } else { "timed out after 120 s".into() });
         lab.reset()?;
     }
     Ok(vec![row])
 }
 
-/// All logs of these hosts' engines, read by a client of its own for each container, as megabytes a second.
+/// Reads all container logs directly from the engines, with one client per container. Returns MB/s.
 fn read_bare(lab: &Lab, hosts: usize) -> Result<f64> {
     let mut logs = Vec::new();
     for host in 1..=hosts {
@@ -152,7 +153,7 @@ fn read_bare(lab: &Lab, hosts: usize) -> Result<f64> {
         let ids = containers.as_array().into_iter().flatten().filter_map(|one| one["Id"].as_str());
         logs.extend(ids.map(|id| (host, format!("/containers/{id}/logs?stdout=1"))));
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     let bytes = std::thread::scope(|scope| {
         let read = |(host, path): (usize, String)| {
             scope.spawn(move || anyhow::Ok(lab.host(host).engine().call("GET", &path, None)?.body.len()))
@@ -162,18 +163,18 @@ fn read_bare(lab: &Lab, hosts: usize) -> Result<f64> {
             reading.into_iter().map(|one| one.join().map_err(|_| anyhow::anyhow!("a reader panicked"))?);
         read.sum::<Result<usize>>()
     })?;
-    Ok(bytes as f64 / 1e6 / begun.elapsed().as_secs_f64())
+    Ok(bytes as f64 / 1e6 / started.elapsed().as_secs_f64())
 }
 
-/// From a request at one manager until a watcher at another has its event.
+/// Measures the latency from a request on one manager to its event on another.
 pub(super) fn events(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
     const EVENTS: usize = 200;
-    let figure = "config made at one manager → its event at another";
-    let row = times(lab, settings, figure, "p99 ≤ 50 ms", |lab, peer| {
+    let metric = "config created on one manager → event on another";
+    let row = times(lab, settings, metric, "p99 ≤ 50 ms", |lab, peer| {
         let cluster = Cluster::form(lab, peer, 3, 0)?;
         let api = cluster.api(1);
         let mut stream = UnixStream::connect(cluster.socket(3))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         let filters = http::encode(&json!({"type": ["config"]}).to_string());
         write!(stream, "GET /events?filters={filters} HTTP/1.1\r\nHost: lab\r\n\r\n")?;
         let mut lines = BufReader::new(stream);
@@ -181,15 +182,15 @@ pub(super) fn events(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
             let mut line = String::new();
             while !line.contains(wanted) {
                 line.clear();
-                ensure!(lines.read_line(&mut line)? > 0, "the events end");
+                ensure!(lines.read_line(&mut line)? > 0, "the event stream ended");
             }
             Ok(())
         };
         until("200 OK")?;
         let made = |number: usize| {
-            let begun = Instant::now();
+            let started = Instant::now();
             api.post("/configs/create", &json!({"Name": format!("config-{number}"), "Data": "eA=="}))?;
-            until("\"Action\":\"create\"").map(|()| begun.elapsed())
+            until("\"Action\":\"create\"").map(|()| started.elapsed())
         };
         (0..EVENTS).map(made).collect()
     })?;

@@ -1,4 +1,4 @@
-//! A cluster on a lab, of Shoal or of the peer, seen through the commands and calls that everybody may use.
+//! A Shoal or Docker Swarm cluster in a lab, controlled through the public CLI and API.
 
 mod nodes;
 mod tasks;
@@ -11,18 +11,18 @@ use anyhow::{Result, ensure};
 pub use self::nodes::{Node, Role};
 pub use self::tasks::bare;
 use crate::http::Api;
-use crate::lab::{self, DOCKER_MAX, Lab, binary};
+use crate::lab::{self, DOCKER_TIMEOUT, Lab, binary};
 use crate::sh;
 
-/// How long a call may take that is not expected to wait.
-pub const CALL_MAX: Duration = Duration::from_secs(20);
-/// How often slow things are looked at.
+/// Timeout for API calls that are not expected to block.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Polling interval for slow conditions.
 pub const POLL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Peer {
     Shoal,
-    /// The engines' own.
+    /// Docker Swarm, built into the engines.
     Swarm,
 }
 
@@ -33,15 +33,16 @@ pub struct Cluster<'lab> {
 }
 
 impl<'lab> Cluster<'lab> {
-    /// On hosts that are in no cluster yet.
+    /// Wraps a lab without starting or joining any node.
     pub fn new(lab: &'lab mut Lab, peer: Peer) -> Self {
         Self { lab, peer }
     }
 
-    /// Form one: hosts 1 to `managers` are managers, the next `workers` ones workers.
+    /// Forms a cluster. Hosts `1..=managers` become managers and the next `workers` hosts become
+    /// workers.
     ///
     /// # Errors
-    /// A node does not start or join.
+    /// Returns an error if a node fails to start or join.
     pub fn form(lab: &'lab mut Lab, peer: Peer, managers: usize, workers: usize) -> Result<Self> {
         let mut cluster = Self::new(lab, peer);
         for host in 1..=managers + workers {
@@ -60,7 +61,7 @@ impl<'lab> Cluster<'lab> {
         self.peer
     }
 
-    /// Start the daemon of a host that is not in the cluster; the peer's is the engine, which runs already.
+    /// Starts the daemon on a host. Does nothing for Swarm, whose daemon is the running engine.
     pub fn start(&mut self, host: usize) -> Result<()> {
         match self.peer {
             Peer::Swarm => Ok(()),
@@ -68,7 +69,7 @@ impl<'lab> Cluster<'lab> {
         }
     }
 
-    /// kill -9 of a host's daemon.
+    /// Kills a host's daemon with SIGKILL.
     pub fn kill(&mut self, host: usize) -> Result<()> {
         match self.peer {
             Peer::Swarm => self.lab.kill_engine(host),
@@ -76,7 +77,7 @@ impl<'lab> Cluster<'lab> {
         }
     }
 
-    /// Start again what was killed or stopped.
+    /// Restarts a host's daemon after it was killed or stopped.
     pub fn restart(&mut self, host: usize) -> Result<()> {
         match self.peer {
             Peer::Swarm => self.lab.start_engine(host),
@@ -92,28 +93,28 @@ impl<'lab> Cluster<'lab> {
     }
 
     pub fn api(&self, host: usize) -> Api {
-        self.api_within(host, CALL_MAX)
+        self.api_with_timeout(host, CALL_TIMEOUT)
     }
 
-    /// A host's API, calls taking no longer than `limit`.
-    pub fn api_within(&self, host: usize, limit: Duration) -> Api {
+    /// Returns a client for a host's API with the request timeout `limit`.
+    pub fn api_with_timeout(&self, host: usize, limit: Duration) -> Api {
         Api::new(&self.socket(host), limit)
     }
 
-    /// The `docker` command against a host's API, however it ends.
+    /// Runs `docker` against a host's API and returns its output, whatever the exit code.
     ///
     /// # Errors
-    /// It cannot be run, or takes too long.
+    /// Returns an error if the command cannot be started or times out.
     pub fn try_docker(&self, host: usize, args: &[&str]) -> Result<sh::Output> {
-        sh::run(lab::docker(&self.socket(host)).args(args), DOCKER_MAX)
+        sh::run(lab::docker(&self.socket(host)).args(args), DOCKER_TIMEOUT)
     }
 
-    /// The `docker` command, which must end well; what it wrote.
+    /// Runs `docker`, which must succeed, and returns its trimmed stdout.
     pub fn docker(&self, host: usize, args: &[&str]) -> Result<String> {
         let output = self.try_docker(host, args)?;
         ensure!(
             output.ok(),
-            "on h{host}, docker {} ended with {:?}: {}",
+            "on h{host}, docker {} exited with {:?}: {}",
             args.join(" "),
             output.code,
             output.text()
@@ -121,34 +122,34 @@ impl<'lab> Cluster<'lab> {
         Ok(output.stdout.trim().to_owned())
     }
 
-    /// The `docker` command, which must fail; returns its output.
+    /// Runs `docker`, which must fail, and returns its output.
     pub fn docker_fails(&self, host: usize, args: &[&str]) -> Result<String> {
         let output = self.try_docker(host, args)?;
         ensure!(
             !output.ok(),
-            "on h{host}, docker {} was to fail and said: {}",
+            "on h{host}, docker {} succeeded unexpectedly: {}",
             args.join(" "),
             output.text()
         );
         Ok(output.text())
     }
 
-    /// The `shoal` command against a host's API, however it ends.
+    /// Runs `shoal` against a host's API and returns its output, whatever the exit code.
     ///
     /// # Errors
-    /// It cannot be run, or takes too long.
+    /// Returns an error if the command cannot be started or times out.
     pub fn try_shoal(&self, host: usize, args: &[&str]) -> Result<sh::Output> {
         let socket = format!("unix://{}", self.socket(host).display());
         let mut command = sh::command(binary("shoal")?);
-        sh::run(command.args(["--host", &socket]).args(args), DOCKER_MAX)
+        sh::run(command.args(["--host", &socket]).args(args), DOCKER_TIMEOUT)
     }
 
-    /// The `shoal` command, which must end well; what it wrote.
+    /// Runs `shoal`, which must succeed, and returns its trimmed stdout.
     pub fn shoal(&self, host: usize, args: &[&str]) -> Result<String> {
         let output = self.try_shoal(host, args)?;
         ensure!(
             output.ok(),
-            "on h{host}, shoal {} ended with {:?}: {}",
+            "on h{host}, shoal {} exited with {:?}: {}",
             args.join(" "),
             output.code,
             output.text()

@@ -1,4 +1,4 @@
-//! The nodes of a cluster: how they come together, and how they are listed.
+//! Helpers to initialize a cluster and to join and inspect its nodes.
 
 use std::time::{Duration, Instant};
 
@@ -6,19 +6,19 @@ use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
 use super::{Cluster, POLL};
-use crate::lab::{DOCKER_MAX, NODE_PORT};
+use crate::lab::{DOCKER_TIMEOUT, NODE_PORT};
 use crate::wait;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Takes tasks only.
+    /// Only runs tasks.
     Worker,
-    /// Holds the state, too.
+    /// Also stores the cluster state.
     Manager,
 }
 
 impl Role {
-    /// As the commands name it.
+    /// Returns the role's name in the CLI.
     pub fn name(self) -> &'static str {
         match self {
             Self::Worker => "worker",
@@ -32,36 +32,36 @@ pub struct Node {
     pub id: String,
     /// Number of its host.
     pub host: usize,
-    /// ready, down, unknown.
+    /// `ready`, `down` or `unknown`.
     pub state: String,
-    /// active, pause, drain.
+    /// `active`, `pause` or `drain`.
     pub availability: String,
-    /// manager or worker.
+    /// `manager` or `worker`.
     pub role: String,
     pub leader: bool,
-    /// Of a manager: reachable or not.
+    /// Reachability of a manager, or `None` for a worker.
     pub reachability: Option<String>,
 }
 
 impl Cluster<'_> {
-    /// Begin a cluster at a host.
+    /// Initializes a cluster on `host`.
     pub fn init(&self, host: usize) -> Result<()> {
         let here = self.lab.host(host).address_with(NODE_PORT);
         let body = json!({"ListenAddr": format!("0.0.0.0:{NODE_PORT}"), "AdvertiseAddr": here});
         self.api(host).post("/swarm/init", &body).map(drop)
     }
 
-    /// The token for a role.
+    /// Returns the join token for `role`.
     ///
     /// # Errors
-    /// `at` is no manager.
+    /// Returns an error if host `at` is not a manager.
     pub fn token(&self, at: usize, role: Role) -> Result<String> {
         let swarm = self.api(at).get("/swarm")?;
         let key = if role == Role::Manager { "Manager" } else { "Worker" };
         swarm["JoinTokens"][key].as_str().map(str::to_owned).context("no join token")
     }
 
-    /// Join a host to the cluster of another; how long the call took.
+    /// Joins `host` to the cluster through the manager `via`. Returns the duration of the request.
     pub fn join(&self, host: usize, role: Role, via: usize) -> Result<Duration> {
         let body = json!({
             "ListenAddr": format!("0.0.0.0:{NODE_PORT}"),
@@ -69,28 +69,29 @@ impl Cluster<'_> {
             "RemoteAddrs": [self.lab.host(via).address_with(NODE_PORT)],
             "JoinToken": self.token(via, role)?,
         });
-        let begun = Instant::now();
-        self.api_within(host, DOCKER_MAX).post("/swarm/join", &body)?;
-        Ok(begun.elapsed())
+        let started = Instant::now();
+        self.api_with_timeout(host, DOCKER_TIMEOUT).post("/swarm/join", &body)?;
+        Ok(started.elapsed())
     }
 
-    /// All nodes, as a manager lists them.
+    /// Lists all nodes through the manager on host `at`.
     pub fn nodes(&self, at: usize) -> Result<Vec<Node>> {
         let list = self.api(at).get("/nodes")?;
-        list.as_array().context("no list of nodes")?.iter().map(node).collect()
+        list.as_array().context("expected a list of nodes")?.iter().map(node).collect()
     }
 
-    /// One node, as a manager sees it.
+    /// Returns the node of `host` as listed by manager `at`. If several have its hostname, prefers
+    /// one that is not down.
     ///
     /// # Errors
-    /// It is not listed. Of several with the host's name the one that is not down is meant.
+    /// Returns an error if the node is not listed.
     pub fn node(&self, at: usize, host: usize) -> Result<Node> {
         let mut nodes: Vec<_> = self.nodes(at)?.into_iter().filter(|node| node.host == host).collect();
         nodes.sort_by_key(|node| node.state == "down");
         nodes.into_iter().next().with_context(|| format!("h{host} is not listed"))
     }
 
-    /// Wait until that many nodes are ready, in the eyes of a manager.
+    /// Waits until manager `at` lists exactly `count` ready nodes.
     pub fn await_ready(&self, at: usize, count: usize) -> Result<Duration> {
         let what = format!("{count} ready nodes");
         let ((), took) = wait::until(&what, Duration::from_secs(60), POLL, || {
@@ -101,9 +102,9 @@ impl Cluster<'_> {
         Ok(took)
     }
 
-    /// Wait until a manager sees a node in a state.
+    /// Waits until manager `at` lists the node of `host` in `state`.
     pub fn await_state(&self, at: usize, host: usize, state: &str, limit: Duration) -> Result<Duration> {
-        let what = format!("h{host} being {state} in the eyes of h{at}");
+        let what = format!("h{at} to report h{host} as {state}");
         let ((), took) = wait::until(&what, limit, Duration::from_millis(20), || {
             let node = self.node(at, host)?;
             wait::seen(node.state == state, || format!("{node:?}"))
@@ -115,16 +116,16 @@ impl Cluster<'_> {
     pub fn set_availability(&self, host: usize, availability: &str) -> Result<()> {
         let args = ["node", "update", "--availability", availability, &format!("h{host}")];
         // Docker's client fails if the node changes between its read and its write.
-        wait::until(&format!("h{host} to be set to {availability}"), DOCKER_MAX, POLL, || {
+        wait::until(&format!("h{host} to be set to {availability}"), DOCKER_TIMEOUT, POLL, || {
             self.docker(1, &args)
         })
         .map(drop)
     }
 
-    /// The host that leads, in the eyes of a manager.
+    /// Returns the leader's host number according to manager `at`.
     ///
     /// # Errors
-    /// None does for a while.
+    /// Returns an error if there is no leader within 30 seconds.
     pub fn leader(&self, at: usize) -> Result<usize> {
         let (host, _) = wait::until("a leader", Duration::from_secs(30), POLL, || {
             let nodes = self.nodes(at)?;
@@ -142,13 +143,13 @@ fn node(value: &Value) -> Result<Node> {
     let text = |value: &Value| value.as_str().map(str::to_lowercase);
     let name = value["Description"]["Hostname"].as_str().unwrap_or_default();
     let Some(host) = name.strip_prefix('h').and_then(|number| number.parse().ok()) else {
-        bail!("a node without a lab's host name: {value}");
+        bail!("the node's hostname is not a lab host: {value}");
     };
     let manager = &value["ManagerStatus"];
     Ok(Node {
-        id: value["ID"].as_str().context("a node without an id")?.to_owned(),
+        id: value["ID"].as_str().context("the node has no ID")?.to_owned(),
         host,
-        state: text(&value["Status"]["State"]).context("a node without a state")?,
+        state: text(&value["Status"]["State"]).context("the node has no state")?,
         availability: text(&value["Spec"]["Availability"]).unwrap_or_default(),
         role: text(&value["Spec"]["Role"]).unwrap_or_default(),
         leader: manager["Leader"].as_bool().unwrap_or(false),

@@ -1,4 +1,4 @@
-//! Services and their tasks, as the cluster and the engines tell.
+//! Helpers to manage services and to inspect their tasks through the cluster and the engines.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,23 +9,23 @@ use serde_json::{Value, json};
 use super::{Cluster, POLL};
 use crate::{engine, wait};
 
-/// A change of a few tasks one after the other, on a busy machine.
-const CHANGE_MAX: Duration = Duration::from_secs(90);
+/// Timeout for a change that replaces a few tasks sequentially on a busy machine.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// An address as the API shows it for tasks and services, without the length of its prefix.
+/// Strips the prefix length from a task or service address returned by the API.
 pub fn bare(address: &Value) -> Result<&str> {
     let address = address.as_str().context("no address")?;
     Ok(address.split('/').next().unwrap_or_default())
 }
 
 impl Cluster<'_> {
-    /// The first virtual address of a service.
+    /// Returns the first virtual IP of a service.
     pub fn virtual_address(&self, service: &str) -> Result<String> {
         let found = self.api(1).get(&format!("/services/{service}"))?;
         Ok(bare(&found["Endpoint"]["VirtualIPs"][0]["Addr"])?.to_owned())
     }
 
-    /// Create a service of sleeping tasks, and do not wait for it.
+    /// Creates a service of sleeping tasks without waiting for them to start.
     pub fn create(&self, at: usize, name: &str, replicas: usize, more: &[&str]) -> Result<String> {
         let replicas = replicas.to_string();
         let mut args = vec!["service", "create", "--init", "--detach", "--no-resolve-image", "--name", name];
@@ -35,25 +35,26 @@ impl Cluster<'_> {
         self.docker(at, &args)
     }
 
-    /// Update a service with these flags, as [`Self::change`] does.
+    /// Runs `docker service update` with `flags` and waits like [`Self::change`].
     ///
     /// # Errors
-    /// As [`Self::change`].
+    /// See [`Self::change`].
     pub fn update(&self, at: usize, service: &str, flags: &[&str]) -> Result<()> {
         self.change(at, service, &[&["service", "update", "--no-resolve-image"], flags, &[service]].concat())
     }
 
-    /// Change a service by a command of `docker`, and wait until all is as asked. Docker's client alone would watch for five
-    /// seconds more whether it stays so.
+    /// Runs a `docker` command that changes a service and waits until the service converges. This
+    /// avoids the Docker CLI's extra five-second stability check.
     ///
     /// # Errors
-    /// It is refused, or not done in time: the message has the service's status.
+    /// Returns an error if the command fails or the wait times out. A timeout includes the
+    /// service's status.
     pub fn change(&self, at: usize, service: &str, args: &[&str]) -> Result<()> {
-        let (verb, rest) = args.split_at_checked(2).context("no command")?;
-        self.docker(at, &[verb, &["--detach"], rest].concat())?;
+        let (subcommand, rest) = args.split_at_checked(2).context("no command")?;
+        self.docker(at, &[subcommand, &["--detach"], rest].concat())?;
         let filter = crate::http::encode(&json!({"name": [service]}).to_string());
         let path = format!("/services?status=true&filters={filter}");
-        let result = wait::until(&format!("{service} being as asked"), CHANGE_MAX, POLL, || {
+        let result = wait::until(&format!("{service} to converge"), CHANGE_TIMEOUT, POLL, || {
             let list = self.api(at).get(&path)?;
             let named = |found: &&Value| found["Spec"]["Name"] == service;
             let found =
@@ -66,7 +67,7 @@ impl Cluster<'_> {
         result.map(drop).with_context(|| self.why(service))
     }
 
-    /// How many tasks of a service run on each host, as the engines say. A host without an engine has none.
+    /// Counts the running containers of a service per host. Skips hosts whose engine is down.
     pub fn running(&self, service: &str) -> Result<BTreeMap<usize, usize>> {
         let mut counts = BTreeMap::new();
         for host in self.lab.hosts().iter().filter(|host| host.has_engine()) {
@@ -79,10 +80,10 @@ impl Cluster<'_> {
         Ok(counts)
     }
 
-    /// Wait until exactly so many tasks of a service run, on hosts other than `not_on`.
+    /// Waits until exactly `count` containers of a service run on hosts other than `not_on`.
     ///
     /// # Errors
-    /// They do not in time: the message has the number on each host, and the tasks' status messages.
+    /// On timeout, returns an error with the count per host and the tasks' status messages.
     pub fn await_running(
         &self,
         service: &str,
@@ -100,10 +101,10 @@ impl Cluster<'_> {
         Ok(took)
     }
 
-    /// Wait until a host runs no task of a service.
+    /// Waits until `host` runs no container of the service.
     ///
     /// # Errors
-    /// It still does when the time is over.
+    /// Returns an error on timeout.
     pub fn await_none_on(&self, service: &str, host: usize, limit: Duration) -> Result<Duration> {
         let result = wait::until(&format!("no {service} on h{host}"), limit, POLL, || {
             let running = self.running(service)?;
@@ -113,27 +114,28 @@ impl Cluster<'_> {
         Ok(took)
     }
 
-    /// The tasks of a service, newest last.
+    /// Lists the tasks of a service through manager `at`.
     pub fn tasks(&self, at: usize, service: &str) -> Result<Vec<Value>> {
         let filter = crate::http::encode(&json!({"service": [service]}).to_string());
         let list = self.api(at).get(&format!("/tasks?filters={filter}"))?;
-        list.as_array().cloned().context("no list of tasks")
+        list.as_array().cloned().context("expected a list of tasks")
     }
 
-    /// The tasks that are running and should keep running, according to h1.
+    /// Returns the service's tasks whose observed and desired states are both `running`, as listed
+    /// by h1.
     pub fn running_tasks(&self, service: &str) -> Result<Vec<Value>> {
         let mut tasks = self.tasks(1, service)?;
         tasks.retain(|task| task["Status"]["State"] == "running" && task["DesiredState"] == "running");
         Ok(tasks)
     }
 
-    /// Waits until h1 knows of exactly `count` running tasks.
+    /// Waits until h1 lists exactly `count` running tasks of the service.
     pub fn await_tasks(&self, service: &str, count: usize) -> Result<()> {
         self.await_running_tasks(service, |tasks| tasks.len() == count)
     }
 
-    /// Waits until h1 knows of exactly `count` running tasks, none of them on `host`. Until then,
-    /// an original task is kept if its node returns.
+    /// Waits until h1 lists exactly `count` running tasks, none of them on `host`. If the failed
+    /// node returns before that, its original task is kept.
     pub fn await_replaced(&self, service: &str, count: usize, host: usize) -> Result<()> {
         let node = self.node(1, host)?.id;
         self.await_running_tasks(service, |tasks| {
@@ -159,17 +161,18 @@ impl Cluster<'_> {
     }
 
     fn await_running_tasks(&self, service: &str, is_expected: impl Fn(&[Value]) -> bool) -> Result<()> {
-        let result = wait::until(&format!("the running tasks of {service}"), CHANGE_MAX, POLL * 2, || {
-            let tasks = self.running_tasks(service)?;
-            wait::seen(is_expected(&tasks), || format!("{} tasks", tasks.len()))
-        });
+        let result =
+            wait::until(&format!("the running tasks of {service}"), CHANGE_TIMEOUT, POLL * 2, || {
+                let tasks = self.running_tasks(service)?;
+                wait::seen(is_expected(&tasks), || format!("{} tasks", tasks.len()))
+            });
         result.map(drop).with_context(|| self.why(service))
     }
 
-    /// The status messages of a service's tasks, for a message about a failure.
+    /// Formats the status of a service's tasks for a failure message.
     pub fn why(&self, service: &str) -> String {
         let Some(at) = (1..=self.lab.size()).find(|&host| self.nodes(host).is_ok()) else {
-            return "no manager answers".to_owned();
+            return "no manager responds".to_owned();
         };
         let args = [
             "service",

@@ -12,7 +12,8 @@ pub enum ImageStore {
     Containerd,
 }
 
-/// The default is the installed engine with the classic image store.
+/// The Docker Engine setup of a host. Defaults to the installed engine with the classic image
+/// store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Engine {
     /// A directory with `dockerd` and its helper programs, searched before `PATH`.
@@ -38,13 +39,13 @@ impl Engine {
         Ok(Self { bin_dir, image_store })
     }
 
-    /// The engine's `PATH`.
+    /// Returns the `PATH` for the engine, with `bin_dir` first.
     pub(super) fn path(&self) -> Result<String> {
         let path = std::env::var("PATH").context("failed to read PATH")?;
         Ok(self.bin_dir.iter().fold(path, |path, dir| format!("{}:{path}", dir.display())))
     }
 
-    /// The content of `daemon.json`.
+    /// Returns the content of the engine's `daemon.json`.
     pub(super) fn config(&self) -> Value {
         match self.image_store {
             ImageStore::Classic => json!({"storage-driver": "overlay2"}),
@@ -52,7 +53,8 @@ impl Engine {
         }
     }
 
-    /// Checks the engine's `/info`, because old engines silently ignore the image store setting.
+    /// Checks that the engine's `/info` reports the selected image store, because old engines
+    /// silently ignore the setting.
     pub(super) fn verify(&self, info: &Value) -> Result<()> {
         let uses_containerd = info["DriverStatus"].to_string().contains("io.containerd.snapshotter");
         ensure!(

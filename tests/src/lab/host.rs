@@ -1,4 +1,4 @@
-//! One host: its own network, name, mounts and processes, and its own Docker engine.
+//! A lab host with its own network, UTS, mount and PID namespaces and its own Docker engine.
 
 use std::path::{Path, PathBuf};
 use std::process::Child;
@@ -11,9 +11,9 @@ use super::{Engine, container_processes, network};
 use crate::http::Api;
 use crate::{sh, wait};
 
-const ENGINE_START_MAX: Duration = Duration::from_secs(60);
-/// An engine that does not answer a small question within this is not well.
-const CALL_MAX: Duration = Duration::from_secs(20);
+const ENGINE_START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for simple engine requests.
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 pub struct Host {
@@ -25,16 +25,17 @@ pub struct Host {
     engine: Option<Child>,
     pub(super) engine_setup: Engine,
     pub(super) node: Option<Child>,
-    /// Another program than the present build's.
+    /// Path of a `node` binary to run instead of the current build.
     pub(super) node_program: Option<PathBuf>,
 }
 
 impl Host {
-    /// A host without a network cable and without an engine yet.
+    /// Creates the host's namespaces, without a network link or an engine.
     pub(super) fn start(lab: &Path, group: &str, number: usize, engine_setup: Engine) -> Result<Self> {
         let dir = lab.join(format!("h{number}"));
         std::fs::create_dir_all(&dir)?;
-        // /run/docker is private, lest the engines meet there; DNS fails at once rather than after a time-out.
+        // A private /run/docker keeps the engines apart. The resolv.conf makes DNS lookups fail
+        // immediately instead of timing out.
         let script = format!(
             "for dir in /run/docker /run/containerd; do mkdir -p $dir; mount -t tmpfs none $dir; done
              mount --bind {} /etc/resolv.conf",
@@ -54,27 +55,27 @@ impl Host {
         })
     }
 
-    /// From 1.
+    /// Returns the host number, starting at 1.
     pub fn number(&self) -> usize {
         self.number
     }
 
-    /// The lab's control group, which all of its own are in.
+    /// Returns the lab's cgroup, which is the parent of this host's cgroups.
     pub(super) fn group(&self) -> &str {
         &self.group
     }
 
-    /// Its folder, seen from inside and outside.
+    /// Returns the host's directory, which has the same path inside and outside the host.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Its address on the lab's wire.
+    /// Returns the host's IP address on the lab network.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Its address with a port, as it is written.
+    /// Formats the host's address with `port`, adding brackets for IPv6.
     pub fn address_with(&self, port: u16) -> String {
         if self.address.contains(':') {
             format!("[{}]:{port}", self.address)
@@ -83,7 +84,8 @@ impl Host {
         }
     }
 
-    /// Move it to another address, or let it be called by its other one. Programs on it are not notified.
+    /// Changes the host's IPv4 address, or switches to its existing IPv6 address. Running programs
+    /// are not notified.
     pub fn readdress(&mut self, to: &str) -> Result<()> {
         if !to.contains(':') {
             self.inside.script(&format!(
@@ -103,21 +105,21 @@ impl Host {
         self.dir.join("docker.sock")
     }
 
-    /// The directory with the data of a local volume.
+    /// Returns the data directory of a local volume.
     pub fn volume_dir(&self, name: &str) -> PathBuf {
         self.dir.join("engine/volumes").join(name).join("_data")
     }
 
-    /// Calls to its engine, past whatever cluster it is in.
+    /// Returns a client for the host's Docker engine, bypassing the cluster.
     pub fn engine(&self) -> Api {
-        Api::new(&self.engine_socket(), CALL_MAX)
+        Api::new(&self.engine_socket(), CALL_TIMEOUT)
     }
 
-    /// Start its engine, and do not wait for it.
+    /// Starts the engine without waiting for it.
     pub(super) fn spawn_engine(&mut self) -> Result<()> {
-        ensure!(self.engine.is_none(), "the engine of h{} runs already", self.number);
+        ensure!(self.engine.is_none(), "the engine of h{} is already running", self.number);
         let at = |name: &str| self.dir.join(name).display().to_string();
-        // A killed engine leaves its pid file, and would refuse to start beside it.
+        // A killed engine leaves its PID file behind, which would prevent a restart.
         std::fs::remove_file(self.dir.join("docker.pid")).ok();
         std::fs::write(at("daemon.json"), self.engine_setup.config().to_string())?;
         let program = [
@@ -146,39 +148,44 @@ impl Host {
         Ok(())
     }
 
-    /// Start its engine, and wait for it.
+    /// Starts the engine and waits until it responds.
     pub(super) fn start_engine(&mut self) -> Result<()> {
         self.spawn_engine()?;
         self.await_engine()
     }
 
-    /// Wait until its engine answers.
+    /// Waits until the engine responds.
     pub(super) fn await_engine(&mut self) -> Result<()> {
         let api = self.engine();
         let log = self.dir.join("dockerd.log");
         let (number, child) = (self.number, &mut self.engine);
-        wait::until(&format!("the engine of h{number}"), ENGINE_START_MAX, Duration::from_millis(30), || {
-            if let Some(Ok(Some(status))) = child.as_mut().map(Child::try_wait) {
-                return Ok(Err(status));
-            }
-            api.get("/version").map(|_| Ok(()))
-        })
+        wait::until(
+            &format!("the engine of h{number}"),
+            ENGINE_START_TIMEOUT,
+            Duration::from_millis(30),
+            || {
+                if let Some(Ok(Some(status))) = child.as_mut().map(Child::try_wait) {
+                    return Ok(Err(status));
+                }
+                api.get("/version").map(|_| Ok(()))
+            },
+        )
         .with_context(|| format!("see {}", log.display()))
-        .and_then(|(answer, _)| {
-            answer.or_else(|status| bail!("dockerd ended ({status}); see {}", log.display()))
+        .and_then(|(response, _)| {
+            response.or_else(|status| bail!("dockerd exited ({status}); see {}", log.display()))
         })
     }
 
-    /// kill -9 of its engine.
+    /// Kills the engine with SIGKILL.
     pub(super) fn kill_engine(&mut self) -> Result<()> {
         self.inside.signal("KILL", &self.dir.join("engine.pid"))?;
         if let Some(mut child) = self.engine.take() {
-            ensure!(sh::wait(&mut child, Duration::from_secs(10)).is_some(), "the engine outlived kill -9");
+            ensure!(sh::wait(&mut child, Duration::from_secs(10)).is_some(), "the engine survived SIGKILL");
         }
         Ok(())
     }
 
-    /// Stop its engine in its tracks (it hangs, its sockets stay open), or let it go on.
+    /// Suspends or resumes the engine. While it is suspended, its sockets stay open.
     pub fn hang_engine(&self, hang: bool) -> Result<()> {
         self.inside.suspend(hang, &self.dir.join("engine.pid"), self.engine.as_ref())
     }
@@ -187,7 +194,7 @@ impl Host {
     pub fn upgrade_engine(&mut self, engine: Engine) -> Result<()> {
         self.inside.signal("TERM", &self.dir.join("engine.pid"))?;
         let mut child = self.engine.take().context("the engine is not running")?;
-        sh::wait(&mut child, ENGINE_START_MAX).context("the engine did not stop")?;
+        sh::wait(&mut child, ENGINE_START_TIMEOUT).context("the engine did not stop")?;
         self.engine_setup = engine;
         self.start_engine()
     }
@@ -219,14 +226,15 @@ impl Host {
     pub(super) fn boot(&mut self, lab: &Path) -> Result<()> {
         self.inside.await_exit()?;
         for child in self.node.iter_mut().chain(&mut self.engine) {
-            sh::wait(child, CALL_MAX);
+            sh::wait(child, CALL_TIMEOUT);
         }
         std::fs::remove_dir_all(self.dir.join("exec"))?;
         *self = Self::start(lab, &self.group, self.number, self.engine_setup.clone())?;
         Ok(())
     }
 
-    /// Whether its engine runs, as far as the lab started and killed it.
+    /// Returns whether the lab has started the engine and not killed it. Does not check the
+    /// process.
     pub fn has_engine(&self) -> bool {
         self.engine.is_some()
     }

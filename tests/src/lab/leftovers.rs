@@ -1,4 +1,4 @@
-//! What earlier labs left on the machine.
+//! Cleans up processes, cgroups and directories left by labs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use crate::sh;
 
-/// Begin of the names of all labs' folders and control groups.
+/// Name prefix of all lab directories and cgroups.
 pub(super) const PREFIX: &str = "shoal-lab-";
 
-/// Remove what labs left whose process is gone. Called with the lock held, so no other lab is up.
+/// Removes the processes, cgroups and directories left by earlier labs. The caller must hold the
+/// machine-wide lock, so that no other lab is running.
 pub(super) fn clean(base: &Path) {
     let Ok(entries) = fs::read_dir(base) else { return };
     for dir in entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()) {
@@ -23,20 +24,21 @@ pub(super) fn clean(base: &Path) {
     }
 }
 
-/// Remove a lab's folder and control groups, once its processes are gone.
+/// Removes a lab's directory and cgroups after its processes have exited.
 pub(super) fn remove(dir: &Path, group: &str) {
     for _ in 0..50 {
         let groups = control_groups(group);
         if groups.is_empty() {
             break;
         }
-        // Children come after their parents in the list, and only an empty group can go.
-        for folder in groups.iter().rev() {
-            fs::remove_dir(folder).ok();
+        // Remove children first, because only an empty cgroup can be removed.
+        for directory in groups.iter().rev() {
+            fs::remove_dir(directory).ok();
         }
         thread::sleep(Duration::from_millis(20));
     }
-    // A folder left mounted by the crash of an earlier lab must not be emptied through its mount.
+    // Unmount anything left by a crashed lab, so that the removal does not delete files through a
+    // mount.
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let below = format!("{}/", dir.display());
     for point in
@@ -47,7 +49,7 @@ pub(super) fn remove(dir: &Path, group: &str) {
     fs::remove_dir_all(dir).ok();
 }
 
-/// Kill every process that was started for this folder, keepers first.
+/// Kills every process whose command line contains a path in `dir`.
 fn kill_all_of(dir: &Path) {
     let needle = format!("{}/", dir.display());
     let Ok(entries) = fs::read_dir("/proc") else { return };
@@ -58,14 +60,15 @@ fn kill_all_of(dir: &Path) {
         };
         let Ok(line) = fs::read(entry.path().join("cmdline")) else { continue };
         if pid as u32 != myself && String::from_utf8_lossy(&line).contains(&needle) {
-            // SAFETY: plain system call; a number that is gone by now does no harm within this instant.
+            // SAFETY: kill has no memory safety requirements. PID reuse in this short window is
+            // unlikely.
             unsafe { libc::kill(pid, libc::SIGKILL) };
         }
     }
     thread::sleep(Duration::from_millis(100));
 }
 
-/// All control groups of a lab, parents before children.
+/// Returns all cgroups of a lab, parents before children.
 fn control_groups(group: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let root = Path::new("/sys/fs/cgroup");
@@ -79,9 +82,9 @@ fn control_groups(group: &str) -> Vec<PathBuf> {
     found
 }
 
-fn walk(folder: PathBuf, found: &mut Vec<PathBuf>) {
-    found.push(folder.clone());
-    for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
+fn walk(directory: PathBuf, found: &mut Vec<PathBuf>) {
+    found.push(directory.clone());
+    for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             walk(entry.path(), found);
         }

@@ -1,4 +1,4 @@
-//! Labs of one process at a time on a machine, whoever asks.
+//! A machine-wide lock that lets only one process run labs at a time.
 
 use std::fs::{File, OpenOptions};
 use std::os::fd::AsRawFd;
@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 const PATH: &str = "/var/tmp/shoal-lab.lock";
-/// Longer than a whole run of the tests takes.
-const WAIT_MAX: Duration = Duration::from_secs(90 * 60);
+/// Timeout for acquiring the lock. It is longer than a full test run.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(90 * 60);
 const POLL: Duration = Duration::from_millis(500);
 
-/// Held by whoever has labs up; the kernel gives it back when the process ends, however it ends.
+/// Held while a process runs labs. The kernel releases it when the process exits for any reason.
 #[derive(Debug)]
 pub(super) struct Lock {
     _file: File,
 }
 
 impl Lock {
-    /// Wait for it.
+    /// Blocks until the lock is acquired or `LOCK_TIMEOUT` has elapsed.
     pub(super) fn take() -> Result<Self> {
         let file = OpenOptions::new()
             .create(true)
@@ -28,16 +28,16 @@ impl Lock {
             .write(true)
             .mode(0o600)
             .open(PATH)
-            .with_context(|| format!("opening {PATH}"))?;
-        let begun = Instant::now();
+            .with_context(|| format!("failed to open {PATH}"))?;
+        let started = Instant::now();
         let mut announced = false;
         // SAFETY: the descriptor is open for as long as `file` lives.
         while unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
-            if begun.elapsed() > WAIT_MAX {
-                bail!("another lab has been up for {WAIT_MAX:?} (lock {PATH})");
+            if started.elapsed() > LOCK_TIMEOUT {
+                bail!("another lab has been running for {LOCK_TIMEOUT:?} (lock {PATH})");
             }
             if !std::mem::replace(&mut announced, true) {
-                eprintln!("another lab is up on this machine: waiting for it");
+                eprintln!("waiting for another lab on this machine to finish");
             }
             thread::sleep(POLL);
         }

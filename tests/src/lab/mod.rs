@@ -1,8 +1,9 @@
-//! Several hosts on one Linux machine, each with its own real Docker engine.
+//! A lab: several hosts on one Linux machine, each with its own real Docker engine.
 //!
-//! Needs root, iproute2, nftables, docker.io and busybox-static ([`crate::requirements`]). A host is a set of namespaces under a
-//! keeper process; when the keeper ends, so does everything on that host. Nothing of a lab is visible in the machine's own
-//! network, nor in another lab's. One process at a time has labs on a machine.
+//! Requires root, iproute2, nftables, docker.io and busybox-static ([`crate::requirements`]). A
+//! host is a set of namespaces held by a keeper process. When the keeper exits, so does everything
+//! on that host. A lab's network is isolated from the machine's and from other labs'. Only one
+//! process per machine runs labs at a time.
 
 mod engine;
 mod host;
@@ -36,10 +37,10 @@ pub use self::processes::{ContainerProcess, container_processes};
 pub use self::systemd::Systemd;
 use crate::{requirements, sh};
 
-/// How long one `docker` command may take, unless a caller names another limit.
-pub const DOCKER_MAX: Duration = Duration::from_secs(60);
+/// Default timeout for a `docker` command.
+pub const DOCKER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The right to have labs on this machine: one process has it at a time, and its labs share it.
+/// Exclusive permission to run labs on this machine. All labs of a process share it.
 #[derive(Debug, Clone)]
 pub struct Machine {
     base: PathBuf,
@@ -47,10 +48,10 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Wait for it, and remove what earlier labs left.
+    /// Waits for the machine-wide lock and cleans up after earlier labs.
     ///
     /// # Errors
-    /// The machine lacks something, or another process keeps it.
+    /// Returns an error if a requirement is missing or the wait for the lock times out.
     pub fn take() -> Result<Self> {
         if let Some(missing) = requirements::missing() {
             return Err(anyhow!("needs {missing}"));
@@ -61,11 +62,11 @@ impl Machine {
         Ok(Self { base, lock })
     }
 
-    /// Start lab `number`, of `hosts` hosts with an engine and the test images each.
+    /// Starts lab `number` with `hosts` hosts, each with a running engine and the test images.
     pub fn lab(&self, number: usize, hosts: usize) -> Result<Lab> {
         let group = format!("{}{}-{number}", leftovers::PREFIX, checkout_id());
         let dir = self.base.join(&group);
-        std::fs::create_dir_all(&dir).with_context(|| format!("making {}", dir.display()))?;
+        std::fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
         std::fs::write(dir.join("resolv.conf"), "nameserver 127.0.0.1\noptions timeout:1 attempts:1\n")?;
         let switch = network::Switch::start(&dir)?;
         let mut lab =
@@ -80,12 +81,12 @@ impl Machine {
     }
 }
 
-/// A lab that is up. Dropped, it is gone.
+/// A running lab. Dropping it tears it down.
 #[derive(Debug)]
 pub struct Lab {
     dir: PathBuf,
     group: String,
-    // Before the switch: dropped in this order.
+    // Declared before `switch` so that the hosts are dropped first.
     hosts: Vec<Host>,
     switch: network::Switch,
     reusable: bool,
@@ -93,10 +94,10 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// The only lab on this machine, with `count` hosts.
+    /// Locks the machine and starts a single lab with `count` hosts.
     ///
     /// # Errors
-    /// The machine lacks something, or an engine does not start.
+    /// Returns an error if a requirement is missing or an engine fails to start.
     pub fn up(count: usize) -> Result<Self> {
         Machine::take()?.lab(1, count)
     }
@@ -114,7 +115,8 @@ impl Lab {
 
     fn import_images(&self, host: &Host) -> Result<()> {
         host.engine_setup.verify(&host.engine().get("/info")?)?;
-        let docker = |args: &[&str]| sh::must(docker(&host.engine_socket()).args(args), DOCKER_MAX);
+        let docker =
+            |args: &[&str]| sh::run_checked(docker(&host.engine_socket()).args(args), DOCKER_TIMEOUT);
         docker(&["import", &self.dir.join(image::ARCHIVE).display().to_string(), image::NAMES[0]])?;
         image::NAMES[1..].iter().try_for_each(|name| docker(&["tag", image::NAMES[0], name]).map(drop))
     }
@@ -151,7 +153,8 @@ impl Lab {
         self.switch.connect(number, self.host(number).inside())
     }
 
-    /// Gives the next scenario a new lab, after changes that [`Self::reset`] does not undo.
+    /// Marks the lab to be discarded after the current scenario. Use this after changes that
+    /// [`Self::reset`] does not undo.
     pub fn discard_after_use(&mut self) {
         self.reusable = false;
     }
@@ -160,12 +163,12 @@ impl Lab {
         self.reusable
     }
 
-    /// The cgroup that contains all of the lab's containers.
+    /// Returns the name of the cgroup that contains all of the lab's containers.
     pub fn cgroup(&self) -> &str {
         &self.group
     }
 
-    /// Folder of the lab: `h1`, `h2` … with the logs inside.
+    /// Returns the lab's directory. Its subdirectories `h1`, `h2`, … contain the hosts' logs.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -178,76 +181,77 @@ impl Lab {
         &self.hosts
     }
 
-    /// A host by its number, from 1.
+    /// Returns a host by its number, starting at 1.
     ///
     /// # Panics
-    /// There is no such host: the test is wrong.
+    /// Panics if there is no such host.
     pub fn host(&self, number: usize) -> &Host {
         &self.hosts[number - 1]
     }
 
-    /// A host by its number, to change.
+    /// Returns a host mutably by its number, starting at 1.
     ///
     /// # Panics
-    /// There is no such host: the test is wrong.
+    /// Panics if there is no such host.
     pub fn host_mut(&mut self, number: usize) -> &mut Host {
         &mut self.hosts[number - 1]
     }
 
-    /// The `docker` command against a host's engine.
+    /// Runs `docker` against a host's engine.
     ///
     /// # Errors
-    /// It cannot be run, or takes too long.
+    /// Returns an error if the command cannot be started or times out.
     pub fn docker(&self, number: usize, args: &[&str]) -> Result<sh::Output> {
-        sh::run(docker(&self.host(number).engine_socket()).args(args), DOCKER_MAX)
+        sh::run(docker(&self.host(number).engine_socket()).args(args), DOCKER_TIMEOUT)
     }
 
-    /// Pull a host's cable.
+    /// Disconnects a host from the network.
     pub fn cut(&self, number: usize) -> Result<()> {
         self.switch.cable(number, false)
     }
 
-    /// Plug it in again.
+    /// Reconnects a host after `cut`.
     pub fn heal(&self, number: usize) -> Result<()> {
         self.switch.cable(number, true)
     }
 
-    /// Let nothing pass between groups of hosts.
+    /// Partitions the network into the given groups of hosts.
     pub fn split(&self, groups: &[&[usize]]) -> Result<()> {
         self.switch.split(groups)
     }
 
-    /// Let nothing pass between two hosts.
+    /// Blocks all traffic between two hosts.
     pub fn block(&self, one: usize, other: usize) -> Result<()> {
         self.switch.block(one, other)
     }
 
-    /// Lose so many of a hundred packets.
+    /// Randomly drops `percent` percent of all packets.
     pub fn lossy(&self, percent: u8) -> Result<()> {
         self.switch.lossy(percent)
     }
 
-    /// Undo splits and losses.
-    pub fn mend(&self) -> Result<()> {
-        self.switch.mend()
+    /// Removes partitions and packet loss.
+    pub fn heal_all(&self) -> Result<()> {
+        self.switch.heal_all()
     }
 
-    /// kill -9 of a host's engine.
+    /// Kills a host's engine with SIGKILL.
     pub fn kill_engine(&mut self, number: usize) -> Result<()> {
         self.host_mut(number).kill_engine()
     }
 
-    /// Start a host's engine again, and wait for it.
+    /// Restarts a host's engine and waits until it responds.
     pub fn start_engine(&mut self, number: usize) -> Result<()> {
         self.host_mut(number).start_engine()
     }
 
-    /// As new: network whole, engines up and empty and in no swarm, no nodes. Much faster than another lab.
+    /// Restores the initial state: a healthy network, running engines that are empty and in no
+    /// swarm, and no nodes. Much faster than creating a new lab.
     ///
     /// # Errors
-    /// Something resists; take the lab down then.
+    /// Returns an error if a step fails. The lab must then be discarded.
     pub fn reset(&mut self) -> Result<()> {
-        self.mend()?;
+        self.heal_all()?;
         for number in 1..=self.size() {
             self.heal(number)?;
         }
@@ -257,23 +261,23 @@ impl Lab {
         })
     }
 
-    /// Nodes that ended though nobody stopped or killed them, and how.
-    pub fn ended_nodes(&mut self) -> Vec<String> {
+    /// Returns a message with the exit status of each node that exited unexpectedly.
+    pub fn exited_nodes(&mut self) -> Vec<String> {
         let ended = |host: &mut Host| {
             let status = host.node.as_mut()?.try_wait().ok()??;
-            Some(format!("the node of h{} ended by itself ({status})", host.number()))
+            Some(format!("the node of h{} exited unexpectedly ({status})", host.number()))
         };
         self.hosts.iter_mut().filter_map(ended).collect()
     }
 
-    /// Keep a copy of all logs, as a failed scenario's evidence.
-    pub fn keep_logs(&self, folder: &Path) -> Result<()> {
-        std::fs::create_dir_all(folder)?;
+    /// Copies all host logs to `dir`, to help debug a failed scenario.
+    pub fn save_logs(&self, dir: &Path) -> Result<()> {
+        std::fs::create_dir_all(dir)?;
         for host in &self.hosts {
             for log in ["node.log", "dockerd.log", "host.log"] {
                 let from = host.dir().join(log);
                 if from.exists() {
-                    std::fs::copy(&from, folder.join(format!("h{}-{log}", host.number())))?;
+                    std::fs::copy(&from, dir.join(format!("h{}-{log}", host.number())))?;
                 }
             }
         }
@@ -288,14 +292,14 @@ impl Drop for Lab {
     }
 }
 
-/// The `docker` command against a socket.
+/// Returns a `docker` command that connects to `socket`.
 pub fn docker(socket: &Path) -> Command {
     let mut command = Command::new("docker");
     command.arg("--host").arg(format!("unix://{}", socket.display()));
     command
 }
 
-/// A name for the labs of this checkout, the same in every run.
+/// Returns a stable ID for this checkout, used in lab names.
 fn checkout_id() -> String {
     let mut hasher = DefaultHasher::new();
     env!("CARGO_MANIFEST_DIR").hash(&mut hasher);

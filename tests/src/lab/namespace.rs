@@ -1,4 +1,4 @@
-//! A world of its own for a host or for the switch: network, hostname, mounts and processes.
+//! The network, UTS, mount and PID namespaces of a host or of the switch.
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};
@@ -12,11 +12,12 @@ use anyhow::{Context, Result, anyhow, ensure};
 
 use crate::sh;
 
-/// How long a small command inside may take.
-const COMMAND_MAX: Duration = Duration::from_secs(30);
+/// Timeout for short commands inside the namespaces.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A resident process that keeps the namespaces, as process 1 of its own: when it ends, the kernel ends every process
-/// inside, containers too. It ends when its input does, so that nothing outlives the process that made the lab.
+/// A set of namespaces held by a keeper process that runs as their PID 1. When the keeper exits,
+/// the kernel kills every process inside, including containers. It exits when its stdin closes, so
+/// nothing outlives the test process.
 #[derive(Debug)]
 pub struct Namespace {
     keeper: Child,
@@ -25,9 +26,9 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// Make one. `script` is run inside, in bash, before this returns.
+    /// Creates the namespaces and runs the bash `script` in them before returning.
     pub fn start(hostname: &str, script: &str, log: &Path) -> Result<Self> {
-        // Until /proc is mounted anew, it names processes as the world outside sees them.
+        // Read the keeper's outside PID before /proc is remounted for the new namespace.
         let program = format!(
             "set -e; read -r outside _ </proc/self/stat; mount -t proc proc /proc; hostname {hostname}; \
              ip link set lo up; {script}\necho \"$outside\"; while read -r _; do :; done"
@@ -49,7 +50,7 @@ impl Namespace {
             .stdout(Stdio::piped())
             .stderr(log_file)
             .spawn()
-            .context("starting unshare")?;
+            .context("failed to start unshare")?;
         let input = keeper.stdin.take();
         let mut line = String::new();
         if let Some(output) = keeper.stdout.take() {
@@ -57,7 +58,7 @@ impl Namespace {
         }
         let pid = line.trim().parse().with_context(|| {
             let log_text = std::fs::read_to_string(log).unwrap_or_default();
-            format!("the namespaces of {hostname}: {log_text}")
+            format!("failed to create the namespaces of {hostname}: {log_text}")
         });
         match pid {
             Ok(pid) => Ok(Self { keeper, input, pid }),
@@ -69,12 +70,12 @@ impl Namespace {
         }
     }
 
-    /// The keeper, as the machine numbers it.
+    /// Returns the keeper's PID outside the namespaces.
     pub fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// A command that will run inside.
+    /// Returns a command that runs inside the namespaces.
     pub fn command<I, S>(&self, program: I) -> Command
     where
         I: IntoIterator<Item = S>,
@@ -87,15 +88,16 @@ impl Namespace {
         command
     }
 
-    /// Do something in its network. A socket stays in the network where it was made.
+    /// Runs `work` in the network namespace. Sockets that it creates stay in that namespace.
     ///
     /// # Errors
-    /// The network cannot be entered, or what is done fails.
+    /// Returns an error if entering the namespace or `work` fails.
     pub fn in_network<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         Self::enter_network(&format!("/proc/{}/ns/net", self.pid), work)
     }
 
-    /// Like [`Self::in_network`], in the network of one of its processes, such as a container.
+    /// Like [`Self::in_network`], but in the network namespace of process `pid` on this host, such
+    /// as a container's.
     pub fn in_network_of<T: Send>(&self, pid: u64, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         Self::enter_network(&format!("/proc/{}/root/proc/{pid}/ns/net", self.pid), work)
     }
@@ -103,30 +105,32 @@ impl Namespace {
     fn enter_network<T: Send>(path: &str, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         let net = std::fs::File::open(path)?;
         thread::scope(|scope| {
-            // A thread of its own: its way back would be another thing that can fail.
+            // Use a temporary thread, because switching back to the original namespace could fail.
             let done = scope.spawn(|| {
-                // SAFETY: the descriptor is open; only this short-lived thread changes its namespace.
+                // SAFETY: the descriptor is open, and only this short-lived thread changes its
+                // namespace.
                 let entered = unsafe { libc::setns(net.as_raw_fd(), libc::CLONE_NEWNET) } == 0;
-                ensure!(entered, "entering the host's network");
+                ensure!(entered, "failed to enter the host's network namespace");
                 work()
             });
-            done.join().map_err(|_| anyhow!("what is done in a host's network panicked"))?
+            done.join().map_err(|_| anyhow!("a closure panicked in the host's network namespace"))?
         })
     }
 
-    /// Run a command inside that must end well.
+    /// Runs a command inside, which must succeed, and returns its output.
     pub fn run(&self, program: &[&str]) -> Result<String> {
-        sh::must(&mut self.command(program), COMMAND_MAX)
+        sh::run_checked(&mut self.command(program), COMMAND_TIMEOUT)
     }
 
-    /// Run a script inside that must end well.
+    /// Runs a bash script inside, which must succeed, and returns its output.
     pub fn script(&self, script: &str) -> Result<String> {
         self.run(&["bash", "-ec", script])
     }
 
-    /// Start a program that stays, its output into `log`, its number (as seen inside) into `pid_file`.
+    /// Starts a background program. Appends its output to `log` and writes its in-namespace PID to
+    /// `pid_file`.
     pub fn spawn(&self, program: &[String], log: &Path, pid_file: &Path) -> Result<Child> {
-        ensure!(!program.is_empty(), "no program");
+        ensure!(!program.is_empty(), "empty command");
         std::fs::remove_file(pid_file).ok();
         let output = std::fs::OpenOptions::new().create(true).append(true).open(log)?;
         let mut command = self.command(["bash", "-c", "echo $$ >\"$0\"; exec \"$@\""]);
@@ -136,13 +140,13 @@ impl Namespace {
             .stdout(output.try_clone()?)
             .stderr(output)
             .spawn()
-            .with_context(|| format!("starting {}", program[0]))
+            .with_context(|| format!("failed to start {}", program[0]))
     }
 
-    /// Send a signal to the process whose number `pid_file` holds.
+    /// Sends a signal to the process whose PID is in `pid_file`.
     pub fn signal(&self, signal: &str, pid_file: &Path) -> Result<()> {
-        let pid =
-            std::fs::read_to_string(pid_file).with_context(|| format!("reading {}", pid_file.display()))?;
+        let pid = std::fs::read_to_string(pid_file)
+            .with_context(|| format!("failed to read {}", pid_file.display()))?;
         self.run(&["bash", "-c", &format!("kill -{signal} {}", pid.trim())]).map(drop)
     }
 
@@ -164,7 +168,9 @@ impl Namespace {
 
     /// Waits until every process inside has exited.
     pub(super) fn await_exit(&mut self) -> Result<()> {
-        sh::wait(&mut self.keeper, COMMAND_MAX).map(drop).context("the host's processes are still running")
+        sh::wait(&mut self.keeper, COMMAND_TIMEOUT)
+            .map(drop)
+            .context("the host's processes are still running")
     }
 }
 
@@ -172,7 +178,7 @@ impl Drop for Namespace {
     fn drop(&mut self) {
         self.kill();
         if sh::wait(&mut self.keeper, Duration::from_secs(2)).is_none() {
-            // With --kill-child the death of unshare is the death of all inside.
+            // With --kill-child, killing unshare kills every process inside.
             self.keeper.kill().ok();
             self.keeper.wait().ok();
         }

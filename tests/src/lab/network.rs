@@ -1,4 +1,4 @@
-//! The switch between the hosts, its cables and its faults.
+//! The virtual switch that connects the hosts and injects network faults.
 
 use std::path::Path;
 
@@ -6,20 +6,22 @@ use anyhow::Result;
 
 use super::namespace::Namespace;
 
-/// The subnet of every lab. It exists only inside the lab, so labs and the machine never see each other's.
+/// The /24 prefix of every lab. Labs are isolated, so it cannot conflict with other labs or the
+/// machine.
 const NET: &str = "10.77.0";
 
-/// Address of a host on the lab's wire.
+/// Returns the IPv4 address of a host on the lab network.
 pub fn address(host: usize) -> String {
     format!("{NET}.{host}")
 }
 
-/// A host's other address there.
+/// Returns the IPv6 address of a host on the lab network.
 pub fn address_v6(host: usize) -> String {
     format!("fd77::{host}")
 }
 
-/// A bridge in a namespace of its own: bridged packets would otherwise obey the machine's own FORWARD rules.
+/// A Linux bridge in its own namespace, so that the machine's FORWARD rules do not affect bridged
+/// packets.
 #[derive(Debug)]
 pub(super) struct Switch {
     inside: Namespace,
@@ -34,17 +36,18 @@ impl Switch {
         Ok(Self { inside: Namespace::start("switch", &script, &dir.join("switch.log"))? })
     }
 
-    /// Lay a cable to a host.
+    /// Connects a host to the switch with a veth pair.
     pub(super) fn connect(&self, number: usize, host: &Namespace) -> Result<()> {
         let (switch, there) = (self.inside.pid().to_string(), host.pid().to_string());
         let port = format!("vh{number}");
-        // Made inside the switch, so that the machine's own network never sees an end of it.
-        // After a reboot the old link may still exist, and peers have cached the MAC address.
+        // Create the veth pair in the switch's namespace, so that it never appears in the machine's
+        // network. After a reboot, delete the old link if it still exists, and reuse the MAC
+        // address because peers have cached it.
         self.inside.script(&format!(
             "ip link del {port} 2>/dev/null || true
              ip link add {port} type veth peer name eth0 address 02:77:00:00:00:{number:02x}"
         ))?;
-        let moved = crate::sh::must(
+        let moved = crate::sh::run_checked(
             std::process::Command::new("nsenter")
                 .args(["--target", &switch, "--net", "--", "ip", "link", "set", "eth0", "netns", &there]),
             std::time::Duration::from_secs(10),
@@ -60,13 +63,14 @@ impl Switch {
         Ok(())
     }
 
-    /// Pull or plug a host's cable: the host sees its carrier go, the others see silence.
+    /// Sets a host's link up or down. The host loses its carrier, while other hosts only see packet
+    /// loss.
     pub(super) fn cable(&self, number: usize, plugged: bool) -> Result<()> {
         let state = if plugged { "up" } else { "down" };
         self.inside.run(&["ip", "link", "set", &format!("vh{number}"), state]).map(drop)
     }
 
-    /// Let nothing pass between hosts of different groups.
+    /// Blocks all traffic between hosts in different groups.
     pub(super) fn split(&self, groups: &[&[usize]]) -> Result<()> {
         let mut rules = String::new();
         for (at, from) in groups.iter().enumerate() {
@@ -77,18 +81,18 @@ impl Switch {
         self.rules("split", 0, &rules)
     }
 
-    /// Let nothing pass between two hosts, in either direction.
+    /// Blocks traffic between two hosts in both directions.
     pub(super) fn block(&self, one: usize, other: usize) -> Result<()> {
         self.split(&[&[one], &[other]])
     }
 
-    /// Lose that many of a hundred packets, at random, in each direction.
+    /// Randomly drops `percent` percent of the packets in each direction.
     pub(super) fn lossy(&self, percent: u8) -> Result<()> {
         self.rules("loss", 1, &format!("numgen random mod 100 < {percent} drop\n"))
     }
 
-    /// Undo splits and losses.
-    pub(super) fn mend(&self) -> Result<()> {
+    /// Removes partitions and packet loss.
+    pub(super) fn heal_all(&self) -> Result<()> {
         self.inside
             .script("for t in split loss; do nft delete table bridge $t 2>/dev/null || true; done")
             .map(drop)

@@ -1,4 +1,4 @@
-//! The daemon on a host: starting, stopping and killing it.
+//! Starts, stops and inspects the Shoal daemon on a lab host.
 
 use std::net::TcpStream;
 use std::path::PathBuf;
@@ -7,27 +7,28 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 
 use super::host::Host;
-use crate::http::{self, Answer, Api};
+use crate::http::{self, Api, HttpResponse};
 use crate::{sh, wait};
 
 /// Port of all traffic between nodes.
 pub const NODE_PORT: u16 = 2377;
 const METRICS_PORT: u16 = 9323;
 const START_MAX: Duration = Duration::from_secs(30);
-/// As long as the systemd unit gives it.
+/// Shutdown timeout, the same as in the systemd unit.
 const STOP_MAX: Duration = Duration::from_secs(30);
 
-/// Where the built programs are: `SHOAL_BIN_DIR`, or beside this one.
+/// Finds a built binary in `SHOAL_BIN_DIR` or, if that is unset, next to the current executable or
+/// one directory up.
 pub fn binary(name: &str) -> Result<PathBuf> {
-    let folders = match std::env::var_os("SHOAL_BIN_DIR") {
-        Some(folder) => vec![PathBuf::from(folder)],
+    let dirs = match std::env::var_os("SHOAL_BIN_DIR") {
+        Some(dir) => vec![PathBuf::from(dir)],
         None => {
             let myself = std::env::current_exe()?;
             myself.ancestors().skip(1).take(2).map(PathBuf::from).collect()
         }
     };
-    folders.iter().map(|folder| folder.join(name)).find(|file| file.is_file()).ok_or_else(|| {
-        anyhow!("no {name} in {folders:?}: build it (cargo build -p shoal), or set SHOAL_BIN_DIR")
+    dirs.iter().map(|dir| dir.join(name)).find(|file| file.is_file()).ok_or_else(|| {
+        anyhow!("{name} not found in {dirs:?}: build it (cargo build -p shoal), or set SHOAL_BIN_DIR")
     })
 }
 
@@ -48,36 +49,38 @@ impl Host {
         self.dir().join("node.pid")
     }
 
-    /// Start this program from now on, such as an earlier release; none for the present build's.
+    /// Selects the `node` binary for future starts, such as an older version. `None` selects the
+    /// current build.
     pub fn use_node(&mut self, program: Option<PathBuf>) {
         self.node_program = program;
     }
 
-    /// Start the node with these flags, and the lab's where they say nothing else, and wait until its API answers.
+    /// Starts the node and waits until its API responds. Flags in `more` override the lab's
+    /// defaults.
     ///
     /// # Errors
-    /// It ends, or does not answer in time.
+    /// Returns an error if the node exits or does not respond in time.
     pub fn start_node(&mut self, more: &[&str]) -> Result<Duration> {
-        ensure!(self.node.is_none(), "the node of h{} runs already", self.number());
-        let begun = Instant::now();
+        ensure!(self.node.is_none(), "the node of h{} is already running", self.number());
+        let started = Instant::now();
         let program = self.node_program(more)?;
         self.node = Some(self.inside().spawn(&program, &self.node_log(), &self.node_pid_file())?);
         self.await_node()?;
-        Ok(begun.elapsed())
+        Ok(started.elapsed())
     }
 
-    /// The node's program with these flags, and the lab's where they say nothing else.
+    /// Returns the node's command line. Flags in `more` override the lab's defaults.
     pub(super) fn node_program(&self, more: &[&str]) -> Result<Vec<String>> {
         let node = match &self.node_program {
             Some(other) => other.clone(),
             None => binary("node")?,
         };
         let mut program = vec![node.display().to_string()];
-        // Everybody's address of the same kind as its own.
-        let anybody = if self.address().contains(':') { "[::]" } else { "0.0.0.0" };
+        // Listen on the wildcard address of the host's IP family.
+        let wildcard = if self.address().contains(':') { "[::]" } else { "0.0.0.0" };
         let flags = [
             ("--data-dir", self.node_data().display().to_string()),
-            ("--listen", format!("{anybody}:{NODE_PORT}")),
+            ("--listen", format!("{wildcard}:{NODE_PORT}")),
             ("--advertise", self.address_with(NODE_PORT)),
             ("--api", format!("unix://{}", self.node_socket().display())),
             ("--engine", format!("unix://{}", self.engine_socket().display())),
@@ -94,128 +97,137 @@ impl Host {
         let (number, log) = (self.number(), self.node_log());
         let api = Api::new(&self.node_socket(), Duration::from_secs(5));
         let child = &mut self.node;
-        let (answer, _) =
+        let (response, _) =
             wait::until(&format!("the node of h{number}"), START_MAX, Duration::from_millis(10), || {
                 if let Some(Ok(Some(status))) = child.as_mut().map(std::process::Child::try_wait) {
                     return Ok(Err(status));
                 }
-                let answer = api.call("GET", "/_ping", None)?;
-                ensure!(answer.status == 200, "_ping answered {}", answer.status);
+                let response = api.call("GET", "/_ping", None)?;
+                ensure!(response.status == 200, "_ping returned {}", response.status);
                 Ok(Ok(()))
             })
             .with_context(|| format!("see {}", log.display()))?;
-        if let Err(status) = answer {
+        if let Err(status) = response {
             self.node = None;
-            bail!("the node of h{number} ended ({status}); see {}", log.display());
+            bail!("the node of h{number} exited ({status}); see {}", log.display());
         }
         Ok(())
     }
 
-    /// kill -9 of the node.
+    /// Kills the node with SIGKILL.
     ///
     /// # Errors
-    /// There is none, or it had ended by itself.
+    /// Returns an error if no node was started or it has already exited.
     pub fn kill_node(&mut self) -> Result<()> {
         let number = self.number();
         let node = self.node.as_mut().with_context(|| format!("no node on h{number}"))?;
         if let Some(status) = node.try_wait()? {
             self.node = None;
-            bail!("the node of h{number} had ended by itself ({status})");
+            bail!("the node of h{number} had already exited ({status})");
         }
-        self.end_node()
+        self.kill_node_if_running()
     }
 
-    /// kill -9 of the node, if there is one and it has not ended by itself.
-    pub(super) fn end_node(&mut self) -> Result<()> {
+    /// Kills the node with SIGKILL if it is running.
+    pub(super) fn kill_node_if_running(&mut self) -> Result<()> {
         let Some(mut node) = self.node.take() else { return Ok(()) };
         self.inside().signal("KILL", &self.node_pid_file()).ok();
         let ended = sh::wait(&mut node, Duration::from_secs(10)).is_some();
-        ensure!(ended, "the node of h{} outlived kill -9", self.number());
+        ensure!(ended, "the node of h{} survived SIGKILL", self.number());
         Ok(())
     }
 
-    /// Stop the node in its tracks, as a starved machine does, or let it go on.
+    /// Suspends or resumes the node, to simulate CPU starvation.
     pub fn freeze_node(&self, freeze: bool) -> Result<()> {
         self.inside().suspend(freeze, &self.node_pid_file(), self.node.as_ref())
     }
 
-    /// Stop the node cleanly; how long it took.
+    /// Stops the node with SIGTERM and returns how long the shutdown took.
     ///
     /// # Errors
-    /// It does not run, does not end in time, or ends with another code than 0.
+    /// Returns an error if the node is not running, does not exit in time or exits with a non-zero
+    /// code.
     pub fn stop_node(&mut self) -> Result<Duration> {
         let mut child = self.node.take().with_context(|| format!("no node on h{}", self.number()))?;
-        let begun = Instant::now();
+        let started = Instant::now();
         self.inside().signal("TERM", &self.node_pid_file())?;
         let Some(status) = sh::wait(&mut child, STOP_MAX) else {
             self.inside().signal("KILL", &self.node_pid_file())?;
             bail!("the node of h{} did not stop within {STOP_MAX:?} of SIGTERM", self.number());
         };
-        ensure!(status.success(), "stopped, the node of h{} ended with {status}", self.number());
-        Ok(begun.elapsed())
+        ensure!(status.success(), "the node of h{} exited with {status} after SIGTERM", self.number());
+        Ok(started.elapsed())
     }
 
-    /// Whether the node is there, as far as the lab started and killed it.
+    /// Returns whether the lab has started the node and not stopped it. Does not check the process.
     pub fn has_node(&self) -> bool {
         self.node.is_some()
     }
 
-    /// Resident memory of the node, in bytes.
+    /// Returns the node's resident memory in bytes.
     pub fn node_memory(&self) -> Result<u64> {
-        self.memory(&self.node_pid_file())
+        self.memory(&self.node_pid_file(), "VmRSS:")
     }
 
-    /// Part of one processor that the node takes, watched for so long.
-    pub fn node_processors(&self, watched: Duration) -> Result<f64> {
-        let (before, begun) = (self.node_processor_time()?, Instant::now());
+    /// Returns the node's private memory in bytes: its resident heap, stacks and modified data.
+    /// Unlike the mapped program and libraries, the kernel cannot share or drop these pages.
+    pub fn node_private_memory(&self) -> Result<u64> {
+        self.memory(&self.node_pid_file(), "RssAnon:")
+    }
+
+    /// Measures the node's CPU usage over `watched`, as a fraction of one core.
+    pub fn node_cpu_usage(&self, watched: Duration) -> Result<f64> {
+        let (before, started) = (self.node_cpu_time()?, Instant::now());
         std::thread::sleep(watched);
-        Ok((self.node_processor_time()? - before).div_duration_f64(begun.elapsed()))
+        Ok((self.node_cpu_time()? - before).div_duration_f64(started.elapsed()))
     }
 
-    /// Processor time that the node has taken since its start.
-    pub fn node_processor_time(&self) -> Result<Duration> {
+    /// Returns the CPU time that the node has used since it started.
+    pub fn node_cpu_time(&self) -> Result<Duration> {
         let pid = std::fs::read_to_string(self.node_pid_file())?;
         let stat = self.inside().run(&["cat", &format!("/proc/{}/stat", pid.trim())])?;
-        // Behind the name, which may have blanks: the 12th and 13th field, in hundredths of a second.
+        // utime and stime, in 1/100 s, are fields 12 and 13 after the name, which may contain
+        // spaces.
         let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-        let ticks = fields.get(11..13).context("no processor time")?.iter().map(|ticks| ticks.parse::<u64>());
+        let ticks = fields.get(11..13).context("missing CPU time")?.iter().map(|ticks| ticks.parse::<u64>());
         Ok(Duration::from_millis(ticks.sum::<Result<u64, _>>()? * 10))
     }
 
-    /// Resident memory of the engine's daemon, in bytes.
+    /// Returns the Docker daemon's resident memory in bytes.
     pub fn engine_memory(&self) -> Result<u64> {
-        self.memory(&self.dir().join("engine.pid"))
+        self.memory(&self.dir().join("engine.pid"), "VmRSS:")
     }
 
-    fn memory(&self, pid_file: &std::path::Path) -> Result<u64> {
+    fn memory(&self, pid_file: &std::path::Path, field: &str) -> Result<u64> {
         let pid = std::fs::read_to_string(pid_file)?;
         let status = self.inside().run(&["cat", &format!("/proc/{}/status", pid.trim())])?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix(field))
+            .with_context(|| format!("missing {field} in {status}"))?;
         let kilobytes: u64 = line.trim().trim_end_matches(" kB").trim().parse()?;
         Ok(kilobytes * 1024)
     }
 
-    /// Give the node a data folder that holds no more than so many bytes. Before its start.
+    /// Mounts a tmpfs of `bytes` on the node's data directory. The node must not be running.
     pub fn limit_node_data(&self, bytes: u64) -> Result<()> {
-        ensure!(self.node.is_none(), "the node of h{} runs", self.number());
-        let folder = self.node_data().display().to_string();
-        self.inside()
-            .script(&format!("mkdir -p {folder}; mount -t tmpfs -o size={bytes} none {folder}"))
-            .map(drop)
+        ensure!(self.node.is_none(), "the node of h{} is running", self.number());
+        let dir = self.node_data().display().to_string();
+        self.inside().script(&format!("mkdir -p {dir}; mount -t tmpfs -o size={bytes} none {dir}")).map(drop)
     }
 
-    /// The node's metrics page.
-    pub fn metrics(&self) -> Result<Answer> {
+    /// Fetches the node's Prometheus metrics.
+    pub fn metrics(&self) -> Result<HttpResponse> {
         self.http(&self.metrics_address(), "/metrics")
     }
 
-    /// Where the metrics page is.
+    /// Returns the address of the metrics endpoint.
     pub fn metrics_address(&self) -> String {
         self.address_with(METRICS_PORT)
     }
 
-    /// Read a page over TCP, from this host.
-    pub fn http(&self, to: &str, path: &str) -> Result<Answer> {
+    /// Sends an HTTP GET request from this host to the TCP address `to`.
+    pub fn http(&self, to: &str, path: &str) -> Result<HttpResponse> {
         self.inside().in_network(|| {
             let limit = Duration::from_secs(5);
             let stream = TcpStream::connect_timeout(&to.parse()?, limit)?;

@@ -7,12 +7,12 @@ use std::path::Path;
 pub struct ContainerProcess {
     pub host: usize,
     pub container: String,
-    /// In the machine's PID namespace.
+    /// Process ID in the machine's PID namespace.
     pub pid: i32,
 }
 
 impl ContainerProcess {
-    /// Whether the process is alive and runs this program.
+    /// Returns whether the process is alive and its executable is named `program`.
     pub fn is_running(&self, program: &str) -> bool {
         fs::read_link(format!("/proc/{}/exe", self.pid)).is_ok_and(|path| path.ends_with(program))
     }
@@ -21,7 +21,7 @@ impl ContainerProcess {
 /// Lists the processes of all containers in a lab's cgroup.
 pub fn container_processes(cgroup: &str) -> Vec<ContainerProcess> {
     let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
-    // cgroup v1 and v2.
+    // Check the locations for both cgroup v1 and v2.
     let roots = ["/sys/fs/cgroup/pids", "/sys/fs/cgroup"].map(|root| Path::new(root).join(cgroup));
     let mut processes = Vec::new();
     for dir in roots.iter().flat_map(|root| entries(root)) {

@@ -1,4 +1,4 @@
-//! A host as new, for the next scenario: much faster than another host.
+//! Resets a host between scenarios, which is much faster than creating a new one.
 
 use anyhow::{Context, Result, ensure};
 
@@ -6,14 +6,15 @@ use super::host::Host;
 use super::network;
 
 impl Host {
-    /// Without a node and its data, with its own address, its engine up and empty and in no swarm.
+    /// Removes the node and its data, restores the host's address, and leaves the engine running,
+    /// empty and in no swarm.
     ///
     /// # Errors
-    /// Something resists.
+    /// Returns an error if a step fails.
     pub(super) fn reset(&mut self) -> Result<()> {
-        self.end_node()?;
+        self.kill_node_if_running()?;
         self.use_node(None);
-        self.inside().script(&self.remains())?;
+        self.inside().script(&self.cleanup_script())?;
         self.readdress(&network::address(self.number()))?;
         std::fs::remove_file(self.node_log()).ok();
         if !self.has_engine() {
@@ -29,9 +30,9 @@ impl Host {
         Ok(())
     }
 
-    /// Ends tasks without an engine, which outlive the node, and removes what node and scenario left outside the engine. Most of it is
-    /// there after few scenarios only.
-    fn remains(&self) -> String {
+    /// Returns a script that kills process-runtime tasks, which outlive the node, and undoes
+    /// changes made outside the engine. Most scenarios need only a few of its steps.
+    fn cleanup_script(&self) -> String {
         let data = self.node_data();
         let data = data.display();
         format!(
@@ -52,14 +53,15 @@ impl Host {
 
     fn remove_containers(&self) -> Result<()> {
         let list = self.engine().get("/containers/json?all=1")?;
-        for container in list.as_array().context("no list of containers")? {
-            let id = container["Id"].as_str().context("a container without an ID")?;
+        for container in list.as_array().context("expected a list of containers")? {
+            let id = container["Id"].as_str().context("a container has no ID")?;
             self.engine().call("DELETE", &format!("/containers/{id}?force=1&v=1"), None)?;
         }
         Ok(())
     }
 
-    /// A leftover volume would decide where the next scenario's tasks run.
+    /// Removes all volumes, because a leftover one would affect where the next scenario's tasks
+    /// run.
     fn remove_volumes(&self) -> Result<()> {
         let list = self.engine().get("/volumes")?;
         for volume in list["Volumes"].as_array().into_iter().flatten() {
@@ -70,7 +72,7 @@ impl Host {
         Ok(())
     }
 
-    /// The bridges of networks that span hosts.
+    /// Removes the local bridges of overlay networks.
     fn remove_networks(&self) -> Result<()> {
         let list = self.engine().get("/networks")?;
         for network in list.as_array().into_iter().flatten() {

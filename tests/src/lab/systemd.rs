@@ -1,4 +1,4 @@
-//! A systemd on a host, which keeps the node there as the packaged unit says.
+//! Runs systemd on a lab host to supervise the node with the packaged unit.
 
 use std::path::{Path, PathBuf};
 use std::process::Child;
@@ -9,19 +9,20 @@ use anyhow::{Context, Result};
 use super::host::Host;
 use crate::{requirements, sh, wait};
 
-/// The unit as it is installed.
+/// Path of the packaged unit file.
 const UNIT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/shoal-node.service");
 const NAME: &str = "shoal-node.service";
-/// Units that every service waits for. Those of the machine would start the machine's own services.
+/// Targets that every service depends on. They are stubbed out, because the real ones would start
+/// the machine's services.
 const EMPTY: [&str; 3] = ["sysinit.target", "basic.target", "shutdown.target"];
 const START_MAX: Duration = Duration::from_secs(60);
 
-/// Process 1 of namespaces of its own inside a host's, in a control group of the lab's, on a copy of the machine's files that is
-/// gone with it. It knows the node's unit and nothing else of the machine's, and counts the starts of an hour rather than of ten
-/// seconds, so that a busy machine changes nothing.
+/// Starts systemd as PID 1 of nested namespaces, in a lab cgroup, on a temporary overlay of the
+/// machine's root filesystem. It loads the node's unit but none of the machine's. The start limit
+/// interval is an hour instead of ten seconds, so that a busy machine does not affect it.
 ///
-/// The arguments are the host's folder, its control group, and a Debian package that is installed first, or nothing. Its output
-/// goes to the log.
+/// The arguments are the host's directory, the cgroup and an optional Debian package to install
+/// first. Output goes to `systemd.log`.
 const SCRIPT: &str = r#"
 host=$1 group=$2 package=$3
 top=$host/cgroup
@@ -56,7 +57,7 @@ exec unshare --mount --uts --pid --cgroup --fork --kill-child --propagation priv
 ' "$host" "$package"
 "#;
 
-/// A systemd that keeps the host's node. Dropped, both are gone.
+/// A systemd instance that supervises the host's node. Dropping it kills both.
 #[derive(Debug)]
 pub struct Systemd<'host> {
     host: &'host Host,
@@ -65,10 +66,11 @@ pub struct Systemd<'host> {
 }
 
 impl<'host> Systemd<'host> {
-    /// Start one, and with it the node of the tests under the packaged unit. The host must have none.
+    /// Starts systemd, which runs the node binary under the packaged unit. The host must not have a
+    /// running node.
     ///
     /// # Errors
-    /// This machine has no systemd, or it does not start.
+    /// Returns an error if systemd is not installed or fails to start.
     pub fn start(host: &'host Host) -> Result<Self> {
         let units = stub_units(host)?;
         let more = units.join(format!("{NAME}.d"));
@@ -82,14 +84,15 @@ impl<'host> Systemd<'host> {
         std::fs::write(more.join("lab.conf"), lines)?;
         std::fs::write(units.join("default.target"), format!("[Unit]\nWants={NAME}\n"))?;
         let systemd = Self::boot(host, None)?;
-        // The node may exist in any state, as long as systemd answers.
+        // Only wait for systemd to respond. The node may be in any state.
         systemd.until_up(|systemd| systemd.node().map(drop))
     }
 
-    /// Install a Debian package on the host, whose engine is then where engines are, and start systemd. It starts nothing yet.
+    /// Installs a Debian package and starts systemd without starting any unit. The host's engine is
+    /// available at `/run/docker.sock`.
     ///
     /// # Errors
-    /// This machine has no systemd or no dpkg, or the package cannot be installed.
+    /// Returns an error if systemd or dpkg is missing, or the installation fails.
     pub fn install(host: &'host Host, package: &Path) -> Result<Self> {
         requirements::command("dpkg", "dpkg")?;
         let units = stub_units(host)?;
@@ -117,17 +120,17 @@ impl<'host> Systemd<'host> {
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()
-            .context("starting systemd")?;
+            .context("failed to start systemd")?;
         Ok(Self { host, child, pid_file })
     }
 
-    fn until_up(self, answers: impl Fn(&Self) -> Result<()>) -> Result<Self> {
-        wait::until("systemd", START_MAX, Duration::from_millis(50), || answers(&self))
+    fn until_up(self, is_responding: impl Fn(&Self) -> Result<()>) -> Result<Self> {
+        wait::until("systemd", START_MAX, Duration::from_millis(50), || is_responding(&self))
             .with_context(|| format!("see {}", self.host.dir().join("systemd.log").display()))?;
         Ok(self)
     }
 
-    /// The process id that systemd has for the node, if it runs; otherwise the unit's state as systemd names it.
+    /// Returns the node's PID if it is running, or else the unit's state as the inner error.
     pub fn node(&self) -> Result<Result<u32, String>> {
         let show = ["systemctl", "show", NAME, "--property=MainPID,ActiveState,SubState,Result"];
         let text = self.run(&show)?;
@@ -136,14 +139,14 @@ impl<'host> Systemd<'host> {
         Ok(if pid == 0 { Err(text.replace('\n', " ")) } else { Ok(pid) })
     }
 
-    /// kill -9 of the node.
+    /// Kills the node with SIGKILL.
     pub fn kill_node(&self, pid: u32) -> Result<()> {
         self.run(&["kill", "-KILL", &pid.to_string()]).map(drop)
     }
 
-    /// Run a command beside it that must end well.
+    /// Runs a command in systemd's namespaces, which must succeed, and returns its output.
     pub fn run(&self, program: &[&str]) -> Result<String> {
-        let pid = std::fs::read_to_string(&self.pid_file).context("systemd has not begun")?;
+        let pid = std::fs::read_to_string(&self.pid_file).context("systemd has not started")?;
         let enter = ["nsenter", "--target", pid.trim(), "--mount", "--pid", "--root", "--wd=/", "--"];
         self.host.inside().run(&[&enter[..], program].concat())
     }
@@ -151,7 +154,7 @@ impl<'host> Systemd<'host> {
 
 impl Drop for Systemd<'_> {
     fn drop(&mut self) {
-        // Everything inside ends with process 1.
+        // Killing PID 1 kills every process in the namespace.
         self.host.inside().signal("KILL", &self.pid_file).ok();
         if sh::wait(&mut self.child, Duration::from_secs(10)).is_none() {
             self.child.kill().ok();
@@ -160,7 +163,7 @@ impl Drop for Systemd<'_> {
     }
 }
 
-/// A folder for units, with those that every service waits for.
+/// Creates a fresh unit directory that contains only the stub targets.
 fn stub_units(host: &Host) -> Result<PathBuf> {
     let units = host.dir().join("units");
     std::fs::remove_dir_all(&units).ok();

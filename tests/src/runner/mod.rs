@@ -1,4 +1,8 @@
-//! Runs scenarios on labs side by side, each on a lab as new, with the output of Rust's own test runner.
+//! Runs scenarios on parallel labs, resetting a lab after each. The output mimics Rust's test
+//! runner.
+//!
+//! libtest-mimic does not fit here: its thread pool cannot reserve a lab for light scenarios or run
+//! a scenario alone, and it neither reports durations nor accepts several filters.
 
 mod options;
 
@@ -10,6 +14,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
+use clap::Parser as _;
 
 use self::options::Options;
 use crate::cluster::Peer;
@@ -17,29 +22,29 @@ use crate::lab::{Lab, Machine};
 use crate::requirements::Missing;
 use crate::{requirements, stats};
 
-/// A scenario's steps, on a lab as new.
+/// The body of a scenario. It receives a clean lab.
 pub type Run = fn(&mut Lab, Peer) -> Result<()>;
 
-/// How many scenarios are listed as the slowest.
+/// Number of scenarios in the summary of the slowest ones.
 const SLOWEST: usize = 10;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Scenario {
-    /// Its name: a sentence.
+    /// Test name, used for filtering and in the output.
     pub name: &'static str,
-    /// Whether the peer can do it, too (the rest asks for what only Shoal has).
+    /// Whether the scenario can also run on Docker Swarm.
     pub both: bool,
     pub load: Load,
     pub run: Run,
 }
 
-/// Decides which other scenarios may run at the same time.
+/// A scenario's resource usage, which determines the scenarios that may run in parallel with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Load {
     Normal,
-    /// Mostly waits, on a small cluster. May run on an additional lab.
+    /// The scenario uses a small cluster and mostly waits, so it may run on an additional lab.
     Light,
-    /// Needs all CPUs, or measures time.
+    /// The scenario needs all CPUs or measures time, so it runs alone.
     Exclusive,
 }
 
@@ -55,16 +60,16 @@ impl Scenario {
     }
 }
 
-/// Run what the command line asks for, on labs of `hosts`. Without `--ignored` nothing is run, only named: a lab takes minutes
-/// and the machine's root. With `--swarm` the scenarios are run on the peer.
+/// Runs the scenarios selected on the command line, on labs with `hosts` hosts. Without `--ignored`
+/// they are only reported as ignored, because they take minutes and need root. With `--swarm` they
+/// run on Docker Swarm.
 pub fn main(scenarios: &[Scenario], hosts: usize) -> ExitCode {
-    let options = match Options::parse(std::env::args().skip(1)) {
-        Ok(options) => options,
-        Err(error) => {
-            eprintln!("{error}");
-            return ExitCode::from(2);
-        }
-    };
+    let options = Options::parse();
+    let names: Vec<_> = scenarios.iter().map(|scenario| scenario.name).collect();
+    if let Some(filter) = options.unmatched_filter(&names) {
+        eprintln!("invalid filter {filter:?}: expected part of a scenario name; --list shows the names");
+        return ExitCode::from(2);
+    }
     let wanted: Vec<_> = scenarios.iter().filter(|scenario| options.wants(scenario.name)).collect();
     if options.list {
         wanted.iter().for_each(|scenario| println!("{}: test", scenario.name));
@@ -72,20 +77,21 @@ pub fn main(scenarios: &[Scenario], hosts: usize) -> ExitCode {
     }
     println!("\nrunning {} tests", wanted.len());
     let results = Results::default();
-    let begun = Instant::now();
+    let started = Instant::now();
     let runnable: Vec<_> =
-        wanted.iter().copied().filter(|scenario| results.is_to_run(scenario, &options)).collect();
+        wanted.iter().copied().filter(|scenario| results.should_run(scenario, &options)).collect();
     if !runnable.is_empty()
         && let Err(error) = run(&runnable, hosts, &options, &results)
     {
-        eprintln!("no labs: {error:#}");
+        eprintln!("failed to set up the labs: {error:#}");
         return ExitCode::FAILURE;
     }
-    results.tell(scenarios.len() - wanted.len(), begun.elapsed())
+    results.print_summary(scenarios.len() - wanted.len(), started.elapsed())
 }
 
-/// Runs normal scenarios on the requested number of labs, and light ones on one more lab and on any
-/// that has become free. Exclusive scenarios run last.
+/// Runs normal scenarios on the requested number of labs. Light scenarios run on any lab that
+/// becomes free and, if more than one lab was requested, on one extra lab. Exclusive scenarios run
+/// last.
 fn run(scenarios: &[&Scenario], hosts: usize, options: &Options, results: &Results) -> Result<()> {
     let machine = Machine::take()?;
     let peer = if options.swarm { Peer::Swarm } else { Peer::Shoal };
@@ -108,14 +114,15 @@ fn run(scenarios: &[&Scenario], hosts: usize, options: &Options, results: &Resul
     Ok(())
 }
 
-/// Removes the first scenario with the first of these loads that has any left.
+/// Removes and returns the next queued scenario whose load is in `loads`, preferring loads listed
+/// earlier.
 fn take_next<'a>(queue: &Mutex<Vec<&'a Scenario>>, loads: &[Load]) -> Option<&'a Scenario> {
     let mut queue = queue.lock();
     let index = loads.iter().find_map(|load| queue.iter().position(|scenario| scenario.load == *load))?;
     Some(queue.remove(index))
 }
 
-/// How the scenarios ended so far.
+/// Results of the scenarios so far, shared between labs.
 #[derive(Debug, Default)]
 struct Results(Mutex<Counts>);
 
@@ -132,13 +139,13 @@ impl Results {
         self.0.lock()
     }
 
-    /// Whether a scenario can be run as things are; printed and counted if not.
-    fn is_to_run(&self, scenario: &Scenario, options: &Options) -> bool {
+    /// Returns whether a scenario should run. If not, reports and counts it as ignored.
+    fn should_run(&self, scenario: &Scenario, options: &Options) -> bool {
         let name = scenario.name;
         let why = if !options.ignored {
-            "ignored, a lab of real hosts: run with --ignored"
+            "ignored, end-to-end scenario: run with --ignored"
         } else if options.swarm && !scenario.both {
-            "ignored, asks for what the peer does not have"
+            "ignored, uses features that Docker Swarm lacks"
         } else if let Some(missing) = requirements::missing() {
             self.skip(name, &missing);
             return false;
@@ -155,7 +162,7 @@ impl Results {
         self.counts().ignored += 1;
     }
 
-    fn tell(&self, filtered: usize, took: Duration) -> ExitCode {
+    fn print_summary(&self, filtered: usize, took: Duration) -> ExitCode {
         let mut counts = self.counts();
         if !counts.failed.is_empty() {
             println!("\nfailures:");
@@ -182,7 +189,7 @@ impl Results {
     }
 }
 
-/// One of the labs that scenarios are run on, up once there is one to run.
+/// Runs scenarios sequentially on one lab, which it starts on first use.
 struct Bench<'run> {
     machine: &'run Machine,
     number: usize,
@@ -194,10 +201,10 @@ struct Bench<'run> {
 impl Bench<'_> {
     fn one(&mut self, scenario: &Scenario, results: &Results) {
         let name = scenario.name;
-        println!("test {name} ... begins on lab {}", self.number);
-        let begun = Instant::now();
+        println!("test {name} ... started on lab {}", self.number);
+        let started = Instant::now();
         let result = self.attempt(scenario);
-        let took = begun.elapsed();
+        let took = started.elapsed();
         let seconds = stats::seconds(took);
         match result {
             Ok(()) => {
@@ -206,7 +213,7 @@ impl Bench<'_> {
             }
             Err(error) if error.is::<Missing>() => results.skip(name, &error.to_string()),
             Err(error) => {
-                let logs = self.keep_logs(name);
+                let logs = self.save_logs(name);
                 println!("test {name} ... FAILED ({seconds})\n{error:#}\n{logs}");
                 results.counts().failed.push((name, format!("{error:#}\n{logs}")));
             }
@@ -221,7 +228,7 @@ impl Bench<'_> {
             let info = lab.host(1).engine().get("/info")?;
             println!("lab {}: engine {}, storage {}", self.number, info["ServerVersion"], info["Driver"]);
         }
-        let lab = self.lab.as_mut().ok_or_else(|| anyhow!("no lab"))?;
+        let lab = self.lab.as_mut().ok_or_else(|| anyhow!("the lab is not running"))?;
         catch_unwind(AssertUnwindSafe(|| (scenario.run)(lab, self.peer))).unwrap_or_else(|panic| {
             let text = panic
                 .downcast_ref::<String>()
@@ -231,31 +238,31 @@ impl Bench<'_> {
         })
     }
 
-    /// Make the lab as new for the next one; take it down if that fails.
+    /// Resets the lab for the next scenario, or discards it if it cannot be reset.
     fn clear(&mut self) {
         self.lab.take_if(|lab| !lab.is_reusable());
         if let Some(lab) = &mut self.lab
             && let Err(error) = lab.reset()
         {
-            println!("lab {} could not be cleared ({error:#}): it is taken down", self.number);
+            println!("failed to reset lab {} ({error:#}); discarding it", self.number);
             self.lab = None;
         }
     }
 
-    fn keep_logs(&mut self, name: &str) -> String {
-        let Some(lab) = &mut self.lab else { return "no lab, no logs".to_owned() };
-        let mut lines = lab.ended_nodes();
-        let folder = logs_folder().join(name);
-        lines.push(match lab.keep_logs(&folder) {
-            Ok(()) => format!("logs: {}", folder.display()),
-            Err(error) => format!("the logs could not be kept: {error:#}"),
+    fn save_logs(&mut self, name: &str) -> String {
+        let Some(lab) = &mut self.lab else { return "no logs, because the lab is not running".to_owned() };
+        let mut lines = lab.exited_nodes();
+        let dir = logs_dir().join(name);
+        lines.push(match lab.save_logs(&dir) {
+            Ok(()) => format!("logs: {}", dir.display()),
+            Err(error) => format!("failed to save the logs: {error:#}"),
         });
         lines.join("\n")
     }
 }
 
-/// Where logs of failed scenarios are kept: beside what cargo builds.
-fn logs_folder() -> PathBuf {
+/// Returns the directory for the logs of failed scenarios, inside Cargo's target directory.
+fn logs_dir() -> PathBuf {
     let beside = std::env::current_exe().ok().and_then(|exe| exe.ancestors().nth(3).map(PathBuf::from));
     beside.unwrap_or_else(std::env::temp_dir).join("lab-logs")
 }

@@ -1,73 +1,62 @@
-//! The runner's command line, with the flags of Rust's own test runner.
+//! Parses the runner's command line, which follows Rust's test runner.
 
-use anyhow::{Context, Result, anyhow};
+use clap::{ArgAction, Parser};
 
-/// Scenarios mostly wait for something. More labs than this take so much of two cores that nodes miss each other.
+/// Default number of parallel labs. Scenarios mostly wait, but on two cores more labs make nodes
+/// miss heartbeats.
 const LABS: usize = 2;
 
-#[derive(Debug, Clone)]
+/// Runs end-to-end scenarios on lab clusters.
+#[derive(Debug, Parser)]
+#[command(args_override_self = true)]
 pub(super) struct Options {
+    /// Select only the scenarios whose names contain one of these strings.
     filters: Vec<String>,
+    /// Exclude the scenarios whose names contain this string.
+    #[arg(long, value_name = "FILTER")]
     skip: Vec<String>,
+    /// Match filters against whole names.
+    #[arg(long)]
     exact: bool,
-    /// Run scenarios, rather than name them.
+    /// Run the scenarios instead of reporting them as ignored.
+    #[arg(long, alias = "include-ignored")]
     pub(super) ignored: bool,
-    /// Print names alone.
+    /// Only print the scenario names.
+    #[arg(long)]
     pub(super) list: bool,
-    /// Run them on the peer.
+    /// Run on Docker Swarm instead of Shoal.
+    #[arg(long)]
     pub(super) swarm: bool,
-    /// The number of labs for normal scenarios. With more than one, light scenarios get another.
+    /// Number of parallel labs. If it is more than one, light scenarios get one extra lab.
+    #[arg(long = "test-threads", default_value_t = LABS)]
+    #[arg(value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..=16))]
     pub(super) labs: usize,
+    // libtest's output options have no effect, because output and timings are always shown.
+    #[arg(short = 'q', long = "quiet", action = ArgAction::Count, hide = true)]
+    #[arg(aliases = ["nocapture", "no-capture", "show-output", "report-time"])]
+    _output_flags: u8,
+    #[arg(short = 'Z', long = "format", alias = "color", hide = true)]
+    _output_options: Vec<String>,
 }
 
 impl Options {
-    pub(super) fn parse(mut args: impl Iterator<Item = String>) -> Result<Self> {
-        let mut options = Self {
-            filters: Vec::new(),
-            skip: Vec::new(),
-            exact: false,
-            ignored: false,
-            list: false,
-            swarm: false,
-            labs: LABS,
-        };
-        while let Some(arg) = args.next() {
-            let (name, value) = match arg.split_once('=') {
-                Some((name, value)) if name.starts_with('-') => (name, Some(value.to_owned())),
-                _ => (arg.as_str(), None),
-            };
-            let mut value = || value.clone().or_else(|| args.next());
-            match name {
-                "--ignored" | "--include-ignored" => options.ignored = true,
-                "--list" => options.list = true,
-                "--exact" => options.exact = true,
-                "--swarm" => options.swarm = true,
-                "--skip" => options.skip.extend(value()),
-                "--test-threads" => options.labs = labs(value())?,
-                // Flags of Rust's runner that change nothing here: all output is shown, with the time that each took.
-                "--nocapture" | "--no-capture" | "--show-output" | "--quiet" | "-q" | "--report-time" => {}
-                "--format" | "--color" | "-Z" => drop(value()),
-                other if other.starts_with('-') => return Err(anyhow!("unknown option {other}")),
-                _ => options.filters.push(arg),
-            }
-        }
-        Ok(options)
-    }
-
-    /// Whether a scenario is meant.
+    /// Returns whether the filters select the scenario `name`.
     pub(super) fn wants(&self, name: &str) -> bool {
-        let is = |filter: &String| if self.exact { name == filter } else { name.contains(filter.as_str()) };
-        (self.filters.is_empty() || self.filters.iter().any(is)) && !self.skip.iter().any(is)
+        let matches = |filter: &String| self.matches(filter, name);
+        (self.filters.is_empty() || self.filters.iter().any(matches)) && !self.skip.iter().any(matches)
     }
-}
 
-fn labs(value: Option<String>) -> Result<usize> {
-    let value = value.context("--test-threads wants a number")?;
-    value
-        .parse()
-        .ok()
-        .filter(|&labs| (1..=16).contains(&labs))
-        .with_context(|| format!("--test-threads wants a number from 1 to 16, not {value:?}"))
+    /// Returns a filter that matches none of `names`, so that a renamed scenario is not silently
+    /// left out. Only checks runs with `--ignored`, because `cargo test FILTER` passes its filter
+    /// to every test binary.
+    pub(super) fn unmatched_filter(&self, names: &[&str]) -> Option<&String> {
+        let is_unmatched = |filter: &&String| !names.iter().any(|name| self.matches(filter, name));
+        self.filters.iter().find(is_unmatched).filter(|_| self.ignored)
+    }
+
+    fn matches(&self, filter: &str, name: &str) -> bool {
+        if self.exact { name == filter } else { name.contains(filter) }
+    }
 }
 
 #[cfg(test)]
@@ -75,11 +64,11 @@ mod tests {
     use super::*;
 
     fn options(args: &[&str]) -> Options {
-        Options::parse(args.iter().map(|&arg| arg.to_owned())).unwrap()
+        Options::try_parse_from(["cluster"].iter().chain(args)).unwrap()
     }
 
     #[test]
-    fn options_of_rusts_runner_are_understood() {
+    fn libtest_options_are_parsed() {
         let given = [
             "--ignored",
             "--format=pretty",
@@ -90,6 +79,8 @@ mod tests {
             "loss",
             "-Z",
             "unstable-options",
+            "--report-time",
+            "--nocapture",
         ];
         let options = options(&given);
         assert!(options.ignored && options.wants("leader_cut") && !options.wants("leader_loss"));
@@ -98,16 +89,24 @@ mod tests {
     }
 
     #[test]
-    fn exact_names_one_scenario() {
+    fn exact_matches_only_the_full_name() {
         let options = options(&["--exact", "leader"]);
         assert!(options.wants("leader") && !options.wants("leader_cut"));
     }
 
     #[test]
-    fn number_of_labs_is_checked() {
+    fn unmatched_filter_is_reported_only_with_ignored() {
+        let names = ["leader_cut", "worker_cut"];
+        assert_eq!(options(&["--ignored", "leader", "typo"]).unmatched_filter(&names).unwrap(), "typo");
+        assert_eq!(options(&["--ignored", "leader", "worker"]).unmatched_filter(&names), None);
+        assert_eq!(options(&["typo"]).unmatched_filter(&names), None);
+    }
+
+    #[test]
+    fn test_threads_value_is_validated() {
         assert_eq!(options(&["--test-threads=4"]).labs, 4);
         for wrong in ["--test-threads=0", "--test-threads=many", "--test-threads"] {
-            let failure = Options::parse([wrong.to_owned()].into_iter()).unwrap_err().to_string();
+            let failure = Options::try_parse_from(["cluster", wrong]).unwrap_err().to_string();
             assert!(failure.contains("--test-threads"), "{failure}");
         }
     }

@@ -1,4 +1,4 @@
-"""What people do with the docker package: everything in the life of a service."""
+"""Exercises the lifecycle of a service with the Docker SDK for Python."""
 import datetime, sys, time, docker
 from docker.types import ConfigReference, EndpointSpec, Healthcheck, Mount, Resources, RestartPolicy, SecretReference, ServiceMode, UpdateConfig
 
@@ -48,19 +48,19 @@ until("events", lambda: any(
     for event in client.events(since=int(begun) - 1, until=int(time.time()) + 1, decode=True)))
 try:
     client.services.create("busybox:latest", name="web")
-    sys.exit("a name was taken twice")
+    sys.exit("a duplicate name was accepted")
 except docker.errors.APIError as error:
     assert error.status_code == 409, error
 service.remove()
 
-# Older packages have no word for jobs, and pass on what they are given.
+# Older versions of the package have no job type, but pass a raw dictionary through.
 job = client.services.create("busybox:latest", ["true"], name="job", mode={"ReplicatedJob": {"TotalCompletions": 3, "MaxConcurrent": 2}})
-until("an end of the job", lambda: [task["Status"]["State"] for task in job.tasks()] == ["complete"] * 3)
+until("the job to finish", lambda: [task["Status"]["State"] for task in job.tasks()] == ["complete"] * 3)
 job.remove()
 until("an end", lambda: client.services.list() == [])
 
 def swarm(**changes):
-    """What its settings are after a change."""
+    """Applies a change and returns the resulting settings."""
     client.swarm.reload()
     assert client.swarm.update(**changes)
     client.swarm.reload()
@@ -74,9 +74,9 @@ assert client.swarm.get_unlock_key()["UnlockKey"] not in ("", key)
 assert not swarm(autolock_managers=False)["Spec"]["EncryptionConfig"]["AutoLockManagers"]
 root = client.swarm.attrs["TLSInfo"]["TrustRoot"]
 swarm(ca_force_rotate=client.swarm.attrs["Spec"]["CAConfig"].get("ForceRotate", 0) + 1)
-until("another root", lambda: client.swarm.reload() or not client.swarm.attrs["RootRotationInProgress"])
+until("the CA rotation", lambda: client.swarm.reload() or not client.swarm.attrs["RootRotationInProgress"])
 assert client.swarm.attrs["TLSInfo"]["TrustRoot"] != root
 for thing in (secret, config):
     thing.remove()
 until("the network's end", lambda: net.remove() is None)
-print("docker", docker.__version__, "did it all")
+print("docker", docker.__version__, "passed all checks")

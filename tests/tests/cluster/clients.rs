@@ -1,5 +1,5 @@
-//! Programs that people have, as they are: `docker` of several ages, its package for Python, docker-compose, Prometheus' discovery, and
-//! the voting app.
+//! Compatibility with unmodified clients: several Docker CLI versions, the Python SDK,
+//! docker-compose, Prometheus service discovery and the voting app.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -15,91 +15,87 @@ use shoal_tests::{requirements, sh, wait};
 use super::{START_MAX, both, ensure_contains, mesh, metrics, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("voting_app_is_updated_without_a_lost_vote", votes),
-    both("docker_of_every_age_runs_a_stack", ages).light(),
-    both("python_package_runs_services", python).light(),
-    ours("compose_runs_containers_beside_services", compose).light(),
-    both("prometheus_discovers_the_cluster", discovery).light(),
+    ours("voting_app_update_loses_no_votes", votes),
+    both("all_docker_cli_versions_run_a_stack", cli_versions).light(),
+    both("python_sdk_manages_services", python).light(),
+    ours("compose_runs_containers_through_node_api", compose).light(),
+    both("prometheus_discovers_nodes_services_and_tasks", discovery).light(),
 ];
 
-/// Each command takes as long as starting a few containers does.
-const COMMAND_MAX: Duration = Duration::from_secs(120);
+/// Timeout for a command, which may start several containers.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
 const VOTING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/voting");
 
 fn votes(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let folder = lab.host(1).dir().join("voting");
-    sh::must(Command::new("cp").args(["-r", VOTING]).arg(&folder), START_MAX)?;
-    std::fs::write(folder.join("password"), "hunter2\n")?;
-    let file = folder.join("stack.yml").display().to_string();
+    let dir = lab.host(1).dir().join("voting");
+    sh::run_checked(Command::new("cp").args(["-r", VOTING]).arg(&dir), START_MAX)?;
+    std::fs::write(dir.join("password"), "hunter2\n")?;
+    let file = dir.join("stack.yml").display().to_string();
     let cluster = Cluster::form(lab, peer, 3, 0)?;
-    let deploy = |release: &str| {
+    let deploy = |revision: &str| {
         let mut command = shoal_tests::lab::docker(&cluster.socket(1));
         command.args(["stack", "deploy", "--compose-file", &file, "app"]);
-        sh::must(command.env("RELEASE", release).env("DB_HOST", "h2"), COMMAND_MAX)
+        sh::run_checked(command.env("RELEASE", revision).env("DB_HOST", "h2"), COMMAND_TIMEOUT)
     };
     deploy("1")?;
     for (service, tasks) in [("vote", 2), ("result", 2), ("worker", 1), ("queue", 1), ("db", 1)] {
         cluster.await_running(&format!("app_{service}"), tasks, &[], START_MAX)?;
     }
     let result = |host: usize| -> Result<String> {
-        let answer = cluster.lab.host(1).http(&format!("{}:5001", address(host)), "/cgi-bin/result");
-        Ok(answer.map(|answer| answer.text().trim().to_owned()).unwrap_or_default())
+        let response = cluster.lab.host(1).http(&format!("{}:5001", address(host)), "/cgi-bin/result");
+        Ok(response.map(|response| response.text().trim().to_owned()).unwrap_or_default())
     };
     let counted = |wanted: u64| {
-        wait::until(
-            &format!("{wanted} votes that are counted"),
-            COMMAND_MAX,
-            Duration::from_millis(300),
-            || {
-                let count = result(3)?;
-                wait::seen(count == wanted.to_string(), || count)
-            },
-        )
+        wait::until(&format!("{wanted} counted votes"), COMMAND_TIMEOUT, Duration::from_millis(300), || {
+            let count = result(3)?;
+            wait::seen(count == wanted.to_string(), || count)
+        })
     };
     counted(0)?;
     let url = |host: usize, page: &str| format!("http://{}:{page}", address(host));
-    let vote =
-        |host: usize| mesh::ask(&cluster, 5, &url(host, "5000/cgi-bin/vote?a"), &["clients=2", "pause=20"]);
+    let vote = |host: usize| {
+        mesh::request(&cluster, 5, &url(host, "5000/cgi-bin/vote?a"), &["clients=2", "pause=20"])
+    };
     let voting = (1..=3).map(vote).collect::<Result<Vec<_>>>()?;
-    let reading = mesh::ask(&cluster, 4, &url(1, "5001/cgi-bin/result"), &["pause=50"])?;
-    for release in ["2", "3"] {
-        deploy(release)?;
+    let reading = mesh::request(&cluster, 4, &url(1, "5001/cgi-bin/result"), &["pause=50"])?;
+    for revision in ["2", "3"] {
+        deploy(revision)?;
         for service in ["vote", "result", "worker"] {
             wait::until(
-                &format!("{service} of release {release}"),
-                COMMAND_MAX,
+                &format!("{service} at revision {revision}"),
+                COMMAND_TIMEOUT,
                 Duration::from_millis(200),
                 || {
                     let seen = cluster.api(1).get(&format!("/services/app_{service}"))?;
                     let (env, update) =
                         (&seen["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"], &seen["UpdateStatus"]);
-                    let is_done = env[0] == format!("RELEASE={release}") && update["State"] == "completed";
+                    let is_done = env[0] == format!("RELEASE={revision}") && update["State"] == "completed";
                     wait::seen(is_done, || format!("{env} {update}"))
                 },
             )?;
         }
     }
     let read = reading.end()?;
-    let mut answered = 0;
+    let mut responded = 0;
     for client in voting {
-        let figures = client.end()?;
-        ensure!(mesh::lost(&figures) == 0, "votes were lost: {figures}");
-        answered += figures["answered"].as_u64().unwrap_or_default();
+        let stats = client.end()?;
+        ensure!(mesh::lost(&stats) == 0, "votes were lost: {stats}");
+        responded += stats["answered"].as_u64().unwrap_or_default();
     }
     ensure!(mesh::lost(&read) == 0, "results were lost: {read}");
-    ensure!(answered > 100, "only {answered} votes");
-    println!("{answered} votes, {} results", read["answered"]);
-    counted(answered).map(drop)
+    ensure!(responded > 100, "only {responded} votes");
+    println!("{responded} votes, {} results", read["answered"]);
+    counted(responded).map(drop)
 }
 
-/// Every `docker` on this machine: distributions bring an older one than Docker does.
+/// Returns every `docker` binary in `PATH`. Distributions ship an older version than Docker does.
 fn commands() -> Vec<PathBuf> {
-    let folders = std::env::var_os("PATH").map(|path| std::env::split_paths(&path).collect::<Vec<_>>());
-    let mut found: Vec<PathBuf> = folders
+    let dirs = std::env::var_os("PATH").map(|path| std::env::split_paths(&path).collect::<Vec<_>>());
+    let mut found: Vec<PathBuf> = dirs
         .into_iter()
         .flatten()
-        .filter_map(|folder| folder.join("docker").canonicalize().ok().filter(|file| file.is_file()))
+        .filter_map(|dir| dir.join("docker").canonicalize().ok().filter(|file| file.is_file()))
         .collect();
     found.sort();
     found.dedup();
@@ -118,16 +114,17 @@ services:
 secrets: {key: {file: ./key}}
 ";
 
-fn ages(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let folder = lab.host(1).dir().to_owned();
-    std::fs::write(folder.join("key"), "the-key\n")?;
-    std::fs::write(folder.join("small.yml"), SMALL)?;
-    let file = folder.join("small.yml").display().to_string();
+fn cli_versions(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let dir = lab.host(1).dir().to_owned();
+    std::fs::write(dir.join("key"), "the-key\n")?;
+    std::fs::write(dir.join("small.yml"), SMALL)?;
+    let file = dir.join("small.yml").display().to_string();
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     for (number, program) in commands().iter().enumerate() {
         let socket = format!("unix://{}", cluster.socket(1).display());
-        let run =
-            |args: &[&str]| sh::must(Command::new(program).args(["--host", &socket]).args(args), COMMAND_MAX);
+        let run = |args: &[&str]| {
+            sh::run_checked(Command::new(program).args(["--host", &socket]).args(args), COMMAND_TIMEOUT)
+        };
         println!(
             "{}",
             run(&["version", "--format", "{{.Client.Version}} speaks {{.Client.APIVersion}}"])?.trim()
@@ -153,13 +150,13 @@ fn ages(lab: &mut Lab, peer: Peer) -> Result<()> {
         run(&["service", "rm", &service])?;
         cluster.await_running(&service, 0, &[], START_MAX)?;
         run(&["stack", "rm", &stack])?;
-        newer_parts(number, run)?;
+        check_newer_features(number, run)?;
     }
     Ok(())
 }
 
-/// Jobs, and the cluster's keys.
-fn newer_parts(number: usize, run: impl Fn(&[&str]) -> Result<String>) -> Result<()> {
+/// Exercises jobs, autolock and CA rotation.
+fn check_newer_features(number: usize, run: impl Fn(&[&str]) -> Result<String>) -> Result<()> {
     let job = format!("job{number}");
     let created = run(&[
         "service",
@@ -178,11 +175,11 @@ fn newer_parts(number: usize, run: impl Fn(&[&str]) -> Result<String>) -> Result
     run(&["service", "rm", &job])?;
     ensure_contains(&run(&["swarm", "update", "--autolock"])?, "SWMKEY-1-")?;
     let key = run(&["swarm", "unlock-key", "--quiet"])?;
-    ensure!(run(&["swarm", "unlock-key", "--rotate", "--quiet"])? != key, "the unlock key stayed the same");
+    ensure!(run(&["swarm", "unlock-key", "--rotate", "--quiet"])? != key, "the unlock key did not change");
     run(&["swarm", "update", "--autolock=false"])?;
     let root = run(&["swarm", "ca"])?;
     ensure_contains(&run(&["swarm", "ca", "--rotate"])?, "BEGIN CERTIFICATE")?;
-    ensure!(run(&["swarm", "ca"])? != root, "the root stayed the same");
+    ensure!(run(&["swarm", "ca"])? != root, "the root CA did not change");
     Ok(())
 }
 
@@ -202,7 +199,10 @@ fn python(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     for python in &interpreters {
         let socket = format!("unix://{}", cluster.socket(1).display());
-        println!("{}", sh::must(Command::new(python).args([SCRIPT, &socket]), COMMAND_MAX)?.trim());
+        println!(
+            "{}",
+            sh::run_checked(Command::new(python).args([SCRIPT, &socket]), COMMAND_TIMEOUT)?.trim()
+        );
     }
     Ok(())
 }
@@ -224,14 +224,14 @@ volumes: {data: {}}
 
 fn compose(lab: &mut Lab, peer: Peer) -> Result<()> {
     let program = requirements::command("docker-compose", "docker-compose")?;
-    let folder = lab.host(1).dir().join("local");
-    std::fs::create_dir_all(&folder)?;
-    std::fs::write(folder.join("docker-compose.yml"), LOCAL)?;
+    let dir = lab.host(1).dir().join("local");
+    std::fs::create_dir_all(&dir)?;
+    std::fs::write(dir.join("docker-compose.yml"), LOCAL)?;
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     let run = |args: &[&str]| {
         let mut command = Command::new(&program);
         command.env("DOCKER_HOST", format!("unix://{}", cluster.socket(1).display()));
-        sh::run(command.current_dir(&folder).args(args), COMMAND_MAX).and_then(|output| {
+        sh::run(command.current_dir(&dir).args(args), COMMAND_TIMEOUT).and_then(|output| {
             ensure!(output.ok(), "docker-compose {args:?}: {}", output.text());
             Ok(output.text())
         })
@@ -257,13 +257,13 @@ fn discovery(lab: &mut Lab, peer: Peer) -> Result<()> {
         )
     };
     let jobs = ROLES.map(job).concat();
-    metrics::with_prometheus(&cluster, 1, &jobs, |ask| {
+    metrics::with_prometheus(&cluster, 1, &jobs, |request| {
         let label = |name: &str, target: &Value| {
             target["discoveredLabels"][name].as_str().unwrap_or_default().to_owned()
         };
         wait::until("targets of all roles", START_MAX, Duration::from_millis(300), || {
             let all =
-                ask("/api/v1/targets")?["data"]["activeTargets"].as_array().cloned().unwrap_or_default();
+                request("/api/v1/targets")?["data"]["activeTargets"].as_array().cloned().unwrap_or_default();
             let of =
                 |role: &str| all.iter().filter(|target| label("job", target) == role).collect::<Vec<_>>();
             let [nodes, services, tasks] = ROLES.map(of);

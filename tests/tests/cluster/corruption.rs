@@ -21,9 +21,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 const POLL: Duration = Duration::from_millis(100);
-const CACHES: [&str; 3] = ["tasks.redb", "routes.bin", "figures"];
-/// Other files that the node can start without.
-const OPTIONAL: [&str; 5] = ["address.bin", "node.lock", "reset.key", "identity/node.crt", "raft/committed"];
+const CACHES: [&str; 3] = ["tasks.redb", "routes.bin", "metrics"];
+/// Files other than the caches whose corruption does not prevent the node from starting.
+const OPTIONAL: [&str; 6] =
+    ["address.bin", "engine-directory", "node.lock", "reset.key", "identity/node.crt", "raft/committed"];
 
 #[derive(Debug, Clone, Copy)]
 enum Damage {
@@ -62,7 +63,7 @@ fn caches(lab: &mut Lab, peer: Peer) -> Result<()> {
         host.start_node(&[])?;
         ensure!(
             fs::read(host.node_data().join("tasks.redb.corrupt"))? == damaged,
-            "{damage:?}: not set aside"
+            "{damage:?}: the corrupt task cache was not moved aside"
         );
         wait::until("the task to be adopted", START_MAX, POLL, || {
             let page = Page::parse(&host.metrics()?.text());
@@ -79,7 +80,7 @@ fn caches(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-/// The files in the data directory, one per line.
+/// Returns the paths of the files in the node's data directory, one per line.
 fn files(host: &Host) -> Result<String> {
     host.inside().script(&format!("find {} -type f -printf '%P\\n'", host.node_data().display()))
 }

@@ -1,4 +1,4 @@
-//! What fills a node's disk, and what a full one does to a start.
+//! Tests tasks that could fill a node's disk, and starting a node on a full disk.
 
 use std::thread;
 use std::time::Duration;
@@ -14,15 +14,15 @@ use super::quorum::fill;
 use super::{START_MAX, STOP_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("task_without_an_engine_that_writes_without_end_leaves_its_manager_room", flooded).alone(),
-    ours("manager_that_is_started_on_a_full_disk_waits_for_space_and_goes_on", started_full),
+    ours("process_task_output_cannot_fill_the_disk", flooded).alone(),
+    ours("manager_started_on_full_disk_waits_for_space", started_full),
 ];
 
 const MIB: u64 = 1024 * 1024;
 
 fn flooded(lab: &mut Lab, _: Peer) -> Result<()> {
     let result = flood(lab);
-    // Without an engine nobody else ends it, and the next scenario would have half a machine.
+    // There is no engine to clean up the task, and it would slow down the next scenario.
     lab.host(1).inside().script("pkill -KILL -x yes || true")?;
     result
 }
@@ -42,26 +42,32 @@ fn flood(lab: &mut Lab) -> Result<()> {
         let task = tasks.iter().find(|task| task["Status"]["State"] == "running");
         task.and_then(|task| task["ID"].as_str()).map(str::to_owned).with_context(|| format!("{tasks:?}"))
     })?;
-    let folder = cluster.lab.host(1).node_data().join("processes").join(&task).display().to_string();
-    wait::until("a second file of output", START_MAX, Duration::from_millis(100), || {
-        cluster.lab.host(1).inside().script(&format!("test -e {folder}/stdout.log.1"))
+    let dir = cluster.lab.host(1).node_data().join("processes").join(&task).display().to_string();
+    wait::until("a second log file", START_MAX, Duration::from_millis(100), || {
+        cluster.lab.host(1).inside().script(&format!("test -e {dir}/stdout.log.1"))
     })?;
     cluster.lab.host_mut(1).kill_node()?;
     thread::sleep(Duration::from_secs(3));
-    cluster.lab.host(1).inside().script("pgrep -x yes").context("the task ended with its node")?;
+    cluster.lab.host(1).inside().script("pgrep -x yes").context("the task exited with its node")?;
     cluster.lab.host_mut(1).start_node(&PLAIN)?;
-    wait::until("a write that is accepted", START_MAX, Duration::from_millis(200), || {
+    wait::until("an accepted write", START_MAX, Duration::from_millis(200), || {
         cluster.api(1).post("/services/create", &empty_service("after"))
     })?;
     let tasks = cluster.tasks(1, "flood")?;
     ensure!(tasks.len() == 1 && tasks[0]["ID"] == task.as_str(), "the task was replaced: {tasks:?}");
     cluster.docker(1, &["service", "rm", "flood"])?;
-    wait::until("nothing of the task", STOP_MAX, Duration::from_millis(100), || {
-        let left = cluster.lab.host(1).inside().script(&format!("pgrep -x yes || ls -d {folder} || true"))?;
-        wait::seen(left.trim().is_empty(), || left.clone())
-    })?;
+    wait::until(
+        "the task's processes and files to be removed",
+        STOP_MAX,
+        Duration::from_millis(100),
+        || {
+            let left =
+                cluster.lab.host(1).inside().script(&format!("pgrep -x yes || ls -d {dir} || true"))?;
+            wait::seen(left.trim().is_empty(), || left.clone())
+        },
+    )?;
     cluster.lab.host_mut(1).stop_node()?;
-    wait::until("the end of what wrote its output", STOP_MAX, Duration::from_millis(100), || {
+    wait::until("the log writer to exit", STOP_MAX, Duration::from_millis(100), || {
         let found = cluster.lab.host(1).inside().script("pgrep -x shoal-logs || true")?;
         wait::seen(found.trim().is_empty(), || found.clone())
     })
@@ -76,23 +82,26 @@ fn started_full(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("web", 3, &[], START_MAX)?;
     cluster.kill(VICTIM)?;
     fill(&cluster, VICTIM)?;
-    // Asked to stop while it waits, it does.
+    // The node must stop cleanly while it waits for space.
     for _ in 0..2 {
         cluster.restart(VICTIM)?;
         let info = cluster.api(VICTIM).get("/info")?;
         ensure!(info["Swarm"]["LocalNodeState"] == "pending", "{}", info["Swarm"]);
         ensure_contains(&info["Swarm"]["Error"].to_string(), "has no space")?;
-        println!("stopped within {:?} while it waits", cluster.lab.host_mut(VICTIM).stop_node()?);
+        println!(
+            "stopped within {:?} while waiting for disk space",
+            cluster.lab.host_mut(VICTIM).stop_node()?
+        );
     }
     cluster.restart(VICTIM)?;
     thread::sleep(Duration::from_secs(5));
     ensure_contains(
         &std::fs::read_to_string(cluster.lab.host(VICTIM).node_log())?,
-        "goes on by itself once there is some",
+        "resumes automatically when space is freed",
     )?;
-    let folder = cluster.lab.host(VICTIM).node_data().display().to_string();
-    cluster.lab.host(VICTIM).inside().script(&format!("rm {folder}/filler"))?;
-    println!("ready {:?} after there was space", cluster.await_ready(1, 3)?);
+    let dir = cluster.lab.host(VICTIM).node_data().display().to_string();
+    cluster.lab.host(VICTIM).inside().script(&format!("rm {dir}/filler"))?;
+    println!("ready {:?} after space was freed", cluster.await_ready(1, 3)?);
     wait::until("the manager's vote", START_MAX, Duration::from_millis(100), || {
         let node = cluster.node(VICTIM, VICTIM)?;
         wait::seen(node.reachability.as_deref() == Some("reachable"), || format!("{node:?}"))

@@ -1,4 +1,5 @@
-//! How long connections go on once their task shall stop: to their own end, or to the service's deadline and not beyond.
+//! Connection draining: connections to a stopping task continue until they end or the service's
+//! drain timeout expires.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -11,25 +12,25 @@ use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
 
-use super::mesh::{self, LOAD_MAX, await_answer, lost};
+use super::mesh::{self, LOAD_TIMEOUT, await_response, lost};
 use super::streams::{connect, echoes};
 use super::{START_MAX, STOP_MAX, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("upgraded_connection_goes_on_to_its_deadline", upgraded).light(),
-    ours("removed_service_answers_what_is_under_way", removed).light(),
-    ours("removed_service_answers_what_is_under_way_by_name", removed_by_name),
-    ours("short_drain_breaks_off_in_time", broken_off).light(),
+    ours("upgraded_connection_lasts_until_drain_timeout", upgraded).light(),
+    ours("removed_service_completes_requests_via_port", removed).light(),
+    ours("removed_service_completes_requests_via_dns_name", removed_by_name),
+    ours("short_drain_timeout_resets_connections", aborted).light(),
 ];
 
 const POLL: Duration = Duration::from_millis(100);
 /// The client's host, which is not in the cluster.
 const CLIENT: usize = 3;
 const PORT: u16 = 8080;
-/// How late a deadline may be on a busy machine.
+/// Tolerated delay beyond the drain timeout on a busy machine.
 const LATE_MAX: Duration = Duration::from_secs(15);
 
-/// A task on h1 and one on h2, which have so long to end.
+/// Forms a cluster with one `web` task each on h1 and h2, using the drain timeout `drain`.
 fn form<'a>(lab: &'a mut Lab, peer: Peer, drain: &str) -> Result<Cluster<'a>> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let label = format!("shoal.drain={drain}");
@@ -38,18 +39,18 @@ fn form<'a>(lab: &'a mut Lab, peer: Peer, drain: &str) -> Result<Cluster<'a>> {
     mesh::create(&cluster, "web", 2, &[&flags[..], &update].concat())?;
     cluster.await_running("web", 2, &[], START_MAX)?;
     for host in [1, 2] {
-        await_answer(&cluster, CLIENT, host, PORT)?;
+        await_response(&cluster, CLIENT, host, PORT)?;
         wait::until("both tasks", START_MAX, POLL, || {
-            let figures =
+            let stats =
                 mesh::load(&cluster, CLIENT, &mesh::at(host, PORT), &["requests=8", "clients=8", "each"])?;
-            let both = figures["servers"].as_object().is_some_and(|servers| servers.len() == 2);
-            wait::seen(both, || figures.to_string())
+            let both = stats["servers"].as_object().is_some_and(|servers| servers.len() == 2);
+            wait::seen(both, || stats.to_string())
         })?;
     }
     Ok(cluster)
 }
 
-/// A connection that began as HTTP and goes on without it.
+/// Opens an HTTP connection and upgrades it to the echo protocol.
 fn upgrade(cluster: &Cluster<'_>, host: usize) -> Result<TcpStream> {
     let mut stream = connect(cluster, host, PORT)?;
     stream
@@ -57,17 +58,17 @@ fn upgrade(cluster: &Cluster<'_>, host: usize) -> Result<TcpStream> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
-        stream.read_exact(&mut byte).context("within the head")?;
+        stream.read_exact(&mut byte).context("failed to read the response headers")?;
         head.extend(byte);
     }
-    ensure!(head.starts_with(b"HTTP/1.1 101 "), "answered {}", String::from_utf8_lossy(&head));
+    ensure!(head.starts_with(b"HTTP/1.1 101 "), "unexpected response: {}", String::from_utf8_lossy(&head));
     Ok(stream)
 }
 
-/// How a conversation ended, and when.
+/// When a connection ended, and with which error.
 type End = (Instant, ErrorKind);
 
-/// Send and receive without a pause until the connection ends.
+/// Exchanges echo messages in a background thread until the connection ends.
 fn talk(stream: TcpStream) -> JoinHandle<End> {
     std::thread::spawn(move || {
         for number in 0.. {
@@ -80,34 +81,35 @@ fn talk(stream: TcpStream) -> JoinHandle<End> {
     })
 }
 
-/// So many conversations with both tasks, by way of both nodes.
-fn talks(cluster: &Cluster<'_>) -> Result<Vec<JoinHandle<End>>> {
+/// Opens eight active echo connections, four through each node.
+fn open_echo_connections(cluster: &Cluster<'_>) -> Result<Vec<JoinHandle<End>>> {
     let hosts = [1, 1, 1, 1, 2, 2, 2, 2];
     let streams = hosts.iter().map(|host| upgrade(cluster, *host)).collect::<Result<Vec<_>>>()?;
-    let talks = streams.into_iter().map(talk).collect();
+    let open_echo_connections = streams.into_iter().map(talk).collect();
     std::thread::sleep(POLL * 5);
-    Ok(talks)
+    Ok(open_echo_connections)
 }
 
-/// When they ended, counted from `began`, the earliest first. All were broken off.
-fn ends(talks: Vec<JoinHandle<End>>, began: Instant) -> Result<Vec<Duration>> {
+/// Checks that all connections were reset. Returns their end times since `started_at`, in ascending
+/// order.
+fn ends(open_echo_connections: Vec<JoinHandle<End>>, started_at: Instant) -> Result<Vec<Duration>> {
     let mut all = Vec::new();
-    for talk in talks {
-        let (at, kind) = talk.join().ok().context("a conversation panicked")?;
-        ensure!(kind == ErrorKind::ConnectionReset, "one was not broken off, but {kind}");
-        all.push(at.saturating_duration_since(began));
+    for talk in open_echo_connections {
+        let (at, kind) = talk.join().ok().context("a client panicked")?;
+        ensure!(kind == ErrorKind::ConnectionReset, "expected a connection reset, got {kind}");
+        all.push(at.saturating_duration_since(started_at));
     }
     all.sort();
-    println!("broken off after {all:?}");
+    println!("connections reset after {all:?}");
     Ok(all)
 }
 
-/// Connections that the nodes broke off.
+/// Returns the total number of connections that both nodes have reset after a drain timeout.
 fn cut(cluster: &Cluster<'_>) -> Result<u64> {
     let mut all = 0;
     for host in [1, 2] {
         let found = cluster.api(host).get("/shoal/v1/ports")?;
-        all += found["CutConnections"].as_u64().with_context(|| format!("no figure: {found}"))?;
+        all += found["CutConnections"].as_u64().with_context(|| format!("missing metric: {found}"))?;
     }
     Ok(all)
 }
@@ -115,53 +117,53 @@ fn cut(cluster: &Cluster<'_>) -> Result<u64> {
 fn upgraded(lab: &mut Lab, peer: Peer) -> Result<()> {
     const DRAIN: Duration = Duration::from_secs(8);
     let cluster = form(lab, peer, "8s")?;
-    let talks = talks(&cluster)?;
-    let count = talks.len() as u64;
-    let kept = mesh::ask(&cluster, CLIENT, &mesh::at(1, PORT), &["clients=4", "keep"])?;
-    let began = Instant::now();
+    let open_echo_connections = open_echo_connections(&cluster)?;
+    let count = open_echo_connections.len() as u64;
+    let kept = mesh::request(&cluster, CLIENT, &mesh::at(1, PORT), &["clients=4", "keep"])?;
+    let started_at = Instant::now();
     cluster.update(1, "web", &["--env-add", "A=1"])?;
-    let ends = ends(talks, began)?;
-    // One task after the other: the second one's connections have all the time of the first one's, too.
-    let (first, last) = (ends.first().context("none")?, ends.last().context("none")?);
+    let ends = ends(open_echo_connections, started_at)?;
+    // Tasks are updated one at a time, so the second task's connections last two drain timeouts.
+    let (first, last) = (ends.first().context("no resets")?, ends.last().context("no resets")?);
     for (what, end, least) in [("first", first, DRAIN), ("second", last, DRAIN * 2)] {
-        ensure!(*end >= least, "the {what} task's were broken off after {end:?}");
-        ensure!(*end < least + LATE_MAX, "the {what} task's were broken off after {end:?} only");
+        ensure!(*end >= least, "the {what} task's connections were reset too early, after {end:?}");
+        ensure!(*end < least + LATE_MAX, "the {what} task's connections were reset too late, after {end:?}");
     }
-    ensure!(cut(&cluster)? == count, "{} of {count} are counted", cut(&cluster)?);
-    let figures = kept.end()?;
-    ensure!(lost(&figures) == 0, "others lost requests meanwhile: {figures}");
+    ensure!(cut(&cluster)? == count, "only {} of {count} resets were counted", cut(&cluster)?);
+    let stats = kept.end()?;
+    ensure!(lost(&stats) == 0, "other clients lost requests: {stats}");
     Ok(())
 }
 
 fn removed(lab: &mut Lab, peer: Peer) -> Result<()> {
     const CLIENTS: u64 = 8;
     let cluster = form(lab, peer, "60s")?;
-    let ask = |host| {
+    let request = |host| {
         let flags = ["requests=8", "clients=8"];
-        mesh::ask(&cluster, CLIENT, &format!("{}slow/4000", mesh::at(host, PORT)), &flags)
+        mesh::request(&cluster, CLIENT, &format!("{}slow/4000", mesh::at(host, PORT)), &flags)
     };
-    let asking = [ask(1)?, ask(2)?];
+    let asking = [request(1)?, request(2)?];
     for host in [1, 2] {
-        wait::until(&format!("requests under way on h{host}"), LOAD_MAX, POLL, || {
+        wait::until(&format!("in-flight requests on h{host}"), LOAD_TIMEOUT, POLL, || {
             let found = cluster.api(host).get("/shoal/v1/ports")?;
             let port = &found["Ports"][0];
-            let under_way = port["OpenConnections"] == CLIENTS && port["BytesIn"].as_u64() > Some(1);
-            wait::seen(under_way, || found.to_string())
+            let in_progress = port["OpenConnections"] == CLIENTS && port["BytesIn"].as_u64() > Some(1);
+            wait::seen(in_progress, || found.to_string())
         })?;
     }
     std::thread::sleep(POLL * 5);
     cluster.docker(1, &["service", "rm", "web"])?;
     for client in asking {
-        let figures = client.end()?;
-        println!("while their service is removed: {figures}");
-        ensure!(figures["answered"] == CLIENTS && lost(&figures) == 0, "lost requests: {figures}");
+        let stats = client.end()?;
+        println!("during service removal: {stats}");
+        ensure!(stats["answered"] == CLIENTS && lost(&stats) == 0, "lost requests: {stats}");
     }
     cluster.await_running("web", 0, &[], STOP_MAX)?;
     for host in [1, 2] {
         let none = mesh::load(&cluster, CLIENT, &mesh::at(host, PORT), &["requests=2"])?;
-        ensure!(lost(&none) == 2, "h{host} answers for a service that is gone: {none}");
+        ensure!(lost(&none) == 2, "h{host} responds for a removed service: {none}");
     }
-    ensure!(cut(&cluster)? == 0, "connections were broken off");
+    ensure!(cut(&cluster)? == 0, "connections were reset");
     Ok(())
 }
 
@@ -170,45 +172,48 @@ fn removed_by_name(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
     networks::create(&cluster, "asks", 1, &["--network", "back", "--constraint", "node.role==manager"])?;
     networks::create(&cluster, "web", 2, &["--network", "back", "--constraint", "node.role==worker"])?;
-    let asks = networks::container(&cluster, 1, "asks")?;
-    networks::await_answer(&cluster, (1, &asks), "http://web:80/")?;
+    let requester = networks::container(&cluster, 1, "asks")?;
+    networks::await_response(&cluster, (1, &requester), "http://web:80/")?;
     let flags = ["requests=8", "clients=8"];
-    let asking = networks::ask(&cluster, (1, &asks), "http://web:80/slow/4000", &flags)?;
+    let asking = networks::request(&cluster, (1, &requester), "http://web:80/slow/4000", &flags)?;
     std::thread::sleep(POLL * 15);
     cluster.docker(1, &["service", "rm", "web"])?;
-    let figures = asking.end()?;
-    println!("while their service is removed: {figures}");
-    ensure!(figures["answered"] == 8 && lost(&figures) == 0, "lost requests by name: {figures}");
+    let stats = asking.end()?;
+    println!("during service removal: {stats}");
+    ensure!(stats["answered"] == 8 && lost(&stats) == 0, "lost requests by name: {stats}");
     cluster.await_running("web", 0, &[], STOP_MAX).map(drop)
 }
 
-fn broken_off(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn aborted(lab: &mut Lab, peer: Peer) -> Result<()> {
     const DRAIN: Duration = Duration::from_secs(2);
     let cluster = form(lab, peer, "2s")?;
     for end in [&["service", "scale", "--detach", "web=0"][..], &["service", "rm", "web"]] {
-        let talks = talks(&cluster)?;
-        let slow = mesh::ask(
+        let open_echo_connections = open_echo_connections(&cluster)?;
+        let slow = mesh::request(
             &cluster,
             CLIENT,
             &format!("{}slow/40000", mesh::at(1, PORT)),
             &["requests=4", "clients=4"],
         )?;
         std::thread::sleep(POLL * 5);
-        let began = Instant::now();
+        let started_at = Instant::now();
         cluster.docker(1, end)?;
-        let ends = ends(talks, began)?;
-        let (earliest, latest) = (ends.first().context("none")?, ends.last().context("none")?);
-        ensure!(*earliest >= DRAIN, "broken off after {earliest:?}");
-        ensure!(*latest < DRAIN + LATE_MAX, "broken off after {latest:?} only");
-        let figures = slow.end()?;
-        println!("slow requests, broken off: {figures}");
-        ensure!(lost(&figures) == 4 && figures["slowest_ms"].as_u64() < Some(20_000), "went on: {figures}");
+        let ends = ends(open_echo_connections, started_at)?;
+        let (earliest, latest) = (ends.first().context("no resets")?, ends.last().context("no resets")?);
+        ensure!(*earliest >= DRAIN, "connections were reset too early, after {earliest:?}");
+        ensure!(*latest < DRAIN + LATE_MAX, "connections were reset too late, after {latest:?}");
+        let stats = slow.end()?;
+        println!("slow requests that were reset: {stats}");
+        ensure!(
+            lost(&stats) == 4 && stats["slowest_ms"].as_u64() < Some(20_000),
+            "requests outlasted the drain timeout: {stats}"
+        );
         cluster.await_running("web", 0, &[], STOP_MAX)?;
         if end.contains(&"scale") {
             cluster.docker(1, &["service", "scale", "--detach", "web=2"])?;
             cluster.await_running("web", 2, &[], START_MAX)?;
-            await_answer(&cluster, CLIENT, 1, PORT)?;
-            await_answer(&cluster, CLIENT, 2, PORT)?;
+            await_response(&cluster, CLIENT, 1, PORT)?;
+            await_response(&cluster, CLIENT, 2, PORT)?;
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Engine versions, image stores and host firewalls.
+//! Engine versions and host firewalls.
 
 use std::time::Duration;
 
@@ -14,17 +14,17 @@ use super::{START_MAX, ensure_contains, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("overlay_works_behind_default_deny_firewalls", firewalls),
     ours("overlay_bridge_survives_engine_upgrade", upgrade),
-    ours("images_are_copied_between_image_stores", image_stores),
 ];
 
 const POLL: Duration = Duration::from_millis(300);
 
-/// Like ufw, this uses the chains that the engine uses.
+/// Default-deny firewall rules that, like ufw, share the iptables chains with the engine.
 const IPTABLES_FIREWALL: &str = "iptables -F INPUT; iptables -A INPUT -i lo -j ACCEPT
 iptables -A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT
 iptables -A INPUT -p udp --dport 2377 -j ACCEPT; iptables -P INPUT DROP";
 
-/// Like firewalld, this uses a separate table, which a reload replaces.
+/// Default-deny firewall rules that, like firewalld, use a separate nftables table, which a reload
+/// replaces.
 const NFTABLES_FIREWALL: &str = "nft -f - <<END
 add table inet host; delete table inet host
 table inet host {
@@ -50,7 +50,7 @@ fn deploy(cluster: &Cluster<'_>, name: &str, network_flags: &str) -> Result<()> 
 
 fn exec(cluster: &Cluster<'_>, host: usize, service: &str, script: &str) -> Result<String> {
     let container = container(cluster, host, service)?;
-    let output = sh::must(&mut inside(cluster, host, &container, &["sh", "-ec", script]), START_MAX)?;
+    let output = sh::run_checked(&mut inside(cluster, host, &container, &["sh", "-ec", script]), START_MAX)?;
     Ok(output.trim().to_owned())
 }
 
@@ -109,8 +109,9 @@ fn firewalls(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-/// The selected engine, if there is one besides the installed engine.
-fn newer_engine() -> Result<Engine> {
+/// Returns the engine selected by `SHOAL_LAB_ENGINE`. If none is selected, returns an error that
+/// skips the scenario.
+pub(super) fn newer_engine() -> Result<Engine> {
     let engine = Engine::from_env()?;
     ensure!(engine.bin_dir.is_some(), requirements::absent("SHOAL_LAB_ENGINE", "it with tests/get-engine"));
     Ok(Engine { image_store: ImageStore::Classic, ..engine })
@@ -135,22 +136,6 @@ fn upgrade(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     // A bridge created by the newer engine needs only the engine's own option.
     let raw = cluster.lab.host(1).inside().script("iptables -t raw -S")?;
-    ensure!(!raw.contains("PREROUTING -i shoal0"), "unnecessary exception on h1: {raw}");
-    Ok(())
-}
-
-fn image_stores(lab: &mut Lab, peer: Peer) -> Result<()> {
-    lab.reinstall_engine(2, Engine { image_store: ImageStore::Containerd, ..newer_engine()? })?;
-    lab.reinstall_engine(3, Engine::default())?;
-    let cluster = Cluster::form(lab, peer, 1, 2)?;
-    for host in [2, 3] {
-        // Each image has a layer that no other host has.
-        let name = format!("built-on-h{host}");
-        cluster.docker(host, &["run", "--name", &name, "busybox:latest", "touch", &name])?;
-        cluster.docker(host, &["commit", &name, &name])?;
-        let create = ["service", "create", "--init", "--detach", "--no-resolve-image", "--mode", "global"];
-        cluster.docker(1, &[&create[..], &["--name", &name, &name, "tail", "-f", &name]].concat())?;
-        cluster.await_running(&name, 3, &[], START_MAX)?;
-    }
+    ensure!(!raw.contains("PREROUTING -i shoal0"), "unnecessary firewall rule on h1: {raw}");
     Ok(())
 }

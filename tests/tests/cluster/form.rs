@@ -1,4 +1,4 @@
-//! Forming a cluster and changing who is in it, with `docker` and with `shoal`.
+//! Forming a cluster and changing its membership, with the `docker` and `shoal` CLIs.
 
 use std::time::Duration;
 
@@ -13,19 +13,19 @@ use shoal_tests::wait;
 use super::{START_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    both("cluster_forms_and_changes_through_docker", through_docker),
-    ours("cluster_forms_and_changes_through_shoal", through_shoal),
-    both("rotated_token_lets_nobody_in", rotated_token),
-    ours("nodes_join_by_their_own_flags", by_flags),
+    both("docker_cli_forms_and_changes_cluster", through_docker),
+    ours("shoal_cli_forms_and_changes_cluster", through_shoal),
+    both("old_join_token_is_rejected_after_rotation", rotated_token),
+    ours("daemon_flags_init_and_join_cluster", by_flags),
     ours("cluster_forms_over_ipv6", over_v6),
-    both("demotion_of_the_last_manager_is_refused", last_manager),
-    ours("demotion_that_would_lose_quorum_is_refused", quorum_kept),
-    ours("any_manager_takes_any_call", any_manager),
+    both("demoting_last_manager_is_rejected", last_manager),
+    ours("demotion_that_loses_quorum_is_rejected", quorum_kept),
+    ours("writes_are_visible_on_all_managers", any_manager),
 ];
 
-const CHANGE_MAX: Duration = Duration::from_secs(30);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Which command line a scenario goes through.
+/// Runs a command with the CLI under test.
 type Run = fn(&Cluster<'_>, usize, &[&str]) -> Result<String>;
 
 fn through_docker(lab: &mut Lab, peer: Peer) -> Result<()> {
@@ -54,46 +54,46 @@ fn forms_and_changes(lab: &mut Lab, peer: Peer, run: Run) -> Result<()> {
     for word in ["h1", "h2", "h3", "h4", "h5", "Leader", "Reachable", "Ready", "Active"] {
         ensure_contains(&listed, word)?;
     }
-    changes_of_a_node(&cluster, run)?;
-    changes_of_a_role(&cluster, run)?;
+    check_node_updates(&cluster, run)?;
+    check_role_changes(&cluster, run)?;
     leaving(&cluster, run, &via)
 }
 
-fn changes_of_a_node(cluster: &Cluster<'_>, run: Run) -> Result<()> {
+fn check_node_updates(cluster: &Cluster<'_>, run: Run) -> Result<()> {
     run(cluster, 1, &["node", "update", "--label-add", "disk=ssd", "--availability", "pause", "h4"])?;
     let inspected: Value = serde_json::from_str(&run(cluster, 3, &["node", "inspect", "h4"])?)?;
     let spec = &inspected[0]["Spec"];
     ensure!(
         spec["Labels"]["disk"] == "ssd" && spec["Availability"] == "pause",
-        "h4 is not as told: {inspected}"
+        "h4 does not match the update: {inspected}"
     );
     let own: Value = serde_json::from_str(&run(cluster, 1, &["node", "inspect", "self"])?)?;
-    ensure!(own[0]["Description"]["Hostname"] == "h1", "self is not h1: {own}");
+    ensure!(own[0]["Description"]["Hostname"] == "h1", "`self` does not refer to h1: {own}");
     run(cluster, 1, &["node", "update", "--label-rm", "disk", "--availability", "active", "h4"])?;
     ensure!(cluster.node(1, 4)?.availability == "active", "h4 is not active again");
     run(cluster, 1, &["node", "ps", "h4"]).map(drop)
 }
 
-fn changes_of_a_role(cluster: &Cluster<'_>, run: Run) -> Result<()> {
+fn check_role_changes(cluster: &Cluster<'_>, run: Run) -> Result<()> {
     run(cluster, 1, &["node", "promote", "h4"])?;
-    wait::until("h4 being a reachable manager", CHANGE_MAX, Duration::from_millis(100), || {
+    wait::until("h4 to become a reachable manager", CHANGE_TIMEOUT, Duration::from_millis(100), || {
         let node = cluster.node(1, 4)?;
         wait::seen(node.reachability.as_deref() == Some("reachable"), || format!("{node:?}"))?;
-        // It takes calls now, as every manager does.
+        // The promoted node must now serve manager requests.
         cluster.nodes(4).map(drop)
     })?;
     run(cluster, 4, &["node", "demote", "h4"])?;
-    wait::until("h4 being a worker", CHANGE_MAX, Duration::from_millis(100), || {
+    wait::until("h4 to become a worker", CHANGE_TIMEOUT, Duration::from_millis(100), || {
         let node = cluster.node(1, 4)?;
         wait::seen(node.role == "worker" && node.reachability.is_none(), || format!("{node:?}"))?;
-        wait::seen(cluster.nodes(4).is_err(), || "h4 still answers as a manager".to_owned())
+        wait::seen(cluster.nodes(4).is_err(), || "h4 still responds as a manager".to_owned())
     })?;
     Ok(())
 }
 
 fn leaving(cluster: &Cluster<'_>, run: Run, via: &str) -> Result<()> {
     run(cluster, 5, &["swarm", "leave"])?;
-    cluster.await_state(1, 5, "down", CHANGE_MAX)?;
+    cluster.await_state(1, 5, "down", CHANGE_TIMEOUT)?;
     run(cluster, 1, &["node", "rm", "h5"])?;
     ensure!(cluster.node(1, 5).is_err(), "h5 is still listed");
     let token = run(cluster, 1, &["swarm", "join-token", "--quiet", "worker"])?;
@@ -112,14 +112,14 @@ fn rotated_token(lab: &mut Lab, peer: Peer) -> Result<()> {
     let join = |token: &str| {
         cluster.try_docker(2, &["swarm", "join", "--token", token, "--advertise-addr", &here, &via])
     };
-    let refused = join(&old)?;
-    ensure!(!refused.ok(), "the old token let a node in: {}", refused.text());
-    ensure_contains(&refused.text(), "token")?;
+    let rejected = join(&old)?;
+    ensure!(!rejected.ok(), "the old token was accepted: {}", rejected.text());
+    ensure_contains(&rejected.text(), "token")?;
     let guessed = join(&format!("{}{}", &new[..new.len() - 2], "00"))?;
-    ensure!(!guessed.ok(), "a guessed token let a node in");
-    ensure!(cluster.nodes(1)?.len() == 1, "who was refused is listed: {:?}", cluster.nodes(1)?);
+    ensure!(!guessed.ok(), "a guessed token was accepted");
+    ensure!(cluster.nodes(1)?.len() == 1, "a rejected node is listed: {:?}", cluster.nodes(1)?);
     let joined = join(&new)?;
-    ensure!(joined.ok(), "the new token was refused: {}", joined.text());
+    ensure!(joined.ok(), "the new token was rejected: {}", joined.text());
     cluster.await_ready(1, 2).map(drop)
 }
 
@@ -133,8 +133,11 @@ fn by_flags(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     cluster.await_ready(1, 5)?;
     let nodes = cluster.nodes(2)?;
-    ensure!(nodes.iter().filter(|node| node.role == "manager").count() == 3, "not three managers: {nodes:?}");
-    // The same flags once more find what is there.
+    ensure!(
+        nodes.iter().filter(|node| node.role == "manager").count() == 3,
+        "expected three managers: {nodes:?}"
+    );
+    // Restarting with the same `--join` flag must reuse the existing membership.
     cluster.lab.host_mut(4).stop_node()?;
     cluster.lab.host_mut(4).start_node(&["--join", &format!("{worker}@{}:2377", address(1))])?;
     cluster.await_ready(1, 5)?;
@@ -153,8 +156,12 @@ fn over_v6(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.create(1, "web", 4, &[])?;
     cluster.await_running("web", 4, &[], START_MAX)?;
     let node = cluster.api(1).get(&format!("/nodes/{}", cluster.node(1, 4)?.id))?;
-    ensure!(node["Status"]["Addr"] == address_v6(4).as_str(), "h4 is at {}", node["Status"]);
-    // All of it: sessions, gossip and raft go on over it.
+    ensure!(
+        node["Status"]["Addr"] == address_v6(4).as_str(),
+        "h4 has the unexpected address {}",
+        node["Status"]
+    );
+    // A failover shows that sessions, gossip and Raft all work over IPv6.
     cluster.kill(1)?;
     let took = measure::next_write(&cluster, &[2, 3], "after", START_MAX)?;
     println!("write accepted {took:?} after the leader was killed");
@@ -164,20 +171,20 @@ fn over_v6(lab: &mut Lab, peer: Peer) -> Result<()> {
 fn last_manager(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     ensure_contains(&cluster.docker_fails(1, &["node", "demote", "h1"])?, "last manager")?;
-    ensure!(cluster.node(1, 1)?.leader, "h1 does not lead any more");
+    ensure!(cluster.node(1, 1)?.leader, "h1 is no longer the leader");
     Ok(())
 }
 
 fn quorum_kept(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 0)?;
     cluster.kill(3)?;
-    wait::until("h3 being unreachable", CHANGE_MAX, Duration::from_millis(100), || {
+    wait::until("h3 to become unreachable", CHANGE_TIMEOUT, Duration::from_millis(100), || {
         let node = cluster.node(1, 3)?;
         wait::seen(node.reachability.as_deref() == Some("unreachable"), || format!("{node:?}"))
     })?;
-    // Two of three are left: without one of them the dead one would be half of what remains.
+    // Demoting h2 would leave h1 and the dead h3, which is not a quorum.
     ensure_contains(&cluster.docker_fails(1, &["node", "demote", "h2"])?, "quorum")?;
-    ensure!(cluster.node(1, 2)?.role == "manager", "h2 was demoted all the same");
+    ensure!(cluster.node(1, 2)?.role == "manager", "h2 was demoted despite the error");
     cluster.docker(1, &["node", "demote", "h3"])?;
     cluster.docker(1, &["service", "ls"]).map(drop)
 }
@@ -187,7 +194,7 @@ fn any_manager(lab: &mut Lab, peer: Peer) -> Result<()> {
     for manager in 1..=3 {
         let name = format!("by-{manager}");
         cluster.create(manager, &name, 1, &[])?;
-        // What one manager acknowledged, every other shows at once.
+        // An acknowledged write must be visible on every manager immediately.
         for other in 1..=3 {
             ensure_contains(&cluster.docker(other, &["service", "ls", "--format", "{{.Name}}"])?, &name)?;
         }

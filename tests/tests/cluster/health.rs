@@ -1,4 +1,5 @@
-//! Tasks with a health check: traffic comes to them by every way while they are healthy, and never else.
+//! Checks that tasks with a health check receive traffic only while they are healthy, whether
+//! through a published port, a virtual IP or DNS.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,113 +13,124 @@ use shoal_tests::wait;
 
 use super::mesh::{self, lost};
 use super::{START_MAX, ensure_contains, networks, ours};
-use shoal_tests::asking::Asking;
+use shoal_tests::load_generator::LoadGenerator;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("task_that_becomes_healthy_late_gets_its_traffic_late", late),
-    ours("task_that_turns_unhealthy_is_replaced_and_no_request_lost", turns),
+    ours("task_gets_no_traffic_until_healthy", late),
+    ours("unhealthy_task_is_replaced_without_lost_requests", turns),
 ];
 
 const POLL: Duration = Duration::from_millis(100);
 
-/// Who answers, and by which way.
-struct Ways<'a> {
+/// Checks which tasks respond through each way of reaching the `web` service.
+struct AccessPaths<'a> {
     cluster: &'a Cluster<'a>,
-    /// A container on h1 that is in the network.
-    asks: String,
+    /// ID of a client container on h1 that is attached to the network.
+    requester: String,
     virtual_address: String,
 }
 
-/// Hosts' names.
+/// A set of hostnames.
 type Names = BTreeSet<String>;
 
 fn names(hosts: &[usize]) -> Names {
     hosts.iter().map(|host| format!("h{host}")).collect()
 }
 
-/// Tasks on h2 and h3 that say their host's name, and are well as long as they answer and this holds.
-fn form<'a>(lab: &'a mut Lab, peer: Peer, well: &str, retries: &str) -> Result<Cluster<'a>> {
+/// Deploys tasks on h2 and h3 that respond with their hostname. A task is healthy while it responds
+/// and the shell command `health_cmd` succeeds.
+fn form<'a>(lab: &'a mut Lab, peer: Peer, health_cmd: &str, retries: &str) -> Result<Cluster<'a>> {
     let cluster = networks::form(lab, peer, 1, 2)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
     networks::create(&cluster, "asks", 1, &["--network", "back", "--constraint", "node.hostname==h1"])?;
     let placed = ["--constraint", "node.role==worker", "--replicas-max-per-node", "1"];
     let reached = ["--network", "back", "--publish", "8080:80", "--hostname", "{{.Node.Hostname}}"];
-    let command = format!("{well} && /traffic ask http://127.0.0.1:80/");
+    let command = format!("{health_cmd} && /traffic ask http://127.0.0.1:80/");
     let check = ["--health-cmd", &command, "--health-interval", "300ms", "--health-retries", retries];
-    // Until another takes its place there is time to see that one is gone.
+    // The delay leaves time to observe that a task is gone before it is replaced.
     let restart = ["--restart-delay", "10s"];
     mesh::create(&cluster, "web", 2, &[&placed[..], &reached, &check, &restart].concat())?;
     cluster.await_running("web", 2, &[], START_MAX)?;
     Ok(cluster)
 }
 
-impl<'a> Ways<'a> {
+impl<'a> AccessPaths<'a> {
     fn new(cluster: &'a Cluster<'a>) -> Result<Self> {
-        let asks = networks::container(cluster, 1, "asks")?;
-        Ok(Self { cluster, asks, virtual_address: cluster.virtual_address("web")? })
+        let requester = networks::container(cluster, 1, "asks")?;
+        Ok(Self { cluster, requester, virtual_address: cluster.virtual_address("web")? })
     }
 
-    /// Who answers by each way: published ports of all hosts, the virtual address, the service's name, its tasks' name.
+    /// Returns the responding hosts for each route: every host's published port, the virtual IP,
+    /// the service name and `tasks.web`.
     fn answering(&self) -> Result<Vec<(String, Names)>> {
         let mut all = Vec::new();
         for host in 1..=3 {
             let url = mesh::at(host, 8080);
-            let figures = mesh::load(self.cluster, 4, &url, &["requests=12", "clients=2", "each"])?;
-            all.push((url, answered(&figures)));
+            let stats = mesh::load(self.cluster, 4, &url, &["requests=12", "clients=2", "each"])?;
+            all.push((url, responded(&stats)));
         }
         for name in [self.virtual_address.as_str(), "web"] {
             let url = format!("http://{name}:80/");
             let flags = ["requests=12", "clients=2", "each"];
-            all.push((url.clone(), answered(&networks::load(self.cluster, (1, &self.asks), &url, &flags)?)));
+            all.push((
+                url.clone(),
+                responded(&networks::load(self.cluster, (1, &self.requester), &url, &flags)?),
+            ));
         }
         let mut by_name = Names::new();
-        for address in networks::lookup(self.cluster, (1, &self.asks), "tasks.web")? {
+        for address in networks::lookup(self.cluster, (1, &self.requester), "tasks.web")? {
             let url = format!("http://{address}:80/");
-            let figures = networks::load(self.cluster, (1, &self.asks), &url, &["requests=1", "each"])?;
-            by_name.extend(answered(&figures));
+            let stats = networks::load(self.cluster, (1, &self.requester), &url, &["requests=1", "each"])?;
+            by_name.extend(responded(&stats));
         }
         all.push(("tasks.web".to_owned(), by_name));
         Ok(all)
     }
 
-    /// Wait until exactly these hosts' tasks answer, by every way.
+    /// Waits until exactly the tasks on `hosts` respond on every route.
     fn await_exactly(&self, hosts: &[usize]) -> Result<()> {
-        wait::until(&format!("answers of {hosts:?} alone"), START_MAX, POLL, || {
+        wait::until(&format!("responses only from {hosts:?}"), START_MAX, POLL, || {
             let all = self.answering()?;
             wait::seen(all.iter().all(|(_, found)| *found == names(hosts)), || format!("{all:?}"))
         })
         .map(drop)
     }
 
-    /// For a while exactly these hosts' tasks answer, by every way.
+    /// Checks repeatedly that exactly the tasks on `hosts` respond on every route.
     fn stays(&self, hosts: &[usize]) -> Result<()> {
         for _ in 0..4 {
             let all = self.answering()?;
-            ensure!(all.iter().all(|(_, found)| *found == names(hosts)), "not {hosts:?} alone: {all:?}");
+            ensure!(all.iter().all(|(_, found)| *found == names(hosts)), "expected only {hosts:?}: {all:?}");
             std::thread::sleep(POLL * 5);
         }
         Ok(())
     }
 
-    /// Ask for slow answers all the time, through a port of each host and by name.
-    fn ask_slowly(&self) -> Result<Vec<Asking>> {
+    /// Starts clients that continuously send slow requests to each host's port and to the service
+    /// name.
+    fn start_slow_clients(&self) -> Result<Vec<LoadGenerator>> {
         let mut all = Vec::new();
         for host in 1..=3 {
             let url = format!("{}slow/400", mesh::at(host, 8080));
-            all.push(mesh::ask(self.cluster, 4, &url, &["clients=6"])?);
+            all.push(mesh::request(self.cluster, 4, &url, &["clients=6"])?);
         }
-        all.push(networks::ask(self.cluster, (1, &self.asks), "http://web:80/slow/400", &["clients=6"])?);
+        all.push(networks::request(
+            self.cluster,
+            (1, &self.requester),
+            "http://web:80/slow/400",
+            &["clients=6"],
+        )?);
         Ok(all)
     }
 }
 
-/// Whose answers came: each begins with the host's name.
-fn answered(figures: &Value) -> Names {
-    let servers = figures["servers"].as_object().into_iter().flat_map(|servers| servers.keys());
-    servers.filter_map(|answer| answer.split(' ').next().map(str::to_owned)).collect()
+/// Extracts the responding hostnames from client statistics. Each response starts with one.
+fn responded(stats: &Value) -> Names {
+    let servers = stats["servers"].as_object().into_iter().flat_map(|servers| servers.keys());
+    servers.filter_map(|response| response.split(' ').next().map(str::to_owned)).collect()
 }
 
-/// Put a file into the task on a host.
+/// Creates a file in the `web` container on `host`.
 fn touch(cluster: &Cluster<'_>, host: usize, file: &str) -> Result<()> {
     let container = networks::container(cluster, host, "web")?;
     let output = cluster.lab.docker(host, &["exec", &container, "touch", file])?;
@@ -128,11 +140,11 @@ fn touch(cluster: &Cluster<'_>, host: usize, file: &str) -> Result<()> {
 
 fn late(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, "test -e /tmp/well", "1000")?;
-    let ways = Ways::new(&cluster)?;
+    let ways = AccessPaths::new(&cluster)?;
     ways.stays(&[])?;
     let states: Vec<Value> =
         cluster.tasks(1, "web")?.iter().map(|task| task["Status"]["State"].clone()).collect();
-    ensure!(states == ["starting", "starting"], "nobody is well, and yet: {states:?}");
+    ensure!(states == ["starting", "starting"], "expected two starting tasks: {states:?}");
     ensure_contains(&cluster.docker(1, &["service", "ls"])?, "0/2")?;
     touch(&cluster, 2, "/tmp/well")?;
     ways.await_exactly(&[2])?;
@@ -143,22 +155,22 @@ fn late(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 fn turns(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, "test ! -e /tmp/ill", "3")?;
-    let ways = Ways::new(&cluster)?;
+    let ways = AccessPaths::new(&cluster)?;
     ways.await_exactly(&[2, 3])?;
     let before = networks::container(&cluster, 2, "web")?;
-    let asking = ways.ask_slowly()?;
+    let asking = ways.start_slow_clients()?;
     std::thread::sleep(Duration::from_secs(2));
     touch(&cluster, 2, "/tmp/ill")?;
     ways.await_exactly(&[3])?;
     for client in asking {
-        let figures = client.end()?;
-        println!("while one turns unhealthy: {figures}");
-        ensure!(lost(&figures) == 0 && figures["answered"].as_u64() > Some(20), "lost requests: {figures}");
+        let stats = client.end()?;
+        println!("while one task becomes unhealthy: {stats}");
+        ensure!(lost(&stats) == 0 && stats["answered"].as_u64() > Some(20), "lost requests: {stats}");
     }
     let tasks = cluster.tasks(1, "web")?;
     let failed = tasks.iter().find(|task| task["Status"]["State"] == "failed").context("no failed task")?;
     ensure_contains(&failed["Status"]["Err"].to_string(), "unhealthy container")?;
     ways.await_exactly(&[2, 3])?;
-    ensure!(networks::container(&cluster, 2, "web")? != before, "it is the same container");
+    ensure!(networks::container(&cluster, 2, "web")? != before, "the container was not replaced");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Services whose tasks are to end.
+//! Replicated and global jobs.
 
 use anyhow::{Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
@@ -8,9 +8,9 @@ use shoal_tests::runner::Scenario;
 use super::{START_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] =
-    &[both("job_does_each_slot_once", once), ours("job_that_is_done_stays_so_whoever_leads", stays)];
+    &[both("job_runs_each_slot_once", once), ours("completed_job_is_not_rerun_after_failover", stays)];
 
-/// How many tasks the service has had, as far as is known, and how many ended well.
+/// Returns the number of known tasks of a service and how many of them completed.
 fn tasks(cluster: &Cluster<'_>, host: usize, service: &str) -> Result<(usize, usize)> {
     let tasks = cluster.tasks(host, service)?;
     let done = tasks.iter().filter(|task| task["Status"]["State"] == "complete").count();
@@ -22,16 +22,17 @@ const JOB: [&str; 8] =
 
 fn once(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
-    // The client itself waits for the end.
-    let said = cluster.docker(1, &[&JOB[..], &["--name", "job", "busybox:latest", "sleep", "1"]].concat())?;
-    ensure_contains(&said, "job complete")?;
+    // The CLI blocks until the job completes.
+    let output =
+        cluster.docker(1, &[&JOB[..], &["--name", "job", "busybox:latest", "sleep", "1"]].concat())?;
+    ensure_contains(&output, "job complete")?;
     ensure!(tasks(&cluster, 1, "job")? == (5, 5), "{:?}", tasks(&cluster, 1, "job")?);
     ensure_contains(&cluster.docker(1, &["service", "ls"])?, "0/2 (5/5 completed)")?;
-    let said = cluster.docker(
+    let output = cluster.docker(
         1,
         &["service", "create", "--mode", "global-job", "--name", "all", "busybox:latest", "true"],
     )?;
-    ensure_contains(&said, "job complete")?;
+    ensure_contains(&output, "job complete")?;
     ensure_contains(&cluster.docker(1, &["service", "ls"])?, "0/0 (2/2 completed)")?;
     ensure_contains(&cluster.docker(1, &["service", "ps", "job"])?, "Complete")?;
     cluster.docker(1, &["service", "update", "--force", "job"])?;
@@ -41,9 +42,10 @@ fn once(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 fn stays(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 0)?;
-    let said = cluster.shoal(1, &[&JOB[..], &["--name", "job", "busybox:latest", "sleep", "1"]].concat())?;
-    ensure!(tasks(&cluster, 1, "job")? == (5, 5), "{said}");
-    // A label concerns no task.
+    let output =
+        cluster.shoal(1, &[&JOB[..], &["--name", "job", "busybox:latest", "sleep", "1"]].concat())?;
+    ensure!(tasks(&cluster, 1, "job")? == (5, 5), "{output}");
+    // A label change must not rerun the job.
     cluster.docker(1, &["service", "update", "--detach", "--label-add", "a=b", "job"])?;
     let leader = cluster.leader(2)?;
     cluster.kill(leader)?;
@@ -69,5 +71,5 @@ fn stays(lab: &mut Lab, peer: Peer) -> Result<()> {
         ],
     )?;
     ensure!(failed.code == Some(4), "{failed:?}");
-    ensure_contains(&failed.text(), "not started again")
+    ensure_contains(&failed.text(), "will not be restarted")
 }

@@ -24,13 +24,13 @@ fn without_quorum(lab: &mut Lab, peer: Peer) -> Result<()> {
     let unreachable = metrics.sum("shoal_gossip_unreachable_peers");
     ensure!(unreachable == Some(2.0), "unreachable peers: {unreachable:?}");
 
-    // The last manager crashes, and its backend returns with it.
+    // Crash the last reachable manager. Its backend must become available again when it restarts.
     cluster.kill(3)?;
     client.await_backends(cluster.lab, 1)?;
     cluster.restart(3)?;
     client.await_backends(cluster.lab, 2)?;
 
-    // The client's worker crashes and restarts from its cache.
+    // The worker node that hosts the client crashes, then restarts from its locally cached state.
     cluster.kill(5)?;
     cluster.restart(5)?;
     client.await_backends(cluster.lab, 2)?;
@@ -39,16 +39,17 @@ fn without_quorum(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.lab.docker(4, &["kill", &container(&cluster, 4, "web")?])?;
     client.await_backends(cluster.lab, 1)?;
 
-    cluster.lab.mend()?;
+    cluster.lab.heal_all()?;
     client.await_backends(cluster.lab, 4)
 }
 
-/// The leader reaches both workers, so its routes do not change.
+/// Blocks traffic between the two workers. The leader still reaches both, so the routes do not
+/// change and the client's node must exclude the unreachable backend itself.
 fn partial_partition(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 2)?;
     let client = WebClient::deploy(&cluster, 3)?;
     cluster.lab.block(2, 3)?;
     client.await_backends(cluster.lab, 1)?;
-    cluster.lab.mend()?;
+    cluster.lab.heal_all()?;
     client.await_backends(cluster.lab, 2)
 }

@@ -1,4 +1,4 @@
-//! A network that loses packets.
+//! Cluster behaviour under packet loss.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,8 +13,10 @@ use shoal_tests::runner::Scenario;
 use super::faults::containers;
 use super::{START_MAX, STOP_MAX, ours};
 
-pub(crate) const SCENARIOS: &[Scenario] =
-    &[ours("loss_of_a_fifth_kills_nobody", fifth), ours("loss_of_a_half_loses_no_promise_and_heals", half)];
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    ours("moderate_packet_loss_marks_no_node_down", fifth),
+    ours("heavy_packet_loss_loses_no_writes", half),
+];
 
 fn fifth(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 2)?;
@@ -22,16 +24,17 @@ fn fifth(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("web", 10, &[], START_MAX)?;
     let before = containers(&cluster)?;
     cluster.lab.lossy(20)?;
-    let apis: Vec<_> = (1..=3).map(|manager| cluster.api_within(manager, Duration::from_secs(10))).collect();
+    let apis: Vec<_> =
+        (1..=3).map(|manager| cluster.api_with_timeout(manager, Duration::from_secs(10))).collect();
     let clients = Clients::start(&apis);
-    let begun = Instant::now();
-    while begun.elapsed() < Duration::from_secs(45) {
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(45) {
         for node in cluster.nodes(1)? {
-            ensure!(node.state != "down", "h{} was declared dead after {:?}", node.host, begun.elapsed());
+            ensure!(node.state != "down", "h{} was marked down after {:?}", node.host, started.elapsed());
         }
         thread::sleep(Duration::from_millis(200));
     }
-    cluster.lab.mend()?;
+    cluster.lab.heal_all()?;
     ensure!(
         containers(&cluster)? == before,
         "tasks were moved: {:?}, before {before:?}",
@@ -47,17 +50,18 @@ fn half(lab: &mut Lab, peer: Peer) -> Result<()> {
     observer.expect("web", 10);
     cluster.create(1, "web", 10, &[])?;
     cluster.await_running("web", 10, &[], START_MAX)?;
-    let apis: Vec<_> = (1..=3).map(|manager| cluster.api_within(manager, Duration::from_secs(10))).collect();
+    let apis: Vec<_> =
+        (1..=3).map(|manager| cluster.api_with_timeout(manager, Duration::from_secs(10))).collect();
     let clients = Clients::start(&apis);
     cluster.lab.lossy(50)?;
     thread::sleep(Duration::from_secs(30));
-    cluster.lab.mend()?;
-    let begun = Instant::now();
+    cluster.lab.heal_all()?;
+    let started = Instant::now();
     cluster.await_ready(1, 5)?;
     cluster.await_running("web", 10, &[], START_MAX)?;
-    println!("whole again {:?} after the loss ended", begun.elapsed());
+    println!("recovered {:?} after the packet loss ended", started.elapsed());
     println!("under 50 % loss: {:?}", clients.finish(&apis)?);
-    // Under such loss an order to stop takes its retries.
-    println!("above the count at worst: {:?}", observer.finish(STOP_MAX * 3)?);
+    // Under this much loss, stopping a task takes several retries.
+    println!("maximum excess over the replica count: {:?}", observer.finish(STOP_MAX * 3)?);
     Ok(())
 }

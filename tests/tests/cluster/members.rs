@@ -1,4 +1,4 @@
-//! Nodes that come, go, move and are thrown out.
+//! Nodes that join, leave, change their address or are removed.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -12,21 +12,21 @@ use shoal_tests::{stats, wait};
 use super::{START_MAX, STOP_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("fifty_joins_and_leaves_leave_no_trace", fifty),
-    ours("removed_node_is_refused_at_once", removed),
-    ours("node_with_a_new_address_is_found_again", moved),
-    ours("stopped_node_has_time_to_be_back", paused),
-    ours("promoted_worker_survives_the_loss_of_the_first_manager", promoted),
+    ours("repeated_joins_and_leaves_leave_no_stale_nodes", fifty_joins_and_leaves),
+    ours("removed_node_is_rejected_immediately", removed),
+    ours("node_reconnects_after_address_change", moved),
+    ours("brief_node_stop_replaces_no_tasks", paused),
+    ours("promoted_workers_survive_loss_of_first_manager", promoted),
 ];
 
-/// Two hosts, each 25 times.
-fn fifty(lab: &mut Lab, peer: Peer) -> Result<()> {
+/// Two hosts concurrently join and leave 25 times each.
+fn fifty_joins_and_leaves(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 0)?;
     [4, 5].into_iter().try_for_each(|host| cluster.start(host))?;
     let cluster = cluster;
     let times = thread::scope(|scope| -> Result<Vec<Duration>> {
         let rounds =
-            |host| (0..25).map(|round| come_and_go(&cluster, host, round)).collect::<Result<Vec<_>>>();
+            |host| (0..25).map(|round| join_and_leave(&cluster, host, round)).collect::<Result<Vec<_>>>();
         let hosts = [4, 5].map(|host| scope.spawn(move || rounds(host)));
         let mut times = Vec::new();
         for host in hosts {
@@ -36,21 +36,22 @@ fn fifty(lab: &mut Lab, peer: Peer) -> Result<()> {
     })?;
     println!("join: p50 {:?}, p99 {:?}", stats::percentile(&times, 50), stats::percentile(&times, 99));
     let nodes = cluster.nodes(3)?;
-    ensure!(nodes.len() == 3, "left behind: {nodes:?}");
-    ensure!(nodes.iter().all(|node| node.reachability.is_some()), "not three managers: {nodes:?}");
+    ensure!(nodes.len() == 3, "unexpected remaining nodes: {nodes:?}");
+    ensure!(nodes.iter().all(|node| node.reachability.is_some()), "expected three managers: {nodes:?}");
     cluster.create(1, "web", 4, &[])?;
     cluster.await_running("web", 4, &[4, 5], START_MAX).map(drop)
 }
 
-/// A host joins, every fifth time as a manager, who has to be demoted before it may leave, and leaves. How long it took to join.
-fn come_and_go(cluster: &Cluster<'_>, host: usize, round: usize) -> Result<Duration> {
+/// Joins a host, then leaves and removes it. Every fifth round joins as a manager, which must be
+/// demoted first. Returns the duration of the join.
+fn join_and_leave(cluster: &Cluster<'_>, host: usize, round: usize) -> Result<Duration> {
     let role = if round % 5 == 4 { Role::Manager } else { Role::Worker };
     let took = cluster.join(host, role, round % 3 + 1)?;
     cluster.await_state(1, host, "ready", START_MAX)?;
     if role == Role::Manager {
         cluster.docker(1, &["node", "demote", &format!("h{host}")])?;
-        wait::until("its being a worker", START_MAX, Duration::from_millis(50), || {
-            wait::seen(cluster.nodes(host).is_err(), || format!("h{host} answers as a manager"))
+        wait::until("the node to become a worker", START_MAX, Duration::from_millis(50), || {
+            wait::seen(cluster.nodes(host).is_err(), || format!("h{host} responds as a manager"))
         })?;
     }
     cluster.docker(host, &["swarm", "leave"])?;
@@ -64,24 +65,24 @@ fn removed(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.create(1, "web", 10, &[])?;
     cluster.await_running("web", 10, &[], START_MAX)?;
     cluster.docker(1, &["node", "rm", "--force", "h5"])?;
-    let begun = Instant::now();
+    let started = Instant::now();
     let local = || -> Result<String> {
         let info = cluster.api(5).get("/info")?;
         Ok(info["Swarm"]["LocalNodeState"].as_str().unwrap_or_default().to_owned())
     };
-    wait::until("h5 knowing that it is out", Duration::from_secs(3), Duration::from_millis(20), || {
+    wait::until("h5 to detect its removal", Duration::from_secs(3), Duration::from_millis(20), || {
         let state = local()?;
         wait::seen(state != "active", || state.clone())
     })?;
-    println!("refused after {:?}", begun.elapsed());
+    println!("rejected after {:?}", started.elapsed());
     cluster.await_running("web", 10, &[5], START_MAX)?;
-    // It cannot come back with what it has.
+    // A restart with the old credentials must not bring it back.
     let mut cluster = cluster;
     cluster.lab.host_mut(5).stop_node()?;
     cluster.restart(5)?;
     thread::sleep(Duration::from_secs(3));
     ensure!(cluster.node(1, 5).is_err(), "h5 is listed again: {:?}", cluster.nodes(1)?);
-    // Left and joined anew it can.
+    // It can rejoin after leaving explicitly.
     cluster.docker(5, &["swarm", "leave", "--force"])?;
     cluster.join(5, Role::Worker, 1)?;
     cluster.await_ready(1, 5)?;
@@ -93,36 +94,37 @@ fn moved(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.create(1, "web", 4, &[])?;
     cluster.await_running("web", 4, &[], START_MAX)?;
     let before = super::faults::containers(&cluster)?;
-    // A worker, then a manager.
+    // Change the address of a worker, then of a manager.
     for (host, to) in [(4, "10.77.0.104"), (3, "10.77.0.103")] {
         cluster.lab.host_mut(host).stop_node()?;
         cluster.lab.host_mut(host).readdress(to)?;
         cluster.restart(host)?;
         cluster.await_state(1, host, "ready", START_MAX)?;
-        wait::until("its new address", START_MAX, Duration::from_millis(100), || {
+        wait::until("the node's new address", START_MAX, Duration::from_millis(100), || {
             let node = cluster.api(1).get(&format!("/nodes/{}", cluster.node(1, host)?.id))?;
             wait::seen(node["Status"]["Addr"] == to, || node["Status"].to_string())
         })?;
     }
-    wait::until("the manager that moved being reachable", START_MAX, Duration::from_millis(100), || {
+    wait::until("the moved manager to become reachable", START_MAX, Duration::from_millis(100), || {
         let node = cluster.node(1, 3)?;
         wait::seen(node.reachability.as_deref() == Some("reachable"), || format!("{node:?}"))
     })?;
     ensure!(super::faults::containers(&cluster)? == before, "tasks were replaced");
-    // Quorum without the first: what moved really takes part.
+    // With h2 down, a quorum requires the manager that moved.
     cluster.kill(2)?;
     cluster.docker(3, &["service", "scale", "--detach", "web=6"])?;
-    // The engine of the second goes on with what it had, whoever is asked to stand in for it.
+    // Exclude h2, whose engine keeps running its old containers.
     cluster.await_running("web", 6, &[2], START_MAX).map(drop)
 }
 
-/// An upgrade of the binary, one host after the other, takes longer than it takes to miss a node.
+/// Stops nodes for longer than failure detection takes, as a binary upgrade would. No task may be
+/// replaced.
 fn paused(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 1)?;
     cluster.create(1, "web", 8, &[])?;
     cluster.await_running("web", 8, &[], START_MAX)?;
     let before = super::faults::containers(&cluster)?;
-    // A worker, then the leader.
+    // Stop a worker, then the leader.
     for host in [4, 1] {
         cluster.lab.host_mut(host).stop_node()?;
         thread::sleep(Duration::from_secs(3));
@@ -140,7 +142,7 @@ fn promoted(lab: &mut Lab, peer: Peer) -> Result<()> {
     let before = super::faults::containers(&cluster)?;
     cluster.docker(1, &["node", "promote", "h2", "h3"])?;
     for host in [2, 3] {
-        wait::until("the promoted being managers", START_MAX, Duration::from_millis(50), || {
+        wait::until("the promoted nodes to become managers", START_MAX, Duration::from_millis(50), || {
             let node = cluster.node(host, host)?;
             wait::seen(node.reachability.as_deref() == Some("reachable"), || format!("{node:?}"))
         })?;
@@ -148,7 +150,7 @@ fn promoted(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.kill(1)?;
     let took = shoal_tests::measure::next_write(&cluster, &[2, 3], "after", START_MAX)?;
     println!("write accepted {took:?} after the first manager was killed");
-    ensure!(super::faults::containers(&cluster)? == before, "promotion touched running tasks");
+    ensure!(super::faults::containers(&cluster)? == before, "the promotion changed running tasks");
     cluster.docker(2, &["service", "scale", "--detach", "web=8"])?;
     cluster.await_running("web", 8, &[], START_MAX).map(drop)
 }

@@ -1,4 +1,4 @@
-//! A real Prometheus reads the nodes' metrics.
+//! Tests the nodes' Prometheus metrics, including scraping by a real Prometheus.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -15,12 +15,12 @@ use shoal_tests::{http, requirements, wait};
 use super::{START_MAX, STOP_MAX, ensure_contains, mesh, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("every_metric_is_described", described),
-    ours("traffic_is_counted_where_it_passes", counted),
+    ours("every_bounded_metric_is_documented", described),
+    ours("traffic_is_counted_on_the_nodes_it_passes", counted),
     ours("prometheus_scrapes_three_nodes", scraped),
 ];
 
-/// Prefixes of names, one group each.
+/// Metric name prefixes that every node must export.
 const GROUPS: [&str; 11] = [
     "raft",
     "store",
@@ -34,11 +34,11 @@ const GROUPS: [&str; 11] = [
     "overlay",
     "names",
 ];
-/// The manual, which must list every metric.
-const MANUAL: &str = include_str!("../../../docs/metrics.md");
+/// The metrics reference, which must list every metric.
+const MANUAL: &str = include_str!("../../../docs/reference/metrics.md");
 
-/// The names and kinds in the manual's tables.
-fn in_manual() -> BTreeMap<&'static str, &'static str> {
+/// Returns the metric names and types listed in the reference.
+fn documented_metrics() -> BTreeMap<&'static str, &'static str> {
     let row = |line: &'static str| {
         let (name, rest) = line.strip_prefix("| `")?.split_once("` | ")?;
         Some((name, rest.split_once(" |")?.0))
@@ -46,22 +46,23 @@ fn in_manual() -> BTreeMap<&'static str, &'static str> {
     MANUAL.lines().filter_map(row).collect()
 }
 
-/// The page of a node, which is as pages should be.
+/// Fetches a node's metrics and checks that they are well-formed.
 fn page(cluster: &Cluster<'_>, host: usize) -> Result<Page> {
-    let answer = cluster.lab.host(host).metrics()?;
-    ensure!(answer.status == 200, "/metrics answered {}", answer.status);
-    let kind = answer.header("content-type").unwrap_or_default();
-    ensure!(kind.starts_with("application/openmetrics-text"), "the page's type is {kind:?}");
-    ensure!(answer.text().ends_with("# EOF\n"), "the page has no end");
-    let page = Page::parse(&answer.text());
-    ensure!(page.undescribed().is_empty(), "without text or type: {:?}", page.undescribed());
+    let response = cluster.lab.host(host).metrics()?;
+    ensure!(response.status == 200, "/metrics returned {}", response.status);
+    let kind = response.header("content-type").unwrap_or_default();
+    ensure!(kind.starts_with("application/openmetrics-text"), "unexpected content type {kind:?}");
+    ensure!(response.text().ends_with("# EOF\n"), "the metrics lack the EOF marker");
+    let page = Page::parse(&response.text());
+    ensure!(page.undescribed().is_empty(), "metrics without help text or type: {:?}", page.undescribed());
     let mut once = BTreeSet::new();
     let twice = page.samples.iter().find(|(name, labels, _)| !once.insert((name, labels)));
-    ensure!(twice.is_none(), "there twice: {twice:?}");
+    ensure!(twice.is_none(), "duplicate metrics: {twice:?}");
     Ok(page)
 }
 
-/// Tasks on h1 and h2 in a network and behind a port, of which the one on h2 was asked for by both ways.
+/// Deploys a client task on h1 and a server on h2, then sends requests through the published port
+/// and the overlay network.
 fn with_traffic(lab: &mut Lab, peer: Peer) -> Result<Cluster<'_>> {
     let cluster = Cluster::form(lab, peer, 3, 0)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
@@ -69,21 +70,21 @@ fn with_traffic(lab: &mut Lab, peer: Peer) -> Result<Cluster<'_>> {
     let ports = ["--publish", "8080:80", "--publish", "8080:80/udp"];
     let flags = ["--network", "back", "--constraint", "node.hostname==h2"];
     networks::create(&cluster, "web", 1, &[&flags[..], &ports].concat())?;
-    let asks = networks::container(&cluster, 1, "asks")?;
-    mesh::await_answer(&cluster, 4, 1, 8080)?;
-    networks::await_answer(&cluster, (1, &asks), "http://web:80/")?;
+    let requester = networks::container(&cluster, 1, "asks")?;
+    mesh::await_response(&cluster, 4, 1, 8080)?;
+    networks::await_response(&cluster, (1, &requester), "http://web:80/")?;
     let flags = ["requests=50", "clients=2"];
-    let figures = [
+    let metrics = [
         mesh::load(&cluster, 4, &mesh::at(1, 8080), &flags)?,
-        networks::load(&cluster, (1, &asks), "http://web:80/", &flags)?,
+        networks::load(&cluster, (1, &requester), "http://web:80/", &flags)?,
     ];
-    ensure!(figures.iter().all(|figures| mesh::lost(figures) == 0), "lost requests: {figures:?}");
+    ensure!(metrics.iter().all(|metrics| mesh::lost(metrics) == 0), "lost requests: {metrics:?}");
     Ok(cluster)
 }
 
 fn described(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = with_traffic(lab, peer)?;
-    let manual = in_manual();
+    let manual = documented_metrics();
     let mut seen = BTreeMap::new();
     for host in 1..=3 {
         let page = page(&cluster, host)?;
@@ -92,21 +93,25 @@ fn described(lab: &mut Lab, peer: Peer) -> Result<()> {
                 .kind
                 .keys()
                 .any(|name| name.starts_with(&format!("shoal_{group}")) || name.starts_with(group));
-            ensure!(has, "nothing of {group} among {:?}", page.kind.keys());
+            ensure!(has, "no {group} metrics among {:?}", page.kind.keys());
         }
         seen.extend(page.kind);
     }
     let unknown: Vec<_> =
         seen.iter().filter(|(name, kind)| manual.get(name.as_str()) != Some(&kind.as_str())).collect();
-    ensure!(unknown.is_empty(), "not in docs/metrics.md, or of another kind there: {unknown:?}");
+    ensure!(
+        unknown.is_empty(),
+        "missing from docs/reference/metrics.md, or listed with another type: {unknown:?}"
+    );
     let missing: Vec<_> = manual.keys().filter(|name| !seen.contains_key(**name)).collect();
-    ensure!(missing.is_empty(), "docs/metrics.md has what no node tells: {missing:?}");
+    ensure!(missing.is_empty(), "docs/reference/metrics.md lists metrics that no node exports: {missing:?}");
     Ok(())
 }
 
 fn counted(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = with_traffic(lab, peer)?;
-    // Many requests to the port of h1 and by name from h1, all for h2: at least so many of each, and nothing of the others.
+    // All requests go from h1 to h2. Counters in `some` must reach 50, and those in `none` must
+    // be 0.
     let some: [(usize, &str); 16] = [
         (1, "shoal_mesh_connections_total"),
         (1, "shoal_mesh_received_bytes_total"),
@@ -138,7 +143,7 @@ fn counted(lab: &mut Lab, peer: Peer) -> Result<()> {
         (1, "shoal_overlay_unready"),
         (1, "shoal_names_unserved"),
     ];
-    wait::until("figures that fit", STOP_MAX, Duration::from_millis(200), || {
+    wait::until("the expected metric values", STOP_MAX, Duration::from_millis(200), || {
         let pages = [page(&cluster, 1)?, page(&cluster, 2)?];
         let value = |(host, name): &(usize, &str)| pages[host - 1].sum(name);
         let low: Vec<_> =
@@ -146,9 +151,9 @@ fn counted(lab: &mut Lab, peer: Peer) -> Result<()> {
         let high: Vec<_> =
             none.iter().map(|of| (of, value(of))).filter(|(_, sum)| *sum != Some(0.0)).collect();
         let backends = value(&(1, "shoal_mesh_backends"));
-        // One task behind each of its two ports.
+        // One backend for each of the two published ports.
         wait::seen(low.is_empty() && high.is_empty() && backends == Some(2.0), || {
-            format!("too low: {low:?}, not 0: {high:?}, backends: {backends:?}")
+            format!("metrics too low: {low:?}, unexpectedly nonzero: {high:?}, backends: {backends:?}")
         })
     })?;
     let text = cluster.lab.host(1).metrics()?.text();
@@ -162,16 +167,16 @@ fn scraped(lab: &mut Lab, peer: Peer) -> Result<()> {
     let targets: Vec<_> =
         (1..=3).map(|node| format!("'{}'", cluster.lab.host(node).metrics_address())).collect();
     let job = format!("- job_name: shoal\n  static_configs:\n  - targets: [{}]\n", targets.join(", "));
-    // On a fourth host, as users do.
-    with_prometheus(&cluster, 4, &job, judge)
+    // Run Prometheus on a separate host, as users do.
+    with_prometheus(&cluster, 4, &job, verify)
 }
 
-/// Run Prometheus on a host with these jobs, while `judge` asks it.
+/// Runs Prometheus on `host` with the scrape configs `jobs` while `verify` queries its API.
 pub(super) fn with_prometheus(
     cluster: &Cluster<'_>,
     host: usize,
     jobs: &str,
-    judge: impl Fn(&dyn Fn(&str) -> Result<Value>) -> Result<()>,
+    verify: impl Fn(&dyn Fn(&str) -> Result<Value>) -> Result<()>,
 ) -> Result<()> {
     let program = requirements::command("prometheus", "prometheus")?;
     let host = cluster.lab.host(host);
@@ -186,28 +191,28 @@ pub(super) fn with_prometheus(
     ];
     let pid = host.dir().join("prometheus.pid");
     let mut running = host.inside().spawn(&command, &host.dir().join("prometheus.log"), &pid)?;
-    let result = judge(&|path| host.http("127.0.0.1:9090", path)?.json());
+    let result = verify(&|path| host.http("127.0.0.1:9090", path)?.json());
     host.inside().signal("KILL", &pid)?;
     running.wait()?;
     result
 }
 
-fn judge(ask: &dyn Fn(&str) -> Result<Value>) -> Result<()> {
+fn verify(request: &dyn Fn(&str) -> Result<Value>) -> Result<()> {
     wait::until("three targets that are up", Duration::from_secs(40), Duration::from_millis(300), || {
-        let targets = ask("/api/v1/targets")?;
+        let targets = request("/api/v1/targets")?;
         let targets = targets["data"]["activeTargets"].as_array().cloned().unwrap_or_default();
         let up = targets.iter().filter(|target| target["health"] == "up").count();
         wait::seen(up == 3, || format!("{targets:?}"))
     })?;
     let query = http::encode("{__name__=~\"shoal_.+\"}");
     let (samples, _) =
-        wait::until("samples of all nodes", Duration::from_secs(20), Duration::from_millis(300), || {
-            let answer = ask(&format!("/api/v1/query?query={query}"))?;
-            let samples = answer["data"]["result"].as_array().cloned().unwrap_or_default();
+        wait::until("samples from all nodes", Duration::from_secs(20), Duration::from_millis(300), || {
+            let response = request(&format!("/api/v1/query?query={query}"))?;
+            let samples = response["data"]["result"].as_array().cloned().unwrap_or_default();
             wait::seen(samples.len() > 30, || format!("{} samples", samples.len()))?;
             Ok(samples)
         })?;
-    let metadata = ask("/api/v1/metadata")?;
+    let metadata = request("/api/v1/metadata")?;
     let Some(known) = metadata["data"].as_object() else { bail!("no metadata: {metadata}") };
     let undescribed: Vec<_> = known
         .iter()
@@ -215,7 +220,7 @@ fn judge(ask: &dyn Fn(&str) -> Result<Value>) -> Result<()> {
             name.starts_with("shoal_") && entries[0]["help"].as_str().is_none_or(str::is_empty)
         })
         .collect();
-    ensure!(undescribed.is_empty(), "Prometheus has no text for {undescribed:?}");
+    ensure!(undescribed.is_empty(), "Prometheus has no help text for {undescribed:?}");
     println!("{} samples of shoal_* in Prometheus, {} names described", samples.len(), known.len());
     Ok(())
 }

@@ -1,5 +1,7 @@
-//! Networks that span hosts: containers reach each other by address, by virtual address and by name, and nobody else.
+//! Overlay networks: containers reach each other by address, virtual IP and name, and are isolated
+//! from other networks.
 
+use std::net::UdpSocket;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -10,55 +12,56 @@ use shoal_tests::prometheus::Page;
 use shoal_tests::runner::Scenario;
 use shoal_tests::{sh, wait};
 
-use super::mesh::{self, LOAD_MAX, lost};
+use super::mesh::{self, LOAD_TIMEOUT, lost};
 use super::{START_MAX, STOP_MAX, ensure_contains, ours};
-use shoal_tests::asking::{Asking, figures_of};
+use shoal_tests::load_generator::{LoadGenerator, parse_stats};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("network_reaches_across_hosts", across),
-    ours("small_wire_takes_what_is_large", small_mtu),
-    ours("networks_are_islands", islands),
-    ours("network_is_refused_in_words", refusals),
-    ours("unused_networks_are_pruned_and_bridges_spared", pruned),
-    ours("names_follow_tasks", names),
-    ours("releases_lose_no_request_by_name", releases),
-    ours("network_is_added_and_removed_on_a_running_service", added),
-    ours("networks_outlive_their_daemon_and_a_flush", outlive),
-    ours("full_network_says_why_tasks_wait", full),
-    ours("network_has_both_families", families),
-    ours("plain_containers_are_in_a_network_with_tasks", attached),
-    ours("plain_containers_that_are_gone_give_their_addresses_back", given_back),
-    ours("ranges_come_from_the_clusters_pools", pools),
+    ours("overlay_connects_tasks_across_hosts", across),
+    ours("large_transfers_work_with_small_host_mtu", small_mtu),
+    ours("networks_are_isolated", network_isolation),
+    ours("internal_network_reaches_only_its_members", internal),
+    ours("invalid_network_requests_are_rejected", rejections),
+    ours("prune_removes_only_unused_networks", pruned),
+    ours("dns_records_follow_task_changes", names),
+    ours("rollouts_lose_no_requests_by_dns_name", rolling_updates),
+    ours("running_service_can_add_and_remove_networks", added),
+    ours("network_survives_rule_flush_and_daemon_crash", outlive),
+    ours("exhausted_subnet_is_reported_on_pending_tasks", full),
+    ours("dual_stack_network_carries_ipv6", families),
+    ours("standalone_containers_share_network_with_tasks", attached),
+    ours("removed_containers_release_their_addresses", address_released),
+    ours("subnets_come_from_default_address_pools", pools),
 ];
 
 const POLL: Duration = Duration::from_millis(100);
-/// A change of a task has reached every node, and its rules are in the kernel, well within this.
-const NEWS_MAX: Duration = Duration::from_secs(5);
+/// Timeout for a task change to reach every node and its kernel rules.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A cluster whose hosts drop all forwarded packets that no rule lets pass.
+/// Forms a cluster whose hosts drop forwarded packets by default.
 pub(super) fn form(lab: &mut Lab, peer: Peer, managers: usize, workers: usize) -> Result<Cluster<'_>> {
     let cluster = Cluster::form(lab, peer, managers, workers)?;
     for host in 1..=managers + workers {
         let mut command = cluster.lab.host(host).inside().command(["iptables", "-P", "FORWARD", "DROP"]);
-        sh::must(&mut command, NEWS_MAX)?;
+        sh::run_checked(&mut command, PROPAGATION_TIMEOUT)?;
     }
     Ok(cluster)
 }
 
-/// Create a service whose tasks answer HTTP on port 80, and wait until they run.
+/// Creates a service whose tasks serve HTTP on port 80, and waits until they run.
 pub(super) fn create(cluster: &Cluster<'_>, name: &str, replicas: usize, flags: &[&str]) -> Result<()> {
     mesh::create(cluster, name, replicas, flags)?;
     cluster.await_running(name, replicas, &[], START_MAX).map(drop)
 }
 
-/// The containers of a service on a host.
+/// Returns the IDs of a service's running containers on `host`.
 fn containers(cluster: &Cluster<'_>, host: usize, service: &str) -> Result<Vec<String>> {
     let filter = format!("label=com.docker.swarm.service.name={service}");
     let output = cluster.lab.docker(host, &["ps", "--quiet", "--filter", &filter])?;
     Ok(output.text().split_whitespace().map(ToOwned::to_owned).collect())
 }
 
-/// A container of the service on the host.
+/// Returns the ID of one of the service's running containers on `host`.
 pub(super) fn container(cluster: &Cluster<'_>, host: usize, service: &str) -> Result<String> {
     containers(cluster, host, service)?.pop().with_context(|| format!("h{host} has no task of {service}"))
 }
@@ -74,7 +77,7 @@ pub(super) fn inside(
     command
 }
 
-/// Send requests from within a container; returns the client's figures.
+/// Sends requests from inside a container and returns the client's statistics.
 pub(super) fn load(
     cluster: &Cluster<'_>,
     (host, container): (usize, &str),
@@ -82,65 +85,71 @@ pub(super) fn load(
     flags: &[&str],
 ) -> Result<Value> {
     let args = [&["/traffic", "load", url], flags].concat();
-    let output = sh::run(&mut inside(cluster, host, container, &args), LOAD_MAX)?;
-    figures_of(&output.text())
+    let output = sh::run(&mut inside(cluster, host, container, &args), LOAD_TIMEOUT)?;
+    parse_stats(&output.text())
 }
 
-/// Start a client within a container, until its figures are wanted.
+/// Starts a `traffic` client inside a container. It runs until `LoadGenerator::end` is called.
 pub(super) fn start_client(
     cluster: &Cluster<'_>,
     (host, container): (usize, &str),
     args: &[&str],
-) -> Result<Asking> {
+) -> Result<LoadGenerator> {
     let mut command = docker(&cluster.lab.host(host).engine_socket());
     command.args(["exec", "--interactive", container, "/traffic"]).args(args);
-    Asking::start(command)
+    LoadGenerator::start(command)
 }
 
-/// Send requests from within a container, until their figures are wanted.
-pub(super) fn ask(cluster: &Cluster<'_>, from: (usize, &str), url: &str, flags: &[&str]) -> Result<Asking> {
+/// Starts a client inside a container that sends requests until `LoadGenerator::end` is called.
+pub(super) fn request(
+    cluster: &Cluster<'_>,
+    from: (usize, &str),
+    url: &str,
+    flags: &[&str],
+) -> Result<LoadGenerator> {
     start_client(cluster, from, &[&["load", url, "until=eof"], flags].concat())
 }
 
-pub(super) fn servers(figures: &Value) -> usize {
-    figures["servers"].as_object().map_or(0, serde_json::Map::len)
+pub(super) fn servers(stats: &Value) -> usize {
+    stats["servers"].as_object().map_or(0, serde_json::Map::len)
 }
 
-/// Wait until a request from within a container is answered.
-pub(super) fn await_answer(cluster: &Cluster<'_>, from: (usize, &str), url: &str) -> Result<()> {
-    wait::until(&format!("an answer of {url}"), NEWS_MAX, POLL, || {
-        let figures = load(cluster, from, url, &["requests=1"]);
-        wait::seen(figures.as_ref().is_ok_and(|figures| lost(figures) == 0), || format!("{figures:?}"))
+/// Waits until a request from inside a container succeeds.
+pub(super) fn await_response(cluster: &Cluster<'_>, from: (usize, &str), url: &str) -> Result<()> {
+    wait::until(&format!("a response from {url}"), PROPAGATION_TIMEOUT, POLL, || {
+        let stats = load(cluster, from, url, &["requests=1"]);
+        wait::seen(stats.as_ref().is_ok_and(|stats| lost(stats) == 0), || format!("{stats:?}"))
     })
     .map(drop)
 }
 
 fn unreachable(cluster: &Cluster<'_>, (host, container): (usize, &str), address: &str) -> Result<()> {
     let script = format!("echo | timeout 2 nc {address} 80");
-    let output = sh::run(&mut inside(cluster, host, container, &["sh", "-c", &script]), LOAD_MAX)?;
+    let output = sh::run(&mut inside(cluster, host, container, &["sh", "-c", &script]), LOAD_TIMEOUT)?;
     ensure!(!output.ok(), "h{host} reached {address}");
     Ok(())
 }
 
-/// The addresses of a service's running tasks in a network, with their hosts.
+/// Returns the network addresses of a service's running tasks, according to h1.
 fn addresses(cluster: &Cluster<'_>, service: &str) -> Result<Vec<String>> {
     addresses_at(cluster, 1, service)
 }
 
-/// The same in the eyes of this manager.
+/// Like `addresses`, but queries the given manager.
 fn addresses_at(cluster: &Cluster<'_>, manager: usize, service: &str) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for task in cluster.tasks(manager, service)? {
         if task["Status"]["State"] == "running" && task["DesiredState"] == "running" {
-            let places = task["NetworksAttachments"].as_array().cloned().unwrap_or_default();
-            let addresses = places.iter().filter_map(|place| place["Addresses"][0].as_str());
+            let memberships = task["NetworksAttachments"].as_array().cloned().unwrap_or_default();
+            let addresses = memberships.iter().filter_map(|membership| membership["Addresses"][0].as_str());
             found.extend(addresses.filter_map(|address| Some(address.split('/').next()?.to_owned())));
         }
     }
     Ok(found)
 }
 
-/// What nothing is in goes with a prune, and what a node made for its tasks stays, whoever asks for its end by which name.
+/// Checks that a prune removes unused networks, and that a node's bridge for an overlay network
+/// cannot be removed by name or ID.
 fn pruned(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 1)?;
     for name in ["back", "idle"] {
@@ -149,10 +158,10 @@ fn pruned(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["network", "create", "plain"])?;
     create(&cluster, "web", 2, &["--network", "back", "--replicas-max-per-node", "1"])?;
     let output = cluster.docker_fails(1, &["network", "create", "--driver", "overlay", "plain"])?;
-    ensure_contains(&output, "this node's engine has network plain")?;
+    ensure_contains(&output, "same name as local network plain")?;
     for host in [1, 2] {
         let output = cluster.docker_fails(host, &["network", "create", "back"])?;
-        ensure_contains(&output, "of the cluster spans nodes, and one of this node cannot have its name")?;
+        ensure_contains(&output, "a local network cannot have the same name as cluster network")?;
     }
     let bridge = cluster.lab.docker(2, &["network", "inspect", "--format", "{{.Id}}", "back"])?.text();
     let web = container(&cluster, 2, "web")?;
@@ -163,7 +172,7 @@ fn pruned(lab: &mut Lab, peer: Peer) -> Result<()> {
         &["disconnect", bridge.trim(), &web],
     ] {
         let output = cluster.docker_fails(2, &[&["network"], args].concat())?;
-        ensure_contains(&output, "is the bridge of network back")?;
+        ensure_contains(&output, "bridge for cluster network back")?;
     }
     cluster.docker(2, &["network", "create", "local"])?;
     let on_worker = cluster.docker(2, &["network", "prune", "--force"])?;
@@ -172,26 +181,29 @@ fn pruned(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(other.contains("plain") && !other.contains("idle"), "by label: {other}");
     let young = cluster.shoal(1, &["network", "prune", "--filter", "until=1h"])?;
     ensure!(young.trim().is_empty(), "younger than an hour: {young}");
-    ensure!(cluster.shoal(1, &["network", "prune"])?.trim() == "idle", "idle alone has nobody");
-    let figures = load(&cluster, (2, &web), "http://web:80/", &["requests=20", "each"])?;
-    ensure!(lost(&figures) == 0 && servers(&figures) == 2, "after the prunes: {figures}");
+    ensure!(
+        cluster.shoal(1, &["network", "prune"])?.trim() == "idle",
+        "expected only the unused network to be pruned"
+    );
+    let stats = load(&cluster, (2, &web), "http://web:80/", &["requests=20", "each"])?;
+    ensure!(lost(&stats) == 0 && servers(&stats) == 2, "after pruning: {stats}");
     for (what, expected) in [("service", "Networks      back 10."), ("network", "Services      web (10.")] {
         let name = if what == "service" { "web" } else { "back" };
         ensure_contains(&cluster.shoal(1, &[what, "inspect", "--pretty", name])?, expected)?;
     }
     cluster.docker(1, &["service", "rm", "web"])?;
-    wait::until("the network's end", STOP_MAX, POLL, || {
+    wait::until("the network's removal", STOP_MAX, POLL, || {
         let output = cluster.docker(1, &["network", "prune", "--force"])?;
         wait::seen(output.contains("back"), || output)
     })
     .map(drop)
 }
 
-/// A host's wire takes smaller packets than the others' do: what is larger passes in parts, or is made to fit.
+/// Checks that large responses get through when one host has a smaller MTU than the others.
 fn small_mtu(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 2)?;
     let narrow = ["ip", "link", "set", "dev", "eth0", "mtu", "1280"];
-    sh::must(&mut cluster.lab.host(2).inside().command(narrow), NEWS_MAX)?;
+    sh::run_checked(&mut cluster.lab.host(2).inside().command(narrow), PROPAGATION_TIMEOUT)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
     create(
         &cluster,
@@ -200,18 +212,22 @@ fn small_mtu(lab: &mut Lab, peer: Peer) -> Result<()> {
         &["--network", "back", "--publish", "8080:80", "--replicas-max-per-node", "1"],
     )?;
     let (all, address) = (addresses(&cluster, "web")?, cluster.virtual_address("web")?);
-    let narrowed =
-        || sh::must(&mut cluster.lab.host(2).inside().command(["ip", "link", "show", "eth0"]), NEWS_MAX);
+    let narrowed = || {
+        sh::run_checked(
+            &mut cluster.lab.host(2).inside().command(["ip", "link", "show", "eth0"]),
+            PROPAGATION_TIMEOUT,
+        )
+    };
     for host in 1..=3 {
         let container = container(&cluster, host, "web")?;
         for to in all.iter().chain([&address]) {
             let url = format!("http://{to}:80/big/3000000");
-            let figures = load(&cluster, (host, &container), &url, &["requests=6", "clients=2", "each"])?;
-            ensure!(lost(&figures) == 0, "h{host} to {to}: {figures}");
+            let stats = load(&cluster, (host, &container), &url, &["requests=6", "clients=2", "each"])?;
+            ensure!(lost(&stats) == 0, "h{host} to {to}: {stats}");
         }
         let url = format!("http://{}:8080/big/3000000", shoal_tests::lab::address(host));
-        let figures = load(&cluster, (host, &container), &url, &["requests=6", "clients=2", "each"])?;
-        ensure!(lost(&figures) == 0, "h{host} through its port: {figures}");
+        let stats = load(&cluster, (host, &container), &url, &["requests=6", "clients=2", "each"])?;
+        ensure!(lost(&stats) == 0, "h{host} through its port: {stats}");
     }
     ensure_contains(&narrowed()?, "mtu 1280")
 }
@@ -224,58 +240,93 @@ fn across(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(all.len() == 6, "addresses: {all:?}");
     let address = cluster.virtual_address("web")?;
     for filter in ["1", "0"] {
-        // Whether bridges pass what they carry through the rules of IP differs from host to host.
+        // Test both settings, because hosts differ in whether bridged packets pass through
+        // iptables.
         for host in 1..=3 {
             let setting = format!("net.bridge.bridge-nf-call-iptables={filter}");
             let mut set = cluster.lab.host(host).inside().command(["sysctl", "-qw", &setting]);
-            sh::must(&mut set, NEWS_MAX)?;
+            sh::run_checked(&mut set, PROPAGATION_TIMEOUT)?;
         }
         std::thread::sleep(Duration::from_secs(6));
         for host in 1..=3 {
             let container = container(&cluster, host, "web")?;
             let from = (host, container.as_str());
             for task in &all {
-                let figures = load(&cluster, from, &format!("http://{task}:80/big/100000"), &["requests=3"])?;
-                ensure!(lost(&figures) == 0, "h{host} to {task}, bridge-nf {filter}: {figures}");
+                let stats = load(&cluster, from, &format!("http://{task}:80/big/100000"), &["requests=3"])?;
+                ensure!(lost(&stats) == 0, "h{host} to {task}, bridge-nf {filter}: {stats}");
             }
             for name in [address.as_str(), "web"] {
-                let figures = load(
+                let stats = load(
                     &cluster,
                     from,
                     &format!("http://{name}:80/"),
                     &["requests=120", "clients=2", "each"],
                 )?;
                 ensure!(
-                    lost(&figures) == 0 && servers(&figures) == 6,
-                    "h{host} to {name}, bridge-nf {filter}: {figures}"
+                    lost(&stats) == 0 && servers(&stats) == 6,
+                    "h{host} to {name}, bridge-nf {filter}: {stats}"
                 );
             }
         }
     }
-    // From task to task the client's address is kept.
+    // Traffic between tasks keeps its source address.
     let from = container(&cluster, 1, "web")?;
     let other = containers(&cluster, 2, "web")?;
     let inspected: Value = serde_json::from_str(&cluster.lab.docker(2, &["inspect", &other[0]])?.text())?;
     let target =
         inspected[0]["NetworkSettings"]["Networks"]["back"]["IPAddress"].as_str().unwrap_or_default();
-    let figures = load(&cluster, (1, &from), &format!("http://{target}:80/"), &["requests=1", "each"])?;
+    let stats = load(&cluster, (1, &from), &format!("http://{target}:80/"), &["requests=1", "each"])?;
     let inspected: Value = serde_json::from_str(&cluster.lab.docker(1, &["inspect", &from])?.text())?;
     let own = inspected[0]["NetworkSettings"]["Networks"]["back"]["IPAddress"].as_str().unwrap_or_default();
-    ensure_contains(&figures["servers"].to_string(), own)?;
-    // Once nobody stands behind the address, it refuses at once.
+    ensure_contains(&stats["servers"].to_string(), own)?;
+    // A virtual IP without backends refuses connections immediately.
     create(&cluster, "asks", 3, &["--network", "back"])?;
     cluster.docker(1, &["service", "scale", "--detach", "web=0"])?;
     cluster.await_running("web", 0, &[], STOP_MAX)?;
-    let asks = container(&cluster, 2, "asks")?;
-    wait::until("a refusal", NEWS_MAX, POLL, || {
-        let figures = load(&cluster, (2, &asks), &format!("http://{address}:80/"), &["requests=2"])?;
-        let refused = lost(&figures) == 2 && figures["slowest_ms"].as_u64() < Some(500);
-        wait::seen(refused, || figures.to_string())
+    let requester = container(&cluster, 2, "asks")?;
+    wait::until("a refusal", PROPAGATION_TIMEOUT, POLL, || {
+        let stats = load(&cluster, (2, &requester), &format!("http://{address}:80/"), &["requests=2"])?;
+        let rejected = lost(&stats) == 2 && stats["slowest_ms"].as_u64() < Some(500);
+        wait::seen(rejected, || stats.to_string())
     })?;
     Ok(())
 }
 
-fn islands(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn internal(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = form(lab, peer, 1, 1)?;
+    cluster.docker(1, &["network", "create", "--driver", "overlay", "--internal", "back"])?;
+    cluster.docker(1, &["network", "create", "--driver", "overlay", "front"])?;
+    // A DNS server that tasks only reach if their node forwards the query.
+    let upstream = cluster.lab.host(1).inside().in_network(|| Ok(UdpSocket::bind("127.0.0.77:53")?))?;
+    upstream.set_nonblocking(true)?;
+    let flags = ["--network", "back", "--dns", "127.0.0.77", "--constraint", "node.hostname==h1"];
+    create(&cluster, "inside", 1, &flags)?;
+    create(&cluster, "both", 1, &[&flags[..], &["--network", "front"]].concat())?;
+    create(&cluster, "web", 2, &["--network", "back", "--publish", "8080:80"])?;
+    let (inside_only, both) = (container(&cluster, 1, "inside")?, container(&cluster, 1, "both")?);
+    (1..=2).try_for_each(|host| mesh::await_response(&cluster, 2, host, 8080))?;
+    wait::until("responses from both tasks", PROPAGATION_TIMEOUT, POLL, || {
+        let stats = load(&cluster, (1, &inside_only), "http://web:80/", &["requests=4", "each"])?;
+        wait::seen(lost(&stats) == 0 && servers(&stats) == 2, || stats.to_string())
+    })?;
+
+    let gateway = cluster.api(1).get("/networks/back")?["IPAM"]["Config"][0]["Gateway"].take();
+    for host in [gateway.as_str().context("no gateway")?, &shoal_tests::lab::address(1)] {
+        let script = format!("printf 'GET / HTTP/1.0\\r\\n\\r\\n' | timeout 1 nc {host} 8080");
+        let output = sh::run(&mut inside(&cluster, 1, &inside_only, &["sh", "-c", &script]), LOAD_TIMEOUT)?;
+        ensure!(!output.text().contains("HTTP/"), "the published port is reachable at {host}");
+    }
+    ensure!(rejected(&cluster, "leaving")? > 0.0, "dropped packets are not counted");
+
+    for (container, is_forwarded) in [(&inside_only, false), (&both, true)] {
+        let lookup = ["sh", "-c", "timeout 1 nslookup leak.example.test"];
+        sh::run(&mut inside(&cluster, 1, container, &lookup), LOAD_TIMEOUT)?;
+        ensure!(upstream.recv(&mut [0; 512]).is_ok() == is_forwarded, "expected forwarding: {is_forwarded}");
+    }
+    Ok(())
+}
+
+fn network_isolation(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 1)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "one"])?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "--internal", "two"])?;
@@ -286,24 +337,25 @@ fn islands(lab: &mut Lab, peer: Peer) -> Result<()> {
     for address in addresses(&cluster, "b")?.into_iter().chain([cluster.virtual_address("b")?]) {
         unreachable(&cluster, (1, &a), &address)?;
     }
-    let crossed = refused(&cluster, "crossing")?;
-    ensure!(crossed > 0.0, "what went from one network to another is not counted");
-    let figures = load(&cluster, (1, &a), "http://b:80/", &["requests=1"]);
-    ensure!(figures.map_or(true, |figures| lost(&figures) == 1), "a name of another network is known");
+    let crossed = rejected(&cluster, "crossing")?;
+    ensure!(crossed > 0.0, "packets dropped between networks are not counted");
+    let stats = load(&cluster, (1, &a), "http://b:80/", &["requests=1"]);
+    ensure!(stats.map_or(true, |stats| lost(&stats) == 1), "a name from another network was resolved");
     let both = container(&cluster, 1, "both")?;
     for name in ["a", "b", "a.one", "b.two"] {
-        await_answer(&cluster, (1, &both), &format!("http://{name}:80/"))?;
+        await_response(&cluster, (1, &both), &format!("http://{name}:80/"))?;
     }
-    // An internal network leads nowhere else.
+    // An internal network has no route to the outside.
     let b = container(&cluster, 1, "b")?;
     let outside = shoal_tests::lab::address(2);
     let ping = |container: &str| -> Result<bool> {
-        Ok(sh::run(&mut inside(&cluster, 1, container, &["ping", "-c1", "-W1", &outside]), LOAD_MAX)?.ok())
+        Ok(sh::run(&mut inside(&cluster, 1, container, &["ping", "-c1", "-W1", &outside]), LOAD_TIMEOUT)?
+            .ok())
     };
-    ensure!(ping(&a)?, "a task of an open network does not get out");
-    ensure!(!ping(&b)?, "a task of an internal network gets out");
-    // Packets under another's address are dropped, be it one of the network or of none: the latter this host's kernel does not even pass
-    // on, and counts.
+    ensure!(ping(&a)?, "a task in a non-internal network has no external access");
+    ensure!(!ping(&b)?, "a task in an internal network has external access");
+    // Packets with a spoofed source address are dropped, whether or not that address is in the
+    // network's subnet. The sender's host counts those whose address is outside it.
     let output = cluster.lab.docker(1, &["inspect", &a])?;
     let inspected: Value = serde_json::from_str(&output.text())?;
     let (pid, own) = (
@@ -311,50 +363,50 @@ fn islands(lab: &mut Lab, peer: Peer) -> Result<()> {
         inspected[0]["NetworkSettings"]["Networks"]["one"]["IPAddress"].as_str(),
     );
     let victim = addresses(&cluster, "a")?.into_iter().find(|address| Some(address.as_str()) != own);
-    let victim = victim.context("a has one task alone")?;
-    let before = refused(&cluster, "foreign")?;
+    let victim = victim.context("service a has only one task")?;
+    let before = rejected(&cluster, "foreign")?;
     for borrowed in ["10.128.9.9", "198.51.100.9"] {
         let script =
             format!("ip addr add {borrowed}/32 dev eth0 && ! busybox ping -c2 -W1 -I {borrowed} {victim}");
         let args = ["nsenter", "--target", &pid.to_string(), "--net", "sh", "-c", &script];
-        let output = sh::run(&mut cluster.lab.host(1).inside().command(args), LOAD_MAX)?;
+        let output = sh::run(&mut cluster.lab.host(1).inside().command(args), LOAD_TIMEOUT)?;
         ensure!(
             output.ok() && output.text().contains("100% packet loss"),
             "as {borrowed}: {}",
             output.text()
         );
     }
-    let after = refused(&cluster, "foreign")?;
-    ensure!(after > before, "foreign senders: {before} packets before, {after} after");
+    let after = rejected(&cluster, "foreign")?;
+    ensure!(after > before, "rejected foreign packets were not counted: {before} before, {after} after");
     Ok(())
 }
 
-/// How many packets the first host's kernel refused for this reason.
-fn refused(cluster: &Cluster<'_>, reason: &str) -> Result<f64> {
+/// Returns the number of packets that h1's kernel dropped for `reason`.
+fn rejected(cluster: &Cluster<'_>, reason: &str) -> Result<f64> {
     let page = Page::parse(&cluster.lab.host(1).metrics()?.text());
     let label = format!("{{reason=\"{reason}\"}}");
     let sample = page
         .samples
         .iter()
         .find(|(name, labels, _)| name == "shoal_overlay_refused_packets_total" && *labels == label);
-    sample.map(|(.., value)| *value).with_context(|| format!("nothing is told of {reason}"))
+    sample.map(|(.., value)| *value).with_context(|| format!("no metric for {reason}"))
 }
 
-fn refusals(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn rejections(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 0)?;
     let network = |args: &[&str]| {
         cluster.try_docker(1, &[&["network", "create", "--driver", "overlay"], args].concat())
     };
-    let refused = |args: &[&str], expected: &str| -> Result<()> {
+    let rejected = |args: &[&str], expected: &str| -> Result<()> {
         let output = network(args)?;
-        ensure!(!output.ok(), "{args:?} was taken");
+        ensure!(!output.ok(), "{args:?} was accepted");
         ensure_contains(&output.text(), expected)
     };
-    ensure!(network(&["--subnet", "10.9.0.0/16", "one"])?.ok(), "one was refused");
-    refused(&["--subnet", "10.9.8.0/24", "two"], "overlaps with network 'one'")?;
-    refused(&["one"], "network with name one already exists")?;
-    refused(&["--subnet", "10.77.0.0/24", "hosts"], "overlaps with node")?;
-    refused(&["--subnet", "10.8.0.0/31", "tiny"], "IPAM.Config")?;
+    ensure!(network(&["--subnet", "10.9.0.0/16", "one"])?.ok(), "network one was rejected");
+    rejected(&["--subnet", "10.9.8.0/24", "two"], "overlaps with network 'one'")?;
+    rejected(&["one"], "network with name one already exists")?;
+    rejected(&["--subnet", "10.77.0.0/24", "hosts"], "overlaps with node")?;
+    rejected(&["--subnet", "10.8.0.0/31", "tiny"], "IPAM.Config")?;
     create(&cluster, "web", 1, &["--network", "one"])?;
     let kept = cluster.docker_fails(1, &["network", "rm", "one"])?;
     ensure_contains(&kept, "in use by service 'web'")?;
@@ -365,15 +417,18 @@ fn refusals(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure_contains(&unknown, "network nowhere not found")?;
     ensure_contains(&cluster.docker(1, &["network", "ls"])?, "overlay")?;
     cluster.docker(1, &["service", "rm", "web"])?;
-    wait::until("the network's end", START_MAX, POLL, || {
+    wait::until("the network's removal", START_MAX, POLL, || {
         let output = cluster.try_docker(1, &["network", "rm", "one"])?;
         wait::seen(output.ok(), || output.text())
     })?;
-    // Nothing of it is left on the host.
+    // The network's bridge and rules must be removed from the host.
     wait::until("a clean host", STOP_MAX, POLL, || {
         let output =
             cluster.lab.docker(1, &["network", "ls", "--filter", "label=shoal.network.id", "--quiet"])?;
-        let rules = sh::run(&mut cluster.lab.host(1).inside().command(["nft", "list", "tables"]), NEWS_MAX)?;
+        let rules = sh::run(
+            &mut cluster.lab.host(1).inside().command(["nft", "list", "tables"]),
+            PROPAGATION_TIMEOUT,
+        )?;
         let clean = output.text().trim().is_empty()
             && !rules.text().lines().any(|table| table.trim() == "table inet shoal");
         wait::seen(clean, || format!("{} {}", output.text(), rules.text()))
@@ -386,14 +441,20 @@ pub(super) fn lookup(
     (host, container): (usize, &str),
     name: &str,
 ) -> Result<Vec<String>> {
-    let output = sh::run(&mut inside(cluster, host, container, &["/traffic", "lookup", name]), LOAD_MAX)?;
+    let output = sh::run(&mut inside(cluster, host, container, &["/traffic", "lookup", name]), LOAD_TIMEOUT)?;
     let mut found: Vec<String> = output.text().split_whitespace().map(ToOwned::to_owned).collect();
     found.sort();
     Ok(found)
 }
 
-/// Wait until `tasks.web` is what runs of it, in the eyes of this manager, for a container on each of these hosts.
-fn agree(cluster: &Cluster<'_>, (at, hosts): (usize, &[usize]), what: &str, limit: Duration) -> Result<()> {
+/// Waits until `tasks.web`, resolved from a container on each of `hosts`, matches the running tasks
+/// according to manager `at`.
+fn await_dns_matches_tasks(
+    cluster: &Cluster<'_>,
+    (at, hosts): (usize, &[usize]),
+    what: &str,
+    limit: Duration,
+) -> Result<()> {
     wait::until(what, limit, POLL, || {
         let mut expected = addresses_at(cluster, at, "web")?;
         expected.sort();
@@ -401,7 +462,7 @@ fn agree(cluster: &Cluster<'_>, (at, hosts): (usize, &[usize]), what: &str, limi
         for &host in hosts {
             let found = lookup(cluster, (host, &container(cluster, host, "asks")?), "tasks.web")?;
             if found != expected {
-                wrong.push(format!("h{host} says {found:?}, {expected:?} run"));
+                wrong.push(format!("h{host} resolves {found:?}, expected {expected:?}"));
             }
         }
         wait::seen(wrong.is_empty(), || wrong.join("; "))
@@ -409,20 +470,23 @@ fn agree(cluster: &Cluster<'_>, (at, hosts): (usize, &[usize]), what: &str, limi
     .map(drop)
 }
 
-/// Names are right after everything that can happen to a service, on every host, at once.
+/// Checks that DNS is promptly correct on every host after each kind of service change.
 fn names(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = form(lab, peer, 3, 1)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
     create(&cluster, "asks", 4, &["--network", "back"])?;
     create(&cluster, "web", 3, &["--network", "name=back,alias=www"])?;
     let all = [1, 2, 3, 4];
-    agree(&cluster, (1, &all), "names of a new service", NEWS_MAX)?;
-    let asks = container(&cluster, 4, "asks")?;
+    await_dns_matches_tasks(&cluster, (1, &all), "DNS records of a new service", PROPAGATION_TIMEOUT)?;
+    let requester = container(&cluster, 4, "asks")?;
     let address = cluster.virtual_address("web")?;
     for name in ["web", "www", "web.back", "WEB"] {
-        ensure!(lookup(&cluster, (4, &asks), name)? == [address.clone()], "{name} is not {address}");
+        ensure!(
+            lookup(&cluster, (4, &requester), name)? == [address.clone()],
+            "{name} does not resolve to {address}"
+        );
     }
-    ensure!(lookup(&cluster, (4, &asks), "web.1")?.len() == 1, "a task has no name");
+    ensure!(lookup(&cluster, (4, &requester), "web.1")?.len() == 1, "a task has no name");
     let output = cluster.shoal(1, &["network", "names", "web"])?;
     ensure_contains(&output, &format!("back {address}"))?;
     ensure!(
@@ -431,36 +495,37 @@ fn names(lab: &mut Lab, peer: Peer) -> Result<()> {
     );
     cluster.docker(1, &["service", "scale", "--detach", "web=5"])?;
     cluster.await_running("web", 5, &[], START_MAX)?;
-    agree(&cluster, (1, &all), "names after more tasks", NEWS_MAX)?;
+    await_dns_matches_tasks(&cluster, (1, &all), "DNS records after scaling up", PROPAGATION_TIMEOUT)?;
     cluster.update(1, "web", &["--env-add", "A=1"])?;
-    agree(&cluster, (1, &all), "names after an update", NEWS_MAX)?;
-    names_after_leaders(&mut cluster, &all)?;
+    await_dns_matches_tasks(&cluster, (1, &all), "DNS records after an update", PROPAGATION_TIMEOUT)?;
+    check_dns_after_leader_changes(&mut cluster, &all)?;
     cluster.docker(1, &["service", "rm", "web"])?;
-    wait::until("no name", START_MAX, POLL, || {
-        let found = lookup(&cluster, (4, &asks), "web")?;
+    wait::until("the name to stop resolving", START_MAX, POLL, || {
+        let found = lookup(&cluster, (4, &requester), "web")?;
         wait::seen(found.is_empty(), || format!("{found:?}"))
     })?;
     Ok(())
 }
 
-/// The same when a leader is lost, when it is back, and when one is back before anybody missed it.
-fn names_after_leaders(cluster: &mut Cluster<'_>, all: &[usize]) -> Result<()> {
+/// Checks DNS after the leader is killed, after it returns, and after a leader restart too brief to
+/// be detected.
+fn check_dns_after_leader_changes(cluster: &mut Cluster<'_>, all: &[usize]) -> Result<()> {
     let lost = cluster.leader(1)?;
     let at = lost % 3 + 1;
     let others: Vec<_> = all.iter().copied().filter(|host| *host != lost).collect();
     cluster.kill(lost)?;
     cluster.docker(at, &["service", "scale", "--detach", "web=2"])?;
     cluster.await_running("web", 2, &[lost], START_MAX)?;
-    ensure!(cluster.leader(at)? != lost, "h{lost} still leads in the eyes of h{at}");
-    agree(cluster, (at, &others), "names after a lost leader", START_MAX)?;
+    ensure!(cluster.leader(at)? != lost, "h{at} still reports h{lost} as leader");
+    await_dns_matches_tasks(cluster, (at, &others), "DNS records after a leader failure", START_MAX)?;
 
     cluster.restart(lost)?;
     cluster.await_ready(at, all.len())?;
-    // Its tasks may have been replaced, so give it new ones.
+    // The restarted node's tasks may have moved elsewhere, so scale up to give it new ones.
     cluster.docker(lost, &["service", "scale", "--detach", "asks=8", "web=5"])?;
     cluster.await_running("asks", 8, &[], START_MAX)?;
     cluster.await_running("web", 5, &[], START_MAX)?;
-    agree(cluster, (lost, all), "names after the leader's return", START_MAX)?;
+    await_dns_matches_tasks(cluster, (lost, all), "DNS records after the leader's return", START_MAX)?;
 
     let brief = cluster.leader(at)?;
     cluster.kill(brief)?;
@@ -468,22 +533,23 @@ fn names_after_leaders(cluster: &mut Cluster<'_>, all: &[usize]) -> Result<()> {
     cluster.await_ready(at, all.len())?;
     cluster.docker(brief, &["service", "scale", "--detach", "web=3"])?;
     cluster.await_running("web", 3, &[], START_MAX)?;
-    agree(cluster, (brief, all), "names after a brief absence of the leader", START_MAX)
+    await_dns_matches_tasks(cluster, (brief, all), "DNS records after a brief leader outage", START_MAX)
 }
 
-fn releases(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn rolling_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 2)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
     create(&cluster, "asks", 3, &["--network", "back"])?;
-    // A container runs before its program listens, and nobody waits for that by name.
+    // A container runs before its server listens, so a health check must keep it from getting
+    // traffic.
     let check = ["--health-cmd", "/traffic ask http://127.0.0.1:80/", "--health-interval", "300ms"];
     let update = ["--network", "back", "--update-delay", "0s", "--update-monitor", "500ms"];
     create(&cluster, "web", 3, &[&update[..], &check].concat())?;
-    let asks = container(&cluster, 3, "asks")?;
-    await_answer(&cluster, (3, &asks), "http://web:80/")?;
+    let requester = container(&cluster, 3, "asks")?;
+    await_response(&cluster, (3, &requester), "http://web:80/")?;
     let steps: [(&str, &[&str]); 3] = [
         ("a rolling update", &["service", "update", "--no-resolve-image", "--env-add", "A=1", "web"]),
-        ("fewer tasks", &["service", "scale", "web=1"]),
+        ("a scale-down", &["service", "scale", "web=1"]),
         (
             "start first",
             &[
@@ -499,13 +565,13 @@ fn releases(lab: &mut Lab, peer: Peer) -> Result<()> {
         ),
     ];
     for (what, args) in steps {
-        let asking = ask(&cluster, (3, &asks), "http://web:80/slow/500", &["clients=6"])?;
+        let asking = request(&cluster, (3, &requester), "http://web:80/slow/500", &["clients=6"])?;
         std::thread::sleep(Duration::from_secs(1));
         cluster.change(1, "web", args).with_context(|| what.to_owned())?;
         std::thread::sleep(Duration::from_secs(2));
-        let figures = asking.end()?;
-        println!("{what}, by name: {figures}");
-        ensure!(lost(&figures) == 0, "{what} lost requests by name: {figures}");
+        let stats = asking.end()?;
+        println!("{what}, by name: {stats}");
+        ensure!(lost(&stats) == 0, "{what} lost requests by name: {stats}");
     }
     Ok(())
 }
@@ -519,11 +585,11 @@ fn added(lab: &mut Lab, peer: Peer) -> Result<()> {
     create(&cluster, "web", 2, &["--network", "one"])?;
     let update = |flags: &[&str]| cluster.update(1, "web", flags);
     update(&["--network-add", "two"])?;
-    let asks = container(&cluster, 2, "asks")?;
-    await_answer(&cluster, (2, &asks), "http://web:80/")?;
+    let requester = container(&cluster, 2, "asks")?;
+    await_response(&cluster, (2, &requester), "http://web:80/")?;
     update(&["--network-rm", "one"])?;
-    await_answer(&cluster, (2, &asks), "http://web:80/")?;
-    ensure!(addresses(&cluster, "web")?.len() == 2, "the old network is still there");
+    await_response(&cluster, (2, &requester), "http://web:80/")?;
+    ensure!(addresses(&cluster, "web")?.len() == 2, "the old network still exists");
     cluster.docker(1, &["network", "rm", "one"])?;
     Ok(())
 }
@@ -535,37 +601,37 @@ fn outlive(lab: &mut Lab, peer: Peer) -> Result<()> {
     let from = container(&cluster, 2, "web")?;
     let address = cluster.virtual_address("web")?;
     let url = format!("http://{address}:80/");
-    await_answer(&cluster, (2, &from), &url)?;
+    await_response(&cluster, (2, &from), &url)?;
     for command in [
         &["nft", "delete", "table", "inet", "shoal"][..],
         &["ip", "route", "flush", "table", "5300"],
         &["iptables", "-F", "DOCKER-USER"],
     ] {
-        sh::must(&mut cluster.lab.host(2).inside().command(command), NEWS_MAX)?;
+        sh::run_checked(&mut cluster.lab.host(2).inside().command(command), PROPAGATION_TIMEOUT)?;
     }
-    wait::until("rules put back", Duration::from_secs(15), POLL, || {
-        let figures = load(&cluster, (2, &from), &url, &["requests=16", "each"])?;
-        wait::seen(lost(&figures) == 0 && servers(&figures) > 1, || figures.to_string())
+    wait::until("the rules to be restored", Duration::from_secs(15), POLL, || {
+        let stats = load(&cluster, (2, &from), &url, &["requests=16", "each"])?;
+        wait::seen(lost(&stats) == 0 && servers(&stats) > 1, || stats.to_string())
     })?;
-    // While the daemon is away, what stays on this host goes on.
+    // Local traffic keeps working while the daemon is down.
     let own = addresses(&cluster, "web")?;
     cluster.kill(2)?;
     let mut reached = 0;
     for task in &own {
         let script = format!("(printf 'GET / HTTP/1.0\\r\\n\\r\\n'; sleep 0.2) | timeout 2 nc {task} 80");
-        let output = sh::run(&mut inside(&cluster, 2, &from, &["sh", "-c", &script]), LOAD_MAX)?;
+        let output = sh::run(&mut inside(&cluster, 2, &from, &["sh", "-c", &script]), LOAD_TIMEOUT)?;
         reached += usize::from(output.text().contains("200 OK"));
     }
-    ensure!(reached >= 2, "{reached} of this host's own tasks answer without the daemon");
+    ensure!(reached >= 2, "{reached} local tasks respond without the daemon");
     cluster.restart(2)?;
     cluster.await_ready(1, 2)?;
     // The node serves both the tasks that it adopted and new ones.
     cluster.change(1, "web", &["service", "scale", "web=8"])?;
     cluster.await_running("web", 8, &[], START_MAX)?;
     let from = container(&cluster, 2, "web")?;
-    wait::until("tasks of both hosts", Duration::from_secs(15), POLL, || {
-        let figures = load(&cluster, (2, &from), &url, &["requests=100", "each"])?;
-        wait::seen(lost(&figures) == 0 && servers(&figures) == 8, || figures.to_string())
+    wait::until("tasks on both hosts", Duration::from_secs(15), POLL, || {
+        let stats = load(&cluster, (2, &from), &url, &["requests=100", "each"])?;
+        wait::seen(lost(&stats) == 0 && servers(&stats) == 8, || stats.to_string())
     })?;
     Ok(())
 }
@@ -574,7 +640,7 @@ fn full(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 0)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "--subnet", "10.9.9.0/29", "small"])?;
     mesh::create(&cluster, "web", 6, &["--network", "small"])?;
-    // A gateway, a virtual address and four tasks.
+    // The /29 has room for a gateway, a virtual IP and four tasks.
     cluster.await_running("web", 4, &[], START_MAX)?;
     let message = wait::until("the reason", STOP_MAX, POLL, || {
         let tasks = cluster.tasks(1, "web")?;
@@ -594,18 +660,19 @@ fn families(lab: &mut Lab, peer: Peer) -> Result<()> {
     create(&cluster, "web", 4, &["--network", "dual"])?;
     let mut all = Vec::new();
     for task in cluster.tasks(1, "web")? {
-        let places = &task["NetworksAttachments"][0]["Addresses"];
-        let second = places[1].as_str().and_then(|address| address.split('/').next());
-        all.push(second.with_context(|| format!("no second address: {places}"))?.to_owned());
+        let memberships = &task["NetworksAttachments"][0]["Addresses"];
+        let second = memberships[1].as_str().and_then(|address| address.split('/').next());
+        all.push(second.with_context(|| format!("no second address: {memberships}"))?.to_owned());
     }
     let from = container(&cluster, 2, "web")?;
     for address in all {
-        await_answer(&cluster, (2, &from), &format!("http://[{address}]:80/"))?;
+        await_response(&cluster, (2, &from), &format!("http://[{address}]:80/"))?;
     }
     Ok(())
 }
 
-/// Containers that users make, on a manager and on a worker: they reach tasks and each other, and are reached.
+/// Checks that standalone containers on a manager and a worker communicate with tasks and each
+/// other.
 fn attached(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = form(lab, peer, 1, 2)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "--attachable", "--ipv6", "back"])?;
@@ -614,42 +681,43 @@ fn attached(lab: &mut Lab, peer: Peer) -> Result<()> {
     mesh::run(&cluster, 1, "one", &["--network", "back"])?;
     mesh::run(&cluster, 3, "two", &["--network", "back", "--network-alias", "deux"])?;
     for name in ["web", "two", "deux", "two.back"] {
-        await_answer(&cluster, (1, "one"), &format!("http://{name}:80/"))?;
+        await_response(&cluster, (1, "one"), &format!("http://{name}:80/"))?;
     }
     for name in ["web", "one", "web.1"] {
-        await_answer(&cluster, (3, "two"), &format!("http://{name}:80/"))?;
+        await_response(&cluster, (3, "two"), &format!("http://{name}:80/"))?;
     }
     let task = container(&cluster, 2, "web")?;
     for name in ["one", "two"] {
-        await_answer(&cluster, (2, &task), &format!("http://{name}:80/"))?;
+        await_response(&cluster, (2, &task), &format!("http://{name}:80/"))?;
         let found = lookup(&cluster, (2, &task), name)?;
-        ensure!(found.len() == 2, "{name} has no address of each family: {found:?}");
-        await_answer(&cluster, (2, &task), &format!("http://[{}]:80/", found[1]))?;
+        ensure!(found.len() == 2, "{name} lacks an IPv4 or IPv6 address: {found:?}");
+        await_response(&cluster, (2, &task), &format!("http://[{}]:80/", found[1]))?;
     }
     let found = lookup(&cluster, (3, "two"), "tasks.web")?;
-    ensure!(found.len() == 6, "tasks.web is {found:?}");
+    ensure!(found.len() == 6, "tasks.web resolves to {found:?}");
     ensure_contains(&cluster.docker(1, &["network", "inspect", "back"])?, "\"one\"")?;
 
-    let refused = |host: usize, flags: &[&str], expected: &str| -> Result<()> {
+    let rejected = |host: usize, flags: &[&str], expected: &str| -> Result<()> {
         let args = [&["run", "--rm"], flags, &["busybox:latest", "true"]].concat();
         ensure_contains(&cluster.docker_fails(host, &args)?, expected)
     };
     for host in [1, 3] {
-        refused(host, &["--network", "shut"], "network 'shut' takes the tasks of services alone")?;
-        refused(host, &["--network", "back", "--ip", "10.128.0.9"], "IPAMConfig.IPv4Address")?;
-        refused(host, &["--network", "nowhere"], "network nowhere not found")?;
+        rejected(host, &["--network", "shut"], "network 'shut' is not manually attachable")?;
+        rejected(host, &["--network", "back", "--ip", "10.128.0.9"], "IPAMConfig.IPv4Address")?;
+        rejected(host, &["--network", "nowhere"], "network nowhere not found")?;
     }
     ensure_contains(&cluster.docker_fails(1, &["network", "rm", "back"])?, "in use by service 'web'")?;
 
-    // No container hides a service from its host, however it would come by the name, and no service comes under a container's.
+    // A container must not shadow a service by name, alias, hostname or rename, and a service must
+    // not take a container's name.
     for host in [1, 3] {
-        let expected = "is a name of service 'web' in network 'back'";
-        refused(host, &["--network", "back", "--name", "web"], expected)?;
-        refused(host, &["--network", "back", "--network-alias", "WEB"], expected)?;
-        refused(host, &["--network", "back", "--hostname", "web"], expected)?;
+        let expected = "conflicts with service 'web' in network 'back'";
+        rejected(host, &["--network", "back", "--name", "web"], expected)?;
+        rejected(host, &["--network", "back", "--network-alias", "WEB"], expected)?;
+        rejected(host, &["--network", "back", "--hostname", "web"], expected)?;
         let name = if host == 1 { "one" } else { "two" };
         ensure_contains(&cluster.docker_fails(host, &["rename", name, "web"])?, expected)?;
-        await_answer(&cluster, (host, name), "http://web:80/")?;
+        await_response(&cluster, (host, name), "http://web:80/")?;
     }
     let service = [
         "service",
@@ -663,46 +731,49 @@ fn attached(lab: &mut Lab, peer: Peer) -> Result<()> {
         "sleep",
         "1d",
     ];
-    ensure_contains(&cluster.docker_fails(1, &service)?, "container 'two' on node h3 has the name 'deux'")?;
+    ensure_contains(
+        &cluster.docker_fails(1, &service)?,
+        "container 'two' on node h3 already uses the name 'deux'",
+    )?;
 
-    // One that is there already enters the network, and leaves it.
+    // Connect an existing container to the network, then disconnect it.
     mesh::run(&cluster, 2, "late", &["--dns", "10.128.0.1"])?;
     cluster.docker(2, &["network", "connect", "--alias", "tard", "back", "late"])?;
     for name in ["late", "tard"] {
-        await_answer(&cluster, (1, "one"), &format!("http://{name}:80/"))?;
+        await_response(&cluster, (1, "one"), &format!("http://{name}:80/"))?;
     }
-    await_answer(&cluster, (2, "late"), "http://two:80/")?;
+    await_response(&cluster, (2, "late"), "http://two:80/")?;
     cluster.docker(2, &["rename", "late", "later"])?;
-    await_answer(&cluster, (1, "one"), "http://later:80/")?;
+    await_response(&cluster, (1, "one"), "http://later:80/")?;
     cluster.docker(2, &["network", "disconnect", "back", "later"])?;
-    wait::until("no name", NEWS_MAX, POLL, || {
+    wait::until("the name to stop resolving", PROPAGATION_TIMEOUT, POLL, || {
         let found = lookup(&cluster, (1, "one"), "later")?;
         wait::seen(found.is_empty(), || format!("{found:?}"))
     })?;
 
-    // A daemon that is started again goes on with what it finds.
+    // A restarted daemon keeps the existing attachments.
     cluster.kill(3)?;
     cluster.restart(3)?;
     cluster.await_ready(1, 3)?;
-    await_answer(&cluster, (3, "two"), "http://one:80/")?;
-    await_answer(&cluster, (1, "one"), "http://two:80/")?;
+    await_response(&cluster, (3, "two"), "http://one:80/")?;
+    await_response(&cluster, (1, "one"), "http://two:80/")?;
 
     cluster.docker(1, &["service", "rm", "web"])?;
     cluster.docker(3, &["rm", "--force", "two"])?;
-    wait::until("a network in use by a container", STOP_MAX, POLL, || {
+    wait::until("the network removal to be blocked by the container", STOP_MAX, POLL, || {
         let output = cluster.docker_fails(1, &["network", "rm", "back"])?;
         wait::seen(output.contains("in use by container 'one' on node h1"), || output.clone())
     })?;
     cluster.docker(1, &["rm", "--force", "one"])?;
-    wait::until("the network's end", STOP_MAX, POLL, || {
+    wait::until("the network's removal", STOP_MAX, POLL, || {
         let output = cluster.try_docker(1, &["network", "rm", "back"])?;
         wait::seen(output.ok(), || output.text())
     })?;
     Ok(())
 }
 
-/// Addresses come back however a container goes.
-fn given_back(lab: &mut Lab, peer: Peer) -> Result<()> {
+/// Checks that a container's address is released however the container is removed.
+fn address_released(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = form(lab, peer, 1, 1)?;
     let create =
         ["network", "create", "--driver", "overlay", "--attachable", "--subnet", "10.9.9.0/29", "small"];
@@ -713,59 +784,66 @@ fn given_back(lab: &mut Lab, peer: Peer) -> Result<()> {
     };
     let full = |cluster: &Cluster<'_>| -> Result<()> {
         let output = run(cluster, "none", &[])?;
-        ensure!(!output.ok(), "the network has more addresses than it can");
-        ensure_contains(&output.text(), "no address of network 'small' is free")
+        ensure!(!output.ok(), "the network allocated more addresses than its subnet has");
+        ensure_contains(&output.text(), "no free address in network 'small'")
     };
-    let has_room = |cluster: &Cluster<'_>, name: &str, flags: &[&str]| {
+    let has_capacity = |cluster: &Cluster<'_>, name: &str, flags: &[&str]| {
         wait::until(&format!("an address for {name}"), START_MAX, POLL, || {
             let output = run(cluster, name, flags)?;
             wait::seen(output.ok(), || output.text())
         })
         .map(drop)
     };
-    // All but the gateway's.
+    // Use up all addresses except the gateway's.
     for name in ["box-a", "box-b", "box-c", "box-d", "box-e"] {
-        has_room(&cluster, name, &[])?;
+        has_capacity(&cluster, name, &[])?;
     }
     full(&cluster)?;
-    // Through our API, and behind its back.
+    // Remove one container through Shoal's API and one directly through the engine.
     cluster.docker(2, &["rm", "--force", "box-a"])?;
-    has_room(&cluster, "box-f", &["--rm"])?;
+    has_capacity(&cluster, "box-f", &["--rm"])?;
     full(&cluster)?;
     cluster.lab.docker(2, &["rm", "--force", "box-b"])?;
-    has_room(&cluster, "box-g", &[])?;
+    has_capacity(&cluster, "box-g", &[])?;
     full(&cluster)?;
-    // One that the engine removes by itself.
+    // This container has `--rm`, so the engine removes it.
     cluster.docker(2, &["kill", "box-f"])?;
-    has_room(&cluster, "box-h", &[])?;
+    has_capacity(&cluster, "box-h", &[])?;
     full(&cluster)?;
-    // While the node is down.
+    // Remove a container while the node is down.
     cluster.kill(2)?;
     cluster.lab.docker(2, &["rm", "--force", "box-c"])?;
     cluster.restart(2)?;
     cluster.await_ready(1, 2)?;
-    has_room(&cluster, "box-i", &[])?;
+    has_capacity(&cluster, "box-i", &[])?;
     full(&cluster)?;
-    // A stopped one keeps its address, and has it again.
+    // A stopped container keeps its address and can start again.
     cluster.docker(2, &["kill", "box-d"])?;
     full(&cluster)?;
     cluster.docker(2, &["start", "box-d"])?;
     let output = cluster.docker_fails(1, &["network", "rm", "small"])?;
     ensure_contains(&output, "network 'small' is in use by container")?;
-    // With its node go all that it has.
+    // Removing a node releases all its attachments.
     cluster.kill(2)?;
     cluster.docker(1, &["node", "rm", "--force", "h2"])?;
     cluster.docker(1, &["network", "rm", "small"]).map(drop)
 }
 
-/// Ranges and addresses come from the pools that the first node was given, be it by Docker's command line or by the daemon's flags.
+/// Checks that subnets and addresses come from the pools set by `swarm init` or by the daemon's
+/// flags.
 fn pools(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::new(lab, peer);
     cluster.start(1)?;
     let length = "--default-addr-pool-mask-length";
     for (pools, expected) in [
-        (&["--default-addr-pool", "10.20.0.0/16", length, "8"][..], "SubnetSize: 8: no range of /8"),
-        (&["--default-addr-pool", "127.0.0.0/8"], "DefaultAddrPool: 127.0.0.0/8 is no range for containers"),
+        (
+            &["--default-addr-pool", "10.20.0.0/16", length, "8"][..],
+            "SubnetSize: invalid subnet prefix length 8: a /8 subnet does not fit",
+        ),
+        (
+            &["--default-addr-pool", "127.0.0.0/8"],
+            "DefaultAddrPool: address pool 127.0.0.0/8 is reserved and cannot be used for containers",
+        ),
     ] {
         ensure_contains(&cluster.docker_fails(1, &[&["swarm", "init"], pools].concat())?, expected)?;
     }
@@ -784,7 +862,7 @@ fn pools(lab: &mut Lab, peer: Peer) -> Result<()> {
     let range = ["--subnet", "10.9.8.0/24", "--ip-range", "10.9.8.128/29"];
     cluster.docker(1, &[&["network", "create", "--driver", "overlay"][..], &range, &["part"]].concat())?;
     create(&cluster, "web", 2, &["--network", "part"])?;
-    // The manager learns a moment after the engine that a task runs.
+    // The manager sees a task as running slightly later than the engine does.
     let (all, _) = wait::until("the addresses of two tasks and their service", START_MAX, POLL, || {
         let all = [addresses(&cluster, "web")?, vec![cluster.virtual_address("web")?]].concat();
         ensure!(all.len() == 3, "{all:?}");
@@ -793,14 +871,14 @@ fn pools(lab: &mut Lab, peer: Peer) -> Result<()> {
     let number = |address: &String| address.strip_prefix("10.9.8.").and_then(|last| last.parse::<u8>().ok());
     ensure!(
         all.len() == 3 && all.iter().all(|a| number(a).is_some_and(|n| (128..136).contains(&n))),
-        "outside of the part: {all:?}"
+        "addresses outside the IP range: {all:?}"
     );
     let web = container(&cluster, 1, "web")?;
-    await_answer(&cluster, (1, &web), "http://web.part:80/")?;
+    await_response(&cluster, (1, &web), "http://web.part:80/")?;
 
     let flags = ["--init", "--default-addr-pool", "10.30.0.0/16"];
     cluster.lab.host_mut(2).start_node(&flags)?;
-    wait::until("a cluster of its own", START_MAX, POLL, || {
+    wait::until("h2 to form its own cluster", START_MAX, POLL, || {
         let info = cluster.docker(2, &["info"])?;
         wait::seen(
             info.contains("Default Address Pool: 10.30.0.0/16") && info.contains("SubnetSize: 24"),

@@ -1,4 +1,4 @@
-//! What a host installs.
+//! Tests the Debian package and the release archive.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,33 +12,32 @@ use shoal_tests::{sh, wait};
 
 use super::{START_MAX, ensure_contains, ours};
 
-pub(crate) const SCENARIOS: &[Scenario] =
-    &[ours("installed_package_answers_docker_and_goes_without_a_trace", installed)];
+pub(crate) const SCENARIOS: &[Scenario] = &[ours("package_installs_runs_and_purges_cleanly", installed)];
 
 const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/build");
-const BUILD_MAX: Duration = Duration::from_secs(300);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(300);
 const FILES: [&str; 8] = [
     "/usr/bin/shoal",
     "/usr/lib/shoal/node",
     "/etc/shoal/node.toml",
-    "/lib/systemd/system/shoal-node.service",
-    "/lib/systemd/system/shoal-node.socket",
+    "/usr/lib/systemd/system/shoal-node.service",
+    "/usr/lib/systemd/system/shoal-node.socket",
     "/usr/share/bash-completion/completions/shoal",
     "/usr/share/man/man8/shoal-node.8.gz",
     "/usr/share/doc/shoal/copyright",
 ];
 
-/// With the programs of the tests, which are another build than what is shipped.
+/// Packages the test binaries, which are not a release build, and tests installation and removal.
 fn installed(lab: &mut Lab, _: Peer) -> Result<()> {
     let host = lab.host(1);
     let (programs, output) = (binary("node")?, host.dir().join("packages"));
-    let programs = programs.parent().context("a program without a folder")?;
-    let made = sh::must(
+    let programs = programs.parent().context("the program has no parent directory")?;
+    let made = sh::run_checked(
         Command::new(BUILD).env("LEVEL", "1").arg("--programs").arg(programs).arg("--output").arg(&output),
-        BUILD_MAX,
+        BUILD_TIMEOUT,
     )?;
-    let [package, archive] = &made.lines().collect::<Vec<_>>()[..] else { anyhow::bail!("made {made}") };
-    let listed = sh::must(Command::new("tar").args(["-tzf", archive]), START_MAX)?;
+    let [package, archive] = &made.lines().collect::<Vec<_>>()[..] else { anyhow::bail!("built {made}") };
+    let listed = sh::run_checked(Command::new("tar").args(["-tzf", archive]), START_MAX)?;
     for file in FILES {
         ensure!(listed.lines().any(|line| line.strip_prefix('.') == Some(file)), "{file} is not in {listed}");
     }
@@ -47,19 +46,20 @@ fn installed(lab: &mut Lab, _: Peer) -> Result<()> {
         systemd.run(&["test", "-e", file])?;
     }
     systemd.run(&["systemctl", "start", "shoal-node"])?;
-    let ask = ["docker", "-H", "unix:///run/shoal/shoal.sock", "info"];
-    let (info, _) = wait::until("docker info", START_MAX, Duration::from_millis(100), || systemd.run(&ask))?;
+    let request = ["docker", "-H", "unix:///run/shoal/shoal.sock", "info"];
+    let (info, _) =
+        wait::until("docker info", START_MAX, Duration::from_millis(100), || systemd.run(&request))?;
     ensure_contains(&info, "Swarm: inactive")?;
     systemd.run(&["shoal", "swarm", "init", "--advertise-addr", host.address()])?;
     ensure_contains(&systemd.run(&["shoal", "node", "ls"])?, "leader")?;
-    // What a container mounted is the same socket after a restart.
+    // The socket must keep its inode across a restart, because containers bind-mount it.
     let inode = || systemd.run(&["stat", "--format=%i", "/run/shoal/shoal.sock"]);
     let before = inode()?;
     systemd.run(&["systemctl", "restart", "shoal-node"])?;
-    ensure_contains(&systemd.run(&ask)?, "Swarm: active")?;
-    ensure!(inode()? == before, "a restart made another socket");
+    ensure_contains(&systemd.run(&request)?, "Swarm: active")?;
+    ensure!(inode()? == before, "the restart recreated the socket");
     systemd.run(&["dpkg", "--remove", "shoal"])?;
-    ensure!(systemd.run(&ask).is_err(), "the node outlives its package");
+    ensure!(systemd.run(&request).is_err(), "the node is still running after the package was removed");
     systemd.run(&["test", "-d", "/var/lib/shoal"])?;
     systemd.run(&["dpkg", "--purge", "shoal"])?;
     systemd

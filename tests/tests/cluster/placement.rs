@@ -1,4 +1,4 @@
-//! Where tasks go, and why they wait.
+//! Task placement, and the reasons reported for pending tasks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,12 +13,12 @@ use super::{START_MAX, STOP_MAX, both, ensure_contains};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     both("global_service_runs_once_on_every_node", global),
-    both("constraints_name_the_only_hosts", constraints),
-    both("spread_preference_evens_out_over_a_label", spread),
-    both("reservation_that_fits_nowhere_waits_with_its_reason", reservations),
-    both("no_more_than_the_maximum_runs_on_a_node", max_per_node),
-    both("host_port_is_taken_once_on_each_host", host_ports),
-    both("drained_node_gives_its_tasks_away_and_paused_one_takes_none", availability),
+    both("constraints_restrict_placement", constraints),
+    both("spread_preference_balances_across_label_values", spread),
+    both("unsatisfiable_reservation_is_pending_with_reason", reservations),
+    both("max_replicas_per_node_is_enforced", max_per_node),
+    both("host_port_allows_one_task_per_node", host_ports),
+    both("drain_moves_tasks_and_pause_blocks_new_ones", availability),
 ];
 
 fn global(lab: &mut Lab, peer: Peer) -> Result<()> {
@@ -40,17 +40,17 @@ fn global(lab: &mut Lab, peer: Peer) -> Result<()> {
     wait::until("4/4", START_MAX, Duration::from_millis(50), || {
         ensure_contains(&cluster.docker(1, &["service", "ls"])?, "4/4")
     })?;
-    // A node that comes gets its own, one that is drained loses it, and gets it back.
+    // A new node gets a task. A drained node loses its task and gets one again when reactivated.
     cluster.start(5)?;
     cluster.join(5, shoal_tests::cluster::Role::Worker, 1)?;
     cluster.await_running("agent", 5, &[], START_MAX)?;
     cluster.docker(1, &["node", "update", "--availability", "drain", "h4"])?;
     cluster.await_running("agent", 4, &[], STOP_MAX)?;
-    ensure!(!cluster.running("agent")?.contains_key(&4), "h4 still runs it");
+    ensure!(!cluster.running("agent")?.contains_key(&4), "h4 still runs the task");
     cluster.docker(1, &["node", "update", "--availability", "active", "h4"])?;
     cluster.await_running("agent", 5, &[], START_MAX)?;
     let running = cluster.running("agent")?;
-    ensure!(running.values().all(|&count| count == 1), "not once on every node: {running:?}");
+    ensure!(running.values().all(|&count| count == 1), "expected one task per node: {running:?}");
     Ok(())
 }
 
@@ -77,12 +77,12 @@ fn constraints(lab: &mut Lab, peer: Peer) -> Result<()> {
         let running = cluster.running(name)?;
         ensure!(
             running.keys().all(|host| hosts.contains(host)),
-            "{name} runs on {running:?}, not on {hosts:?} alone"
+            "{name} runs on {running:?}, expected only {hosts:?}"
         );
     }
     cluster.create(1, "nowhere", 1, &["--constraint", "node.labels.disk==tape"])?;
     waits(&cluster, "nowhere", "scheduling constraints not satisfied on 5 nodes")?;
-    // What waits goes on by itself once a node fits.
+    // The pending task is scheduled as soon as a node matches.
     cluster.docker(1, &["node", "update", "--label-add", "disk=tape", "h4"])?;
     cluster.await_running("nowhere", 1, &[1, 2, 3, 5], START_MAX).map(drop)
 }
@@ -97,7 +97,7 @@ fn spread(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("web", 8, &[], START_MAX)?;
     let running = cluster.running("web")?;
     let expected = BTreeMap::from([(1, 4), (2, 1), (3, 1), (4, 1), (5, 1)]);
-    ensure!(running == expected, "spread as {running:?}, not as {expected:?}");
+    ensure!(running == expected, "tasks are spread as {running:?}, expected {expected:?}");
     Ok(())
 }
 
@@ -105,13 +105,13 @@ fn reservations(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 0)?;
     cluster.create(1, "huge", 1, &["--reserve-memory", "900g"])?;
     waits(&cluster, "huge", "insufficient resources on 3 nodes")?;
-    // Each host has the machine's two or more processors: one such task takes them all.
-    let processors = std::thread::available_parallelism()?.get().to_string();
-    cluster.create(1, "whole", 4, &["--reserve-cpu", &processors])?;
+    // Every host reports all of the machine's CPUs, so one such task fills a host.
+    let cpu_count = std::thread::available_parallelism()?.get().to_string();
+    cluster.create(1, "whole", 4, &["--reserve-cpu", &cpu_count])?;
     cluster.await_running("whole", 3, &[], START_MAX)?;
     waits(&cluster, "whole", "insufficient resources on 3 nodes")?;
     let running = cluster.running("whole")?;
-    ensure!(running.values().all(|&count| count == 1), "two on one host: {running:?}");
+    ensure!(running.values().all(|&count| count == 1), "two tasks on one host: {running:?}");
     cluster.docker(1, &["service", "scale", "--detach", "whole=3"])?;
     Ok(())
 }
@@ -122,7 +122,7 @@ fn max_per_node(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("web", 6, &[], START_MAX)?;
     waits(&cluster, "web", "max replicas per node limit exceed")?;
     let running = cluster.running("web")?;
-    ensure!(running.values().all(|&count| count == 2), "not two on each: {running:?}");
+    ensure!(running.values().all(|&count| count == 2), "expected two tasks per host: {running:?}");
     Ok(())
 }
 
@@ -136,9 +136,10 @@ fn host_ports(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("web", 3, &[], START_MAX)?;
     waits(&cluster, "web", "host-mode port already in use on 3 nodes")?;
     for host in 1..=3 {
-        let (page, _) = wait::until("the page", Duration::from_secs(10), Duration::from_millis(100), || {
-            cluster.lab.host(host % 3 + 1).http(&format!("{}:8080", address(host)), "/index.html")
-        })?;
+        let (page, _) =
+            wait::until("the dashboard", Duration::from_secs(10), Duration::from_millis(100), || {
+                cluster.lab.host(host % 3 + 1).http(&format!("{}:8080", address(host)), "/index.html")
+            })?;
         ensure_contains(&page.text(), "hello")?;
     }
     cluster.docker(1, &["service", "rm", "web"])?;
@@ -153,9 +154,12 @@ fn availability(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["node", "update", "--availability", "drain", "h3"])?;
     cluster.await_running("web", 6, &[3], START_MAX)?;
     let running = cluster.running("web")?;
-    ensure!(running == BTreeMap::from([(1, 4), (2, 2)]), "paused h2 keeps two and takes none: {running:?}");
+    ensure!(
+        running == BTreeMap::from([(1, 4), (2, 2)]),
+        "expected paused h2 to keep two tasks and get no new ones: {running:?}"
+    );
     ensure_contains(&cluster.docker(1, &["node", "ls"])?, "Drain")?;
-    // Back again they stay where they are; only what is new goes there.
+    // Reactivating the nodes does not rebalance existing tasks. Only new tasks go there.
     cluster.docker(1, &["node", "update", "--availability", "active", "h3"])?;
     cluster.docker(1, &["node", "update", "--availability", "active", "h2"])?;
     std::thread::sleep(Duration::from_secs(2));
@@ -163,14 +167,14 @@ fn availability(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["service", "scale", "--detach", "web=9"])?;
     cluster.await_running("web", 9, &[], START_MAX)?;
     let running = cluster.running("web")?;
-    ensure!(running.get(&3).is_some_and(|&count| count >= 2), "h3 took nothing new: {running:?}");
+    ensure!(running.get(&3).is_some_and(|&count| count >= 2), "h3 got no new tasks: {running:?}");
     Ok(())
 }
 
-/// Wait until a task of the service is pending for this reason.
+/// Waits until a task of the service is pending with the reason `why`.
 pub(crate) fn waits(cluster: &Cluster<'_>, service: &str, why: &str) -> Result<()> {
     wait::until(
-        &format!("a task of {service} that waits for {why:?}"),
+        &format!("a task of {service} to be pending with {why:?}"),
         START_MAX,
         Duration::from_millis(100),
         || {

@@ -1,4 +1,4 @@
-//! What is foretold of a change, beside what then happens on real hosts.
+//! Checks that the predictions of dry runs (`shoal plan`) match the results of applying them.
 
 use std::collections::BTreeMap;
 
@@ -11,17 +11,18 @@ use shoal_tests::runner::Scenario;
 use super::{START_MAX, STOP_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("planned_drain_is_what_happens", drain),
-    ours("planned_stack_is_applied_whole_or_refused_by_name", stack),
+    ours("drain_plan_matches_actual_placement", drain),
+    ours("stack_plan_applies_atomically_or_is_rejected", stack),
 ];
 
-/// How many tasks of a service each host has once a forecast has come true.
-fn foretold(
+/// Applies the task moves in `prediction` to `running` and returns the predicted task count per
+/// host.
+fn predicted_placement(
     mut running: BTreeMap<usize, usize>,
-    forecast: &Value,
+    prediction: &Value,
     service: &str,
 ) -> Result<BTreeMap<usize, usize>> {
-    let services = forecast["Services"].as_array().context("no services")?;
+    let services = prediction["Services"].as_array().context("no services")?;
     let of_service = services.iter().filter(|found| found["Name"] == service);
     for task in of_service.filter_map(|found| found["Tasks"].as_array()).flatten() {
         let host = |field: &str| task[field].as_str()?.strip_prefix('h')?.parse::<usize>().ok();
@@ -43,23 +44,32 @@ fn drain(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.await_running(name, replicas, &[], START_MAX)?;
     }
     let before = [("web", cluster.running("web")?), ("db", cluster.running("db")?)];
-    let forecast: Value =
+    let prediction: Value =
         serde_json::from_str(&cluster.shoal(1, &["plan", "--format", "json", "node", "drain", "h4"])?)?;
-    ensure!(cluster.node(1, 4)?.availability == "active", "the plan drained h4");
+    ensure!(cluster.node(1, 4)?.availability == "active", "the dry run drained h4");
     ensure_contains(&cluster.shoal(2, &["plan", "node", "drain", "h4"])?, "node h4")?;
-    cluster.shoal(1, &["node", "update", "--availability", "drain", "h4"])?;
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("plan").display().to_string();
+    cluster.shoal(1, &["plan", "--out", &file, "node", "drain", "h4"])?;
+    cluster.shoal(1, &["apply", &file])?;
+    for (name, _) in &before {
+        ensure!(!cluster.running(name)?.contains_key(&4), "apply returned while {name} still runs on h4");
+    }
     for (name, before) in before {
         let count = before.values().sum();
-        let expected = foretold(before, &forecast, name)?;
+        let expected = predicted_placement(before, &prediction, name)?;
         cluster.await_running(name, count, &[4], START_MAX)?;
         cluster.await_none_on(name, 4, STOP_MAX)?;
         let running = cluster.running(name)?;
-        ensure!(running == expected, "{name} runs on {running:?}, foretold was {expected:?}: {forecast}");
+        ensure!(
+            running == expected,
+            "{name} runs on {running:?}, but the dry run predicted {expected:?}: {prediction}"
+        );
     }
-    // Done already: nothing is left to change.
+    // The node is already drained, so the plan is empty.
     let again = cluster.try_shoal(1, &["plan", "--detailed-exitcode", "node", "drain", "h4"])?;
     ensure!(again.code == Some(0), "{again:?}");
-    ensure_contains(&again.text(), "nothing would change")
+    ensure_contains(&again.text(), "Nothing would change")
 }
 
 const STACK: &str = "
@@ -72,31 +82,34 @@ secrets:
 
 fn stack(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 2, 0)?;
-    let folder = tempfile::tempdir()?;
-    let path = |name: &str| folder.path().join(name).display().to_string();
+    let dir = tempfile::tempdir()?;
+    let path = |name: &str| dir.path().join(name).display().to_string();
     std::fs::write(path("compose.yaml"), STACK)?;
     std::fs::write(path("key"), "very-secret-content")?;
     let (file, kept) = (path("compose.yaml"), path("plan"));
     let plan = ["plan", "--detailed-exitcode", "--out", &kept, "stack", "deploy", "-c", &file, "shop"];
-    let told = cluster.try_shoal(1, &plan)?;
-    ensure!(told.code == Some(2), "{told:?}");
+    let output = cluster.try_shoal(1, &plan)?;
+    ensure!(output.code == Some(2), "{output:?}");
     for expected in ["+ secret shop_key", "+ service shop_web", "+ service shop_db", "tasks: 4 start"] {
-        ensure_contains(&told.text(), expected)?;
+        ensure_contains(&output.text(), expected)?;
     }
-    ensure!(cluster.shoal(1, &["service", "ls", "--quiet"])?.is_empty(), "the plan made services");
-    ensure!(!std::fs::read_to_string(&kept)?.contains("very-secret"), "the secret can be read in the plan");
+    ensure!(cluster.shoal(1, &["service", "ls", "--quiet"])?.is_empty(), "the dry run created services");
+    ensure!(
+        !std::fs::read_to_string(&kept)?.contains("very-secret"),
+        "the plan contains the secret in plaintext"
+    );
     cluster.shoal(2, &["apply", &kept])?;
     cluster.await_running("shop_web", 3, &[], START_MAX)?;
     let again = cluster.try_shoal(1, &["apply", &kept])?;
     ensure!(again.code == Some(1), "{again:?}");
-    ensure_contains(&again.text(), "is there already")?;
+    ensure_contains(&again.text(), "already exists")?;
 
-    // Another change comes first: the plan of the whole stack is refused, with what has moved.
+    // A concurrent change makes the whole plan fail, and the error names the changed service.
     std::fs::write(&file, STACK.replace("replicas: 3", "replicas: 5"))?;
     cluster.try_shoal(1, &plan)?;
     cluster.shoal(1, &["service", "scale", "--detach", "shop_web=1"])?;
-    let refused = cluster.try_shoal(1, &["apply", &kept])?;
-    ensure!(refused.code == Some(1), "{refused:?}");
-    ensure_contains(&refused.text(), "service shop_web has changed: nothing was done")?;
+    let rejected = cluster.try_shoal(1, &["apply", &kept])?;
+    ensure!(rejected.code == Some(1), "{rejected:?}");
+    ensure_contains(&rejected.text(), "service shop_web has changed): nothing was applied")?;
     cluster.await_running("shop_web", 1, &[], STOP_MAX).map(drop)
 }

@@ -1,4 +1,4 @@
-//! Published ports where something is in their way, and by their other addresses.
+//! Published ports with unresponsive tasks, with port conflicts on a host, and over IPv6.
 
 use std::time::Duration;
 
@@ -8,27 +8,27 @@ use shoal_tests::lab::{Lab, address_v6};
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
 
-use super::mesh::{self, TRAFFIC, await_answer, load, lost, port};
+use super::mesh::{self, TRAFFIC, await_response, load, lost, port};
 use super::{START_MAX, STOP_MAX, ensure_contains, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("task_that_refuses_connections_costs_no_request", refuses),
-    ours("task_that_listens_late_costs_no_request", listens_late),
-    ours("port_that_a_host_has_already_is_told_there_and_served_elsewhere", taken),
-    ours("published_ports_and_virtual_addresses_answer_over_ipv6", over_ipv6),
+    ours("refused_connection_is_retried_on_another_task", refuses),
+    ours("requests_wait_for_task_that_listens_late", listens_late),
+    ours("port_conflict_is_reported_and_other_nodes_serve", taken),
+    ours("published_ports_and_virtual_ips_work_over_ipv6", over_ipv6),
 ];
 
 const POLL: Duration = Duration::from_millis(100);
 /// A host that is not in the cluster.
 const CLIENT: usize = 4;
 
-/// A service's port as `shoal port ls` shows it.
+/// Returns the service's row in `shoal port ls`.
 fn shown(cluster: &Cluster<'_>, host: usize, service: &str) -> Result<String> {
     let output = cluster.shoal(host, &["port", "ls", service])?;
     output.lines().nth(1).map(str::to_owned).with_context(|| format!("no port: {output}"))
 }
 
-/// Of two tasks one runs and listens nowhere: whichever node is asked, all are answered by the other one.
+/// One of two tasks runs without listening. The other must serve all requests through every node.
 fn refuses(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 2)?;
     let on_third = "sh -c 'if [ \"$(hostname)\" = h3 ]; then exec sleep 1d; fi; exec \"$@\"' --";
@@ -37,21 +37,21 @@ fn refuses(lab: &mut Lab, peer: Peer) -> Result<()> {
     mesh::create(&cluster, "web", 2, &[&placed[..], &flags].concat())?;
     cluster.await_running("web", 2, &[], START_MAX)?;
     for host in 1..=3 {
-        await_answer(&cluster, CLIENT, host, 8080)?;
+        await_response(&cluster, CLIENT, host, 8080)?;
         wait::until("two tasks behind the port", START_MAX, POLL, || {
             let port = port(&cluster, host, "web")?;
             wait::seen(port["Backends"] == 2, || port.to_string())
         })?;
-        let before = port(&cluster, host, "web")?["Retries"].as_u64().context("no figure")?;
-        // The one that refused is tried again after two seconds.
-        let figures = load(&cluster, CLIENT, &mesh::at(host, 8080), &["seconds=7", "clients=4", "each"])?;
-        ensure!(lost(&figures) == 0, "h{host}: {figures}");
-        let servers = figures["servers"].as_object().context("no servers")?;
-        ensure!(servers.keys().all(|name| name.starts_with("h2 ")), "h{host}: {figures}");
+        let before = port(&cluster, host, "web")?["Retries"].as_u64().context("missing retry count")?;
+        // The task that refused a connection is retried after two seconds.
+        let stats = load(&cluster, CLIENT, &mesh::at(host, 8080), &["seconds=7", "clients=4", "each"])?;
+        ensure!(lost(&stats) == 0, "h{host}: {stats}");
+        let servers = stats["servers"].as_object().context("missing server statistics")?;
+        ensure!(servers.keys().all(|name| name.starts_with("h2 ")), "h{host}: {stats}");
         let port = port(&cluster, host, "web")?;
-        let retries = port["Retries"].as_u64().context("no figure")?;
-        println!("h{host}: {} answers, {} tries in vain", figures["answered"], retries - before);
-        ensure!(retries >= before + 2, "h{host}: {retries} tries in vain, and {before} before");
+        let retries = port["Retries"].as_u64().context("missing retry count")?;
+        println!("h{host}: {} responses, {} retries", stats["answered"], retries - before);
+        ensure!(retries >= before + 2, "h{host}: {retries} retries, previously {before}");
         ensure!(port["RefusedConnections"] == 0, "h{host} refused clients: {port}");
         let line = shown(&cluster, host, "web")?;
         let columns: Vec<&str> = line.split_whitespace().collect();
@@ -61,7 +61,8 @@ fn refuses(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-/// Tasks that listen only a while after they run, one of which takes over from the other: whoever asks waits for it.
+/// Updates a service whose tasks start listening one second after they start. Requests must wait
+/// instead of failing.
 fn listens_late(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 2)?;
     let late = "sh -c 'sleep 1; exec \"$@\"' --";
@@ -70,18 +71,18 @@ fn listens_late(lab: &mut Lab, peer: Peer) -> Result<()> {
     mesh::create(&cluster, "web", 2, &[&flags[..], &update].concat())?;
     cluster.await_running("web", 2, &[], START_MAX)?;
     for host in 1..=3 {
-        await_answer(&cluster, CLIENT, host, 8080)?;
+        await_response(&cluster, CLIENT, host, 8080)?;
     }
-    let ask = |host, kind| mesh::ask(&cluster, CLIENT, &mesh::at(host, 8080), &["clients=4", kind]);
-    let asking = [ask(1, "keep")?, ask(1, "each")?, ask(2, "keep")?, ask(3, "each")?];
+    let request = |host, kind| mesh::request(&cluster, CLIENT, &mesh::at(host, 8080), &["clients=4", kind]);
+    let asking = [request(1, "keep")?, request(1, "each")?, request(2, "keep")?, request(3, "each")?];
     std::thread::sleep(POLL * 5);
     cluster.update(1, "web", &["--env-add", "A=1"])?;
     for client in asking {
-        let figures = client.end()?;
-        println!("{} answered, the slowest after {} ms", figures["answered"], figures["slowest_ms"]);
-        ensure!(lost(&figures) == 0, "lost requests: {figures}");
-        // They did have to wait, or this shows nothing.
-        ensure!(figures["slowest_ms"].as_u64() > Some(300), "nobody waited: {figures}");
+        let stats = client.end()?;
+        println!("{} responses, the slowest after {} ms", stats["answered"], stats["slowest_ms"]);
+        ensure!(lost(&stats) == 0, "lost requests: {stats}");
+        // The test is only meaningful if some request had to wait.
+        ensure!(stats["slowest_ms"].as_u64() > Some(300), "no request had to wait: {stats}");
     }
     for host in 1..=3 {
         let port = port(&cluster, host, "web")?;
@@ -103,30 +104,30 @@ fn taken(lab: &mut Lab, peer: Peer) -> Result<()> {
         let line = shown(&cluster, 2, "web")?;
         wait::seen(line.ends_with("listening"), || line)
     })?;
-    await_answer(&cluster, CLIENT, 2, 8080)
+    await_response(&cluster, CLIENT, 2, 8080)
 }
 
-/// While another program has the port on h2.
+/// Runs the checks that apply while another program occupies the port on h2.
 fn beside(cluster: &Cluster<'_>) -> Result<()> {
     let own = mesh::at(2, 8080);
     wait::until("the program on h2", STOP_MAX, POLL, || {
-        let figures = load(cluster, CLIENT, &own, &["requests=1", "each"])?;
-        wait::seen(lost(&figures) == 0, || figures.to_string())
+        let stats = load(cluster, CLIENT, &own, &["requests=1", "each"])?;
+        wait::seen(lost(&stats) == 0, || stats.to_string())
     })?;
     mesh::create(cluster, "web", 2, &["--publish", "8080:80", "--hostname", "task"])?;
     cluster.await_running("web", 2, &[], START_MAX)?;
     for host in [1, 3] {
-        await_answer(cluster, CLIENT, host, 8080)?;
+        await_response(cluster, CLIENT, host, 8080)?;
         let line = shown(cluster, host, "web")?;
         ensure!(line.ends_with("listening"), "on h{host}: {line}");
-        let figures = load(cluster, CLIENT, &mesh::at(host, 8080), &["requests=20", "each"])?;
-        ensure!(lost(&figures) == 0, "h{host}: {figures}");
-        ensure_contains(&figures["servers"].to_string(), "task ")?;
+        let stats = load(cluster, CLIENT, &mesh::at(host, 8080), &["requests=20", "each"])?;
+        ensure!(lost(&stats) == 0, "h{host}: {stats}");
+        ensure_contains(&stats["servers"].to_string(), "task ")?;
     }
     let line = shown(cluster, 2, "web")?;
     ensure_contains(&line, "port 8080 of this host: Address already in use")?;
-    let figures = load(cluster, CLIENT, &own, &["requests=1", "each"])?;
-    ensure!(!figures["servers"].to_string().contains("task "), "two have one port: {figures}");
+    let stats = load(cluster, CLIENT, &own, &["requests=1", "each"])?;
+    ensure!(!stats["servers"].to_string().contains("task "), "two programs share one port: {stats}");
     Ok(())
 }
 
@@ -138,32 +139,32 @@ fn over_ipv6(lab: &mut Lab, peer: Peer) -> Result<()> {
     networks::create(&cluster, "asks", 1, &["--network", "dual", "--constraint", "node.role==manager"])?;
     for host in 1..=3 {
         let url = format!("http://[{}]:8080/", address_v6(host));
-        wait::until(&format!("an answer of {url}"), START_MAX, POLL, || {
-            let figures = load(&cluster, CLIENT, &url, &["requests=1"])?;
-            wait::seen(lost(&figures) == 0, || figures.to_string())
+        wait::until(&format!("a response from {url}"), START_MAX, POLL, || {
+            let stats = load(&cluster, CLIENT, &url, &["requests=1"])?;
+            wait::seen(lost(&stats) == 0, || stats.to_string())
         })?;
-        let figures = load(&cluster, CLIENT, &url, &["requests=40", "clients=4", "each"])?;
-        ensure!(lost(&figures) == 0, "{url}: {figures}");
-        // Nearest first where all are as busy, so a node that has none asks both.
-        let servers = figures["servers"].to_string();
-        ensure!(host != 1 || servers.contains("h2 ") && servers.contains("h3 "), "{url}: {figures}");
+        let stats = load(&cluster, CLIENT, &url, &["requests=40", "clients=4", "each"])?;
+        ensure!(lost(&stats) == 0, "{url}: {stats}");
+        let servers = stats["servers"].to_string();
+        ensure!(servers.contains("h2 ") && servers.contains("h3 "), "{url}: {stats}");
     }
     let service = cluster.api(1).get("/services/web")?;
-    let virtuals = service["Endpoint"]["VirtualIPs"].as_array().context("no virtual addresses")?;
-    let addresses = virtuals.iter().map(|one| bare(&one["Addr"])).collect::<Result<Vec<_>>>()?;
-    let asks = networks::container(&cluster, 1, "asks")?;
-    let by_name = networks::lookup(&cluster, (1, &asks), "web")?;
-    println!("virtual addresses {addresses:?}, by name {by_name:?}");
-    let sixth = by_name.iter().find(|address| address.contains(':')).context("no address of IPv6 by name")?;
-    let url = format!("http://[{sixth}]:80/");
-    networks::await_answer(&cluster, (1, &asks), &url)?;
-    let figures = networks::load(&cluster, (1, &asks), &url, &["requests=60", "clients=2", "each"])?;
-    let servers = figures["servers"].to_string();
+    let vips = service["Endpoint"]["VirtualIPs"].as_array().context("missing virtual IPs")?;
+    let addresses = vips.iter().map(|one| bare(&one["Addr"])).collect::<Result<Vec<_>>>()?;
+    let requester = networks::container(&cluster, 1, "asks")?;
+    let by_name = networks::lookup(&cluster, (1, &requester), "web")?;
+    println!("virtual IPs {addresses:?}, resolved {by_name:?}");
+    let ipv6_address =
+        by_name.iter().find(|address| address.contains(':')).context("the name has no IPv6 address")?;
+    let url = format!("http://[{ipv6_address}]:80/");
+    networks::await_response(&cluster, (1, &requester), &url)?;
+    let stats = networks::load(&cluster, (1, &requester), &url, &["requests=60", "clients=2", "each"])?;
+    let servers = stats["servers"].to_string();
     ensure!(
-        lost(&figures) == 0 && servers.contains("h2 ") && servers.contains("h3 "),
-        "{url} leads not to both: {figures}"
+        lost(&stats) == 0 && servers.contains("h2 ") && servers.contains("h3 "),
+        "{url} does not reach both tasks: {stats}"
     );
-    let task = networks::lookup(&cluster, (1, &asks), "tasks.web")?;
-    ensure!(!task.contains(sixth), "{sixth} is a task's, not a virtual address: {task:?}");
+    let task = networks::lookup(&cluster, (1, &requester), "tasks.web")?;
+    ensure!(!task.contains(ipv6_address), "{ipv6_address} is a task IP, expected a virtual IP: {task:?}");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! When the tasks of an unreachable or drained node are replaced.
+//! Tests the timing of task replacement on unreachable or drained nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
@@ -16,9 +16,9 @@ use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("cold_start_gives_nodes_time_to_return", cold_start).light(),
-    ours("only_long_interruption_replaces_task_and_gives_reason", interruptions).light(),
+    ours("only_long_outage_replaces_task_with_reason", interruptions).light(),
     ours("at_most_one_task_runs_during_partition", at_most_one).light(),
-    ours("start_first_drain_loses_no_request_and_has_deadline", start_first_drain),
+    ours("start_first_drain_is_lossless_and_honors_deadline", start_first_drain),
     ours("drain_moves_one_replica_at_a_time", gradual_drain).light(),
     ours("start_first_update_keeps_spread", start_first_update).light(),
 ];
@@ -40,7 +40,7 @@ fn cold_start(lab: &mut Lab, peer: Peer) -> Result<()> {
     (1..=3).try_for_each(|host| cluster.kill(host))?;
     cluster.restart(1)?;
     cluster.await_state(1, 2, "down", START_MAX)?;
-    // Several times the delay that applies without a cold start.
+    // Wait several times as long as the replacement delay that applies without a cold start.
     thread::sleep(Duration::from_secs(6));
     ensure_task_count(&cluster, "web", 3)?;
     cluster.restart(2)?;
@@ -89,13 +89,13 @@ fn at_most_one(lab: &mut Lab, peer: Peer) -> Result<()> {
     let watcher = InstanceWatcher::start(cluster.lab, "busybox");
     let labels = ["--label", "shoal.failure.at-most-one=true", "--label", "shoal.failure.delay=3s"];
     cluster.place_on(2, &["single"], || cluster.create(1, "single", 1, &labels))?;
-    // Longer than the lease, which a connected node must keep renewing.
+    // Wait longer than the lease, to check that a connected node keeps renewing it.
     thread::sleep(Duration::from_secs(10));
     ensure_task_count(&cluster, "single", 1)?;
 
     cluster.lab.block(1, 2)?;
     cluster.await_replaced("single", 1, 2)?;
-    cluster.lab.mend()?;
+    cluster.lab.heal_all()?;
     cluster.await_ready(1, 2)?;
     eventually("the watcher to see both hosts", || {
         let hosts = watcher.ensure_no_overlap()?;
@@ -103,7 +103,7 @@ fn at_most_one(lab: &mut Lab, peer: Peer) -> Result<()> {
         Ok(())
     })?;
 
-    // Shows that the watcher would have noticed a second task.
+    // Start a second instance, to verify that the watcher can detect an overlap.
     cluster.create(1, "second", 1, &[])?;
     eventually("the watcher to see an overlap", || {
         ensure!(watcher.ensure_no_overlap().is_err(), "it saw none");
@@ -126,8 +126,8 @@ fn start_first_drain(lab: &mut Lab, peer: Peer) -> Result<()> {
     })?;
     let mut clients = Vec::new();
     for host in [1, 2] {
-        mesh::await_answer(&cluster, 3, host, 8080)?;
-        clients.push(mesh::ask(&cluster, 3, &mesh::at(host, 8080), &["clients=2", "pause=10", "each"])?);
+        mesh::await_response(&cluster, 3, host, 8080)?;
+        clients.push(mesh::request(&cluster, 3, &mesh::at(host, 8080), &["clients=2", "pause=10", "each"])?);
     }
     cluster.set_availability(2, "drain")?;
     cluster.await_replaced("web", 1, 2)?;
@@ -137,8 +137,8 @@ fn start_first_drain(lab: &mut Lab, peer: Peer) -> Result<()> {
         ensure!(lost(&result) == 0 && result["answered"].as_u64() > Some(0), "requests were lost: {result}");
     }
 
-    // The replacement of `stuck` fits no node, so only a deadline stops the original.
-    ensure!(cluster.running("stuck")?.contains_key(&2), "stuck was stopped: {}", cluster.why("stuck"));
+    // No node can run a replacement for `stuck`, so only a drain deadline stops the original task.
+    ensure!(cluster.running("stuck")?.contains_key(&2), "`stuck` was stopped: {}", cluster.why("stuck"));
     cluster.shoal(1, &["node", "update", "--availability", "drain", "--drain-deadline", "2s", "h2"])?;
     cluster.await_none_on("stuck", 2, START_MAX).map(drop)
 }

@@ -1,4 +1,4 @@
-//! Daemons stopped, killed and started again.
+//! Stopping, killing and restarting node daemons.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -17,10 +17,10 @@ use super::{START_MAX, STOP_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("restarted_node_adopts_its_containers", adopted),
-    ours("restart_of_the_whole_cluster_keeps_its_containers", whole),
-    ours("kill_of_every_process_in_turn_loses_no_change", killed_in_turn),
-    ours("drain_under_change_loses_nothing", drained),
-    ours("node_that_ends_again_and_again_is_started_again_by_systemd", kept_by_systemd).light(),
+    ours("full_cluster_restart_keeps_containers", whole),
+    ours("killing_each_node_in_turn_loses_no_writes", killed_in_turn),
+    ours("drain_during_scaling_loses_no_writes", drained),
+    ours("systemd_keeps_restarting_a_crashing_node", kept_by_systemd).light(),
 ];
 
 fn adopted(lab: &mut Lab, peer: Peer) -> Result<()> {
@@ -29,27 +29,32 @@ fn adopted(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("web", 6, &[], START_MAX)?;
     let before = containers(&cluster)?;
     println!("a clean stop took {:?}", cluster.lab.host_mut(2).stop_node()?);
-    ensure!(containers(&cluster)? == before, "stopping the node touched its containers");
+    ensure!(containers(&cluster)? == before, "stopping the node changed its containers");
     cluster.restart(2)?;
     cluster.await_ready(1, 3)?;
-    // One dies while nobody looks: it is replaced, the others are not. Its process is killed, not the container: the engine may
-    // take longer for that than it takes to miss a node.
+    // Only the container that dies while its node is down is replaced. Kill its process directly,
+    // because going through the engine could take longer than failure detection.
     let victim = before[&3].first().cloned().unwrap_or_default();
     let process = cluster.lab.docker(3, &["inspect", "--format", "{{.State.Pid}}", &victim])?.text();
     cluster.kill(3)?;
     cluster.lab.host(3).inside().run(&["kill", "-KILL", process.trim()])?;
     cluster.restart(3)?;
     cluster.await_ready(1, 3)?;
-    wait::until("one new container beside the others", START_MAX, Duration::from_millis(200), || {
-        let after = containers(&cluster)?;
-        let (kept, all): (usize, usize) =
-            before.values().zip(after.values()).fold((0, 0), |(kept, all), (old, new)| {
-                (kept + old.iter().filter(|id| new.contains(id)).count(), all + new.len())
-            });
-        wait::seen((kept, all) == (5, 6), || {
-            format!("{kept} of 5 were kept, {all} of 6 run: {after:?}, before {before:?}")
-        })
-    })
+    wait::until(
+        "one new container in addition to the existing ones",
+        START_MAX,
+        Duration::from_millis(200),
+        || {
+            let after = containers(&cluster)?;
+            let (kept, all): (usize, usize) =
+                before.values().zip(after.values()).fold((0, 0), |(kept, all), (old, new)| {
+                    (kept + old.iter().filter(|id| new.contains(id)).count(), all + new.len())
+                });
+            wait::seen((kept, all) == (5, 6), || {
+                format!("{kept} of 5 were kept, {all} of 6 are running: {after:?}, before {before:?}")
+            })
+        },
+    )
     .map(drop)
 }
 
@@ -62,7 +67,7 @@ fn whole(lab: &mut Lab, peer: Peer) -> Result<()> {
     for host in 1..=5 {
         if host % 2 == 0 { cluster.kill(host)? } else { cluster.lab.host_mut(host).stop_node().map(drop)? }
     }
-    ensure!(containers(&cluster)? == before, "stopping the nodes touched their containers");
+    ensure!(containers(&cluster)? == before, "stopping the nodes changed their containers");
     for host in 1..=5 {
         cluster.restart(host)?;
     }
@@ -85,23 +90,29 @@ fn killed_in_turn(lab: &mut Lab, peer: Peer) -> Result<()> {
     observer.expect("web", 10);
     cluster.create(1, "web", 10, &["--label", "shoal.failure.delay=0s"])?;
     cluster.await_running("web", 10, &[], START_MAX)?;
-    let apis: Vec<_> = (1..=3).map(|manager| cluster.api_within(manager, Duration::from_secs(6))).collect();
+    let apis: Vec<_> =
+        (1..=3).map(|manager| cluster.api_with_timeout(manager, Duration::from_secs(6))).collect();
     let clients = Clients::start(&apis);
     for round in 0..2 {
         for host in 1..=5 {
             thread::sleep(Duration::from_millis(300));
             cluster.kill(host)?;
-            // Once it is back before it is missed, once after.
+            // The first round restarts the node before it is marked down, the second round after.
             thread::sleep(Duration::from_millis(if round == 0 { 200 } else { 3500 }));
             cluster.restart(host)?;
-            // The next kill shall not take a second manager away.
+            // Wait for recovery, so that two managers are never down at once.
             cluster.await_ready(if host == 1 { 2 } else { 1 }, 5)?;
+            // Otherwise the observer would add up the overlapping excess of successive kills.
+            wait::until("replaced containers to stop", STOP_MAX, Duration::from_millis(200), || {
+                let running: usize = containers(&cluster)?.values().map(Vec::len).sum();
+                wait::seen(running <= 10, || format!("{running} containers are running"))
+            })?;
         }
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     cluster.await_running("web", 10, &[], START_MAX)?;
-    println!("ten run again after {:?}; {:?}", begun.elapsed(), clients.finish(&apis)?);
-    println!("above the count at worst: {:?}", observer.finish(STOP_MAX)?);
+    println!("ten tasks running again after {:?}; {:?}", started.elapsed(), clients.finish(&apis)?);
+    println!("maximum excess over the replica count: {:?}", observer.finish(STOP_MAX)?);
     Ok(())
 }
 
@@ -111,7 +122,8 @@ fn drained(lab: &mut Lab, peer: Peer) -> Result<()> {
     observer.expect("web", 10);
     cluster.create(1, "web", 10, &[])?;
     cluster.await_running("web", 10, &[], START_MAX)?;
-    let apis: Vec<_> = (1..=3).map(|manager| cluster.api_within(manager, Duration::from_secs(6))).collect();
+    let apis: Vec<_> =
+        (1..=3).map(|manager| cluster.api_with_timeout(manager, Duration::from_secs(6))).collect();
     let clients = Clients::start(&apis);
     for host in [4, 5, 2] {
         let name = format!("h{host}");
@@ -123,19 +135,20 @@ fn drained(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.docker(3, &["node", "update", "--availability", "active", &name])?;
         cluster.await_running("web", 10, &[], START_MAX)?;
     }
-    println!("under change: {:?}", clients.finish(&apis)?);
-    println!("above the count at worst: {:?}", observer.finish(STOP_MAX)?);
+    println!("during changes: {:?}", clients.finish(&apis)?);
+    println!("maximum excess over the replica count: {:?}", observer.finish(STOP_MAX)?);
     Ok(())
 }
 
-/// systemd itself starts a unit five times and then leaves it, whatever its `Restart=` says.
+/// Checks that the packaged unit overrides systemd's start limit, which by default gives up after
+/// five starts regardless of `Restart=`.
 fn kept_by_systemd(lab: &mut Lab, _: Peer) -> Result<()> {
     let host = lab.host(1);
     let systemd = Systemd::start(host)?;
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut killed = 0;
     for ends in 0..=7 {
-        let what = format!("the node's start after {ends} ends");
+        let what = format!("the node to start after {ends} crashes");
         let (pid, _) =
             wait::until(&what, START_MAX, Duration::from_millis(50), || match systemd.node()? {
                 Ok(pid) if pid != killed => Ok(pid),
@@ -146,7 +159,7 @@ fn kept_by_systemd(lab: &mut Lab, _: Peer) -> Result<()> {
             killed = pid;
         }
     }
-    println!("killed seven times in {:?}", begun.elapsed());
+    println!("the node was killed seven times in {:?}", started.elapsed());
     let api = Api::new(&host.node_socket(), Duration::from_secs(5));
-    wait::until("the node's answer", START_MAX, Duration::from_millis(50), || api.get("/info")).map(drop)
+    wait::until("the node to respond", START_MAX, Duration::from_millis(50), || api.get("/info")).map(drop)
 }

@@ -1,4 +1,4 @@
-//! What a task's container is like, and what passes through to the engine.
+//! Tests the configuration of task containers and the passthrough of requests to the engine.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use shoal_tests::{http, wait};
 use super::{START_MAX, STOP_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    both("container_is_made_as_the_service_asks", as_asked).light(),
-    both("task_that_cannot_be_made_is_rejected_with_the_engines_words", rejected).light(),
-    ours("engine_is_reached_through_the_nodes_socket", passed_through).light(),
+    both("container_matches_service_spec", container_matches_spec).light(),
+    both("unstartable_task_reports_engine_error", rejected).light(),
+    ours("node_socket_passes_requests_to_engine", passed_through).light(),
 ];
 
-fn as_asked(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn container_matches_spec(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let flags = "--detach --no-resolve-image --name full --env COLOR=blue --user 1000:1000 --workdir /tmp --hostname inner \
                  --mount type=tmpfs,destination=/scratch --mount type=bind,source=/usr/share,destination=/bound,readonly \
@@ -47,7 +47,7 @@ fn as_asked(lab: &mut Lab, peer: Peer) -> Result<()> {
         ("node label", config["Labels"]["com.docker.swarm.node.id"] == cluster.node(1, 2)?.id.as_str()),
     ];
     for (what, holds) in checks {
-        ensure!(holds, "{what} is not as asked: {seen}");
+        ensure!(holds, "{what} does not match the spec: {seen}");
     }
     let inside = cluster
         .lab
@@ -87,7 +87,7 @@ fn rejected(lab: &mut Lab, peer: Peer) -> Result<()> {
     ];
     for (name, state, expected) in cases {
         wait::until(
-            &format!("the task of {name} being {state}"),
+            &format!("the task of {name} to be {state}"),
             START_MAX,
             Duration::from_millis(100),
             || {
@@ -105,25 +105,28 @@ fn rejected(lab: &mut Lab, peer: Peer) -> Result<()> {
 fn passed_through(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     let output = cluster.docker(1, &["run", "--rm", "busybox:latest", "echo", "hello from here"])?;
-    ensure!(output == "hello from here", "said {output:?}");
+    ensure!(output == "hello from here", "unexpected output {output:?}");
     let id = cluster.docker(1, &["run", "--detach", "--name", "plain", "busybox:latest", "sleep", "1d"])?;
     ensure_contains(&cluster.docker(1, &["ps", "--no-trunc"])?, &id)?;
-    // A hijacked stream, both ways.
+    // `exec` uses a hijacked, bidirectional stream.
     ensure!(cluster.docker(1, &["exec", "plain", "sh", "-c", "echo $((6*7)); exit 0"])? == "42", "no 42");
     let code = cluster.try_docker(1, &["exec", "plain", "sh", "-c", "exit 9"])?.code;
-    ensure!(code == Some(9), "the exit code came as {code:?}");
+    ensure!(code == Some(9), "unexpected exit code {code:?}");
     for args in [&["images"][..], &["version"], &["info"], &["volume", "ls"], &["network", "ls"]] {
         cluster.docker(1, args)?;
     }
     ensure_contains(&cluster.docker(1, &["info"])?, "Swarm: active")?;
     let ping = cluster.api(1).call("GET", "/_ping", None)?;
-    ensure!(ping.header("swarm") == Some("active/manager"), "ping's head is {:?}", ping.head);
+    ensure!(ping.header("swarm") == Some("active/manager"), "unexpected ping headers {:?}", ping.head);
     let filter = http::encode(r#"{"name":["plain"]}"#);
     let direct = cluster.lab.host(1).engine().get(&format!("/containers/json?filters={filter}"))?;
     let through = cluster.api(1).get(&format!("/containers/json?filters={filter}"))?;
-    ensure!(direct[0]["Id"] == through[0]["Id"], "the engine says {direct}, the node {through}");
+    ensure!(
+        direct[0]["Id"] == through[0]["Id"],
+        "the engine returned {direct}, but the node returned {through}"
+    );
     cluster.docker(1, &["rm", "--force", "plain"])?;
-    // A container that is no task is left alone by the node, and a task's is not.
+    // The node removes a task's container but leaves standalone containers alone.
     cluster.docker(1, &["run", "--detach", "--name", "mine", "busybox:latest", "sleep", "1d"])?;
     cluster.create(1, "web", 1, &[])?;
     cluster.await_running("web", 1, &[], START_MAX)?;
@@ -132,7 +135,7 @@ fn passed_through(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure_contains(&cluster.docker(1, &["ps"])?, "mine")
 }
 
-/// The one running container of a service on a host.
+/// Returns the running container of a service on `host`.
 fn only(cluster: &Cluster<'_>, host: usize, service: &str) -> Result<Container> {
     let containers = engine::running(&cluster.lab.host(host).engine())?;
     containers.into_iter().find(|container| container.service == service).context("no container")

@@ -1,4 +1,4 @@
-//! Jobs that run by a schedule or have a deadline, and services that matter more than others.
+//! Scheduled jobs, job deadlines and service priorities.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,23 +13,24 @@ use shoal_tests::wait;
 use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("job_runs_each_time_that_it_is_due_whoever_leads", each_time),
-    ours("job_that_finds_no_node_in_time_says_why", deadline).light(),
-    ours("service_that_matters_more_takes_the_place_of_another", priority).light(),
+    ours("scheduled_job_runs_once_per_tick_across_failover", each_time),
+    ours("unschedulable_job_fails_at_deadline_with_reason", deadline).light(),
+    ours("higher_priority_service_preempts_a_task", priority).light(),
 ];
 
 const EVERY: Duration = Duration::from_millis(100);
-/// Seconds between two runs.
+/// Interval between scheduled runs in seconds.
 const PERIOD: u64 = 3;
 
-/// When the runs began, in periods since midnight. A task whose node is lost is followed by another of the same run.
-fn begun(cluster: &Cluster<'_>, at: usize) -> Result<Vec<u64>> {
+/// Returns the start time of each run, in periods since midnight. Uses a run's earliest task,
+/// because a task on a lost node is replaced within the same run.
+fn started(cluster: &Cluster<'_>, at: usize) -> Result<Vec<u64>> {
     let mut runs: BTreeMap<u64, u64> = BTreeMap::new();
     for task in cluster.tasks(at, "tick")? {
-        let run = task["JobIteration"]["Index"].as_u64().context("no run")?;
-        let created = task["CreatedAt"].as_str().context("no time")?;
+        let run = task["JobIteration"]["Index"].as_u64().context("missing job iteration")?;
+        let created = task["CreatedAt"].as_str().context("missing creation time")?;
         let clock =
-            created.get("2026-01-31T".len().."2026-01-31T12:00:00".len()).context("no time of day")?;
+            created.get("2026-01-31T".len().."2026-01-31T12:00:00".len()).context("invalid time of day")?;
         let parts = clock.split(':').map(str::parse).collect::<Result<Vec<u64>, _>>()?;
         let period = parts.iter().fold(0, |sum, part| sum * 60 + part) / PERIOD;
         runs.entry(run).and_modify(|first| *first = period.min(*first)).or_insert(period);
@@ -47,16 +48,16 @@ fn each_time(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["swarm", "update", "--task-history-limit", "100"])?;
     let label = format!("shoal.schedule=*/{PERIOD} * * * * *");
     let job = ["service", "create", "--mode", "replicated-job", "--name", "tick"];
-    let refused = cluster.docker_fails(
+    let rejected = cluster.docker_fails(
         1,
         &[&job[..], &["--label", "shoal.schedule=soon", "busybox:latest", "true"]].concat(),
     )?;
-    ensure_contains(&refused, "shoal.schedule")?;
+    ensure_contains(&rejected, "shoal.schedule")?;
     let labels = ["--label", &label, "--label", "shoal.failure.delay=0s"];
     cluster.docker(1, &[&job[..], &labels, &["--detach", "busybox:latest", "true"]].concat())?;
     let runs = |cluster: &Cluster<'_>, at: usize, count: usize| {
         wait::until("more runs", START_MAX, EVERY, || {
-            let runs = begun(cluster, at)?;
+            let runs = started(cluster, at)?;
             ensure!(runs.len() >= count, "{runs:?}");
             Ok(runs)
         })
@@ -65,17 +66,20 @@ fn each_time(lab: &mut Lab, peer: Peer) -> Result<()> {
     let leader = cluster.leader(1)?;
     cluster.kill(leader)?;
     let other = leader % 3 + 1;
-    let before = begun(&cluster, other)?.len();
+    let before = started(&cluster, other)?.len();
     let (runs, _) = runs(&cluster, other, before + 3)?;
     let distinct: BTreeSet<u64> = runs.iter().copied().collect();
-    ensure!(distinct.len() == runs.len(), "a time has two runs: {runs:?}");
-    // What has no run was left out, and that is said.
+    ensure!(distinct.len() == runs.len(), "a scheduled time ran twice: {runs:?}");
+    // Every due time without a run must be reported as skipped.
     let status = schedule(&cluster, other)?;
-    let skipped =
-        status["Skipped"].as_array().context("no list")?.iter().filter_map(|skip| skip["Count"].as_u64());
-    let (first, last) = (distinct.first().context("none")?, distinct.last().context("none")?);
-    let (due, said) = (last - first + 1, distinct.len() as u64 + skipped.sum::<u64>());
-    ensure!(due <= said, "of {due} runs {said} are accounted for: {runs:?}, {status}");
+    let skipped = status["Skipped"]
+        .as_array()
+        .context("expected a list")?
+        .iter()
+        .filter_map(|skip| skip["Count"].as_u64());
+    let (first, last) = (distinct.first().context("no runs")?, distinct.last().context("no runs")?);
+    let (due, accounted) = (last - first + 1, distinct.len() as u64 + skipped.sum::<u64>());
+    ensure!(due <= accounted, "{accounted} of {due} runs are accounted for: {runs:?}, {status}");
     ensure_contains(&cluster.shoal(other, &["service", "schedules"])?, "*/3 * * * * * UTC")?;
     Ok(())
 }
@@ -100,12 +104,12 @@ fn deadline(lab: &mut Lab, peer: Peer) -> Result<()> {
             "true",
         ],
     )?;
-    wait::until("the end of the job", START_MAX, EVERY, || {
-        let told = cluster.docker(1, &["service", "ps", "--no-trunc", "late"])?;
-        ensure_contains(&told, "Rejected")?;
+    wait::until("the job to finish", START_MAX, EVERY, || {
+        let output = cluster.docker(1, &["service", "ps", "--no-trunc", "late"])?;
+        ensure_contains(&output, "Rejected")?;
         ensure_contains(
-            &told,
-            "the deadline of 2 s for its slot has passed: no suitable node (scheduling constraints",
+            &output,
+            "its slot exceeded the deadline of 2 s: no suitable node (scheduling constraints",
         )
     })?;
     Ok(())
@@ -119,9 +123,9 @@ fn priority(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("batch", usize::try_from(cpus)?, &[], START_MAX)?;
     cluster.create(1, "shop", 1, &["--reserve-cpu", "1", "--label", "shoal.priority=10"])?;
     cluster.await_running("shop", 1, &[], START_MAX)?;
-    wait::until("one task of batch that waits", START_MAX, EVERY, || {
-        let told = cluster.docker(1, &["service", "ps", "--no-trunc", "batch"])?;
-        ensure_contains(&told, "insufficient resources")
+    wait::until("one pending task of batch", START_MAX, EVERY, || {
+        let output = cluster.docker(1, &["service", "ps", "--no-trunc", "batch"])?;
+        ensure_contains(&output, "insufficient resources")
     })?;
     ensure!(cluster.running("batch")?.values().sum::<usize>() + 1 == usize::try_from(cpus)?);
     Ok(())

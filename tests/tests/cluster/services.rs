@@ -1,4 +1,4 @@
-//! The life of services, with `docker` and with `shoal`.
+//! The service lifecycle, with the `docker` and `shoal` CLIs.
 
 use std::time::Duration;
 
@@ -13,15 +13,15 @@ use shoal_tests::wait;
 use super::{START_MAX, STOP_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    both("service_lives_through_docker", through_docker),
-    ours("service_lives_through_shoal", through_shoal),
+    both("docker_cli_manages_service_lifecycle", through_docker),
+    ours("shoal_cli_manages_service_lifecycle", through_shoal),
     both("scaling_up_and_down_never_overshoots", scaling),
-    both("failing_task_is_restarted_and_its_history_kept", restarted).light(),
-    both("task_that_may_not_restart_stays_ended", not_restarted).light(),
-    ours("sixty_tasks_start_on_three_hosts", sixty),
+    both("failed_task_is_restarted_and_kept_in_history", restarted).light(),
+    both("restart_policy_limits_restarts", not_restarted).light(),
+    ours("sixty_tasks_start_on_three_hosts", sixty_replicas),
 ];
 
-/// Which command line a scenario goes through.
+/// Runs a command with the CLI under test.
 type Run = fn(&Cluster<'_>, usize, &[&str]) -> Result<String>;
 
 fn through_docker(lab: &mut Lab, peer: Peer) -> Result<()> {
@@ -30,7 +30,7 @@ fn through_docker(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 fn through_shoal(lab: &mut Lab, peer: Peer) -> Result<()> {
     lives(lab, peer, |cluster, host, args| cluster.shoal(host, args))?;
-    // The cluster that it made is still there.
+    // Reuse the cluster that `lives` formed.
     let cluster = Cluster::new(lab, peer);
     cluster.create(1, "web", 1, &[])?;
     for list in [&["node", "ls"][..], &["service", "ls"], &["service", "ps", "web"], &["info"]] {
@@ -46,13 +46,17 @@ fn through_shoal(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 fn lives(lab: &mut Lab, peer: Peer, run: Run) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 2)?;
-    // Without --detach the command ends when the service runs.
+    // Without --detach, the command returns only once the service is running.
     let image = ["--stop-grace-period", "1s", "busybox:latest", "sleep", "1d"];
     let create =
         [&["service", "create", "--init", "--quiet", "--name", "web", "--replicas", "3"][..], &image]
             .concat();
     run(&cluster, 2, &create)?;
-    ensure!(cluster.running("web")?.values().sum::<usize>() == 3, "not three: {:?}", cluster.running("web")?);
+    ensure!(
+        cluster.running("web")?.values().sum::<usize>() == 3,
+        "expected three: {:?}",
+        cluster.running("web")?
+    );
     let listed = run(&cluster, 1, &["service", "ls"])?;
     for word in ["web", "replicated", "3/3", "busybox:latest"] {
         ensure_contains(&listed, word)?;
@@ -62,18 +66,21 @@ fn lives(lab: &mut Lab, peer: Peer, run: Run) -> Result<()> {
         ensure_contains(&tasks, word)?;
     }
     let inspected: Value = serde_json::from_str(&run(&cluster, 1, &["service", "inspect", "web"])?)?;
-    ensure!(inspected[0]["Spec"]["Mode"]["Replicated"]["Replicas"] == 3, "not as asked: {inspected}");
+    ensure!(
+        inspected[0]["Spec"]["Mode"]["Replicated"]["Replicas"] == 3,
+        "the service does not match the spec: {inspected}"
+    );
     ensure_contains(&run(&cluster, 1, &["service", "inspect", "--pretty", "web"])?, "web")?;
     run(&cluster, 1, &["service", "scale", "web=6"])?;
     cluster.await_running("web", 6, &[], START_MAX)?;
     run(&cluster, 1, &["service", "scale", "--detach", "web=2"])?;
     cluster.await_running("web", 2, &[], STOP_MAX)?;
-    let again = run(&cluster, 1, &create).err().context("a name was given twice")?;
+    let again = run(&cluster, 1, &create).err().context("a duplicate name was accepted")?;
     ensure_contains(&format!("{again:#}"), "name conflicts with an existing object")?;
     run(&cluster, 1, &["service", "rm", "web"])?;
     cluster.await_running("web", 0, &[], STOP_MAX)?;
     ensure!(!run(&cluster, 1, &["service", "ls"])?.contains("web"), "web is still listed");
-    let gone = run(&cluster, 1, &["service", "inspect", "web"]).err().context("web is still there")?;
+    let gone = run(&cluster, 1, &["service", "inspect", "web"]).err().context("web still exists")?;
     ensure_contains(&format!("{gone:#}"), "web")
 }
 
@@ -89,8 +96,11 @@ fn scaling(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.await_running("web", count, &[], START_MAX)?;
     }
     let running = cluster.running("web")?;
-    ensure!(running.values().all(|&count| count <= 3), "six tasks on five hosts lie unevenly: {running:?}");
-    println!("above the count at worst: {:?}", observer.finish(STOP_MAX)?);
+    ensure!(
+        running.values().all(|&count| count <= 3),
+        "six tasks are spread unevenly over five hosts: {running:?}"
+    );
+    println!("maximum excess over the replica count: {:?}", observer.finish(STOP_MAX)?);
     Ok(())
 }
 
@@ -136,7 +146,7 @@ fn not_restarted(lab: &mut Lab, peer: Peer) -> Result<()> {
         ];
         cluster.docker(1, &[&args[..], &["busybox:latest", "sh", "-c", &format!("exit {code}")]].concat())?;
         wait::until(
-            &format!("the task of {name} being {ends}"),
+            &format!("the task of {name} to be {ends}"),
             START_MAX,
             Duration::from_millis(100),
             || {
@@ -172,17 +182,20 @@ fn not_restarted(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn sixty(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn sixty_replicas(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 0)?;
     let observer = Observer::start(cluster.lab);
     observer.expect("web", 60);
     cluster.create(1, "web", 60, &[])?;
     let took = cluster.await_running("web", 60, &[], START_MAX)?;
-    println!("create to 60 running: {took:?}");
+    println!("60 tasks running {took:?} after the service was created");
     let running = cluster.running("web")?;
-    ensure!(running.values().all(|&count| count == 20), "60 tasks on 3 hosts lie unevenly: {running:?}");
+    ensure!(
+        running.values().all(|&count| count == 20),
+        "60 tasks are spread unevenly over 3 hosts: {running:?}"
+    );
     observer.finish(STOP_MAX)?;
     cluster.docker(1, &["service", "rm", "web"])?;
-    println!("rm to none running: {:?}", cluster.await_running("web", 0, &[], START_MAX)?);
+    println!("all tasks stopped after {:?}", cluster.await_running("web", 0, &[], START_MAX)?);
     Ok(())
 }

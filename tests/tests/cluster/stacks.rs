@@ -1,4 +1,5 @@
-//! What people bring from elsewhere: stack files with secrets and configs, images of their own, tools that mount the engine's socket.
+//! Existing Swarm workflows: stack files with secrets and configs, and tools that mount the Docker
+//! socket.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -14,14 +15,15 @@ use shoal_tests::{lab, sh, wait};
 use super::{START_MAX, STOP_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    both("stack_file_is_deployed_again_and_removed_at_once", through_docker),
+    both("docker_cli_redeploys_and_removes_stack", through_docker),
     ours("changed_secret_is_rolled_out_and_back", versions),
-    ours("services_of_a_stack_begin_in_the_order_of_their_needs", needs).light(),
-    ours("image_of_one_node_reaches_those_that_need_it", images),
-    ours("mounted_engine_socket_is_the_clusters", sockets).light(),
-    ours("tasks_find_each_other_as_they_used_to", peers),
-    ours("stack_is_replaced_while_its_former_tasks_still_stop", stubborn).light(),
-    ours("stacks_show_their_progress_on_a_terminal", terminal).light(),
+    ours("stack_services_start_in_dependency_order", needs).light(),
+    ours("redeploying_failing_stack_fails_again", repeated_failure).light(),
+    ours("port_moves_between_services_or_nothing_changes", port_handover).light(),
+    ours("mounted_docker_socket_serves_cluster_api", sockets).light(),
+    ours("tasks_resolve_each_other_as_in_swarm", peers),
+    ours("stack_is_redeployed_while_old_tasks_stop", stubborn).light(),
+    ours("stack_commands_show_progress_on_terminal", terminal).light(),
 ];
 
 const STACK: &str = r#"
@@ -46,11 +48,11 @@ secrets: {key: {file: ./key}}
 configs: {conf: {file: ./conf}}
 "#;
 
-/// Write the stack's files; where its own is.
-fn write(folder: &Path, stack: &str) -> Result<String> {
-    std::fs::write(folder.join("key"), "first-key\n")?;
-    std::fs::write(folder.join("conf"), "some-config\n")?;
-    let file = folder.join("stack.yml");
+/// Writes the stack file, its secret and its config to `dir`. Returns the stack file's path.
+fn write(dir: &Path, stack: &str) -> Result<String> {
+    std::fs::write(dir.join("key"), "first-key\n")?;
+    std::fs::write(dir.join("conf"), "some-config\n")?;
+    let file = dir.join("stack.yml");
     std::fs::write(&file, stack)?;
     Ok(file.display().to_string())
 }
@@ -71,9 +73,9 @@ fn through_docker(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.await_running("app_web", 3, &[], START_MAX)?;
         let before = task_ids(&cluster, "app_web")?;
         cluster.docker(1, &deploy)?;
-        ensure!(task_ids(&cluster, "app_web")? == before, "the same file again made other tasks");
+        ensure!(task_ids(&cluster, "app_web")? == before, "redeploying the unchanged file replaced tasks");
         ensure_contains(&cluster.docker(1, &["stack", "ls"])?, "app")?;
-        wait::until("three tasks that are told", START_MAX, Duration::from_millis(100), || {
+        wait::until("three tasks to be reported as running", START_MAX, Duration::from_millis(100), || {
             let services = cluster.docker(1, &["stack", "services", "app"])?;
             wait::seen(services.contains("3/3"), || services.clone())
         })?;
@@ -84,7 +86,8 @@ fn through_docker(lab: &mut Lab, peer: Peer) -> Result<()> {
             let count = |word: &str| logs.matches(word).count();
             wait::seen(count("first-key") == 3 && count("some-config") == 3, || logs.clone())
         })?;
-        // Docker lists the networks of tasks that still stop, and fails at them the first time.
+        // Remove the stack between rounds only on Shoal, because Swarm fails to remove networks
+        // while their tasks are stopping.
         if peer == Peer::Shoal {
             cluster.docker(1, &["stack", "rm", "app"])?;
         }
@@ -92,7 +95,7 @@ fn through_docker(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.try_docker(1, &["stack", "rm", "app"]).map(drop)
 }
 
-/// What each task of the service reads as its key.
+/// Returns the secret's content as read by each task of `app_web`.
 fn keys(cluster: &Cluster<'_>) -> Result<Vec<String>> {
     (1..=3)
         .map(|slot| cluster.shoal(2, &["exec", &format!("app_web.{slot}"), "cat", "/run/secrets/key"]))
@@ -100,16 +103,18 @@ fn keys(cluster: &Cluster<'_>) -> Result<Vec<String>> {
 }
 
 fn versions(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let folder = lab.host(1).dir().to_owned();
-    let file = write(&folder, STACK)?;
+    let dir = lab.host(1).dir().to_owned();
+    let file = write(&dir, STACK)?;
     let cluster = Cluster::form(lab, peer, 3, 0)?;
     let deploy = ["stack", "deploy", "--quiet", "--compose-file", &file, "app"];
-    cluster.shoal(1, &deploy)?;
+    // Always deploy through the same manager. Each host has imported its own busybox, so another
+    // manager would resolve a different image.
+    cluster.shoal(3, &deploy)?;
     ensure!(keys(&cluster)? == ["first-key"; 3], "{:?}", keys(&cluster)?);
-    std::fs::write(folder.join("key"), "second-key\n")?;
-    let said = cluster.shoal(3, &deploy)?;
-    ensure_contains(&said, "changed service app_web")?;
-    ensure_contains(&said, "unchanged service app_db")?;
+    std::fs::write(dir.join("key"), "second-key\n")?;
+    let output = cluster.shoal(3, &deploy)?;
+    ensure_contains(&output, "changed service app_web")?;
+    ensure_contains(&output, "unchanged service app_db")?;
     ensure!(keys(&cluster)? == ["second-key"; 3], "{:?}", keys(&cluster)?);
     cluster.shoal(1, &["service", "rollback", "--quiet", "app_web"])?;
     ensure!(keys(&cluster)? == ["first-key"; 3], "{:?}", keys(&cluster)?);
@@ -119,6 +124,44 @@ fn versions(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.shoal(1, &["stack", "rm", "--quiet", "app"])?;
     let left = cluster.shoal(1, &["secret", "ls", "--quiet"])?;
     ensure!(left.is_empty(), "left: {left}");
+    Ok(())
+}
+
+/// Deploys a stack of busybox services. Each is given as its name and its additional keys in YAML
+/// flow syntax.
+fn deploy_inline(cluster: &Cluster<'_>, services: &[(&str, &str)]) -> Result<sh::Output> {
+    let service = |(name, keys): &(&str, &str)| format!("  {name}: {{image: busybox, init: true, {keys}}}\n");
+    let stack = format!("services:\n{}", services.iter().map(service).collect::<String>());
+    let file = write(cluster.lab.host(1).dir(), &stack)?;
+    cluster.try_shoal(1, &["stack", "deploy", "--prune", "--compose-file", &file, "app"])
+}
+
+fn repeated_failure(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = Cluster::form(lab, peer, 1, 0)?;
+    let keys = "command: sh -c 'sleep 2; exit 1', deploy: {restart_policy: {delay: 100ms}, update_config: {monitor: 60s}}";
+    for _ in 0..2 {
+        let output = deploy_inline(&cluster, &[("web", keys)])?;
+        ensure!(output.code != Some(0), "{output:?}");
+        ensure_contains(&output.text(), "gave up waiting")?;
+    }
+    Ok(())
+}
+
+fn port_handover(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = Cluster::form(lab, peer, 1, 0)?;
+    let idle = "command: sleep 1d, deploy: {update_config: {monitor: 100ms}}";
+    let published = &format!("{idle}, ports: ['8080:80']");
+    let output = deploy_inline(&cluster, &[("web", published), ("old", idle)])?;
+    ensure!(output.code == Some(0), "{output:?}");
+
+    let waiting = &format!("{idle}, depends_on: [proxy]");
+    let output = deploy_inline(&cluster, &[("web", waiting), ("proxy", published)])?;
+    ensure_contains(&output.text(), "still published by web")?;
+    cluster.docker(1, &["service", "inspect", "app_old"])?;
+
+    let waiting = &format!("{idle}, depends_on: [db]");
+    let output = deploy_inline(&cluster, &[("web", waiting), ("proxy", published), ("db", idle)])?;
+    ensure!(output.code == Some(0), "{output:?}");
     Ok(())
 }
 
@@ -146,27 +189,15 @@ fn needs(lab: &mut Lab, peer: Peer) -> Result<()> {
         let task = tasks.first().with_context(|| format!("{service} has no task"))?;
         Ok(task.pointer(field).and_then(|stamp| stamp.as_str()).unwrap_or_default().to_owned())
     };
-    let (ended, begun) = (stamp("app_migrate", "/Status/Timestamp")?, stamp("app_web", "/CreatedAt")?);
-    ensure!(ended < begun, "web began at {begun}, and the migration ended at {ended}");
+    let (ended, started) = (stamp("app_migrate", "/Status/Timestamp")?, stamp("app_web", "/CreatedAt")?);
+    ensure!(ended < started, "web started at {started}, but the migration finished at {ended}");
     std::fs::write(&file, "services:\n  web:\n    imgae: x\n")?;
     let wrong = cluster.try_shoal(1, &["stack", "deploy", "--compose-file", &file, "app"])?;
     ensure!(wrong.code == Some(2), "{wrong:?}");
-    ensure_contains(
-        &wrong.text(),
-        "stack.yml:3: services.web.imgae: this key is unknown; did you mean image?",
-    )
+    ensure_contains(&wrong.text(), "stack.yml:3: services.web.imgae: unknown key; did you mean image?")
 }
 
-fn images(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let engine = lab.host(2).engine_socket();
-    sh::must(lab::docker(&engine).args(["tag", "busybox:latest", "own.example/only-here:1"]), START_MAX)?;
-    let cluster = Cluster::form(lab, peer, 1, 2)?;
-    let create = ["service", "create", "--init", "--detach", "--name", "own", "--mode", "global"];
-    cluster.docker(1, &[&create[..], &["own.example/only-here:1", "sleep", "1d"]].concat())?;
-    cluster.await_running("own", 3, &[], START_MAX).map(drop)
-}
-
-/// What Traefik's provider for Swarm and Portainer's pages ask for, each in the version of the API that it speaks.
+/// Requests made by Traefik's Swarm provider and by Portainer, each with the API version it uses.
 const READS: [&str; 17] = [
     "/v1.24/version",
     "/v1.24/services",
@@ -196,8 +227,8 @@ fn sockets(lab: &mut Lab, peer: Peer) -> Result<()> {
         .docker(1, &[&create[..], &[mount, "--name", "tool", "busybox:latest", "sleep", "1d"]].concat())?;
     let seen = cluster.shoal(1, &["exec", "tool.1", "stat", "-c", "%i", "/var/run/docker.sock"])?;
     let own = std::fs::metadata(cluster.socket(1))?.ino().to_string();
-    ensure!(seen == own, "the container sees socket {seen}, and the cluster's is {own}");
-    // Through the container's own files, as its process would.
+    ensure!(seen == own, "the container sees socket {seen}, but the cluster's is {own}");
+    // Connect through the container's filesystem, as its process would.
     let container = cluster.api(1).get("/containers/tool.1/json")?;
     let pid = container["State"]["Pid"].as_u64().context("the container has no process")?;
     let inside = format!("/proc/{host}/root/proc/{pid}/root/var/run/docker.sock");
@@ -205,8 +236,20 @@ fn sockets(lab: &mut Lab, peer: Peer) -> Result<()> {
     for path in READS {
         tool.get(path)?;
     }
-    ensure!(tool.get("/v1.24/services")?[0]["Spec"]["Name"] == "tool", "the tool does not see itself");
-    cluster.docker(1, &["service", "rm", "tool"])?;
+    ensure!(tool.get("/v1.24/services")?[0]["Spec"]["Name"] == "tool", "service `tool` is not listed");
+    let read_only = "type=bind,source=/run/./docker.sock,target=/docker.sock,readonly";
+    let viewer = [read_only, "--name", "viewer", "busybox:latest", "sleep", "1d"];
+    cluster.docker(1, &[&create[..], &viewer].concat())?;
+    let container = cluster.api(1).get("/containers/viewer.1/json")?;
+    let pid = container["State"]["Pid"].as_u64().context("the container has no process")?;
+    let viewer = Api::new(Path::new(&format!("/proc/{host}/root/proc/{pid}/root/docker.sock")), START_MAX);
+    for path in READS {
+        let is_denied =
+            ["swarm", "secrets", "configs", "plugins", "df"].iter().any(|end| path.ends_with(end));
+        ensure!(viewer.get(path).is_err() == is_denied, "wrong access to {path} on the read-only socket");
+    }
+    ensure!(viewer.get("/containers/tool.1/export").is_err(), "the read-only socket exports containers");
+    cluster.docker(1, &["service", "rm", "tool", "viewer"])?;
     cluster.await_running("tool", 0, &[], STOP_MAX).map(drop)
 }
 
@@ -221,7 +264,7 @@ fn peers(lab: &mut Lab, peer: Peer) -> Result<()> {
     let inside = |slot: usize, command: &[&str]| {
         cluster.shoal(1, &[&["exec", &format!("web.{slot}")], command].concat())
     };
-    // The beginning of a container's id is its host name, and programs tell others that.
+    // A container's hostname is its short ID. Programs advertise it to peers, so it must resolve.
     for (of, from) in [(1, 2), (2, 3), (3, 1)] {
         let hostname = inside(of, &["hostname"])?;
         wait::until(&format!("{hostname} in task {from}"), START_MAX, Duration::from_millis(200), || {
@@ -234,7 +277,7 @@ fn peers(lab: &mut Lab, peer: Peer) -> Result<()> {
     let addresses = found.matches("Address: ").count();
     ensure!(addresses == 3, "three tasks in two networks have {addresses} addresses: {found}");
     let task = cluster.tasks(1, "web")?.swap_remove(0);
-    let id = task["ID"].as_str().context("a task without an id")?;
+    let id = task["ID"].as_str().context("a task has no ID")?;
     let seen = cluster.docker(1, &["inspect", "--format", "{{.Status.ContainerStatus.ContainerID}}", id])?;
     ensure!(task["Status"]["ContainerStatus"]["ContainerID"] == seen.as_str(), "inspected as {seen}");
     Ok(())
@@ -261,9 +304,9 @@ fn stubborn(lab: &mut Lab, peer: Peer) -> Result<()> {
     };
     cluster.docker(1, &["stack", "rm", "app"])?;
     cluster.docker(1, &deploy)?;
-    wait::until("two new tasks beside two that stop", START_MAX, Duration::from_millis(200), || {
+    wait::until("two new tasks next to two stopping tasks", START_MAX, Duration::from_millis(200), || {
         let count = running()?;
-        wait::seen(count == 4, || format!("{count} containers run"))
+        wait::seen(count == 4, || format!("{count} containers are running"))
     })?;
     cluster.shoal(1, &["exec", "app_web.1", "ping", "-c", "1", "-W", "5", "app_web"]).map(drop)
 }
@@ -277,7 +320,7 @@ fn terminal(lab: &mut Lab, peer: Peer) -> Result<()> {
         let line = format!("stty cols 80; {} --host unix://{} {args}", program.display(), socket.display());
         let output =
             sh::run(std::process::Command::new("script").args(["-qec", &line, "/dev/null"]), START_MAX)?;
-        ensure!(output.ok(), "{args} ended with {:?}: {}", output.code, output.text());
+        ensure!(output.ok(), "{args} exited with {:?}: {}", output.code, output.text());
         Ok(output.text())
     };
     ensure_contains(&run(&format!("stack deploy --compose-file {file} app"))?, "3/3 running")?;

@@ -1,5 +1,5 @@
-//! What a connection is to both of its ends: through the proxy it is the same, whether its task is on the node that was asked or on
-//! another one.
+//! Checks that the proxy is transparent to both ends of a TCP connection, whether the task is on
+//! the ingress node or another one.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -11,39 +11,39 @@ use shoal_tests::lab::{Lab, address};
 use shoal_tests::runner::Scenario;
 use shoal_tests::{pattern, wait};
 
-use super::mesh::{self, await_answer, load, lost, port};
+use super::mesh::{self, await_response, load, lost, port};
 use super::{START_MAX, STOP_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("ends_and_resets_pass_the_proxy_as_they_are", ends_and_resets),
-    ours("slow_readers_hold_up_nobody_and_lose_nothing", slow_readers),
-    ours("idle_connections_are_there_when_they_speak_again", idle).light(),
+    ours("proxy_forwards_half_close_and_reset", ends_and_resets),
+    ours("slow_readers_block_no_others_and_lose_no_data", slow_readers),
+    ours("idle_connections_stay_usable", idle).light(),
 ];
 
 const POLL: Duration = Duration::from_millis(100);
 /// The client's host, which is not in the cluster.
 const CLIENT: usize = 3;
-/// The node that is asked for a task on h2: itself, or another one.
-const WAYS: [(&str, usize); 2] = [("local", 2), ("remote", 1)];
+/// Ingress hosts for the task on h2: h2 itself and another node.
+const INGRESS_HOSTS: [(&str, usize); 2] = [("local", 2), ("remote", 1)];
 const PORT: u16 = 8080;
-/// More than all buffers on the way hold.
+/// A transfer size that exceeds all buffers on the path.
 const LARGE: u64 = 64 << 20;
-/// At most as much as they hold: those of four sockets, and one stream's.
+/// Upper bound on buffered bytes: four socket buffers and one QUIC stream.
 const HELD_MAX: u64 = 40 << 20;
 
-/// A task on h2 behind a published port of h1 and h2.
+/// Forms a cluster with one task on h2, published on h1 and h2.
 fn form(lab: &mut Lab, peer: Peer) -> Result<Cluster<'_>> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let flags = ["--publish", "8080:80", "--constraint", "node.hostname==h2"];
     mesh::create(&cluster, "web", 1, &flags)?;
     cluster.await_running("web", 1, &[], START_MAX)?;
-    for (_, host) in WAYS {
-        await_answer(&cluster, CLIENT, host, PORT)?;
+    for (_, host) in INGRESS_HOSTS {
+        await_response(&cluster, CLIENT, host, PORT)?;
     }
     Ok(cluster)
 }
 
-/// A client's connection to a host's published port.
+/// Connects from the client host to a published port on `host`.
 pub(super) fn connect(cluster: &Cluster<'_>, host: usize, port: u16) -> Result<TcpStream> {
     let at = format!("{}:{port}", address(host)).parse()?;
     let stream = cluster
@@ -51,40 +51,40 @@ pub(super) fn connect(cluster: &Cluster<'_>, host: usize, port: u16) -> Result<T
         .host(CLIENT)
         .inside()
         .in_network(|| Ok(TcpStream::connect_timeout(&at, STOP_MAX)?))
-        .with_context(|| format!("connecting to {at}"))?;
+        .with_context(|| format!("failed to connect to {at}"))?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(START_MAX))?;
     stream.set_write_timeout(Some(START_MAX))?;
     Ok(stream)
 }
 
-/// A connection on which the task follows this command of `traffic`'s `raw.rs`.
+/// Opens a connection and sends a raw command (see `traffic`'s `raw.rs`) to the task.
 fn raw(cluster: &Cluster<'_>, host: usize, command: &str) -> Result<TcpStream> {
     let mut stream = connect(cluster, host, PORT)?;
     stream.write_all(format!("raw {command}\n").as_bytes())?;
     Ok(stream)
 }
 
-/// Send a line, and read it back.
+/// Sends a line and checks that it is echoed back.
 pub(super) fn echoes(mut stream: &TcpStream, line: &str) -> std::io::Result<()> {
     stream.write_all(format!("{line}\n").as_bytes())?;
     let mut reply = String::new();
     BufReader::new(stream).read_line(&mut reply)?;
     let whole = reply.strip_suffix('\n') == Some(line);
-    if whole { Ok(()) } else { Err(std::io::Error::other(format!("said {line:?} and heard {reply:?}"))) }
+    if whole { Ok(()) } else { Err(std::io::Error::other(format!("sent {line:?} but received {reply:?}"))) }
 }
 
-pub(super) fn break_off(stream: TcpStream) -> Result<()> {
+pub(super) fn reset_connection(stream: TcpStream) -> Result<()> {
     Ok(socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?)
 }
 
-/// The task's report on a connection, by its key.
+/// Fetches the task's report on the connection with `key`.
 fn report(cluster: &Cluster<'_>, host: usize, key: &str) -> Result<String> {
     let url = format!("http://{}:{PORT}/told/{key}", address(host));
-    let figures = load(cluster, CLIENT, &url, &["requests=1", "each"])?;
-    ensure!(lost(&figures) == 0, "another request is not answered: {figures}");
-    let text = figures["servers"].as_object().and_then(|servers| servers.keys().next());
-    text.cloned().with_context(|| format!("no word: {figures}"))
+    let stats = load(cluster, CLIENT, &url, &["requests=1", "each"])?;
+    ensure!(lost(&stats) == 0, "another request got no response: {stats}");
+    let text = stats["servers"].as_object().and_then(|servers| servers.keys().next());
+    text.cloned().with_context(|| format!("missing report: {stats}"))
 }
 
 fn await_report(cluster: &Cluster<'_>, host: usize, key: &str, expected: &str) -> Result<()> {
@@ -95,17 +95,17 @@ fn await_report(cluster: &Cluster<'_>, host: usize, key: &str, expected: &str) -
     .map(drop)
 }
 
-/// Connections of clients that a node has open.
+/// Returns the number of open client connections on a node.
 fn open(cluster: &Cluster<'_>, host: usize) -> Result<u64> {
     let found = port(cluster, host, "web")?;
-    found["OpenConnections"].as_u64().with_context(|| format!("no figure: {found}"))
+    found["OpenConnections"].as_u64().with_context(|| format!("missing metric: {found}"))
 }
 
 fn await_none_open(cluster: &Cluster<'_>) -> Result<()> {
-    for (way, host) in WAYS {
+    for (route, host) in INGRESS_HOSTS {
         wait::until(&format!("no open connection on h{host}"), STOP_MAX, POLL, || {
             let open = open(cluster, host)?;
-            wait::seen(open == 0, || format!("{way}: {open} are open"))
+            wait::seen(open == 0, || format!("{route}: {open} are open"))
         })?;
     }
     Ok(())
@@ -114,50 +114,53 @@ fn await_none_open(cluster: &Cluster<'_>) -> Result<()> {
 fn ends_and_resets(lab: &mut Lab, peer: Peer) -> Result<()> {
     const SOME: u64 = 3 << 20;
     let cluster = form(lab, peer)?;
-    for (way, host) in WAYS {
-        // The client has finished, and still gets its answer.
+    for (route, host) in INGRESS_HOSTS {
+        // The client half-closes and still receives the response.
         let mut stream = raw(&cluster, host, "there gather")?;
         pattern::write(&mut stream, SOME, |_| {})?;
         stream.shutdown(Shutdown::Write)?;
         let mut text = String::new();
-        stream.read_to_string(&mut text).with_context(|| format!("{way}, the client has finished"))?;
-        ensure!(text == format!("got {SOME}"), "{way}, the task: {text}");
+        stream
+            .read_to_string(&mut text)
+            .with_context(|| format!("{route}, after the client's half-close"))?;
+        ensure!(text == format!("got {SOME}"), "{route}, the task: {text}");
 
-        // The task has finished, and still reads.
-        let mut stream = raw(&cluster, host, &format!("{way} give {SOME}"))?;
-        let got = pattern::check(&mut stream).with_context(|| format!("{way}, the task has finished"))?;
-        ensure!(got == SOME, "{way}, {got} of {SOME} bytes came");
+        // The task half-closes and still receives data.
+        let mut stream = raw(&cluster, host, &format!("{route} give {SOME}"))?;
+        let got =
+            pattern::check(&mut stream).with_context(|| format!("{route}, after the task's half-close"))?;
+        ensure!(got == SOME, "{route}, received {got} of {SOME} bytes");
         std::thread::sleep(Duration::from_millis(300));
         pattern::write(&mut stream, SOME, |_| {})?;
         drop(stream);
-        await_report(&cluster, host, way, &format!("got {SOME}"))?;
+        await_report(&cluster, host, route, &format!("got {SOME}"))?;
 
-        // The client breaks off.
-        let key = format!("{way}-reset");
+        // The client resets the connection.
+        let key = format!("{route}-reset");
         let stream = raw(&cluster, host, &format!("{key} echo"))?;
         echoes(&stream, "here")?;
-        break_off(stream)?;
+        reset_connection(stream)?;
         await_report(&cluster, host, &key, "failed: Connection reset")?;
 
-        // The same, while the task takes nothing of what it sent.
-        let key = format!("{way}-deaf");
+        // The client resets the connection while the task is not reading.
+        let key = format!("{route}-deaf");
         let mut stream = raw(&cluster, host, &format!("{key} deaf"))?;
         stream.set_write_timeout(Some(Duration::from_millis(500)))?;
         while stream.write_all(&[0; 64 << 10]).is_ok() {}
-        break_off(stream)?;
+        reset_connection(stream)?;
         await_report(&cluster, host, &key, "failed: Connection reset")?;
 
-        // The task breaks off, at once and after a while.
+        // The task resets the connection, immediately and after a delay.
         for word in ["break", "late"] {
-            let mut stream = raw(&cluster, host, &format!("{way}-{word} {word}"))?;
+            let mut stream = raw(&cluster, host, &format!("{route}-{word} {word}"))?;
             let broken = stream.read(&mut [0; 16]).map_err(|error| error.kind());
-            ensure!(broken == Err(ErrorKind::ConnectionReset), "{way}, {word}: the client saw {broken:?}");
+            ensure!(broken == Err(ErrorKind::ConnectionReset), "{route}, {word}: the client saw {broken:?}");
         }
     }
     await_none_open(&cluster)
 }
 
-/// Reads little at once, and rests in between.
+/// A reader that reads small chunks with a pause before each.
 struct Slow<'a>(&'a TcpStream);
 
 impl Read for Slow<'_> {
@@ -168,44 +171,45 @@ impl Read for Slow<'_> {
     }
 }
 
-/// Wait until the task gets rid of nothing more; how much it sent.
-fn await_stand(cluster: &Cluster<'_>, host: usize, key: &str) -> Result<u64> {
+/// Waits until backpressure stalls the task's writes. Returns the number of bytes that it has sent.
+fn await_stall(cluster: &Cluster<'_>, host: usize, key: &str) -> Result<u64> {
     let mut last = String::new();
-    let (text, _) = wait::until(&format!("{key} to stand still"), START_MAX, POLL * 10, || {
+    let (text, _) = wait::until(&format!("{key} to stall"), START_MAX, POLL * 10, || {
         let text = report(cluster, host, key)?;
-        let stands = text == last && text.starts_with("sent ");
+        let is_stalled = text == last && text.starts_with("sent ");
         last.clone_from(&text);
-        wait::seen(stands, || text.clone())?;
+        wait::seen(is_stalled, || text.clone())?;
         Ok(text)
     })?;
-    text.trim_start_matches("sent ").parse().with_context(|| format!("{key} fared otherwise: {text}"))
+    text.trim_start_matches("sent ").parse().with_context(|| format!("unexpected report for {key}: {text}"))
 }
 
 fn slow_readers(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer)?;
-    for (way, host) in WAYS {
+    for (route, host) in INGRESS_HOSTS {
         let memory = || -> Result<[u64; 2]> {
             Ok([cluster.lab.host(1).node_memory()?, cluster.lab.host(2).node_memory()?])
         };
         let before = memory()?;
-        let keys: Vec<String> = (0..6).map(|number| format!("{way}-{number}")).collect();
+        let keys: Vec<String> = (0..6).map(|number| format!("{route}-{number}")).collect();
         let open = |key: &String| raw(&cluster, host, &format!("{key} give {LARGE}"));
         let mut streams = keys.iter().map(open).collect::<Result<Vec<_>>>()?;
-        // None of them reads: their task has to wait, and all others pass.
+        // None of these clients reads. The task's writes must block without affecting other
+        // clients.
         for key in &keys {
-            let sent = await_stand(&cluster, host, key)?;
-            println!("{way}, {key}: {sent} of {LARGE} bytes are on their way");
-            ensure!(sent < HELD_MAX, "{way}: {sent} bytes are held for one who reads none");
+            let sent = await_stall(&cluster, host, key)?;
+            println!("{route}, {key}: {sent} of {LARGE} bytes are in flight");
+            ensure!(sent < HELD_MAX, "{route}: {sent} bytes are buffered for a stalled reader");
         }
-        let figures = load(&cluster, CLIENT, &mesh::at(host, PORT), &["requests=100", "clients=4"])?;
-        ensure!(lost(&figures) == 0, "{way}, beside those who do not read: {figures}");
+        let stats = load(&cluster, CLIENT, &mesh::at(host, PORT), &["requests=100", "clients=4"])?;
+        ensure!(lost(&stats) == 0, "{route}, alongside stalled readers: {stats}");
         for (host, (before, now)) in (1..).zip(before.into_iter().zip(memory()?)) {
             let grown = now.saturating_sub(before);
-            println!("{way}: h{host} grew by {} KiB", grown >> 10);
-            ensure!(grown < LARGE, "{way}: h{host} keeps what nobody reads: {grown} bytes more");
+            println!("{route}: h{host} grew by {} KiB", grown >> 10);
+            ensure!(grown < LARGE, "{route}: h{host} buffers unread data: its memory grew by {grown} bytes");
         }
-        // Who breaks off lets its task go; all others get everything in the end.
-        break_off(streams.remove(0))?;
+        // A reset unblocks the task. The remaining clients eventually receive all data.
+        reset_connection(streams.remove(0))?;
         await_report(&cluster, host, &keys[0], "failed: ")?;
         let reading = streams.into_iter().map(|stream| {
             std::thread::spawn(move || -> Result<u64> {
@@ -216,7 +220,7 @@ fn slow_readers(lab: &mut Lab, peer: Peer) -> Result<()> {
         });
         for reader in reading.collect::<Vec<_>>() {
             let got = reader.join().ok().context("a reader panicked")??;
-            ensure!(got == LARGE, "{way}: {got} of {LARGE} bytes came");
+            ensure!(got == LARGE, "{route}: received {got} of {LARGE} bytes");
         }
     }
     await_none_open(&cluster)
@@ -225,18 +229,18 @@ fn slow_readers(lab: &mut Lab, peer: Peer) -> Result<()> {
 fn idle(lab: &mut Lab, peer: Peer) -> Result<()> {
     const COUNT: usize = 500;
     let cluster = form(lab, peer)?;
-    for (way, host) in WAYS {
+    for (route, host) in INGRESS_HOSTS {
         let streams = (0..COUNT)
-            .map(|number| raw(&cluster, host, &format!("{way}-{number} echo")))
+            .map(|number| raw(&cluster, host, &format!("{route}-{number} echo")))
             .collect::<Result<Vec<_>>>()?;
-        // The pause is longer than nodes go without a heartbeat between them.
+        // The pause is longer than the heartbeat timeout between nodes.
         for pause in [0, 8] {
             std::thread::sleep(Duration::from_secs(pause));
             for (number, stream) in streams.iter().enumerate() {
-                echoes(stream, &number.to_string()).with_context(|| format!("{way}, number {number}"))?;
+                echoes(stream, &number.to_string()).with_context(|| format!("{route}, number {number}"))?;
             }
             let open = open(&cluster, host)?;
-            ensure!(open >= COUNT as u64, "{way}: {open} of {COUNT} are open");
+            ensure!(open >= COUNT as u64, "{route}: {open} of {COUNT} are open");
         }
         drop(streams);
         await_none_open(&cluster)?;

@@ -1,4 +1,4 @@
-//! Tasks stay with their local volumes.
+//! Checks that tasks are placed and kept on the node that has their local volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,13 +13,14 @@ use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("existing_volumes_decide_placement_unless_ambiguous", existing_volumes).light(),
-    ours("every_placement_follows_the_volume", every_placement).light(),
-    ours("pinned_task_outlasts_drain_and_node_loss_until_overridden", pinned_task).light(),
+    ours("placement_follows_volume_after_scaling_and_redeploy", every_placement).light(),
+    ours("pinned_task_stays_until_volume_is_repinned", pinned_task).light(),
 ];
 
 const DATA: [&str; 2] = ["--mount", "source=data,target=/data"];
 
-/// Reads the disks, so that it also works while an engine is down.
+/// Returns the hosts that have the volume. Checks the filesystem directly, so it also works while
+/// an engine is down.
 pub(super) fn hosts_with_volume(lab: &Lab, name: &str) -> BTreeSet<usize> {
     let hosts = lab.hosts().iter().filter(|host| host.volume_dir(name).exists());
     hosts.map(|host| host.number()).collect()
@@ -113,7 +114,9 @@ fn every_placement(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-/// The replacement of `cache` shows that the cluster has acted on the drain or the failure.
+/// Checks that a task with a volume stays on its drained or failed node until the volume is
+/// repinned. The replacement of the unpinned `cache` task shows that the cluster has acted on the
+/// drain or failure.
 fn pinned_task(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let delay = ["--label", "shoal.failure.delay=1s"];

@@ -1,11 +1,19 @@
-//! A server and a client of the tests, for traffic through published ports. Both are strict: the server breaks off whatever it
-//! does when it is asked to stop, and the client counts every request that did not get its whole answer.
+//! Test server and client for traffic through published ports. Both are strict: the server aborts
+//! its requests when stopped, and the client counts every request without a complete response as
+//! lost.
 //!
-//! `traffic serve PORT` answers `GET /…` with its host's name, its client's address and, if there was one, the PROXY
-//! header's; `/slow/MS` takes that long, `/big/BYTES` is as large; for connections without HTTP see `raw.rs`. `hold` sends back what ten
-//! thousand clients send, `relay` passes bytes on to another server. `traffic load URL …` prints one line of JSON, `ask URL` fails if it has
-//! no answer. `echo` and `shout` are the same of UDP, `mingle` asks several from one socket, `stream` asks again and again from one socket,
-//! `sink` answers nobody and prints its senders' addresses, `lookup` prints the addresses of a name.
+//! - `serve PORT` responds to `GET /…` with its hostname, the peer address and the address from the
+//!   PROXY header, if any. `/slow/MS` delays the response and `/big/BYTES` sets its size. See
+//!   `raw.rs` for non-HTTP connections.
+//! - `hold` is a TCP echo server for ten thousand clients.
+//! - `relay` forwards bytes to another server.
+//! - `load URL …` generates load and prints one line of JSON.
+//! - `ask URL` sends one request and fails without a response.
+//! - `echo` and `send_datagrams` are a UDP server and client.
+//! - `send_from_one_socket` sends to several UDP servers from one socket.
+//! - `stream` sends datagrams repeatedly from one socket.
+//! - `sink` prints the source addresses of datagrams without responding.
+//! - `lookup` prints the addresses of a name.
 
 mod raw;
 mod relay;
@@ -22,14 +30,14 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 
 const PROXY_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
-/// What large bodies are of.
+/// Content of large response bodies.
 static FILLER: [u8; 256 << 10] = [b'x'; 256 << 10];
-/// More of a body is read and forgotten.
+/// Maximum number of response body bytes kept. The rest is read and discarded.
 const BODY_KEPT_MAX: usize = 64 << 10;
-/// Threads of a server that wait for clients.
+/// Maximum number of idle server threads.
 const IDLE_MAX: usize = 64;
-/// A request that takes longer is lost.
-const REQUEST_MAX: Duration = Duration::from_secs(90);
+/// Connect and read timeout, after which a request counts as lost.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 
 fn main() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -38,18 +46,18 @@ fn main() -> Result<()> {
         ["serve", port] => serve(port.parse()?),
         ["hold", port] => raw::hold(port.parse()?),
         ["relay", port, to] => relay::relay(port.parse()?, to.parse()?),
-        ["ask", url] => ask(url),
+        ["ask", url] => request(url),
         ["echo", port] => echo(port.parse()?),
         ["sink", port] => sink(port.parse()?),
-        ["shout", addr, count] => shout(addr, count.parse()?),
-        ["mingle", port, addrs @ ..] => mingle(port.parse()?, addrs),
+        ["shout", addr, count] => send_datagrams(addr, count.parse()?),
+        ["mingle", port, addrs @ ..] => send_from_one_socket(port.parse()?, addrs),
         ["stream", addr, "eof"] => {
             let ended = input_ended()?;
             stream(addr, || !ended.load(Ordering::Relaxed))
         }
         ["stream", addr, seconds] => {
-            let (began, time) = (Instant::now(), Duration::from_secs(seconds.parse()?));
-            stream(addr, || began.elapsed() < time)
+            let (started_at, time) = (Instant::now(), Duration::from_secs(seconds.parse()?));
+            stream(addr, || started_at.elapsed() < time)
         }
         ["lookup", name] => lookup(name),
         ["load", url, flags @ ..] => Load::read(url, flags)?.run(),
@@ -59,7 +67,8 @@ fn main() -> Result<()> {
     }
 }
 
-/// Exits if the reader has gone, as it does when a scenario no longer needs the result.
+/// Prints a line to stdout. Exits if stdout is closed, which happens when a scenario no longer
+/// needs the result.
 fn print_line(line: impl Display) {
     if writeln!(io::stdout(), "{line}").is_err() {
         std::process::exit(1);
@@ -78,21 +87,21 @@ fn serve(port: u16) -> Result<()> {
     }
 }
 
-/// Threads that each wait for a client and then serve it: to start one for each costs more than most answers do, and it would be
-/// the server that is measured.
+/// HTTP server with a pool of threads that each accept and serve connections. Spawning a thread per
+/// connection would cost more than most responses and skew benchmarks.
 struct Server {
     listener: TcpListener,
     name: String,
-    /// Of its answers, as the environment says.
+    /// HTTP status of responses, from the `STATUS` environment variable.
     status: String,
-    /// How connections without HTTP fared.
+    /// Outcomes of non-HTTP connections.
     reports: raw::Reports,
-    /// Threads that wait for a client.
+    /// Number of threads waiting in `accept`.
     idle: AtomicUsize,
 }
 
 impl Server {
-    /// Another thread; who cannot have one makes do with those that there are.
+    /// Adds a thread to the pool. On failure, the existing threads keep serving.
     fn spawn(self: &Arc<Self>) {
         let server = Arc::clone(self);
         let _ = std::thread::Builder::new().spawn(move || server.accept());
@@ -106,8 +115,8 @@ impl Server {
                 self.spawn();
             }
             if let Ok((stream, _)) = accepted {
-                // A client that breaks off is its own affair.
-                let _ = self.answer(&stream);
+                // Ignore errors, such as a client disconnecting.
+                let _ = self.respond(&stream);
             }
             if self.idle.load(Ordering::SeqCst) >= IDLE_MAX {
                 return;
@@ -115,7 +124,7 @@ impl Server {
         }
     }
 
-    fn answer(&self, stream: &TcpStream) -> Result<()> {
+    fn respond(&self, stream: &TcpStream) -> Result<()> {
         stream.set_nodelay(true)?;
         let peer = stream.peer_addr()?.ip().to_canonical();
         let mut reader = BufReader::new(stream);
@@ -129,7 +138,7 @@ impl Server {
             if first.starts_with("raw ") {
                 return raw::serve(&first, reader, &self.reports);
             }
-            let path = first.split(' ').nth(1).context("a request without a path")?;
+            let path = first.split(' ').nth(1).context("the request has no path")?;
             let close = head(&first, &mut reader)?;
             if path == "/upgrade" {
                 return raw::upgrade(reader);
@@ -160,13 +169,13 @@ impl Server {
     }
 }
 
-/// Read the rest of a request's head. Returns whether its client wants the connection to end with the answer.
+/// Reads the remaining request headers. Returns whether to close the connection after the response.
 fn head(first: &str, reader: &mut BufReader<&TcpStream>) -> Result<bool> {
-    // By default a client of HTTP/1.0 waits for the end of the connection.
+    // By default, an HTTP/1.0 client waits for the connection to close.
     let mut close = first.trim_end().ends_with("HTTP/1.0");
     loop {
         let mut line = String::new();
-        ensure!(reader.read_line(&mut line)? > 0, "a head without an end");
+        ensure!(reader.read_line(&mut line)? > 0, "unterminated request headers");
         close |= line.to_ascii_lowercase().starts_with("connection: close");
         if line.trim().is_empty() {
             return Ok(close);
@@ -174,7 +183,7 @@ fn head(first: &str, reader: &mut BufReader<&TcpStream>) -> Result<bool> {
     }
 }
 
-/// Answer with a large body.
+/// Writes a response with a body of `count` bytes, at most 1 GiB.
 fn big(stream: &mut &TcpStream, count: usize) -> Result<()> {
     let mut left = count.min(1 << 30);
     stream.write_all(format!("HTTP/1.1 200 OK\r\nContent-Length: {left}\r\n\r\n").as_bytes())?;
@@ -186,20 +195,20 @@ fn big(stream: &mut &TcpStream, count: usize) -> Result<()> {
     Ok(())
 }
 
-/// Ask once; an error if there is no answer.
-fn ask(url: &str) -> Result<()> {
+/// Sends one request and prints the response body.
+fn request(url: &str) -> Result<()> {
     print_line(Load::read(url, &["requests=1"])?.one(&mut None)?);
     Ok(())
 }
 
-/// Print the addresses of a name, one a line; none if nobody knows it.
+/// Prints the addresses of `name`, one per line. Prints nothing if it does not resolve.
 fn lookup(name: &str) -> Result<()> {
     let found = (name, 80).to_socket_addrs().into_iter().flatten().map(|addr| addr.ip());
     found.collect::<std::collections::BTreeSet<_>>().iter().for_each(print_line);
     Ok(())
 }
 
-/// Send each datagram back, after the host's name and its sender's address.
+/// Echoes each datagram, prefixed with the hostname and the sender's address.
 fn echo(port: u16) -> Result<()> {
     let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port))?;
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
@@ -207,12 +216,12 @@ fn echo(port: u16) -> Result<()> {
     loop {
         let (count, from) = socket.recv_from(&mut buffer)?;
         let head = format!("{} {} ", name.trim(), from.ip().to_canonical());
-        // Not every sender can be answered.
+        // Ignore errors, because some senders are unreachable.
         let _ = socket.send_to(&[head.as_bytes(), &buffer[..count]].concat(), from);
     }
 }
 
-/// Receive datagrams; prints a sender's address whenever it is another one than the last.
+/// Receives datagrams and prints the sender's address whenever it changes.
 fn sink(port: u16) -> Result<()> {
     let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port))?;
     let mut last = None;
@@ -224,25 +233,25 @@ fn sink(port: u16) -> Result<()> {
     }
 }
 
-/// From an echo's answer: its host's name, the client's address that it saw, and the text that it was sent.
+/// Splits an `echo` reply into the server's hostname, the observed client address and the payload.
 fn echoed(reply: &str) -> Option<(&str, &str, &str)> {
     let (server, rest) = reply.split_once(' ')?;
     let (seen, text) = rest.split_once(' ')?;
     Some((server, seen, text))
 }
 
-/// Send so many datagrams, one after the other, each from a socket of its own; prints one line of JSON.
-fn shout(addr: &str, count: usize) -> Result<()> {
+/// Sends `count` datagrams sequentially, each from a new socket, and prints JSON statistics.
+fn send_datagrams(addr: &str, count: usize) -> Result<()> {
     let addr: SocketAddr = addr.parse()?;
-    let (mut answered, mut refused) = (0, 0);
+    let (mut responded, mut refused) = (0, 0);
     let (mut servers, mut seen) = (BTreeMap::<_, u64>::new(), BTreeMap::<_, u64>::new());
     for number in 0..count {
         let any = if addr.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = UdpSocket::bind(any)?;
-        // Only what comes from the very address that was asked counts.
+        // Accept replies only from the exact destination address.
         socket.connect(addr)?;
         socket.set_read_timeout(Some(Duration::from_secs(2)))?;
-        // Larger than a packet of the way.
+        // Make the datagram larger than the path MTU.
         let text = format!("{number} {}", "x".repeat(3000));
         socket.send(text.as_bytes())?;
         let mut buffer = [0; 65_535];
@@ -257,19 +266,20 @@ fn shout(addr: &str, count: usize) -> Result<()> {
         if let Some((server, client, rest)) = echoed(&reply)
             && rest == text
         {
-            answered += 1;
+            responded += 1;
             *servers.entry(server.to_owned()).or_default() += 1;
             *seen.entry(client.to_owned()).or_default() += 1;
         }
     }
-    let lost = count - answered;
-    let figures = serde_json::json!({"answered": answered, "lost": lost, "refused": refused, "servers": servers, "seen": seen});
-    print_line(figures);
+    let lost = count - responded;
+    let stats = serde_json::json!({"answered": responded, "lost": lost, "refused": refused, "servers": servers, "seen": seen});
+    print_line(stats);
     Ok(())
 }
 
-/// Ask all of these from one socket at this port; prints one line of JSON: whom each saw, if it answered as it should.
-fn mingle(port: u16, addrs: &[&str]) -> Result<()> {
+/// Sends a datagram to each address from one socket bound to `port`. Prints a JSON object with the
+/// client address observed by each server that replied correctly.
+fn send_from_one_socket(port: u16, addrs: &[&str]) -> Result<()> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))?;
     socket.set_read_timeout(Some(Duration::from_secs(2)))?;
     let mut buffer = [0; 2048];
@@ -288,40 +298,40 @@ fn mingle(port: u16, addrs: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Send datagrams from one socket, one after the other, while it goes on; prints one line of JSON: who answered, the last one who did,
-/// and whom they saw.
-fn stream(addr: &str, goes_on: impl Fn() -> bool) -> Result<()> {
+/// Sends datagrams from one socket while `should_continue` returns true. Prints JSON statistics,
+/// including the servers that replied and the client addresses that they observed.
+fn stream(addr: &str, should_continue: impl Fn() -> bool) -> Result<()> {
     let addr: SocketAddr = addr.parse()?;
     let socket = UdpSocket::bind(if addr.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
     socket.connect(addr)?;
     socket.set_read_timeout(Some(Duration::from_millis(100)))?;
-    let (mut answered, mut lost, mut last) = (0, 0, String::new());
+    let (mut responded, mut lost, mut last) = (0, 0, String::new());
     let (mut servers, mut seen) = (BTreeMap::<_, u64>::new(), BTreeMap::<_, u64>::new());
     let (mut last_reply, mut longest) = (Instant::now(), Duration::ZERO);
-    while goes_on() {
+    while should_continue() {
         std::thread::sleep(Duration::from_millis(10));
         let mut buffer = [0; 2048];
-        // Whoever refuses a datagram says so at the next call: it is lost like others.
+        // A refused datagram surfaces as an error on the next call and counts as lost.
         let Ok(count) = socket.send(b"on").and_then(|_| socket.recv(&mut buffer)) else {
             lost += 1;
             continue;
         };
         longest = longest.max(last_reply.elapsed());
         last_reply = Instant::now();
-        answered += 1;
+        responded += 1;
         let reply = String::from_utf8_lossy(&buffer[..count]).into_owned();
-        let (server, client, _) = echoed(&reply).context("an odd answer")?;
+        let (server, client, _) = echoed(&reply).context("invalid response")?;
         last = server.to_owned();
         *seen.entry(client.to_owned()).or_default() += 1;
         *servers.entry(last.clone()).or_default() += 1;
     }
     let longest = longest.max(last_reply.elapsed()).as_millis();
-    let figures = serde_json::json!({"answered": answered, "lost": lost, "last": last, "servers": servers, "seen": seen, "longest_ms": longest});
-    print_line(figures);
+    let stats = serde_json::json!({"answered": responded, "lost": lost, "last": last, "servers": servers, "seen": seen, "longest_ms": longest});
+    print_line(stats);
     Ok(())
 }
 
-/// The client's address in a PROXY header, if there is one.
+/// Reads the client address from a PROXY protocol v2 header, if present.
 fn proxied(reader: &mut BufReader<&TcpStream>) -> Result<Option<SocketAddr>> {
     if !reader.fill_buf()?.starts_with(PROXY_SIGNATURE) {
         return Ok(None);
@@ -334,19 +344,19 @@ fn proxied(reader: &mut BufReader<&TcpStream>) -> Result<Option<SocketAddr>> {
     let found = match (head[13] >> 4, rest.len()) {
         (1, 12..) => (IpAddr::from([rest[0], rest[1], rest[2], rest[3]]), port(8)),
         (2, 36..) => (IpAddr::from(<[u8; 16]>::try_from(&rest[..16])?), port(32)),
-        _ => bail!("an odd PROXY header"),
+        _ => bail!("invalid PROXY header"),
     };
     Ok(Some(found.into()))
 }
 
-/// Becomes true once the input has ended. Says that this client has begun, for whoever waits for that.
+/// Prints `started` for the parent process and returns a flag that is set when stdin closes.
 fn input_ended() -> Result<Arc<AtomicBool>> {
     print_line("begun");
     let ended = Arc::new(AtomicBool::new(false));
-    let told = ended.clone();
+    let ended_flag = ended.clone();
     std::thread::Builder::new().spawn(move || {
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
-        told.store(true, Ordering::Relaxed);
+        ended_flag.store(true, Ordering::Relaxed);
     })?;
     Ok(ended)
 }
@@ -357,31 +367,31 @@ struct Load {
     clients: usize,
     requests: u64,
     until: Option<Instant>,
-    /// Set once the input has ended, if that is waited for.
+    /// With `until=eof`, a flag that is set when stdin closes.
     eof: Option<Arc<AtomicBool>>,
     keep: bool,
-    /// Between two requests of a client.
+    /// Delay between a client's requests.
     pause: Duration,
-    /// Whether the figures count answers by server.
+    /// Whether to count responses per server.
     each: bool,
 }
 
 #[derive(Default)]
 struct Tally {
-    answered: u64,
+    responded: u64,
     lost: BTreeMap<String, u64>,
     servers: BTreeMap<String, u64>,
     slowest: Duration,
-    /// When the first requests were lost, in seconds since 1970, to look for in logs.
+    /// Unix times in seconds of the first lost requests, for correlation with logs.
     lost_at: Vec<f64>,
 }
 
-/// So many times are told of each client.
+/// Maximum number of loss timestamps reported per client.
 const LOST_AT_MAX: usize = 8;
 
 impl Load {
     fn read(url: &str, flags: &[&str]) -> Result<Self> {
-        let rest = url.strip_prefix("http://").context("an address of http:// is wanted")?;
+        let rest = url.strip_prefix("http://").context("expected an http:// URL")?;
         let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
         let mut load = Self {
             host: host.to_owned(),
@@ -400,24 +410,24 @@ impl Load {
                 Some(("requests", number)) => load.requests = number.parse()?,
                 Some(("seconds", number)) => {
                     let end = Instant::now().checked_add(Duration::from_secs(number.parse()?));
-                    load.until = Some(end.context("seconds: no clock goes so far")?);
+                    load.until = Some(end.context("seconds is too large")?);
                 }
                 Some(("until", "eof")) => load.eof = Some(input_ended()?),
                 Some(("pause", ms)) => load.pause = Duration::from_millis(ms.parse()?),
                 None if *flag == "keep" => load.keep = true,
                 None if *flag == "each" => load.each = true,
-                _ => bail!("{flag} is unknown"),
+                _ => bail!("unknown option {flag}"),
             }
         }
         ensure!(
             load.until.is_some() || load.eof.is_some() || load.requests < u64::MAX,
-            "requests=N, seconds=N or until=eof is wanted"
+            "expected requests=N, seconds=N or until=eof"
         );
         Ok(load)
     }
 
     fn run(self) -> Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let load = Arc::new(self);
         let (given, tally) = (Arc::new(AtomicU64::new(0)), Arc::new(Mutex::new(Tally::default())));
         let clients: Vec<_> = (0..load.clients)
@@ -430,16 +440,16 @@ impl Load {
             client.join().map_err(|_| anyhow!("a client panicked"))?;
         }
         let tally = tally.lock();
-        let seconds = begun.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         let json = serde_json::json!({
-            "answered": tally.answered,
+            "answered": tally.responded,
             "lost": tally.lost.values().sum::<u64>(),
             "reasons": tally.lost,
             "lost_at": tally.lost_at,
             "servers": tally.servers,
             "slowest_ms": tally.slowest.as_millis() as u64,
             "seconds": seconds,
-            "per_second": tally.answered as f64 / seconds,
+            "per_second": tally.responded as f64 / seconds,
         });
         print_line(json);
         Ok(())
@@ -452,10 +462,10 @@ impl Load {
             && self.eof.as_ref().is_none_or(|ended| !ended.load(Ordering::Relaxed))
             && given.fetch_add(1, Ordering::Relaxed) < self.requests
         {
-            let begun = Instant::now();
+            let started = Instant::now();
             match self.one(&mut open) {
                 Ok(body) => {
-                    mine.answered += 1;
+                    mine.responded += 1;
                     if self.each {
                         *mine.servers.entry(body).or_default() += 1;
                     }
@@ -469,11 +479,11 @@ impl Load {
                     *mine.lost.entry(error.to_string()).or_default() += 1;
                 }
             }
-            mine.slowest = mine.slowest.max(begun.elapsed());
+            mine.slowest = mine.slowest.max(started.elapsed());
             std::thread::sleep(self.pause);
         }
         let mut all = tally.lock();
-        all.answered += mine.answered;
+        all.responded += mine.responded;
         all.slowest = all.slowest.max(mine.slowest);
         all.lost_at.extend(mine.lost_at);
         for (what, from) in mine.lost {
@@ -484,15 +494,15 @@ impl Load {
         }
     }
 
-    /// One request; its answer's body.
+    /// Sends one request and returns the response body.
     fn one(&self, open: &mut Option<BufReader<TcpStream>>) -> io::Result<String> {
         let mut reader = match open.take() {
             Some(reader) => reader,
             None => {
                 let addr = self.host.to_socket_addrs()?.next().ok_or(io::ErrorKind::NotFound)?;
-                let stream = TcpStream::connect_timeout(&addr, REQUEST_MAX)?;
+                let stream = TcpStream::connect_timeout(&addr, REQUEST_TIMEOUT)?;
                 stream.set_nodelay(true)?;
-                stream.set_read_timeout(Some(REQUEST_MAX))?;
+                stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
                 let capacity = if self.path.starts_with("/big/") { FILLER.len() } else { 8 << 10 };
                 BufReader::with_capacity(capacity, stream)
             }
@@ -506,7 +516,7 @@ impl Load {
         reader.read_line(&mut first)?;
         if !["HTTP/1.1 200 ", "HTTP/1.0 200 "].iter().any(|good| first.starts_with(good)) {
             let what = if first.is_empty() {
-                "no answer".to_owned()
+                "no response".to_owned()
             } else {
                 format!("answered {:?}", first.trim())
             };
@@ -515,7 +525,7 @@ impl Load {
         loop {
             let mut line = String::new();
             if reader.read_line(&mut line)? == 0 {
-                return Err(io::Error::other("half a head"));
+                return Err(io::Error::other("truncated headers"));
             }
             if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length:") {
                 length = value.trim().parse::<usize>().ok();
@@ -524,14 +534,14 @@ impl Load {
                 break;
             }
         }
-        let length = length.ok_or_else(|| io::Error::other("no length"))?;
+        let length = length.ok_or_else(|| io::Error::other("missing Content-Length"))?;
         let mut body = vec![0; length.min(BODY_KEPT_MAX)];
         reader.read_exact(&mut body)?;
         let mut left = length - body.len();
         while left > 0 {
             let there = reader.fill_buf()?.len().min(left);
             if there == 0 {
-                return Err(io::Error::other("half a body"));
+                return Err(io::Error::other("truncated body"));
             }
             reader.consume(there);
             left -= there;
@@ -539,8 +549,8 @@ impl Load {
         if self.keep {
             *open = Some(reader);
         } else if reader.read(&mut [0])? != 0 {
-            // The end of the connection is part of the answer.
-            return Err(io::Error::other("more than the answer"));
+            // Without keep-alive, the server must close the connection after the response.
+            return Err(io::Error::other("data after the response"));
         }
         Ok(String::from_utf8_lossy(&body).trim().to_owned())
     }

@@ -1,7 +1,7 @@
-//! Connections that do not speak HTTP, beside those that do: they show what becomes of ends, resets and bytes that wait.
+//! Non-HTTP connections for testing half-close, resets and backpressure.
 //!
-//! Such a connection begins with the line `raw KEY WORD`, or is an HTTP request for `/upgrade`, after whose answer it echoes. How it
-//! fares is kept under its key, for `GET /told/KEY`.
+//! Such a connection starts with the line `raw KEY COMMAND`, and `GET /told/KEY` returns its
+//! outcome. An HTTP request for `/upgrade` switches its connection to echo mode.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -12,10 +12,10 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use shoal_tests::pattern;
 
-/// Keys that are remembered; what comes after them is served all the same.
+/// Maximum number of recorded keys. Further connections are served but not recorded.
 const KEYS_MAX: usize = 4096;
 
-/// How connections ended, or how far they are, by the key that they gave.
+/// Progress or outcome of each connection, by its key.
 #[derive(Default)]
 pub(crate) struct Reports(Mutex<BTreeMap<String, String>>);
 
@@ -33,46 +33,48 @@ impl Reports {
     }
 }
 
-/// Serve a connection that began with this line.
+/// Serves a raw connection whose first line was `line`.
 pub(crate) fn serve(line: &str, reader: BufReader<&TcpStream>, reports: &Reports) -> Result<()> {
     let args: Vec<&str> = line.split_whitespace().collect();
     let (key, result) = match args.as_slice() {
         ["raw", key, "gather"] => (key, gather(reader)),
-        ["raw", key, "give", count] => (key, give(count.parse()?, reader, |what| reports.record(key, what))),
-        ["raw", key, "break"] => (key, break_off(reader.into_inner())),
+        ["raw", key, "give", count] => {
+            (key, send_bytes(count.parse()?, reader, |what| reports.record(key, what)))
+        }
+        ["raw", key, "break"] => (key, reset_connection(reader.into_inner())),
         ["raw", key, "late"] => {
             std::thread::sleep(Duration::from_millis(300));
-            (key, break_off(reader.into_inner()))
+            (key, reset_connection(reader.into_inner()))
         }
         ["raw", key, "deaf"] => (key, read_nothing(reader.into_inner())),
         ["raw", key, "echo"] => (key, echo(reader)),
-        _ => bail!("an odd line: {line}"),
+        _ => bail!("invalid line: {line}"),
     };
     reports.record(key, result.unwrap_or_else(|error| format!("failed: {error}")));
     Ok(())
 }
 
-/// Read until the client has finished, and only then answer with the number of bytes.
+/// Reads until EOF, then responds with the number of bytes received.
 fn gather(mut reader: BufReader<&TcpStream>) -> Result<String> {
-    let answer = format!("got {}", pattern::check(&mut reader)?);
-    reader.get_mut().write_all(answer.as_bytes())?;
-    Ok(answer)
+    let response = format!("got {}", pattern::check(&mut reader)?);
+    reader.get_mut().write_all(response.as_bytes())?;
+    Ok(response)
 }
 
-/// Send so many bytes and finish, then take all until the client has finished, too.
-fn give(count: u64, mut reader: BufReader<&TcpStream>, record: impl Fn(String)) -> Result<String> {
+/// Sends `count` bytes, shuts down the write side, then reads until EOF.
+fn send_bytes(count: u64, mut reader: BufReader<&TcpStream>, record: impl Fn(String)) -> Result<String> {
     pattern::write(reader.get_mut(), count, |sent| record(format!("sent {sent}")))?;
     reader.get_ref().shutdown(Shutdown::Write)?;
     Ok(format!("got {}", pattern::check(&mut reader)?))
 }
 
-/// Close with a reset.
-fn break_off(stream: &TcpStream) -> Result<String> {
+/// Makes the connection close with a TCP reset.
+fn reset_connection(stream: &TcpStream) -> Result<String> {
     socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO))?;
-    Ok("broken off".to_owned())
+    Ok("reset".to_owned())
 }
 
-/// Take nothing of what the client sends, until that breaks off.
+/// Waits without reading until the connection fails.
 fn read_nothing(stream: &TcpStream) -> Result<String> {
     loop {
         std::thread::sleep(Duration::from_millis(50));
@@ -82,7 +84,7 @@ fn read_nothing(stream: &TcpStream) -> Result<String> {
     }
 }
 
-/// Send each line back.
+/// Echoes each line.
 pub(crate) fn echo(mut reader: BufReader<&TcpStream>) -> Result<String> {
     let mut line = String::new();
     while reader.read_line(&mut line)? > 0 {
@@ -92,7 +94,7 @@ pub(crate) fn echo(mut reader: BufReader<&TcpStream>) -> Result<String> {
     Ok("finished".to_owned())
 }
 
-/// Answer a request to go on without HTTP.
+/// Accepts an HTTP upgrade request and switches to echo mode.
 pub(crate) fn upgrade(mut reader: BufReader<&TcpStream>) -> Result<()> {
     reader
         .get_mut()
@@ -100,20 +102,20 @@ pub(crate) fn upgrade(mut reader: BufReader<&TcpStream>) -> Result<()> {
     echo(reader).map(drop)
 }
 
-/// Send each client's bytes back, many clients at a time, on one thread.
+/// Runs a single-threaded TCP echo server for many concurrent clients.
 pub(crate) fn hold(port: u16) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     runtime.block_on(async {
         let listener = tokio::net::TcpListener::bind(("::", port)).await?;
         loop {
             let Ok((mut stream, _)) = listener.accept().await else {
-                // There is no place for more: those that are there go on.
+                // Probably out of file descriptors. Keep serving the existing connections.
                 tokio::task::yield_now().await;
                 continue;
             };
             tokio::spawn(async move {
                 let (mut from, mut to) = stream.split();
-                // A client that breaks off is its own affair.
+                // Ignore errors, such as a client disconnecting.
                 let _ = tokio::io::copy(&mut from, &mut to).await;
             });
         }

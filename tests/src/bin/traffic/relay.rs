@@ -1,5 +1,5 @@
-//! A proxy that does nothing but pass bytes on: no choice of a task, no look at what passes, no end of its own. Faster than
-//! this is no proxy that lets the kernel move its bytes.
+//! A minimal `splice` proxy without load balancing, inspection or timeouts. It is the upper bound
+//! for the throughput of proxies that let the kernel copy their data.
 
 use std::net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
@@ -10,10 +10,10 @@ use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice
 
 const PIPE_BYTES: usize = 256 << 10;
 
-/// Pass on what comes to this port, to there and back, a thread for each direction of each connection.
+/// Forwards connections on `port` to `to`, with one thread per direction.
 pub(crate) fn relay(port: u16, to: SocketAddr) -> Result<()> {
     for client in TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))?.incoming() {
-        // What becomes of one connection is the affair of its two ends.
+        // A failed connection must not stop the proxy.
         let _ = client.map_err(Into::into).and_then(|client| pair(client, to));
     }
     Ok(())
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_go_to_and_fro_and_ends_with_them() {
+    fn relay_forwards_data_and_eof_both_ways() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let (dialled, there) = (TcpListener::bind("127.0.0.1:0").unwrap(), server.local_addr().unwrap());
         let mut client = TcpStream::connect(dialled.local_addr().unwrap()).unwrap();

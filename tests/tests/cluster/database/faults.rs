@@ -55,12 +55,12 @@ pub(super) struct Fault {
     pub(super) kind: Kind,
     pub(super) target: Target,
     pub(super) duration: Duration,
-    /// Starts an update and injects the fault this much later.
+    /// If set, a service update is started first and the fault is injected after this delay.
     pub(super) after_update: Option<Duration>,
 }
 
 impl Fault {
-    /// Whether the database's container must keep running.
+    /// Returns whether the database container is expected to keep running through this fault.
     pub(super) fn keeps_container(&self) -> bool {
         use Kind::{DaemonCrash, Drain, Interruption, Partition, Pause};
         self.after_update.is_none()
@@ -68,7 +68,8 @@ impl Fault {
     }
 }
 
-/// Returns rounds that contain every kind once. The first round targets only the database's host.
+/// Generates `count` faults in rounds, each of which contains every kind once. The first round
+/// targets only the database's host.
 pub(super) fn sequence(seed: u64, count: usize) -> Vec<Fault> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut faults = Vec::new();

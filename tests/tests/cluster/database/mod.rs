@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::instances::InstanceWatcher;
-use shoal_tests::lab::{self, DOCKER_MAX, Lab};
+use shoal_tests::lab::{self, DOCKER_TIMEOUT, Lab};
 use shoal_tests::postgres::{self, Writers};
 use shoal_tests::runner::Scenario;
 use shoal_tests::{sh, wait};
@@ -27,11 +27,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[ours("postgres_loses_no_row_under_ra
 const STACK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/database/stack.yml");
 const SERVICE: &str = "app_db";
 const VOLUME: &str = "app_data";
-/// Three managers and a worker.
+/// Host numbers of the cluster's nodes: three managers and a worker.
 const NODES: [usize; 4] = [1, 2, 3, 4];
 /// The clients' host, which is outside the cluster.
 const CLIENT: usize = 5;
-const RECOVERY_MAX: Duration = Duration::from_secs(120);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(200);
 
 fn random_faults(lab: &mut Lab, peer: Peer) -> Result<()> {
@@ -93,7 +93,7 @@ impl<'lab> Database<'lab> {
         eventually("the deployment", || {
             let mut docker = lab::docker(&self.cluster.socket(1));
             docker.args(["stack", "deploy", "--resolve-image", "never", "--compose-file", STACK, "app"]);
-            sh::must(docker.env("REVISION", revision.to_string()), DOCKER_MAX)
+            sh::run_checked(docker.env("REVISION", revision.to_string()), DOCKER_TIMEOUT)
         })
         .map(drop)
     }
@@ -126,7 +126,7 @@ impl<'lab> Database<'lab> {
                 let others: Vec<_> = NODES.into_iter().filter(|other| *other != host).collect();
                 cluster.lab.split(&[&[host], &others])?;
                 wait();
-                cluster.lab.mend()
+                cluster.lab.heal_all()
             }
             Kind::Pause => cluster.lab.host(host).pause(fault.duration),
             Kind::DaemonCrash => {
@@ -173,10 +173,11 @@ impl<'lab> Database<'lab> {
         hosts.iter().try_for_each(|&host| self.cluster.restart(host))
     }
 
-    /// Waits for writes to resume and checks the data. Returns the database's container.
+    /// Waits for writes to resume and checks the data. Returns the ID of the database container.
     fn verify(&self) -> Result<String> {
         let recovered = self.await_recovery();
-        // A safety violation explains more than the timeout that it may have caused.
+        // Check safety first, because a violation is more informative than the timeout that it may
+        // have caused.
         let (ran_on, stored_on) =
             (self.watcher.ensure_no_overlap()?, hosts_with_volume(self.cluster.lab, VOLUME));
         let home = BTreeSet::from([self.home]);
@@ -195,7 +196,7 @@ impl<'lab> Database<'lab> {
 
     fn await_recovery(&self) -> Result<String> {
         let first_id = self.writers.next_id();
-        let recovered = wait::until("writes to resume", RECOVERY_MAX, POLL, || {
+        let recovered = wait::until("writes to resume", RECOVERY_TIMEOUT, POLL, || {
             self.writers.ensure_reached(first_id)?;
             let nodes = self.cluster.nodes(1)?;
             ensure!(nodes.iter().all(|node| node.state == "ready"), "not all nodes are ready: {nodes:?}");
@@ -204,7 +205,8 @@ impl<'lab> Database<'lab> {
         Ok(recovered.with_context(|| self.cluster.why(SERVICE))?.0)
     }
 
-    /// The container of the only task that should run, if it has the current revision and runs.
+    /// Returns the container ID of the database task. Fails unless there is exactly one such task,
+    /// and it is running the current revision.
     fn container(&self) -> Result<String> {
         let mut tasks = self.cluster.tasks(1, SERVICE)?;
         tasks.retain(|task| task["DesiredState"] == "running" || task["DesiredState"] == "ready");
@@ -213,7 +215,7 @@ impl<'lab> Database<'lab> {
         let expected = format!("REVISION={}", self.revision);
         ensure!(status["State"] == "running" && *env == expected, "expected {expected}: {env}, {status}");
         let id = status["ContainerStatus"]["ContainerID"].as_str().context("the task has no container")?;
-        // The task's status may predate the fault.
+        // Check with the engine too, because the task's status may predate the fault.
         let state =
             &self.cluster.lab.host(self.home).engine().get(&format!("/containers/{id}/json"))?["State"];
         ensure!(state["Running"] == true, "the container is not running: {state}");

@@ -1,5 +1,5 @@
 #!/bin/sh
-# PASSWORD add ID CHOICE, PASSWORD count.
+# Vote database. Commands: `PASSWORD add ID CHOICE` and `PASSWORD count`.
 cd /votes || exit
 read -r password verb id choice
 [ "$password" = "$(cat /run/secrets/password)" ] || exit

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Votes that wait: push CHOICE, peek, done ID.
+# Queue of pending votes. Commands: `push CHOICE`, `peek` and `done ID`.
 mkdir -p /votes && cd /votes || exit
 read -r verb what
 case $verb in

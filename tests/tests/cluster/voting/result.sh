@@ -1,5 +1,5 @@
 #!/bin/sh
-# How many votes the database has.
+# Returns the number of votes in the database.
 count=$(echo "$(cat /run/secrets/password) count" | nc db 5432)
 if [ -n "$count" ]; then
   printf 'Content-Length: %d\r\n\r\n%s\n' $((${#count} + 1)) "$count"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# One vote: it counts once the queue has it.
+# Casts one vote, which succeeds once it is in the queue.
 answer=$(echo "push $QUERY_STRING" | nc queue 6379 2>&1)
 if [ "$answer" = ok ]; then
   printf 'Content-Length: 3\r\n\r\nok\n'

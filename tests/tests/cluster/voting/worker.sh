@@ -1,5 +1,5 @@
 #!/bin/sh
-# Votes go to the database one by one. One that was taken there twice is there once.
+# Moves votes from the queue to the database. Adding the same vote twice stores it once.
 while :; do
   vote=$(echo peek | nc queue 6379)
   if [ -z "$vote" ]; then

@@ -1,0 +1,352 @@
+//! Benchmarks published ports against HAProxy and nginx, using the same hosts and task.
+//!
+//! Run `bench_mesh [--rounds N] [--seconds N] [--only WORDS] [--soak UPDATES] [--idle CONNECTIONS]`
+//! as root, with wrk, haproxy, nginx (with its stream module) and openssl installed. Build with the
+//! release settings: `cargo build --profile dist -p shoal -p shoal-tests`.
+//!
+//! The task runs on h2. In the *local* case, the client and the proxy also run on h2. In the
+//! *remote* case, a client on h3 uses a proxy on h1, and the comparison is a pair of HAProxy
+//! instances on h1 and h2 connected by mutual TLS. *Bare splice* only lets the kernel copy bytes,
+//! with two threads per connection, and is the upper bound for local throughput. All hosts share
+//! this machine's CPUs, so compare results only within one run.
+//!
+//! `--only` selects the measurements whose case and name contain the given text, for example
+//! `--only "local new"`.
+//!
+//! `--soak` instead counts lost requests during `UPDATES` rolling updates, a drain and a
+//! scale-down. It sends 2,000 requests per second, half of them over keep-alive connections, plus
+//! some that take 30 seconds.
+//!
+//! `--idle` opens `CONNECTIONS` connections to a task on another node, leaves them idle, reports
+//! the memory per connection on both nodes and then uses each again. Neither `--soak` nor `--idle`
+//! needs the external programs.
+
+mod idle;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::{Child, Command, ExitCode, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::lab::{Lab, address};
+use shoal_tests::load_generator::LoadGenerator;
+use shoal_tests::stats::median;
+use shoal_tests::{requirements, sh, traffic};
+
+const USAGE: &str =
+    "bench_mesh [--rounds N] [--seconds N] [--only WORDS] [--soak UPDATES] [--idle CONNECTIONS]";
+const PUBLISHED: u16 = 8080;
+const HAPROXY: u16 = 9080;
+const NGINX: u16 = 9081;
+const BARE: u16 = 9082;
+const MTLS: u16 = 9443;
+/// Approximate maximum number of connections that one node can forward to another.
+const IDLE_MAX: usize = 16_000;
+const START_MAX: Duration = Duration::from_secs(30);
+
+/// Measurements as (name, URL path, wrk flags). Those without flags use `bulk` instead of wrk.
+const BENCHMARKS: [(&str, &str, &[&str]); 3] = [
+    ("requests/s, 32 keep-alive connections", "", &["-c", "32"]),
+    ("new connections/s, 32 concurrent", "", &["-c", "32", "-H", "Connection: close"]),
+    ("Gbit/s, 8 connections", "big/8388608", &[]),
+];
+
+fn main() -> ExitCode {
+    match bench() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("bench_mesh: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn bench() -> Result<()> {
+    let (mut rounds, mut seconds, mut updates, mut connections, mut only) = (3, 5, 0, 0, String::new());
+    let mut args = std::env::args().skip(1);
+    while let Some(arg) = args.next() {
+        match (arg.as_str(), args.next()) {
+            ("--rounds", Some(count)) => rounds = count.parse::<usize>()?.clamp(1, 100),
+            ("--seconds", Some(count)) => seconds = count.parse::<u64>()?.clamp(1, 600),
+            ("--only", Some(filter)) => only = filter,
+            ("--soak", Some(count)) => updates = count.parse::<u32>()?.clamp(1, 1000),
+            ("--idle", Some(count)) => connections = count.parse::<usize>()?.clamp(1, IDLE_MAX),
+            _ => bail!(USAGE),
+        }
+    }
+    if let Some(missing) = requirements::missing() {
+        bail!("this benchmark needs {missing}");
+    }
+    if updates > 0 {
+        return soak(updates);
+    }
+    if connections > 0 {
+        return idle::run(connections);
+    }
+    for program in ["wrk", "haproxy", "nginx", "openssl"] {
+        ensure!(requirements::find(program).is_some(), "this benchmark needs {program}");
+    }
+    let mut lab = Lab::up(3)?;
+    let cluster = Cluster::form(&mut lab, Peer::Shoal, 1, 2)?;
+    let task = start_task(&cluster)?;
+    let peers = Peers::start(&cluster, &task)?;
+    let local = [
+        ("direct", format!("{task}:80")),
+        ("Shoal", format!("{}:{PUBLISHED}", address(2))),
+        ("HAProxy", format!("{}:{HAPROXY}", address(2))),
+        ("nginx", format!("{}:{NGINX}", address(2))),
+        ("bare splice", format!("{}:{BARE}", address(2))),
+    ];
+    let remote = [
+        ("Shoal", format!("{}:{PUBLISHED}", address(1))),
+        ("HAProxy with mTLS", format!("{}:{HAPROXY}", address(1))),
+    ];
+    // The task is directly reachable only from its own host, so local clients run on h2.
+    let mut table = Table::default();
+    for round in 1..=rounds {
+        for (location, from, ways) in [("local", 2, &local[..]), ("remote", 3, &remote[..])] {
+            for (metric, path, flags) in BENCHMARKS {
+                if !format!("{location} {metric}").contains(&only) {
+                    continue;
+                }
+                for (who, at) in ways {
+                    let url = format!("http://{at}/{path}");
+                    let value = match flags {
+                        [] => bulk(&cluster, from, &url, seconds)?,
+                        flags => request(&cluster, from, &url, flags, seconds)?,
+                    };
+                    table.record(location, metric, who, value);
+                }
+            }
+        }
+        eprintln!("completed round {round} of {rounds}");
+    }
+    drop(peers);
+    println!("{}", table.markdown());
+    Ok(())
+}
+
+/// Creates the `web` service and waits until it is running.
+fn create(cluster: &Cluster<'_>, replicas: usize, flags: &[&str]) -> Result<()> {
+    let publish = format!("{PUBLISHED}:80");
+    let flags = [&["--publish", &publish], flags].concat();
+    traffic::create(cluster, &traffic::program()?, "serve", ("web", replicas), &flags)?;
+    cluster.await_running("web", replicas, &[], START_MAX).map(drop)
+}
+
+/// Sends 2,000 requests per second during rolling updates, and fails if any is lost.
+fn soak(updates: u32) -> Result<()> {
+    let mut lab = Lab::up(3)?;
+    let cluster = Cluster::form(&mut lab, Peer::Shoal, 1, 2)?;
+    create(
+        &cluster,
+        4,
+        &["--update-parallelism", "2", "--update-order", "start-first", "--update-monitor", "1s"],
+    )?;
+    await_response(&cluster, 1, &format!("{}:{PUBLISHED}", address(1)))?;
+    let url = format!("http://{}:{PUBLISHED}/", address(1));
+    // Each client sends requests until its stdin closes.
+    let kinds: [(&str, String, &[&str]); 3] = [
+        ("kept", url.clone(), &["clients=10", "keep", "pause=5"]),
+        ("new", url.clone(), &["clients=10", "pause=5"]),
+        ("30-second requests", format!("{url}slow/30000"), &["clients=4"]),
+    ];
+    let program = traffic::program()?;
+    let mut asking = Vec::new();
+    for (name, url, flags) in &kinds {
+        let mut command = cluster.lab.host(1).inside().command([program.as_str(), "load", url, "until=eof"]);
+        command.args(*flags);
+        asking.push((*name, LoadGenerator::start(command)?));
+    }
+    let timeout = Duration::from_secs(600);
+    let docker = |args: &[&str]| -> Result<()> {
+        let socket = cluster.socket(1);
+        sh::run_checked(shoal_tests::lab::docker(&socket).args(args), timeout).map(drop)
+    };
+    for number in 1..=updates {
+        docker(&[
+            "service",
+            "update",
+            "--no-resolve-image",
+            "--quiet",
+            "--env-add",
+            &format!("A={number}"),
+            "web",
+        ])?;
+        eprintln!("completed update {number} of {updates}");
+    }
+    docker(&["node", "update", "--availability", "drain", "h3"])?;
+    cluster.await_running("web", 4, &[3], timeout)?;
+    docker(&["service", "scale", "web=2"])?;
+    std::thread::sleep(Duration::from_secs(5));
+    let mut lost = 0;
+    for (name, asking) in asking {
+        let stats = asking.end()?;
+        println!("{name}: {stats}");
+        lost += stats["lost"].as_u64().context("missing result")?;
+    }
+    ensure!(lost == 0, "{lost} requests were lost");
+    Ok(())
+}
+
+/// Starts an HTTP server task on h2 and returns its container IP address.
+fn start_task(cluster: &Cluster<'_>) -> Result<String> {
+    create(cluster, 1, &["--constraint", "node.hostname==h2"])?;
+    let engine = cluster.lab.host(2).engine();
+    let containers = engine.get("/containers/json")?;
+    let found =
+        containers[0]["NetworkSettings"]["Networks"]["bridge"]["IPAddress"].as_str().map(str::to_owned);
+    let found = found.filter(|ip| !ip.is_empty()).context("the task has no address")?;
+    for host in [1, 2] {
+        await_response(cluster, host, &format!("{}:{PUBLISHED}", address(host)))?;
+    }
+    Ok(found)
+}
+
+fn await_response(cluster: &Cluster<'_>, host: usize, at: &str) -> Result<()> {
+    traffic::await_response(cluster, &traffic::program()?, host, at, START_MAX)
+}
+
+/// The proxy processes to compare against. They are killed on drop.
+struct Peers(Vec<Child>);
+
+impl Peers {
+    fn start(cluster: &Cluster<'_>, task: &str) -> Result<Self> {
+        let dir = cluster.lab.dir().join("peers");
+        std::fs::create_dir_all(&dir)?;
+        certificates(&dir)?;
+        let common = "global\n  nbthread 2\n  maxconn 4000\ndefaults\n  mode tcp\n  option splice-auto\n  timeout connect 5s\n  timeout client 1h\n  timeout server 1h\n";
+        let pem = dir.join("node.pem").display().to_string();
+        let ca = dir.join("ca.pem").display().to_string();
+        let on_task = format!(
+            "{common}listen plain\n  bind :{HAPROXY}\n  server task {task}:80\nlisten secure\n  bind :{MTLS} ssl crt {pem} ca-file {ca} verify required\n  server task {task}:80\n"
+        );
+        let away = format!(
+            "{common}listen plain\n  bind :{HAPROXY}\n  server far {}:{MTLS} ssl crt {pem} ca-file {ca} verify required\n",
+            address(2)
+        );
+        let nginx = format!(
+            "load_module /usr/lib/nginx/modules/ngx_stream_module.so;\nworker_processes 2;\ndaemon off;\npid {0}/nginx.pid;\nerror_log {0}/nginx.log;\nevents {{ worker_connections 4000; }}\nstream {{ server {{ listen {NGINX}; proxy_pass {task}:80; }} }}\n",
+            dir.display()
+        );
+        let mut peers = Self(Vec::new());
+        for (host, name, text) in [(2, "haproxy-h2.cfg", on_task), (1, "haproxy-h1.cfg", away)] {
+            peers.run(cluster, host, &["haproxy", "-f", &write(&dir, name, &text)?])?;
+        }
+        peers.run(cluster, 2, &["nginx", "-c", &write(&dir, "nginx.conf", &nginx)?])?;
+        peers.run(cluster, 2, &[&traffic::program()?, "relay", &BARE.to_string(), &format!("{task}:80")])?;
+        for (host, port) in [(2, HAPROXY), (1, HAPROXY), (2, NGINX), (2, BARE)] {
+            await_response(cluster, host, &format!("{}:{port}", address(host)))?;
+        }
+        Ok(peers)
+    }
+
+    fn run(&mut self, cluster: &Cluster<'_>, host: usize, program: &[&str]) -> Result<()> {
+        let mut command = cluster.lab.host(host).inside().command(program);
+        self.0.push(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
+        Ok(())
+    }
+}
+
+impl Drop for Peers {
+    fn drop(&mut self) {
+        for child in &mut self.0 {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
+
+fn write(dir: &Path, name: &str, text: &str) -> Result<String> {
+    let file = dir.join(name);
+    std::fs::write(&file, text)?;
+    Ok(file.display().to_string())
+}
+
+/// Generates a CA and one certificate that both proxies use.
+fn certificates(dir: &Path) -> Result<()> {
+    let script = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout ca.key -out ca.pem -days 2 -subj /CN=bench-ca && \
+                  openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout node.key -out node.csr -subj /CN=bench-node && \
+                  openssl x509 -req -in node.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -out node.crt && cat node.crt node.key > node.pem";
+    sh::run_checked(Command::new("sh").args(["-c", script]).current_dir(dir), Duration::from_secs(30))
+        .map(drop)
+}
+
+/// Measures throughput in Gbit/s. Does not use wrk, whose small reads would be the bottleneck.
+fn bulk(cluster: &Cluster<'_>, from: usize, url: &str, seconds: u64) -> Result<f64> {
+    let (program, duration) = (traffic::program()?, format!("seconds={seconds}"));
+    let mut command =
+        cluster.lab.host(from).inside().command([&program, "load", url, "clients=8", "keep", &duration]);
+    let output = sh::run_checked(&mut command, Duration::from_secs(seconds + 30))?;
+    let stats: serde_json::Value = serde_json::from_str(&output)?;
+    ensure!(stats["lost"] == 0, "{output}");
+    let size: f64 = url.rsplit('/').next().unwrap_or_default().parse()?;
+    Ok(stats["per_second"].as_f64().context("missing result")? * size * 8.0 / 1e9)
+}
+
+/// Measures requests per second with wrk.
+fn request(cluster: &Cluster<'_>, from: usize, url: &str, flags: &[&str], seconds: u64) -> Result<f64> {
+    let duration = format!("{seconds}s");
+    let mut command = cluster.lab.host(from).inside().command(["wrk", "-t", "1", "-d", &duration]);
+    command.args(flags).arg(url);
+    let output = sh::run_checked(&mut command, Duration::from_secs(seconds + 30))?;
+    // wrk has no built-in JSON output.
+    let line = output.lines().find_map(|line| line.trim().strip_prefix("Requests/sec:"));
+    Ok(line.with_context(|| output.clone())?.trim().parse()?)
+}
+
+/// Name of each proxy, with its results from all rounds.
+type Row = Vec<(String, Vec<f64>)>;
+
+/// Results by case (local or remote) and measurement name.
+#[derive(Default)]
+struct Table(BTreeMap<(String, String), Row>);
+
+impl Table {
+    fn record(&mut self, location: &str, metric: &str, who: &str, value: f64) {
+        let row = self.0.entry((location.to_owned(), metric.to_owned())).or_default();
+        match row.iter_mut().find(|(other, _)| other == who) {
+            Some((_, values)) => values.push(value),
+            None => row.push((who.to_owned(), vec![value])),
+        }
+    }
+
+    fn markdown(&self) -> String {
+        let mut text =
+            "| Path | Metric | Median per proxy | Shoal / HAProxy |\n|---|---|---|---|\n".to_owned();
+        for ((location, metric), row) in &self.0 {
+            let medians: Vec<(&str, f64)> =
+                row.iter().map(|(who, values)| (who.as_str(), median(values).unwrap_or_default())).collect();
+            let of =
+                |who: &str| medians.iter().find(|(name, _)| name.starts_with(who)).map(|(_, value)| *value);
+            let ratio = of("Shoal")
+                .zip(of("HAProxy"))
+                .map_or_else(|| "–".to_owned(), |(a, b)| format!("{:.2}", a / b));
+            let cells: Vec<String> =
+                medians.iter().map(|(who, value)| format!("{who} {}", shown(*value))).collect();
+            text += &format!("| {location} | {metric} | {} | {ratio} |\n", cells.join(", "));
+        }
+        text
+    }
+}
+
+fn shown(value: f64) -> String {
+    if value < 100.0 { format!("{value:.2}") } else { format!("{value:.0}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn row_shows_ratio_of_medians() {
+        let mut table = Table::default();
+        for value in [10.0, 30.0, 20.0] {
+            table.record("local", "requests/s", "Shoal", value * 10.0);
+            table.record("local", "requests/s", "HAProxy", value * 5.0);
+        }
+        assert!(table.markdown().contains("Shoal 200, HAProxy 100 | 2.00 |"), "{}", table.markdown());
+    }
+}

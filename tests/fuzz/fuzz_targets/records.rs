@@ -1,0 +1,19 @@
+//! Fuzzes the decoding of snapshots and log commands. After a decoded command is applied to a
+//! decoded state, the state must still survive a round trip.
+#![no_main]
+
+use libfuzzer_sys::fuzz_target;
+use shoal_core::store::{Command, State};
+use shoal_wire::codec;
+
+fuzz_target!(|data: &[u8]| {
+    let Some((split, rest)) = data.split_first() else { return };
+    let at = usize::from(*split).min(rest.len());
+    let (state, command) = rest.split_at(at);
+    let mut state = codec::decode::<State>(state).unwrap_or_default();
+    if let Ok(command) = codec::decode::<Command>(command) {
+        let _ = state.apply(state.applied().saturating_add(1), 1, command);
+        let bytes = codec::encode(&state).expect("encodes");
+        assert_eq!(codec::decode::<State>(&bytes).expect("reads back"), state);
+    }
+});

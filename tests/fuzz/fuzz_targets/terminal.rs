@@ -1,0 +1,11 @@
+//! Fuzzes container output in the dashboard's shell. The first byte selects the screen and chunk
+//! size. Run with `-malloc_limit_mb=20`.
+#![no_main]
+
+use libfuzzer_sys::fuzz_target;
+
+fuzz_target!(|data: &[u8]| {
+    if let [first, output @ ..] = data {
+        shoal_dashboard::fuzzing::terminal(*first == u8::MAX, usize::from(*first) + 1, output);
+    }
+});

@@ -1,0 +1,363 @@
+//! Benchmark definitions. Shoal and Swarm are measured by the same code.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use serde_json::{Value, json};
+
+use super::table::{Row, ratio, spread};
+use super::{failures, tools};
+use crate::cluster::{Cluster, POLL, Peer, Role};
+use crate::lab::{Lab, binary};
+use crate::measure::{self, Failover};
+use crate::starts::Starts;
+use crate::wait;
+
+/// Timeout for each step, long enough for Swarm.
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+/// Delay that lets a cluster settle between runs.
+pub(super) const SETTLE: Duration = Duration::from_secs(2);
+pub(super) const SERVICE: &str = "bench";
+/// Number of failovers after which the baseline without an orchestrator is measured again, because
+/// the machine's speed may have changed.
+const CUTS_BETWEEN_BARE: usize = 5;
+
+#[derive(Debug, Clone, Copy)]
+pub struct Settings {
+    /// Number of runs per measurement.
+    pub runs: usize,
+    /// Whether to measure Shoal.
+    pub shoal: bool,
+    /// Whether to measure Docker Swarm.
+    pub swarm: bool,
+}
+
+impl Settings {
+    pub(super) fn peers(self) -> impl Iterator<Item = Peer> {
+        [(self.shoal, Peer::Shoal), (self.swarm, Peer::Swarm)]
+            .into_iter()
+            .filter(|(on, _)| *on)
+            .map(|(_, peer)| peer)
+    }
+}
+
+/// A named benchmark that produces one or more result rows.
+#[derive(Debug, Clone, Copy)]
+pub struct Metric {
+    /// Name used with `--only`.
+    pub name: &'static str,
+    pub take: fn(&mut Lab, Settings) -> Result<Vec<Row>>,
+}
+
+/// The measurements that `--only failures` selects.
+pub const FAILURES: [&str; 5] = ["reroute", "worker-cut", "leader-cut", "engine", "engine-busy"];
+
+pub const BENCHMARKS: [Metric; 13] = [
+    Metric { name: "create", take: create },
+    Metric { name: "reroute", take: failures::reroute },
+    Metric { name: "worker-cut", take: worker_cut },
+    Metric { name: "leader-cut", take: leader_cut },
+    Metric { name: "engine", take: failures::engine },
+    Metric { name: "engine-busy", take: failures::engine_busy },
+    Metric { name: "join", take: join },
+    Metric { name: "memory", take: memory },
+    Metric { name: "stack", take: tools::stack },
+    Metric { name: "lists", take: tools::lists },
+    Metric { name: "exec", take: tools::exec },
+    Metric { name: "logs", take: tools::logs },
+    Metric { name: "events", take: tools::events },
+];
+
+/// Runs a timing measurement for each selected orchestrator and returns its result row.
+pub(super) fn times(
+    lab: &mut Lab,
+    settings: Settings,
+    metric: &str,
+    target: &str,
+    mut take: impl FnMut(&mut Lab, Peer) -> Result<Vec<Duration>>,
+) -> Result<Row> {
+    let mut row = Row::new(metric, target);
+    for peer in settings.peers() {
+        let taken = take(lab, peer).with_context(|| format!("{metric}, {peer:?}"))?;
+        eprintln!("{metric}, {peer:?}: {}", spread(&taken));
+        *row.of(peer) = Some(spread(&taken));
+        lab.reset()?;
+    }
+    Ok(row)
+}
+
+/// Returns the spec of the benchmark service, whose tasks only sleep.
+fn spec(replicas: usize, constraint: Option<&str>) -> Value {
+    let constraints: Vec<_> = constraint.into_iter().collect();
+    json!({
+        "Name": SERVICE,
+        "TaskTemplate": {
+            "ContainerSpec": {
+                "Image": "busybox:latest",
+                "Args": ["sleep", "1d"],
+                "StopGracePeriod": 1_000_000_000_u64,
+            },
+            "Placement": {"Constraints": constraints},
+        },
+        "Mode": {"Replicated": {"Replicas": replicas}},
+    })
+}
+
+/// Measures the time from service creation to running tasks. Each round measures the engines
+/// without an orchestrator and then every orchestrator, so a temporary slowdown affects all alike.
+fn create(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
+    const TASKS: usize = 60;
+    const ENGINES: usize = 3;
+    let metric = "create → 60 tasks running on 3 engines";
+    let mut bare = Vec::new();
+    let mut taken: Vec<_> = settings.peers().map(|peer| (peer, Vec::new())).collect();
+    for _ in 0..settings.runs {
+        bare.push(start_bare(lab, TASKS, &[1, 2, 3])?);
+        lab.reset()?;
+        for (peer, taken) in &mut taken {
+            let took = create_once(lab, *peer, ENGINES, TASKS);
+            taken.push(took.with_context(|| format!("{metric}, {peer:?}"))?);
+            lab.reset()?;
+        }
+    }
+    eprintln!("{metric}: bare engines {bare:?}, {taken:?}");
+    let mut row = Row::new(metric, "≤ 1.1 × bare engines, < Swarm");
+    row.bare = Some(spread(&bare));
+    for (peer, times) in &taken {
+        let beside = |name: &str, others: &[Duration]| {
+            ratio(times, others).map_or_else(String::new, |ratio| format!(", {ratio:.2} × {name}"))
+        };
+        let mut text = spread(times) + &beside("bare", &bare);
+        if let (Peer::Shoal, Some((_, swarm))) = (peer, taken.iter().find(|(peer, _)| *peer == Peer::Swarm)) {
+            text += &beside("Swarm", swarm);
+        }
+        *row.of(*peer) = Some(text);
+    }
+    Ok(vec![row])
+}
+
+fn create_once(lab: &mut Lab, peer: Peer, engines: usize, tasks: usize) -> Result<Duration> {
+    let cluster = Cluster::form(lab, peer, engines, 0)?;
+    thread::sleep(SETTLE);
+    let starts = Starts::listen(cluster.lab.hosts(), SERVICE)?;
+    let started = Instant::now();
+    cluster.api(1).post("/services/create", &spec(tasks, None))?;
+    let last = starts.await_count(tasks, WAIT_TIMEOUT)?;
+    cluster.await_running(SERVICE, tasks, &[], WAIT_TIMEOUT)?;
+    Ok(last.duration_since(started))
+}
+
+/// Measures starting `tasks` containers directly on the engines, with one concurrent client each.
+fn start_bare(lab: &Lab, tasks: usize, engines: &[usize]) -> Result<Duration> {
+    thread::sleep(SETTLE);
+    let starts = Starts::listen(engines.iter().map(|&engine| lab.host(engine)), SERVICE)?;
+    let started = Instant::now();
+    thread::scope(|scope| {
+        let starts: Vec<_> = (0..tasks)
+            .map(|task| {
+                let api = lab.host(engines[task % engines.len()]).engine();
+                scope.spawn(move || -> Result<()> {
+                    let name = format!("{SERVICE}.{task}");
+                    let labels = json!({
+                        "com.docker.swarm.service.name": SERVICE,
+                        "com.docker.swarm.task.name": name,
+                        "com.docker.swarm.task.id": task.to_string(),
+                    });
+                    let body = json!({"Image": "busybox:latest", "Cmd": ["sleep", "1d"], "Labels": labels});
+                    let made = api.post("/containers/create", &body)?;
+                    let id = made["Id"].as_str().context("missing container ID")?.to_owned();
+                    api.post(&format!("/containers/{id}/start"), &Value::Null).map(drop)
+                })
+            })
+            .collect();
+        starts
+            .into_iter()
+            .try_for_each(|start| start.join().map_err(|_| anyhow!("a container start panicked"))?)
+    })?;
+    // Detect completion the same way as for the orchestrators.
+    Ok(starts.await_count(tasks, WAIT_TIMEOUT)?.duration_since(started))
+}
+
+fn gone(cluster: &Cluster<'_>) -> Result<()> {
+    cluster.api(1).delete(&format!("/services/{SERVICE}"))?;
+    cluster.await_running(SERVICE, 0, &[], WAIT_TIMEOUT).map(drop)
+}
+
+fn worker_cut(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
+    const TASKS: usize = 20;
+    let metric = "worker disconnected → its 20 tasks running elsewhere";
+    let mut made = Row::new("of which: detection, scheduling and creating all 20 containers", "–");
+    let mut running = Row::new(metric, "≤ 0.3 × Swarm");
+    let mut by_peer: Vec<Vec<Duration>> = Vec::new();
+    let mut bare = Vec::new();
+    for peer in settings.peers() {
+        let mut taken = Vec::new();
+        for _ in 0..settings.runs.div_ceil(CUTS_BETWEEN_BARE) {
+            // Baseline: start as many containers on the surviving engines, without detection or
+            // scheduling.
+            bare.push(start_bare(lab, TASKS, &[1, 2, 3, 5])?);
+            lab.reset()?;
+            let runs = CUTS_BETWEEN_BARE.min(settings.runs - taken.len());
+            taken.extend(
+                repeat_failover(lab, peer, TASKS, runs).with_context(|| format!("{metric}, {peer:?}"))?,
+            );
+            lab.reset()?;
+        }
+        eprintln!("{metric}, {peer:?}: {taken:?}");
+        let times = |of: fn(&Failover) -> Duration| spread(&taken.iter().map(of).collect::<Vec<_>>());
+        *made.of(peer) = Some(times(|cut| cut.made));
+        *running.of(peer) = Some(times(|cut| cut.running));
+        by_peer.push(taken.iter().map(|cut| cut.running).collect());
+    }
+    if let ([shoal, swarm], Some(text)) = (&by_peer[..], &mut running.shoal)
+        && let Some(ratio) = ratio(shoal, swarm)
+    {
+        *text += &format!(", {ratio:.2} × Swarm");
+    }
+    eprintln!("{metric}, bare engines: {bare:?}");
+    running.bare = Some(format!("{} (container starts only)", spread(&bare)));
+    Ok(vec![running, made])
+}
+
+fn repeat_failover(lab: &mut Lab, peer: Peer, tasks: usize, runs: usize) -> Result<Vec<Failover>> {
+    const VICTIM: usize = 4;
+    let mut taken = Vec::new();
+    let cluster = Cluster::form(lab, peer, 3, 2)?;
+    for run in 0..runs {
+        if run > 0 {
+            cluster.lab.heal(VICTIM)?;
+            cluster.await_state(1, VICTIM, "ready", WAIT_TIMEOUT)?;
+            gone(&cluster)?;
+        }
+        home(&cluster, VICTIM, true)?;
+        (1..=5).filter(|&host| host != VICTIM).try_for_each(|host| home(&cluster, host, false))?;
+        cluster.api(1).post("/services/create", &spec(tasks, Some("node.labels.home==yes")))?;
+        cluster.await_running(SERVICE, tasks, &[], WAIT_TIMEOUT)?;
+        (1..=5).try_for_each(|host| home(&cluster, host, true))?;
+        thread::sleep(SETTLE);
+        taken.push(measure::worker_cut(&cluster, VICTIM, SERVICE, tasks, WAIT_TIMEOUT)?);
+    }
+    Ok(taken)
+}
+
+/// Sets the node label that controls whether benchmark tasks may run on `host`.
+fn home(cluster: &Cluster<'_>, host: usize, yes: bool) -> Result<()> {
+    let id = cluster.node(1, host)?.id;
+    let node = cluster.api(1).get(&format!("/nodes/{id}"))?;
+    let mut spec = node["Spec"].clone();
+    spec["Labels"] = json!({"home": if yes { "yes" } else { "no" }});
+    cluster.api(1).post(&format!("/nodes/{id}/update?version={}", node["Version"]["Index"]), &spec).map(drop)
+}
+
+fn leader_cut(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
+    let metric = "leader disconnected → next write accepted";
+    let row = times(lab, settings, metric, "≤ 0.5 s", |lab, peer| {
+        let mut taken = Vec::new();
+        let cluster = Cluster::form(lab, peer, 3, 0)?;
+        for run in 0..settings.runs {
+            thread::sleep(SETTLE);
+            let (leader, took) =
+                measure::leader_cut(&cluster, &[1, 2, 3], &format!("run{run}"), WAIT_TIMEOUT)?;
+            taken.push(took);
+            cluster.lab.heal(leader)?;
+            for manager in 1..=3 {
+                wait::until("all managers to converge", WAIT_TIMEOUT, POLL, || whole(&cluster, manager))?;
+            }
+        }
+        Ok(taken)
+    })?;
+    Ok(vec![row])
+}
+
+/// Checks that manager `at` sees a leader and three ready, reachable managers.
+fn whole(cluster: &Cluster<'_>, at: usize) -> Result<()> {
+    let nodes = cluster.nodes(at)?;
+    let reachable = nodes.iter().filter(|node| node.reachability.as_deref() == Some("reachable")).count();
+    let ready = nodes.iter().filter(|node| node.state == "ready").count();
+    wait::seen(reachable == 3 && ready == 3 && nodes.iter().any(|node| node.leader), || format!("{nodes:?}"))
+}
+
+fn join(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
+    let mut rows = Vec::new();
+    for (role, target) in [(Role::Worker, "≤ 0.1 s"), (Role::Manager, "≤ 0.3 s")] {
+        let metric = format!("join of a {}", role.name());
+        rows.push(times(lab, settings, &metric, target, |lab, peer| {
+            let mut taken = Vec::new();
+            // Use a fresh cluster per run, so that no node has to leave.
+            for _ in 0..settings.runs {
+                let mut cluster = Cluster::form(lab, peer, 1, 0)?;
+                for host in [2, 3] {
+                    cluster.start(host)?;
+                    thread::sleep(SETTLE / 4);
+                    taken.push(cluster.join(host, role, 1)?);
+                    cluster.await_ready(1, host)?;
+                }
+                lab.reset()?;
+            }
+            Ok(taken)
+        })?);
+    }
+    Ok(rows)
+}
+
+fn memory(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
+    const TASKS: usize = 1000;
+    let mut worker = Row::new("resident memory of a worker, excluding the engine", "≤ 15 MB");
+    let mut manager = Row::new(
+        &format!("resident memory of a manager with {TASKS} tasks, excluding the engine"),
+        "≤ 40 MB",
+    );
+    for peer in settings.peers() {
+        // Restart the engines, because heap left from earlier benchmarks would hide their growth.
+        for host in 1..=4 {
+            lab.kill_engine(host)?;
+            lab.start_engine(host)?;
+        }
+        let before = [lab.host(1).engine_memory()?, lab.host(4).engine_memory()?];
+        let cluster = Cluster::form(lab, peer, 3, 1)?;
+        // Most tasks stay pending, because one machine cannot run 1,000 containers. The manager
+        // stores them either way.
+        cluster.api(1).post("/services/create", &spec(40, None))?;
+        cluster.await_running(SERVICE, 40, &[], WAIT_TIMEOUT)?;
+        let mut waiting = spec(TASKS - 40, Some("node.labels.none==such"));
+        waiting["Name"] = json!("waiting");
+        cluster.api(1).post("/services/create", &waiting)?;
+        wait::until("a thousand tasks", WAIT_TIMEOUT, POLL * 4, || {
+            let tasks = cluster.tasks(1, "waiting")?;
+            let pending = tasks.iter().filter(|task| task["Status"]["State"] == "pending").count();
+            wait::seen(pending == TASKS - 40, || format!("{pending} pending"))
+        })?;
+        thread::sleep(SETTLE * 2);
+        let hosts = [cluster.lab.host(1), cluster.lab.host(4)];
+        let [manager_memory, worker_memory] = match peer {
+            Peer::Shoal => [hosts[0].node_memory()?, hosts[1].node_memory()?],
+            // Swarm runs inside the engine, so measure the engine's growth.
+            Peer::Swarm => [
+                hosts[0].engine_memory()?.saturating_sub(before[0]),
+                hosts[1].engine_memory()?.saturating_sub(before[1]),
+            ],
+        };
+        let inside = if peer == Peer::Swarm { " (engine memory growth)" } else { "" };
+        let megabytes = |bytes: u64| Some(format!("{:.1} MB{inside}", bytes as f64 / 1e6));
+        *manager.of(peer) = megabytes(manager_memory);
+        *worker.of(peer) = megabytes(worker_memory);
+        lab.reset()?;
+    }
+    Ok(vec![worker, manager])
+}
+
+impl Settings {
+    /// Validates the settings.
+    ///
+    /// # Errors
+    /// Returns an error if there is nothing to measure or the `node` binary is not built.
+    pub fn validate(self) -> Result<Self> {
+        ensure!(self.runs > 0, "--runs wants at least 1");
+        ensure!(self.shoal || self.swarm, "no host to measure");
+        if self.shoal {
+            binary("node")?;
+        }
+        Ok(self)
+    }
+}

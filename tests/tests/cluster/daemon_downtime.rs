@@ -1,0 +1,157 @@
+//! Tests the effect of stopping and restarting the `node` daemon on traffic.
+
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::lab::{Lab, docker};
+use shoal_tests::runner::Scenario;
+use shoal_tests::{sh, wait};
+
+use super::faults;
+use super::mesh::{self, at, lost};
+use super::networks::{container, form, load, lookup, request};
+use super::{START_MAX, ours};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    ours("stopping_node_completes_in_flight_requests", stopped),
+    ours("overlay_connections_survive_node_restart", traffic_outlives_daemon),
+];
+
+const POLL: Duration = Duration::from_millis(100);
+
+/// Returns whether a request failed because the connection was refused, so it never started.
+fn is_connection_refused(reason: &str) -> bool {
+    reason.contains("Connection refused")
+}
+
+/// Restarts the node that clients connect through. Every accepted request must get a response.
+fn stopped(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut cluster = Cluster::form(lab, peer, 3, 1)?;
+    mesh::create(&cluster, "web", 4, &["--publish", "8080:80"])?;
+    cluster.await_running("web", 4, &[], START_MAX)?;
+    let leader = cluster.leader(1)?;
+    for (round, host) in [4, leader, 4, leader % 3 + 1].into_iter().enumerate() {
+        let from = (host + 1) % 3 + 1;
+        mesh::await_response(&cluster, from, host, 8080)?;
+        let asking: Vec<_> = [("slow/800", "pause=10"), ("", "pause=2"), ("big/3000000", "pause=50")]
+            .into_iter()
+            .map(|(path, pause)| {
+                let url = format!("{}{path}", at(host, 8080));
+                mesh::request(&cluster, from, &url, &["clients=6", pause])
+            })
+            .collect::<Result<_>>()?;
+        thread::sleep(Duration::from_secs(2));
+        let took = cluster.lab.host_mut(host).stop_node()?;
+        cluster.restart(host)?;
+        mesh::await_response(&cluster, from, host, 8080)?;
+        println!("round {round}: stopping h{host} under load took {took:?}");
+        for one in asking {
+            let stats = one.end()?;
+            println!("through h{host}: {stats}");
+            let reasons = stats["reasons"].as_object().context("missing failure reasons")?;
+            ensure!(
+                reasons.keys().all(|reason| is_connection_refused(reason)),
+                "accepted requests were lost: {stats}"
+            );
+            ensure!(stats["answered"].as_u64() > Some(10), "too few requests were sent: {stats}");
+        }
+        cluster.await_ready(host % 3 + 1, 4)?;
+    }
+    println!("stopping without open connections took {:?}", cluster.lab.host_mut(4).stop_node()?);
+    Ok(())
+}
+
+/// A container on h2 sends requests to a task on h3 while each of the two nodes is restarted in
+/// turn.
+fn traffic_outlives_daemon(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut cluster = form(lab, peer, 1, 2)?;
+    cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
+    for (name, host, publish) in
+        [("asks", "h2", "8081:80"), ("near", "h2", "8082:80"), ("far", "h3", "8080:80")]
+    {
+        let constraint = format!("node.hostname=={host}");
+        mesh::create(
+            &cluster,
+            name,
+            1,
+            &["--network", "back", "--constraint", &constraint, "--publish", publish],
+        )?;
+        cluster.await_running(name, 1, &[], START_MAX)?;
+    }
+    for host in [2, 3] {
+        check_restart_keeps_connections(&mut cluster, host)
+            .with_context(|| format!("the node of h{host} restarted"))?;
+    }
+    check_kernel_keeps_routing(&mut cluster)
+}
+
+/// Checks that restarting the node on `host` keeps the tasks and the open connections between them,
+/// and restores DNS names and published ports.
+fn check_restart_keeps_connections(cluster: &mut Cluster<'_>, host: usize) -> Result<()> {
+    let address = cluster.virtual_address("far")?;
+    let requester = container(cluster, 2, "asks")?;
+    let from = (2, requester.as_str());
+    wait::until("a response from far", START_MAX, POLL, || {
+        let stats = load(cluster, from, "http://far:80/", &["requests=1"])?;
+        wait::seen(lost(&stats) == 0, || stats.to_string())
+    })?;
+    let before = faults::containers(cluster)?;
+    let url = format!("http://{address}:80/");
+    let slow = format!("{url}slow/4000");
+    let open = [
+        ("kept", request(cluster, from, &url, &["clients=4", "keep", "pause=50"])?),
+        ("slow", request(cluster, from, &slow, &["requests=4", "clients=4"])?),
+    ];
+    thread::sleep(Duration::from_millis(700));
+    let took = cluster.lab.host_mut(host).stop_node()?;
+    let late = request(cluster, from, &url, &["requests=4", "clients=4"])?;
+    cluster.restart(host)?;
+    cluster.await_ready(1, 3)?;
+    thread::sleep(Duration::from_secs(4));
+    ensure!(faults::containers(cluster)? == before, "the restart replaced tasks");
+    println!("stopping h{host} took {took:?}");
+    for (how, asking) in open {
+        let stats = asking.end()?;
+        println!("{how}: {stats}");
+        ensure!(lost(&stats) == 0, "{how} requests were lost: {stats}");
+    }
+    let late = late.end()?;
+    println!("requests started during the restart: {late}");
+    // ARP resolution gives up after three seconds, and a node restart on a busy machine can take
+    // longer, so allow "No route to host" errors.
+    let explained = late["reasons"]
+        .as_object()
+        .is_some_and(|reasons| reasons.keys().all(|reason| reason.starts_with("No route to host")));
+    ensure!(explained, "requests started during the restart were lost: {late}");
+    wait::until("the service name to work again", START_MAX, POLL, || {
+        let found = lookup(cluster, from, "far")?;
+        wait::seen(found == [address.clone()], || format!("{found:?}"))
+    })?;
+    mesh::await_response(cluster, 1, host, 8080)
+}
+
+/// Checks that the kernel keeps routing between containers on the same host while its node is down.
+fn check_kernel_keeps_routing(cluster: &mut Cluster<'_>) -> Result<()> {
+    let requester = container(cluster, 2, "asks")?;
+    let near = format!("http://{}:80/", cluster.virtual_address("near")?);
+    cluster.kill(2)?;
+    let stats = load(cluster, (2, &requester), &near, &["requests=40", "clients=4"])?;
+    println!("via the virtual IP to a task on the same host: {stats}");
+    ensure!(lost(&stats) == 0, "the virtual IP stopped working while the daemon was down: {stats}");
+    println!("names: {:?}", lookup(cluster, (2, &requester), "near"));
+    let script =
+        format!("echo | timeout 10 nc {} 80 2>&1; echo ended with $?", cluster.virtual_address("far")?);
+    let mut command = docker(&cluster.lab.host(2).engine_socket());
+    let output = sh::run(command.args(["exec", &requester, "sh", "-c", &script]), mesh::LOAD_TIMEOUT)?;
+    println!("via the virtual IP to a task on another host, after {:?}: {}", output.took, output.text());
+    let here = mesh::load(cluster, 1, &at(2, 8080), &["requests=3"])?;
+    ensure!(lost(&here) == 3, "the published port responds while the daemon is down: {here}");
+    mesh::await_response(cluster, 1, 3, 8080)?;
+    cluster.restart(2)?;
+    cluster.await_ready(1, 3)?;
+    cluster.await_running("near", 1, &[], START_MAX)?;
+    mesh::await_response(cluster, 1, 2, 8080)?;
+    mesh::await_response(cluster, 1, 3, 8082)
+}

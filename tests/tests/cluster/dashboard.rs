@@ -1,0 +1,424 @@
+//! Tests the dashboard through its `shoal ui` link in a real browser.
+
+use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+use shoal_tests::browser::Browser;
+use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::lab::Lab;
+use shoal_tests::runner::Scenario;
+use shoal_tests::ui_proxy::UiProxy;
+
+use super::{START_MAX, ensure_contains, ours};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    ours("dashboard_passes_accessibility_audit", accessibility),
+    ours("dashboard_updates_live_and_applies_forms", follows),
+    ours("dashboard_reconnects_and_its_buttons_work", buttons),
+    ours("dashboard_opens_shell_in_remote_container", shell),
+    ours("dashboard_requires_link_and_same_origin", link_authentication),
+];
+
+/// XSS payload that executes if it is rendered without escaping.
+const HOSTILE: &str = "<img src=x onerror=alert(1)>\"'&";
+/// JavaScript expression for the hosts of the running tasks on the page.
+const RUNNING: &str =
+    "[...document.querySelectorAll('#tasks .running')].map((row) => row.cells[2].innerText)";
+
+/// Creates a service whose tasks log `log_text` and keep running.
+fn create(cluster: &Cluster<'_>, name: &str, replicas: &str, log_text: &str, flags: &[&str]) -> Result<()> {
+    let create = ["service", "create", "--init", "--detach", "--no-resolve-image", "--name", name];
+    let program = ["bb:1", "sh", "-c", "printf '%b\\n' \"$0\"; exec sleep 1d", log_text];
+    cluster.docker(1, &[&create[..], &["--replicas", replicas], flags, &program].concat()).map(drop)
+}
+
+fn shell(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut browser = Browser::start(lab.host(1).inside())?;
+    let cluster = Cluster::form(lab, peer, 1, 1)?;
+    create(&cluster, "web", "1", "at work", &["--constraint", "node.hostname==h2"])?;
+    cluster.await_running("web", 1, &[], START_MAX)?;
+    // Open the dashboard as `xdg-open` would, through a private file that keeps the token off the
+    // command line.
+    let (ui_proxy, launcher) = UiProxy::open_with_launcher(&cluster, 1)?;
+    ensure!(std::fs::metadata(&launcher)?.permissions().mode() & 0o077 == 0, "the launcher is not private");
+    browser.go(&format!("file://{launcher}"))?;
+    browser.wait_for("the cluster", "/2 of 2 nodes ready/.test(document.body?.innerText)")?;
+    ensure!(!PathBuf::from(launcher).exists(), "the launcher of {} still exists", ui_proxy.address());
+    browser.follow("web")?;
+    browser.follow("Shell")?;
+    browser.click_on("Open shell")?;
+    browser.wait_for("a prompt", "/[#$]/.test(document.getElementById('screen').innerText)")?;
+    browser.call("Input.insertText", json!({"text": "echo $((6 * 7))-'<b>'"}))?;
+    browser.press("Enter", 13)?;
+    browser
+        .wait_for("the container's output", "/^42-<b>/m.test(document.getElementById('screen').innerText)")?;
+    // A crash of the terminal emulator process ends only its own shell session.
+    let daemon = std::fs::read_to_string(cluster.lab.host(1).dir().join("node.pid"))?;
+    cluster.lab.host(1).inside().run(&[
+        "pkill",
+        "-KILL",
+        "--parent",
+        daemon.trim(),
+        "--full",
+        "emulate-terminal",
+    ])?;
+    browser.press("Enter", 13)?;
+    browser.wait_for(
+        "the failure",
+        "/emulator failed/.test(document.getElementById('shell-state').innerText)",
+    )?;
+    browser.click_on("Open shell")?;
+    browser.wait_for("a new prompt", "/[#$]/.test(document.getElementById('screen').innerText)")?;
+    browser.call("Input.insertText", json!({"text": "exit"}))?;
+    browser.press("Enter", 13)?;
+    browser.wait_for(
+        "the shell to exit",
+        "/has ended/.test(document.getElementById('shell-state').innerText)",
+    )?;
+    let console_errors = browser.console_errors()?;
+    ensure!(console_errors.is_empty(), "browser console errors: {console_errors:#?}");
+    Ok(())
+}
+
+fn follows(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut browser = Browser::start(lab.host(1).inside())?;
+    let cluster = Cluster::form(lab, peer, 3, 0)?;
+    let update = ["--update-parallelism", "1", "--update-delay", "500ms", "--update-monitor", "1s"];
+    create(&cluster, "web", "4", "at work", &update)?;
+    let ui_proxy = UiProxy::open(&cluster, 1)?;
+    browser.go(&ui_proxy.link)?;
+    browser.wait_for(
+        "the cluster",
+        "/3 of 3 nodes ready, 1 service, 4 running tasks/.test(document.body.innerText)",
+    )?;
+    browser.follow("web")?;
+    browser.wait_for("four tasks", &format!("{RUNNING}.length === 4"))?;
+
+    browser.fill("Replicas", "6")?;
+    browser.follow("Scale")?;
+    // A reload would clear this flag, so checking it proves that the page updated in place.
+    let stays = "window.stays = true";
+    browser.script(stays)?;
+    browser.wait_for("six tasks", &format!("stays && {RUNNING}.length === 6"))?;
+    let names = "[...new Set([...document.querySelectorAll('#log div:not([hidden]) b')].map((task) => task.innerText))]";
+    browser.wait_for(
+        "a log line from each task",
+        &format!("{names}.sort().join() === 'web.1,web.2,web.3,web.4,web.5,web.6'"),
+    )?;
+    browser.fill("Filter", "WEB.3")?;
+    browser.wait_for("the log lines of one task", &format!("{names}.join() === 'web.3'"))?;
+
+    browser.fill("Image", "bb:2")?;
+    browser.follow("Update")?;
+    browser.follow("Map")?;
+    browser.wait_for(
+        "both revisions",
+        "document.querySelector('#boxes .old') && document.querySelector('#boxes .running:not(.old)')",
+    )?;
+    browser.wait_for(
+        "starting or stopping tasks",
+        "document.querySelector('#boxes .starting, #boxes .stopping')",
+    )?;
+    browser.go(&format!("http://{}/ui/services/web", ui_proxy.address()))?;
+    browser.script(stays)?;
+    browser.wait_for("the update's progress", "document.querySelector('#head progress')")?;
+    let images =
+        "[...document.querySelectorAll('#tasks .running')].every((row) => row.cells[3].innerText === 'bb:2')";
+    let done = "document.getElementById('head').innerText.includes('update completed')";
+    browser.wait_for(
+        "the new image on all tasks",
+        &format!("stays && {done} && {RUNNING}.length === 6 && {images}"),
+    )?;
+
+    browser.wait_for(
+        "the audit log entry",
+        "/Image bb:1 -> bb:2 .* on h1/.test(document.getElementById('changes').innerText)",
+    )?;
+
+    browser.follow("Shoal")?;
+    browser.script(stays)?;
+    cluster.lab.cut(3)?;
+    browser.wait_for(
+        "the lost node",
+        "stays && /h3 is down/.test(document.getElementById('problems').innerText)",
+    )?;
+    browser.wait_for("the rescheduled tasks", "/6.6/.test(document.getElementById('services').innerText)")?;
+    browser.follow("web")?;
+    browser
+        .wait_for("the rescheduled tasks", &format!("{RUNNING}.length === 6 && !{RUNNING}.includes('h3')"))?;
+
+    browser.follow("Shoal")?;
+    browser.follow("h2")?;
+    browser.click_on("Drain")?;
+    browser.follow("Drain h2")?;
+    browser.wait_for(
+        "a drained node",
+        &format!("{RUNNING}.length === 0 && document.querySelector('#head .drained')"),
+    )?;
+    cluster.await_running("web", 6, &[2, 3], START_MAX)?;
+    let console_errors = browser.console_errors()?;
+    ensure!(console_errors.is_empty(), "browser console errors: {console_errors:#?}");
+
+    // A live update must preserve the keyboard focus and must not cancel a click in progress.
+    browser.follow("Shoal")?;
+    let link = browser.hold("document.querySelector('#services a')")?;
+    cluster.docker(1, &["service", "scale", "--detach", "web=5"])?;
+    browser.wait_for("five tasks", "/5.5/.test(document.getElementById('services').innerText)")?;
+    let focused = browser.script("document.activeElement.innerText.slice(0, 20)")?;
+    ensure!(focused == "web", "a page update moved the keyboard focus from web to {focused}");
+    browser.release(&link)?;
+    browser.wait_for("the page of the clicked service", "location.pathname === '/ui/services/web'")?;
+    browser.wait_for("the log", &format!("{names}.length > 0"))?;
+    cluster.docker(1, &["service", "scale", "--detach", "web=7"])?;
+    browser.wait_for(
+        "a log line from a task created after the page loaded",
+        &format!("{names}.includes('web.7')"),
+    )?;
+    Ok(())
+}
+
+fn buttons(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut browser = Browser::start(lab.host(1).inside())?;
+    let mut cluster = Cluster::form(lab, peer, 1, 0)?;
+    let flags =
+        ["--update-monitor", "1s", "--rollback-monitor", "1s", "--label", "com.docker.stack.namespace=shop"];
+    create(&cluster, "web", "1", "at work", &flags)?;
+    cluster.await_running("web", 1, &[], START_MAX)?;
+    let ui_proxy = UiProxy::open(&cluster, 1)?;
+    let log_text =
+        |id: &str, text: &str| format!("document.getElementById('{id}').innerText.includes('{text}')");
+    browser.go(&ui_proxy.link)?;
+    browser.follow("web")?;
+    browser.script("window.stays = true")?;
+    cluster.kill(1)?;
+    browser.wait_for("the disconnection notice", &log_text("connection", "Connection lost"))?;
+    // Give the browser time for a failed reconnection attempt.
+    std::thread::sleep(Duration::from_secs(5));
+    cluster.restart(1)?;
+    cluster.await_ready(1, 1)?;
+    cluster.docker(1, &["service", "scale", "--detach", "web=2"])?;
+    browser.wait_for("the changes after reconnecting", &format!("stays && {RUNNING}.length === 2"))?;
+
+    for (button, end) in [("Restart", "update completed"), ("Roll back", "rollback completed")] {
+        browser.follow(button)?;
+        browser.wait_for(end, &log_text("head", end))?;
+    }
+    browser.follow("History")?;
+    browser.wait_for("a terminated task", &log_text("tasks", "ended"))?;
+    browser.follow("h1")?;
+    for (button, word) in [("Pause scheduling", "paused"), ("Activate", "ready")] {
+        browser.follow(button)?;
+        browser.wait_for(word, &log_text("head", word))?;
+    }
+    browser.follow("web.1")?;
+    browser.follow("shop")?;
+    browser.wait_for("the stack", "document.querySelector('h1').innerText === 'Stack shop'")?;
+    browser.follow("web")?;
+    browser.click_on("Remove")?;
+    browser.follow("Remove web")?;
+    cluster.await_running("web", 0, &[], START_MAX).map(drop)
+}
+
+fn link_authentication(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = Cluster::form(lab, peer, 1, 0)?;
+    let ui_proxy = UiProxy::open(&cluster, 1)?;
+    let address = ui_proxy.address();
+    let host = format!("Host: {address}\r\n");
+    let expect = |what: &str, status: &str, line: &str, headers: &str, form: &str| {
+        let response = ui_proxy.request(&cluster, line, headers, form)?;
+        ensure!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{what}: {line} returned {response}");
+        Ok(response)
+    };
+    let invited = format!("GET {}", ui_proxy.link.split_once(address).context("no address")?.1);
+    let foreign = "Host: shoal.example\r\n";
+    expect("no cookie", "403", "GET /ui/", &host, "")?;
+    expect("a wrong token", "403", "GET /ui/?token=0123", &host, "")?;
+    expect("the login link with a foreign Host header", "403", &invited, foreign, "")?;
+    let response = expect("the login link", "303", &invited, &host, "")?;
+    let cookie = response.lines().find_map(|line| line.strip_prefix("set-cookie: ")).context("no cookie")?;
+    for protection in ["HttpOnly", "SameSite=Strict"] {
+        ensure_contains(cookie, protection)?;
+    }
+    expect("the reused login link", "403", &invited, &host, "")?;
+
+    let cookie = format!("Cookie: a=b; {}\r\n", cookie.split(';').next().unwrap_or_default());
+    let known = format!("{host}{cookie}");
+    ensure_contains(&expect("the dashboard", "200", "GET /ui/", &known, "")?, "1 of 1 nodes ready")?;
+    expect("a foreign Host header", "403", "GET /ui/", &format!("{foreign}{cookie}"), "")?;
+    expect("the name to stop resolving", "403", "GET /ui/", &cookie, "")?;
+    for path in ["/services", "/v1.44/info", "/ui", "/uix/", "//ui/", "/ui/../info", "/ui/%2e%2e/info"] {
+        expect("a path outside the dashboard", "404", &format!("GET {path}"), &known, "")?;
+    }
+    for site in ["same-site", "cross-site"] {
+        expect(
+            "another site",
+            "403",
+            "GET /ui/shell?task=1",
+            &format!("{known}Sec-Fetch-Site: {site}\r\n"),
+            "",
+        )?;
+    }
+    // CSRF protection: forms from other origins are rejected even with a valid cookie.
+    let pause = "POST /ui/nodes/h1";
+    for origin in ["http://shoal.example", "http://127.0.0.1:1", "null"] {
+        expect("another origin", "403", pause, &format!("{known}Origin: {origin}\r\n"), "do=pause")?;
+    }
+    ensure!(cluster.node(1, 1)?.availability == "active", "a cross-site form was executed");
+    expect("a same-origin form", "303", pause, &format!("{known}Origin: http://{address}\r\n"), "do=pause")?;
+    ensure!(cluster.node(1, 1)?.availability == "pause", "a same-origin form was not executed");
+    // The dashboard port must not be reachable from other hosts.
+    let port = address.rsplit(':').next().unwrap_or_default();
+    let outside = cluster.lab.host(1).address_with(port.parse()?);
+    let reaches =
+        |address: String| {
+            cluster.lab.host(2).inside().in_network(|| {
+                Ok(TcpStream::connect_timeout(&address.parse()?, Duration::from_secs(2)).is_ok())
+            })
+        };
+    ensure!(reaches(cluster.lab.host(1).metrics_address())?, "another host cannot reach this host at all");
+    ensure!(!reaches(outside)?, "another host can reach the dashboard");
+    Ok(())
+}
+
+/// Creates objects in each state that the dashboard shows, with `HOSTILE` in all free-text fields.
+fn create_hostile_objects(cluster: &Cluster<'_>) -> Result<()> {
+    cluster.docker(1, &["node", "update", "--label-add", &format!("note={HOSTILE}"), "h1"])?;
+    cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
+    let stack = format!("com.docker.stack.namespace={HOSTILE}");
+    let flags = ["--label", &stack, "--publish", "8080:80", "--network", "back"];
+    create(cluster, "web", "2", &format!("\\033[2J\\033]0;gone\\007\\033[31m{HOSTILE}"), &flags)?;
+    create(cluster, "stuck", "1", "", &["--constraint", "node.hostname==nowhere"])?;
+    let never = ["--restart-condition", "none"];
+    let broken = ["service", "create", "--detach", "--no-resolve-image", "--name", "broken"];
+    cluster.docker(1, &[&broken[..], &never, &["bb:1", HOSTILE]].concat())?;
+    // Without `--init`, `sleep` runs as PID 1 and ignores SIGTERM, so the task stays stopping.
+    let slow = ["service", "create", "--detach", "--no-resolve-image", "--name", "slow", "--replicas", "2"];
+    cluster.docker(1, &[&slow[..], &["--stop-grace-period", "2m", "bb:1", "sleep", "1d"]].concat())?;
+    cluster.await_running("web", 2, &[], START_MAX)?;
+    cluster.await_running("slow", 2, &[], START_MAX)?;
+    cluster.docker(1, &["service", "scale", "--detach", "slow=1"]).map(drop)
+}
+
+fn accessibility(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut browser = Browser::start(lab.host(1).inside())?;
+    let cluster = Cluster::form(lab, peer, 1, 1)?;
+    create_hostile_objects(&cluster)?;
+    let ui_proxy = UiProxy::open(&cluster, 1)?;
+    let screenshots_dir = std::env::var_os("SHOAL_SCREENSHOTS").map(PathBuf::from);
+    browser.go(&ui_proxy.link)?;
+    let mut faults = Vec::new();
+    for (colours, width) in [("light", 1200), ("dark", 1200), ("light", 390)] {
+        browser.colours(colours)?;
+        browser.size(width, 900)?;
+        for view in
+            ["", "map", "services/web", "services/stuck", "tasks/web.1", "nodes/h1", "networks", "events"]
+        {
+            browser.go(&format!("http://{}/ui/{view}", ui_proxy.address()))?;
+            if view == "services/web" {
+                browser
+                    .wait_for("the log", "document.getElementById('log').innerText.includes('onerror')")?;
+            }
+            let found = [audit(&mut browser)?, browser.console_errors()?].concat();
+            faults.extend(found.iter().map(|fault| format!("/ui/{view} {colours} {width}: {fault}")));
+            if let Some(dir) = &screenshots_dir {
+                std::fs::create_dir_all(dir)?;
+                let name = format!("ui-{}-{colours}-{width}.png", view.replace('/', "-"));
+                browser.screenshot(&dir.join(name))?;
+            }
+        }
+    }
+    ensure!(faults.is_empty(), "{} faults:\n{}", faults.len(), faults.join("\n"));
+    Ok(())
+}
+
+/// Returns the accessibility and layout problems of the current page.
+fn audit(browser: &mut Browser) -> Result<Vec<String>> {
+    let output = browser.script(AUDIT_SCRIPT)?;
+    let mut faults: Vec<String> =
+        output.as_array().context("expected a list")?.iter().map(|fault| fault.to_string()).collect();
+    for control in browser.controls()? {
+        if control.role.is_empty() || control.name.trim().is_empty() {
+            faults.push(format!("control without an accessible role or name: {control:?}"));
+        }
+    }
+    // Press Tab until the focus leaves the page or wraps around.
+    loop {
+        browser.press("Tab", 9)?;
+        let found = browser.script("step()")?;
+        let Some(fault) = found.as_str() else { break };
+        if !fault.is_empty() {
+            faults.push(fault.to_owned());
+        }
+    }
+    let missed = browser.script("[...reachable].map(tell)")?;
+    faults.extend(
+        missed.as_array().into_iter().flatten().map(|one| format!("not reachable by keyboard: {one}")),
+    );
+    Ok(faults)
+}
+
+/// Script that returns the page's visual problems and defines `step()`. `step()` checks the focused
+/// element and returns a problem, `""` if there is none, or `null` at the end.
+const AUDIT_SCRIPT: &str = r##"(() => {
+const faults = [], root = document.documentElement, all = (what) => [...document.querySelectorAll(what)];
+window.tell = (one) => one.outerHTML.replace(/\s+/g, " ").slice(0, 160);
+all("details").forEach((one) => (one.open = true));
+
+// Colours are [red, green, blue, alpha], with premultiplied alpha.
+const colour = (text) => { const [r, g, b, a = 1] = text.match(/[\d.]+/g).map(Number); return [r * a, g * a, b * a, a]; };
+const over = (top, below) => top.map((part, at) => part + below[at] * (1 - top[3]));
+const light = (rgb) => rgb.slice(0, 3).map((part) => part / 255)
+  .map((part) => (part <= 0.04045 ? part / 12.92 : ((part + 0.055) / 1.055) ** 2.4))
+  .reduce((sum, part, at) => sum + part * [0.2126, 0.7152, 0.0722][at], 0);
+const contrast = (text, of) => {
+  let [ink, back] = [colour(text), [0, 0, 0, 0]];
+  for (let at = of; at; at = at.parentElement) {
+    const style = getComputedStyle(at), paper = colour(style.backgroundColor);
+    [ink, back] = [over(ink, paper), over(back, paper)].map((one) => one.map((part) => part * style.opacity));
+  }
+  const [low, high] = [light(ink), light(back)].sort((a, b) => a - b);
+  return (high + 0.05) / (low + 0.05);
+};
+const texts = all("input:not([type=hidden])").map((one) => [one, one.getBoundingClientRect()]);
+const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+while (walker.nextNode()) {
+  const range = document.createRange();
+  range.selectNodeContents(walker.currentNode);
+  if (walker.currentNode.data.trim()) texts.push([walker.currentNode.parentElement, range.getBoundingClientRect()]);
+}
+for (const [one, place] of texts) {
+  const style = getComputedStyle(one), size = parseFloat(style.fontSize);
+  // Skip visually hidden text that exists only for screen readers.
+  if (!place.width || place.right < 0 || one.clientWidth === 1 || !one.checkVisibility({ visibilityProperty: true })) continue;
+  const has = contrast(style.color, one), wants = size >= 24 || (size >= 18.66 && style.fontWeight >= 700) ? 3 : 4.5;
+  if (has < wants) faults.push(`contrast ${has.toFixed(1)}, not ${wants}: ${tell(one)}`);
+}
+
+const levels = all("h1, h2, h3, h4, h5, h6").map((one) => Number(one.tagName[1]));
+if (levels[0] !== 1 || levels.some((level, at) => level > (levels[at - 1] ?? 0) + 1)) faults.push(`headings jump: ${levels}`);
+if (root.scrollWidth > root.clientWidth) {
+  const widest = all("main *, header *").sort((a, b) => b.getBoundingClientRect().right - a.getBoundingClientRect().right)[0];
+  faults.push(`${root.scrollWidth} px wide on ${root.clientWidth}: ${tell(widest)}`);
+}
+all("img, iframe, main script, main style").forEach((one) => faults.push(`a stranger's text is no text: ${tell(one)}`));
+const ids = all("[id]").map((one) => one.id);
+ids.filter((id, at) => ids.indexOf(id) !== at).forEach((id) => faults.push(`two have the id ${id}`));
+
+const can = "a[href], button, input:not([type=hidden]), select, textarea, summary, [tabindex='0']";
+window.reachable = new Set(all(can).filter((one) => one.checkVisibility()));
+const seen = new Set();
+window.step = () => {
+  const at = document.activeElement, style = getComputedStyle(at), place = at.getBoundingClientRect();
+  if (at === document.body || seen.has(at)) return null;
+  seen.add(at);
+  reachable.delete(at);
+  const isThere = place.right > 0 && place.bottom > 0 && place.left < innerWidth && place.top < innerHeight;
+  const isShown = isThere && style.outlineStyle !== "none" && parseFloat(style.outlineWidth) >= 2 && contrast(style.outlineColor, at.parentElement) >= 3;
+  return isShown ? "" : `the keyboard is there, and nothing shows it: ${tell(at)}`;
+};
+return faults;
+})()"##;

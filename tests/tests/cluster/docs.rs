@@ -1,0 +1,131 @@
+//! Runs the shell blocks of the quick start and the guides.
+//!
+//! The blocks of a page run in one shell, with their own home directory and `shoal up` cluster. The
+//! lab's hosts work on different pages in parallel.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use parking_lot::Mutex;
+use shoal_tests::cluster::Peer;
+use shoal_tests::lab::{Host, Lab, binary};
+use shoal_tests::markdown::{self, Document, repository};
+use shoal_tests::runner::Scenario;
+use shoal_tests::{requirements, sh};
+
+use super::ours;
+
+pub(crate) const SCENARIOS: &[Scenario] = &[ours("documentation_examples_succeed", examples).alone()];
+
+/// Timeout for all blocks of a page.
+const PAGE_MAX: Duration = Duration::from_secs(600);
+
+/// Setup for pages that start their own cluster. The binaries are already built.
+const QUICK_START_SETUP: &str = r#"cargo() { [ "$*" = "build --release" ]; }"#;
+/// Setup for the guides, which assume a running cluster.
+const GUIDE_SETUP: &str = r#"PATH=$PWD/target/release:$PATH
+    shoal up --no-demo
+    export SHOAL_HOST=unix://$HOME/.local/state/shoal/node1/shoal.sock"#;
+
+struct Page {
+    path: PathBuf,
+    setup: &'static str,
+    script: String,
+}
+
+impl Page {
+    fn read(path: PathBuf, setup: &'static str) -> Result<Self> {
+        let script = Document::parse(&fs::read_to_string(&path)?).script();
+        ensure!(!script.trim().is_empty(), "{} has no example that is tested", path.display());
+        Ok(Self { path, setup, script })
+    }
+
+    /// Estimates the duration from the number of commands that wait for tasks.
+    fn cost(&self) -> usize {
+        let count =
+            |commands: &[&str]| commands.iter().map(|it| self.script.matches(it).count()).sum::<usize>();
+        count(&["create"]) + 2 * count(&["shoal up", "update", "rollback", "promote", "deploy"])
+    }
+
+    fn run(&self, host: &Host) -> Result<()> {
+        let name = self.path.file_stem().context("the page has no name")?;
+        let home = host.dir().join(name);
+        let programs = home.join("target/release");
+        fs::create_dir_all(&programs)?;
+        symlink(binary("shoal")?, programs.join("shoal"))?;
+        fs::write(home.join("page.sh"), &self.script)?;
+
+        let started = Instant::now();
+        let setup = self.setup;
+        let result = shell(
+            host,
+            &home,
+            &format!("{setup}\nPS4='+ ${{SECONDS}}s, line $LINENO: '; set -x; . ./page.sh"),
+        );
+        let cleanup = shell(host, &home, "target/release/shoal down");
+        println!("{}: {:.0?}", self.path.display(), started.elapsed());
+        result.and(cleanup).with_context(|| {
+            let log = fs::read_to_string(home.join("output.log")).unwrap_or_default();
+            format!("an example in {} failed:\n{log}", self.path.display())
+        })
+    }
+}
+
+/// Runs a script in `home` until its first failure, and appends its output to `output.log`.
+fn shell(host: &Host, home: &Path, script: &str) -> Result<()> {
+    let mut command = host.inside().command(["env", "--ignore-environment", "--chdir"]);
+    command.arg(home).args([
+        format!("HOME={}", home.display()),
+        format!("TMPDIR={}", home.display()),
+        format!("PATH={}:/usr/sbin:/sbin", std::env::var("PATH")?),
+        format!("DOCKER_HOST=unix://{}", host.engine_socket().display()),
+    ]);
+    command.args(["bash", "-e", "-o", "pipefail", "-c", &format!("exec >>output.log 2>&1\n{script}")]);
+    sh::run_checked(&mut command, PAGE_MAX).map(drop)
+}
+
+fn examples(lab: &mut Lab, _: Peer) -> Result<()> {
+    requirements::command("curl", "curl")?;
+    // The examples leave images behind.
+    lab.discard_after_use();
+    let mut pages = Vec::new();
+    for name in ["README.md", "docs/getting-started/first-cluster.md"] {
+        pages.push(Page::read(repository().join(name), QUICK_START_SETUP)?);
+    }
+    for path in markdown::files(&repository().join("docs/guides"))? {
+        pages.push(Page::read(path, GUIDE_SETUP)?);
+    }
+    // Start with the slowest pages, so that the hosts finish at about the same time.
+    pages.sort_by_key(Page::cost);
+
+    let directories_before = secret_directories(lab.host(1))?;
+    let queue = Mutex::new(pages);
+    let next = || queue.lock().pop();
+    let work = |host: &Host| {
+        // Hide a daemon that is installed on this machine, which the CLI would prefer.
+        host.inside().script("[ ! -d /run/shoal ] || mount -t tmpfs none /run/shoal")?;
+        std::iter::from_fn(next).try_for_each(|page| page.run(host))
+    };
+    let failures: Vec<String> = thread::scope(|scope| {
+        let threads: Vec<_> = lab.hosts().iter().map(|host| scope.spawn(|| work(host))).collect();
+        let results =
+            threads.into_iter().map(|it| it.join().unwrap_or_else(|_| Err(anyhow!("a thread panicked"))));
+        results.filter_map(Result::err).map(|error| format!("{error:#}")).collect()
+    });
+    ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
+    let directories = secret_directories(lab.host(1))?;
+    let left: Vec<_> = directories.difference(&directories_before).collect();
+    ensure!(left.is_empty(), "`shoal down` did not remove {left:?}");
+    Ok(())
+}
+
+/// Returns the in-memory directories for the secrets of tasks. All hosts share their parents.
+fn secret_directories(host: &Host) -> Result<BTreeSet<String>> {
+    let script = r"shopt -s nullglob; printf '%s\n' {/run,/dev/shm}/shoal-files*/{,*}";
+    Ok(host.inside().script(script)?.split_whitespace().map(str::to_owned).collect())
+}

@@ -1,0 +1,183 @@
+//! Resource exhaustion attacks. Other clients must keep working and node memory must stay bounded.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use shoal_core::model::{Protocol as Layer4, TaskId};
+use shoal_net::pki::identity::Credentials;
+use shoal_net::transport::{Rx, Tx};
+use shoal_net::{Endpoint, Kind, Peer as Node};
+use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::lab::{Lab, address};
+use shoal_tests::runner::Scenario;
+use shoal_wire::v1::{ConnectRequest, connect_status};
+use shoal_wire::{Protocol, codec};
+use tokio::task::JoinSet;
+
+use super::intruders::speaker::Speaker;
+use super::intruders::{Claims, at, block_on_new_runtime, config, credentials};
+use super::mesh::{await_response, create, create_of, load, lost, send_datagrams};
+use super::{START_MAX, ours};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    ours("hoarding_worker_does_not_starve_clients", hoarder),
+    ours("stalled_udp_task_does_not_block_others", deaf),
+];
+
+/// Maximum memory growth of an attacked node. It covers the connections, the streams and a few MiB
+/// of incomplete messages.
+const MEMORY_MAX: u64 = 128 << 20;
+/// Ephemeral port range of the attacked host. It is smaller than usual because lab nodes also have
+/// lower connection limits.
+const EPHEMERAL_PORTS: std::ops::Range<u16> = 32_768..33_768;
+/// Number of concurrent connection attempts.
+const CONCURRENCY: usize = 64;
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+
+fn hoarder(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = Cluster::form(lab, peer, 1, 2)?;
+    let (first, last) = (EPHEMERAL_PORTS.start, EPHEMERAL_PORTS.end - 1);
+    let range = format!("echo {first} {last} > /proc/sys/net/ipv4/ip_local_port_range");
+    cluster.lab.host(2).inside().script(&range)?;
+    let on_2 = ["--constraint", "node.hostname==h2", "--publish"];
+    create_of(&cluster, "echo", 1, &[&on_2[..], &["5353:80/udp"]].concat(), "echo")?;
+    create(&cluster, "web", 1, &[&on_2[..], &["8080:80"]].concat())?;
+    for service in ["echo", "web"] {
+        cluster.await_running(service, 1, &[], START_MAX)?;
+    }
+    await_response(&cluster, 1, 2, 8080)?;
+    let before = cluster.lab.host(2).node_memory()?;
+
+    let stolen = Arc::new(credentials(cluster.lab.host(3))?);
+    let victim = Node { node_id: Some(cluster.node(1, 2)?.id.parse()?), addr: at(2)? };
+    let tasks = cluster.tasks(1, "echo")?;
+    let task =
+        tasks.iter().find(|task| task["Status"]["State"] == "running").context("no echo task is running")?;
+    let task: TaskId = task["ID"].as_str().context("the task has no ID")?.parse()?;
+    let host = cluster.lab.host(3);
+    std::thread::scope(|scope| -> Result<()> {
+        let ((taken, is_taken), (go, may_go)) = (channel(), channel());
+        let attack = hoard(stolen, victim, task, taken, may_go);
+        let attack = scope.spawn(|| host.inside().in_network(|| block_on_new_runtime(attack)));
+        let held =
+            is_taken.recv_timeout(START_MAX * 3).context("the attack did not acquire any resources")?;
+        let grown = cluster.lab.host(2).node_memory()?.saturating_sub(before);
+        println!("{held}; the node's memory grew by {} MiB", grown >> 20);
+        let stats = load(&cluster, 1, &super::mesh::at(2, 8080), &["requests=20", "clients=2", "each"])?;
+        let own = send_datagrams(&cluster, 2, &format!("{}:5353", address(1)), "10")?;
+        drop(go);
+        attack.join().map_err(|_| anyhow::anyhow!("the attack panicked"))??;
+        ensure!(grown <= MEMORY_MAX, "memory grew by {grown} bytes");
+        ensure!(lost(&stats) == 0, "another client's requests: {stats}");
+        ensure!(lost(&own) == 0, "datagrams from a local process: {own}");
+        Ok(())
+    })?;
+    let ended = cluster.lab.exited_nodes();
+    ensure!(ended.is_empty(), "{ended:?}");
+    Ok(())
+}
+
+/// Floods a paused task with large datagrams through its own node and another one.
+fn deaf(lab: &mut Lab, peer: Peer) -> Result<()> {
+    const CLIENTS: usize = 400;
+    const DATAGRAMS: usize = 20;
+    let cluster = Cluster::form(lab, peer, 1, 1)?;
+    for (service, port) in [("deaf", "5353:80/udp"), ("echo", "5354:80/udp")] {
+        let flags = ["--publish", port, "--constraint", "node.hostname==h2"];
+        create_of(&cluster, service, 1, &flags, "echo")?;
+        cluster.await_running(service, 1, &[], START_MAX)?;
+    }
+    let tasks = cluster.tasks(1, "deaf")?;
+    let container = tasks[0]["Status"]["ContainerStatus"]["ContainerID"].as_str().context("no container")?;
+    let host = cluster.lab.host(2);
+    cluster.lab.docker(2, &["pause", container])?;
+    let before = (cluster.lab.host(1).node_memory()?, host.node_memory()?);
+    cluster.lab.host(3).inside().in_network(|| {
+        let sockets: Vec<_> = (0..CLIENTS).map(|_| UdpSocket::bind("0.0.0.0:0")).collect::<Result<_, _>>()?;
+        for (number, socket) in sockets.iter().cycle().take(CLIENTS * DATAGRAMS).enumerate() {
+            socket.send_to(&[7; 60_000], format!("{}:5353", address(1 + number % 2)))?;
+        }
+        Ok(())
+    })?;
+    for at in 1..=2 {
+        let stats = send_datagrams(&cluster, 3, &format!("{}:5354", address(at)), "10")?;
+        ensure!(lost(&stats) == 0, "datagrams to another task via h{at}: {stats}");
+    }
+    let after = (cluster.lab.host(1).node_memory()?, host.node_memory()?);
+    println!("memory of both nodes before and after: {before:?} {after:?}");
+    ensure!(after.0 <= before.0 + MEMORY_MAX && after.1 <= before.1 + MEMORY_MAX, "{before:?} {after:?}");
+    cluster.lab.docker(2, &["unpause", container]).map(drop)
+}
+
+/// Ties up the victim's resources with incomplete messages, and with UDP flows to `task` whose
+/// forged source is the victim's host or another client. Holds them until the sender of `may_go` is
+/// dropped.
+async fn hoard(
+    stolen: Arc<Credentials>,
+    victim: Node,
+    task: TaskId,
+    taken: Sender<String>,
+    may_go: Receiver<()>,
+) -> Result<()> {
+    let (mut parts, mut bytes) = (Vec::new(), 0);
+    for (protocol, kind) in [(Protocol::Mesh, Kind::Connect), (Protocol::Overlay, Kind::Packets)] {
+        let speaker = Speaker::member(config()?.transport()?, stolen.clone(), protocol, victim.addr).await;
+        let speaker = speaker.context("the worker was rejected")?;
+        let (left, streams) = speaker.hoard(kind, 4 << 10, 2_000).await;
+        bytes += left;
+        parts.push((speaker, streams));
+    }
+    let own = EPHEMERAL_PORTS.map(|port| SocketAddr::new(victim.addr.ip(), port));
+    let own = connect(&stolen, victim, task, own).await?;
+    let elsewhere = (1_024..10_000).map(|port| SocketAddr::from(([198, 51, 100, 7], port)));
+    let elsewhere = connect(&stolen, victim, task, elsewhere).await?;
+    let (own_count, count) = (own.len(), elsewhere.len());
+    let held =
+        format!("{bytes} bytes of fragments, {own_count} flows with the host's address and {count} others");
+    taken.send(held).context("the receiver was dropped")?;
+    while may_go.try_recv() == Err(TryRecvError::Empty) {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    drop((parts, own, elsewhere));
+    Ok(())
+}
+
+/// Opens UDP flows to a task on behalf of `clients` until the node rejects them. Returns the open
+/// streams.
+async fn connect(
+    stolen: &Arc<Credentials>,
+    to: Node,
+    task: TaskId,
+    clients: impl Iterator<Item = SocketAddr>,
+) -> Result<Vec<(Box<dyn Tx>, Box<dyn Rx>)>> {
+    let endpoint = Endpoint::bind(config()?, Arc::new(Claims))?;
+    endpoint.set_credentials(Some(stolen.clone()));
+    let (mut held, mut refused, mut connecting) = (Vec::new(), 0, JoinSet::new());
+    let server = "198.51.100.1:1".parse()?;
+    for client in clients {
+        let request = ConnectRequest { task, port: 80, protocol: Layer4::Udp, client, server };
+        let (endpoint, body) = (endpoint.clone(), codec::encode(&request)?);
+        connecting.spawn(async move {
+            let opened = endpoint.open_raw(&to, Kind::Connect, body, ATTEMPT_TIMEOUT).await;
+            let (tx, mut rx, mut first) = opened.ok()?;
+            if first.is_empty() {
+                first = rx.read().await.ok()??;
+            }
+            (first.first() == Some(&connect_status::CONNECTED)).then_some((tx, rx))
+        });
+        if connecting.len() >= CONCURRENCY {
+            match connecting.join_next().await.and_then(Result::ok).flatten() {
+                Some(stream) => held.push(stream),
+                None => refused += 1,
+            }
+        }
+        if refused >= CONCURRENCY {
+            break;
+        }
+    }
+    held.extend(connecting.join_all().await.into_iter().flatten());
+    Ok(held)
+}

@@ -1,0 +1,76 @@
+//! Floods from unauthenticated clients. Raft and legitimate users must keep working.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use shoal_tests::cluster::{Cluster, Peer, Role};
+use shoal_tests::lab::{Lab, address};
+use shoal_tests::runner::Scenario;
+
+use super::mesh::{create_of, lost, send_datagrams};
+use super::{START_MAX, ours};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    ours("udp_flood_does_not_exhaust_file_descriptors", datagrams),
+    ours("invalid_token_flood_does_not_block_joins", tokens),
+];
+
+/// Python script that sends one datagram from each source port, to make the node open a socket for
+/// each.
+const FLOOD: &str = r"
+import socket, sys
+for port in range(2000, 64000):
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+        try:
+            client.bind(('', port))
+            client.sendto(b'x', (sys.argv[1], 5353))
+        except OSError:
+            pass
+";
+
+fn datagrams(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = Cluster::form(lab, peer, 3, 0)?;
+    create_of(
+        &cluster,
+        "echo",
+        1,
+        &["--publish", "5353:80/udp", "--constraint", "node.hostname==h1"],
+        "echo",
+    )?;
+    cluster.await_running("echo", 1, &[], START_MAX)?;
+    let at = address(1);
+    // The flood is CPU-bound, so it can exceed the usual command timeout on a busy machine.
+    let mut flood = cluster.lab.host(4).inside().command(["python3", "-c", FLOOD, &at]);
+    let flooded = shoal_tests::sh::run_checked(&mut flood, START_MAX * 3)?;
+    println!("flooded {at} {flooded}");
+    // These writes need free file descriptors for the Raft log, RPCs and API connections.
+    for number in 0..5 {
+        let name = format!("after-{number}");
+        cluster.docker(1, &["network", "create", "--driver", "overlay", &name])?;
+        cluster.docker(1, &["network", "rm", &name])?;
+    }
+    ensure!(cluster.nodes(2)?.iter().all(|node| node.state == "ready"), "{:?}", cluster.nodes(2)?);
+    // The flood's flows are inactive, so a real client can still open new ones.
+    let stats = send_datagrams(&cluster, 5, &format!("{at}:5353"), "20")?;
+    ensure!(lost(&stats) == 0, "a client got no response: {stats}");
+    Ok(())
+}
+
+fn tokens(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut cluster = Cluster::form(lab, peer, 1, 0)?;
+    let token = cluster.token(1, Role::Worker)?;
+    let wrong = format!("{}{}", &token[..token.len() - 2], if token.ends_with("00") { "11" } else { "00" });
+    let via = format!("{}:2377", address(1));
+    for host in [2, 3] {
+        cluster.start(host)?;
+    }
+    let here = address(2);
+    let join = ["swarm", "join", "--token", &wrong, "--advertise-addr", &here, &via];
+    for _ in 0..60 {
+        let rejected = cluster.try_docker(2, &join)?;
+        ensure!(!rejected.ok(), "a wrong token was accepted: {}", rejected.text());
+    }
+    let took = cluster.join(3, Role::Worker, 1)?;
+    ensure!(took < Duration::from_secs(10), "another host waited for {took:?}");
+    Ok(())
+}

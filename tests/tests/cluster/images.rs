@@ -1,0 +1,203 @@
+//! Image identity on real engines, with a real registry that requires a password.
+
+use std::path::PathBuf;
+use std::process::Child;
+
+use anyhow::{Result, ensure};
+use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::lab::{Engine, ImageStore, Lab};
+use shoal_tests::requirements;
+use shoal_tests::runner::Scenario;
+
+use super::engines::newer_engine;
+use super::{ensure_contains, eventually, ours};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    ours("image_identity_follows_a_registry_tag_and_survives_its_outage", registry),
+    ours("image_identity_follows_local_builds_and_ignores_workers", local_builds),
+    ours("images_are_copied_between_image_stores", image_stores),
+];
+
+const REGISTRY: &str = "127.0.0.1:18950";
+/// User `ci` with password `example`.
+const HTPASSWD: &str = "ci:$2y$04$VeR4NHKsCm.91qPrnVyCaudS0soACkMFRecT0Drw4xMsory8Ss2re";
+const GLOBAL: [&str; 9] = [
+    "service",
+    "create",
+    "--init",
+    "--detach",
+    "--no-resolve-image",
+    "--mode",
+    "global",
+    "--update-parallelism=0",
+    "--rollback-parallelism=0",
+];
+
+/// One registry process per host, all sharing one directory, because engines allow plain HTTP only
+/// on loopback.
+struct Registry {
+    dir: tempfile::TempDir,
+    processes: Vec<Child>,
+}
+
+impl Registry {
+    fn start(lab: &mut Lab, hosts: usize) -> Result<Self> {
+        let program = requirements::command("docker-registry", "docker-registry")?;
+        let mut registry = Self { dir: tempfile::tempdir_in(lab.dir())?, processes: Vec::new() };
+        let dir = registry.dir.path().display().to_string();
+        std::fs::write(format!("{dir}/users"), HTPASSWD)?;
+        let config = format!(
+            "{{version: 0.1, http: {{addr: '{REGISTRY}'}}, storage: {{filesystem: {{rootdirectory: {dir}/data}}}}, \
+             auth: {{htpasswd: {{realm: test, path: {dir}/users}}}}}}"
+        );
+        std::fs::write(format!("{dir}/config.yml"), config)?;
+        let command = [program.display().to_string(), "serve".to_owned(), format!("{dir}/config.yml")];
+        // Discard the lab afterwards, because a failed scenario would leave the registry processes
+        // running.
+        lab.discard_after_use();
+        for host in 1..=hosts {
+            let (log, pid) = (registry.file(host, "log"), registry.file(host, "pid"));
+            registry.processes.push(lab.host(host).inside().spawn(&command, &log, &pid)?);
+        }
+        Ok(registry)
+    }
+
+    fn file(&self, host: usize, extension: &str) -> PathBuf {
+        self.dir.path().join(format!("h{host}.{extension}"))
+    }
+
+    /// Runs `docker` on host 1 with the credentials of this registry.
+    fn docker(&self, cluster: &Cluster<'_>, args: &[&str]) -> Result<String> {
+        cluster.docker(1, &[&["--config", &self.dir.path().display().to_string()], args].concat())
+    }
+
+    /// Builds and pushes a new version of the image, then removes it from the engine so that only
+    /// the registry has it.
+    fn push(&self, cluster: &Cluster<'_>, image: &str, version: &str) -> Result<()> {
+        build(cluster, 1, image, version)?;
+        self.docker(cluster, &["push", image])?;
+        cluster.docker(1, &["rmi", image]).map(drop)
+    }
+
+    fn stop(&mut self, lab: &Lab) -> Result<()> {
+        for (index, mut process) in std::mem::take(&mut self.processes).into_iter().enumerate() {
+            lab.host(index + 1).inside().signal("KILL", &self.file(index + 1, "pid"))?;
+            process.wait()?;
+        }
+        Ok(())
+    }
+}
+
+/// Builds an image whose file `/version` contains `version`.
+fn build(cluster: &Cluster<'_>, host: usize, image: &str, version: &str) -> Result<()> {
+    let script = format!("echo {version} >/version");
+    cluster.docker(
+        host,
+        &["run", "--name", "build", "--network", "none", "busybox:latest", "sh", "-c", &script],
+    )?;
+    cluster.docker(host, &["commit", "build", image])?;
+    cluster.docker(host, &["rm", "build"]).map(drop)
+}
+
+/// Waits until each of the first `hosts` hosts runs one container of the service with this image
+/// version.
+fn await_version(cluster: &Cluster<'_>, service: &str, hosts: usize, version: &str) -> Result<()> {
+    let filter = format!("label=com.docker.swarm.service.name={service}");
+    for host in 1..=hosts {
+        eventually(&format!("version {version} on h{host}"), || {
+            let id = cluster.docker(host, &["ps", "--quiet", "--filter", &filter])?;
+            ensure!(id.lines().count() == 1, "containers {id:?}: {}", cluster.why(service));
+            let found = cluster.docker(host, &["exec", &id, "cat", "/version"])?;
+            ensure!(found == version, "version {found}: {}", cluster.why(service));
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+fn tags(cluster: &Cluster<'_>, host: usize) -> Result<Vec<String>> {
+    let list = cluster.docker(host, &["images", "--format", "{{.Repository}}:{{.Tag}} {{.ID}}"])?;
+    let mut tags: Vec<String> =
+        list.lines().filter(|line| !line.contains("<none>")).map(str::to_owned).collect();
+    tags.sort();
+    Ok(tags)
+}
+
+fn registry(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut registry = Registry::start(lab, 3)?;
+    let mut cluster = Cluster::form(lab, peer, 1, 1)?;
+    let image = &format!("{REGISTRY}/app:latest");
+    eventually("login", || registry.docker(&cluster, &["login", "-u", "ci", "-p", "example", REGISTRY]))?;
+    build(&cluster, 2, image, "stale")?;
+    registry.push(&cluster, image, "one")?;
+    registry.docker(
+        &cluster,
+        &[&GLOBAL[..], &["--with-registry-auth", "--name", "app", image, "sleep", "1d"]].concat(),
+    )?;
+    await_version(&cluster, "app", 2, "one")?;
+
+    registry.push(&cluster, image, "two")?;
+    cluster.shoal(1, &["service", "update", "--detach", "--force", "app"])?;
+    await_version(&cluster, "app", 2, "two")?;
+
+    registry.stop(cluster.lab)?;
+    cluster.docker(1, &["service", "rollback", "--detach", "app"])?;
+    await_version(&cluster, "app", 2, "one")?;
+    let output = cluster.try_shoal(1, &["service", "update", "--detach", "--force", "app"])?;
+    ensure_contains(&output.text(), "keeps its current image")?;
+    cluster.start(3)?;
+    cluster.join(3, shoal_tests::cluster::Role::Worker, 1)?;
+    await_version(&cluster, "app", 3, "one")
+}
+
+fn local_builds(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = Cluster::form(lab, peer, 1, 1)?;
+    build(&cluster, 2, "local-app", "worker")?;
+    build(&cluster, 2, "worker-only", "worker")?;
+    let worker_tags = tags(&cluster, 2)?;
+    build(&cluster, 1, "local-app:private", "private")?;
+    build(&cluster, 1, "local-app", "one")?;
+    cluster.docker(1, &[&GLOBAL[..], &["--name", "app", "local-app", "sleep", "1d"]].concat())?;
+    await_version(&cluster, "app", 2, "one")?;
+    build(&cluster, 1, "local-app", "two")?;
+    cluster.shoal(1, &["service", "update", "--detach", "--image", "local-app", "app"])?;
+    await_version(&cluster, "app", 2, "two")?;
+    cluster.shoal(1, &["service", "rollback", "--detach", "app"])?;
+    await_version(&cluster, "app", 2, "one")?;
+    ensure!(tags(&cluster, 2)? == worker_tags, "a transfer changed the tags of h2");
+
+    let manager_tags = tags(&cluster, 1)?;
+    let output =
+        cluster.try_docker(1, &[&GLOBAL[..], &["--name", "other", "worker-only", "sleep", "1d"]].concat())?;
+    ensure_contains(&output.text(), "shoal.image.source=NODE")?;
+    eventually("the manager's task to be rejected", || {
+        ensure_contains(&cluster.docker(1, &["service", "ps", "--no-trunc", "other"])?, "No such image")
+    })?;
+    cluster.shoal(1, &["service", "update", "--detach", "--label-add", "shoal.image.source=h2", "other"])?;
+    await_version(&cluster, "other", 2, "worker")?;
+    ensure!(tags(&cluster, 1)? == manager_tags, "a transfer changed the tags of h1");
+
+    // A node that takes over the source's hostname is not trusted, not even for a new tag.
+    cluster.docker(2, &["swarm", "leave"])?;
+    eventually("the removal of h2", || cluster.docker(1, &["node", "rm", "h2"]))?;
+    cluster.join(2, shoal_tests::cluster::Role::Worker, 1)?;
+    cluster.await_ready(1, 2)?;
+    let output = cluster.try_shoal(1, &["service", "update", "--detach", "--image", "local-app", "other"])?;
+    ensure_contains(&output.text(), "no longer the node that supplied")
+}
+
+fn image_stores(lab: &mut Lab, peer: Peer) -> Result<()> {
+    lab.reinstall_engine(2, Engine { image_store: ImageStore::Containerd, ..newer_engine()? })?;
+    lab.reinstall_engine(3, Engine::default())?;
+    let cluster = Cluster::form(lab, peer, 1, 2)?;
+    for host in 1..=3 {
+        let (name, source) = (format!("built-on-h{host}"), format!("shoal.image.source=h{host}"));
+        build(&cluster, host, &name, &name)?;
+        cluster.docker(
+            1,
+            &[&GLOBAL[..], &["--label", &source, "--name", &name, &name, "sleep", "1d"]].concat(),
+        )?;
+        await_version(&cluster, &name, 3, &name)?;
+    }
+    Ok(())
+}
