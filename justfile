@@ -1,4 +1,4 @@
-# Daily commands. Everything here is plain cargo: `just` only saves typing.
+# Common development commands. These are shortcuts for cargo and scripts, so `just` is optional.
 
 # List the commands.
 default:
@@ -12,51 +12,55 @@ check:
 test *ARGS:
     cargo test --workspace --locked {{ARGS}}
 
-# Format.
+# Run the long simulations, which `just test` ignores.
+simulations *ARGS:
+    cargo test --workspace --locked --test simulations -- --ignored {{ARGS}}
+
+# Format the code.
 fmt:
     cargo fmt --all
 
-# Lints; warnings are errors.
+# Check formatting and run clippy, with warnings as errors.
 lint:
     cargo fmt --all --check
     cargo clippy --workspace --all-targets --locked -- -D warnings
 
-# Benchmarks.
+# Run the benchmarks.
 bench *ARGS:
     cargo bench --workspace --locked {{ARGS}}
 
-# Run one fuzz target for a while, from what was found before: `just fuzz wire 60`.
+# Run one fuzz target, starting from the saved corpus: `just fuzz wire 60`.
 fuzz TARGET SECONDS="60":
-    mkdir -p fuzz/corpus && tar --skip-old-files -xJf fuzz/corpus.tar.xz -C fuzz/corpus
-    cargo +nightly fuzz run {{TARGET}} -- -max_total_time={{SECONDS}}
+    mkdir -p tests/fuzz/corpus && tar --skip-old-files -xJf tests/fuzz/corpus.tar.xz -C tests/fuzz/corpus
+    cargo +nightly fuzz run --fuzz-dir tests/fuzz {{TARGET}} -- -max_total_time={{SECONDS}}
 
-# Simulated clusters: `just sim run --seed 7`, `just sim check --seeds 20`.
+# Run the cluster simulator: `just sim run --seed 7`, `just sim check --seeds 20`.
 sim *ARGS:
     cargo run --profile sim-dev --locked --package shoal-sim --bin sim -- {{ARGS}}
 
-# What a host installs: a Debian package and a tar archive.
+# Build the Debian package and the tar archive.
 package *ARGS:
     packaging/build {{ARGS}}
 
-# Two releases side by side, as root: `just upgrade-test v0.1.0`; the newest tag if none is named.
+# Test an upgrade from COMMIT (default: newest tag), as root: `just upgrade-test v0.1.0`.
 upgrade-test *COMMIT:
     cargo build --workspace --bin node --bin shoal --locked
     tests/upgrade-test {{COMMIT}}
 
-# The long tests, as root: 100 faults against PostgreSQL, the upgrade test, 10,000 simulator seeds.
+# Run the long tests, as root: 100 faults against PostgreSQL, upgrade, 10,000 simulator seeds.
 pre-release *COMMIT:
     tests/pre-release {{COMMIT}}
 
-# Licences, advisories, bans.
+# Check dependencies for licenses, advisories and bans.
 deny:
     cargo deny check
 
-# A cluster on this machine, and its end.
+# Start a cluster on this machine. Stop it with `just down`.
 up *ARGS:
     cargo build --release --locked
     ./target/release/shoal up {{ARGS}}
 down *ARGS:
     ./target/release/shoal down {{ARGS}}
 
-# What must be green before a change goes in. It never edits.
+# Run the checks that must pass before merging. Does not modify any files.
 ci: lint check test
