@@ -1,11 +1,13 @@
-//! Deletes stale UDP entries from the kernel's connection tracking table.
+//! Deletes stale entries from the kernel's connection tracking table.
 //!
-//! Conntrack pins each flow to the task that its virtual IP was first translated to. TCP
-//! connections eventually close, but a busy UDP sender would stay pinned to a removed task forever.
-//! Once the entry is deleted, the next datagram goes to another task.
+//! Conntrack pins each flow to the task that its virtual IP was first translated to. A busy UDP
+//! sender would stay pinned to a removed task forever, and a TCP connection attempt would
+//! retransmit its SYN to that task until it times out. Once the entry is deleted, the next packet
+//! goes to another task. TCP connections that got a reply cannot move and are never deleted.
 //!
 //! Only two netlink requests are used: dump all flows and delete a flow.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -24,6 +26,9 @@ const FLOWS_MAX: usize = 1 << 20;
 const DELETIONS_MAX: usize = 16_384;
 /// Maximum size of the attributes that identify a flow in a delete request.
 const NAME_BYTES_MAX: usize = 512;
+/// Minimum time that a TCP connection attempt is left to get a reply. A draining task still accepts
+/// connections, and deleting an entry just as its handshake completes would reset the connection.
+pub(super) const HANDSHAKE_GRACE: Duration = Duration::from_secs(1);
 
 const SUBSYSTEM: u16 = 1 << 8;
 const NEW: u16 = SUBSYSTEM;
@@ -33,6 +38,7 @@ const ANY_FAMILY: u8 = 0;
 
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
+const STATUS: u16 = 3;
 const ID: u16 = 12;
 const ZONE: u16 = 18;
 const TUPLE_ADDRESSES: u16 = 1;
@@ -40,11 +46,14 @@ const TUPLE_PROTOCOL: u16 = 2;
 const SOURCE: [u16; 2] = [1, 3];
 const DESTINATION: [u16; 2] = [2, 4];
 const PROTOCOL_NUMBER: u16 = 1;
+/// `IPS_SEEN_REPLY` in `linux/netfilter/nf_conntrack_common.h`.
+const SEEN_REPLY: u32 = 1 << 1;
 
-/// A UDP flow.
+/// A UDP flow, or a TCP connection attempt that has had no reply.
 #[derive(Debug, PartialEq, Eq)]
 struct Flow {
     family: u8,
+    is_tcp: bool,
     /// Original destination address.
     to: IpAddr,
     /// Task address that the destination was translated to.
@@ -53,12 +62,42 @@ struct Flow {
     name: Vec<u8>,
 }
 
-/// Deletes the UDP flows for which `is_stale(original destination, task address)` is true. Returns
-/// the number deleted.
+/// Stale TCP connection attempts that are in their grace period, by flow name, with the time of the
+/// scan that first found each.
+#[derive(Debug, Default)]
+pub(super) struct Handshakes(BTreeMap<Vec<u8>, Instant>);
+
+impl Handshakes {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Splits stale flows into those to delete now and the connection attempts that must wait.
+    fn take_due(self, mut stale: Vec<Flow>, now: Instant) -> (Vec<Flow>, Self) {
+        let mut waiting = BTreeMap::new();
+        stale.retain(|flow| {
+            let since = self.0.get(&flow.name).copied().unwrap_or(now);
+            let is_due = !flow.is_tcp || now.duration_since(since) >= HANDSHAKE_GRACE;
+            if !is_due {
+                waiting.insert(flow.name.clone(), since);
+            }
+            is_due
+        });
+        (stale, Self(waiting))
+    }
+}
+
+/// Deletes the flows for which `is_stale(original destination, task address)` is true. Returns the
+/// number deleted. Call it again after [`HANDSHAKE_GRACE`] unless `handshakes` is empty.
 ///
 /// # Errors
 /// Returns an error if listing or deleting flows fails.
-pub(super) fn forget(is_stale: impl Fn(IpAddr, IpAddr) -> bool) -> io::Result<usize> {
+pub(super) fn forget(
+    handshakes: &mut Handshakes,
+    is_stale: impl Fn(IpAddr, IpAddr) -> bool,
+) -> io::Result<usize> {
+    // A failed scan leaves `handshakes` empty, so that it is not repeated forever.
+    let earlier = std::mem::take(handshakes);
     let until = Instant::now() + PASS_TIMEOUT;
     let socket = open()?;
     let mut stale = Vec::new();
@@ -67,8 +106,10 @@ pub(super) fn forget(is_stale: impl Fn(IpAddr, IpAddr) -> bool) -> io::Result<us
             stale.push(flow);
         }
     })?;
+    let due;
+    (due, *handshakes) = earlier.take_due(stale, Instant::now());
     let mut forgotten = 0;
-    for flow in &stale {
+    for flow in &due {
         if Instant::now() > until {
             break;
         }
@@ -77,7 +118,7 @@ pub(super) fn forget(is_stale: impl Fn(IpAddr, IpAddr) -> bool) -> io::Result<us
     Ok(forgotten)
 }
 
-/// Visits every UDP flow. Dumps IPv4 and IPv6 together because the kernel walks its whole table for
+/// Visits every [`Flow`]. Dumps IPv4 and IPv6 together because the kernel walks its whole table for
 /// each request.
 fn all(socket: &Socket, until: Instant, mut visit: impl FnMut(Flow)) -> io::Result<()> {
     socket.send(&message(GET, REQUEST | DUMP, ANY_FAMILY, &[]))?;
@@ -126,14 +167,15 @@ fn address(tuple: &[u8], which: [u16; 2]) -> Option<IpAddr> {
     v4.map(IpAddr::from).or_else(|| v6().map(IpAddr::from))
 }
 
-/// Parses a flow. Returns `None` if it is malformed or not UDP.
+/// Parses a flow. Returns `None` if it is malformed or cannot move to another task.
 fn read_flow(body: &[u8]) -> Option<Flow> {
     let (family, mut rest) = (*body.first()?, body.get(ATTRIBUTES_OFFSET..)?);
-    let (mut original, mut reply, mut name) = (None, None, Vec::new());
+    let (mut original, mut reply, mut status, mut name) = (None, None, None, Vec::new());
     while let Some((number, content, whole)) = next_attribute(&mut rest) {
         match number {
             TUPLE_ORIGINAL => original = Some(content),
             TUPLE_REPLY => reply = Some(content),
+            STATUS => status = content.try_into().ok().map(u32::from_be_bytes),
             _ => {}
         }
         if matches!(number, TUPLE_ORIGINAL | ID | ZONE) {
@@ -143,10 +185,13 @@ fn read_flow(body: &[u8]) -> Option<Flow> {
     }
     let (original, reply) = (original?, reply?);
     let protocol = attribute(attribute(original, TUPLE_PROTOCOL)?, PROTOCOL_NUMBER)?;
-    let is_udp = protocol.first().is_some_and(|number| i32::from(*number) == libc::IPPROTO_UDP);
-    let flow =
-        Flow { family, to: address(original, DESTINATION)?, reply_source: address(reply, SOURCE)?, name };
-    Some(flow).filter(|flow| is_udp && flow.name.len() <= NAME_BYTES_MAX)
+    let is_tcp = match i32::from(*protocol.first()?) {
+        libc::IPPROTO_UDP => false,
+        libc::IPPROTO_TCP if status? & SEEN_REPLY == 0 => true,
+        _ => return None,
+    };
+    let (to, reply_source) = (address(original, DESTINATION)?, address(reply, SOURCE)?);
+    (name.len() <= NAME_BYTES_MAX).then_some(Flow { family, is_tcp, to, reply_source, name })
 }
 
 #[cfg(test)]
@@ -173,18 +218,23 @@ mod tests {
         encode_attribute(number | NESTED, &inner.concat())
     }
 
+    /// Encodes a flow that has had a reply.
     fn flow(protocol: u8) -> Vec<u8> {
+        flow_with_status(protocol, 0x18e)
+    }
+
+    fn flow_with_status(protocol: u8, status: u32) -> Vec<u8> {
         let attributes = [
             tuple(TUPLE_ORIGINAL, [10, 0, 0, 9], [10, 0, 0, 2], protocol),
             tuple(TUPLE_REPLY, [10, 0, 0, 3], [10, 0, 0, 9], protocol),
-            encode_attribute(3, &[0, 0, 1, 0x8e]),
+            encode_attribute(STATUS, &status.to_be_bytes()),
             encode_attribute(ID, &[1, 2, 3, 4]),
         ];
         message(NEW, 0, 2, &attributes.concat())
     }
 
     #[test]
-    fn udp_flow_is_parsed_and_tcp_flow_is_skipped() {
+    fn udp_flow_is_parsed_and_established_tcp_flow_is_skipped() {
         let bytes = [flow(17), flow(6), message(DONE, 0, 0, &[])].concat();
         let mut rest = &bytes[..];
         let (kind, body) = next_message(&mut rest).unwrap();
@@ -199,6 +249,35 @@ mod tests {
         assert_eq!(read_flow(tcp), None, "TCP connections are not affected");
         assert_eq!(next_message(&mut rest).map(|(kind, _)| kind), Some(DONE));
         assert_eq!(next_message(&mut rest), None);
+    }
+
+    fn parsed(bytes: &[u8]) -> Vec<Flow> {
+        vec![read_flow(next_message(&mut &bytes[..]).unwrap().1).unwrap()]
+    }
+
+    #[test]
+    fn udp_flow_is_deleted_immediately() {
+        let (due, waiting) = Handshakes::default().take_due(parsed(&flow(17)), Instant::now());
+        assert_eq!((due.len(), waiting.is_empty()), (1, true));
+    }
+
+    #[test]
+    fn unanswered_connection_attempt_is_deleted_after_grace_period() {
+        let (attempt, start) = (flow_with_status(6, 0x188), Instant::now());
+        let mut handshakes = Handshakes::default();
+        for (elapsed, deleted) in [(Duration::ZERO, 0), (HANDSHAKE_GRACE / 2, 0), (HANDSHAKE_GRACE, 1)] {
+            let due;
+            (due, handshakes) = handshakes.take_due(parsed(&attempt), start + elapsed);
+            assert_eq!((due.len(), handshakes.is_empty()), (deleted, deleted == 1), "after {elapsed:?}");
+        }
+    }
+
+    #[test]
+    fn completed_handshake_is_no_longer_tracked() {
+        let start = Instant::now();
+        let (_, waiting) = Handshakes::default().take_due(parsed(&flow_with_status(6, 0x188)), start);
+        let (due, waiting) = waiting.take_due(Vec::new(), start + HANDSHAKE_GRACE);
+        assert!(due.is_empty() && waiting.is_empty());
     }
 
     #[test]

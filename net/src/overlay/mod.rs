@@ -34,6 +34,7 @@ use tun_rs::DeviceBuilder;
 use crate::runtime::task_scope::Scope;
 use crate::runtime::threads::Threads;
 use crate::{Endpoint, FrameReceiver, FrameSender};
+use conntrack::{HANDSHAKE_GRACE, Handshakes};
 use drop_counters::RefusedPacketCounts;
 use firewall::Firewall;
 use host::Kernel;
@@ -380,6 +381,7 @@ fn keep(inner: &Arc<OverlayState>) {
         let mut desired = inner.desired();
         if desired.number == followed && !desired.stop {
             let pause = if failed { RETRY_AFTER } else { POLL_INTERVAL.saturating_sub(last_check.elapsed()) };
+            let pause = if flows.handshakes.is_empty() { pause } else { pause.min(HANDSHAKE_GRACE) };
             recheck |= inner.kick.wait_for(&mut desired, pause).timed_out();
         }
         // A steady stream of changes must not postpone the periodic check.
@@ -434,6 +436,8 @@ fn keep(inner: &Arc<OverlayState>) {
                 let done = put(inner, &mut kernel, here, &table, recheck);
                 if done.is_ok() && has_networks {
                     flows.follow(&table);
+                } else {
+                    flows.handshakes = Handshakes::default();
                 }
                 done
             }
@@ -463,19 +467,20 @@ fn keep(inner: &Arc<OverlayState>) {
     }
 }
 
-/// Moves UDP flows away from tasks that no longer accept traffic.
+/// Moves UDP flows and TCP connection attempts away from tasks that no longer accept traffic.
 struct Flows {
     /// The table as of the previous call to `follow`.
     known: Arc<OverlayTable>,
     /// Remaining conntrack scans. Scans are repeated because a datagram in flight during a rule
     /// change can create its flow slightly later.
     scans_left: u8,
+    handshakes: Handshakes,
 }
 
 impl Default for Flows {
     fn default() -> Self {
         // Scan once at startup, because tasks may have been removed while the daemon was down.
-        Self { known: Arc::default(), scans_left: 1 }
+        Self { known: Arc::default(), scans_left: 1, handshakes: Handshakes::default() }
     }
 }
 
@@ -489,17 +494,17 @@ impl Flows {
             }
             self.known = Arc::clone(table);
         }
-        if self.scans_left == 0 {
+        if self.scans_left == 0 && self.handshakes.is_empty() {
             return;
         }
-        self.scans_left -= 1;
-        match conntrack::forget(|to, task| table.has_left(to, task)) {
+        self.scans_left = self.scans_left.saturating_sub(1);
+        match conntrack::forget(&mut self.handshakes, |to, task| table.has_left(to, task)) {
             Ok(0) => {}
             Ok(moved) => {
-                tracing::debug!(moved, "moved UDP flows away from tasks that no longer accept traffic")
+                tracing::debug!(moved, "moved flows away from tasks that no longer accept traffic")
             }
             Err(error) => {
-                tracing::info!(%error, "failed to move UDP flows; they will end when their task stops");
+                tracing::info!(%error, "failed to move flows away from tasks that no longer accept traffic");
             }
         }
     }

@@ -18,6 +18,7 @@ use shoal_tests::load_generator::{LoadGenerator, parse_stats};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("overlay_connects_tasks_across_hosts", across),
+    ours("unanswered_connection_attempt_moves_to_another_task", unanswered_connection),
     ours("large_transfers_work_with_small_host_mtu", small_mtu),
     ours("networks_are_isolated", network_isolation),
     ours("internal_network_reaches_only_its_members", internal),
@@ -48,10 +49,11 @@ pub(super) fn form(lab: &mut Lab, peer: Peer, managers: usize, workers: usize) -
     Ok(cluster)
 }
 
-/// Creates a service whose tasks serve HTTP on port 80, and waits until they run.
+/// Creates a service whose tasks serve HTTP on port 80, and waits until h1 lists them as running.
 pub(super) fn create(cluster: &Cluster<'_>, name: &str, replicas: usize, flags: &[&str]) -> Result<()> {
     mesh::create(cluster, name, replicas, flags)?;
-    cluster.await_running(name, replicas, &[], START_MAX).map(drop)
+    cluster.await_running(name, replicas, &[], START_MAX)?;
+    cluster.await_tasks(name, replicas)
 }
 
 /// Returns the IDs of a service's running containers on `host`.
@@ -289,6 +291,36 @@ fn across(lab: &mut Lab, peer: Peer) -> Result<()> {
         let rejected = lost(&stats) == 2 && stats["slowest_ms"].as_u64() < Some(500);
         wait::seen(rejected, || stats.to_string())
     })?;
+    Ok(())
+}
+
+/// Drops all SYNs to one of two tasks, and removes that task while a client is connecting to it.
+fn unanswered_connection(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = form(lab, peer, 1, 1)?;
+    cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
+    create(&cluster, "client", 1, &["--network", "back", "--constraint", "node.hostname==h1"])?;
+    create(&cluster, "web", 2, &["--network", "back", "--replicas-max-per-node", "1"])?;
+    let client = container(&cluster, 1, "client")?;
+    wait::until("responses from both tasks", PROPAGATION_TIMEOUT, POLL, || {
+        let stats = load(&cluster, (1, &client), "http://web:80/", &["requests=4", "each"])?;
+        wait::seen(servers(&stats) == 2, || stats.to_string())
+    })?;
+    let h2 = cluster.lab.host(2).inside();
+    h2.script(
+        "nft 'add table inet blackhole; \
+         add chain inet blackhole forward { type filter hook forward priority -20; }; \
+         add rule inet blackhole forward tcp dport 80 tcp flags syn counter drop'",
+    )?;
+    let requests = request(&cluster, (1, &client), "http://web:80/", &["pause=50"])?;
+    let removed = wait::until("a dropped SYN", START_MAX, POLL, || {
+        let rules = h2.run(&["nft", "list", "table", "inet", "blackhole"])?;
+        wait::seen(!rules.contains("packets 0 "), || rules)
+    })
+    .and_then(|_| cluster.set_availability(2, "drain"));
+    let stats = removed.and_then(|()| requests.end());
+    h2.run(&["nft", "delete", "table", "inet", "blackhole"])?;
+    let stats = stats?;
+    ensure!(lost(&stats) == 0, "the connection attempt was not moved: {stats}");
     Ok(())
 }
 
