@@ -116,6 +116,7 @@ fn in_the_way(lab: &mut Lab, peer: Peer) -> Result<()> {
     })?;
     cluster.lab.docker(2, &["network", "rm", "mine"])?;
     cluster.await_running("web", 2, &[], START_MAX)?;
+    cluster.await_tasks("web", 2)?;
     let output = cluster.docker(1, &["service", "ps", "--no-trunc", "web"])?;
     ensure!(!output.contains("mine"), "the error was not cleared: {output}");
     Ok(())

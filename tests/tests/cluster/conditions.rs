@@ -47,11 +47,14 @@ fn dead_engine(lab: &mut Lab, peer: Peer) -> Result<()> {
         .script(&format!("kill -9 {}", victim["Status"]["ContainerStatus"]["PID"]))?;
     cluster.lab.host_mut(2).start_node(&[])?;
     cluster.await_running("web", 3, &[2], START_MAX)?;
-    let tasks = cluster.tasks(1, "web")?;
-    let is = |task: &Value, state: &str| {
-        tasks.iter().any(|it| it["ID"] == task["ID"] && it["Status"]["State"] == state)
-    };
-    ensure!(is(&victim, "failed") && is(&survivor, "running"), "unexpected task states: {tasks:?}");
+    eventually("the task states", || {
+        let tasks = cluster.tasks(1, "web")?;
+        let is = |task: &Value, state: &str| {
+            tasks.iter().any(|it| it["ID"] == task["ID"] && it["Status"]["State"] == state)
+        };
+        ensure!(is(&victim, "failed") && is(&survivor, "running"), "unexpected task states: {tasks:?}");
+        Ok(())
+    })?;
 
     cluster.lab.start_engine(2)?;
     cluster.await_ready(1, 2).map(drop)

@@ -90,6 +90,7 @@ fn deaf(lab: &mut Lab, peer: Peer) -> Result<()> {
         create_of(&cluster, service, 1, &flags, "echo")?;
         cluster.await_running(service, 1, &[], START_MAX)?;
     }
+    cluster.await_tasks("deaf", 1)?;
     let tasks = cluster.tasks(1, "deaf")?;
     let container = tasks[0]["Status"]["ContainerStatus"]["ContainerID"].as_str().context("no container")?;
     let host = cluster.lab.host(2);

@@ -261,6 +261,7 @@ fn peers(lab: &mut Lab, peer: Peer) -> Result<()> {
     let flags = ["--network", "front", "--network", "back", "--dns-option", "ndots:1"];
     cluster.create(1, "web", 3, &flags)?;
     cluster.await_running("web", 3, &[], START_MAX)?;
+    cluster.await_tasks("web", 3)?;
     let inside = |slot: usize, command: &[&str]| {
         cluster.shoal(1, &[&["exec", &format!("web.{slot}")], command].concat())
     };
