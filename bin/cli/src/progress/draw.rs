@@ -179,7 +179,7 @@ fn redraw(before: usize, lines: &[String]) -> usize {
     }
     for line in lines {
         // Strip control characters, so that a container's message cannot control the terminal.
-        let line: String = line.chars().filter(|c| !c.is_control()).take(columns).collect();
+        let line: String = output::sanitize(line).chars().take(columns).collect();
         text.push_str(&format!("\x1b[2K{line}\n"));
     }
     text.push_str("\x1b[J");

@@ -103,7 +103,7 @@ pub(crate) async fn response(at: &str) -> String {
 fn line(page: &[u8]) -> String {
     let text = String::from_utf8_lossy(page);
     let first = text.lines().next().unwrap_or_default();
-    first.chars().filter(|c| !c.is_control()).take(LINE_CHARS_MAX).collect()
+    output::sanitize(first).chars().take(LINE_CHARS_MAX).collect()
 }
 
 /// Returns the path of this executable, which runs the demo when tasks are plain processes.
