@@ -115,7 +115,7 @@ fn object_name(object: ObjectId) -> String {
         ObjectId::Service(id) => format!("service {id}"),
         ObjectId::Task(id) => format!("task {id}"),
         ObjectId::Network(id) => format!("network {id}"),
-        ObjectId::Attachment(id) => format!("container {id} in the cluster's networks"),
+        ObjectId::Attachment(id) => format!("network attachment {id}"),
         ObjectId::Content(id) => format!("secret or config {id}"),
     }
 }

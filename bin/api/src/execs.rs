@@ -1,7 +1,7 @@
-//! Exec instances in containers of other nodes.
+//! Tracks exec instances in containers on other nodes.
 //!
-//! Clients get an ID that this node generates. If they used the remote engine's ID, a node could
-//! return the ID of another exec instance and receive its input.
+//! Clients get an ID that this node generates. If they used the remote engine's ID, a compromised
+//! node could return the ID of another exec instance and receive its input.
 
 use std::collections::{HashMap, VecDeque};
 

@@ -33,7 +33,8 @@ type Lookup = Result<Digest, LookupError>;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
-    /// A registry that timed out. Without this entry, every service of a stack would wait for it.
+    /// A registry that timed out. Cached so that not every service of a stack waits for the
+    /// timeout.
     Registry(Option<String>),
     /// The lookup of an image for the dry run with this seed. Cached because a client sends the
     /// same dry-run calls repeatedly.
@@ -145,8 +146,8 @@ async fn on_node(
     let invalid = |problem: String| HttpError::field(&format!("Spec.Labels.{IMAGE_SOURCE}"), problem);
     let id = image::source_node(state, node, current).map_err(|error| invalid(error.to_string()))?;
     match context.api.find_image(name, Some(id)).await {
-        // Drop the unverified digest. A forged one would let this image pass as the registry's once
-        // the label is removed.
+        // Drop the digest, which the node could have forged. Otherwise this image could be mistaken
+        // for the registry's once the image source label is removed.
         Ok(Some(image)) => Ok(ResolvedImage::Engine(EngineImage { digest: None, ..image })),
         Ok(None) => Err(invalid(format!("node {node} does not have image {name}: build or load it there"))),
         Err(error) => {

@@ -11,7 +11,8 @@
 //! [`serve`] runs the server on a set of [`ApiListener`]s, and [`serve_metrics`] serves Prometheus
 //! metrics. The dashboard is a separate package that builds on [`extension`] and [`status`].
 
-// The dashboard's tests include the test harness, which therefore uses this name for the crate.
+// Lets the test harness refer to this crate as `shoal_api`, which it must do because the
+// dashboard's tests include the same file.
 #[cfg(test)]
 extern crate self as shoal_api;
 

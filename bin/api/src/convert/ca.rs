@@ -30,7 +30,8 @@ pub(crate) struct RootView {
     /// Last `ForceRotate` value that a client sent. A different value triggers a CA rotation.
     pub(crate) forced: u64,
     state: State,
-    /// The trust state that most nodes have, with its precomputed TLS info.
+    /// The combination of trusted roots and issuer that most nodes have, with its precomputed TLS
+    /// info.
     usual: Option<(NodeTrust, TlsInfo)>,
 }
 

@@ -72,8 +72,9 @@ fn decoded(data: Option<String>) -> Result<Vec<u8>, HttpError> {
 /// Validates an update of a secret or config and returns its new labels. Other fields must be
 /// omitted or unchanged.
 ///
-/// `deployed` is the newest version that is not a manual rotation. The stack file still contains
-/// that version's data, so an update sent under the base name may repeat it.
+/// `deployed` is the newest version that was not created by `shoal secret update` or `shoal config
+/// update`. The stack file still contains that version's data, so a redeploy may send it again
+/// under the unversioned name (`NAME` instead of `NAME.2`).
 ///
 /// # Errors
 /// Returns 400 if the update changes anything but labels.
@@ -175,7 +176,7 @@ mod tests {
             let message = rejection(json).unwrap_err();
             assert!(message.contains(field), "{message}");
         }
-        assert!(content_spec(ContentKind::Config, json("a", &more)).is_ok(), "configs may be longer");
+        assert!(content_spec(ContentKind::Config, json("a", &more)).is_ok(), "configs have a higher limit");
     }
 
     #[test]
@@ -186,7 +187,7 @@ mod tests {
             let shown = content_json(&content).spec.unwrap();
             assert_eq!(shown.data.is_some(), kind == ContentKind::Config);
             let change = |name: &str, data: &str| changed_labels(&content, None, json(name, data));
-            assert_eq!(change("a", "eA==").unwrap().len(), 1, "as stacks send it again");
+            assert_eq!(change("a", "eA==").unwrap().len(), 1, "resending unchanged data must be accepted");
             assert!(change("", "").is_ok() && change("b", "").is_err() && change("a", "eQ==").is_err());
         }
     }

@@ -62,8 +62,8 @@ fn grant(
         return Err(HttpError::field(&format!("{path}.{field}{missing}"), why));
     }
     let found = id.parse().ok().and_then(|id| state.content(id));
-    // The Docker CLI sends the ID of the newest version together with the base name, so accept that
-    // name too.
+    // The Docker CLI sends the ID of the newest version (such as `NAME.2`) together with the
+    // unversioned `NAME`, so accept that name too.
     let found =
         found.filter(|it| it.spec.kind == kind && (it.spec.name == name || it.spec.version().0 == name));
     let content = found.ok_or_else(|| {

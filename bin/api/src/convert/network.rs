@@ -60,9 +60,9 @@ pub(crate) fn network_spec(json: NetworkCreate) -> Result<NetworkSpec, HttpError
         return Err(HttpError::field("Ingress", problem));
     }
     if json.config_only == Some(true) {
-        return Err(HttpError::field("ConfigOnly", "not supported: give each network its own settings"));
+        return Err(HttpError::field("ConfigOnly", "not supported: set the options on each network"));
     }
-    let remedy = "not supported: give the network its own settings";
+    let remedy = "not supported: set the options on this network";
     reject("ConfigFrom", json.config_from.as_ref(), remedy)?;
     if json.enable_ipv4 == Some(false) {
         return Err(HttpError::field(
@@ -350,7 +350,8 @@ pub(crate) fn ingress_json() -> types::Network {
 }
 
 /// Returns whether a service has no networks and publishes a port in ingress mode. Only then is
-/// `ingress` listed among its networks, because tools pick any listed network to reach the tasks.
+/// `ingress` listed among its networks. Otherwise a tool might pick it instead of a real network to
+/// reach the tasks.
 fn is_ingress_only(service: &Service) -> bool {
     let is_published = |port: &PortConfig| port.mode == PortMode::Ingress && port.published_port != 0;
     service.networks.is_empty()

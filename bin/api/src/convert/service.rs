@@ -67,8 +67,9 @@ pub(crate) fn service_spec(mut json: types::ServiceSpec, state: &State) -> Resul
     }
     let labels = json.labels.unwrap_or_default();
     let endpoint = endpoint("Spec.EndpointSpec", json.endpoint_spec.unwrap_or_default())?;
-    // The store sets the lease in the same way. Set it here too, or an unchanged service would
-    // differ from the stored one.
+    // The lease is how long an at-most-one task may run while its node is disconnected. The store
+    // derives it from the labels. Do the same here, or an unchanged service would differ from the
+    // stored one.
     task.container.options.lease = failure_policy::lease(&labels);
     let mut spec = ServiceSpec {
         name,
@@ -84,8 +85,8 @@ pub(crate) fn service_spec(mut json: types::ServiceSpec, state: &State) -> Resul
     check_urls(&spec)?;
     templates::check(&spec)?;
     host_access(&spec, state)?;
-    // The notation records how the client wrote the spec. Check the size before recording it, to
-    // bound the cost, and again afterwards, because it adds to the size.
+    // Recording how the client wrote the spec (its `Notation`) adds to the size. Check the size
+    // before, to bound the cost of recording, and again afterwards.
     small("Spec", &spec, SERVICE_BYTES_MAX)?;
     let notation = notation::record(&written, &notation::outline(&mut spec_json(&spec))?)?;
     Arc::make_mut(&mut spec.task).container.options.notation = notation;

@@ -135,7 +135,7 @@ pub(crate) async fn update(
     Ok(body::empty(StatusCode::OK))
 }
 
-/// `DELETE /secrets/{id}`. A name removes all of its versions, or none if one is in use.
+/// `DELETE /secrets/{id}`. Given a name, removes all of its versions, or none if one is in use.
 pub(crate) async fn remove(
     context: &Context,
     kind: ContentKind,

@@ -41,8 +41,8 @@ pub(crate) async fn service(context: &Context, query: &Query) -> Result<HttpResp
     Ok(snapshot.mark(body::json(StatusCode::OK, &found)))
 }
 
-/// Returns the scheduled tasks that a volume pins to their node, or that are held on a node that is
-/// down or drained.
+/// Returns the scheduled tasks that cannot move: those that a volume pins to their node, and those
+/// that the cluster deliberately leaves on a node that is down or drained.
 fn bound_tasks(state: &State, service: &Service) -> Vec<v1::BoundTask> {
     let mut tasks: Vec<_> = state.tasks_of_service(service.id).filter(|task| task.is_live()).collect();
     tasks.sort_by_key(|task| task.slot);

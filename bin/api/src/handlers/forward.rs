@@ -117,8 +117,7 @@ pub(crate) async fn container(
 /// over the task.
 ///
 /// # Errors
-/// 409 if `wanted` is a container ID that both the task's node and an unrelated local container
-/// have.
+/// 409 if `wanted` matches the IDs of both the task's container and an unrelated local container.
 async fn is_shadowed(
     context: &Context,
     task: &Task,

@@ -78,10 +78,11 @@ struct LogOptions {
     details: bool,
     stdout: bool,
     stderr: bool,
-    /// Start time as a Unix timestamp, the format that the engine expects. `until` has the same
-    /// format, and `tail` is a line count.
+    /// Start time as a Unix timestamp, the format that the engine expects.
     since: Option<String>,
+    /// End time as a Unix timestamp.
     until: Option<String>,
+    /// Number of lines to return from the end of each log.
     tail: Option<String>,
 }
 
@@ -334,7 +335,8 @@ impl LogCollector {
                 .uri(wanted.path(container_id(&task), has_details, is_new))
                 .header(HOST, "docker");
             let request = request.body(body::full(Bytes::new())).map_err(|_| Missing::Nothing)?;
-            // `LogsOf` also handles local tasks, which have logs even if this node has no engine.
+            // Use `LogsOf` for local tasks too, because they have logs even if this node has no
+            // engine.
             let engine = EngineOf::LogsOf(node);
             let started = timeout(HEADERS_TIMEOUT, send_to(&context, engine, request)).await;
             let response =

@@ -147,7 +147,10 @@ mod tests {
         ] {
             assert_eq!(filter(filters).unwrap().takes(&labels, Some(hour_ago)), taken, "{filters}");
         }
-        assert!(!filter(r#"{"until":["1h"]}"#).unwrap().takes(&labels, None), "one of unknown age goes");
+        assert!(
+            !filter(r#"{"until":["1h"]}"#).unwrap().takes(&labels, None),
+            "a network of unknown age must be kept"
+        );
         for filters in [r#"{"until":["soon"]}"#, r#"{"until":["1h","2h"]}"#, r#"{"name":["a"]}"#] {
             assert!(filter(filters).is_err(), "{filters}");
         }

@@ -86,7 +86,8 @@ fn mode_name(mode: &ServiceMode) -> &'static str {
 pub(crate) fn status(state: &State, service: &Service) -> ServiceStatus {
     let live = || state.tasks_of_service(service.id).filter(|task| task.desired <= TaskState::Running);
     let reachable = || live().filter(|task| !state.is_on_down_node(task));
-    // Tasks from which a rollout withholds traffic are extra and do not count as running.
+    // Do not count tasks that a rollout keeps without traffic, such as the standby set of a
+    // blue-green update. They exist in addition to the replicas.
     let is_serving =
         |task: &&Arc<Task>| state.rollout(service.id).is_none_or(|rollout| !rollout.withholds(task));
     let running =
@@ -329,7 +330,8 @@ fn specifies_replicas(json: &types::ServiceSpec) -> bool {
     replicated.is_none_or(|replicated| replicated.replicas.is_some())
 }
 
-/// Removes the promote label from `spec` and parses it. The label is a command and is never stored.
+/// Removes the `shoal.update.promote` label from `spec` and parses it. The label is a one-time
+/// command and is never stored.
 fn take_promotion(spec: &mut types::ServiceSpec) -> Result<Option<Promote>, HttpError> {
     let label = spec.labels.as_mut().and_then(|labels| labels.remove(UPDATE_PROMOTE.key));
     Ok(label.map(|text| UPDATE_PROMOTE.parse(&text)).transpose()?)

@@ -63,7 +63,7 @@ async fn try_pin(
     request: &v1::PinRequest,
 ) -> Result<HttpResponse, HttpError> {
     let node = request.node.as_deref().filter(|node| !node.is_empty());
-    let node = node.ok_or_else(|| HttpError::field("Node", "missing: expected a node ID or name"))?;
+    let node = node.ok_or_else(|| HttpError::field("Node", "missing value: expected a node ID or name"))?;
     let state = context.read().await?.state;
     if !state.records_volumes() {
         return Err(HttpError::conflict(
@@ -108,7 +108,7 @@ fn pin_warnings(state: &State, volume: &str, node: &Node, writes: &[Write]) -> V
             && let Some(task) = state.task(*id).filter(|task| state.is_on_down_node(task))
         {
             let name = task.slot_name();
-            warnings.push(format!("{name} may keep running on its old copy until its node reconnects"));
+            warnings.push(format!("{name} may keep using the old volume until its node reconnects"));
         }
     }
     warnings

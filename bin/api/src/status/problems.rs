@@ -136,7 +136,7 @@ fn node_problem(state: &State, node: &Node) -> Option<String> {
             let rest = if spare == 0 {
                 "the cluster cannot tolerate another manager failure".to_owned()
             } else {
-                format!("the cluster can tolerate losing {spare} more")
+                format!("the cluster can tolerate losing {spare} more of them")
             };
             Some(format!("is down: {up} of {all} managers remain, and {rest}"))
         }

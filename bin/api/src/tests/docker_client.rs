@@ -12,7 +12,7 @@ use super::harness::Server;
 pub(super) fn docker_missing(test: &str) -> bool {
     let missing = std::process::Command::new("docker").arg("--version").output().is_err();
     if missing {
-        eprintln!("{test}: skipped, because there is no docker command on this machine");
+        eprintln!("{test}: skipped, because docker is not installed");
     }
     missing
 }
@@ -26,7 +26,10 @@ pub(super) async fn run(server: &Server, args: &[&str]) -> Output {
         .env("DOCKER_CONFIG", server.dir.path())
         .stdin(std::process::Stdio::null());
     let waiting = tokio::task::spawn_blocking(move || command.output().unwrap());
-    tokio::time::timeout(std::time::Duration::from_secs(60), waiting).await.expect("docker hangs").unwrap()
+    tokio::time::timeout(std::time::Duration::from_secs(60), waiting)
+        .await
+        .expect("docker timed out")
+        .unwrap()
 }
 
 async fn ok(server: &Server, args: &[&str]) -> String {
@@ -330,7 +333,7 @@ assert client.configs.list() == []
     let probe = std::process::Command::new(python).args(["-c", "import docker"]).output();
     if !probe.is_ok_and(|o| o.status.success()) {
         eprintln!(
-            "python_sdk_manages_services_and_secrets: skipped, because python3 has no package docker here"
+            "python_sdk_manages_services_and_secrets: skipped, because the Python package docker is missing"
         );
         return;
     }

@@ -31,7 +31,7 @@ async fn run(mut command: Command, input: &'static [u8]) -> Output {
         let _ = writer.join();
         output
     });
-    tokio::time::timeout(Duration::from_secs(120), running).await.expect("docker hangs").unwrap()
+    tokio::time::timeout(Duration::from_secs(120), running).await.expect("docker timed out").unwrap()
 }
 
 async fn ok(server: &Server, args: &[&str], input: &'static [u8]) -> Vec<u8> {
@@ -66,7 +66,7 @@ async fn docker_commands_are_proxied_to_real_engine() {
         return;
     }
     if std::os::unix::net::UnixStream::connect(ENGINE).is_err() {
-        eprintln!("{name}: skipped, because no Docker engine answers at {ENGINE}");
+        eprintln!("{name}: skipped, because no Docker engine responds at {ENGINE}");
         return;
     }
     let server = Server::start(&Fake::manager(), Some(Path::new(ENGINE))).await;
@@ -77,7 +77,7 @@ async fn docker_commands_are_proxied_to_real_engine() {
     let id = std::process::id();
     let (image, container) = (format!("shoal-front-door-test:{id}"), format!("shoal-front-door-test-{id}"));
     if !import_image(&server, &image).await {
-        eprintln!("{name}: the rest skipped, because there is no static busybox here");
+        eprintln!("{name}: remaining checks skipped, because no static busybox is installed");
         return;
     }
     static INPUT: [u8; 200_000] = [b'x'; 200_000];

@@ -60,13 +60,13 @@ fn assert_cheap<T>(what: &str, of: &Value, work: impl Fn() -> T) -> T {
         let (mut done, started) = (None, thread_cpu_time());
         let bytes = peak_bytes(|| done = Some(work()));
         let took = thread_cpu_time() - started;
-        assert!(bytes <= BYTES_MAX, "{what} took {bytes} bytes for {}", shortened(of));
+        assert!(bytes <= BYTES_MAX, "{what} allocated {bytes} bytes for {}", shortened(of));
         least = least.min(if took <= TIME_MIN { 0.0 } else { took.div_duration_f64(baseline_time()) });
         if least <= f64::from(BASELINE_MULTIPLE_MAX) {
             return done.unwrap();
         }
     }
-    panic!("{what} took {least:.1} times as long as known work for {}", shortened(of));
+    panic!("{what} took {least:.1} times as long as the baseline for {}", shortened(of));
 }
 
 fn shortened(value: &Value) -> String {
@@ -120,7 +120,7 @@ impl Cluster {
 
     fn commit(&mut self, of: &Value, command: &Command) {
         let index = self.state.applied() + 1;
-        let (next, applied) = assert_cheap("an entry", of, || {
+        let (next, applied) = assert_cheap("applying a log entry", of, || {
             let mut next = self.state.clone();
             let applied = next.apply(index, 1, command.clone());
             (next, applied)
@@ -139,7 +139,7 @@ impl Cluster {
     fn follow(&mut self, of: &Value, plan: Plan) {
         for step in plan.steps {
             let bytes = step.writes.iter().map(|write| write.bytes_max().unwrap_or(1 << 19)).sum::<usize>();
-            assert!(bytes <= 1 << 20, "a step of {bytes} bytes for {}", shortened(of));
+            assert!(bytes <= 1 << 20, "oversized step ({bytes} bytes) for {}", shortened(of));
             self.commit(
                 of,
                 &Command { at: self.now, expects: step.expects, writes: step.writes, ..Command::default() },
@@ -188,7 +188,7 @@ impl Cluster {
         self.apply(of, vec![Write::ServiceCreate(Box::new(Service::new(id, spec)))]);
         self.live(of);
         let runs = self.state.tasks_of_service(id).any(|task| task.status.state == TaskState::Running);
-        assert!(runs, "nothing runs any more after {}", shortened(of));
+        assert!(runs, "an ordinary service failed to run after {}", shortened(of));
     }
 }
 

@@ -109,7 +109,7 @@ async fn redeploying_an_at_most_one_service_changes_nothing() {
     let before = fake.now();
     assert!(before.service_named("db").unwrap().spec.task.container.options.lease.is_some());
     assert_eq!(update(&server, "/services/db", |_| {}).await.status, 200);
-    assert!(fake.now() == before, "an unchanged specification was written");
+    assert!(fake.now() == before, "an unchanged spec caused a write");
 }
 
 #[tokio::test]

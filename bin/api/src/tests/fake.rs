@@ -333,8 +333,7 @@ impl NodeApi for Fake {
 
     async fn read(&self) -> Result<(State, Freshness), ApiError> {
         let stale = self.inner.lock().faults.stale;
-        let freshness =
-            if stale { Freshness::Stale("no majority since 3 s".into()) } else { Freshness::Fresh };
+        let freshness = if stale { Freshness::Stale("no quorum for 3 s".into()) } else { Freshness::Fresh };
         Ok((self.state()?, freshness))
     }
 
@@ -345,7 +344,7 @@ impl NodeApi for Fake {
             std::future::pending::<()>().await;
         }
         if faults.no_leader {
-            return Err(ApiError::NoLeader("2 of 3 managers are not reached".into()));
+            return Err(ApiError::NoLeader("2 of 3 managers are unreachable".into()));
         }
         self.commit(command)
     }
@@ -355,7 +354,7 @@ impl NodeApi for Fake {
             return Err(ApiError::NotInCluster);
         }
         if self.inner.lock().faults.no_leader {
-            return Err(ApiError::NoLeader("2 of 3 managers are not reached".into()));
+            return Err(ApiError::NoLeader("2 of 3 managers are unreachable".into()));
         }
         let mut plan = attach::plan(&self.now(), OWN, &request).map_err(|error| match error {
             AttachError::Rejected(rejected) => ApiError::Rejected(rejected),

@@ -99,7 +99,7 @@ impl Server {
 
 /// Parses a raw HTTP response.
 pub(super) fn reply(raw: &[u8]) -> Reply {
-    let at = raw.windows(4).position(|w| w == b"\r\n\r\n").expect("an answer has a head");
+    let at = raw.windows(4).position(|w| w == b"\r\n\r\n").expect("the response has no complete headers");
     let head = String::from_utf8(raw[..at].to_vec()).unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     let mut body = raw[at + 4..].to_vec();

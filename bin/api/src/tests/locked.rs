@@ -101,7 +101,7 @@ async fn locked_manager_rejects_swarm_calls_until_unlocked() {
     ] {
         let (was, output) = unlock(&server, tried).await;
         assert!(was == status && output.starts_with(message), "{was} {output}");
-        assert!(tried.is_empty() || !output.contains(tried), "the key is repeated: {output}");
+        assert!(tried.is_empty() || !output.contains(tried), "the error reveals the key: {output}");
     }
     assert_eq!(server.call("POST", "/swarm/unlock", "{").await.status, 400);
     assert_eq!(unlock(&server, &right).await, (200, String::new()));

@@ -46,7 +46,7 @@ async fn plan_predicts_changes_and_commits_only_on_apply() {
     call["RegistryAuth"] = "c2VjcmV0".into();
     let plan_response = plan(&server, json!([network, call]), &json!({})).await;
     assert_eq!(plan_response.status, 200, "{plan_response:?}");
-    assert!(fake.now() == before, "a plan changed something");
+    assert!(fake.now() == before, "creating a plan changed the state");
     let plan_response = plan_response.json();
     assert_eq!(
         (&plan_response["Answers"][0]["Status"], &plan_response["Answers"][1]["Status"]),
@@ -100,7 +100,7 @@ async fn stale_plan_is_rejected_without_changes() {
     assert_eq!(rejected.status, 409, "{rejected:?}");
     let expected = "the plan is out of date (service db has changed): nothing was applied, create a new plan";
     assert_eq!(rejected.message(), expected);
-    assert!(fake.now() == before, "a refused plan changed something");
+    assert!(fake.now() == before, "a rejected plan changed the state");
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use super::fake::Fake;
 use super::harness::{Server, reply};
 
-/// A mock engine that hands each connection to the test.
+/// A mock engine that hands each accepted connection to the test.
 pub(super) struct MockEngine {
     dir: tempfile::TempDir,
     connections: mpsc::Receiver<UnixStream>,
@@ -63,7 +63,7 @@ impl MockEngine {
 }
 
 async fn with_timeout<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(10), what).await.expect("it takes too long")
+    tokio::time::timeout(Duration::from_secs(10), what).await.expect("timed out after 10 s")
 }
 
 pub(super) async fn read_until(stream: &mut (impl AsyncReadExt + Unpin), end: &str) -> String {

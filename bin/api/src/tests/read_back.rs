@@ -122,7 +122,7 @@ async fn unchanged_spec_keeps_the_rollback_target() {
 }
 
 #[tokio::test]
-async fn upgraded_cluster_keeps_old_format_and_rejects_constraint_conflict() {
+async fn upgraded_cluster_normalizes_specs_and_rejects_constraint_conflict() {
     let fake = Fake::manager();
     let server = Server::start(&fake, None).await;
     let spec = constrained(&["node.hostname == a"]);

@@ -76,7 +76,7 @@ impl IdMap {
             }
             // Go clients decode a missing field as its zero value.
             (then, Value::Null) if is_neutral(then) => Vec::new(),
-            (then, now) => vec![format!("{at} was {then} and is {now}")],
+            (then, now) => vec![format!("{at} changed from {then} to {now}")],
         }
     }
 }
@@ -94,7 +94,8 @@ async fn recorded_sessions_of_earlier_versions_still_work() {
             let body = if exchange["body"].is_null() { String::new() } else { exchange["body"].to_string() };
             let reply = server.call(method, &now.translate(path), &now.translate(&body)).await;
             if exchange["status"] != reply.status {
-                wrong.push(format!("{request}: {} and not {}", reply.status, exchange["status"]));
+                wrong
+                    .push(format!("{request}: got status {}, expected {}", reply.status, exchange["status"]));
                 continue;
             }
             let response = serde_json::from_slice(&reply.body).unwrap_or_default();

@@ -89,7 +89,7 @@ async fn promote_label_advances_rollout_and_is_not_stored() {
 }
 
 #[tokio::test]
-async fn green_tasks_are_labeled_as_receiving_no_traffic() {
+async fn blue_green_standby_tasks_are_labeled_as_receiving_no_traffic() {
     let fake = Fake::manager();
     let server = Server::start(&fake, None).await;
     assert_eq!(server.call("POST", "/services/create", &web(&json!({}))).await.status, 201);

@@ -309,7 +309,7 @@ async fn without_leader_writes_fail_and_reads_are_marked_stale() {
     fake.faults(|f| (f.stale, f.no_leader) = (true, true));
     let read = server.call("GET", "/nodes", "").await;
     assert_eq!(read.status, 200);
-    assert_eq!(read.header("shoal-stale").as_deref(), Some("no majority since 3 s"));
+    assert_eq!(read.header("shoal-stale").as_deref(), Some("no quorum for 3 s"));
     assert!(read.header("warning").unwrap().starts_with("199 "));
     let write = server.call("POST", "/services/create", &spec("web").to_string()).await;
     assert_eq!(write.status, 503);
@@ -469,7 +469,7 @@ async fn secrets_and_configs_can_be_created_listed_and_removed() {
         let update = format!("/{noun}/{id}/update?version={}", shown["Version"]["Index"]);
         assert_eq!(server.call("POST", &update, &spec.replace("eA==", "eQ==")).await.status, 400);
         assert_eq!(server.call("POST", &update, spec).await.status, 200);
-        assert_eq!(server.call("POST", &update, spec).await.status, 409, "the version has moved");
+        assert_eq!(server.call("POST", &update, spec).await.status, 409, "a stale version must be rejected");
         assert_eq!(server.call("DELETE", &format!("/{noun}/Db"), "").await.status, 204);
         assert_eq!(server.call("DELETE", &format!("/{noun}/Db"), "").await.status, 404);
     }

@@ -38,7 +38,7 @@ fn available_clients(test: &str) -> Vec<Client> {
         return vec![Client::Docker, Client::Shoal];
     }
     eprintln!(
-        "{test}: skipped with Docker's client, because version {DOCKER_VERSION_MIN} or later is not installed"
+        "{test}: Docker CLI checks skipped, because version {DOCKER_VERSION_MIN} or later is not installed"
     );
     vec![Client::Shoal]
 }
@@ -103,7 +103,8 @@ impl Cluster {
         self.server.call("GET", path, "").await.json()
     }
 
-    /// Returns the data of the only secret or config of `app_web`, and the revision of its tasks.
+    /// Returns the data of the only secret or config of `app_web`, and the revision of the
+    /// service's tasks.
     fn granted(&self) -> (String, u64) {
         let state = self.fake.now();
         let service = state.service_named("app_web").unwrap();

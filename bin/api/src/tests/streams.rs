@@ -29,13 +29,13 @@ pub(super) async fn event(reader: &mut BufReader<UnixStream>) -> Value {
     let next = async {
         loop {
             let mut line = String::new();
-            assert_ne!(reader.read_line(&mut line).await.unwrap(), 0, "the stream has ended");
+            assert_ne!(reader.read_line(&mut line).await.unwrap(), 0, "the event stream ended unexpectedly");
             if line.starts_with('{') {
                 return serde_json::from_str(&line).unwrap();
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), next).await.expect("no event")
+    tokio::time::timeout(Duration::from_secs(10), next).await.expect("no event within 10 s")
 }
 
 async fn create(server: &Server, name: &str) {

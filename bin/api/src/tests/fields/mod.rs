@@ -28,21 +28,21 @@ const EXPLAINED: [(&str, &str, &str); 14] = [
     (
         "POST /services/create",
         "Networks[]",
-        "yes, as `TaskTemplate.Networks`, which counts if both are there",
+        "yes, as `TaskTemplate.Networks`, which takes precedence if both are set",
     ),
-    ("POST /swarm/init", "ListenAddr", "yes: the node listens there"),
-    ("POST /swarm/init", "AdvertiseAddr", "yes: other nodes find it there"),
-    ("POST /swarm/init", "ForceNewCluster", "yes: the node goes on alone, from its own state"),
-    ("POST /swarm/init", "Availability", "yes: the node's"),
+    ("POST /swarm/init", "ListenAddr", "yes: sets the node's listen address"),
+    ("POST /swarm/init", "AdvertiseAddr", "yes: sets the address that other nodes connect to"),
+    ("POST /swarm/init", "ForceNewCluster", "yes: creates a single-manager cluster from this node's state"),
+    ("POST /swarm/init", "Availability", "yes: sets this node's availability"),
     ("POST /swarm/init", "AutoLockManagers", "yes, as `Spec.EncryptionConfig.AutoLockManagers`"),
-    ("POST /swarm/init", "Spec.CAConfig.ForceRotate", "without effect: a new swarm has a new root"),
-    ("POST /swarm/join", "ListenAddr", "yes: the node listens there"),
-    ("POST /swarm/join", "AdvertiseAddr", "yes: other nodes find it there"),
-    ("POST /swarm/join", "RemoteAddrs[]", "yes: managers that are asked in turn"),
+    ("POST /swarm/init", "Spec.CAConfig.ForceRotate", "no effect: a new swarm always gets a new root CA"),
+    ("POST /swarm/join", "ListenAddr", "yes: sets the node's listen address"),
+    ("POST /swarm/join", "AdvertiseAddr", "yes: sets the address that other nodes connect to"),
+    ("POST /swarm/join", "RemoteAddrs[]", "yes: manager addresses, tried in turn"),
     ("POST /swarm/join", "JoinToken", "yes"),
-    ("POST /swarm/join", "Availability", "yes: the node's"),
-    ("POST /secrets/create", "Data", "yes; it is never shown"),
-    ("POST /networks/create", "CheckDuplicate", "without effect: a name is always there once"),
+    ("POST /swarm/join", "Availability", "yes: sets this node's availability"),
+    ("POST /secrets/create", "Data", "yes; the data is never returned"),
+    ("POST /networks/create", "CheckDuplicate", "no effect: network names are always unique"),
 ];
 
 /// Returns the additional fields that are required for the field at `path` to be valid.
@@ -198,7 +198,7 @@ impl World {
                 taken(server.call("POST", request.trim_start_matches("POST "), &body).await)?;
                 Ok(server.call("GET", "/swarm", "").await.json())
             }
-            other => panic!("{other} is not known here"),
+            other => panic!("unknown request {other}"),
         }
     }
 }
@@ -217,7 +217,7 @@ async fn verdict(world: &World, request: &str, path: &str, value: &Value) -> Res
         Err(rejection) => {
             let is_named = path.split('.').any(|part| rejection.contains(part.trim_end_matches("[]")));
             if !is_named && request != "POST /swarm/unlock" {
-                return Err(format!("{request} {path} is refused, but not by name: {rejection}"));
+                return Err(format!("{request} {path} was rejected without being named: {rejection}"));
             }
             return Ok(format!("refused: {}", rejection.replace('|', "\\|")));
         }
@@ -230,7 +230,7 @@ async fn verdict(world: &World, request: &str, path: &str, value: &Value) -> Res
     let explained = EXPLAINED.iter().find(|(to, of, _)| *to == request && path.starts_with(of));
     match explained {
         Some((_, _, why)) => Ok((*why).to_owned()),
-        None => Err(format!("{request} {path} is dropped in silence: {:?}", found(&shown, path))),
+        None => Err(format!("{request} {path} was silently dropped: {:?}", found(&shown, path))),
     }
 }
 
@@ -272,7 +272,7 @@ fn every_field_of_request_types_is_in_table() {
             known.iter().any(|(_, path, _)| begins(path))
         };
         let unlisted: Vec<_> = fields.into_iter().filter(|field| !is_known(field)).collect();
-        assert!(unlisted.is_empty(), "{request}: add to api_fields.txt: {unlisted:?}");
+        assert!(unlisted.is_empty(), "{request}: fields missing from api_fields.txt: {unlisted:?}");
     }
 }
 
@@ -300,7 +300,7 @@ async fn every_field_is_applied_or_rejected_by_name() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     assert!(
         page == std::fs::read_to_string(file).unwrap_or_default(),
-        "see docs/reference/docker-api.md after UPDATE_API=1"
+        "docs/reference/docker-api.md is outdated: run `UPDATE_API=1 cargo test --workspace every_field`"
     );
 }
 
