@@ -108,7 +108,7 @@ async fn unreachable_error_includes_host_and_hint() {
     assert!(text.contains("unix:///nowhere/x.sock") && text.contains("--host"), "{text}");
 }
 
-/// Writes CA, certificate and key for a name as `NAME.ca`, `NAME.cert` and `NAME.key`.
+/// Writes a CA, a certificate and a key to the files `NAME.ca`, `NAME.cert` and `NAME.key`.
 fn certificates(dir: &Path, issuer: &CertifiedIssuer<'_, KeyPair>, name: &str) -> TlsFiles {
     let key = KeyPair::generate().expect("key");
     let mut params = CertificateParams::new(vec!["localhost".into(), "127.0.0.1".into()]).expect("params");
@@ -169,15 +169,17 @@ async fn mutual_tls_verifies_client_and_server() {
     let outsider = certificates(dir.path(), &theirs, "outsider");
 
     let request = async |files: &TlsFiles| {
-        let client = Client::new(Host::Tls(addr.clone()), Some(files.load().expect("loads")));
+        let client =
+            Client::new(Host::Tls(addr.clone()), Some(files.load().expect("failed to load the TLS files")));
         client.get("/echo").await
     };
-    request(&good).await.expect("both certificates fit");
+    request(&good).await.expect("valid client and server certificates must be accepted");
     request(&TlsFiles { ca: outsider.ca.clone(), ..good.clone() })
         .await
-        .expect_err("another authority's server");
+        .expect_err("a server certificate from another CA must be rejected");
     let rejected = TlsFiles { ca: good.ca.clone(), ..outsider.clone() };
-    assert!(request(&rejected).await.expect_err("another authority's client").is_unreachable());
+    let error = request(&rejected).await.expect_err("a client certificate from another CA must be rejected");
+    assert!(error.is_unreachable());
 }
 
 #[tokio::test]

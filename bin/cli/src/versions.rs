@@ -129,7 +129,7 @@ fn origin(version: &Content) -> Option<&str> {
     version.labels().get(ROTATED_BY.key).map(String::as_str)
 }
 
-/// Returns whether an object is definitely a version of `base`. Without `ROTATED_BY`,
+/// Returns whether an object is definitely a version of `base`. Without the `ROTATED_BY` label,
 /// `NAME.2` is either an unrelated object or a version that Shoal 0.1 created.
 fn is_version(object: &Content, base: &str) -> bool {
     object.name() == base || origin(object).is_some()
@@ -212,7 +212,8 @@ async fn is_valid(client: &Client, request: &Request) -> Outcome<bool> {
 }
 
 /// Removes the versions of `base` that no service uses or would roll back to. Keeps the newest
-/// version, and the one from a stack file, which lets the node detect that the file is unchanged.
+/// version. Also keeps the one from a stack file, so that the node can detect that the file is
+/// unchanged.
 pub(crate) async fn prune(client: &Client, noun: &str, base: &str, services: &[Service]) -> Outcome {
     let mut versions = all(client, noun, base).await?;
     versions.retain(|it| is_version(it, base));
@@ -232,8 +233,8 @@ pub(crate) async fn prune(client: &Client, noun: &str, base: &str, services: &[S
     Ok(())
 }
 
-/// Builds a service's reference to a version. It keeps the name `base`, because the Docker CLI
-/// removes references by name.
+/// Builds a service's reference to a version. The reference keeps the name `base`, because the
+/// Docker CLI removes references by name.
 pub(crate) fn grant(noun: &str, base: &str, version: &Version, file: &Value) -> Value {
     let names = names(noun);
     json!({(names.id): version.id, (names.name): base, "File": file})

@@ -70,7 +70,7 @@ fn explanation(service: &str, placement: &Placement, all: bool) -> String {
     out
 }
 
-/// Formats a node's scoring criteria in priority order, or the reasons why it is excluded.
+/// Formats a node's scoring criteria in priority order, or the reasons why the node is excluded.
 fn why(service: &str, node: &NodeEvaluation) -> String {
     if !node.reasons.is_empty() {
         let mut why = node.reasons.join("; ");

@@ -73,7 +73,7 @@ struct Column<'a> {
 
 struct Layout {
     width: usize,
-    /// Whether times include the date, which is the case unless all of them are from today.
+    /// Whether timestamps include the date. It is omitted if all of them are from today.
     with_date: bool,
 }
 
@@ -112,7 +112,7 @@ impl Layout {
         table
     }
 
-    /// Formats a table with one row per time.
+    /// Formats a table with one row per timestamp.
     fn metrics_table(&self, columns: &[Column<'_>]) -> String {
         let mut rows: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for (index, column) in columns.iter().enumerate() {
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn table_has_row_per_time_and_column_per_metric() {
+    fn table_has_row_per_timestamp_and_column_per_metric() {
         let mut history = web();
         assert!(render(&history, today(), 100).contains("no metrics for web in this period"));
         let (first, second) = ("2026-01-01T00:00:00Z", "2026-01-01T00:01:00Z");

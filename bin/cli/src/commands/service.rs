@@ -293,7 +293,8 @@ fn revisions(tasks: &[Task]) -> String {
     slots.into_iter().map(format_revision).collect::<Vec<_>>().join("; ")
 }
 
-/// Formats the label `key` and the labels below it, such as `2..10, cpu=70%` for `shoal.scale`.
+/// Formats the label `key` and its sub-labels (`key.*`), such as `2..10, cpu=70%` for
+/// `shoal.scale`.
 fn settings(spec: &ServiceSpec, key: &str) -> String {
     let settings = spec.labels().iter().filter_map(|(label, value)| match label.strip_prefix(key)? {
         "" => Some(value.clone()),

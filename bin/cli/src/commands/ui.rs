@@ -86,8 +86,8 @@ pub(crate) async fn run(client: &Client, args: &UiArgs) -> Outcome {
     }
 }
 
-/// Opens the link in the user's browser, if there is one. Failures are ignored, because the link is
-/// also printed.
+/// Opens the link in the user's browser, if one is available. Failures are ignored, because the
+/// link is also printed.
 fn open(link: &str) -> Option<Launcher> {
     ["DISPLAY", "WAYLAND_DISPLAY"].into_iter().find_map(std::env::var_os)?;
     let launcher = Launcher::create(link).ok()?;

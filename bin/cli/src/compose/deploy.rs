@@ -20,7 +20,10 @@ pub(super) fn deploy(spec: &mut Value, at: &At<'_>, warnings: &mut Vec<String>) 
             }
         }
         "global" | "global-job" if replicas.is_some() => {
-            return Err(replicas.as_ref().unwrap_or(at).error("invalid in a global mode: remove replicas"));
+            return Err(replicas
+                .as_ref()
+                .unwrap_or(at)
+                .error("not allowed in a global mode: remove replicas"));
         }
         "global" => put(spec, "Mode", json!({"Global": {}})),
         "global-job" => put(spec, "Mode", json!({"GlobalJob": {}})),

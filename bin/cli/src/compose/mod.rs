@@ -50,7 +50,8 @@ pub fn fuzz(directory: &std::path::Path, text: &str) {
         Some((write(&loaded.root), specs))
     };
     let Some((printed, specs)) = read(&["stack.yml", "override.yml"]) else { return };
-    // The printed form has no aliases and more escapes, so it can exceed limits that the input met.
+    // The printed form has no aliases and more escapes, so it can exceed size limits even if the
+    // input did not.
     if printed.len() < 64 << 10 && printed.lines().all(|line| line.len() < 1_000) {
         store("stack.yml", &printed);
         assert_eq!(read(&["stack.yml"]), Some((printed, specs)));

@@ -225,7 +225,7 @@ pub(crate) fn project(
     let blocked =
         blocked_by_cycles(found.iter().map(|(it, _)| (&it.key, it.needs.keys().collect())).collect());
     for (service, at) in found.iter_mut().filter(|(service, _)| blocked.contains(&service.key)) {
-        context.warn(at, "ignoring dependencies that lead into a cycle");
+        context.warn(at, "ignoring dependencies that are part of a cycle or depend on one");
         service.needs.retain(|needed, _| !blocked.contains(needed));
     }
     let services: Vec<Service> = found.into_iter().map(|(service, _)| service).collect();

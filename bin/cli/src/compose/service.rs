@@ -79,7 +79,8 @@ const LIST_KEYS: [(&str, &str); 4] = [
 pub(super) fn service(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Service> {
     let mut fields = at.fields()?;
     let image = fields.take("image");
-    // The Docker CLI always sends these objects, and specs are read back exactly as written.
+    // Include the empty objects that the Docker CLI always sends. The API returns specs exactly as
+    // written, so omitting them would look like a change when a user switches clients.
     let mut spec = json!({
         "Name": context.own(key),
         "Mode": {"Replicated": {}},
@@ -365,8 +366,9 @@ fn env_file(context: &mut Context<'_>, at: &At<'_>) -> Result<EnvEntries> {
     if is_short
         && let Some((key, _)) = lines.iter().find(|(_, value)| value.as_ref().is_some_and(looks_interpreted))
     {
-        let problem =
-            format!("the value of {key} keeps its quotes and ${{…}}: write `path: FILE` to interpret them");
+        let problem = format!(
+            "the value of {key} keeps its quotes and ${{…}}: use the `path: FILE` syntax to interpret them"
+        );
         context.warn(at, &problem);
     }
     Ok(lines)
@@ -589,7 +591,10 @@ fn networks(context: &mut Context<'_>, key: &str, spec: &mut Value, fields: &mut
             put(spec, "TaskTemplate/Networks", json!([{"Target": name}]));
             return Ok(());
         }
-        context.warn(&mode, "ignored, as in the Docker CLI: expected host, bridge or none, without networks");
+        context.warn(
+            &mode,
+            "ignored, as in the Docker CLI: only host, bridge and none are supported, and not with networks",
+        );
     }
     let mut all = Vec::new();
     for (network, at) in networks.as_ref().map(At::entries).transpose()?.unwrap_or_default() {

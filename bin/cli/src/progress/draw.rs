@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn board_draws_one_row_per_service() {
+    fn display_draws_one_row_per_service() {
         let progress_display = ProgressDisplay::new(false);
         let mut rows = [
             progress_display.row_of(ProgressOutput::Live(0)),

@@ -168,7 +168,7 @@ pub(crate) fn leftovers(service: &str, tasks: &[Task], nodes: &[Node]) -> (u64, 
     (ending.len() as u64, away.len() as u64)
 }
 
-/// Computes a service's progress from all of its `tasks`. `fresh` has the IDs of those with the
+/// Computes a service's progress from all of its `tasks`. `fresh` has the IDs of the tasks with the
 /// latest specification.
 pub(crate) fn view(service: &Service, tasks: &[Task], fresh: &BTreeSet<String>, nodes: &[Node]) -> View {
     let nodes: BTreeMap<&str, &Node> = nodes.iter().map(|node| (node.id(), node)).collect();
@@ -278,8 +278,8 @@ fn end_of(task: &Task) -> Option<String> {
     }
 }
 
-/// Returns why a task failed permanently. A task that has not failed by itself was stopped because
-/// its job exceeded the deadline.
+/// Returns why a task failed permanently. If the task itself reports no failure, it was stopped
+/// because its job exceeded the deadline.
 fn failure_reason(task: &Task) -> String {
     end_of(task).unwrap_or_else(|| match task.error() {
         "" => "its slot exceeded the job's deadline".to_owned(),
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn service_is_held_up_only_if_tasks_wait_and_none_is_stopping() {
+    fn service_is_blocked_only_if_tasks_wait_and_none_is_stopping() {
         let waits =
             |state: &str, why: &str| evaluate(&web(1), &[task("a", 1, "running", state, why)]).is_blocked();
         assert!(waits("pending", "no suitable node") && waits("preparing", "no such network"));
@@ -506,7 +506,7 @@ mod tests {
         let old = task("old", 1, "shutdown", "running", "");
         assert!(
             !evaluate(&web(1), &[task("a", 1, "running", "pending", "x"), old]).is_blocked(),
-            "an end takes its time"
+            "a service with a stopping task is not blocked"
         );
     }
 

@@ -99,7 +99,8 @@ impl<'a> Watch<'a> {
     }
 
     /// Marks the service as unchanged by the request. [`Goal::Stable`] then skips the monitor
-    /// period, but only if the service is settled, so that repeating a failed deployment fails.
+    /// period if the service has converged and none of its current tasks has exited. Repeating a
+    /// failed deployment therefore fails again.
     pub(crate) fn of_unchanged_service(self) -> Self {
         Self { is_unchanged: true, ..self }
     }

@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value};
 
-/// Returns the object at `path`, creating it if it is missing or `null` (as Docker writes empty
-/// objects).
+/// Returns the object at `path`, creating it if it is missing or `null`. Docker encodes some empty
+/// objects as `null`.
 pub(crate) fn object<'a>(root: &'a mut Value, path: &str) -> &'a mut Map<String, Value> {
     let mut at = root;
     for name in path.split('/').filter(|name| !name.is_empty()) {
@@ -18,7 +18,7 @@ fn make_object(value: &mut Value) -> &mut Map<String, Value> {
     }
     match value {
         Value::Object(map) => map,
-        _ => unreachable!("it was made an object above"),
+        _ => unreachable!("the value was converted to an object above"),
     }
 }
 

@@ -9,8 +9,8 @@ use super::json::edit_map;
 use crate::args::{SettingChange, SettingsArgs};
 use crate::error::{CliError, Outcome};
 
-/// Sets and removes the labels of the given flags. Call it before applying the label flags, so that
-/// they can set a label again that is removed implicitly.
+/// Sets and removes the labels of the given flags. Call it before applying `--label` and
+/// `--label-add`, so that those flags can restore a label that is removed implicitly here.
 pub(super) fn apply(spec: &mut Value, flags: &SettingsArgs) {
     let remove: Vec<String> = flags.changes.iter().flat_map(removed_labels).map(str::to_owned).collect();
     let set = |change: &SettingChange| Some((change.key.to_owned(), change.value.clone()?));
@@ -50,7 +50,8 @@ pub(super) fn check_schedule_removal(spec: &Value, flags: &SettingsArgs, is_forc
 fn removed_labels(change: &SettingChange) -> Vec<&'static str> {
     let mut keys = Vec::new();
     if change.value.is_none() {
-        // The options of a feature extend its key, as in `shoal.schedule.zone`.
+        // Also remove the setting's options, whose keys start with its own, such as
+        // `shoal.schedule.zone` for `shoal.schedule`.
         let options = format!("{}.", change.key);
         let known = Entry::settable(Scope::Service).map(|entry| entry.key);
         keys.extend(known.filter(|key| *key == change.key || key.starts_with(&options)));

@@ -170,7 +170,7 @@ fn host_access(spec: &mut Value, flags: &SharedArgs) {
 }
 
 /// Builds the `K=V` list from env files and then flags. A later value replaces an earlier one but
-/// keeps its position. For a bare `K`, the value is looked up with `here`.
+/// keeps its position. For a bare `K`, the value comes from the lookup function `here`.
 pub(crate) fn environment(
     files: &[String],
     flags: &[String],

@@ -172,7 +172,7 @@ fn notes(service: &ServiceForecast) -> Vec<String> {
         notes.push(format!("{minimum} of {before} running at the lowest point"));
     }
     if let left @ 1.. = service.remaining_tasks {
-        notes.push(format!("{left} more tasks follow and are not simulated individually"));
+        notes.push(format!("{left} more tasks were not simulated individually"));
     }
     notes
 }

@@ -219,7 +219,8 @@ impl Rejections {
     }
 }
 
-/// Copies the fields that the stack file does not determine from the deployed spec.
+/// Copies into `spec` the fields of the deployed spec `before` that the stack file does not
+/// control.
 fn keep_unmanaged_fields(spec: &mut Value, before: &ServiceSpec, specifies_replicas: bool) {
     if !specifies_replicas
         && let Some(replicas) = before.replicas()
@@ -271,7 +272,7 @@ async fn new_networks(
                 new.push((network, request));
             }
             (Some(body), Some(existing)) if network_differs(&decode(body)?, existing) => {
-                let problem = "the network exists with other settings and is not changed: remove the stack \
+                let problem = "the existing network has other settings and is kept: remove the stack \
                                and deploy it again to apply them";
                 print_status!("warning: {}", network.location.error(problem));
             }
@@ -319,7 +320,7 @@ async fn content_steps(client: &Client, wanted: Vec<Content>) -> Outcome<Vec<(Co
             versions::prepare(client, noun, name, &data, decode(&content.body)?, Origin::Stack).await?;
         if let Step::Keep { version, is_rotated: true, .. } = &step {
             let problem = format!(
-                "keeping {}, which replaced this data: run `shoal {} update {name} FILE` to \
+                "keeping {}, which superseded the data in this stack: run `shoal {} update {name} FILE` to \
                  restore it",
                 version.name,
                 content.kind.singular()

@@ -47,7 +47,7 @@ impl<'a> Tasks<'a> {
 
     pub(super) fn lines(&self, columns: usize) -> Vec<Line<'static>> {
         let indent = || span(PLAIN, "    ");
-        // A name takes at least three characters, so skip rendering names that cannot fit.
+        // Each name needs at least three columns. Skip rendering the names if they cannot all fit.
         if self.counts().1 <= columns * ROWS_MAX / 3 {
             let names =
                 self.0.iter().flat_map(|group| group.slots.iter().map(|slot| group.name(*slot))).collect();

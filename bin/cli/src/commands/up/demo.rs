@@ -53,7 +53,7 @@ pub(crate) fn published(services: &[Value]) -> Option<u16> {
 pub(crate) fn spec(engine: &str, replicas: u64, program: &str, (mark, published): (&str, u16)) -> Value {
     let task = format!("{}={{{{.Task.Name}}}}", crate::demo::TASK_VARIABLE);
     let container = if engine == PROCESS {
-        // Plain processes share this host's ports, so each takes a free one.
+        // Plain processes share this host's ports, so each one binds a free port.
         let args = ["demo-server", "--listen", "127.0.0.1:0"];
         json!({"Image": IMAGE, "Command": [program], "Args": args, "Env": [task, mark]})
     } else {

@@ -48,9 +48,10 @@ fn check(path: &Path, condition: impl Fn(&Metadata) -> bool) -> bool {
     fs::symlink_metadata(path).is_ok_and(|metadata| condition(&metadata))
 }
 
-/// Returns whether only `user` and root can replace their entries in a directory.
+/// Returns whether a directory prevents other users from replacing the entries that belong to
+/// `user` or root.
 fn protects_entries(dir: &Metadata, user: u32) -> bool {
-    // By convention, a group that has the user's ID has no other members.
+    // If the GID equals the UID, assume a per-user group that has no other members.
     let writable_by_others = if dir.gid() == user { 0o002 } else { 0o022 };
     [0, user].contains(&dir.uid()) && (dir.mode() & writable_by_others == 0 || dir.mode() & STICKY != 0)
 }
