@@ -45,13 +45,16 @@ mod tests {
     fn timeout_error_includes_last_failure() {
         let mut asked = 0;
         let failure =
-            until("the moon", Duration::from_millis(20), Duration::from_millis(5), || -> Result<()> {
+            until("the condition", Duration::from_millis(20), Duration::from_millis(5), || -> Result<()> {
                 asked += 1;
-                bail!("clouds {asked}")
+                bail!("attempt {asked}")
             })
             .unwrap_err()
             .to_string();
-        assert!(failure.contains("the moon") && failure.contains(&format!("clouds {asked}")), "{failure}");
+        assert!(
+            failure.contains("the condition") && failure.contains(&format!("attempt {asked}")),
+            "{failure}"
+        );
     }
 
     #[test]

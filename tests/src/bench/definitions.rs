@@ -353,8 +353,8 @@ impl Settings {
     /// # Errors
     /// Returns an error if there is nothing to measure or the `node` binary is not built.
     pub fn validate(self) -> Result<Self> {
-        ensure!(self.runs > 0, "--runs wants at least 1");
-        ensure!(self.shoal || self.swarm, "no host to measure");
+        ensure!(self.runs > 0, "--runs must be at least 1");
+        ensure!(self.shoal || self.swarm, "no orchestrator is selected");
         if self.shoal {
             binary("node")?;
         }

@@ -18,9 +18,9 @@ use shoal_tests::{requirements, traffic};
 const START_MAX: Duration = Duration::from_secs(120);
 
 fn main() -> Result<()> {
-    let dir = PathBuf::from(std::env::args_os().nth(1).context("dashboard_screenshots DIRECTORY")?);
+    let dir = PathBuf::from(std::env::args_os().nth(1).context("usage: dashboard_screenshots DIRECTORY")?);
     if let Some(missing) = requirements::missing() {
-        bail!("this benchmark needs {missing}");
+        bail!("taking the screenshots needs {missing}");
     }
     let mut lab = Lab::up(4)?;
     let mut browser = Browser::start(lab.host(1).inside())?;

@@ -133,7 +133,7 @@ impl Cluster<'_> {
                 .iter()
                 .find(|node| node.leader)
                 .map(|node| node.host)
-                .with_context(|| format!("none of {nodes:?}"))
+                .with_context(|| format!("no leader among {nodes:?}"))
         })?;
         Ok(host)
     }

@@ -14,7 +14,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Strips the prefix length from a task or service address returned by the API.
 pub fn bare(address: &Value) -> Result<&str> {
-    let address = address.as_str().context("no address")?;
+    let address = address.as_str().context("missing IP address")?;
     Ok(address.split('/').next().unwrap_or_default())
 }
 
@@ -50,7 +50,7 @@ impl Cluster<'_> {
     /// Returns an error if the command fails or the wait times out. A timeout includes the
     /// service's status.
     pub fn change(&self, at: usize, service: &str, args: &[&str]) -> Result<()> {
-        let (subcommand, rest) = args.split_at_checked(2).context("no command")?;
+        let (subcommand, rest) = args.split_at_checked(2).context("empty command")?;
         self.docker(at, &[subcommand, &["--detach"], rest].concat())?;
         let filter = crate::http::encode(&json!({"name": [service]}).to_string());
         let path = format!("/services?status=true&filters={filter}");
@@ -106,7 +106,7 @@ impl Cluster<'_> {
     /// # Errors
     /// Returns an error on timeout.
     pub fn await_none_on(&self, service: &str, host: usize, limit: Duration) -> Result<Duration> {
-        let result = wait::until(&format!("no {service} on h{host}"), limit, POLL, || {
+        let result = wait::until(&format!("{service} to stop on h{host}"), limit, POLL, || {
             let running = self.running(service)?;
             wait::seen(!running.contains_key(&host), || format!("{running:?}"))
         });

@@ -120,7 +120,7 @@ impl Host {
     /// Returns an error if no node was started or it has already exited.
     pub fn kill_node(&mut self) -> Result<()> {
         let number = self.number();
-        let node = self.node.as_mut().with_context(|| format!("no node on h{number}"))?;
+        let node = self.node.as_mut().with_context(|| format!("no node is running on h{number}"))?;
         if let Some(status) = node.try_wait()? {
             self.node = None;
             bail!("the node of h{number} had already exited ({status})");
@@ -148,7 +148,8 @@ impl Host {
     /// Returns an error if the node is not running, does not exit in time or exits with a non-zero
     /// code.
     pub fn stop_node(&mut self) -> Result<Duration> {
-        let mut child = self.node.take().with_context(|| format!("no node on h{}", self.number()))?;
+        let mut child =
+            self.node.take().with_context(|| format!("no node is running on h{}", self.number()))?;
         let started = Instant::now();
         self.inside().signal("TERM", &self.node_pid_file())?;
         let Some(status) = sh::wait(&mut child, STOP_MAX) else {

@@ -46,10 +46,12 @@ fn restart_locked(cluster: &mut Cluster<'_>, host: usize) -> Result<()> {
 /// Waits until the key files in a manager's data directory are encrypted, or unencrypted if
 /// `locked` is false.
 fn await_key_files(data: &Path, locked: bool) -> Result<()> {
-    wait::until("the data directory to be locked", START_MAX, POLL, || {
+    wait::until("the key files to be encrypted or decrypted", START_MAX, POLL, || {
         for name in ["raft/key", "identity/node.key"] {
             let is_locked = std::fs::read(data.join(name))?.starts_with(SEALED);
-            wait::seen(is_locked == locked, || format!("{name} is locked: {is_locked}"))?;
+            wait::seen(is_locked == locked, || {
+                format!("{name}: encrypted is {is_locked}, expected {locked}")
+            })?;
         }
         Ok(())
     })
@@ -67,7 +69,7 @@ fn locked(lab: &mut Lab, peer: Peer) -> Result<()> {
         await_key_files(&cluster.lab.host(host).node_data(), true)?;
     }
     let worker_key = std::fs::read(cluster.lab.host(4).node_data().join("identity/node.key"))?;
-    ensure!(!worker_key.starts_with(SEALED), "a worker is locked");
+    ensure!(!worker_key.starts_with(SEALED), "a worker's key file is encrypted");
 
     // With one of three managers locked, the cluster and that node's containers keep running.
     let leader = cluster.leader(1)?;

@@ -22,14 +22,19 @@ const KEEP_ALIVE: [&str; 3] = ["requests=60", "each", "keep"];
 
 /// Waits until the per-task response counts of one `run` equal `expected`, with no lost requests.
 fn await_shares(what: &str, expected: &[u64], run: impl Fn() -> Result<Value>) -> Result<()> {
-    wait::until(&format!("{what} in shares of {expected:?}"), START_MAX, Duration::from_millis(100), || {
-        let result = run()?;
-        let mut by_task = BTreeMap::<_, u64>::new();
-        for (response, count) in result["servers"].as_object().into_iter().flatten() {
-            *by_task.entry(response.split(' ').next()).or_default() += count.as_u64().unwrap_or_default();
-        }
-        wait::seen(lost(&result) == 0 && by_task.values().eq(expected), || result.to_string())
-    })
+    wait::until(
+        &format!("{what} to be distributed as {expected:?}"),
+        START_MAX,
+        Duration::from_millis(100),
+        || {
+            let result = run()?;
+            let mut by_task = BTreeMap::<_, u64>::new();
+            for (response, count) in result["servers"].as_object().into_iter().flatten() {
+                *by_task.entry(response.split(' ').next()).or_default() += count.as_u64().unwrap_or_default();
+            }
+            wait::seen(lost(&result) == 0 && by_task.values().eq(expected), || result.to_string())
+        },
+    )
     .map(drop)
 }
 

@@ -55,7 +55,11 @@ fn dying(lab: &mut Lab, peer: Peer) -> Result<()> {
                     let output = [&inside[..], &["ps", "--all", "--no-trunc"]].map(|args| {
                         cluster.lab.docker(host, args).map_or_else(|e| e.to_string(), |output| output.text())
                     });
-                    format!("in round {round} h{host} has {}: {}", found.replace('\n', " "), output.join(" "))
+                    format!(
+                        "in round {round} h{host} still has {}: {}",
+                        found.replace('\n', " "),
+                        output.join(" ")
+                    )
                 })
             })?;
         }
@@ -110,7 +114,7 @@ fn in_the_way(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.lab.docker(2, &[&["network", "create"], &range[..], &["mine"]].concat())?;
     cluster.docker(1, &[&["network", "create", "--driver", "overlay"], &range[..], &["back"]].concat())?;
     cluster.create(1, "web", 2, &["--network", "back", "--replicas-max-per-node", "1"])?;
-    wait::until("the reason", START_MAX, POLL, || {
+    wait::until("the subnet conflict to be reported", START_MAX, POLL, || {
         let output = cluster.docker(1, &["service", "ps", "--no-trunc", "web"])?;
         ensure_contains(&output, "\"mine\" on this host's engine: remove it")
     })?;
@@ -160,7 +164,7 @@ fn page(cluster: &Cluster<'_>, hosts: usize) -> Result<()> {
     let task = ["--publish", "8080:80", "--stop-grace-period", "1s", "busybox:latest"];
     cluster.docker(1, &[&service[..], &task, &["httpd", "-f", "-p", "80", "-h", "/www"]].concat())?;
     for (from, to) in (1..=hosts).flat_map(|from| (1..=hosts).map(move |to| (from, to))) {
-        wait::until("the dashboard", START_MAX, POLL, || {
+        wait::until("a response from the published port", START_MAX, POLL, || {
             let server = format!("{}:8080", address(to));
             let response = cluster.lab.host(from).http(&server, "/index.html")?;
             wait::seen(response.status == 200, || response.text())

@@ -83,8 +83,8 @@ fn votes(lab: &mut Lab, peer: Peer) -> Result<()> {
         ensure!(mesh::lost(&stats) == 0, "votes were lost: {stats}");
         responded += stats["answered"].as_u64().unwrap_or_default();
     }
-    ensure!(mesh::lost(&read) == 0, "results were lost: {read}");
-    ensure!(responded > 100, "only {responded} votes");
+    ensure!(mesh::lost(&read) == 0, "requests for the results were lost: {read}");
+    ensure!(responded > 100, "only {responded} votes were accepted");
     println!("{responded} votes, {} results", read["answered"]);
     counted(responded).map(drop)
 }
@@ -261,25 +261,36 @@ fn discovery(lab: &mut Lab, peer: Peer) -> Result<()> {
         let label = |name: &str, target: &Value| {
             target["discoveredLabels"][name].as_str().unwrap_or_default().to_owned()
         };
-        wait::until("targets of all roles", START_MAX, Duration::from_millis(300), || {
-            let all =
-                request("/api/v1/targets")?["data"]["activeTargets"].as_array().cloned().unwrap_or_default();
-            let of =
-                |role: &str| all.iter().filter(|target| label("job", target) == role).collect::<Vec<_>>();
-            let [nodes, services, tasks] = ROLES.map(of);
-            let states =
-                nodes.iter().filter(|node| label("__meta_dockerswarm_node_status", node) == "ready").count();
-            let named =
-                |found: &[&Value], name: &str, value: &str| found.iter().any(|one| label(name, one) == value);
-            let holds = states == 2
-                && named(&services, "__meta_dockerswarm_service_label_tier", "front")
-                && named(&services, "__meta_dockerswarm_service_endpoint_port_publish_mode", "ingress")
-                && named(&tasks, "__meta_dockerswarm_task_state", "running")
-                && named(&tasks, "__meta_dockerswarm_service_name", "web");
-            let seen =
-                || [services, tasks].concat().iter().map(|one| one["discoveredLabels"].to_string()).collect();
-            wait::seen(holds, seen)
-        })
+        wait::until(
+            "Prometheus to discover targets for every role",
+            START_MAX,
+            Duration::from_millis(300),
+            || {
+                let all = request("/api/v1/targets")?["data"]["activeTargets"]
+                    .as_array()
+                    .cloned()
+                    .unwrap_or_default();
+                let of =
+                    |role: &str| all.iter().filter(|target| label("job", target) == role).collect::<Vec<_>>();
+                let [nodes, services, tasks] = ROLES.map(of);
+                let states = nodes
+                    .iter()
+                    .filter(|node| label("__meta_dockerswarm_node_status", node) == "ready")
+                    .count();
+                let named = |found: &[&Value], name: &str, value: &str| {
+                    found.iter().any(|one| label(name, one) == value)
+                };
+                let holds = states == 2
+                    && named(&services, "__meta_dockerswarm_service_label_tier", "front")
+                    && named(&services, "__meta_dockerswarm_service_endpoint_port_publish_mode", "ingress")
+                    && named(&tasks, "__meta_dockerswarm_task_state", "running")
+                    && named(&tasks, "__meta_dockerswarm_service_name", "web");
+                let seen = || {
+                    [services, tasks].concat().iter().map(|one| one["discoveredLabels"].to_string()).collect()
+                };
+                wait::seen(holds, seen)
+            },
+        )
         .map(drop)
     })
 }

@@ -31,7 +31,7 @@ fn dead_engine(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure_contains(&list, "disconnected (EngineDown)")?;
     ensure_contains(&list, "systemctl start docker")?;
     ensure_contains(&cluster.docker(1, &["node", "inspect", "--pretty", "h2"])?, "systemctl start docker")?;
-    eventually("the event", || {
+    eventually("an event for the engine failure", || {
         ensure_contains(
             &cluster.docker(1, &["events", "--since", "5m", "--until", "0s"])?,
             "conditions.new=EngineDown",
@@ -67,7 +67,9 @@ fn unreachable(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.join(2, Role::Worker, 1)?;
     cluster.create(1, "web", 2, &[])?;
     cluster.await_running("web", 2, &[2], START_MAX)?;
-    eventually("the condition", || ensure_contains(&cluster.shoal(1, &["node", "ls"])?, "(Unreachable)"))?;
+    eventually("the Unreachable condition in `node ls`", || {
+        ensure_contains(&cluster.shoal(1, &["node", "ls"])?, "(Unreachable)")
+    })?;
     cluster.lab.host_mut(2).stop_node()?;
     cluster.restart(2)?;
     cluster.await_ready(1, 2).map(drop)
@@ -123,7 +125,7 @@ fn cloned_manager(lab: &mut Lab, peer: Peer) -> Result<()> {
             to.display()
         ))?;
         cluster.start(3)?;
-        eventually("the rejection", || {
+        eventually("the cloned node to be rejected", || {
             ensure_contains(&cluster.api(3).get("/info")?["Swarm"].to_string(), "duplicate node ID")
         })?;
         cluster.docker(3, &["swarm", "leave", "--force"])?;

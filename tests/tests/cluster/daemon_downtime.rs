@@ -82,7 +82,7 @@ fn traffic_outlives_daemon(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     for host in [2, 3] {
         check_restart_keeps_connections(&mut cluster, host)
-            .with_context(|| format!("the node of h{host} restarted"))?;
+            .with_context(|| format!("while restarting the node of h{host}"))?;
     }
     check_kernel_keeps_routing(&mut cluster)
 }
@@ -93,7 +93,7 @@ fn check_restart_keeps_connections(cluster: &mut Cluster<'_>, host: usize) -> Re
     let address = cluster.virtual_address("far")?;
     let requester = container(cluster, 2, "asks")?;
     let from = (2, requester.as_str());
-    wait::until("a response from far", START_MAX, POLL, || {
+    wait::until("a response from the service `far`", START_MAX, POLL, || {
         let stats = load(cluster, from, "http://far:80/", &["requests=1"])?;
         wait::seen(lost(&stats) == 0, || stats.to_string())
     })?;

@@ -46,7 +46,7 @@ fn shell(lab: &mut Lab, peer: Peer) -> Result<()> {
     let (ui_proxy, launcher) = UiProxy::open_with_launcher(&cluster, 1)?;
     ensure!(std::fs::metadata(&launcher)?.permissions().mode() & 0o077 == 0, "the launcher is not private");
     browser.go(&format!("file://{launcher}"))?;
-    browser.wait_for("the cluster", "/2 of 2 nodes ready/.test(document.body?.innerText)")?;
+    browser.wait_for("the cluster overview", "/2 of 2 nodes ready/.test(document.body?.innerText)")?;
     ensure!(!PathBuf::from(launcher).exists(), "the launcher of {} still exists", ui_proxy.address());
     browser.follow("web")?;
     browser.follow("Shell")?;
@@ -68,7 +68,7 @@ fn shell(lab: &mut Lab, peer: Peer) -> Result<()> {
     ])?;
     browser.press("Enter", 13)?;
     browser.wait_for(
-        "the failure",
+        "the emulator failure message",
         "/emulator failed/.test(document.getElementById('shell-state').innerText)",
     )?;
     browser.click_on("Open shell")?;
@@ -92,7 +92,7 @@ fn follows(lab: &mut Lab, peer: Peer) -> Result<()> {
     let ui_proxy = UiProxy::open(&cluster, 1)?;
     browser.go(&ui_proxy.link)?;
     browser.wait_for(
-        "the cluster",
+        "the cluster overview",
         "/3 of 3 nodes ready, 1 service, 4 running tasks/.test(document.body.innerText)",
     )?;
     browser.follow("web")?;
@@ -216,7 +216,7 @@ fn buttons(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     browser.follow("web.1")?;
     browser.follow("shop")?;
-    browser.wait_for("the stack", "document.querySelector('h1').innerText === 'Stack shop'")?;
+    browser.wait_for("the stack page", "document.querySelector('h1').innerText === 'Stack shop'")?;
     browser.follow("web")?;
     browser.click_on("Remove")?;
     browser.follow("Remove web")?;
@@ -249,7 +249,7 @@ fn link_authentication(lab: &mut Lab, peer: Peer) -> Result<()> {
     let known = format!("{host}{cookie}");
     ensure_contains(&expect("the dashboard", "200", "GET /ui/", &known, "")?, "1 of 1 nodes ready")?;
     expect("a foreign Host header", "403", "GET /ui/", &format!("{foreign}{cookie}"), "")?;
-    expect("the name to stop resolving", "403", "GET /ui/", &cookie, "")?;
+    expect("a missing Host header", "403", "GET /ui/", &cookie, "")?;
     for path in ["/services", "/v1.44/info", "/ui", "/uix/", "//ui/", "/ui/../info", "/ui/%2e%2e/info"] {
         expect("a path outside the dashboard", "404", &format!("GET {path}"), &known, "")?;
     }

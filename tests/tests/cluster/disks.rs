@@ -102,7 +102,7 @@ fn started_full(lab: &mut Lab, peer: Peer) -> Result<()> {
     let dir = cluster.lab.host(VICTIM).node_data().display().to_string();
     cluster.lab.host(VICTIM).inside().script(&format!("rm {dir}/filler"))?;
     println!("ready {:?} after space was freed", cluster.await_ready(1, 3)?);
-    wait::until("the manager's vote", START_MAX, Duration::from_millis(100), || {
+    wait::until("the manager to become reachable", START_MAX, Duration::from_millis(100), || {
         let node = cluster.node(VICTIM, VICTIM)?;
         wait::seen(node.reachability.as_deref() == Some("reachable"), || format!("{node:?}"))
     })?;

@@ -124,7 +124,8 @@ fn upgraded(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.update(1, "web", &["--env-add", "A=1"])?;
     let ends = ends(open_echo_connections, started_at)?;
     // Tasks are updated one at a time, so the second task's connections last two drain timeouts.
-    let (first, last) = (ends.first().context("no resets")?, ends.last().context("no resets")?);
+    let (first, last) =
+        (ends.first().context("no connection was reset")?, ends.last().context("no connection was reset")?);
     for (what, end, least) in [("first", first, DRAIN), ("second", last, DRAIN * 2)] {
         ensure!(*end >= least, "the {what} task's connections were reset too early, after {end:?}");
         ensure!(*end < least + LATE_MAX, "the {what} task's connections were reset too late, after {end:?}");
@@ -180,7 +181,7 @@ fn removed_by_name(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["service", "rm", "web"])?;
     let stats = asking.end()?;
     println!("during service removal: {stats}");
-    ensure!(stats["answered"] == 8 && lost(&stats) == 0, "lost requests by name: {stats}");
+    ensure!(stats["answered"] == 8 && lost(&stats) == 0, "requests to the service name were lost: {stats}");
     cluster.await_running("web", 0, &[], STOP_MAX).map(drop)
 }
 
@@ -199,7 +200,10 @@ fn aborted(lab: &mut Lab, peer: Peer) -> Result<()> {
         let started_at = Instant::now();
         cluster.docker(1, end)?;
         let ends = ends(open_echo_connections, started_at)?;
-        let (earliest, latest) = (ends.first().context("no resets")?, ends.last().context("no resets")?);
+        let (earliest, latest) = (
+            ends.first().context("no connection was reset")?,
+            ends.last().context("no connection was reset")?,
+        );
         ensure!(*earliest >= DRAIN, "connections were reset too early, after {earliest:?}");
         ensure!(*latest < DRAIN + LATE_MAX, "connections were reset too late, after {latest:?}");
         let stats = slow.end()?;

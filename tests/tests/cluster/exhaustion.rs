@@ -71,8 +71,8 @@ fn hoarder(lab: &mut Lab, peer: Peer) -> Result<()> {
         drop(go);
         attack.join().map_err(|_| anyhow::anyhow!("the attack panicked"))??;
         ensure!(grown <= MEMORY_MAX, "memory grew by {grown} bytes");
-        ensure!(lost(&stats) == 0, "another client's requests: {stats}");
-        ensure!(lost(&own) == 0, "datagrams from a local process: {own}");
+        ensure!(lost(&stats) == 0, "another client's requests failed: {stats}");
+        ensure!(lost(&own) == 0, "datagrams from a local process were lost: {own}");
         Ok(())
     })?;
     let ended = cluster.lab.exited_nodes();

@@ -71,6 +71,6 @@ fn tokens(lab: &mut Lab, peer: Peer) -> Result<()> {
         ensure!(!rejected.ok(), "a wrong token was accepted: {}", rejected.text());
     }
     let took = cluster.join(3, Role::Worker, 1)?;
-    ensure!(took < Duration::from_secs(10), "another host waited for {took:?}");
+    ensure!(took < Duration::from_secs(10), "joining from another host took {took:?}");
     Ok(())
 }

@@ -52,7 +52,7 @@ fn worker(lab: &mut Lab, peer: Peer) -> Result<()> {
     let nodes = (1..COMPROMISED).map(|number| Ok(cluster.node(1, number)?.id.parse::<NodeId>()?));
     let nodes: Vec<NodeId> = nodes.collect::<Result<_>>()?;
     let admitted = host.inside().in_network(|| block_on_new_runtime(attack(&stolen, &nodes)))?;
-    println!("{admitted} messages that any worker may send were served");
+    println!("{admitted} calls succeeded");
 
     let ended = cluster.lab.exited_nodes();
     ensure!(ended.is_empty(), "{ended:?}");

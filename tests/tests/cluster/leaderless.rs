@@ -22,7 +22,7 @@ fn without_quorum(lab: &mut Lab, peer: Peer) -> Result<()> {
     client.await_backends(cluster.lab, 2)?;
     let metrics = Page::parse(&cluster.lab.host(5).metrics()?.text());
     let unreachable = metrics.sum("shoal_gossip_unreachable_peers");
-    ensure!(unreachable == Some(2.0), "unreachable peers: {unreachable:?}");
+    ensure!(unreachable == Some(2.0), "expected two unreachable peers, got {unreachable:?}");
 
     // Crash the last reachable manager. Its backend must become available again when it restarts.
     cluster.kill(3)?;

@@ -155,7 +155,7 @@ fn one_owner(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(create("dynamic", "80")?.ok(), "the dynamic port was rejected");
     let inspected: Value = serde_json::from_str(&cluster.docker(1, &["service", "inspect", "dynamic"])?)?;
     let port = &inspected[0]["Endpoint"]["Ports"][0]["PublishedPort"];
-    ensure!(port == 30_000, "the first dynamic port is {port}");
+    ensure!(port == 30_000, "the first dynamic port is {port}, expected 30000");
     ensure!(create("udp", "8080:80/udp")?.ok(), "the same port number was rejected for UDP");
     ensure!(!create("odd", "published=53,target=53,protocol=sctp")?.ok(), "SCTP was accepted");
     cluster.docker(1, &["service", "rm", "web"])?;
@@ -224,7 +224,7 @@ fn at_addresses(lab: &mut Lab, peer: Peer) -> Result<()> {
     )?;
     let send_datagrams = |host: usize, addr: &str| send_datagrams(&cluster, host, addr, "1");
     for host in [1, 2] {
-        wait::until("an echo", START_MAX, POLL, || {
+        wait::until("a UDP echo", START_MAX, POLL, || {
             let stats = send_datagrams(host, "127.0.0.1:5353")?;
             wait::seen(lost(&stats) == 0, || stats.to_string())
         })?;
@@ -343,7 +343,7 @@ fn datagrams(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("echo", 2, &[], START_MAX)?;
     let send_datagrams = |from: usize, addr: &str| send_datagrams(&cluster, from, addr, "20");
     let await_echo = |addr: &str| {
-        wait::until("an echo", START_MAX, POLL, || {
+        wait::until("a UDP echo", START_MAX, POLL, || {
             let stats = send_datagrams(1, addr)?;
             wait::seen(lost(&stats) == 0, || stats.to_string())
         })
@@ -507,7 +507,7 @@ fn client_address_by_datagrams(lab: &mut Lab, peer: Peer) -> Result<()> {
         (1, 1, 5353, BRIDGE.to_owned()),
     ] {
         let at = format!("{}:{port}", address(host));
-        wait::until("an echo", START_MAX, POLL, || {
+        wait::until("a UDP echo", START_MAX, POLL, || {
             let stats = send_datagrams(&cluster, from, &at, "1")?;
             wait::seen(lost(&stats) == 0, || stats.to_string())
         })?;
@@ -581,11 +581,8 @@ fn udp_reply_rules_deleted(lab: &mut Lab, peer: Peer) -> Result<()> {
         ensure!(is_seen(&first, BRIDGE), "{what} saw the wrong client address: {first}");
         ensure_continued(what, &first)?;
         let next = stats(what, at, port, "1")?;
-        ensure!(is_seen(&next, BRIDGE), "{what} is cached, but saw the wrong client address: {next}");
-        ensure!(
-            next["longest_ms"].as_u64() < Some(1_000),
-            "{what} is cached, but traffic was interrupted: {next}"
-        );
+        ensure!(is_seen(&next, BRIDGE), "{what}: a later flow had the wrong client address: {next}");
+        ensure!(next["longest_ms"].as_u64() < Some(1_000), "{what}: a later flow was interrupted: {next}");
         let after = rules()?;
         ensure!(after == before, "the rules changed: {before}\n{after}");
     }
@@ -595,7 +592,7 @@ fn udp_reply_rules_deleted(lab: &mut Lab, peer: Peer) -> Result<()> {
     let sink = LoadGenerator::start(stream(2, 5356, "eof"))?;
     let known = stats("known", 1, 5355, "5")?;
     ensure_continued("known", &known)?;
-    ensure!(is_seen(&known, &client), "the known service saw the wrong client address: {known}");
+    ensure!(is_seen(&known, &client), "a task that had replied before saw the wrong client address: {known}");
     let sink = sink.end()?;
     ensure!(sink["answered"] == 0, "the sink responded: {sink}");
     let id = networks::container(&cluster, 1, "sink")?;

@@ -136,10 +136,12 @@ fn host_ports(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("web", 3, &[], START_MAX)?;
     waits(&cluster, "web", "host-mode port already in use on 3 nodes")?;
     for host in 1..=3 {
-        let (page, _) =
-            wait::until("the dashboard", Duration::from_secs(10), Duration::from_millis(100), || {
-                cluster.lab.host(host % 3 + 1).http(&format!("{}:8080", address(host)), "/index.html")
-            })?;
+        let (page, _) = wait::until(
+            "a response from the host-mode port",
+            Duration::from_secs(10),
+            Duration::from_millis(100),
+            || cluster.lab.host(host % 3 + 1).http(&format!("{}:8080", address(host)), "/index.html"),
+        )?;
         ensure_contains(&page.text(), "hello")?;
     }
     cluster.docker(1, &["service", "rm", "web"])?;

@@ -38,7 +38,7 @@ fn refuses(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("web", 2, &[], START_MAX)?;
     for host in 1..=3 {
         await_response(&cluster, CLIENT, host, 8080)?;
-        wait::until("two tasks behind the port", START_MAX, POLL, || {
+        wait::until("two backends for the published port", START_MAX, POLL, || {
             let port = port(&cluster, host, "web")?;
             wait::seen(port["Backends"] == 2, || port.to_string())
         })?;

@@ -98,7 +98,7 @@ fn backends(cluster: &Cluster<'_>, host: usize) -> Result<u64> {
 /// took.
 fn await_backends(cluster: &Cluster<'_>, hosts: &[usize], count: u64, limit: Duration) -> Result<Duration> {
     let one = |host: usize| {
-        let what = format!("{count} tasks behind the port on h{host}");
+        let what = format!("{count} backends for the published port on h{host}");
         let ((), took) = wait::until(&what, limit, Duration::from_millis(5), || {
             let seen = backends(cluster, host)?;
             wait::seen(seen == count, || seen.to_string())

@@ -55,7 +55,7 @@ fn quorum_lost_and_restored(lab: &mut Lab, peer: Peer) -> Result<()> {
         containers(&cluster)?
     );
     let fresh = cluster.api(3).call("GET", "/services", None)?;
-    ensure!(fresh.header("warning").is_none(), "still stale: {:?}", fresh.head);
+    ensure!(fresh.header("warning").is_none(), "the response is still marked as stale: {:?}", fresh.head);
     Ok(())
 }
 
@@ -136,9 +136,12 @@ fn disk_full(lab: &mut Lab, peer: Peer, victim: usize) -> Result<()> {
     cluster.lab.host(victim).inside().script(&format!("rm -f {}/filler", data(&cluster, victim)))?;
     match cluster.kill(victim) {
         Ok(()) => {
-            println!("the node with the full disk kept running, free: {}", free.trim().replace('\n', " "))
+            println!(
+                "the node with the full disk kept running, free space: {}",
+                free.trim().replace('\n', " ")
+            )
         }
-        Err(ended) => println!("{ended}, free: {}", free.trim().replace('\n', " ")),
+        Err(ended) => println!("{ended}, free space: {}", free.trim().replace('\n', " ")),
     }
     cluster.restart(victim)?;
     for manager in 1..=3 {

@@ -49,7 +49,11 @@ fn rejected(lab: &mut Lab, peer: Peer) -> Result<()> {
     let constraint = cluster
         .docker_fails(1, &[&create[..], &["--constraint", "node.colour==red", "busybox:latest"]].concat())?;
     ensure_contains(&constraint, "node.colour")?;
-    ensure!(services(&cluster.api(1))?.is_empty(), "something was created: {:?}", services(&cluster.api(1))?);
+    ensure!(
+        services(&cluster.api(1))?.is_empty(),
+        "a rejected request created a service: {:?}",
+        services(&cluster.api(1))?
+    );
     Ok(())
 }
 

@@ -99,14 +99,14 @@ fn at_most_one(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_ready(1, 2)?;
     eventually("the watcher to see both hosts", || {
         let hosts = watcher.ensure_no_overlap()?;
-        ensure!(hosts == BTreeSet::from([1, 2]), "it saw {hosts:?}");
+        ensure!(hosts == BTreeSet::from([1, 2]), "the program ran on hosts {hosts:?}");
         Ok(())
     })?;
 
     // Start a second instance, to verify that the watcher can detect an overlap.
     cluster.create(1, "second", 1, &[])?;
     eventually("the watcher to see an overlap", || {
-        ensure!(watcher.ensure_no_overlap().is_err(), "it saw none");
+        ensure!(watcher.ensure_no_overlap().is_err(), "no overlap was detected");
         Ok(())
     })
 }

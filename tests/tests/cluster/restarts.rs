@@ -135,7 +135,7 @@ fn drained(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.docker(3, &["node", "update", "--availability", "active", &name])?;
         cluster.await_running("web", 10, &[], START_MAX)?;
     }
-    println!("during changes: {:?}", clients.finish(&apis)?);
+    println!("client requests during the changes: {:?}", clients.finish(&apis)?);
     println!("maximum excess over the replica count: {:?}", observer.finish(STOP_MAX)?);
     Ok(())
 }

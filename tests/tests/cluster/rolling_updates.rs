@@ -99,7 +99,7 @@ fn pauses(lab: &mut Lab, peer: Peer) -> Result<()> {
         await_update(&cluster, "paused")?;
         // Only the first task may have been replaced.
         let kept = containers(&cluster)?.intersection(&before).count();
-        ensure!(kept >= 2, "{kept} old tasks remain");
+        ensure!(kept >= 2, "only {kept} old tasks remain, expected at least 2");
     }
     let fix = ["--image", "bb:1", "--args", "sleep 1d", "web"];
     ensure_contains(&cluster.docker(1, &[&UPDATE[..], &fix].concat())?, "converged")?;
@@ -147,7 +147,10 @@ fn rests(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &[&UPDATE[..], &["--env-add", "A=1", "web"]].concat())?;
     let at = started(&cluster)?;
     println!("started at {at:?}");
-    ensure!(at.len() == 3 && at.windows(2).all(|two| two[1] - two[0] >= 3_000), "too fast: {at:?}");
+    ensure!(
+        at.len() == 3 && at.windows(2).all(|two| two[1] - two[0] >= 3_000),
+        "expected three starts at least 3 s apart: {at:?}"
+    );
     // Changing one update setting keeps the others and restarts no task.
     cluster.docker(1, &[&UPDATE[..], &["--update-parallelism", "2", "web"]].concat())?;
     let spec = inspect(&cluster)?;

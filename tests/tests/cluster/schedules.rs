@@ -69,7 +69,7 @@ fn each_time(lab: &mut Lab, peer: Peer) -> Result<()> {
     let before = started(&cluster, other)?.len();
     let (runs, _) = runs(&cluster, other, before + 3)?;
     let distinct: BTreeSet<u64> = runs.iter().copied().collect();
-    ensure!(distinct.len() == runs.len(), "a scheduled time ran twice: {runs:?}");
+    ensure!(distinct.len() == runs.len(), "the job ran twice for one scheduled time: {runs:?}");
     // Every due time without a run must be reported as skipped.
     let status = schedule(&cluster, other)?;
     let skipped = status["Skipped"]

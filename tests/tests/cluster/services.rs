@@ -54,7 +54,7 @@ fn lives(lab: &mut Lab, peer: Peer, run: Run) -> Result<()> {
     run(&cluster, 2, &create)?;
     ensure!(
         cluster.running("web")?.values().sum::<usize>() == 3,
-        "expected three: {:?}",
+        "expected three running tasks: {:?}",
         cluster.running("web")?
     );
     let listed = run(&cluster, 1, &["service", "ls"])?;
@@ -172,7 +172,7 @@ fn not_restarted(lab: &mut Lab, peer: Peer) -> Result<()> {
     ];
     let more = ["--restart-max-attempts", "2", "busybox:latest", "sh", "-c", "exit 1"];
     cluster.docker(1, &[&args[..], &more].concat())?;
-    wait::until("three attempts", START_MAX, Duration::from_millis(100), || {
+    wait::until("one start and two restarts", START_MAX, Duration::from_millis(100), || {
         let count = cluster.tasks(1, "thrice")?.len();
         wait::seen(count == 3, || format!("{count}"))
     })?;

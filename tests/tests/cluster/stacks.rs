@@ -280,7 +280,10 @@ fn peers(lab: &mut Lab, peer: Peer) -> Result<()> {
     let task = cluster.tasks(1, "web")?.swap_remove(0);
     let id = task["ID"].as_str().context("a task has no ID")?;
     let seen = cluster.docker(1, &["inspect", "--format", "{{.Status.ContainerStatus.ContainerID}}", id])?;
-    ensure!(task["Status"]["ContainerStatus"]["ContainerID"] == seen.as_str(), "inspected as {seen}");
+    ensure!(
+        task["Status"]["ContainerStatus"]["ContainerID"] == seen.as_str(),
+        "inspect returned the wrong container ID {seen}"
+    );
     Ok(())
 }
 

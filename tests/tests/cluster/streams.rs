@@ -105,7 +105,7 @@ fn await_none_open(cluster: &Cluster<'_>) -> Result<()> {
     for (route, host) in INGRESS_HOSTS {
         wait::until(&format!("no open connection on h{host}"), STOP_MAX, POLL, || {
             let open = open(cluster, host)?;
-            wait::seen(open == 0, || format!("{route}: {open} are open"))
+            wait::seen(open == 0, || format!("{route}: {open} connections are open"))
         })?;
     }
     Ok(())
@@ -123,7 +123,7 @@ fn ends_and_resets(lab: &mut Lab, peer: Peer) -> Result<()> {
         stream
             .read_to_string(&mut text)
             .with_context(|| format!("{route}, after the client's half-close"))?;
-        ensure!(text == format!("got {SOME}"), "{route}, the task: {text}");
+        ensure!(text == format!("got {SOME}"), "{route}: unexpected reply from the task: {text}");
 
         // The task half-closes and still receives data.
         let mut stream = raw(&cluster, host, &format!("{route} give {SOME}"))?;
@@ -240,7 +240,7 @@ fn idle(lab: &mut Lab, peer: Peer) -> Result<()> {
                 echoes(stream, &number.to_string()).with_context(|| format!("{route}, number {number}"))?;
             }
             let open = open(&cluster, host)?;
-            ensure!(open >= COUNT as u64, "{route}: {open} of {COUNT} are open");
+            ensure!(open >= COUNT as u64, "{route}: {open} of {COUNT} connections are open");
         }
         drop(streams);
         await_none_open(&cluster)?;

@@ -9,8 +9,8 @@
 //! - `relay` forwards bytes to another server.
 //! - `load URL …` generates load and prints one line of JSON.
 //! - `ask URL` sends one request and fails without a response.
-//! - `echo` and `send_datagrams` are a UDP server and client.
-//! - `send_from_one_socket` sends to several UDP servers from one socket.
+//! - `echo` and `shout` are a UDP server and client.
+//! - `mingle` sends to several UDP servers from one socket.
 //! - `stream` sends datagrams repeatedly from one socket.
 //! - `sink` prints the source addresses of datagrams without responding.
 //! - `lookup` prints the addresses of a name.
@@ -62,7 +62,7 @@ fn main() -> Result<()> {
         ["lookup", name] => lookup(name),
         ["load", url, flags @ ..] => Load::read(url, flags)?.run(),
         _ => bail!(
-            "traffic serve PORT | hold PORT | relay PORT ADDR | ask URL | echo PORT | sink PORT | shout ADDR N | mingle PORT ADDR… | stream ADDR SECONDS|eof | lookup NAME | load http://HOST:PORT/PATH [clients=N] [requests=N|seconds=N|until=eof] [keep] [pause=MS] [each]"
+            "usage: traffic serve PORT | hold PORT | relay PORT ADDR | ask URL | echo PORT | sink PORT | shout ADDR N | mingle PORT ADDR… | stream ADDR SECONDS|eof | lookup NAME | load http://HOST:PORT/PATH [clients=N] [requests=N|seconds=N|until=eof] [keep] [pause=MS] [each]"
         ),
     }
 }
