@@ -61,7 +61,7 @@ impl LeaderClock {
     fn now(&self) -> Timestamp {
         let wall = (self.wall)();
         let mut last = self.last.lock();
-        let Some(reading) = last.as_mut().filter(|_| !is_injected(Bug::ClockBackNotSeen)) else {
+        let Some(reading) = last.as_mut().filter(|_| !is_injected(Bug::BackwardClockJumpIgnored)) else {
             return wall;
         };
         let now = Instant::now();

@@ -101,7 +101,7 @@ impl<D: Reconciler> LeaderActor<D> {
             }));
             return;
         }
-        leading.busy = !is_injected(Bug::DecidesWhileProposing);
+        leading.busy = !is_injected(Bug::PlansWhileProposing);
         let generation = leading.generation;
         let commands = commands(plan.steps, leading.term, now);
         let raft = self.raft.clone();
@@ -143,7 +143,7 @@ impl<D: Reconciler> LeaderActor<D> {
                 return actor.proposed(generation, Some(error.to_string()), ctx);
             }
             leading.busy = false;
-            if !is_injected(Bug::RefusalForgotten) {
+            if !is_injected(Bug::RejectedPlacementNotRetried) {
                 actor.rebuild();
             }
             actor.reconcile(ctx);
@@ -156,7 +156,7 @@ impl<D: Reconciler> LeaderActor<D> {
     /// Cancels this term's timer and proposals.
     fn step_down(&mut self, ctx: &mut Context<Self>) {
         let Some(old) = self.leading.take() else { return };
-        let proposing = old.proposing.filter(|_| !is_injected(Bug::StaleTermTaken));
+        let proposing = old.proposing.filter(|_| !is_injected(Bug::StaleTermAccepted));
         for handle in [old.timer, proposing].into_iter().flatten() {
             ctx.cancel_future(handle);
         }
@@ -169,7 +169,7 @@ fn commands(steps: Vec<Step>, term: u64, at: Timestamp) -> VecDeque<Command> {
     let mut commands: VecDeque<Command> = VecDeque::new();
     // The command being filled, and its size in bytes.
     let mut open: Option<(Command, usize)> = None;
-    let term = (!is_injected(Bug::DeposedGoesOn)).then_some(term);
+    let term = (!is_injected(Bug::DeposedLeaderKeepsRunning)).then_some(term);
     let fresh = || Command { term, at, ..Command::default() };
     for step in steps {
         // A write of unbounded size gets a command to itself.

@@ -148,11 +148,12 @@ impl PeerAddresses {
     pub fn candidates(&self) -> Vec<(NodeId, SocketAddr)> {
         let (membership, listed, leader) = {
             let inner = self.lock();
-            let listed = inner.managers.keys().copied().filter(|_| !is_injected(Bug::AnybodyAssigns));
+            let listed = inner.managers.keys().copied().filter(|_| !is_injected(Bug::ManagerRoleNotVerified));
             (inner.membership.clone(), listed.collect::<Vec<_>>(), inner.leader)
         };
         let view = membership.map(|membership| membership.view());
-        let is_manager = |member: &&Member| member.role == Role::Manager || is_injected(Bug::AnybodyAssigns);
+        let is_manager =
+            |member: &&Member| member.role == Role::Manager || is_injected(Bug::ManagerRoleNotVerified);
         let managers = || view.iter().flat_map(|view| view.iter()).filter(is_manager);
         let (alive, silent) =
             (managers().filter(|member| member.alive), managers().filter(|member| !member.alive));

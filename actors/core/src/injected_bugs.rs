@@ -1,5 +1,5 @@
-//! Deliberately injected ("planted") bugs, used to verify that the simulator detects them. Where a
-//! description names other systems in parentheses, they have had a similar bug.
+//! Deliberately injected bugs, used to verify that the simulator detects them. Where a description
+//! names other systems in parentheses, they have had a similar bug.
 //!
 //! Each bug is a switch at the point where the code implements the correct behavior. The switches
 //! exist only with debug assertions. In release builds [`is_injected`] is always `false`.
@@ -33,22 +33,22 @@ bugs! {
     AckBeforeSync = "ack-before-sync",
     /// A corrupt record is treated as the end of the log although valid records follow (etcd's WAL
     /// repair, LevelDB).
-    DamageTakenForTornTail = "damage-taken-for-torn-tail",
+    CorruptionTreatedAsTornTail = "corruption-treated-as-torn-tail",
     /// The log is purged up to a snapshot that is not yet durable.
     SnapshotNotAwaited = "snapshot-not-awaited",
     /// Snapshots omit the cluster membership, which is then lost when the log is purged (early
     /// etcd).
     SnapshotWithoutMembers = "snapshot-without-members",
     /// Snapshots omit finished tasks, so managers restored from one have a different task history.
-    SnapshotWithoutEnded = "snapshot-without-ended",
+    SnapshotWithoutFinishedTasks = "snapshot-without-finished-tasks",
     /// Snapshots omit the deduplication table, so some managers apply a retried proposal twice.
-    SnapshotWithoutRecent = "snapshot-without-recent",
+    SnapshotWithoutDedupTable = "snapshot-without-dedup-table",
     // The Raft actor.
     /// An unresponsive follower is assumed to have stored the entries, so they commit without a
     /// quorum.
-    SilenceCountedAsAck = "silence-counted-as-ack",
+    TimeoutCountedAsAck = "timeout-counted-as-ack",
     /// A write is acknowledged before a majority has it (MongoDB with `w: 1`).
-    DoneBeforeCommit = "done-before-commit",
+    AckBeforeCommit = "ack-before-commit",
     /// A linearizable read is served without confirming leadership with a quorum (early Consul and
     /// etcd).
     ReadWithoutQuorum = "read-without-quorum",
@@ -62,27 +62,27 @@ bugs! {
     LeadsBeforeCaughtUp = "leads-before-caught-up",
     /// A deposed leader keeps its scheduler and orchestrator running, and their commands carry no
     /// term (Kubernetes without leases).
-    DeposedGoesOn = "deposed-goes-on",
+    DeposedLeaderKeepsRunning = "deposed-leader-keeps-running",
     /// A voter is removed although the remaining reachable voters are not a majority (Swarm).
     DemotionLosesQuorum = "demotion-loses-quorum",
     /// A voter that is removed and added again votes as if it had never had a log.
-    PromisesForgotten = "promises-forgotten",
+    ReaddedVoterIgnoresLostLog = "readded-voter-ignores-lost-log",
     /// Only the last entry of an applied batch emits events, so an assignment is never sent.
     EventsDropped = "events-dropped",
     // The replicated state.
     /// A command's term is ignored, so a deposed leader's commands are forwarded and applied.
-    StaleTermTaken = "stale-term-taken",
+    StaleTermAccepted = "stale-term-accepted",
     /// Status updates increment the spec version, so user updates are rejected (Swarm's "out of
     /// sequence").
-    StatusMovesVersion = "status-moves-version",
+    StatusBumpsSpecVersion = "status-bumps-spec-version",
     /// An update based on a stale version is accepted and overwrites a concurrent change.
     LostUpdate = "lost-update",
     /// A late report moves a task's observed state backwards (Swarm).
-    TaskGoesBack = "task-goes-back",
+    ObservedStateRegresses = "observed-state-regresses",
     /// A task's desired state moves from stopped back to running.
-    DesiredGoesBack = "desired-goes-back",
+    DesiredStateRegresses = "desired-state-regresses",
     /// The result of `apply` depends on how entries are batched, so managers diverge.
-    TimeOfBatch = "time-of-batch",
+    ApplyDependsOnBatching = "apply-depends-on-batching",
     // The scheduler.
     /// Placement constraints are ignored.
     ConstraintsIgnored = "constraints-ignored",
@@ -97,7 +97,7 @@ bugs! {
     /// A task is placed on a node that went down or was drained during scheduling.
     PlacementNotChecked = "placement-not-checked",
     /// A placement that was rejected at commit is treated as successful and never retried.
-    RefusalForgotten = "refusal-forgotten",
+    RejectedPlacementNotRetried = "rejected-placement-not-retried",
     /// Tasks are placed and replaced without regard to the location of their volumes (Swarm).
     VolumeLocationIgnored = "volume-location-ignored",
 
@@ -108,17 +108,17 @@ bugs! {
     LeaseNotAwaited = "lease-not-awaited",
     /// A new plan is computed while the previous one is uncommitted, which creates duplicate tasks
     /// (Swarm, Kubernetes ReplicaSets).
-    DecidesWhileProposing = "decides-while-proposing",
+    PlansWhileProposing = "plans-while-proposing",
     /// A node that peers can still reach is treated as down, so its running tasks are duplicated.
-    UnreachableCountsAsLost = "unreachable-counts-as-lost",
+    UnreachableCountsAsDown = "unreachable-counts-as-down",
     /// A replacement task starts before the old task in its slot has stopped (Swarm).
-    SuccessorNotHeldBack = "successor-not-held-back",
+    ReplacementStartsEarly = "replacement-starts-early",
     /// The tasks of a node that is down are never replaced.
-    LostNeverReplaced = "lost-never-replaced",
+    LostTasksNotReplaced = "lost-tasks-not-replaced",
     /// A drained node keeps its tasks.
     DrainIgnored = "drain-ignored",
     /// A slot's restart count is lost, so a crash loop exceeds the maximum attempts (Swarm).
-    AttemptsForgotten = "attempts-forgotten",
+    RestartCountLost = "restart-count-lost",
     /// The restart delay is ignored, so a crash loop never backs off.
     NoRestartDelay = "no-restart-delay",
     /// An update never completes although all its tasks are running (Swarm's "update in progress").
@@ -126,11 +126,11 @@ bugs! {
     /// An update ignores its parallelism and replaces all tasks at once.
     UpdateAllAtOnce = "update-all-at-once",
     /// A start-first update stops the old task before its replacement is running.
-    PredecessorNotKept = "predecessor-not-kept",
+    OldTaskStoppedEarly = "old-task-stopped-early",
     /// Every service change restarts its tasks, even a label change (Swarm, for constraints).
-    EveryChangeReplaces = "every-change-replaces",
+    EveryChangeRestartsTasks = "every-change-restarts-tasks",
     /// A task is deleted before its node reports that it has stopped (Swarm's orphans).
-    LiveTaskDeleted = "forgotten-alive",
+    LiveTaskDeleted = "live-task-deleted",
     /// Finished tasks are never deleted (Swarm's task reaper).
     HistoryNotTrimmed = "history-not-trimmed",
     /// Plans have no precondition on the service version they were computed from.
@@ -139,9 +139,9 @@ bugs! {
     GlobalMissesNodes = "global-misses-nodes",
     // The dispatcher.
     /// A delayed request from before a node's restart takes over its session.
-    OldLifeWins = "old-life-wins",
+    StaleSessionTakesOver = "stale-session-takes-over",
     /// A change to an assigned task's desired state is never sent, so the task is not stopped.
-    WishNotSent = "wish-not-sent",
+    DesiredStateNotSent = "desired-state-not-sent",
     /// A node is never notified that a task is no longer assigned to it.
     RemovalNotSent = "removal-not-sent",
     /// Status reports are acknowledged before they are committed, lost when the leader fails, and
@@ -152,33 +152,33 @@ bugs! {
     // Liveness.
     /// A node is declared down when only the leader cannot reach it (any system with a single
     /// heartbeat).
-    OneWitness = "one-witness",
+    DownWithoutPeerConfirmation = "down-without-peer-confirmation",
     /// After the clock is set back, every missed heartbeat looks recent, so no node is declared
     /// down.
-    ClockBackNotSeen = "clock-back-not-seen",
+    BackwardClockJumpIgnored = "backward-clock-jump-ignored",
     // Identity.
     /// Only a join token's CA digest is checked, not its secret, so a rotated token still works.
     OldTokenAccepted = "old-token-accepted",
     /// A certificate is never renewed.
-    NeverRenewed = "never-renewed",
+    CertificateNeverRenewed = "certificate-never-renewed",
     /// A renewed certificate keeps the role of the previous one.
     RoleNeverChanges = "role-never-changes",
     /// Connections from nodes that were removed from the cluster are not rejected.
-    RemovedNotRefused = "removed-not-refused",
+    RemovedNodeAccepted = "removed-node-accepted",
     /// Workers may send manager-only messages.
-    WorkersMayAll = "workers-may-all",
+    WorkerRoleNotEnforced = "worker-role-not-enforced",
     /// Any node that accepts a session is trusted as a manager, so a worker can assign tasks.
-    AnybodyAssigns = "anybody-assigns",
+    ManagerRoleNotVerified = "manager-role-not-verified",
     /// The root CA is replaced before every node has a new certificate, which locks some nodes out.
     RootReplacedEarly = "root-replaced-early",
     // The task runner.
     /// Tasks missing from the assignment set are kept, so a reconnected worker keeps running
     /// replaced tasks.
-    SurplusKept = "surplus-kept",
+    StaleTasksKept = "stale-tasks-kept",
     /// Containers that belong to no task are not removed (Swarm).
     OrphansKept = "orphans-kept",
     /// The node does not look for an unknown task's existing container and creates a second one.
-    ContainerNotLookedFor = "container-not-looked-for",
+    ContainerLookupSkipped = "container-lookup-skipped",
     /// A container with a health check counts as healthy as soon as it starts.
     HealthIgnored = "health-ignored",
     /// A failed stop is treated as successful.
@@ -195,23 +195,23 @@ bugs! {
     VolumeWriterNotAwaited = "volume-writer-not-awaited",
     // The routing mesh.
     /// A task is stopped without draining its connections (Swarm loses requests in every update).
-    StoppedUndrained = "stopped-undrained",
+    StoppedWithoutDrain = "stopped-without-drain",
     /// A task receives traffic before it is reported as running (Swarm before health checks).
     TrafficTooEarly = "traffic-too-early",
     /// Nodes receive routes when their session opens but no later updates (Swarm's stale DNS
     /// names).
-    RoutesNotTold = "routes-not-told",
+    RouteUpdatesNotSent = "route-updates-not-sent",
     /// One service's published port is also allocated to another (Swarm's addresses after an
     /// election).
-    PortGivenTwice = "port-given-twice",
+    PortAllocatedTwice = "port-allocated-twice",
     /// An address that is in use is allocated again (Swarm after an election).
-    AddressGivenTwice = "address-given-twice",
+    AddressAllocatedTwice = "address-allocated-twice",
     /// Network attachments of removed containers are never released.
-    PlacesKept = "places-kept",
+    AttachmentsNotReleased = "attachments-not-released",
     /// An unresponsive engine is treated as having no containers.
-    SilenceIsEmpty = "silence-is-empty",
+    UnresponsiveEngineTreatedAsEmpty = "unresponsive-engine-treated-as-empty",
     /// A restarted node does not set up host networking for its existing attached containers.
-    NotHeldAgain = "not-held-again",
+    AttachmentsNotRestored = "attachments-not-restored",
     // Input from workers.
     /// Metrics that a worker reports for the tasks of other nodes are accepted.
     ForeignMetricsAccepted = "foreign-metrics-accepted",
@@ -225,7 +225,7 @@ bugs! {
     ReportedPortsUnlimited = "reported-ports-unlimited",
     // Node lifecycle.
     /// A stopping node leaves its async tasks running.
-    TasksLeftAtStop = "tasks-left-at-stop",
+    AsyncTasksLeaked = "async-tasks-leaked",
 }
 
 impl Bug {
@@ -242,15 +242,15 @@ pub struct InjectionUnavailable;
 
 /// Discriminant of the active bug plus one, or 0 for none.
 #[cfg(debug_assertions)]
-static NOW: AtomicU8 = AtomicU8::new(0);
+static ACTIVE_BUG: AtomicU8 = AtomicU8::new(0);
 
-/// Sets or clears the planted bug for the whole process.
+/// Sets or clears the injected bug for the whole process.
 ///
 /// # Errors
 /// Never fails in a build with debug assertions.
 #[cfg(debug_assertions)]
 pub fn set(bug: Option<Bug>) -> Result<(), InjectionUnavailable> {
-    NOW.store(bug.map_or(0, |bug| bug as u8 + 1), Ordering::Relaxed);
+    ACTIVE_BUG.store(bug.map_or(0, |bug| bug as u8 + 1), Ordering::Relaxed);
     Ok(())
 }
 
@@ -267,7 +267,7 @@ pub fn set(bug: Option<Bug>) -> Result<(), InjectionUnavailable> {
 #[must_use]
 #[inline(always)]
 pub fn is_injected(bug: Bug) -> bool {
-    NOW.load(Ordering::Relaxed) == bug as u8 + 1
+    ACTIVE_BUG.load(Ordering::Relaxed) == bug as u8 + 1
 }
 
 /// Always returns `false` in builds without debug assertions.
@@ -293,7 +293,7 @@ mod tests {
 
     #[test]
     #[cfg(not(debug_assertions))]
-    fn release_build_has_no_planted_bugs() {
+    fn release_build_has_no_injected_bugs() {
         assert!(Bug::ALL.iter().all(|bug| !is_injected(*bug)));
         assert_eq!(set(Some(Bug::LostUpdate)), Err(InjectionUnavailable));
     }

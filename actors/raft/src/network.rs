@@ -221,7 +221,7 @@ impl RaftNetwork<TypeConfig> for Client {
         let sent_last = sent.last;
         let result = pending_reply(&mut sent.pending_reply).await;
         self.inflight = None;
-        if is_injected(Bug::SilenceCountedAsAck) && result.is_err() {
+        if is_injected(Bug::TimeoutCountedAsAck) && result.is_err() {
             return Ok(AppendEntriesResponse::Success);
         }
         let AppendReply::V1(reply) = result?;

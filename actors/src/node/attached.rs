@@ -203,18 +203,18 @@ impl Member {
             return Ok(false);
         };
         let containers = match plain.containers().await {
-            Err(_) if is_injected(Bug::SilenceIsEmpty) => Vec::new(),
+            Err(_) if is_injected(Bug::UnresponsiveEngineTreatedAsEmpty) => Vec::new(),
             containers => containers.map_err(internal)?,
         };
         let mut steps = tracker.reconcile(&attachments, &containers, started.elapsed());
-        if is_injected(Bug::PlacesKept) {
+        if is_injected(Bug::AttachmentsNotReleased) {
             steps.retain(|step| !matches!(step, Step::Gone(_)));
         }
         let is_gone = |id: AttachmentId| steps.contains(&Step::Gone(id));
         let is_ready = |id: AttachmentId| self.attached.held().get(&id).is_some_and(|held| held.ready);
         let unready =
             attachments.iter().filter(|attachment| !is_ready(attachment.id) && !is_gone(attachment.id));
-        for attachment in unready.filter(|_| !is_injected(Bug::NotHeldAgain)) {
+        for attachment in unready.filter(|_| !is_injected(Bug::AttachmentsNotRestored)) {
             // The attachment predates a daemon restart, or an earlier setup failed.
             if let Err(why) = self.hold(attachment).await {
                 tracing::warn!(container = attachment.title(), why, "failed to set up container networks");

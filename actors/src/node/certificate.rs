@@ -82,7 +82,7 @@ impl Member {
                 let now = clock();
                 let due = credentials.renew_at();
                 if (now >= due || is_requested || member.is_promoted_since())
-                    && !is_injected(Bug::NeverRenewed)
+                    && !is_injected(Bug::CertificateNeverRenewed)
                 {
                     match member.renew().await {
                         // The new certificate is already due for renewal, so the signing manager's

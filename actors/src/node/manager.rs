@@ -243,7 +243,7 @@ async fn watch_leadership(
             }
 
             dispatcher.do_send(SetLeading(term));
-            if term.is_none() && is_injected(Bug::DeposedGoesOn) {
+            if term.is_none() && is_injected(Bug::DeposedLeaderKeepsRunning) {
                 continue;
             }
             orchestrator.do_send(SetLeading(term));

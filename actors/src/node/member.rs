@@ -328,7 +328,7 @@ impl Member {
         if let Some(routing) = &self.routing {
             routing.flush().await;
         }
-        if !is_injected(Bug::TasksLeftAtStop) {
+        if !is_injected(Bug::AsyncTasksLeaked) {
             self.scope.abort();
         }
     }

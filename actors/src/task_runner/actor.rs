@@ -355,7 +355,8 @@ impl Handler<SetComplete> for TaskRunnerActor {
 
     fn handle(&mut self, SetComplete(tasks): SetComplete, ctx: &mut Self::Context) {
         let wanted: std::collections::BTreeSet<TaskId> = tasks.iter().map(|task| task.id).collect();
-        let surplus = self.tasks.keys().filter(|id| !wanted.contains(id) && !is_injected(Bug::SurplusKept));
+        let surplus =
+            self.tasks.keys().filter(|id| !wanted.contains(id) && !is_injected(Bug::StaleTasksKept));
         let surplus = surplus.copied().collect();
         self.allow_sweep(ctx);
         self.reassign(tasks, surplus, true, ctx);

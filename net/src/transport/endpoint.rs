@@ -216,7 +216,7 @@ impl EndpointState {
 
     pub(crate) fn is_banned(&self, node: NodeId) -> bool {
         let banned = self.banned.read().contains(&node);
-        banned && !is_injected(Bug::RemovedNotRefused)
+        banned && !is_injected(Bug::RemovedNodeAccepted)
     }
 
     /// Counts a call of `kind` and returns whether it is within the caller's rate limit.
@@ -242,7 +242,7 @@ impl EndpointState {
         identity: Option<Identity>,
         us: Option<NodeId>,
     ) -> Result<(), &'static str> {
-        if !access::is_answered_by_managers(protocol) || is_injected(Bug::AnybodyAssigns) {
+        if !access::is_answered_by_managers(protocol) || is_injected(Bug::ManagerRoleNotVerified) {
             return Ok(());
         }
         let Some(identity) = identity.filter(|identity| identity.role == Role::Manager) else {
@@ -261,7 +261,7 @@ impl EndpointState {
 
     fn accepts_peer(&self, slot: &Slot, protocol: Protocol) -> bool {
         !access::is_answered_by_managers(protocol)
-            || is_injected(Bug::AnybodyAssigns)
+            || is_injected(Bug::ManagerRoleNotVerified)
             || slot
                 .peer
                 .zip(slot.connection.as_deref())
@@ -832,7 +832,7 @@ impl Endpoint {
     /// Closes all connections, notifying the peers, and stops the endpoint's tasks.
     pub async fn shutdown(&self) {
         self.0.transport.close(close::DONE, "stopped").await;
-        if !is_injected(Bug::TasksLeftAtStop) {
+        if !is_injected(Bug::AsyncTasksLeaked) {
             self.0.scope.abort();
         }
     }

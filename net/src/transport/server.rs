@@ -357,7 +357,7 @@ async fn serve_stream(
     let Some(frame) = request(inner, protocol, &caller, &mut rx).await else { return };
     let banned = caller.identity.as_ref().is_some_and(|i| inner.is_banned(i.node_id));
     let may = access::allowed(caller.role(), protocol, frame.kind)
-        || caller.identity.is_some() && is_injected(Bug::WorkersMayAll);
+        || caller.identity.is_some() && is_injected(Bug::WorkerRoleNotEnforced);
     if banned || frame.kind == Kind::Hello || !may {
         count(&inner.counters.rejected_messages_total);
         if let Some(times) = inner.rejected.messages.should_log() {

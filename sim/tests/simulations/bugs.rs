@@ -28,9 +28,9 @@ fn again(bug: &str, seed: &str) -> Output {
 fn exit_code_identifies_failure_kind() {
     for (bug, code, status) in [
         ("lost-update", 3, "BROKEN"),
-        ("silence-counted-as-ack", 2, "CRASHED"),
-        ("wish-not-sent", 4, "NOT HEALED"),
-        ("tasks-left-at-stop", 3, "BROKEN"),
+        ("timeout-counted-as-ack", 2, "CRASHED"),
+        ("desired-state-not-sent", 4, "NOT HEALED"),
+        ("async-tasks-leaked", 3, "BROKEN"),
     ] {
         // A bug can fail in several ways, depending on the seed.
         let mut runs = (1..=SEEDS).map(|seed| again(bug, &seed.to_string()));
@@ -67,7 +67,7 @@ fn assert_detected(replay: &str, bug: &str, violation: &str) {
 
 #[test]
 #[ignore = "long simulation"]
-fn engine_outage_checker_detects_planted_bugs() {
+fn engine_outage_checker_detects_injected_bugs() {
     assert_detected(
         "worker-engine-outages",
         "outage-ends-running-tasks",
@@ -78,14 +78,14 @@ fn engine_outage_checker_detects_planted_bugs() {
 
 #[test]
 #[ignore = "long simulation"]
-fn volume_checker_detects_planted_bugs() {
+fn volume_checker_detects_injected_bugs() {
     assert_detected("orchestrator-node-failures", "volume-location-ignored", "away from its data");
     assert_detected("orchestrator-node-failures", "volume-writer-not-awaited", "has two writers");
 }
 
 #[test]
 #[ignore = "long simulation"]
-fn failure_delay_checker_detects_planted_bug() {
+fn failure_delay_checker_detects_injected_bug() {
     assert_detected(
         "orchestrator-node-failures",
         "failure-delay-ignored",
@@ -95,7 +95,7 @@ fn failure_delay_checker_detects_planted_bug() {
 
 #[test]
 #[ignore = "long simulation"]
-fn at_most_one_checker_detects_planted_bugs() {
+fn at_most_one_checker_detects_injected_bugs() {
     assert_detected("orchestrator-node-failures", "lease-not-awaited", "runs twice");
     assert_detected("orchestrator-node-failures", "lease-never-expires", "runs twice");
 }

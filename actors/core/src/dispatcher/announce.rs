@@ -105,7 +105,7 @@ impl Dispatcher {
     /// Sends the changed routes to every node.
     fn broadcast_routes(&mut self, state: &State, dirty: &DirtyRoutes) {
         let changed = self.routes.renew(state, dirty);
-        if is_injected(Bug::RoutesNotTold) || self.sessions.is_empty() {
+        if is_injected(Bug::RouteUpdatesNotSent) || self.sessions.is_empty() {
             return;
         }
         let nodes: Vec<NodeId> = self.sessions.keys().copied().collect();

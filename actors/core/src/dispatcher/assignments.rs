@@ -106,7 +106,7 @@ impl AssignmentSet {
             let known = sent.get(id);
             match (state.task(*id).filter(|task| is_assigned_to_node(task, self.node)), known) {
                 (Some(task), None) => changed.push(Arc::clone(task)),
-                (Some(task), Some(known)) if !known.is(task) && !is_injected(Bug::WishNotSent) => {
+                (Some(task), Some(known)) if !known.is(task) && !is_injected(Bug::DesiredStateNotSent) => {
                     changed.push(Arc::clone(task));
                 }
                 (None, Some(_)) if !is_injected(Bug::RemovalNotSent) => removed.push(*id),

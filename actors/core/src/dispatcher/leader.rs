@@ -177,7 +177,7 @@ impl Dispatcher {
         self.check_duplicate(node, &hello, now)?;
         let Hello { incarnation, description, source, reports_engine } = hello;
         let newer = self.sessions.get(&node).filter(|open| open.incarnation > incarnation);
-        if let Some(newer) = newer.filter(|_| !is_injected(Bug::OldLifeWins)) {
+        if let Some(newer) = newer.filter(|_| !is_injected(Bug::StaleSessionTakesOver)) {
             return Err(SessionError::Stale { node, known: newer.incarnation, offered: incarnation });
         }
         self.detector.opened(node, now);

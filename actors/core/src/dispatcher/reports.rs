@@ -126,7 +126,7 @@ fn is_new(task: &Task, status: &TaskStatus) -> bool {
 /// Returns whether `next` may follow `known`: a later state, or the same state with other details.
 /// Terminal states are final.
 fn advances(known: &TaskStatus, next: &TaskStatus) -> bool {
-    let back = next.state < known.state && !is_injected(Bug::TaskGoesBack);
+    let back = next.state < known.state && !is_injected(Bug::ObservedStateRegresses);
     !known.state.is_terminal() && !back && next != known
 }
 

@@ -250,7 +250,7 @@ impl Detector {
         self.ticked = now;
         self.isolated = self.isolated.min(now);
         for watched in self.nodes.values_mut() {
-            if !back.is_zero() && !is_injected(Bug::ClockBackNotSeen) {
+            if !back.is_zero() && !is_injected(Bug::BackwardClockJumpIgnored) {
                 let back = u64::try_from(back.as_millis()).unwrap_or(u64::MAX);
                 watched.last_seen = Timestamp(watched.last_seen.0.saturating_sub(back)).min(now);
             }
@@ -356,13 +356,13 @@ impl MonitoredNode {
             return None;
         }
         let reason = VerdictReason::Silent(silence, report);
-        if report.reached_by > 0 && !is_injected(Bug::OneWitness) {
+        if report.reached_by > 0 && !is_injected(Bug::DownWithoutPeerConfirmation) {
             return (silence >= config.unreachable).then_some((Verdict::Unreachable, reason));
         }
         let since_isolated = silence.min(now.since(isolated));
         let extended_timeout = if is_isolated {
             silence >= config.alone
-        } else if report.open > 0 && !is_injected(Bug::OneWitness) {
+        } else if report.open > 0 && !is_injected(Bug::DownWithoutPeerConfirmation) {
             // The probing peers may be busy or cut off as well.
             since_isolated >= config.no_response_timeout
         } else {

@@ -50,7 +50,7 @@ pub(super) fn node_impact(pass: &mut ReconcilePass<'_>, service: &Service, task:
     let Some(node) = pass.state.node(id) else { return NodeImpact::Lost(StopReason::NodeRemoved) };
     let node_reason = |reason| StopReason::Node(node.name().to_owned(), reason);
     let is_serving = task.is_running_healthy() && !service.spec.mode.is_job();
-    if is_unreachable(node, task) && !is_injected(Bug::LostNeverReplaced) {
+    if is_unreachable(node, task) && !is_injected(Bug::LostTasksNotReplaced) {
         let why = node_reason(if is_lost(node) { NodeReason::Down } else { NodeReason::Disconnected });
         return match pass.replacement_time(service, task, node) {
             None => NodeImpact::Wait(why),

@@ -13,7 +13,7 @@ use crate::store::State;
 /// Returns whether the node is down.
 pub(super) fn is_lost(node: &Node) -> bool {
     let unreachable = node.status.state == NodeState::Disconnected;
-    node.status.state == NodeState::Down || unreachable && is_injected(Bug::UnreachableCountsAsLost)
+    node.status.state == NodeState::Down || unreachable && is_injected(Bug::UnreachableCountsAsDown)
 }
 
 /// Returns whether the failure policy applies to a task on this node. An at-most-one task loses its

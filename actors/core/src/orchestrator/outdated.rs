@@ -22,7 +22,7 @@ pub fn has_outdated_spec(state: &State, service: &Service, task: &Task) -> bool 
     if has_latest_spec(service, task) {
         return false;
     }
-    if is_injected(Bug::EveryChangeReplaces) {
+    if is_injected(Bug::EveryChangeRestartsTasks) {
         return true;
     }
     let wanted = &service.spec.task;

@@ -277,7 +277,7 @@ impl<'a> ReconcilePass<'a> {
         how: ReplaceOptions,
         why: &StopReason,
     ) {
-        let stopping = |task: &&Arc<Task>| self.may_run(task) && !is_injected(Bug::SuccessorNotHeldBack);
+        let stopping = |task: &&Arc<Task>| self.may_run(task) && !is_injected(Bug::ReplacementStartsEarly);
         let held_back = slot.tasks.iter().any(stopping);
         let mut new = self.make(service, old.slot, held_back);
         if let Some(Attempt { delay, restarts, attempts }) = how.restart {

@@ -96,7 +96,7 @@ fn delay(policy: &RestartPolicy, restarts: u32) -> Duration {
 /// Uses only manager timestamps. It does not check which task came first, because managers' clocks
 /// differ and can go backwards.
 fn attempts(service: &Service, tasks: &[&Arc<Task>], ended: &Task) -> u32 {
-    if is_injected(Bug::AttemptsForgotten) {
+    if is_injected(Bug::RestartCountLost) {
         return 0;
     }
     let window = service.spec.task.restart.window;

@@ -139,7 +139,7 @@ pub(super) fn settle<'a>(
     }
     if let Some(current) = current {
         if let Some(old) = old
-            && (current.is_running_healthy() || is_injected(Bug::PredecessorNotKept))
+            && (current.is_running_healthy() || is_injected(Bug::OldTaskStoppedEarly))
         {
             let is_healed = pass.state.replacement_task(old.id).is_some();
             pass.shut_down(

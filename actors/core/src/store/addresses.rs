@@ -251,7 +251,7 @@ impl State {
         let pool = network.spec.pools.get(range)?;
         let places = pool.places();
         let (first, last) = (*places.start(), *places.end());
-        let forgets = is_injected(Bug::AddressGivenTwice);
+        let forgets = is_injected(Bug::AddressAllocatedTwice);
         let known = network.cursors.get(range).filter(|_| !forgets);
         let cursor = known.copied().unwrap_or(first).clamp(first, last);
         let is_free = |place: &u128| {

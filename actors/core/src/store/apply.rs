@@ -100,7 +100,7 @@ impl State {
         self.needs = self.needs.max(command.needs());
         if let Some(proposed) = command.term
             && proposed != term
-            && !is_injected(Bug::StaleTermTaken)
+            && !is_injected(Bug::StaleTermAccepted)
         {
             return Err(ApplyError::StaleTerm { proposed, committed: term });
         }
@@ -180,7 +180,7 @@ impl Applying<'_> {
     fn touch(&self, meta: &mut Meta, spec: bool) {
         meta.revision = self.index;
         meta.updated_at = self.at;
-        if spec || is_injected(Bug::StatusMovesVersion) {
+        if spec || is_injected(Bug::StatusBumpsSpecVersion) {
             meta.spec_version = self.index;
         }
     }

@@ -22,7 +22,7 @@ pub const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 fn exclude(a: &PortConfig, b: &PortConfig) -> bool {
     let through_mesh = a.mode == PortMode::Ingress || b.mode == PortMode::Ingress;
     through_mesh
-        && !is_injected(Bug::PortGivenTwice)
+        && !is_injected(Bug::PortAllocatedTwice)
         && a.protocol == b.protocol
         && bind_addresses_overlap(&a.at, &b.at)
 }

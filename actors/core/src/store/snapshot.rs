@@ -39,9 +39,9 @@ enum SnapshotError {
     Name(ServiceId, ServiceId),
 }
 
-/// Returns whether snapshots include the task. Only a planted bug excludes any.
+/// Returns whether snapshots include the task. Only an injected bug excludes any.
 fn is_kept(task: &&Arc<Task>) -> bool {
-    !(is_injected(Bug::SnapshotWithoutEnded) && task.status.state.is_terminal())
+    !(is_injected(Bug::SnapshotWithoutFinishedTasks) && task.status.state.is_terminal())
 }
 
 impl Serialize for State {

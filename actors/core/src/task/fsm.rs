@@ -104,7 +104,7 @@ pub fn awaits_start(task: &Task, local: &Local) -> bool {
 
 /// Returns whether the task must be drained before it is stopped.
 fn drains(local: &Local) -> bool {
-    local.drains && !is_injected(Bug::StoppedUndrained)
+    local.drains && !is_injected(Bug::StoppedWithoutDrain)
 }
 
 /// Returns the next action for stopping a running container: drain, then stop, then remove if

@@ -103,7 +103,7 @@ impl Local {
     pub fn assigned(task: &Task, new: bool) -> Self {
         let mut status = task.status.clone();
         status.state = status.state.max(TaskState::Assigned);
-        let fresh = new && status.state < TaskState::Preparing || is_injected(Bug::ContainerNotLookedFor);
+        let fresh = new && status.state < TaskState::Preparing || is_injected(Bug::ContainerLookupSkipped);
         let container = if fresh { Container::Absent } else { Container::Unknown };
         Self { status, container, ..Self::default() }
     }

@@ -39,7 +39,7 @@ impl Consensus {
         };
         // A command fenced by a term is valid only at that term's leader, so it is never forwarded
         // or retried.
-        let fenced = command.term.is_some() && !is_injected(Bug::StaleTermTaken);
+        let fenced = command.term.is_some() && !is_injected(Bug::StaleTermAccepted);
         let request = ProposeRequest { id: self.proposal_ids.next(), command };
         let mut unknown_outcome = false;
         let index = loop {
@@ -157,7 +157,7 @@ impl Consensus {
         needs: ShoalVersion,
         deadline: Instant,
     ) -> Attempt<ProposeError> {
-        let early = is_injected(Bug::DoneBeforeCommit);
+        let early = is_injected(Bug::AckBeforeCommit);
         let deadline = if early { Instant::now() + self.timing.time_scale.of(PAUSE * 10) } else { deadline };
         let reply = self.proposer.offer(id, command, needs);
         let reply = tokio::select! {
@@ -243,7 +243,7 @@ impl Consensus {
     /// Handles a proposal forwarded by another manager.
     pub(crate) async fn handle_proposal(&self, request: ProposeRequest) -> ProposeResponse {
         if let Some(proposed) = request.command.term
-            && !is_injected(Bug::StaleTermTaken)
+            && !is_injected(Bug::StaleTermAccepted)
         {
             let committed = self.leadership.borrow().term;
             return Outcome::Rejected(ApplyError::StaleTerm { proposed, committed });

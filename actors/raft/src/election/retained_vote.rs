@@ -88,7 +88,7 @@ impl RetainedVote {
     /// Returns whether this node may vote for a candidate whose log ends at `theirs`. `is_voter` is
     /// whether this node is a voter according to its own log.
     pub(crate) fn allows(&self, theirs: Option<LogId>, is_voter: bool) -> bool {
-        is_injected(Bug::PromisesForgotten) || theirs >= self.last && (is_voter || !self.unknown)
+        is_injected(Bug::ReaddedVoterIgnoresLostLog) || theirs >= self.last && (is_voter || !self.unknown)
     }
 }
 

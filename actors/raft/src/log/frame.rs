@@ -250,7 +250,7 @@ impl<'a> Scan<'a> {
             self.counter = frame.counter;
             return Ok(Some(frame));
         }
-        if is_injected(Bug::DamageTakenForTornTail) {
+        if is_injected(Bug::CorruptionTreatedAsTornTail) {
             return Ok(None);
         }
         let rest = self.bytes.get(self.offset + 1..).unwrap_or_default();

@@ -119,7 +119,7 @@ pub(crate) async fn replay(
 fn check_end(hint: &CommitHint, ends: &BTreeMap<u64, u64>) -> Result<(), OpenError> {
     let newer = ends.range(hint.segment + 1..).next().is_some();
     let found = ends.get(&hint.segment).copied().or_else(|| newer.then_some(hint.end)).unwrap_or_default();
-    if found >= hint.end || is_injected(Bug::DamageTakenForTornTail) {
+    if found >= hint.end || is_injected(Bug::CorruptionTreatedAsTornTail) {
         return Ok(());
     }
     Err(OpenError::Corrupt {

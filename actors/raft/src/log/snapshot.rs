@@ -104,7 +104,7 @@ pub(crate) async fn encode(disk: &dyn Disk, replicated: Replicated) -> Result<Ve
 }
 
 fn image(replicated: Replicated) -> Image {
-    let dedup = match is_injected(Bug::SnapshotWithoutRecent) {
+    let dedup = match is_injected(Bug::SnapshotWithoutDedupTable) {
         true => DedupTable::default(),
         false => replicated.dedup,
     };

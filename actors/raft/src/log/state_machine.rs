@@ -122,7 +122,7 @@ impl StateMachine {
         };
         let mut outcomes = Vec::with_capacity(proposals.len());
         for (id, mut command) in proposals {
-            if is_injected(Bug::TimeOfBatch) {
+            if is_injected(Bug::ApplyDependsOnBatching) {
                 command.at = *batch_time.get_or_insert(command.at);
             }
             if let Some(known) = dedup.get(id).filter(|_| !is_injected(Bug::AppliedTwice)) {

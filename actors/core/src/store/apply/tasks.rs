@@ -133,7 +133,7 @@ impl Applying<'_> {
 
     pub(super) fn task_desired(&mut self, id: TaskId, desired: TaskState) {
         let Some(mut task) = self.state.tasks.get(&id).cloned() else { return };
-        if desired <= task.desired && !is_injected(Bug::DesiredGoesBack) {
+        if desired <= task.desired && !is_injected(Bug::DesiredStateRegresses) {
             return;
         }
         Arc::make_mut(&mut task).desired = desired;
@@ -143,7 +143,7 @@ impl Applying<'_> {
     pub(super) fn task_status(&mut self, id: TaskId, mut status: TaskStatus) {
         let Some(mut task) = self.state.tasks.get(&id).cloned() else { return };
         let current = &task.status;
-        let back = status.state < current.state && !is_injected(Bug::TaskGoesBack);
+        let back = status.state < current.state && !is_injected(Bug::ObservedStateRegresses);
         // A terminal status is final, because later reports are less reliable.
         let ended = current.state.is_terminal() && status.state >= current.state;
         if back || ended {
