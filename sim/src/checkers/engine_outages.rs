@@ -30,14 +30,14 @@ pub(super) struct EngineOutages {
 }
 
 impl EngineOutages {
-    /// Checks engine outages against the leader's `state`, if there is a leader. `has_liar` means
+    /// Checks engine outages against the leader's `state`, if there is a leader. `has_malicious_worker` means
     /// that a malicious worker may have hijacked its node's session, so the node cannot report its
     /// engine.
     pub(super) fn observe(
         &mut self,
         snapshot: &WorldSnapshot<'_>,
         history: &WorldHistory,
-        has_liar: bool,
+        has_malicious_worker: bool,
         state: Option<&State>,
         running: &[TaskId],
     ) -> Vec<String> {
@@ -51,7 +51,7 @@ impl EngineOutages {
             for (failure, fault) in faults {
                 let is_active = snapshot.faults.contains(&fault)
                     && state.is_some()
-                    && !has_liar
+                    && !has_malicious_worker
                     && history.healthy(host, Duration::ZERO);
                 track(&mut self.since, (host, failure), is_active);
             }

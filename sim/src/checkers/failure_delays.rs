@@ -81,16 +81,16 @@ impl FailureDelays {
         Self { time_scale, ..Self::default() }
     }
 
-    /// Checks for premature replacements and stops. `has_liar` means that a malicious worker may be
+    /// Checks for premature replacements and stops. `has_malicious_worker` means that a malicious worker may be
     /// interrupting its node's session.
     pub fn observe(
         &mut self,
         snapshot: &WorldSnapshot<'_>,
-        has_liar: bool,
+        has_malicious_worker: bool,
         activity: &Activity,
         pins: &Pins,
     ) -> Vec<String> {
-        if has_liar || !snapshot.faults.is_empty() {
+        if has_malicious_worker || !snapshot.faults.is_empty() {
             self.record_interruption();
         }
         let dead = (1..=snapshot.hosts).filter(|host| !snapshot.nodes.contains_key(host));

@@ -50,7 +50,7 @@ impl Watch {
     pub fn observe(
         &mut self,
         snapshot: &WorldSnapshot<'_>,
-        has_liar: bool,
+        has_malicious_worker: bool,
         running: &[TaskId],
     ) -> Vec<String> {
         self.history.observe(snapshot);
@@ -107,7 +107,13 @@ impl Watch {
             }
         }
         let state = leaders.last().map(|(_, _, state, _)| *state);
-        found.extend(self.engine_outages.observe(snapshot, &self.history, has_liar, state, running));
+        found.extend(self.engine_outages.observe(
+            snapshot,
+            &self.history,
+            has_malicious_worker,
+            state,
+            running,
+        ));
         found.extend(self.slots.observe(running));
         found
     }

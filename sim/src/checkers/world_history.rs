@@ -65,7 +65,7 @@ fn affects(fault: &Fault, host: usize) -> bool {
         | Fault::Clog(..)
         | Fault::Shuffle(..)
         | Fault::Sever(..)
-        | Fault::Reseated(_)
+        | Fault::MembershipChurn(_)
         | Fault::ClockJump(..)
         | Fault::EngineCrash(_)
         | Fault::EngineHung(_)
@@ -82,7 +82,7 @@ fn disturbs(fault: &Fault, a: usize, b: usize) -> bool {
         }
         Fault::Storm(_) => true,
         // Both hosts are partitioned at some point during this fault.
-        Fault::Reseated(MembershipChurn { away, again, .. }) => {
+        Fault::MembershipChurn(MembershipChurn { away, again, .. }) => {
             [a, b].iter().any(|it| it == away || it == again)
         }
         _ => cuts(fault, a, b),
@@ -110,7 +110,7 @@ fn is_network_fault(fault: &Fault) -> bool {
             | Fault::Clog(..)
             | Fault::Shuffle(..)
             | Fault::Sever(..)
-            | Fault::Reseated(_)
+            | Fault::MembershipChurn(_)
     )
 }
 

@@ -57,7 +57,7 @@ pub struct FailureRates {
     /// The container ignores its stop signal and is killed after the grace period.
     pub slow_stops: f64,
     /// A container with a health check never becomes healthy, or later turns unhealthy.
-    #[serde(default, rename = "sick")]
+    #[serde(default)]
     pub unhealthy: f64,
 }
 
@@ -96,7 +96,7 @@ struct EngineState {
     containers: BTreeMap<TaskId, Container>,
     bridges: Bridges,
     rng: ChaCha8Rng,
-    mishaps: FailureRates,
+    failure_rates: FailureRates,
     numbers: u64,
     /// Number of times the host was wiped.
     wipes: u64,
@@ -128,7 +128,7 @@ impl Engine {
             containers: BTreeMap::new(),
             bridges: Bridges::default(),
             rng: ChaCha8Rng::seed_from_u64(seed),
-            mishaps: FailureRates::default(),
+            failure_rates: FailureRates::default(),
             numbers: 0,
             wipes: 0,
             ready: BTreeSet::new(),
@@ -150,8 +150,8 @@ impl Engine {
         self.inner.lock()
     }
 
-    pub fn set_failure_rates(&self, mishaps: FailureRates) {
-        self.lock().mishaps = mishaps;
+    pub fn set_failure_rates(&self, failure_rates: FailureRates) {
+        self.lock().failure_rates = failure_rates;
     }
 
     /// Returns the tasks whose containers are running.
@@ -249,7 +249,7 @@ impl Engine {
     /// Creates a container, unless the host has been wiped since `wipes` was read.
     fn make(&self, task: &Task, wipes: u64) -> Result<ContainerStatus, ControllerError> {
         let (id, image) = (task.id, &task.spec.container.image);
-        if self.should_inject(|mishaps| mishaps.prepare_fails) || image.starts_with(ABSENT) {
+        if self.should_inject(|rates| rates.prepare_fails) || image.starts_with(ABSENT) {
             return Err(ControllerError::Task("simulated: no such image".into()));
         }
         let granted = task.spec.container.options.grants.len();
@@ -288,7 +288,7 @@ impl Engine {
 
     fn should_inject(&self, chance: impl Fn(&FailureRates) -> f64) -> bool {
         let mut inner = self.lock();
-        let chance = chance(&inner.mishaps);
+        let chance = chance(&inner.failure_rates);
         inner.rng.random::<f64>() < chance
     }
 
@@ -328,7 +328,7 @@ impl Engine {
             let rng = &mut inner.rng;
             (rng.random_range(50..3_000), rng.random_range(500..10_000), rng.random::<bool>())
         };
-        let unhealthy = self.should_inject(|mishaps| mishaps.unhealthy);
+        let unhealthy = self.should_inject(|rates| rates.unhealthy);
         Health {
             healthy_after: Duration::from_millis(healthy_after),
             unhealthy_after: unhealthy.then(|| Duration::from_millis(unhealthy_after)),
@@ -478,7 +478,7 @@ impl Controller for Engine {
             let (engine, task, wipes) = (self.clone(), task.clone(), self.lock().wipes);
             tokio::spawn(async move {
                 engine.pause(5, 50).await;
-                if engine.should_inject(|mishaps| mishaps.slow_starts) {
+                if engine.should_inject(|rates| rates.slow_starts) {
                     engine.pause(200, 5_000).await;
                 }
                 let _ = reply.send(engine.make(&task, wipes));
@@ -493,13 +493,13 @@ impl Controller for Engine {
         Box::pin(async move {
             self.respond().await?;
             self.pause(50, 400).await;
-            if self.should_inject(|mishaps| mishaps.slow_starts) {
+            if self.should_inject(|rates| rates.slow_starts) {
                 self.pause(1_000, 10_000).await;
             }
             self.respond().await?;
             let container = &task.spec.container;
             let ends = ends_with(&container.image);
-            let crashes = self.should_inject(|mishaps| mishaps.crashes);
+            let crashes = self.should_inject(|rates| rates.crashes);
             let checked = container.healthcheck.is_some().then(|| self.health());
             let (ends_after, started) = {
                 let mut inner = self.lock();
@@ -562,7 +562,7 @@ impl Controller for Engine {
             }
             self.record_stop(task);
             self.pause(10, 100).await;
-            let deaf = self.should_inject(|mishaps| mishaps.slow_stops)
+            let deaf = self.should_inject(|rates| rates.slow_stops)
                 || task.spec.container.image.starts_with(DEAF) && self.is_serving(task.id);
             if deaf {
                 tokio::time::sleep(task.spec.container.stop_grace()).await;

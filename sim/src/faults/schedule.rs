@@ -75,10 +75,10 @@ pub enum Fault {
     Reboot(usize),
     /// One manager is partitioned while a worker is promoted and another manager is demoted and
     /// promoted again. The two managers can then reach only each other.
-    Reseated(MembershipChurn),
+    MembershipChurn(MembershipChurn),
 }
 
-/// The hosts of [`Fault::Reseated`].
+/// The hosts of [`Fault::MembershipChurn`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipChurn {
     /// The manager that is partitioned.
@@ -90,6 +90,16 @@ pub struct MembershipChurn {
 }
 
 impl Fault {
+    /// Returns the text that the trace records and hashes for this fault.
+    #[must_use]
+    pub fn trace_text(&self) -> String {
+        match self {
+            // Uses the variant's former name, so that trace hashes stay the same.
+            Self::MembershipChurn(churn) => format!("Reseated({churn:?})"),
+            other => format!("{other:?}"),
+        }
+    }
+
     /// Returns the affected hosts, numbered from 1. An empty list means all hosts.
     #[must_use]
     pub fn hosts(&self) -> Vec<usize> {
@@ -115,7 +125,7 @@ impl Fault {
             | Self::Brownout(host, _) => vec![*host],
             Self::Sever(one, other) => vec![*one, *other],
             Self::Shorthanded(gone, demoted) => gone.iter().chain([demoted]).copied().collect(),
-            Self::Reseated(MembershipChurn { away, again, new }) => vec![*away, *again, *new],
+            Self::MembershipChurn(MembershipChurn { away, again, new }) => vec![*away, *again, *new],
             Self::Split(hosts)
             | Self::OneWay(hosts)
             | Self::Clog(hosts, _)
@@ -130,7 +140,7 @@ impl Fault {
 pub struct ScheduledFault {
     /// Start time, measured from cluster formation.
     pub at: Duration,
-    pub lasts: Duration,
+    pub duration: Duration,
     pub fault: Fault,
 }
 
@@ -169,12 +179,12 @@ pub fn generated(options: &Options) -> Vec<ScheduledFault> {
     let mut faults =
         Faults { rng: ChaCha8Rng::seed_from_u64(options.seed ^ 0xfa17), options: options.clone() };
     let (mut all, mut at) = (Vec::new(), Duration::ZERO);
-    while let Some((after, fault, lasts)) = faults.draw() {
+    while let Some((after, fault, duration)) = faults.next_fault() {
         at += after;
         if at >= options.chaos {
             break;
         }
-        all.push(ScheduledFault { at, lasts, fault });
+        all.push(ScheduledFault { at, duration, fault });
     }
     if let Some(rare) = membership_churn(options) {
         let after = all.partition_point(|scheduled| scheduled.at <= rare.at);
@@ -197,15 +207,18 @@ fn membership_churn(options: &Options) -> Option<ScheduledFault> {
     let new = rng.random_range(4..=options.hosts);
     Some(ScheduledFault {
         at: rng.random_range(Duration::ZERO..=options.chaos / 2),
-        lasts: options.time_scale.of(Duration::from_secs(rng.random_range(15..30))).min(FAULT_DURATION_MAX),
-        fault: Fault::Reseated(MembershipChurn { away, again, new }),
+        duration: options
+            .time_scale
+            .of(Duration::from_secs(rng.random_range(15..30)))
+            .min(FAULT_DURATION_MAX),
+        fault: Fault::MembershipChurn(MembershipChurn { away, again, new }),
     })
 }
 
 impl Faults {
     /// Returns the delay until the next fault, the fault and its duration, or `None` if the run has
     /// no faults.
-    fn draw(&mut self) -> Option<(Duration, Fault, Duration)> {
+    fn next_fault(&mut self) -> Option<(Duration, Fault, Duration)> {
         let weights = self.options.weights;
         // Faults between hosts need at least two hosts.
         let of_two = |weight: u32| if self.options.hosts > 1 { weight } else { 0 };
@@ -257,12 +270,12 @@ impl Faults {
         }
         let after = self.options.fault_every.mul_f64(self.rng.random_range(0.1..2.0));
         // Mix faults that end before they can be detected with longer ones.
-        let lasts = Duration::from_millis(match self.rng.random_range(0..3) {
+        let duration = Duration::from_millis(match self.rng.random_range(0..3) {
             0 => self.rng.random_range(50..1_000),
             1 => self.rng.random_range(1_000..5_000),
             _ => self.rng.random_range(5_000..20_000),
         });
-        let lasts = self.options.time_scale.of(lasts).min(FAULT_DURATION_MAX);
+        let duration = self.options.time_scale.of(duration).min(FAULT_DURATION_MAX);
         let mut at = self.rng.random_range(0..total);
         let host = self.rng.random_range(1..=self.options.hosts);
         let generated = kinds.into_iter().find(|(weight, _)| {
@@ -273,18 +286,18 @@ impl Faults {
         let (_, make) = generated?;
         // The three engine faults share one weight. Reuse the random delay `after` to choose among
         // them.
-        let (fault, lasts) = match (make(self, host), after.as_micros() % 3) {
-            (Fault::EngineAway(host), 1) => (Fault::EngineCrash(host), lasts),
+        let (fault, duration) = match (make(self, host), after.as_micros() % 3) {
+            (Fault::EngineAway(host), 1) => (Fault::EngineCrash(host), duration),
             // A hang takes longer to detect.
-            (Fault::EngineAway(host), 2) => (Fault::EngineHung(host), (lasts * 3).min(FAULT_DURATION_MAX)),
-            (fault, _) => (fault, lasts),
+            (Fault::EngineAway(host), 2) => (Fault::EngineHung(host), (duration * 3).min(FAULT_DURATION_MAX)),
+            (fault, _) => (fault, duration),
         };
         let least = if matches!(fault, Fault::Shorthanded(..)) {
             self.options.time_scale.of(SHORTHANDED_MIN)
         } else {
             Duration::ZERO
         };
-        Some((after, fault, lasts.max(least)))
+        Some((after, fault, duration.max(least)))
     }
 
     fn other(&mut self, host: usize) -> usize {
@@ -345,7 +358,7 @@ mod tests {
             let (mut all, others) = (generated(&with), generated(&without));
             assert!(all.is_sorted_by_key(|scheduled| scheduled.at));
             all.retain(|scheduled| {
-                let Fault::Reseated(MembershipChurn { away, again, new }) = scheduled.fault else {
+                let Fault::MembershipChurn(MembershipChurn { away, again, new }) = scheduled.fault else {
                     return true;
                 };
                 seen += 1;

@@ -1,5 +1,5 @@
 //! Records the events of a run, hashes them and renders them as an HTML timeline.
 
 pub mod event;
-pub mod picture;
+pub mod timeline;
 pub mod trace;

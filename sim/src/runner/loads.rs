@@ -86,7 +86,7 @@ fn service(number: u128, name: &str) -> Service {
     Service::new(ServiceId::from_u128(number), spec)
 }
 
-fn curves(rng: &mut ChaCha8Rng, lasts: Duration) -> BTreeMap<String, LoadProfile> {
+fn curves(rng: &mut ChaCha8Rng, duration: Duration) -> BTreeMap<String, LoadProfile> {
     let mean = rng.random_range(300.0..700.0);
     let period = Duration::from_secs(rng.random_range(1_200..7_200));
     [
@@ -97,7 +97,7 @@ fn curves(rng: &mut ChaCha8Rng, lasts: Duration) -> BTreeMap<String, LoadProfile
         ("steady", LoadProfile::Steady(rng.random_range(0.0..1_500.0))),
         ("wave", LoadProfile::Wave { mean, swing: mean * rng.random_range(0.3..0.9), period }),
         ("ripple", LoadProfile::Wave { mean, swing: mean * 0.7, period: period / 5 }),
-        ("leap", LoadProfile::Leap { before: rng.random_range(100.0..250.0), at: lasts / 2 }),
+        ("leap", LoadProfile::Leap { before: rng.random_range(100.0..250.0), at: duration / 2 }),
     ]
     .map(|(name, profile)| (name.to_owned(), profile))
     .into()
@@ -136,13 +136,13 @@ async fn deploy_revision(nodes: &Nodes, state: &State) {
 ///
 /// # Errors
 /// Returns an error if the cluster cannot be formed or a node fails to start.
-pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Measurements> {
+pub async fn run(seed: u64, duration: Duration) -> anyhow::Result<Measurements> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x10ad);
-    let calm = Options::generated(seed, Profile::Calm, Depth::Fast, lasts);
+    let calm = Options::generated(seed, Profile::Calm, Depth::Fast, duration);
     let options =
-        Options { hosts: 5, managers: 3, cert_life: lasts * 4 + Duration::from_secs(86_400), ..calm };
+        Options { hosts: 5, managers: 3, cert_life: duration * 4 + Duration::from_secs(86_400), ..calm };
     let mut world = World::new(options, Trace::new(false));
-    let loads = Loads::new(curves(&mut rng, lasts));
+    let loads = Loads::new(curves(&mut rng, duration));
     let histories = tempfile::tempdir()?;
     for host in &mut world.hosts {
         host.measures = Some(loads.measures(host.number, histories.path()));
@@ -171,12 +171,12 @@ pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Measurements> {
     }
     node.propose(Command { at: clock()(), writes, ..Command::default() }).await?;
 
-    let mut disasters = Vec::new();
+    let mut faults = Vec::new();
     let mut at = Duration::ZERO;
-    while at < lasts {
+    while at < duration {
         at += Duration::from_secs(rng.random_range(120..900));
         let fault = Fault::Kill(rng.random_range(1..=5));
-        disasters.push(ScheduledFault { at, lasts: Duration::from_secs(rng.random_range(5..60)), fault });
+        faults.push(ScheduledFault { at, duration: Duration::from_secs(rng.random_range(5..60)), fault });
     }
     let (broken, nodes) = (Cell::new(false), std::rc::Rc::clone(&world.nodes));
     let checking = async {
@@ -215,7 +215,7 @@ pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Measurements> {
                     loads.elapsed()
                 ));
             }
-            if !found.is_empty() || loads.elapsed() >= lasts {
+            if !found.is_empty() || loads.elapsed() >= duration {
                 broken.set(!found.is_empty());
                 let scalings =
                     (1..=names.len() as u128).map(|number| checker.count(ServiceId::from_u128(number))).sum();
@@ -223,8 +223,7 @@ pub async fn run(seed: u64, lasts: Duration) -> anyhow::Result<Measurements> {
             }
         }
     };
-    let (result, mut metrics) =
-        tokio::join!(world.run_scenario(&disasters, Instant::now(), &broken), checking);
+    let (result, mut metrics) = tokio::join!(world.run_scenario(&faults, Instant::now(), &broken), checking);
     result?;
     if metrics.found.is_empty() {
         // The leader may have been killed near the end, so give the autoscaler time to catch up.

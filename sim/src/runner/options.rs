@@ -96,8 +96,9 @@ pub struct Weights {
     pub brownout: u32,
     pub shorthanded: u32,
     pub reboot: u32,
-    /// Probability in percent that an eligible run contains a `Fault::Reseated` (membership churn).
-    /// It occurs at most once per run.
+    /// Probability in percent that an eligible run contains a `Fault::MembershipChurn`. It occurs
+    /// at most once per run.
+    #[serde(rename = "membership_churn")]
     pub reseated: u32,
 }
 
@@ -202,6 +203,7 @@ pub struct Options {
     /// Whether clients deploy services with volumes and failure policies.
     #[serde(default)]
     pub volumes: bool,
+    #[serde(rename = "failure_rates")]
     pub mishaps: FailureRates,
     pub weights: Weights,
 }

@@ -17,8 +17,7 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Plan {
     pub options: Options,
-    pub disasters: Vec<ScheduledFault>,
-    #[serde(rename = "wishes")]
+    pub faults: Vec<ScheduledFault>,
     pub operations: Vec<Operation>,
 }
 
@@ -26,14 +25,14 @@ impl Plan {
     /// Generates a plan from the seed in `options`.
     #[must_use]
     pub fn generated(options: Options) -> Self {
-        let (disasters, operations) = (schedule::generated(&options), operations::generated(&options));
-        Self { options, disasters, operations }
+        let (faults, operations) = (schedule::generated(&options), operations::generated(&options));
+        Self { options, faults, operations }
     }
 
     /// Returns the total number of faults and operations.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.disasters.len() + self.operations.len()
+        self.faults.len() + self.operations.len()
     }
 
     #[must_use]
@@ -50,9 +49,9 @@ impl Plan {
             at += 1;
             keep(at - 1)
         };
-        let disasters = self.disasters.iter().filter(|_| next()).cloned().collect();
+        let faults = self.faults.iter().filter(|_| next()).cloned().collect();
         let operations = self.operations.iter().filter(|_| next()).cloned().collect();
-        Self { options: self.options.clone(), disasters, operations }
+        Self { options: self.options.clone(), faults, operations }
     }
 
     /// Returns a copy with the same faults and operations but a different seed, offset by `world`.
@@ -80,8 +79,8 @@ impl Plan {
     }
 
     fn times(&self) -> Vec<Duration> {
-        let disasters = self.disasters.iter().map(|scheduled| scheduled.at);
-        disasters.chain(self.operations.iter().map(|operation| operation.at)).collect()
+        let faults = self.faults.iter().map(|scheduled| scheduled.at);
+        faults.chain(self.operations.iter().map(|operation| operation.at)).collect()
     }
 
     /// Returns the variant name of each event, in the index order of [`Plan::only`].
@@ -91,9 +90,9 @@ impl Plan {
             let end = text.find(|ch: char| !ch.is_ascii_alphanumeric()).unwrap_or(text.len());
             text[..end].to_owned()
         };
-        let disasters = self.disasters.iter().map(|scheduled| kind(format!("{:?}", scheduled.fault)));
-        disasters
-            .chain(self.operations.iter().map(|operation| kind(format!("{:?}", operation.ask))))
+        let faults = self.faults.iter().map(|scheduled| kind(format!("{:?}", scheduled.fault)));
+        faults
+            .chain(self.operations.iter().map(|operation| kind(format!("{:?}", operation.action))))
             .collect()
     }
 
@@ -139,7 +138,7 @@ mod tests {
         for seed in 0..20 {
             let generated = plan(seed);
             assert_eq!(generated, plan(seed));
-            assert!(!generated.disasters.is_empty() && !generated.operations.is_empty());
+            assert!(!generated.faults.is_empty() && !generated.operations.is_empty());
             generated.write(&file).unwrap();
             assert_eq!(Plan::read(&file).unwrap(), generated);
         }
@@ -152,7 +151,7 @@ mod tests {
         assert!(whole.only(|_| false).is_empty());
         let last = whole.only(|at| at == whole.len() - 1);
         assert_eq!(
-            (last.disasters.len(), &last.operations[..]),
+            (last.faults.len(), &last.operations[..]),
             (0, &whole.operations[whole.operations.len() - 1..])
         );
     }

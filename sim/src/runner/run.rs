@@ -162,8 +162,8 @@ impl Checkers {
         let pins = workload.client.pins();
         report("volumes", self.volumes.observe(&activity, faults, &pins));
         report("at-most-one", self.at_most_one.observe(&snapshot, &activity));
-        report("delays", self.delays.observe(&snapshot, workload.has_liar(), &activity, &pins));
-        report("watch", self.watch.observe(&snapshot, workload.has_liar(), &running));
+        report("delays", self.delays.observe(&snapshot, workload.has_malicious_worker(), &activity, &pins));
+        report("watch", self.watch.observe(&snapshot, workload.has_malicious_worker(), &running));
         self.trace_leaders(leading);
         self.report_violations(found);
     }
@@ -238,7 +238,7 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
     let (result, verdict) = {
         let life = async {
             let (result, ()) = tokio::join!(
-                world.run_scenario(&plan.disasters, formed, &broken),
+                world.run_scenario(&plan.faults, formed, &broken),
                 run_operations(plan, &workload, formed, &broken)
             );
             let verdict = match &result {
@@ -295,7 +295,7 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
     let (sent, lost) = world.fabric.counts();
     let [done, rejected, unknown] = client.tally();
     let figures = vec![
-        ("disasters", plan.disasters.len() as u64),
+        ("faults", plan.faults.len() as u64),
         ("done", done),
         ("refused", rejected),
         ("unknown", unknown),

@@ -67,7 +67,7 @@ pub struct World {
     corrupted: BTreeSet<usize>,
     /// Background task of each host's recurring fault (network flapping or CPU starvation).
     repeating: BTreeMap<usize, JoinHandle<()>>,
-    /// The task that removes and adds voters during [`Fault::Reseated`].
+    /// The task that removes and adds voters during [`Fault::MembershipChurn`].
     churning: Option<JoinHandle<()>>,
 }
 
@@ -202,7 +202,7 @@ impl World {
     /// other node is being replaced, that at least `VOTERS_MIN` voters exist, and that no voter
     /// change is in progress.
     fn may_lose_one(&self) -> bool {
-        let few = |fault: &Fault| matches!(fault, Fault::Shorthanded(..) | Fault::Reseated(_));
+        let few = |fault: &Fault| matches!(fault, Fault::Shorthanded(..) | Fault::MembershipChurn(_));
         if !self.newcomers.borrow().is_empty() || self.faults.borrow().iter().any(few) {
             return false;
         }
@@ -224,17 +224,17 @@ impl World {
         if manages { Role::Manager } else { Role::Worker }
     }
 
-    fn lose(&self, number: usize, lasts: Duration) {
-        let newcomer = Newcomer { role: self.role_of(number), from: Instant::now() + lasts };
+    fn lose(&self, number: usize, duration: Duration) {
+        let newcomer = Newcomer { role: self.role_of(number), from: Instant::now() + duration };
         self.newcomers.borrow_mut().insert(number, newcomer);
     }
 
     /// Kills a node. If the cluster can survive its permanent loss, also marks the host as waiting
     /// to rejoin and returns true.
-    async fn kill_permanently(&mut self, number: usize, lasts: Duration) -> bool {
+    async fn kill_permanently(&mut self, number: usize, duration: Duration) -> bool {
         let may = self.may_lose_one();
         if may {
-            self.lose(number, lasts);
+            self.lose(number, duration);
         }
         self.kill(number).await;
         may
@@ -266,7 +266,7 @@ impl World {
 
     async fn inject_fault(
         &mut self,
-        ScheduledFault { fault, lasts, .. }: &ScheduledFault,
+        ScheduledFault { fault, duration, .. }: &ScheduledFault,
     ) -> anyhow::Result<()> {
         match fault {
             Fault::Kill(host) => self.kill(*host).await,
@@ -282,14 +282,14 @@ impl World {
             Fault::Rot(host, which) => {
                 // Bit rot happens long after a write, so sync all pending writes first.
                 self.hosts[host - 1].disk.sync_unsynced();
-                if self.kill_permanently(*host, *lasts).await {
+                if self.kill_permanently(*host, *duration).await {
                     self.corrupted.insert(*host);
                     let damage = self.hosts[host - 1].disk.corrupt(*which);
                     self.trace.note(Some(*host), damage.unwrap_or_else(|| "no data to corrupt".into()));
                 }
             }
             Fault::Wipe(host) => {
-                if self.kill_permanently(*host, *lasts).await {
+                if self.kill_permanently(*host, *duration).await {
                     self.hosts[host - 1].wipe();
                 }
             }
@@ -297,7 +297,7 @@ impl World {
                 self.apply_fault(fault);
                 self.hosts[host - 1].engine.reboot();
             }
-            Fault::Leave(host) => self.leave(*host, *lasts),
+            Fault::Leave(host) => self.leave(*host, *duration),
             Fault::Forget(host) => {
                 self.kill(*host).await;
                 self.hosts[host - 1].forget_tasks();
@@ -312,7 +312,7 @@ impl World {
                 }
                 self.set_role(*demoted, Role::Worker, self.options.time_scale.of(DEMOTE_AFTER));
             }
-            Fault::Reseated(churn) => {
+            Fault::MembershipChurn(churn) => {
                 self.end_churn();
                 self.churning =
                     Some(actix_rt::spawn(membership_churn(*churn, self.roles(), self.link_control())));
@@ -379,7 +379,7 @@ impl World {
                 }
                 self.set_role(*demoted, Role::Manager, Duration::ZERO);
             }
-            Fault::Reseated(churn) => {
+            Fault::MembershipChurn(churn) => {
                 self.end_churn();
                 self.link_control().open(churn);
             }
@@ -518,7 +518,7 @@ impl World {
         LinkControl { fabric: self.fabric.clone(), hosts: self.options.hosts }
     }
 
-    fn leave(&self, host: usize, lasts: Duration) {
+    fn leave(&self, host: usize, duration: Duration) {
         let Some(node) = self.nodes.borrow().get(&host).cloned() else { return };
         if !self.may_lose_one() {
             return;
@@ -533,7 +533,7 @@ impl World {
             match left {
                 Ok(Ok(())) => {
                     if let Some(newcomer) = newcomers.borrow_mut().get_mut(&host) {
-                        newcomer.from = Instant::now() + lasts;
+                        newcomer.from = Instant::now() + duration;
                     }
                 }
                 _ => drop(newcomers.borrow_mut().remove(&host)),
@@ -573,13 +573,13 @@ impl World {
     /// Returns an error if a node fails to start or stop cleanly.
     pub async fn run_scenario(
         &mut self,
-        disasters: &[ScheduledFault],
+        schedule: &[ScheduledFault],
         formed: Instant,
         broken: &Cell<bool>,
     ) -> anyhow::Result<()> {
         let until = formed + self.options.chaos;
         let mut pending_heals: BTreeMap<(Instant, u64), Fault> = BTreeMap::new();
-        let mut ahead = disasters.iter().zip(1u64..).peekable();
+        let mut ahead = schedule.iter().zip(1u64..).peekable();
         self.fault_free_since.set(Some(Instant::now()));
         while !broken.get() {
             let next_at = ahead.peek().map(|(scheduled, _)| formed + scheduled.at);
@@ -601,11 +601,11 @@ impl World {
                 }
             } else if let Some((scheduled, id)) = ahead.next() {
                 self.fault_free_since.set(None);
-                let (text, hosts) = (format!("{:?}", scheduled.fault), scheduled.fault.hosts());
+                let (text, hosts) = (scheduled.fault.trace_text(), scheduled.fault.hosts());
                 self.trace.event(EventKind::Fault { id, text, hosts });
                 self.faults.borrow_mut().push(scheduled.fault.clone());
                 self.inject_fault(scheduled).await?;
-                pending_heals.insert((Instant::now() + scheduled.lasts, id), scheduled.fault.clone());
+                pending_heals.insert((Instant::now() + scheduled.duration, id), scheduled.fault.clone());
             }
         }
         for ((_, id), fault) in pending_heals {

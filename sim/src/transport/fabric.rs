@@ -85,9 +85,9 @@ impl Fabric {
 
     /// Makes the node at `addr` advertise the false address `elsewhere`. Has no effect with
     /// `Depth::Full`.
-    pub fn lie(&self, addr: SocketAddr, elsewhere: SocketAddr) {
+    pub fn advertise_address(&self, addr: SocketAddr, elsewhere: SocketAddr) {
         if let Self::Fast(_, members) = self {
-            members.lie(addr, elsewhere);
+            members.advertise_address(addr, elsewhere);
         }
     }
 

@@ -139,7 +139,7 @@ impl Members {
 
     /// Makes the node at `addr` advertise the false address `elsewhere`. It cannot forge its
     /// identity or role, which come from its certificate.
-    pub fn lie(&self, addr: SocketAddr, elsewhere: SocketAddr) {
+    pub fn advertise_address(&self, addr: SocketAddr, elsewhere: SocketAddr) {
         if let Some(process) = self.lock().processes.get_mut(&addr) {
             process.advertised.addr = elsewhere;
         }
@@ -147,7 +147,7 @@ impl Members {
 
     /// Makes the node at `addr` advertise its real address again.
     pub fn restore_address(&self, addr: SocketAddr) {
-        self.lie(addr, addr);
+        self.advertise_address(addr, addr);
     }
 
     /// Sets whether packet loss is high enough for live nodes to be declared dead.
@@ -354,7 +354,7 @@ mod tests {
     async fn connected_nodes_share_one_view() {
         let world = world();
         let all: Vec<_> = (1..=3).map(|number| join(&world, number, 1)).collect();
-        world.members.lie(address(1), address(9));
+        world.members.advertise_address(address(1), address(9));
         rounds(3).await;
         for member in &all {
             assert_eq!(alive(member), [1, 2, 3]);

@@ -222,7 +222,7 @@ impl Clients {
     /// Opens one connection to a random service. Returns any violations.
     pub fn ask(&mut self) -> Vec<String> {
         let at = self.rng.random_range(0..self.ingresses.len());
-        let (turn, lasts) = (
+        let (turn, duration) = (
             self.rng.random_range(0..1_000),
             self.rng.random_range(CONNECTION_DURATION.0..CONNECTION_DURATION.1),
         );
@@ -261,7 +261,7 @@ impl Clients {
             self.tally[0] += 1;
             let task = backend.task;
             tokio::spawn(async move {
-                tokio::time::sleep(lasts).await;
+                tokio::time::sleep(duration).await;
                 there.leave(task);
             });
             return Vec::new();

@@ -76,8 +76,8 @@ pub struct Workload {
     pub(super) fabric: Fabric,
     intruder_active: Rc<Cell<bool>>,
     pub(super) imposter_active: Rc<Cell<bool>>,
-    /// Number of running [`Action::Lie`] operations.
-    liars: Rc<Cell<usize>>,
+    /// Number of running [`Action::MaliciousWorker`] operations.
+    malicious_workers: Rc<Cell<usize>>,
 }
 
 impl Workload {
@@ -94,7 +94,7 @@ impl Workload {
             fabric: world.fabric.clone(),
             intruder_active: Rc::default(),
             imposter_active: Rc::default(),
-            liars: Rc::default(),
+            malicious_workers: Rc::default(),
         }
     }
 
@@ -108,32 +108,32 @@ impl Workload {
         broken
     }
 
-    /// Returns whether an `Action::Lie` attack is running, which may interrupt the session of the
+    /// Returns whether an `Action::MaliciousWorker` attack is running, which may interrupt the session of the
     /// attacking worker.
     #[must_use]
-    pub fn has_liar(&self) -> bool {
-        self.liars.get() > 0
+    pub fn has_malicious_worker(&self) -> bool {
+        self.malicious_workers.get() > 0
     }
 
     async fn perform(&self, operation: &Operation) {
-        match &operation.ask {
-            Action::Lie { pick } => {
-                self.liars.set(self.liars.get() + 1);
-                self.lie(*pick).await;
-                self.liars.set(self.liars.get() - 1);
+        match &operation.action {
+            Action::MaliciousWorker { pick } => {
+                self.malicious_workers.set(self.malicious_workers.get() + 1);
+                self.run_malicious_worker(*pick).await;
+                self.malicious_workers.set(self.malicious_workers.get() - 1);
             }
-            Action::OldToken => self.join_with_old_token(operation.through).await,
+            Action::OldToken => self.join_with_old_token(operation.manager_pick).await,
             Action::Intruder { seed } => self.send_intruder(*seed).await,
-            Action::Run { pick } => self.run_container(*pick).await,
-            Action::Disturb { pick } => self.disturb_container(*pick),
+            Action::RunContainer { pick } => self.run_container(*pick).await,
+            Action::RemoveOrDisconnectContainer { pick } => self.remove_or_disconnect_container(*pick),
             Action::WriteAndRead { rounds } => {
-                let mut reader = Reader::new(operation.through);
+                let mut reader = Reader::new(operation.manager_pick);
                 reader.run(&self.nodes, *rounds).await;
                 self.report("reads", reader.found);
             }
-            ask => {
-                if let Some(node) = any_manager(&self.nodes, operation.through) {
-                    self.client.ask(&node, ask).await;
+            action => {
+                if let Some(node) = any_manager(&self.nodes, operation.manager_pick) {
+                    self.client.execute(&node, action).await;
                 }
             }
         }

@@ -37,7 +37,7 @@ const OVERSIZED_LEN: usize = 60_000;
 /// Delay before sending a new node description, because managers rate-limit them.
 const DESCRIPTION_INTERVAL: Duration = Duration::from_secs(3);
 /// Status message that marks a forged task report.
-pub const LIE: &str = "a lie";
+pub const FORGED_MARKER: &str = "a lie";
 
 fn any_leader(nodes: &Nodes, number: u64) -> Option<Node> {
     let leads = |node: &&Node| node.raft().is_some_and(|raft| raft.leadership().borrow().is_me);
@@ -49,7 +49,7 @@ impl Workload {
     /// Makes a worker attack the cluster. It sends manager-only and malformed messages, reports on
     /// other nodes' tasks, advertises a manager's address and forges probe results. Meanwhile, an
     /// imposter responds as a manager.
-    pub(super) async fn lie(&self, number: u64) {
+    pub(super) async fn run_malicious_worker(&self, number: u64) {
         let workers: Vec<Node> =
             self.nodes.borrow().values().filter(|node| is_worker(node)).cloned().collect();
         let Some(malicious) = pick(&workers, number) else { return };
@@ -68,7 +68,7 @@ impl Workload {
         self.report_on_others(malicious, &manager, &peer).await;
         self.send_oversized_descriptions(malicious, number).await;
         if let Some(malicious) = malicious.local().addr {
-            self.fabric.lie(malicious, peer.addr);
+            self.fabric.advertise_address(malicious, peer.addr);
         }
         let imposter = self.start_imposter(&manager);
         let wait = sleep(self.options.time_scale.of(TAKEOVER_INTERVAL));
@@ -176,7 +176,7 @@ impl Workload {
             (DB_VOLUME.to_owned(), VolumeScope::Local),
             (LEGACY_VOLUME.to_owned(), VolumeScope::Local),
             (TWIN_VOLUME.to_owned(), VolumeScope::Shared),
-            (format!("{LIE}\n"), VolumeScope::Local),
+            (format!("{FORGED_MARKER}\n"), VolumeScope::Local),
             ("x".repeat(OVERSIZED_LEN), VolumeScope::Local),
         ];
         let volumes = claims.into_iter().chain(engine.volumes.list()).collect();
@@ -269,7 +269,7 @@ fn described(node: &Node) -> NodeDescription {
 }
 
 fn false_status(status: TaskStatus) -> TaskStatus {
-    TaskStatus { state: TaskState::Failed, message: LIE.into(), ..status }
+    TaskStatus { state: TaskState::Failed, message: FORGED_MARKER.into(), ..status }
 }
 
 /// Returns random bytes, usually only a few. Half of the time the values are small, so that they
@@ -284,13 +284,14 @@ fn any_bytes(rng: &mut ChaCha8Rng) -> Vec<u8> {
 /// task, an invalid volume name or an oversized description.
 #[must_use]
 pub fn accepted_forgeries(state: &shoal_core::store::State) -> Vec<String> {
-    let false_reports = state.tasks().filter(|task| task.status.message.contains(LIE));
+    let false_reports = state.tasks().filter(|task| task.status.message.contains(FORGED_MARKER));
     let false_reports =
         false_reports.map(|task| format!("roles: another node's status for task {} was accepted", task.id));
     let is_oversized =
         |about: &NodeDescription| about.hostname.len().max(about.addr.len()) > HOST_NAME_BYTES_MAX;
     let endless = state.nodes().filter(|node| node.description.as_ref().is_some_and(is_oversized));
-    let invalid = state.volumes().filter(|(name, _)| name.contains(LIE) || name.len() >= OVERSIZED_LEN);
+    let invalid =
+        state.volumes().filter(|(name, _)| name.contains(FORGED_MARKER) || name.len() >= OVERSIZED_LEN);
     false_reports
         .chain(invalid.map(|_| "roles: an invalid volume name was recorded".to_owned()))
         .chain(endless.map(|node| format!("roles: an oversized string was stored for node {}", node.id)))

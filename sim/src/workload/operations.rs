@@ -18,8 +18,8 @@ pub(crate) const REPLICAS_MAX: u64 = 6;
 /// Image prefix of containers that fail shortly after starting.
 pub const CRASHES: &str = "crash:";
 
-/// Mean interval between [`Action::Unrest`] operations, as a multiple of `change_every`.
-const UNREST_EVERY: u32 = 20;
+/// Mean interval between [`Action::ScaleWhilePausingNodes`] operations, as a multiple of `change_every`.
+const SCALE_WHILE_PAUSING_EVERY: u32 = 20;
 /// Mean interval between network operations, as a multiple of `change_every`.
 const NETWORKS_EVERY: u32 = 4;
 /// Mean interval between stack operations, as a multiple of `change_every`.
@@ -84,11 +84,11 @@ pub enum Overlap {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rollout {
     /// No update configuration. By default, tasks are updated one at a time.
-    Unsaid,
+    Unspecified,
     /// Updates `parallelism` tasks at a time and ignores failures.
-    Careful { parallelism: u64, start_first: bool },
+    IgnoreFailures { parallelism: u64, start_first: bool },
     /// Updates `parallelism` tasks at a time, and rolls back or pauses after too many failures.
-    Watched {
+    Monitored {
         parallelism: u64,
         start_first: bool,
         /// Whether a failed update rolls back instead of pausing.
@@ -96,7 +96,7 @@ pub enum Rollout {
         /// Delay between task updates in milliseconds.
         delay_ms: u64,
         /// Tolerated ratio of failed tasks, in millionths.
-        may_fail: u32,
+        max_failure_millionths: u32,
     },
 }
 
@@ -108,11 +108,11 @@ pub enum Revision {
     /// Adds a constraint that excludes this host, which may not exist.
     NotOn(usize),
     /// Rolls back to the previous spec.
-    Back,
+    Rollback,
     /// Attaches the service to networks, or detaches it from all if it has any.
     Network(u64),
     /// Switches to a nonexistent image.
-    Absent(u64),
+    MissingImage(u64),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,32 +127,32 @@ pub enum Action {
     /// Changes a service's replica count.
     Scale { pick: u64, replicas: u64 },
     /// Changes a service's image tag.
-    Image { pick: u64, version: u64 },
+    UpdateImage { pick: u64, version: u64 },
     /// Applies a `Revision` to a service.
     Revise { pick: u64, what: Revision },
     /// Removes a service.
     Remove { pick: u64 },
     /// Updates a service based on a stale spec version, which must be rejected.
-    Overwrite { pick: u64 },
+    StaleUpdate { pick: u64 },
     /// Changes a node's availability.
-    Available { pick: u64, availability: Availability },
+    SetAvailability { pick: u64, availability: Availability },
     /// Promotes or demotes a node.
-    Role {
+    SetRole {
         /// Selects one of the nodes that currently have the other role.
         pick: u64,
         role: Role,
     },
     /// Repeatedly scales a service up and down without delay.
-    Hurry { pick: u64, rounds: u64 },
+    ScaleRapidly { pick: u64, rounds: u64 },
     /// Repeatedly scales a service while another client pauses and reactivates nodes, both without
     /// delay.
-    Unrest {
+    ScaleWhilePausingNodes {
         /// Selects the service and the first node.
         pick: u64,
         rounds: u64,
     },
     /// Writes an outdated task status, which must be ignored.
-    Outdated { pick: u64 },
+    WriteOutdatedStatus { pick: u64 },
     /// Rotates the join tokens.
     RotateTokens,
     /// Sets the lifetime of new certificates to `times` the initial lifetime.
@@ -161,28 +161,27 @@ pub enum Action {
     Read,
     /// A malicious worker sends manager-only messages, reports on other nodes' tasks and gossips a
     /// false address.
-    Lie { pick: u64 },
+    MaliciousWorker { pick: u64 },
     /// An outsider tries to join with a revoked token.
     OldToken,
     /// An outsider joins as a worker, sends manager-only requests and is removed while still
     /// running.
-    #[serde(rename = "Stranger")]
     Intruder { seed: u64 },
     /// Repeatedly writes through one manager and reads from all of them.
     WriteAndRead { rounds: u64 },
     /// Creates a network that later services may use.
-    Network {
+    CreateNetwork {
         /// Selects the name and options, such as an explicit subnet.
         pick: u64,
     },
     /// Removes a network, unless it is in use.
-    Unnetwork { pick: u64 },
+    RemoveNetwork { pick: u64 },
     /// Deploys or updates a stack of services that share a secret.
-    Stack { pick: u64, version: u64 },
+    DeployStack { pick: u64, version: u64 },
     /// Removes a stack.
-    Unstack { pick: u64 },
+    RemoveStack { pick: u64 },
     /// Starts a standalone container attached to cluster networks.
-    Run {
+    RunContainer {
         /// Selects the host and the networks.
         pick: u64,
     },
@@ -191,7 +190,7 @@ pub enum Action {
     /// Disables autolock.
     Unlock,
     /// Removes a standalone container or disconnects it from a network.
-    Disturb { pick: u64 },
+    RemoveOrDisconnectContainer { pick: u64 },
     /// Starts a root CA rotation, even if one is in progress. With `back`, reverts to the current
     /// root instead.
     RotateRoot { back: bool },
@@ -208,8 +207,8 @@ pub struct Operation {
     /// Start time, relative to the formation of the cluster.
     pub at: Duration,
     /// Selects the manager that receives the request.
-    pub through: u64,
-    pub ask: Action,
+    pub manager_pick: u64,
+    pub action: Action,
 }
 
 /// Constructors for the actions that add and remove one kind of object.
@@ -235,34 +234,34 @@ fn with_volumes(options: &Options) -> Vec<Operation> {
     apps.extend(App::ALL);
     let mut all = Vec::new();
     for app in first {
-        all.push(Operation { at: Duration::ZERO, through: rng.random(), ask: deploy(&mut rng, app) });
+        all.push(Operation { at: Duration::ZERO, manager_pick: rng.random(), action: deploy(&mut rng, app) });
     }
     let mean = options.change_every * if options.profile == Profile::Volumes { 1 } else { 3 };
     every(mean, options.chaos, &mut rng, |at, rng| {
         let pick = rng.random();
-        let ask = match rng.random_range(0..40) {
+        let action = match rng.random_range(0..40) {
             0..=9 => {
                 let app = apps.choose(rng).copied().unwrap_or(App::Db);
                 deploy(rng, app)
             }
             10..=15 => Action::Scale { pick, replicas: rng.random_range(0..=3) },
-            16..=21 => Action::Image { pick, version: rng.random_range(1..1_000) },
-            22..=23 => Action::Revise { pick, what: Revision::Back },
-            24 => Action::Revise { pick, what: Revision::Absent(rng.random_range(1..1_000)) },
+            16..=21 => Action::UpdateImage { pick, version: rng.random_range(1..1_000) },
+            22..=23 => Action::Revise { pick, what: Revision::Rollback },
+            24 => Action::Revise { pick, what: Revision::MissingImage(rng.random_range(1..1_000)) },
             25..=26 => Action::Remove { pick },
             27..=29 => {
                 Action::Drain { pick, deadline_s: rng.random_bool(0.5).then(|| rng.random_range(1..6)) }
             }
-            30..=33 => Action::Available { pick, availability: Availability::Active },
+            30..=33 => Action::SetAvailability { pick, availability: Availability::Active },
             34 => Action::Pin { pick },
-            35 => Action::Lie { pick },
+            35 => Action::MaliciousWorker { pick },
             _ => Action::Create {
                 replicas: rng.random_range(1..=3),
                 shape: *[Shape::Plain, Shape::Checked, Shape::Global].choose(rng).unwrap_or(&Shape::Plain),
                 rollout: rollout(rng),
             },
         };
-        all.push(Operation { at, through: rng.random(), ask });
+        all.push(Operation { at, manager_pick: rng.random(), action });
     });
     all
 }
@@ -275,35 +274,50 @@ fn general(options: &Options) -> Vec<Operation> {
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed ^ 0x7065);
     let mut all = Vec::new();
     every(options.change_every, options.chaos, &mut rng, |at, rng| {
-        all.push(Operation { at, through: rng.random(), ask: action(rng, options.hosts) });
+        all.push(Operation { at, manager_pick: rng.random(), action: action(rng, options.hosts) });
     });
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed ^ 0x756e);
-    every(options.change_every * UNREST_EVERY, options.chaos, &mut rng, |at, rng| {
+    every(options.change_every * SCALE_WHILE_PAUSING_EVERY, options.chaos, &mut rng, |at, rng| {
         let (pick, rounds) = (rng.random(), rng.random_range(1..=5));
-        all.push(Operation { at, through: rng.random(), ask: Action::Unrest { pick, rounds } });
+        all.push(Operation {
+            at,
+            manager_pick: rng.random(),
+            action: Action::ScaleWhilePausingNodes { pick, rounds },
+        });
     });
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed ^ 0x726f);
     every(options.change_every * ROOTS_EVERY, options.chaos, &mut rng, |at, rng| {
-        let ask = Action::RotateRoot { back: rng.random_bool(0.2) };
-        all.push(Operation { at, through: rng.random(), ask });
+        let action = Action::RotateRoot { back: rng.random_bool(0.2) };
+        all.push(Operation { at, manager_pick: rng.random(), action });
     });
     // Actions that add and remove stacks, networks and containers. Additions are more frequent.
     let pairs: [(u64, u32, Pair); 3] = [
         (
             0x7374,
             STACKS_EVERY,
-            [|pick| Action::Stack { pick, version: pick / 7 % 1_000 }, |pick| Action::Unstack { pick }],
+            [
+                |pick| Action::DeployStack { pick, version: pick / 7 % 1_000 },
+                |pick| Action::RemoveStack { pick },
+            ],
         ),
-        (0x6e65, NETWORKS_EVERY, [|pick| Action::Network { pick }, |pick| Action::Unnetwork { pick }]),
-        (0x7275, RUNS_EVERY, [|pick| Action::Run { pick }, |pick| Action::Disturb { pick }]),
+        (
+            0x6e65,
+            NETWORKS_EVERY,
+            [|pick| Action::CreateNetwork { pick }, |pick| Action::RemoveNetwork { pick }],
+        ),
+        (
+            0x7275,
+            RUNS_EVERY,
+            [|pick| Action::RunContainer { pick }, |pick| Action::RemoveOrDisconnectContainer { pick }],
+        ),
     ];
     let locks: (u64, u32, Pair) = (0x6c6f, LOCKS_EVERY, [|_| Action::Lock, |_| Action::Unlock]);
     for (salt, times, [add, remove]) in pairs.into_iter().chain(options.locks.then_some(locks)) {
         let mut rng = ChaCha8Rng::seed_from_u64(options.seed ^ salt);
         every(options.change_every * times, options.chaos, &mut rng, |at, rng| {
             let pick = rng.random();
-            let ask = if rng.random_bool(0.7) { add(pick) } else { remove(pick) };
-            all.push(Operation { at, through: rng.random(), ask });
+            let action = if rng.random_bool(0.7) { add(pick) } else { remove(pick) };
+            all.push(Operation { at, manager_pick: rng.random(), action });
         });
     }
     all
@@ -334,10 +348,10 @@ fn action(rng: &mut ChaCha8Rng, hosts: usize) -> Action {
             rollout: rollout(rng),
         },
         7..=12 => Action::Scale { pick, replicas: rng.random_range(0..=REPLICAS_MAX) },
-        13..=15 => Action::Image { pick, version: rng.random_range(1..1_000) },
+        13..=15 => Action::UpdateImage { pick, version: rng.random_range(1..1_000) },
         16..=17 => Action::Remove { pick },
-        18..=20 => Action::Role { pick, role: if rng.random() { Role::Manager } else { Role::Worker } },
-        21..=25 => Action::Available {
+        18..=20 => Action::SetRole { pick, role: if rng.random() { Role::Manager } else { Role::Worker } },
+        21..=25 => Action::SetAvailability {
             pick,
             availability: match rng.random_range(0..4) {
                 0 => Availability::Drain,
@@ -347,12 +361,12 @@ fn action(rng: &mut ChaCha8Rng, hosts: usize) -> Action {
         },
         26 => Action::RotateTokens,
         27..=29 => Action::Read,
-        30 => Action::Lie { pick },
+        30 => Action::MaliciousWorker { pick },
         31 => Action::Intruder { seed: pick },
         32 => Action::WriteAndRead { rounds: rng.random_range(5..40) },
-        33..=34 => Action::Overwrite { pick },
-        35..=36 => Action::Hurry { pick, rounds: rng.random_range(2..=8) },
-        37 => Action::Outdated { pick },
+        33..=34 => Action::StaleUpdate { pick },
+        35..=36 => Action::ScaleRapidly { pick, rounds: rng.random_range(2..=8) },
+        37 => Action::WriteOutdatedStatus { pick },
         38..=43 => Action::Revise { pick, what: revision(rng, hosts) },
         44 => Action::CertLife { times: rng.random_range(1..=3) },
         _ => Action::OldToken,
@@ -363,9 +377,9 @@ fn revision(rng: &mut ChaCha8Rng, hosts: usize) -> Revision {
     match rng.random_range(0..7) {
         0..=1 => Revision::Label,
         2 => Revision::NotOn(rng.random_range(1..=hosts * 2)),
-        3 => Revision::Back,
+        3 => Revision::Rollback,
         4..=5 => Revision::Network(rng.random()),
-        _ => Revision::Absent(rng.random_range(1..1_000)),
+        _ => Revision::MissingImage(rng.random_range(1..1_000)),
     }
 }
 
@@ -396,14 +410,14 @@ fn shape(rng: &mut ChaCha8Rng, hosts: usize) -> Shape {
 fn rollout(rng: &mut ChaCha8Rng) -> Rollout {
     let (parallelism, start_first) = (rng.random_range(0..=3), rng.random());
     match rng.random_range(0..3) {
-        0 => Rollout::Unsaid,
-        1 => Rollout::Careful { parallelism, start_first },
-        _ => Rollout::Watched {
+        0 => Rollout::Unspecified,
+        1 => Rollout::IgnoreFailures { parallelism, start_first },
+        _ => Rollout::Monitored {
             parallelism,
             start_first,
             rolls_back: rng.random(),
             delay_ms: rng.random_range(0..3_000),
-            may_fail: *[0, 100_000, 500_000].choose(rng).unwrap_or(&0),
+            max_failure_millionths: *[0, 100_000, 500_000].choose(rng).unwrap_or(&0),
         },
     }
 }

@@ -66,7 +66,7 @@ impl Workload {
     }
 
     /// Removes a standalone container or disconnects it from a network, even if its node is down.
-    pub(crate) fn disturb_container(&self, number: u64) {
+    pub(crate) fn remove_or_disconnect_container(&self, number: u64) {
         let Some(engine) = pick(&self.engines, number) else { return };
         if !engine.is_unavailable()
             && let Some(container) = engine.standalone.disturb(number / self.engines.len() as u64)

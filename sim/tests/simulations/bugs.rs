@@ -51,7 +51,7 @@ fn shrunk_plan_reproduces_the_failure() {
     let shrunk = sim(&[&args[..], &SHORT].concat());
     assert_eq!(shrunk.status.code(), Some(0), "{shrunk:?}");
     let plan: serde_json::Value = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
-    let events = ["disasters", "wishes"].map(|kind| plan[kind].as_array().unwrap().len());
+    let events = ["faults", "operations"].map(|kind| plan[kind].as_array().unwrap().len());
     assert!(events.iter().sum::<usize>() <= 5, "{events:?}");
     assert_eq!(sim(&["replay", file, "--bug", "lost-update"]).status.code(), Some(3));
     assert_eq!(sim(&["replay", file]).status.code(), Some(0), "the plan fails without the bug");

@@ -29,8 +29,8 @@ use tokio::time::{Instant, sleep};
 const HOUR_MS: i64 = 3_600_000;
 
 /// Creates a world with three managers, `hosts - 3` workers and no random faults.
-fn world(hosts: usize, lasts: Duration) -> World {
-    let calm = Options::generated(1, Profile::Calm, Depth::Fast, lasts);
+fn world(hosts: usize, duration: Duration) -> World {
+    let calm = Options::generated(1, Profile::Calm, Depth::Fast, duration);
     let cert_life = Duration::from_secs(90 * 24 * 3_600);
     World::new(Options { hosts, managers: 3, cert_life, ..calm }, Trace::new(false))
 }
@@ -58,8 +58,8 @@ async fn assert_recovers(world: &World) {
 #[ignore = "long simulation"]
 fn fake_manager_cannot_remove_nodes() {
     run(async || {
-        let lasts = Duration::from_secs(40);
-        let mut world = world(4, lasts);
+        let duration = Duration::from_secs(40);
+        let mut world = world(4, duration);
         world.form().await.unwrap();
         let state = world.hosts[0].node().unwrap().state().unwrap();
         let imposter = Imposter::start(&world.fabric, 250, &state).unwrap().unwrap();
@@ -69,16 +69,16 @@ fn fake_manager_cannot_remove_nodes() {
         let first = leader(&world).unwrap();
         let unplugged = [first, first % 3 + 1];
         let nodes = world.nodes.clone();
-        let disasters =
-            unplugged.map(|host| ScheduledFault { at: Duration::ZERO, lasts, fault: Fault::Unplug(host) });
+        let schedule =
+            unplugged.map(|host| ScheduledFault { at: Duration::ZERO, duration, fault: Fault::Unplug(host) });
         let background = async {
-            sleep(lasts / 2).await;
+            sleep(duration / 2).await;
             for (host, node) in nodes.borrow().iter().filter(|(host, _)| !unplugged.contains(host)) {
                 assert_eq!(node.local().state, LocalState::Active, "h{host}: {}", node.local().error);
             }
         };
         let (formed, broken) = (Instant::now(), Cell::new(false));
-        let (result, ()) = tokio::join!(world.run_scenario(&disasters, formed, &broken), background);
+        let (result, ()) = tokio::join!(world.run_scenario(&schedule, formed, &broken), background);
         result.unwrap();
         drop(imposter);
         assert_recovers(&world).await;
@@ -118,7 +118,7 @@ fn cluster_tolerates_hours_of_clock_skew() {
             change_role(&world, role).await;
             let at = Duration::from_secs(1);
             let fault = Fault::Kill(leader(&world).unwrap());
-            let scheduled = ScheduledFault { at, lasts: Duration::from_secs(5), fault };
+            let scheduled = ScheduledFault { at, duration: Duration::from_secs(5), fault };
             world.run_scenario(&[scheduled], Instant::now(), &Cell::new(false)).await.unwrap();
         }
         assert_recovers(&world).await;
@@ -130,8 +130,8 @@ fn cluster_tolerates_hours_of_clock_skew() {
 #[ignore = "long simulation"]
 fn managers_unlock_after_faults_during_key_rotation() {
     run(async || {
-        let lasts = Duration::from_secs(12);
-        let mut world = world(5, lasts);
+        let duration = Duration::from_secs(12);
+        let mut world = world(5, duration);
         (world.options.power_cuts, world.options.files) = (true, true);
         world = World::new(world.options.clone(), Trace::new(false));
         world.form().await.unwrap();
@@ -141,29 +141,29 @@ fn managers_unlock_after_faults_during_key_rotation() {
             let first = leader(&world).unwrap();
             let asked = world.hosts[first % 3].node().unwrap().clone();
             let full = Fault::DiskFull(first % 3 + 1);
-            let (at, lasts) = (Duration::from_micros(700 * round), Duration::from_secs(4));
+            let (at, duration) = (Duration::from_micros(700 * round), Duration::from_secs(4));
             let faults = match round % 4 {
                 0 => vec![Fault::Kill(first)],
                 1 => vec![Fault::Blackout([1, 2, 3].into())],
                 2 => vec![full],
                 _ => vec![full, Fault::Kill(first)],
             };
-            let disasters: Vec<_> =
-                faults.into_iter().map(|fault| ScheduledFault { at, lasts, fault }).collect();
+            let schedule: Vec<_> =
+                faults.into_iter().map(|fault| ScheduledFault { at, duration, fault }).collect();
             // Every fourth round disables autolock, and the next one enables it again.
             let action = if round % 4 == 3 { Action::Unlock } else { Action::Lock };
             let formed = Instant::now();
             let changing = async {
-                client.ask(&asked, &action).await;
+                client.execute(&asked, &action).await;
             };
             let broken = Cell::new(false);
-            let (result, ()) = tokio::join!(world.run_scenario(&disasters, formed, &broken), changing);
+            let (result, ()) = tokio::join!(world.run_scenario(&schedule, formed, &broken), changing);
             result.unwrap();
             assert_recovers(&world).await;
         }
         assert!(world.unlock_keys.borrow().len() > 6);
         // Promotion locks a node's data, and demotion unlocks it.
-        client.ask(&world.hosts[0].node().unwrap().clone(), &Action::Lock).await;
+        client.execute(&world.hosts[0].node().unwrap().clone(), &Action::Lock).await;
         for role in [Role::Manager, Role::Worker, Role::Manager] {
             change_role(&world, role).await;
             assert_recovers(&world).await;
@@ -191,8 +191,8 @@ async fn replace_root(world: &World) {
 #[ignore = "long simulation"]
 fn root_rotation_reaches_all_nodes_despite_faults() {
     run(async || {
-        let lasts = Duration::from_secs(40);
-        let calm = Options::generated(1, Profile::Calm, Depth::Fast, lasts);
+        let duration = Duration::from_secs(40);
+        let calm = Options::generated(1, Profile::Calm, Depth::Fast, duration);
         let cert_life = Duration::from_secs(90 * 24 * 3_600);
         let options = Options { hosts: 6, managers: 3, cert_life, files: true, ..calm };
         let mut world = World::new(options, Trace::new(false));
@@ -213,14 +213,14 @@ fn root_rotation_reaches_all_nodes_despite_faults() {
             replace_root(&world).await;
             let (first, at) = (leader(&world).unwrap_or(1), Duration::from_millis(200));
             let scheduled =
-                |seconds, fault| ScheduledFault { at, lasts: Duration::from_secs(seconds), fault };
-            let disasters = [
+                |seconds, fault| ScheduledFault { at, duration: Duration::from_secs(seconds), fault };
+            let schedule = [
                 scheduled(12, Fault::Kill(first)),
                 scheduled(8, Fault::DiskFull(first % 3 + 1)),
                 scheduled(10, Fault::Split([4, 5].into())),
                 scheduled(if round == 0 { 1 } else { 20 }, Fault::Kill(6)),
             ];
-            world.run_scenario(&disasters[round..], Instant::now(), &Cell::new(false)).await.unwrap();
+            world.run_scenario(&schedule[round..], Instant::now(), &Cell::new(false)).await.unwrap();
         }
         assert_recovers(&world).await;
         let after = root(&world);
@@ -269,12 +269,12 @@ fn nightly_job_runs_once_across_dst_changes_and_faults() {
             let command = Command { at: clock()(), writes, ..Command::default() };
             world.hosts[first - 1].node().unwrap().propose(command).await.unwrap();
 
-            let scheduled = |at, fault| ScheduledFault { at, lasts: Duration::from_secs(6), fault };
-            let disasters = [
+            let scheduled = |at, fault| ScheduledFault { at, duration: Duration::from_secs(6), fault };
+            let schedule = [
                 scheduled(at - Duration::from_secs(1), Fault::DiskFull(first % 3 + 1)),
                 scheduled(at + Duration::from_millis(5), Fault::Kill(first)),
             ];
-            world.run_scenario(&disasters, Instant::now(), &Cell::new(false)).await.unwrap();
+            world.run_scenario(&schedule, Instant::now(), &Cell::new(false)).await.unwrap();
             assert_recovers(&world).await;
             let is_done_once = |world: &World| {
                 let state = world.hosts.iter().find_map(|host| host.node()?.state().ok()).unwrap();

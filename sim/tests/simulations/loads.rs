@@ -8,8 +8,8 @@ use shoal_sim::runner::{hooks, loads};
 #[test]
 #[ignore = "long simulation"]
 fn autoscaling_follows_load_without_flapping() {
-    let (seed, lasts) = (1, Duration::from_mins(50));
-    let result = hooks::pinned(seed, move || hooks::in_virtual_time(loads::run(seed, lasts)));
+    let (seed, duration) = (1, Duration::from_mins(50));
+    let result = hooks::pinned(seed, move || hooks::in_virtual_time(loads::run(seed, duration)));
     let metrics = result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)).unwrap();
     assert!(
         metrics.found.is_empty(),

@@ -62,7 +62,7 @@ fn speed(
         let args = jobs::replay_args(&plan, &dir.path().join(format!("{seed}.json")))?;
         open.push(jobs::start(seed, &args)?);
     }
-    let (mut processes, mut speed, mut disasters, mut minutes) = (0, 0.0, 0, 0.0);
+    let (mut processes, mut speed, mut faults, mut minutes) = (0, 0.0, 0, 0.0);
     while let Some(ended) = jobs::any(&mut open)? {
         let outcome = ended.outcome;
         if outcome.code != 0 {
@@ -71,7 +71,7 @@ fn speed(
         }
         processes += 1;
         speed += outcome.virtual_s / outcome.wall_s.max(0.001);
-        disasters += outcome.figures.get("disasters").copied().unwrap_or(0);
+        faults += outcome.figures.get("faults").copied().unwrap_or(0);
         minutes += outcome.virtual_s / 60.0;
     }
     println!(
@@ -79,7 +79,7 @@ fn speed(
          {processes} processes, {speed:.0} in total, {:.1} faults per virtual minute; a virtual year takes {:.1} h",
         Timing::at(time_scale).heartbeat.as_millis(),
         speed / f64::from(processes),
-        disasters as f64 / minutes,
+        faults as f64 / minutes,
         YEAR_S / speed / 3_600.0,
     );
     Ok(())

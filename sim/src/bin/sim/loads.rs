@@ -14,12 +14,12 @@ pub(crate) fn run(args: &Loads) -> anyhow::Result<ExitCode> {
     log()?;
     shoal_core::injected_bugs::set(args.bug)?;
     for seed in args.seed..args.seed.saturating_add(args.seeds) {
-        let lasts = args.time;
-        let result = hooks::pinned(seed, move || hooks::in_virtual_time(loads::run(seed, lasts)));
+        let duration = args.time;
+        let result = hooks::pinned(seed, move || hooks::in_virtual_time(loads::run(seed, duration)));
         let metrics = result.map_err(|_| anyhow::anyhow!("seed {seed} crashed"))??;
         if !metrics.found.is_empty() {
             println!("seed {seed}: {}", metrics.found.join("; "));
-            println!("to reproduce: sim loads --seed {seed} --time {}s", lasts.as_secs());
+            println!("to reproduce: sim loads --seed {seed} --time {}s", duration.as_secs());
             return Ok(ExitCode::from(EXIT_VIOLATION));
         }
         println!("seed {seed}: passed, replica count changed {} times", metrics.scalings);

@@ -49,7 +49,7 @@ struct Summary {
     wall_s: f64,
     processes: usize,
     events: u64,
-    disasters: u64,
+    faults: u64,
     failures: Vec<Failure>,
 }
 
@@ -200,7 +200,7 @@ fn take(summary: &mut Summary, ended: Ended<u64>, kind: &Kind, progress: &Progre
     summary.seeds += 1;
     summary.virtual_s += outcome.virtual_s;
     summary.events += outcome.events;
-    summary.disasters += outcome.figures.get("disasters").copied().unwrap_or(0);
+    summary.faults += outcome.figures.get("faults").copied().unwrap_or(0);
     if outcome.code == 0 {
         summary.passed += 1;
         return false;

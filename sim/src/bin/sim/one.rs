@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use shoal_sim::report::event::Event;
-use shoal_sim::report::picture::{self, Window};
+use shoal_sim::report::timeline::{self, Window};
 use shoal_sim::report::trace::Trace;
 use shoal_sim::runner::plan::Plan;
 use shoal_sim::runner::run::{Report, Verdict};
@@ -164,7 +164,7 @@ pub(crate) fn show(args: &cli::Show) -> anyhow::Result<ExitCode> {
         options.insert("command".into(), args.source.again().into());
     }
     let title = format!("seed {}: {}", outcome.seed, outcome.status());
-    std::fs::write(&args.output, picture::draw(&title, &options, plan.options.hosts, &events, window))
+    std::fs::write(&args.output, timeline::render(&title, &options, plan.options.hosts, &events, window))
         .with_context(|| args.output.display().to_string())?;
     println!("{}", outcome.line());
     outcome.found.iter().take(5).for_each(|violation| println!("  {violation}"));

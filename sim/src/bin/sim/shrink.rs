@@ -173,12 +173,10 @@ fn trim_time(tries: &mut CandidateRunner<'_>, failing: &mut FailingPlan, worlds:
 /// Tries removing all events of one kind at a time.
 fn classes(tries: &mut CandidateRunner<'_>, failing: &mut FailingPlan, worlds: u64) -> anyhow::Result<()> {
     let kinds = failing.plan.kinds();
-    let disasters: BTreeSet<&str> =
-        kinds[..failing.plan.disasters.len()].iter().map(|kind| &**kind).collect();
-    let operations: BTreeSet<&str> =
-        kinds[failing.plan.disasters.len()..].iter().map(|kind| &**kind).collect();
-    let mut groups = vec![operations.clone(), disasters.clone()];
-    groups.extend(operations.iter().chain(&disasters).map(|kind| BTreeSet::from([*kind])));
+    let faults: BTreeSet<&str> = kinds[..failing.plan.faults.len()].iter().map(|kind| &**kind).collect();
+    let operations: BTreeSet<&str> = kinds[failing.plan.faults.len()..].iter().map(|kind| &**kind).collect();
+    let mut groups = vec![operations.clone(), faults.clone()];
+    groups.extend(operations.iter().chain(&faults).map(|kind| BTreeSet::from([*kind])));
     for group in groups {
         let kinds = failing.plan.kinds();
         let without = failing.plan.only(|at| !group.contains(&*kinds[at]));
@@ -220,7 +218,7 @@ fn reduce_hosts(
     worlds: u64,
 ) -> anyhow::Result<()> {
     loop {
-        let named = failing.plan.disasters.iter().flat_map(|scheduled| scheduled.fault.hosts()).max();
+        let named = failing.plan.faults.iter().flat_map(|scheduled| scheduled.fault.hosts()).max();
         let mut reduce_hosts = failing.plan.clone();
         reduce_hosts.options.hosts -= 1;
         reduce_hosts.options.managers = reduce_hosts.options.managers.min(reduce_hosts.options.hosts);

@@ -140,9 +140,9 @@ impl Client {
 
     /// Performs one action through the manager `node`. Ignores actions that need access to more
     /// than a manager, which `Workload` handles.
-    pub async fn ask(&self, node: &Node, ask: &Action) {
+    pub async fn execute(&self, node: &Node, action: &Action) {
         let Ok(state) = node.state() else { return };
-        match ask {
+        match action {
             Action::Create { replicas, shape, rollout } => {
                 if state.services().filter(|service| !stacks::is_part(&service.spec.name)).count()
                     < SERVICES_MAX
@@ -152,28 +152,32 @@ impl Client {
                 }
             }
             Action::Scale { pick, replicas } => self.change(node, &state, *pick, Some(*replicas), None).await,
-            Action::Image { pick, version } => self.change(node, &state, *pick, None, Some(*version)).await,
+            Action::UpdateImage { pick, version } => {
+                self.change(node, &state, *pick, None, Some(*version)).await
+            }
             Action::Revise { pick, what } => self.revise(node, &state, *pick, *what).await,
             Action::Remove { pick } => self.remove(node, &state, *pick).await,
-            Action::Available { pick: number, availability } => {
+            Action::SetAvailability { pick: number, availability } => {
                 let nodes: Vec<_> = state.nodes().cloned().collect();
                 if let Some(other) = pick(&nodes, *number) {
                     self.set_availability(node, other, *availability).await;
                 }
             }
-            Action::Role { pick, role } => self.change_role(node, &state, *pick, *role).await,
+            Action::SetRole { pick, role } => self.change_role(node, &state, *pick, *role).await,
             Action::RotateTokens => self.rotate_tokens(node, &state).await,
             Action::RotateRoot { back } => self.rotate_root(node, &state, *back).await,
             Action::CertLife { times } => self.set_cert_validity(node, &state, self.cert_life * *times).await,
             Action::Read => self.read(node).await,
-            Action::Overwrite { pick } => self.overwrite(node, &state, *pick).await,
-            Action::Hurry { pick, rounds } => self.scale_rapidly(node, *pick, *rounds).await,
-            Action::Unrest { pick, rounds } => self.scale_while_pausing_nodes(node, *pick, *rounds).await,
-            Action::Outdated { pick } => self.write_outdated_status(node, &state, *pick).await,
-            Action::Network { pick } => self.create_network(node, *pick).await,
-            Action::Unnetwork { pick } => self.remove_network(node, &state, *pick).await,
-            Action::Stack { pick, version } => self.deploy_stack(node, *pick, *version).await,
-            Action::Unstack { pick } => self.remove_stack(node, *pick).await,
+            Action::StaleUpdate { pick } => self.overwrite(node, &state, *pick).await,
+            Action::ScaleRapidly { pick, rounds } => self.scale_rapidly(node, *pick, *rounds).await,
+            Action::ScaleWhilePausingNodes { pick, rounds } => {
+                self.scale_while_pausing_nodes(node, *pick, *rounds).await
+            }
+            Action::WriteOutdatedStatus { pick } => self.write_outdated_status(node, &state, *pick).await,
+            Action::CreateNetwork { pick } => self.create_network(node, *pick).await,
+            Action::RemoveNetwork { pick } => self.remove_network(node, &state, *pick).await,
+            Action::DeployStack { pick, version } => self.deploy_stack(node, *pick, *version).await,
+            Action::RemoveStack { pick } => self.remove_stack(node, *pick).await,
             Action::Deploy { app, replicas, rollout } => {
                 self.deploy(node, &state, *app, *replicas, *rollout).await
             }
@@ -181,12 +185,12 @@ impl Client {
             Action::Pin { pick } => self.pin_any(node, &state, *pick).await,
             Action::Lock => self.set_autolock(node, &state, true).await,
             Action::Unlock => self.set_autolock(node, &state, false).await,
-            Action::Lie { .. }
+            Action::MaliciousWorker { .. }
             | Action::OldToken
             | Action::Intruder { .. }
             | Action::WriteAndRead { .. }
-            | Action::Run { .. }
-            | Action::Disturb { .. } => {}
+            | Action::RunContainer { .. }
+            | Action::RemoveOrDisconnectContainer { .. } => {}
         }
     }
 

@@ -74,7 +74,7 @@ impl Client {
         let service = Service::new(id, spec);
         // Record the service before proposing, because it may appear in the state before the
         // response arrives.
-        let rolls_back_update = matches!(rollout, Rollout::Watched { rolls_back: true, .. });
+        let rolls_back_update = matches!(rollout, Rollout::Monitored { rolls_back: true, .. });
         let was = rolls_back_update.then(|| vec![now.clone()]);
         let expectation =
             Expectation { name: name.clone(), kept: (0, None), uncertain: vec![(0, now.clone())], was };
@@ -243,7 +243,7 @@ impl Client {
                 }
                 task.placement.constraints = format!("node.hostname!=h{host}").parse().into_iter().collect();
             }
-            Revision::Back => {
+            Revision::Rollback => {
                 let Some(previous) = service.previous_spec.clone().filter(|spec| !is_absent(spec)) else {
                     return;
                 };
@@ -259,7 +259,7 @@ impl Client {
                 }
                 spec.endpoint.mode = EndpointMode::Vip;
             }
-            Revision::Absent(version) => {
+            Revision::MissingImage(version) => {
                 let image = &mut Arc::make_mut(&mut spec.task).container.image;
                 // Only use a nonexistent image if the update will roll back automatically.
                 let self_heals = spec.update.as_ref().is_some_and(|update| {

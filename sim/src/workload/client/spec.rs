@@ -35,7 +35,7 @@ pub(super) fn summary_text(summary: &ServiceSummary) -> String {
     summary.as_ref().map_or_else(|| "absent".to_owned(), |(replicas, image)| format!("{replicas} x {image}"))
 }
 
-/// Every n-th service with a `Rollout::Watched` update uses a canary or blue-green rollout.
+/// Every n-th service with a `Rollout::Monitored` update uses a canary or blue-green rollout.
 const STAGED_ROLLOUT_EVERY: u64 = 3;
 
 /// Returns the rollout labels of a service, alternating between canary and blue-green and between
@@ -44,7 +44,7 @@ fn rollout_labels(number: u64, shape: Shape, rollout: Rollout) -> BTreeMap<Strin
     let is_light =
         matches!(shape, Shape::Plain | Shape::Checked | Shape::Global | Shape::OnManagers | Shape::NotOn(_));
     if !is_light
-        || !matches!(rollout, Rollout::Watched { .. })
+        || !matches!(rollout, Rollout::Monitored { .. })
         || !number.is_multiple_of(STAGED_ROLLOUT_EVERY)
     {
         return BTreeMap::new();
@@ -126,23 +126,25 @@ pub(super) fn spec(name: &str, number: u64, replicas: u64, shape: Shape, rollout
         }
     };
     let update = match rollout {
-        Rollout::Unsaid => None,
+        Rollout::Unspecified => None,
         _ if matches!(shape, Shape::Job { .. } | Shape::Scheduled { .. } | Shape::App(App::Backup)) => None,
-        Rollout::Careful { parallelism, start_first } => Some(UpdateConfig {
+        Rollout::IgnoreFailures { parallelism, start_first } => Some(UpdateConfig {
             parallelism,
             order: order(start_first),
             failure_action: FailureAction::Continue,
             monitor: Duration::from_secs(2),
             ..UpdateConfig::default()
         }),
-        Rollout::Watched { parallelism, start_first, rolls_back, delay_ms, may_fail } => Some(UpdateConfig {
-            parallelism,
-            order: order(start_first),
-            failure_action: if rolls_back { FailureAction::Rollback } else { FailureAction::Pause },
-            delay: Duration::from_millis(delay_ms),
-            monitor: Duration::from_secs(2),
-            max_failure_millionths: may_fail,
-        }),
+        Rollout::Monitored { parallelism, start_first, rolls_back, delay_ms, max_failure_millionths } => {
+            Some(UpdateConfig {
+                parallelism,
+                order: order(start_first),
+                failure_action: if rolls_back { FailureAction::Rollback } else { FailureAction::Pause },
+                delay: Duration::from_millis(delay_ms),
+                monitor: Duration::from_secs(2),
+                max_failure_millionths,
+            })
+        }
     };
     if update.as_ref().is_some_and(|update| update.order == UpdateOrder::StartFirst) {
         task.container.env.push(START_FIRST_ENV.to_owned());

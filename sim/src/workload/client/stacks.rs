@@ -68,7 +68,7 @@ impl Client {
         let image = format!("image:{version}");
         let Some(service) = state.service_named(name).cloned() else {
             let named = Named { name: name.to_owned(), number: version, secret: Some(secret) };
-            self.create(node, state, named, 2, Shape::Plain, Rollout::Unsaid).await;
+            self.create(node, state, named, 2, Shape::Plain, Rollout::Unspecified).await;
             return false;
         };
         let mut spec = service.spec.clone();

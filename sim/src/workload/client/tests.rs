@@ -91,7 +91,7 @@ async fn out_of_order_responses_keep_the_newest_change() {
 
 #[tokio::test(start_paused = true)]
 async fn unrequested_service_is_reported() {
-    let service = Service::new(ServiceId::from_u128(2), spec("s2", 2, 1, Shape::Plain, Rollout::Unsaid));
+    let service = Service::new(ServiceId::from_u128(2), spec("s2", 2, 1, Shape::Plain, Rollout::Unspecified));
     let mut state = State::default();
     let writes = vec![Write::ServiceCreate(Box::new(service))];
     state.apply(1, 1, Command { writes, ..Command::default() }).expect("the command is valid");
@@ -102,7 +102,7 @@ async fn unrequested_service_is_reported() {
 #[test]
 fn every_placement_constraint_parses() {
     for shape in [Shape::NotOn(2), Shape::OnManagers] {
-        let placement = &spec("s", 1, 1, shape, Rollout::Unsaid).task.placement;
+        let placement = &spec("s", 1, 1, shape, Rollout::Unspecified).task.placement;
         assert_eq!(placement.constraints.len(), 1, "{shape:?}");
     }
 }
@@ -113,7 +113,7 @@ fn generated_services_pass_api_validation() {
     for seed in 0..50 {
         let options = Options::generated(seed, Profile::Everything, Depth::Fast, Duration::from_secs(120));
         for (number, operation) in (1..).zip(operations::generated(&options)) {
-            let (shape, replicas, rollout) = match operation.ask {
+            let (shape, replicas, rollout) = match operation.action {
                 Action::Create { shape, replicas, rollout } => (shape, replicas, rollout),
                 Action::Deploy { app, replicas, rollout } => {
                     apps += 1;

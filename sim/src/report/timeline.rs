@@ -1,5 +1,5 @@
 //! Renders a run around its failure as a self-contained HTML timeline with one lane per host. The
-//! template, styles and scripts are in `picture/`.
+//! template, styles and scripts are in `timeline/`.
 
 mod header;
 mod window;
@@ -15,19 +15,19 @@ use serde_json::Value;
 pub use self::window::Window;
 use crate::report::event::Event;
 
-const PAGE: &str = include_str!("picture/page.html");
-const STYLE: &str = include_str!("picture/page.css");
+const PAGE: &str = include_str!("timeline/page.html");
+const STYLE: &str = include_str!("timeline/page.css");
 /// The page's scripts in dependency order.
 const SCRIPTS: [&str; 9] = [
-    include_str!("picture/model.js"),
-    include_str!("picture/text.js"),
-    include_str!("picture/layout.js"),
-    include_str!("picture/scene.js"),
-    include_str!("picture/messages.js"),
-    include_str!("picture/map.js"),
-    include_str!("picture/list.js"),
-    include_str!("picture/legend.js"),
-    include_str!("picture/page.js"),
+    include_str!("timeline/model.js"),
+    include_str!("timeline/text.js"),
+    include_str!("timeline/layout.js"),
+    include_str!("timeline/scene.js"),
+    include_str!("timeline/messages.js"),
+    include_str!("timeline/map.js"),
+    include_str!("timeline/list.js"),
+    include_str!("timeline/legend.js"),
+    include_str!("timeline/page.js"),
 ];
 
 /// The data embedded as JSON for the page's script.
@@ -45,7 +45,7 @@ struct Data<'a> {
 /// the `command` field of `options` if present, and otherwise built from `seed`, `profile` and
 /// `chaos`.
 #[must_use]
-pub fn draw(title: &str, options: &Value, hosts: usize, events: &[Event], window: Window) -> String {
+pub fn render(title: &str, options: &Value, hosts: usize, events: &[Event], window: Window) -> String {
     let shown = window.shown(events);
     let lanes = lanes(hosts, &shown);
     let facts = header::facts(options, window, shown.len());

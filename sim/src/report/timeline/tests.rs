@@ -42,7 +42,7 @@ fn data(page: &str) -> Value {
 }
 
 fn rendered(events: &[Event], window: Window) -> Vec<Event> {
-    let page = draw("a run", &json!({ "seed": 7 }), 3, events, window);
+    let page = render("a run", &json!({ "seed": 7 }), 3, events, window);
     serde_json::from_value(data(&page)["events"].clone()).unwrap()
 }
 
@@ -50,7 +50,7 @@ fn rendered(events: &[Event], window: Window) -> Vec<Event> {
 fn untrusted_text_is_escaped_in_page() {
     let evil = "</script><script>alert('1 & \"2\"')</script><!--{{data}}";
     let options = json!({ "seed": 7, "profile": evil, "more": [evil] });
-    let page = draw(evil, &options, 1, &[note(1, evil)], ALL);
+    let page = render(evil, &options, 1, &[note(1, evil)], ALL);
     assert_eq!(page.matches("<script").count(), 2, "the data and the script");
     assert_eq!(page.matches("</script").count(), 2);
     assert!(!page.contains("<!--"));
@@ -60,7 +60,7 @@ fn untrusted_text_is_escaped_in_page() {
 
 #[test]
 fn page_loads_no_external_resources() {
-    let page = draw("a run", &json!({}), 3, &sample::events(), ALL);
+    let page = render("a run", &json!({}), 3, &sample::events(), ALL);
     for reference in ["http:", "https:", "src=", "@import", "url(", "fetch(", "{{"] {
         assert!(!page.contains(reference), "{reference}");
     }
@@ -70,7 +70,7 @@ fn page_loads_no_external_resources() {
 #[test]
 fn page_embeds_all_events_in_time_order() {
     let mut events = sample::events();
-    let page = draw("a run", &json!({}), 5, &events, ALL);
+    let page = render("a run", &json!({}), 5, &events, ALL);
     let read: Vec<Event> = serde_json::from_value(data(&page)["events"].clone()).unwrap();
     events.sort_by_key(|event| event.at_us);
     assert_eq!(read, events);
@@ -79,7 +79,7 @@ fn page_embeds_all_events_in_time_order() {
 #[test]
 fn lost_message_has_null_arrival_time() {
     let events = [message(5, Some(9)), message(6, None)];
-    let page = draw("a run", &json!({}), 2, &events, ALL);
+    let page = render("a run", &json!({}), 2, &events, ALL);
     assert_eq!(data(&page)["events"][0]["what"]["arrived_us"], 9);
     assert_eq!(data(&page)["events"][1]["what"]["arrived_us"], Value::Null);
 }
@@ -88,7 +88,7 @@ fn lost_message_has_null_arrival_time() {
 fn lanes_include_all_hosts_and_hosts_named_in_events() {
     let held = event(1, EventKind::Held { host: 7, held: true });
     let fault = event(2, EventKind::Fault { id: 1, text: String::new(), hosts: vec![2, 9] });
-    let page = draw("a run", &json!({}), 3, &[held, fault], ALL);
+    let page = render("a run", &json!({}), 3, &[held, fault], ALL);
     assert_eq!(data(&page)["lanes"], json!([1, 2, 3, 7, 9]));
 }
 
@@ -165,8 +165,8 @@ fn header_lists_scalar_options_with_seed_first() {
 fn write_sample_page() {
     let options = json!({ "seed": 4711, "profile": "everything", "hosts": 5, "managers": 3, "chaos": { "secs": 60, "nanos": 0 } });
     let page =
-        draw("seed 4711: BROKEN", &options, 5, &sample::events(), Window { from_us: 0, to_us: 60_000_000 });
-    let file = std::env::temp_dir().join("shoal-picture.html");
+        render("seed 4711: BROKEN", &options, 5, &sample::events(), Window { from_us: 0, to_us: 60_000_000 });
+    let file = std::env::temp_dir().join("shoal-timeline.html");
     std::fs::write(&file, page).unwrap();
     println!("{}", file.display());
 }
