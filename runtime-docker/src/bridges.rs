@@ -3,7 +3,8 @@
 //! Which bridges are needed is derived from the engine's container list each time, not from
 //! reference counts, because steps get cancelled, nodes restart and users remove containers by
 //! hand. Only uses that the engine cannot show yet are tracked: containers being created
-//! ([`Bridges::make`]) and attachments of standalone containers ([`Bridges::hold`]).
+//! ([`Bridges::create_for_task`]) and attachments of standalone containers
+//! ([`Bridges::create_for_attachment`]).
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -38,7 +39,7 @@ pub(crate) struct Bridges {
     /// Number of containers currently being created, per network.
     creating: Arc<Mutex<BTreeMap<NetworkId, usize>>>,
     /// Networks of each standalone container's attachment, as recorded by the managers.
-    held: Mutex<BTreeMap<AttachmentId, BTreeSet<NetworkId>>>,
+    attachments: Mutex<BTreeMap<AttachmentId, BTreeSet<NetworkId>>>,
     /// Held while a bridge is created or removed.
     changing: tokio::sync::Mutex<()>,
     /// Coalesces cleanup requests: only one caller waits for `changing`, and its cleanup also
@@ -50,7 +51,7 @@ impl Default for Bridges {
     fn default() -> Self {
         Self {
             creating: Arc::default(),
-            held: Mutex::default(),
+            attachments: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
             cleanup_slot: Semaphore::new(1),
         }
@@ -116,7 +117,7 @@ async fn containers(docker: &Docker) -> Result<Vec<ContainerSummary>, Failure> {
 impl Bridges {
     /// Creates the bridges for a container's networks. They stay while the returned guard is held,
     /// and afterwards while the container needs them.
-    pub(crate) async fn make(
+    pub(crate) async fn create_for_task(
         self: &Arc<Self>,
         docker: &Docker,
         memberships: &[TaskNetwork],
@@ -126,19 +127,19 @@ impl Bridges {
             let mut creating = locked(&self.creating);
             networks.iter().for_each(|network| *creating.entry(*network).or_default() += 1);
         }
-        let mut made = CreationGuard { creating: Arc::clone(&self.creating), networks, names: Names::new() };
+        let mut guard = CreationGuard { creating: Arc::clone(&self.creating), networks, names: Names::new() };
         for membership in memberships {
             let name = self.ensure(docker, &membership.network).await?;
             if *name != *membership.network.name {
-                made.names.insert(membership.network.id, name);
+                guard.names.insert(membership.network.id, name);
             }
         }
-        Ok(made)
+        Ok(guard)
     }
 
     /// Creates the bridges for a standalone container's attachment and keeps them until
     /// `release_attachment`.
-    pub(crate) async fn hold(
+    pub(crate) async fn create_for_attachment(
         self: &Arc<Self>,
         docker: &Docker,
         id: AttachmentId,
@@ -146,7 +147,7 @@ impl Bridges {
     ) -> Result<(), ControllerError> {
         let wanted: BTreeSet<NetworkId> =
             memberships.iter().map(|membership| membership.network.id).collect();
-        let before = locked(&self.held).insert(id, wanted.clone()).unwrap_or_default();
+        let before = locked(&self.attachments).insert(id, wanted.clone()).unwrap_or_default();
         for membership in memberships {
             // The container's create request reaches the engine unchanged and refers to the network
             // by name, so the local bridge must have that name.
@@ -165,15 +166,15 @@ impl Bridges {
 
     /// Releases the bridges of a standalone container that was removed or fully detached.
     pub(crate) async fn release_attachment(&self, docker: &Docker, id: AttachmentId) {
-        if locked(&self.held).remove(&id).is_some() {
+        if locked(&self.attachments).remove(&id).is_some() {
             self.remove_unused(docker).await;
         }
     }
 
     /// Returns the networks that must be kept even if no container on the engine uses them yet.
-    fn awaited(&self) -> BTreeSet<NetworkId> {
+    fn reserved_networks(&self) -> BTreeSet<NetworkId> {
         let creating: Vec<NetworkId> = locked(&self.creating).keys().copied().collect();
-        locked(&self.held).values().flatten().copied().chain(creating).collect()
+        locked(&self.attachments).values().flatten().copied().chain(creating).collect()
     }
 
     /// Creates the network if needed and returns its name on the engine. Runs in a spawned task
@@ -195,7 +196,7 @@ impl Bridges {
         network: &NetworkInfo,
     ) -> Result<String, ControllerError> {
         let _changing = self.changing.lock().await;
-        if !self.awaited().contains(&network.id) {
+        if !self.reserved_networks().contains(&network.id) {
             return Err(ControllerError::Unavailable("the network is no longer needed".into()));
         }
         let name = match find_network(docker, network).await? {
@@ -205,9 +206,9 @@ impl Bridges {
         let engine = within(INSPECT_TIMEOUT, docker.info()).await.map_err(Failure::unavailable)?;
         let request = request(network, &name, &engine)?;
         let create = || within(CHANGE_TIMEOUT, docker.create_network(request.clone()));
-        let mut made = create().await;
+        let mut created = create().await;
         for pause in OVERLAP_RETRY_DELAYS {
-            if !made.as_ref().is_err_and(|failure| failure.message().contains(OVERLAPS)) {
+            if !created.as_ref().is_err_and(|failure| failure.message().contains(OVERLAPS)) {
                 break;
             }
             // The subnet may still belong to a removed network's bridge, or another node that
@@ -217,9 +218,9 @@ impl Bridges {
             if let Lookup::Is(name) = find_network(docker, network).await? {
                 return Ok(name);
             }
-            made = create().await;
+            created = create().await;
         }
-        let Err(failure) = made else { return Ok(name) };
+        let Err(failure) = created else { return Ok(name) };
         let message = format!("network {}: {}", network.name, failure.message());
         if failure.message().contains(OVERLAPS) {
             let owner = owner_of(docker, network).await;
@@ -243,7 +244,7 @@ impl Bridges {
 
     /// Removes unused bridges and returns the networks that still have one. `removed` lists
     /// networks that no longer exist in the cluster.
-    pub(crate) async fn tidy(
+    pub(crate) async fn prune(
         &self,
         docker: &Docker,
         removed: &BTreeSet<NetworkId>,
@@ -264,7 +265,7 @@ impl Bridges {
         }
         // Read the pending networks before listing containers, or a container created during the
         // listing could be missing from both.
-        let awaited = self.awaited();
+        let reserved = self.reserved_networks();
         let containers = containers(docker).await?;
         for network in found {
             let (Some(id), Some(name), Some(engine_id)) = (id_of(&network), &network.name, &network.id)
@@ -272,7 +273,7 @@ impl Bridges {
                 continue;
             };
             let is_removed = removed.contains(&id);
-            let is_needed = awaited.contains(&id) || containers.iter().any(|it| needs(it, name, is_removed));
+            let is_needed = reserved.contains(&id) || containers.iter().any(|it| needs(it, name, is_removed));
             if is_needed || !remove(docker, engine_id).await {
                 left.insert(id);
             }
@@ -284,7 +285,7 @@ impl Bridges {
     /// cluster. Keeps bridges used by tasks of another node on the same engine.
     pub(crate) async fn leave(&self, docker: &Docker) -> Result<(), ControllerError> {
         let _changing = self.changing.lock().await;
-        locked(&self.held).clear();
+        locked(&self.attachments).clear();
         let left = async {
             let found = within(INSPECT_TIMEOUT, docker.list_networks(Some(cluster_network_filter()))).await?;
             let containers = if found.is_empty() { Vec::new() } else { containers(docker).await? };
@@ -417,8 +418,8 @@ mod tests {
         };
         let (one, two) = (creating(1), creating(1));
         drop(one);
-        assert_eq!(bridges.awaited(), BTreeSet::from([network]));
+        assert_eq!(bridges.reserved_networks(), BTreeSet::from([network]));
         drop(two);
-        assert_eq!(bridges.awaited(), BTreeSet::new());
+        assert_eq!(bridges.reserved_networks(), BTreeSet::new());
     }
 }

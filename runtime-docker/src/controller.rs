@@ -204,7 +204,7 @@ impl DockerController {
         let image = Box::pin(self.images.get(docker, task, progress)).await?;
         body.image = Some(image.reference);
         let _promise = self.assign_generic(task, &mut body).await?;
-        let bridges = self.bridges.make(docker, &task.networks).await?;
+        let bridges = self.bridges.create_for_task(docker, &task.networks).await?;
         networks::rename(&mut body, task, &bridges.names);
         let name = task.name();
         let result = self.create_uncancellable(docker, task.id, &name, &body).await;
@@ -336,8 +336,8 @@ impl DockerController {
         loop {
             let container = self.inspect_state(task).await?;
             let (run, _) = state::from_inspect(&container);
-            if let Some(verdict) = state::verdict(&container) {
-                return Ok(RunState::Exited(verdict));
+            if let Some(exit) = state::unhealthy_exit(&container) {
+                return Ok(RunState::Exited(exit));
             }
             if run != (RunState::Running { healthy: Some(false) }) {
                 return Ok(run);
@@ -397,8 +397,8 @@ impl DockerController {
         loop {
             tokio::time::sleep(UNHEALTHY_POLL).await;
             let container = self.inspect_state(task).await?;
-            if let Some(verdict) = state::verdict(&container) {
-                return Ok(verdict);
+            if let Some(exit) = state::unhealthy_exit(&container) {
+                return Ok(exit);
             }
         }
     }
@@ -562,7 +562,7 @@ impl Controller for DockerController {
         Box::pin(async move {
             // Fail if the container was removed, because nothing would release its networks again.
             self.inspect_state(task.id).await?;
-            self.bridges.make(self.docker()?, &task.networks).await.map(drop)
+            self.bridges.create_for_task(self.docker()?, &task.networks).await.map(drop)
         })
     }
 
@@ -570,7 +570,7 @@ impl Controller for DockerController {
         &'a self,
         removed: &'a BTreeSet<NetworkId>,
     ) -> BoxFuture<'a, Result<BTreeSet<NetworkId>, ControllerError>> {
-        Box::pin(async move { self.bridges.tidy(self.docker()?, removed).await })
+        Box::pin(async move { self.bridges.prune(self.docker()?, removed).await })
     }
 
     fn leave_networks(&self) -> BoxFuture<'_, Result<(), ControllerError>> {

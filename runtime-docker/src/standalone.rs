@@ -205,7 +205,7 @@ impl StandaloneContainers for DockerController {
         id: AttachmentId,
         memberships: &'a [TaskNetwork],
     ) -> BoxFuture<'a, Result<(), ControllerError>> {
-        Box::pin(async move { self.bridges.hold(self.docker()?, id, memberships).await })
+        Box::pin(async move { self.bridges.create_for_attachment(self.docker()?, id, memberships).await })
     }
 
     fn release_attachment(&self, id: AttachmentId) -> BoxFuture<'_, ()> {

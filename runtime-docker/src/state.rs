@@ -72,7 +72,7 @@ fn healthy(state: &ContainerState) -> Option<bool> {
 
 /// Returns a synthetic exit status if a running container is unhealthy. Its error includes the
 /// output of the last health check.
-pub(crate) fn verdict(container: &ContainerInspectResponse) -> Option<ExitStatus> {
+pub(crate) fn unhealthy_exit(container: &ContainerInspectResponse) -> Option<ExitStatus> {
     let state = container.state.as_ref()?;
     let health = state.health.as_ref()?;
     let runs = matches!(run_state(state), RunState::Running { .. });

@@ -103,8 +103,8 @@ impl RaftHandle {
     /// Returns the digest of the deduplication table that belongs to [`RaftHandle::state`]. It is
     /// equal on all managers at the same index.
     #[must_use]
-    pub fn remembered(&self) -> u64 {
-        self.consensus.view.remembered()
+    pub fn dedup_digest(&self) -> u64 {
+        self.consensus.view.dedup_digest()
     }
 
     /// Returns the keys that encrypt the Raft files.

@@ -93,9 +93,14 @@ impl Context {
         Self { caller: Some(caller), access, ..self.clone() }
     }
 
-    /// Calls `draw` with the random number generator.
-    pub fn draw<T>(&self, draw: impl FnOnce(&mut dyn RngCore) -> T) -> T {
-        draw(&mut *self.rng.lock())
+    /// Calls `f` with the random number generator.
+    pub fn with_rng<T>(&self, f: impl FnOnce(&mut dyn RngCore) -> T) -> T {
+        f(&mut *self.rng.lock())
+    }
+
+    /// Alias of [`Context::with_rng`], used by the dashboard.
+    pub fn draw<T>(&self, f: impl FnOnce(&mut dyn RngCore) -> T) -> T {
+        self.with_rng(f)
     }
 
     /// Reads the state with linearizable consistency if possible, and otherwise marks it as stale.

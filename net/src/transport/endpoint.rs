@@ -385,7 +385,7 @@ impl EndpointState {
             return Err(CallError::Unreachable(format!("{addr}: {why}")));
         }
         // Only the response to the hello confirms that the peer accepted our certificate.
-        let hello = Hello { node_id: us, minor: ShoalVersion::CURRENT.number() };
+        let hello = Hello { node_id: us, version: ShoalVersion::CURRENT.number() };
         let hello = codec::encode(&hello).map_err(|e| unreachable(&e))?;
         let theirs = exchange(&*connection, Kind::Hello, &hello).await.map_err(|error| match error {
             rejection @ (CallError::NotAllowed(_) | CallError::Removed) => rejection,
@@ -395,7 +395,7 @@ impl EndpointState {
         self.tracked.add(identity.map(|i| i.node_id), &connection, Opened::Locally);
         if let Some(identity) = identity {
             self.proven.add(identity.node_id, &connection);
-            self.runs(identity.node_id, ShoalVersion::from_number(theirs.minor));
+            self.runs(identity.node_id, ShoalVersion::from_number(theirs.version));
             self.admission.expect(addr.ip());
         }
         if us.is_some() && self.node_id() != us {

@@ -316,7 +316,7 @@ async fn admit(
     if hello.node_id != caller.identity.as_ref().map(|i| i.node_id) {
         return Err(not_allowed("the node ID in the hello does not match the certificate"));
     }
-    caller.version = ShoalVersion::from_number(hello.minor);
+    caller.version = ShoalVersion::from_number(hello.version);
     if let Some(account) = inner.account(caller).filter(|account| !account.is_impostor) {
         inner.runs(account.node, caller.version);
     }
@@ -328,7 +328,7 @@ async fn exchange_hello(inner: &EndpointState, connection: &dyn Connection) -> R
     let mut rx = FrameReceiver::bounded(rx, HELLO_BYTES_MAX);
     let frame = rx.recv().await.ok().flatten().filter(|f| f.kind == Kind::Hello).ok_or(())?;
     let hello: Hello = codec::decode(&frame.body).map_err(|_| ())?;
-    let ours = Hello { node_id: inner.node_id(), minor: ShoalVersion::CURRENT.number() };
+    let ours = Hello { node_id: inner.node_id(), version: ShoalVersion::CURRENT.number() };
     respond(&mut *tx, response::DONE, codec::encode(&ours).map_err(|_| ())?).await;
     Ok(hello)
 }

@@ -374,7 +374,7 @@ pub async fn connection_is_rejected_if_node_id_changes_before_hello(test_net: Ar
     let world = World::new(&test_net);
     let (manager, to) = world.node(1, Role::Manager);
     let us = world.credentials(2, Role::Manager);
-    let hello = codec::encode(&Hello { node_id: Some(us.identity().node_id), minor: 0 }).unwrap();
+    let hello = codec::encode(&Hello { node_id: Some(us.identity().node_id), version: 0 }).unwrap();
     let transport = world.transport(Scope::new(), Some(&us));
     for leaves in [false, true] {
         let (expected, proof) = (ExpectedPeer::Role(Role::Manager), Proof::Certificate(us.clone()));

@@ -560,7 +560,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         removed: vec![TaskId::from_u128(5)],
     };
     vec![
-        ("hello", bytes(&Hello { node_id: Some(node(2)), minor: 0 })),
+        ("hello", bytes(&Hello { node_id: Some(node(2)), version: 0 })),
         ("join response", bytes(&JoinResponse::Ok(joined))),
         ("join refusal", bytes(&JoinResponse::Err(JoinRejection::TooMany))),
         ("renew request", bytes(&RenewRequest { csr_der: vec![1, 2] })),

@@ -30,9 +30,9 @@ pub(super) struct EngineOutages {
 }
 
 impl EngineOutages {
-    /// Checks engine outages against the leader's `state`, if there is a leader. `has_malicious_worker` means
-    /// that a malicious worker may have hijacked its node's session, so the node cannot report its
-    /// engine.
+    /// Checks engine outages against the leader's `state`, if there is a leader.
+    /// `has_malicious_worker` means that a malicious worker may have hijacked its node's session,
+    /// so the node cannot report its engine.
     pub(super) fn observe(
         &mut self,
         snapshot: &WorldSnapshot<'_>,

@@ -81,8 +81,8 @@ impl FailureDelays {
         Self { time_scale, ..Self::default() }
     }
 
-    /// Checks for premature replacements and stops. `has_malicious_worker` means that a malicious worker may be
-    /// interrupting its node's session.
+    /// Checks for premature replacements and stops. `has_malicious_worker` means that a malicious
+    /// worker may be interrupting its node's session.
     pub fn observe(
         &mut self,
         snapshot: &WorldSnapshot<'_>,

@@ -12,7 +12,7 @@ const KEPT_MAX: usize = 2_000;
 pub struct States {
     by_index: BTreeMap<u64, State>,
     /// Digests of the deduplication tables, by applied index.
-    remembered: BTreeMap<u64, u64>,
+    dedup_digests: BTreeMap<u64, u64>,
     seen: BTreeMap<usize, u64>,
 }
 
@@ -49,10 +49,10 @@ impl States {
     }
 
     /// Checks that all managers have the same proposal deduplication digest at `index`.
-    pub fn remembers(&mut self, host: usize, index: u64, digest: u64) -> Vec<String> {
-        let known = *self.remembered.entry(index).or_insert(digest);
-        while self.remembered.len() > KEPT_MAX {
-            self.remembered.pop_first();
+    pub fn observe_dedup_digest(&mut self, host: usize, index: u64, digest: u64) -> Vec<String> {
+        let known = *self.dedup_digests.entry(index).or_insert(digest);
+        while self.dedup_digests.len() > KEPT_MAX {
+            self.dedup_digests.pop_first();
         }
         let differs = known != digest;
         let violation =
@@ -122,9 +122,12 @@ mod tests {
     #[test]
     fn diverging_dedup_tables_are_reported() {
         let mut states = States::default();
-        assert!(states.remembers(1, 7, 1).is_empty() && states.remembers(2, 7, 1).is_empty());
-        assert!(states.remembers(2, 8, 2).is_empty());
-        assert_eq!(states.remembers(3, 7, 2).len(), 1);
+        assert!(
+            states.observe_dedup_digest(1, 7, 1).is_empty()
+                && states.observe_dedup_digest(2, 7, 1).is_empty()
+        );
+        assert!(states.observe_dedup_digest(2, 8, 2).is_empty());
+        assert_eq!(states.observe_dedup_digest(3, 7, 2).len(), 1);
     }
 
     #[test]

@@ -12,9 +12,9 @@ use crate::workload::client::NAMED_RANGES;
 
 #[derive(Default)]
 pub struct Bridges {
-    there: BTreeMap<NetworkId, Bridge>,
+    by_network: BTreeMap<NetworkId, Bridge>,
     /// Violations in which a subnet was reassigned while the same node still used it.
-    broken: Vec<String>,
+    violations: Vec<String>,
 }
 
 struct Bridge {
@@ -37,7 +37,7 @@ impl Bridges {
     ///
     /// # Errors
     /// Returns an error if a needed bridge still uses the subnet.
-    pub fn make(
+    pub fn create(
         &mut self,
         memberships: &[TaskNetwork],
         node: Option<NodeId>,
@@ -45,44 +45,44 @@ impl Bridges {
     ) -> Result<(), ControllerError> {
         for membership in memberships {
             let network = &membership.network;
-            if self.there.contains_key(&network.id) {
+            if self.by_network.contains_key(&network.id) {
                 continue;
             }
             let in_the_way = |bridge: &Bridge| overlap(&bridge.network, network);
-            if self.there.values().any(in_the_way) {
-                self.there.retain(|id, _| needed(*id));
+            if self.by_network.values().any(in_the_way) {
+                self.by_network.retain(|id, _| needed(*id));
             }
-            if let Some(other) = self.there.values().find(|bridge| in_the_way(bridge)) {
+            if let Some(other) = self.by_network.values().find(|bridge| in_the_way(bridge)) {
                 let name = &other.network.name;
                 // An overlap is legitimate if the bridge predates the node's rejoin, or if a client
                 // chose the subnet explicitly.
                 if node.is_some() && other.node == node && !is_named(network) {
                     let violation =
                         format!("network {} was assigned a subnet that {name} still uses", network.name);
-                    self.broken.push(violation);
+                    self.violations.push(violation);
                 }
                 let reason = format!("simulated: pool overlaps with that of {name}");
                 return Err(ControllerError::Unavailable(reason));
             }
-            self.there.insert(network.id, Bridge { network: Arc::clone(network), node });
+            self.by_network.insert(network.id, Bridge { network: Arc::clone(network), node });
         }
         Ok(())
     }
 
     /// Removes unneeded bridges and returns the IDs of the remaining ones.
-    pub fn tidy(&mut self, needed: impl Fn(NetworkId) -> bool) -> BTreeSet<NetworkId> {
-        self.there.retain(|id, _| needed(*id));
-        self.there.keys().copied().collect()
+    pub fn prune(&mut self, needed: impl Fn(NetworkId) -> bool) -> BTreeSet<NetworkId> {
+        self.by_network.retain(|id, _| needed(*id));
+        self.by_network.keys().copied().collect()
     }
 
     /// Returns the networks that have a bridge.
-    pub fn there(&self) -> impl Iterator<Item = &Arc<NetworkInfo>> {
-        self.there.values().map(|bridge| &bridge.network)
+    pub fn networks(&self) -> impl Iterator<Item = &Arc<NetworkInfo>> {
+        self.by_network.values().map(|bridge| &bridge.network)
     }
 
     /// Returns and clears the recorded violations.
     pub fn take_violations(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.broken)
+        std::mem::take(&mut self.violations)
     }
 }
 
@@ -104,15 +104,15 @@ mod tests {
     fn overlapping_subnet_is_rejected_and_same_node_reuse_is_reported() {
         let (one, two) = (Some(NodeId::from_u128(1)), Some(NodeId::from_u128(2)));
         let mut bridges = Bridges::default();
-        bridges.make(&[membership(1, "10.1.0.0/24")], one, |_| true).unwrap();
-        bridges.make(&[membership(2, "10.2.0.0/24")], one, |_| true).unwrap();
+        bridges.create(&[membership(1, "10.1.0.0/24")], one, |_| true).unwrap();
+        bridges.create(&[membership(2, "10.2.0.0/24")], one, |_| true).unwrap();
         let again = [membership(3, "10.1.0.0/16")];
-        assert!(bridges.make(&again, two, |_| true).is_err());
+        assert!(bridges.create(&again, two, |_| true).is_err());
         assert!(bridges.take_violations().is_empty());
-        assert!(bridges.make(&again, one, |_| true).is_err());
+        assert!(bridges.create(&again, one, |_| true).is_err());
         assert_eq!(bridges.take_violations().len(), 1);
-        bridges.make(&again, one, |id| id == NetworkId::from_u128(2)).unwrap();
-        assert_eq!(bridges.there().count(), 2);
-        assert_eq!(bridges.tidy(|_| false), BTreeSet::new());
+        bridges.create(&again, one, |id| id == NetworkId::from_u128(2)).unwrap();
+        assert_eq!(bridges.networks().count(), 2);
+        assert_eq!(bridges.prune(|_| false), BTreeSet::new());
     }
 }

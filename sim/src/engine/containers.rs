@@ -231,13 +231,13 @@ impl Engine {
     ) -> Result<(), ControllerError> {
         let EngineState { containers, bridges, .. } = &mut *self.lock();
         let needed = |id| self.standalone.is_held(id) || containers.values().any(|it| it.needs(id));
-        bridges.make(memberships, node, needed)
+        bridges.create(memberships, node, needed)
     }
 
     /// Returns the networks that have a bridge on this engine.
     #[must_use]
     pub fn bridges(&self) -> Vec<Arc<NetworkInfo>> {
-        self.lock().bridges.there().cloned().collect()
+        self.lock().bridges.networks().cloned().collect()
     }
 
     /// Returns and clears the recorded network violations.
@@ -612,7 +612,7 @@ impl Controller for Engine {
             self.respond().await?;
             let EngineState { containers, bridges, .. } = &mut *self.lock();
             let is_needed = |id| self.standalone.is_held(id) || containers.values().any(|it| it.needs(id));
-            Ok(bridges.tidy(is_needed))
+            Ok(bridges.prune(is_needed))
         })
     }
 
@@ -621,7 +621,7 @@ impl Controller for Engine {
             self.respond().await?;
             self.standalone.begin();
             let EngineState { containers, bridges, .. } = &mut *self.lock();
-            bridges.tidy(|id| containers.values().any(|it| it.needs(id)));
+            bridges.prune(|id| containers.values().any(|it| it.needs(id)));
             Ok(())
         })
     }

@@ -127,11 +127,11 @@ impl Checkers {
             }
             let Some(state) = self.now.get(host) else { continue };
             if self.states.is_new(*host, state) {
-                // The digest from `remembered` matches `state` only if no entry has been applied
+                // The digest from `dedup_digest` matches `state` only if no entry has been applied
                 // since `state` was read.
                 if *raft.applied().borrow() == state.applied() {
-                    let remembered = raft.remembered();
-                    report("states", self.states.remembers(*host, state.applied(), remembered));
+                    let dedup_digest = raft.dedup_digest();
+                    report("states", self.states.observe_dedup_digest(*host, state.applied(), dedup_digest));
                 }
                 report("states", self.states.observe(*host, state));
                 report("deaths", self.deaths.observe(state, calm));

@@ -108,8 +108,8 @@ impl Workload {
         broken
     }
 
-    /// Returns whether an `Action::MaliciousWorker` attack is running, which may interrupt the session of the
-    /// attacking worker.
+    /// Returns whether an `Action::MaliciousWorker` attack is running, which may interrupt the
+    /// session of the attacking worker.
     #[must_use]
     pub fn has_malicious_worker(&self) -> bool {
         self.malicious_workers.get() > 0

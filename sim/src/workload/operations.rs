@@ -18,7 +18,8 @@ pub(crate) const REPLICAS_MAX: u64 = 6;
 /// Image prefix of containers that fail shortly after starting.
 pub const CRASHES: &str = "crash:";
 
-/// Mean interval between [`Action::ScaleWhilePausingNodes`] operations, as a multiple of `change_every`.
+/// Mean interval between [`Action::ScaleWhilePausingNodes`] operations, as a multiple of
+/// `change_every`.
 const SCALE_WHILE_PAUSING_EVERY: u32 = 20;
 /// Mean interval between network operations, as a multiple of `change_every`.
 const NETWORKS_EVERY: u32 = 4;

@@ -347,7 +347,7 @@ impl Scaler {
     }
 
     #[cfg(test)]
-    pub(super) fn remembered(&self) -> usize {
+    pub(super) fn history_len(&self) -> usize {
         self.past.len()
     }
 

@@ -214,7 +214,7 @@ fn give_up(local: &Local, now: Timestamp) -> Next {
 fn unhealthy(local: &Local, now: Timestamp) -> TaskStatus {
     let container = local.status.container.clone().unwrap_or_default();
     let container = Some(ContainerStatus { fault: ContainerFault::Unhealthy, ..container });
-    let error = if local.verdict.is_empty() { UNHEALTHY.into() } else { clip(&local.verdict) };
+    let error = if local.exit_error.is_empty() { UNHEALTHY.into() } else { clip(&local.exit_error) };
     TaskStatus { at: now, error, container, ..local.status.clone() }
 }
 

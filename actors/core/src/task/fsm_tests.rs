@@ -115,9 +115,10 @@ impl Harness {
                 Err,
             )),
             Action::WaitHealthy => {
-                let verdict = ExitStatus { code: 1, error: HEALTH_ERROR.into(), ..ExitStatus::default() };
+                let unhealthy_exit =
+                    ExitStatus { code: 1, error: HEALTH_ERROR.into(), ..ExitStatus::default() };
                 let seen = found.ok_or_else(absent).map(|state| match state {
-                    RunState::Running { healthy: Some(false) } => RunState::Exited(verdict),
+                    RunState::Running { healthy: Some(false) } => RunState::Exited(unhealthy_exit),
                     other => other,
                 });
                 Outcome::Healthy(problem.map_or(seen, Err))
@@ -235,8 +236,8 @@ fn unhealthy_starting_container_is_stopped_and_fails() {
 fn unhealthy_running_container_is_stopped_and_fails() {
     let mut harness = Harness::new();
     harness.until(TaskState::Running);
-    let verdict = ExitStatus { code: 137, error: HEALTH_ERROR.into(), ..ExitStatus::default() };
-    harness.local.absorb(Outcome::Ended(Ok(verdict)), harness.now);
+    let unhealthy_exit = ExitStatus { code: 137, error: HEALTH_ERROR.into(), ..ExitStatus::default() };
+    harness.local.absorb(Outcome::Ended(Ok(unhealthy_exit)), harness.now);
     harness.settle(FakeResult::Succeeds);
     assert_eq!((harness.local.status.state, &*harness.local.status.error), (TaskState::Failed, HEALTH_ERROR));
     assert!(matches!(harness.container, Some(RunState::Exited(_))), "{:?}", harness.container);

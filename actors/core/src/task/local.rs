@@ -77,7 +77,7 @@ pub struct Local {
     /// container must be inspected, and is unhealthy if it is still running.
     pub verify: bool,
     /// The error message of the last exit that a wait returned, such as the health check's output.
-    pub verdict: String,
+    pub exit_error: String,
     /// Whether the task must still be drained before it is stopped.
     pub drains: bool,
     /// A permanent task error that has not been reported yet.
@@ -137,8 +137,8 @@ impl Local {
         match outcome {
             Outcome::Inspected(result) => self.take(result, now, |local, found| {
                 match found.state {
-                    RunState::Running { .. } => local.has_started(found.status),
-                    _ => local.keep_ids(found.status),
+                    RunState::Running { .. } => local.record_start(found.status),
+                    _ => local.store_container_status(found.status),
                 }
                 local.container = match known(found.state) {
                     Container::Running(_) if local.verify => Container::Running(Health::Bad),
@@ -151,10 +151,10 @@ impl Local {
                 // started again.
                 let fresh = status.pid.is_none() && status.exit_code.is_none();
                 local.container = if fresh { Container::Created } else { Container::Unknown };
-                local.keep_ids(status);
+                local.store_container_status(status);
             }),
             Outcome::Started(result) => self.take(result, now, |local, status| {
-                local.has_started(status);
+                local.record_start(status);
                 local.container = Container::Running(Health::Awaited);
             }),
             // After an interrupted wait, a quick inspect confirms that the runtime is back before
@@ -166,10 +166,10 @@ impl Local {
                 self.take(result, now, |_, ()| {});
             }
             Outcome::Healthy(result) => self.take(result, now, |local, state| match state {
-                RunState::Exited(exit) => local.has_ended(exit),
+                RunState::Exited(exit) => local.record_exit(exit),
                 other => local.container = known(other),
             }),
-            Outcome::Ended(result) => self.take(result, now, Self::has_ended),
+            Outcome::Ended(result) => self.take(result, now, Self::record_exit),
             Outcome::Stopped(Err(_)) if is_injected(Bug::FailedStopCountsAsDone) => {
                 self.container = Container::Exited(ExitStatus::default());
             }
@@ -221,25 +221,25 @@ impl Local {
 
     /// Records an exit. One with an error message may come from a health check and must be
     /// verified.
-    fn has_ended(&mut self, exit: ExitStatus) {
+    fn record_exit(&mut self, exit: ExitStatus) {
         self.verify = !exit.error.is_empty();
-        self.verdict.clone_from(&exit.error);
+        self.exit_error.clone_from(&exit.error);
         self.container = if self.verify { Container::Unknown } else { Container::Exited(exit) };
     }
 
     /// Records that the container is running. A task counts as started once it has a PID, so an
     /// unknown PID is stored as 0.
-    fn has_started(&mut self, status: ContainerStatus) {
+    fn record_start(&mut self, status: ContainerStatus) {
         if !self.status.has_started() {
             // Clear the error that was blocking the start.
             self.status.error.clear();
         }
-        self.keep_ids(ContainerStatus { pid: status.pid.or(Some(0)), ..status });
+        self.store_container_status(ContainerStatus { pid: status.pid.or(Some(0)), ..status });
     }
 
     /// Stores the container status, keeping the recorded fault and ports if the runtime reports
     /// none.
-    fn keep_ids(&mut self, mut status: ContainerStatus) {
+    fn store_container_status(&mut self, mut status: ContainerStatus) {
         if status.fault == ContainerFault::None {
             status.fault = self.status.container.as_ref().map_or(ContainerFault::None, |known| known.fault);
         }

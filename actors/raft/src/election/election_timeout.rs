@@ -23,7 +23,7 @@ const MESSAGES_MISSED_MAX: u32 = 4;
 
 /// Runs the election timer until Raft stops.
 pub(crate) async fn elections(consensus: Arc<Consensus>) {
-    let mut election_timeout = draw(&consensus);
+    let mut election_timeout = random_timeout(&consensus);
     let mut not_before = Instant::now();
     let mut server = consensus.raft.server_metrics();
     let time_scale = consensus.timing.time_scale;
@@ -72,7 +72,7 @@ pub(crate) async fn elections(consensus: Arc<Consensus>) {
         if consensus.health.busy_for() > time_scale.of(BUSY) {
             continue;
         }
-        election_timeout = draw(&consensus);
+        election_timeout = random_timeout(&consensus);
         let wins = alone || is_injected(Bug::NoPreVote) || would_win(&consensus, groups).await;
         // This node may have voted for another candidate during the pre-vote. Campaigning now would
         // only depose it.
@@ -91,7 +91,7 @@ pub(crate) async fn elections(consensus: Arc<Consensus>) {
     }
 }
 
-fn draw(consensus: &Consensus) -> Duration {
+fn random_timeout(consensus: &Consensus) -> Duration {
     let (low, high) = consensus.timing.election_timeout;
     consensus.scope.random_between(low, high)
 }

@@ -29,7 +29,7 @@ pub(crate) struct View {
     state: RwLock<State>,
     last: Mutex<Option<LogId>>,
     /// Digest of the dedup table that belongs to this state.
-    remembered: AtomicU64,
+    dedup_digest: AtomicU64,
     pub(crate) applied: watch::Sender<u64>,
     pub(crate) events: broadcast::Sender<Arc<[Event]>>,
 }
@@ -39,7 +39,7 @@ impl View {
         Self {
             state: RwLock::default(),
             last: Mutex::default(),
-            remembered: AtomicU64::default(),
+            dedup_digest: AtomicU64::default(),
             applied: watch::Sender::new(0),
             events: broadcast::Sender::new(EVENT_BACKLOG),
         }
@@ -55,8 +55,8 @@ impl View {
     }
 
     /// Returns the digest of the dedup table for the current state.
-    pub(crate) fn remembered(&self) -> u64 {
-        self.remembered.load(Relaxed)
+    pub(crate) fn dedup_digest(&self) -> u64 {
+        self.dedup_digest.load(Relaxed)
     }
 
     fn publish(&self, Replicated { state, dedup }: &Replicated, last: Option<LogId>) {
@@ -66,7 +66,7 @@ impl View {
             std::mem::replace(&mut *shown, state.clone())
         };
         *self.last.lock() = last;
-        self.remembered.store(dedup.digest(), Relaxed);
+        self.dedup_digest.store(dedup.digest(), Relaxed);
         self.applied.send_replace(last.map_or(0, |last| last.index));
         drop(old);
     }

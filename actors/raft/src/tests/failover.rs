@@ -220,12 +220,12 @@ async fn restarted_manager_serves_committed_state_without_quorum() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_retryable_proposals_enter_dedup_table() {
     let cluster = Cluster::of(1).await;
-    let (leader, before) = (&cluster.nodes[&1], cluster.nodes[&1].remembered());
+    let (leader, before) = (&cluster.nodes[&1], cluster.nodes[&1].dedup_digest());
     let term = leader.leadership().borrow().term;
     leader.propose(Command { term: Some(term), ..trace(1) }).await.unwrap();
-    assert_eq!(leader.remembered(), before);
+    assert_eq!(leader.dedup_digest(), before);
     leader.propose(trace(2)).await.unwrap();
-    assert_ne!(leader.remembered(), before);
+    assert_ne!(leader.dedup_digest(), before);
     cluster.stop().await;
 }
 

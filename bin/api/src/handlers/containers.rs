@@ -51,7 +51,7 @@ async fn enter(
     {
         return Ok(None);
     }
-    let id = context.draw(|rng| AttachmentId::random(rng));
+    let id = context.with_rng(|rng| AttachmentId::random(rng));
     let names: Vec<String> = networks.iter().map(|wanted| wanted.network.clone()).collect();
     let error = match context.api.attach(AttachRequest::Attach { id, container, networks }).await {
         Ok(attachments) => return Ok(attachments.into_iter().next()),

@@ -108,7 +108,7 @@ pub(crate) async fn create(
     if has_versions(&context.api.state()?) && has_versions(&context.read().await?.state) {
         return Err(HttpError::conflict(format!("{kind} {} already exists", spec.name)));
     }
-    let id = context.draw(|rng| ContentId::random(rng));
+    let id = context.with_rng(|rng| ContentId::random(rng));
     let create = Write::ContentCreate(Box::new(Content { meta: Meta::default(), id, spec }));
     context.propose(vec![Expect::Absent(ObjectId::Content(id))], vec![create]).await?;
     Ok(body::json(StatusCode::CREATED, &ContentCreated { id: id.to_string() }))

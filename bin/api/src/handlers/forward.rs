@@ -148,7 +148,7 @@ async fn register_exec(
     if remote_id.len() > ID_CHARS || !is_hex(&remote_id) {
         return Err(remote::invalid("malformed exec ID"));
     }
-    let id: String = context.draw(|rng| (0..4).map(|_| format!("{:016x}", rng.next_u64())).collect());
+    let id: String = context.with_rng(|rng| (0..4).map(|_| format!("{:016x}", rng.next_u64())).collect());
     context.execs.remember(&id, RemoteExec { node, id: remote_id });
     Ok(body::json(StatusCode::CREATED, &json!({ "Id": id })))
 }

@@ -144,7 +144,7 @@ pub(crate) async fn create_cluster_network(
     // Fail on non-managers before querying the engine.
     context.api.state()?;
     check_name_on_engine(context, &spec.name).await?;
-    let id = context.draw(|rng| NetworkId::random(rng));
+    let id = context.with_rng(|rng| NetworkId::random(rng));
     let create = Write::NetworkCreate(Box::new(Network { id, spec, ..Network::default() }));
     context.propose(vec![Expect::Absent(ObjectId::Network(id))], vec![create]).await?;
     let created = NetworkCreated { id: id.to_string(), warning: String::new() };

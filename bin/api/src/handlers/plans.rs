@@ -59,7 +59,7 @@ pub(crate) async fn make(context: &Context, request: Request<Body>) -> Result<Ht
     let snapshot = context.read().await?;
     let state = &snapshot.state;
     let cluster = Arc::new(PlannedCluster::new(Arc::clone(&context.api), state.clone()));
-    let seed = wanted.seed.unwrap_or_else(|| context.draw(|rng| rng.next_u64()));
+    let seed = wanted.seed.unwrap_or_else(|| context.with_rng(|rng| rng.next_u64()));
     let is_validating = query.flag("validate") && !query.flag("forecast");
     let planning = Context { is_validating, ..context.planning(cluster.clone(), seed) };
     if let Some(plan) = &wanted.plan {
@@ -177,7 +177,7 @@ fn keep(
         )));
     }
     let mut salt = [0; 32];
-    context.draw(|rng| rng.fill_bytes(&mut salt));
+    context.with_rng(|rng| rng.fill_bytes(&mut salt));
     plan_file::seal(state, &Content { command, names }, clock::text(clock::now()), salt)
 }
 

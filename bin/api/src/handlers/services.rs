@@ -137,7 +137,7 @@ pub(crate) async fn create(
     }
     check_dns_conflicts(&state, None, &spec)?;
     let image_warning = images::resolve(context, None, &mut spec, Refresh::Always).await?;
-    let id = context.draw(|rng| ServiceId::random(rng));
+    let id = context.with_rng(|rng| ServiceId::random(rng));
     let service = Service::new(id, spec);
     // The Docker CLI waits for a job to finish, so warn if the job is scheduled.
     let first = schedules::next(&service, None, clock::now());
@@ -197,7 +197,7 @@ fn granted(spec: &ServiceSpec) -> Vec<Expect> {
 
 fn generate_name(context: &Context, state: &State) -> Result<String, HttpError> {
     (0..NAME_ATTEMPTS_MAX)
-        .map(|attempt| context.draw(|rng| names::generate(rng, attempt)))
+        .map(|attempt| context.with_rng(|rng| names::generate(rng, attempt)))
         .find(|name| state.service_named(name).is_none())
         .ok_or_else(|| HttpError::field("Spec.Name", "failed to generate an unused name: specify one"))
 }

@@ -107,7 +107,7 @@ fn autolock(spec: &SwarmSpec) -> Option<bool> {
 }
 
 fn fresh_key(context: &Context) -> UnlockKey {
-    context.draw(|rng| UnlockKey::random(rng))
+    context.with_rng(|rng| UnlockKey::random(rng))
 }
 
 /// Returns the advertise address, treating an empty string as unset.
@@ -200,7 +200,7 @@ pub(crate) async fn update(
 /// Returns `token` with a new secret. The part before the last dash pins the CA and is kept.
 fn rotated(context: &Context, token: &str) -> String {
     // A random ID has the same format as a token secret: 128 bits as 25 base-36 characters.
-    let secret = context.draw(|rng| ContentId::random(rng).to_string());
+    let secret = context.with_rng(|rng| ContentId::random(rng).to_string());
     match token.rsplit_once('-') {
         Some((fixed, _)) => format!("{fixed}-{secret}"),
         None => secret,

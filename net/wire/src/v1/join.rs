@@ -15,7 +15,7 @@ pub struct Hello {
     /// The sender's ID, or `None` if it has no certificate.
     pub node_id: Option<NodeId>,
     /// The sender's Shoal version, encoded by [`shoal_core::version::ShoalVersion::number`].
-    pub minor: u16,
+    pub version: u16,
 }
 
 /// Request for a node certificate, authorized by a join token.

@@ -153,7 +153,7 @@ impl Client {
             }
             Action::Scale { pick, replicas } => self.change(node, &state, *pick, Some(*replicas), None).await,
             Action::UpdateImage { pick, version } => {
-                self.change(node, &state, *pick, None, Some(*version)).await
+                self.change(node, &state, *pick, None, Some(*version)).await;
             }
             Action::Revise { pick, what } => self.revise(node, &state, *pick, *what).await,
             Action::Remove { pick } => self.remove(node, &state, *pick).await,
@@ -171,7 +171,7 @@ impl Client {
             Action::StaleUpdate { pick } => self.overwrite(node, &state, *pick).await,
             Action::ScaleRapidly { pick, rounds } => self.scale_rapidly(node, *pick, *rounds).await,
             Action::ScaleWhilePausingNodes { pick, rounds } => {
-                self.scale_while_pausing_nodes(node, *pick, *rounds).await
+                self.scale_while_pausing_nodes(node, *pick, *rounds).await;
             }
             Action::WriteOutdatedStatus { pick } => self.write_outdated_status(node, &state, *pick).await,
             Action::CreateNetwork { pick } => self.create_network(node, *pick).await,

@@ -195,7 +195,7 @@ proptest! {
                 prop_assert!(is_limited || replicas <= from + from.max(4), "{from} -> {replicas}: {reason}");
             }
         }
-        prop_assert!(web.scaler.remembered() <= 181);
+        prop_assert!(web.scaler.history_len() <= 181);
     }
 
     #[test]
