@@ -16,8 +16,9 @@ pub struct NodeAddress {
 }
 
 impl NodeAddress {
-    /// Selects the address. `wanted` is the configured or detected address, `is_local` whether the
-    /// host has it, and `routed` the source address of the route to the managers.
+    /// Selects the address. `wanted` is the configured or detected address, and `is_local` is
+    /// whether the host has it. `routed` is the source address of the route to the managers, and
+    /// `previous` is the selection from the last start.
     ///
     /// A configured address that never belonged to the host is a NAT address, and is kept.
     #[must_use]
@@ -38,7 +39,8 @@ impl NodeAddress {
     }
 }
 
-/// Responses from the cluster to a node whose address has changed.
+/// What a node whose address has changed has learned from its peers. Used to tell a move from a
+/// clone of the node's data directory.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MoveEvidence {
     /// Whether another node is the leader and has granted this node a session.
@@ -54,8 +56,9 @@ impl MoveEvidence {
     /// Returns whether the new address may be published, provided that the old one does not
     /// respond.
     ///
-    /// An isolated node cannot rule out that it is a clone. If there is a leader, it decides. If
-    /// there is none, the new address may be needed to elect one.
+    /// A node that reaches none of its peers cannot rule out that it is a clone. If another node is
+    /// the leader, it must accept this node first. If no responding peer has a session with a
+    /// leader, the address is published, because it may be needed to elect one.
     #[must_use]
     pub const fn confirms_move(self) -> bool {
         let is_isolated = self.peers > 0 && self.responses == 0;

@@ -2,7 +2,7 @@
 //!
 //! Promotion and demotion take several steps: renewing the certificate, starting or stopping Raft,
 //! and becoming a voter. Each may fail and be retried. The next step depends only on the current
-//! situation, not on the order in which changes arrived.
+//! state, not on the order in which changes arrived.
 
 use crate::model::Role;
 
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn every_situation_converges_within_three_steps() {
+    fn every_state_converges_within_three_steps() {
         for wanted in [Role::Worker, Role::Manager] {
             for certified in [Role::Worker, Role::Manager] {
                 for consensus in [

@@ -16,8 +16,8 @@ use crate::labels::ROTATE_CA;
 use crate::model::{Node, RotationStage, Timestamp};
 use crate::store::{State, Write};
 
-/// Delay from a manager's departure to the automatic rotation, so that one rotation also covers
-/// departures that follow shortly after.
+/// Delay from a manager's demotion or removal to the automatic rotation, so that one rotation also
+/// covers managers that leave shortly afterwards.
 const ROTATION_DELAY: Duration = Duration::from_secs(10 * 60);
 /// Minimum time from the start of one rotation to the next automatic one.
 const ROTATION_COOLDOWN: Duration = Duration::from_secs(3600);
@@ -104,7 +104,8 @@ pub(crate) mod tests {
         NextRoot { digest: [root; 32], ca, cross_signed: vec![], tokens }
     }
 
-    /// Builds a write that starts a rotation to root `to`, or cancels it if `to` is `None`.
+    /// Builds a write that starts a rotation from root `present` to root `to`, or cancels the
+    /// rotation if `to` is `None`.
     pub(crate) fn change(present: u8, to: Option<u8>) -> Write {
         Write::RootRotate(Box::new(RootChange { present: [present; 32], next: to.map(next), forced: 0 }))
     }
@@ -117,7 +118,7 @@ pub(crate) mod tests {
         assert_eq!((next_step(&state), awaited(&state).count()), (None, 2));
         let early = state.clone();
         apply(&mut state, Write::RootReplace([2; 32]));
-        assert_eq!(state.cluster(), early.cluster(), "a step that is not due is ignored");
+        assert_eq!(state.cluster(), early.cluster(), "the root is not replaced while nodes lag behind");
         for stage in [RotationStage::Reissuing, RotationStage::DroppingOldRoots] {
             let wanted = state.root_rotation().unwrap().wanted();
             assert_eq!(state.root_rotation().unwrap().stage(), stage);

@@ -21,8 +21,8 @@ impl Default for TimeScale {
 impl TimeScale {
     /// The default factor of 1.
     pub const DEFAULT: Self = Self(1);
-    /// The maximum factor. The leader sends a heartbeat every 3 s and is replaced within 30 s of
-    /// failing.
+    /// The maximum factor. At this factor, the leader sends a heartbeat every 3 s and is replaced
+    /// within 30 s of failing.
     pub const SLOWEST: Self = Self(60);
 
     /// Creates a scale with this factor, or returns `None` if it is 0 or above the maximum.

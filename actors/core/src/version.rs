@@ -112,7 +112,8 @@ pub enum Feature {
     Balancing,
     Notation,
     NodeKeys,
-    /// Value syntax that version 0.1 cannot parse, in a label that it knows.
+    /// A label that version 0.1 supports, with a value in a syntax that it cannot parse, such as
+    /// `500ms`.
     UnitSyntax,
 }
 
@@ -169,14 +170,15 @@ impl Feature {
         Self::newest(Entry::features(Scope::Service, labels))
     }
 
-    /// Returns the newest feature that node or cluster labels require. An older leader would ignore
-    /// them.
+    /// Returns the newest feature that node or cluster labels require. These labels are
+    /// version-gated because an older leader would ignore them.
     #[must_use]
     pub fn of_node_or_cluster_labels(labels: &BTreeMap<String, String>) -> Option<Self> {
         Self::newest(Entry::features(Scope::Node, labels).chain(Entry::features(Scope::Cluster, labels)))
     }
 
-    /// Among features of the same version, prefers one that workers must support too.
+    /// Returns the most recently introduced feature. On a tie, prefers one that workers must
+    /// support too.
     fn newest(features: impl Iterator<Item = Self>) -> Option<Self> {
         features.max_by_key(|feature| (feature.since(), feature.row().2 == Readers::Nodes))
     }
@@ -233,7 +235,8 @@ pub fn check(
 }
 
 /// Returns whether `write` updates a service that already uses a feature requiring all nodes. Such
-/// writes are exempt, or a worker could freeze the service by claiming an old version.
+/// writes skip the version check. Otherwise a worker could block all updates of the service by
+/// reporting an old version.
 fn is_in_use(state: &State, write: &Write, feature: Feature) -> bool {
     let Write::ServiceSpec(id, _) = write else { return false };
     let mut specs = state.service(*id).into_iter().flat_map(|it| it.previous_spec.iter().chain([&it.spec]));

@@ -16,9 +16,10 @@ pub enum VoterChange {
 
 /// Compares Raft's voters and their addresses with the nodes in the state.
 ///
-/// This never adds a voter: a node requests that itself once it has a manager certificate. Voters
-/// are removed one at a time, and never the last one. All unwanted voters are listed, because the
-/// first may have to stay until another, permanently lost one has been removed.
+/// This never adds a voter: a node requests that itself once it has a manager certificate. The
+/// result lists every voter to remove, but always leaves at least one voter. The caller tries them
+/// one at a time. Listing only the first would not be enough, because it may be needed for quorum
+/// until another, permanently lost voter has been removed.
 #[must_use]
 pub fn decide(state: &State, voters: &BTreeMap<NodeId, String>) -> Vec<VoterChange> {
     let mut actions = Vec::new();

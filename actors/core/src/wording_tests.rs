@@ -40,7 +40,7 @@ fn user_messages_match_wording_file() {
         ("a task is stopped or replaced because", orchestrator::reason::examples()),
         ("a task waits because", scheduler::wait_reason::examples()),
         ("a task ended", task::fsm::examples()),
-        ("how far an update is", updates()),
+        ("update status", updates()),
         ("a node is up, unreachable or down because", liveness::failure_detector::examples()),
     ] {
         text += &format!("# {title}\n{}\n\n", examples.join("\n"));
@@ -49,5 +49,9 @@ fn user_messages_match_wording_file() {
     if std::env::var_os("UPDATE_WORDING").is_some() {
         std::fs::write(&file, &text).unwrap();
     }
-    assert_eq!(text, std::fs::read_to_string(file).unwrap(), "see it, then run with UPDATE_WORDING=1");
+    assert_eq!(
+        text,
+        std::fs::read_to_string(file).unwrap(),
+        "the wording changed: review the difference, then rerun with UPDATE_WORDING=1"
+    );
 }

@@ -49,7 +49,8 @@ fn budget(state: &State, service: &Service) -> u64 {
     parallelism.saturating_sub(starting.count() as u64)
 }
 
-/// Returns whether the current drain of the task's node has stopped the task or is about to.
+/// Returns whether the task's node is draining, and the task either is still on it or was shut down
+/// since the drain began.
 pub(super) fn is_evicted_by_drain(state: &State, task: &Task) -> bool {
     let node = task.node_id.and_then(|id| state.node(id));
     node.filter(|node| node.spec.availability == Availability::Drain).is_some_and(|node| {

@@ -20,7 +20,7 @@ pub(super) fn partition_slots(
     let mut fill = Vec::new();
     for slot in slots.keys() {
         let slot_state = match slot {
-            // A service's mode cannot change, so any replica slots are strays.
+            // A global service should have no replica slots, because its mode cannot change.
             Slot::Replica(_) => DesiredSlot::Remove,
             Slot::Node(id) => match state.node(*id) {
                 None => DesiredSlot::Remove,

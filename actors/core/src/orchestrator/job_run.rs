@@ -36,8 +36,8 @@ pub(super) enum Previous {
     Keep,
 }
 
-/// Advances one run. Returns whether it is over, meaning every slot has completed or failed
-/// permanently.
+/// Advances one run of a job. Returns whether the run is over, meaning that every slot has
+/// completed or failed permanently. `deadline` is the time limit for each slot.
 pub(super) fn work(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
@@ -118,8 +118,8 @@ fn wanted(state: &State, service: &Service) -> (BTreeSet<Slot>, u64) {
     }
 }
 
-/// Handles a slot that is not required, because completions were reduced or its node is ineligible.
-/// The slot's history is kept.
+/// Handles a slot that the job no longer needs, because its number of completions was reduced or
+/// the slot's node is ineligible. The slot's history is kept.
 fn leave(pass: &mut ReconcilePass<'_>, service: &Service, slot: &SlotTasks<'_>) {
     let desired = match slot.slot {
         Slot::Replica(_) => DesiredSlot::Stop(StopReason::SlotNotDesired),
@@ -140,7 +140,8 @@ fn progress<'a>(
     let run_tasks = || slot.tasks.iter().copied().filter(|task| has_latest_spec(service, task));
     let is_done = |task: &Arc<Task>| task.status.state == TaskState::Complete;
     if run_tasks().any(is_done) {
-        // A task that was asked to stop may still have completed, so stop any replacement it has.
+        // A task may complete after it was asked to stop. Its replacement, if any, is then no
+        // longer needed.
         run_tasks()
             .filter(|task| task.is_live())
             .for_each(|task| pass.shut_down(task, &StopReason::SlotTaken));
@@ -156,7 +157,8 @@ fn progress<'a>(
         && !has_failed_permanently(service, slot, holder)
     {
         let started_at = run_tasks().map(|task| task.meta.created_at).min().unwrap_or(holder.meta.created_at);
-        // With clock skew, waiting too long is better than failing a slot early.
+        // `started_at` may come from another leader's clock. Use it even if it is in the future,
+        // because waiting too long is better than failing the slot early.
         let end = started_at.plus(deadline);
         if end <= pass.now {
             pass.give_up(holder, &StopReason::DeadlineExceeded(deadline));

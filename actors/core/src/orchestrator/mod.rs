@@ -1,9 +1,13 @@
 //! The orchestrator: reconciles each service's tasks with its spec, slot by slot.
 //!
-//! Every decision depends only on the state and the time (`reconcile`). History such as restart
-//! attempts and update progress is derived from the stored tasks. The [`Orchestrator`] only tracks
-//! which services need reconciling and when, so a new leader can start from the state and make the
-//! same decisions as the old one.
+//! A *slot* is one replica of a service: a replica number or, for a global service, a node. A task
+//! is *live* if it is meant to run and has not terminated. A task is *held back* while its desired
+//! state is `Ready`, so that it does not start yet.
+//!
+//! Decisions are made in the `reconcile` module from the state and the current time. History such
+//! as restart attempts and update progress is derived from the stored tasks. The [`Orchestrator`]
+//! tracks which services need reconciling (are *dirty*) and when. None of that has to survive a
+//! leader change, because a new leader starts by reconciling every service.
 
 mod drain;
 mod global;
@@ -54,15 +58,15 @@ use task_reaper::history_limit;
 /// Number of steps after which no more services are added to a plan. The remaining services wait
 /// for the next plan.
 const STEPS_PER_PLAN: usize = 256;
-/// Delay before replanning, in case a plan was lost.
+/// Delay before planning again, in case the previous plan was never committed.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Reconciles services. It tracks which services need attention, and reads everything else from the
 /// state.
 ///
 /// The caller must wait until every step of a plan is committed or rejected before calling
-/// [`Orchestrator::decide`] again. Otherwise the same tasks would be created twice. If that still
-/// happens after a lost response, the slot's extra task is shut down.
+/// [`Orchestrator::decide`] again. Otherwise the same tasks would be created twice. If a lost
+/// commit response causes a duplicate anyway, a later pass shuts it down.
 #[derive(Debug, Clone, Default)]
 pub struct Orchestrator {
     services: BTreeSet<ServiceId>,
@@ -73,7 +77,8 @@ pub struct Orchestrator {
     /// The last seen version of each node.
     known: BTreeMap<NodeId, Arc<Node>>,
     globals: BTreeSet<ServiceId>,
-    /// Services that need reconciling on task progress even outside of an update.
+    /// Services that are waiting for a task to start running. Any change to one of their tasks
+    /// marks them dirty.
     watched: BTreeSet<ServiceId>,
     history_limit: u64,
     records_volumes: bool,
@@ -128,8 +133,8 @@ impl Orchestrator {
                     _ => self.globals.remove(&id),
                 };
             }
-            // Deleted tasks are ignored: only the orchestrator deletes them, and it rechecks its
-            // own changes.
+            // Task deletions are ignored. Only the orchestrator deletes tasks, and the service
+            // stays dirty after it does.
             ObjectId::Task(id) => {
                 if let Some(task) = state.task(id)
                     && (event.kind == EventKind::Created
@@ -162,7 +167,8 @@ impl Orchestrator {
 
     /// Reconciles the dirty services and returns a plan, which is empty if there is nothing to do.
     ///
-    /// Services that produced steps stay dirty, so a rejected or lost plan is made again.
+    /// Services that produced steps stay dirty, so they are planned again if the steps are not
+    /// committed.
     pub fn decide(&mut self, state: &State, now: Timestamp, rng: &mut dyn RngCore) -> Plan {
         self.take_due(now);
         let evicted = self.evict(state);

@@ -20,14 +20,14 @@ pub(super) enum NodeImpact {
     /// The node is unreachable, but the task is kept because its failure delay has not passed or it
     /// is never replaced.
     Wait(StopReason),
-    /// The node has been down for too long. The task is kept until its replacement runs, in case
-    /// the node returns first.
+    /// The node is down and the task's failure delay has passed. The task is kept until its
+    /// replacement runs, in case the node returns first.
     Overdue(StopReason),
     /// The node is unreachable or removed, and the task is abandoned.
     Lost(StopReason),
     /// The task runs on a drained node and moves when the drain's parallelism allows.
     Drain(StopReason),
-    /// The task must leave a live node immediately.
+    /// The task must be replaced immediately, although its node is reachable.
     Evict(StopReason),
 }
 
@@ -86,8 +86,8 @@ pub(super) fn node_impact(pass: &mut ReconcilePass<'_>, service: &Service, task:
     }
 }
 
-/// Returns whether an update must skip the task for now, because its node cannot stop it or cannot
-/// accept a replacement that is pinned there.
+/// Returns whether an update must skip the task for now. That is the case if its node is
+/// unreachable, or if a volume pins the replacement to that node and the node accepts no new tasks.
 pub(super) fn blocks_update(state: &State, service: &Service, task: &Task) -> bool {
     let node = task.node_id.and_then(|id| state.node(id)).filter(|node| !node.is_schedulable());
     node.is_some_and(|node| {

@@ -16,14 +16,16 @@ pub(super) fn is_lost(node: &Node) -> bool {
     node.status.state == NodeState::Down || unreachable && is_injected(Bug::UnreachableCountsAsDown)
 }
 
-/// Returns whether the failure policy applies to a task on this node. An at-most-one task loses its
-/// lease even if only the leader cannot reach the node.
+/// Returns whether the failure policy applies to the task. Normally the node must be down. For an
+/// at-most-one task, a lost connection to the leader is enough, because the node then cannot renew
+/// the task's lease.
 pub(super) fn is_unreachable(node: &Node, task: &Task) -> bool {
     is_lost(node) || task.spec.container.options.lease.is_some() && !node.status.is_connected()
 }
 
-/// Returns how long the node must be unreachable: the longest of the policy's delay, the cold start
-/// grace period and the fencing time.
+/// Returns how long the node must be unreachable before the task is replaced. This is the longest
+/// of the policy's `delay` and, where they apply, `COLD_START_GRACE` and the time until an
+/// at-most-one task has certainly stopped.
 fn total_delay(node: &Node, task: &Task, delay: Duration) -> Duration {
     let grace = node.status.is_missing_after_cold_start().then_some(COLD_START_GRACE);
     grace.into_iter().chain(fence_time(task)).fold(delay, Duration::max)
@@ -59,8 +61,8 @@ impl ReconcilePass<'_> {
                 };
                 match FailurePolicy::of(self.state, service, task, node) {
                     FailurePolicy::Keep => StopWait::Unlimited,
-                    // A pinned replacement runs on the same node, unless the user has moved the
-                    // pin.
+                    // A task that is pinned by a volume has no replacement time and needs no wait:
+                    // its replacement runs on the same node, unless the user has moved the pin.
                     _ => self.replacement_time(service, task, node).map_or(StopWait::None, until),
                 }
             }
@@ -73,7 +75,8 @@ impl ReconcilePass<'_> {
     }
 }
 
-/// Explains why a task is still assigned to a node that is down or drained, or is not updated.
+/// Returns a user-facing explanation of why a task stays on an unreachable or drained node, or why
+/// its update is waiting for the node. Returns `None` if neither applies.
 #[must_use]
 pub fn hold_reason(state: &State, task: &Task) -> Option<String> {
     let node = state.node(task.node_id.filter(|_| task.is_live() && task.occupies_node())?)?;

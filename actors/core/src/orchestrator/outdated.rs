@@ -8,8 +8,10 @@ use crate::store::State;
 
 use super::placement::unmet_placement;
 
-/// Returns whether the task must be replaced, because of a spec change or by self-healing. A change
-/// to the restart policy replaces no task, and a placement change replaces only tasks that are
+/// Returns whether the task must be replaced, because the spec changed or self-healing has created
+/// a replacement for it.
+///
+/// A change to the restart policy replaces no task. A placement change replaces only tasks that are
 /// pending or whose node no longer qualifies.
 #[must_use]
 pub fn outdated(state: &State, service: &Service, task: &Task) -> bool {

@@ -20,8 +20,8 @@ use super::slot::SlotTasks;
 
 /// Maximum number of tasks created per pass. The next pass creates the rest.
 pub(super) const CREATED_PER_PASS: usize = 8192;
-/// Maximum writes in a step that depends on task revisions. Kept small because one concurrent
-/// status report rejects the whole step.
+/// Maximum number of writes in a step that requires its tasks to be unchanged. Kept small because
+/// one concurrent status report causes the whole step to be rejected.
 const WRITES_PER_CONTENDED_STEP: usize = 32;
 /// Maximum number of log messages (reasons) recorded per pass. Further ones would be repetitive.
 const REASONS_PER_PASS: usize = 64;
@@ -199,8 +199,8 @@ impl<'a> ReconcilePass<'a> {
         self.updates.add(None, writes);
     }
 
-    /// Adds writes that change the service's spec. They run after all steps that depend on the
-    /// current one.
+    /// Adds writes that change the service's spec. They are placed last in the plan, after all
+    /// steps that depend on the current spec version.
     pub(super) fn write_spec(&mut self, writes: Vec<Write>) {
         self.last.add(None, writes);
     }
@@ -215,10 +215,11 @@ impl<'a> ReconcilePass<'a> {
         self.moves.add(Some(Expect::SpecVersion(ObjectId::Task(task.id), task.meta.spec_version)), writes);
     }
 
-    /// Returns the effective start of a wait that began at `at`.
+    /// Returns the time from which to measure a delay that began at `at`.
     ///
-    /// Waits start no earlier than this term, because another leader's timestamps are not
-    /// comparable and nodes need time to find the new leader.
+    /// If `at` is before this leader's term or in the future, the delay counts from the start of
+    /// the term, because another leader's timestamps are not comparable and nodes need time to find
+    /// the new leader.
     pub(super) fn wait_start(&self, at: Timestamp) -> Timestamp {
         if (self.since..=self.now).contains(&at) { at } else { self.since }
     }
@@ -244,7 +245,7 @@ impl<'a> ReconcilePass<'a> {
         self.moves.add(Some(expect), writes);
     }
 
-    /// Marks a task as orphaned because its node is gone.
+    /// Marks a task as orphaned because its node was removed or has been down for too long.
     pub(super) fn orphan(&mut self, task: &Task, why: &StopReason) {
         if self.handled.insert(task.id) {
             self.unconditional.add(None, vec![orphaned(task, self.now, why)]);
@@ -330,7 +331,8 @@ impl<'a> ReconcilePass<'a> {
         self.moves.add(Some(expect), writes);
     }
 
-    /// Starts a held-back task once its restart delay has passed and its predecessors have stopped.
+    /// Sets a held-back task's desired state to `Running` once its restart delay has passed and the
+    /// slot's earlier tasks have stopped or the wait for them has timed out.
     pub(super) fn release(&mut self, slot: &SlotTasks<'_>, task: &Task) {
         let is_held = task.desired == TaskState::Ready && !task.status.state.is_terminal();
         if !is_held || self.handled.contains(&task.id) {
@@ -347,7 +349,8 @@ impl<'a> ReconcilePass<'a> {
                 StopWait::None => continue,
                 StopWait::Unlimited => return,
                 StopWait::Until(at) => at,
-                // Err on the long side: waiting is harmless, but two running tasks are not.
+                // Use a generous timeout, because starting late is safer than running two tasks in
+                // one slot.
                 StopWait::Limited => self
                     .wait_start(started_at)
                     .plus(STOP_LIMIT)

@@ -12,8 +12,8 @@ use crate::store::{ObjectId, Write};
 use super::pass::ReconcilePass;
 use super::slot::SlotTasks;
 
-/// Cooldown after a node becomes ready or a task is created. A node that just returned may fail
-/// again.
+/// Time without moves after a node becomes ready, a task is created or a move starts. A node that
+/// has just returned may fail again.
 const COOLDOWN: Duration = Duration::from_secs(300);
 /// A move is abandoned if its new task is not running within this time.
 const START_MAX: Duration = Duration::from_secs(600);
@@ -51,8 +51,8 @@ pub(super) fn replicas(
         return replicas + 1;
     }
     if live.len() as u64 != replicas || !live.iter().all(|task| task.is_running_healthy()) {
-        // Poll, because neither a task starting nor a node without tasks of this service triggers a
-        // pass.
+        // Check again later. No pass is triggered when a task starts, or when a node without tasks
+        // of this service becomes ready.
         pass.wake(pass.now.plus(COOLDOWN));
         return replicas;
     }

@@ -29,7 +29,8 @@ pub(super) fn partition_slots(
         }
     } else {
         desired.extend(held.iter().map(|slot| (slot.slot, DesiredSlot::Keep)));
-        // A new task waits only for tasks of its own slot, so slots with a lease are reused first.
+        // Reuse slots whose at-most-one task may still be running first. A new task waits only for
+        // earlier tasks of its own slot, so in another slot it could overlap with that task.
         let is_leased = |slot: &&SlotTasks<'_>| {
             slot.tasks.iter().any(|task| task.occupies_node() && task.spec.container.options.lease.is_some())
         };

@@ -13,7 +13,8 @@ use super::outdated::has_latest_spec;
 
 /// Maximum crash-loop backoff, unless the policy's own delay is longer.
 const DELAY_MAX: Duration = Duration::from_secs(30);
-/// Consecutive restarts before the backoff begins. A task's dependencies may still be starting.
+/// Number of consecutive restarts before the backoff begins. Early failures may only mean that the
+/// task's dependencies are still starting.
 const RESTARTS_WITHOUT_BACKOFF: u32 = 3;
 /// Minimum base for the backoff, used if the policy's delay is shorter.
 const DELAY_MIN: Duration = Duration::from_millis(100);
@@ -82,7 +83,7 @@ pub(super) fn restart(service: &Service, tasks: &[&Arc<Task>], ended: &Task) -> 
 }
 
 /// Returns the policy's delay, doubled for each consecutive restart beyond
-/// `RESTARTS_WITHOUT_BACKOFF`.
+/// `RESTARTS_WITHOUT_BACKOFF`, up to `DELAY_MAX`.
 fn delay(policy: &RestartPolicy, restarts: u32) -> Duration {
     let Some(further) = restarts.checked_sub(RESTARTS_WITHOUT_BACKOFF).filter(|further| *further > 0) else {
         return policy.delay;
@@ -93,8 +94,8 @@ fn delay(policy: &RestartPolicy, restarts: u32) -> Duration {
 
 /// Returns how often the slot was restarted within the policy's window before `ended` terminated.
 ///
-/// Uses only manager timestamps. It does not check which task came first, because managers' clocks
-/// differ and can go backwards.
+/// Uses only timestamps set by managers. Tasks that seem to have terminated after `ended` count
+/// too, because managers' clocks differ and can go backwards.
 fn attempts(service: &Service, tasks: &[&Arc<Task>], ended: &Task) -> u32 {
     if is_injected(Bug::RestartCountLost) {
         return 0;
@@ -111,8 +112,8 @@ fn attempts(service: &Service, tasks: &[&Arc<Task>], ended: &Task) -> u32 {
     if window.is_zero() { counted.max(recorded) } else { counted }
 }
 
-/// Returns whether `task` exited on its own and was replaced, in the same spec generation as
-/// `ended`.
+/// Returns whether `task` exited on its own, was replaced, and was created on the same side of the
+/// last task spec change as `ended`.
 pub(super) fn is_attempt(service: &Service, task: &Task, ended: &Task) -> bool {
     exited_on_its_own(task) && task.desired > TaskState::Running && same_generation(service, task, ended)
 }

@@ -45,7 +45,8 @@ impl<'a> Progress<'a> {
     /// that was never scheduled does not block the update: its task is replaced and stays pending.
     fn participates(&self, service: &Service) -> bool {
         let is_old = |task: &&Arc<Task>| task.spec_version < service.task_spec_version;
-        // The earlier scheduled task may have been pruned from the history.
+        // An assigned current task counts too, because the old task that was scheduled may have
+        // been pruned from the history.
         let is_placed = self.current.is_some_and(|task| task.node_id.is_some());
         self.slot.tasks.iter().any(|task| is_old(task) && (is_placed || was_scheduled(task)))
     }
@@ -56,8 +57,8 @@ impl<'a> Progress<'a> {
     }
 }
 
-/// Returns whether this task or a predecessor was scheduled. A restarted task briefly has no node,
-/// but its slot did have one.
+/// Returns whether this task or a predecessor was scheduled. A restarted task may have no node yet,
+/// but its attempt count shows that an earlier task of its slot had one.
 fn was_scheduled(task: &Task) -> bool {
     task.node_id.is_some() || task.attempts > 0
 }
@@ -66,8 +67,8 @@ fn was_scheduled(task: &Task) -> bool {
 pub(super) struct Run {
     pub(super) config: UpdateConfig,
     pub(super) started_at: Timestamp,
-    /// The cause, if this is a rollback. It is carried along so that the final status still shows
-    /// it.
+    /// The cause, if this is a rollback. It is copied into each new status, including the final
+    /// one.
     pub(super) rollback: Option<RollbackCause>,
     /// How long a new task may go without progress.
     deadline: Duration,
@@ -220,8 +221,8 @@ pub(super) fn late<'a>(
     }
 }
 
-/// Returns when the task last made progress. A changed pending reason is not progress, so a pending
-/// task counts from its creation or from when it was no longer held back.
+/// Returns when the task last made progress. A new status message on a pending task is not
+/// progress, so for such a task this is when it was created or stopped being held back.
 fn no_progress_since(slot: &SlotTasks<'_>, task: &Task) -> Timestamp {
     if task.status.state > TaskState::Pending {
         return task.meta.updated_at;
@@ -265,7 +266,8 @@ fn is_busy(pass: &mut ReconcilePass<'_>, service: &Service, run: &Run, slot: &Pr
 /// Replaces as many outdated tasks as the parallelism allows, starting with those that are not
 /// running.
 ///
-/// Unscheduled tasks go last and all at once. They serve no traffic and must not block the update.
+/// Tasks that were never scheduled are replaced last and all at once. They serve no traffic and
+/// must not block the update.
 fn replace_next(
     pass: &mut ReconcilePass<'_>,
     service: &Service,

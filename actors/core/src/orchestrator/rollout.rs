@@ -1,15 +1,16 @@
 //! Canary and blue-green rollouts, in which a new revision runs alongside the old one.
 //!
-//! Each slot has an old and a new side, and each side is reconciled like a separate slot. The stage
-//! is stored in the state ([`Rollout`]), and everything else is derived from the tasks:
+//! Each slot's tasks are split by revision, and the old and new tasks are reconciled as if they
+//! were separate slots. The stage is stored in the state ([`Rollout`]), and everything else is
+//! derived from the tasks:
 //!
 //! ```text
 //! start ─> Canary (step by step) ─> Promoted ─> rolling update of the remaining tasks
 //!       └> BlueLive (new tasks idle) ─> GreenLive (traffic switched) ─> old tasks stopped
 //! ```
 //!
-//! The old revision stays at full strength until `Promoted` or `GreenLive`. While its tasks exist,
-//! a single write can switch traffic back to it.
+//! The old revision keeps its full replica count until `Promoted` or `GreenLive`. While its tasks
+//! exist, a single write can switch traffic back to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,7 +47,7 @@ impl<'a> SlotRevisions<'a> {
     }
 }
 
-/// Returns all tasks that are running or starting.
+/// Returns all tasks that are meant to run and have not terminated.
 fn live<'a>(slots: &BTreeMap<Slot, SlotTasks<'a>>) -> impl Iterator<Item = &'a Arc<Task>> {
     slots.values().flat_map(|slot| &slot.tasks).copied().filter(|task| task.is_live())
 }
@@ -185,7 +186,8 @@ fn handle_spec_change(
     put(pass, service, next, status);
 }
 
-/// Returns whether every live slot has a healthy task of the old revision.
+/// Returns whether every slot with a live task has a healthy task of the old revision that can stay
+/// on its node.
 fn is_complete(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
@@ -200,11 +202,12 @@ fn is_complete(
     held.all(|slot| slot.tasks.iter().copied().any(|task| is_serving(&task)))
 }
 
-/// Stops the tasks of a revision that was superseded before its promotion. Returns whether there
-/// were any.
+/// Stops the tasks of a new revision that another spec change replaced before it was promoted.
+/// Returns whether there were any.
 fn stop_abandoned(pass: &mut ReconcilePass<'_>, service: &Service, sides: &[SlotRevisions<'_>]) -> bool {
     let holders = sides.iter().flat_map(|sides| sides.new.holders());
-    // This includes tasks that violate a changed placement, which no rolling update replaces here.
+    // This includes tasks that violate changed placement constraints, because no rolling update
+    // runs at this stage to replace them.
     let is_stale = |task: &Task| !has_latest_spec(service, task) && outdated(pass.state, service, task);
     let abandoned: Vec<_> = holders.filter(|task| is_stale(task)).collect();
     abandoned.iter().for_each(|task| pass.shut_down(task, &StopReason::ServiceUpdated));
@@ -264,8 +267,8 @@ fn work(
     update.advance(pass, service, &progress);
 }
 
-/// Keeps the old revision at full strength by replacing its failed or lost tasks with copies.
-/// Returns `false` if the old revision's spec is no longer known.
+/// Keeps the old revision at its full replica count by replacing its failed or lost tasks with
+/// copies. Returns `false` if the old revision's spec is no longer known.
 fn keep_old(pass: &mut ReconcilePass<'_>, service: &Service, sides: &[SlotRevisions<'_>]) -> bool {
     let any = sides.iter().find_map(|sides| sides.old.holders().next());
     let known = match (any, &service.previous_spec) {
@@ -273,7 +276,8 @@ fn keep_old(pass: &mut ReconcilePass<'_>, service: &Service, sides: &[SlotRevisi
         (None, Some(former)) => (NewTasks::Previous, &former.task),
         (None, None) => return false,
     };
-    // In this view of the service, no old task counts as outdated.
+    // Reconcile against a copy of the service with `task_spec_version` 0, so that no old task
+    // counts as outdated.
     let mut before = Service { task_spec_version: 0, ..service.clone() };
     for SlotRevisions { old, .. } in sides {
         let holder = old.holders().last();
@@ -333,7 +337,7 @@ fn retire(
     }
 }
 
-/// The update status logic of a canary or blue-green rollout.
+/// Decides when a canary or blue-green rollout advances, waits for promotion or fails.
 struct Update<'a> {
     run: Run,
     settings: &'a RolloutSettings,

@@ -92,7 +92,8 @@ fn work(
     let newest = status.runs.last().map(|run| run.first);
     let runs = status.runs.clone();
     for run in status.runs.iter_mut().filter(|run| !run.is_over) {
-        // The newest run also handles tasks that belong to no known run, since it succeeds them.
+        // The newest run also handles tasks whose run is no longer recorded, so that they are
+        // stopped.
         let is_mine = |version: u64| {
             run.has(version) || newest == Some(run.first) && !runs.iter().any(|other| other.has(version))
         };
@@ -126,11 +127,11 @@ fn work(
 fn decide(status: &mut ScheduleStatus, schedule: &Schedule, forced: u64, now: Timestamp) -> Option<String> {
     let active = status.active().count();
     if forced < status.forced {
-        // A rollback lowered the counter, which does not request a run.
+        // A rollback lowered the force-update counter. That does not trigger a manual run.
         status.forced = forced;
     }
-    // A manual run waits for active runs instead of replacing them, unless the overlap policy is
-    // `replace`.
+    // A manual run follows the overlap policy, but is delayed instead of skipped if it cannot start
+    // now.
     let has_capacity = match schedule.overlap {
         Overlap::Allow => active < RUNS_MAX,
         Overlap::Forbid => active == 0,

@@ -40,9 +40,9 @@ pub(super) fn remove_all(pass: &mut ReconcilePass<'_>, slot: &SlotTasks<'_>, why
 /// A slot's tasks whose desired state is ready or running, grouped by the action they need.
 #[derive(Default)]
 struct ActiveTasks<'a> {
-    /// Live, up to date and on an acceptable node, best first.
+    /// Live, up-to-date tasks that can stay on their nodes, the closest to running first.
     current: Vec<&'a Arc<Task>>,
-    /// Live and on an acceptable node, but outdated, best first.
+    /// Live, outdated tasks that can stay on their nodes, the closest to running first.
     old: Vec<&'a Arc<Task>>,
     /// On a node that is down or drained, but kept until a replacement runs.
     leaving: Option<(&'a Arc<Task>, NodeImpact)>,
@@ -97,8 +97,9 @@ fn classify_tasks<'a>(
     holders
 }
 
-/// Performs the immediate stops, restarts and replacements for a kept slot. Returns the slot's
-/// update progress.
+/// Stops, restarts and replaces the tasks of a kept slot, except for replacements that are left to
+/// the rolling update. Returns the slot's update progress, or `None` if it has no task to keep or
+/// replace.
 pub(super) fn settle<'a>(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
@@ -209,8 +210,8 @@ fn start_move<'a>(
 /// Selects the task to replace in a slot without a live, up-to-date task: the newest misplaced
 /// task, or else the newest terminated one.
 ///
-/// If an outdated task is still live, only its up-to-date replacements are candidates. The others
-/// were superseded by it or failed before it.
+/// If the slot still has a live outdated task (`old`), only newer, up-to-date tasks are candidates.
+/// Any other task is obsolete and needs no replacement.
 fn choose<'a>(
     pass: &ReconcilePass<'_>,
     service: &Service,

@@ -58,8 +58,8 @@ pub(super) fn reap(
     }
 }
 
-/// Returns whether the task is known to have stopped for good. Marks tasks on lost nodes as
-/// orphaned.
+/// Returns whether the task is known to have stopped for good. As a side effect, marks a stopping
+/// task as orphaned if its node was removed or has been down for `DOWN_LIMIT`.
 fn is_over(pass: &mut ReconcilePass<'_>, task: &Task) -> bool {
     if task.status.state.is_terminal() {
         return true;
@@ -95,8 +95,8 @@ fn is_over(pass: &mut ReconcilePass<'_>, task: &Task) -> bool {
 
 /// Deletes a slot's oldest replaced tasks beyond `limit`.
 ///
-/// Keeps those that the restart policy still counts, and during an update the newest old task,
-/// which marks the slot as taking part.
+/// Keeps those that still count as restart attempts. During an update, it also keeps the newest
+/// task of the old spec, which shows that the slot takes part in the update.
 fn trim(
     pass: &mut ReconcilePass<'_>,
     service: &Service,

@@ -1,5 +1,5 @@
-//! Records the volumes of tasks that were placed without a pin: before an upgrade, or while their
-//! service had several replicas.
+//! Pins volumes to nodes for tasks that were placed without a pin. That happens before a cluster
+//! upgrade, or while a service has several replicas. See [`crate::storage`] for pins.
 
 use std::collections::BTreeMap;
 

@@ -93,7 +93,8 @@ pub(super) fn platform_fits(platforms: &[Platform], node: &Node) -> bool {
         })
 }
 
-/// Returns the node's operating system and architecture, which are empty before its first session.
+/// Returns the node's operating system and architecture, which are empty until the node has first
+/// connected.
 pub(super) fn platform_of(node: &Node) -> (&str, &str) {
     node.description.as_ref().map_or(("", ""), |d| (d.platform.os.as_str(), d.platform.architecture.as_str()))
 }

@@ -18,8 +18,9 @@ use crate::model::{NetworkId, PortConfig, Service, TaskId, TaskSpec, TaskState, 
 use crate::plan::{Plan, Step};
 use crate::store::{Expect, NoAddress, State, Write};
 
-/// Minimum interval between updates of a task's pending reason. The node counts in it change
-/// constantly as nodes come and go, and each change costs one write per pending task.
+/// Minimum interval between updates of the message that explains why a task is pending. The node
+/// counts in that message change constantly as nodes come and go, and each change costs one write
+/// per pending task.
 const REASON_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const ASSIGNED: &str = "scheduler assigned task to node";
 const CONFIRMED: &str = "scheduler confirmed task can run on preassigned node";
@@ -113,7 +114,8 @@ impl Scheduler {
             priority,
             free_addresses,
         };
-        // Every task passes through here, whichever update, restart or schedule created it.
+        // Check host access permissions here, because every task is scheduled, whether an update, a
+        // restart or a cron job created it.
         if let Err(missing) = state.permissions().check(&pass.group.spec) {
             let tasks: Vec<TaskId> = pass.group.tasks.keys().copied().collect();
             pass.wait(&tasks, &WaitReason::NotAllowed(missing), outcome);
@@ -142,8 +144,9 @@ impl Scheduler {
         self.queue.put_back(key.clone(), group, placed);
     }
 
-    /// Counts, per node, the tasks that will stop once their replacement runs. If they were
-    /// included when spreading, each replacement would avoid the node that is about to become free.
+    /// Counts, per node index, the tasks that will stop once their replacement runs. Spreading
+    /// ignores these tasks. Otherwise each replacement would avoid the node that is about to become
+    /// free.
     fn being_replaced(&self, state: &State, service: &Service) -> BTreeMap<u32, u32> {
         let mut counts = BTreeMap::new();
         let spec = &service.spec;
@@ -163,7 +166,8 @@ impl Scheduler {
         counts
     }
 
-    /// Validates tasks that the orchestrator has already bound to a node.
+    /// Assigns the tasks of global services and jobs, whose node the orchestrator has already
+    /// chosen, if that node passes the filters.
     fn confirm(&mut self, state: &State, pass: &mut PlacementPass<'_>, outcome: &mut Outcome) {
         let given: Vec<_> =
             pass.group.tasks.iter().filter_map(|(id, waiting)| Some((*id, waiting.node?))).collect();
@@ -330,7 +334,8 @@ impl PlacementPass<'_> {
                     continue;
                 }
                 let due = at.plus(REASON_INTERVAL);
-                // A future timestamp comes from a previous leader's clock.
+                // A timestamp in the future comes from a previous leader's clock, and does not
+                // delay the update.
                 if !reason.is_empty() && *at <= self.now && self.now < due {
                     outcome.wake(due);
                     continue;

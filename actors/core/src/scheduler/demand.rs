@@ -110,8 +110,8 @@ impl Demand {
         }
     }
 
-    /// Returns whether a node that has `tasks` tasks of the service, plus any being replaced, has
-    /// reached the per-node maximum.
+    /// Returns whether the node at index `slot` has reached `max_replicas`. `tasks` is the number
+    /// of the service's tasks on it, excluding those being replaced, which are added here.
     pub(super) fn is_at_max_replicas(&self, slot: u32, tasks: u32) -> bool {
         self.max_replicas > 0
             && u64::from(tasks) + u64::from(self.replaced.get(&slot).copied().unwrap_or(0))

@@ -49,8 +49,8 @@ impl Filter {
         matches!(self, Self::Resources | Self::HostPort)
     }
 
-    /// Returns the message for `nodes` rejected nodes. The wording follows Swarm's, which users and
-    /// tools recognize.
+    /// Returns the message that this filter rejected the given number of nodes. The wording follows
+    /// Swarm's, which users and tools recognize.
     #[must_use]
     pub fn rejection(self, nodes: u32) -> String {
         let plural = if nodes == 1 { "" } else { "s" };

@@ -1,7 +1,8 @@
 //! The scheduler, which assigns pending tasks to nodes.
 //!
 //! Filters ([`Filter`]) select the eligible nodes, and the strategy picks one of them. Both use the
-//! [`NodeTable`], a set of flat per-node vectors that is updated incrementally from events.
+//! [`NodeTable`], a set of flat per-node vectors that is updated incrementally from events. In this
+//! module, a `slot: u32` is a node's index in that table, and is unrelated to a task's [`Slot`].
 //!
 //! A placement is counted as soon as it is decided, before it is committed. If a step fails to
 //! commit, pass it to [`Scheduler::rejected`] or rebuild the scheduler with [`Scheduler::new`].
@@ -71,7 +72,8 @@ impl Scheduler {
         match event.object {
             ObjectId::Node(id) => self.sync_node(state, id),
             ObjectId::Task(id) => self.sync_task(state, id),
-            // Release capacity that was reserved by preemption for the removed service's tasks.
+            // The removed service's pending tasks may have reserved capacity by preempting other
+            // tasks. Release it.
             ObjectId::Service(id) if state.service(id).is_none() => {
                 let tasks: Vec<TaskId> = state.tasks_of_service(id).map(|task| task.id).collect();
                 tasks.into_iter().for_each(|task| self.sync_task(state, task));

@@ -14,7 +14,7 @@ use crate::model::limits::TASKS_PER_NODE_MAX;
 use crate::model::{Node, NodeId, NodeState, Resources, ServiceId, TaskId, TaskSpec, TaskState, Timestamp};
 use crate::store::State;
 
-/// Increment for one task in [`NodeTable::order`].
+/// The amount that one live task adds to a node's entry in [`NodeTable::order`].
 const ONE_TASK: u64 = 1 << 32;
 
 /// A task's reservation on a node.
@@ -33,8 +33,9 @@ pub(super) struct Held {
 
 /// All nodes and their free resources. Placements take effect immediately.
 ///
-/// Each node has a dense index (its slot), which is reused after removal. Ties are broken by node
-/// ID, never by slot, so tables for the same state make the same decisions regardless of history.
+/// Each node has an index into the vectors (`slot` in the code), which is reused after the node is
+/// removed. Ties are broken by node ID, never by index, so tables for the same state make the same
+/// decisions regardless of how they were built.
 #[derive(Debug, Clone, Default)]
 pub struct NodeTable {
     pub(super) nodes: Vec<Option<Arc<Node>>>,
@@ -53,9 +54,9 @@ pub struct NodeTable {
     pub(super) cpus: Column,
     pub(super) memory: Column,
     pub(super) generic: BTreeMap<String, Column>,
-    /// Live task counts by service and node slot. Zero counts are omitted.
+    /// Live task counts by service and node index. Zero counts are omitted.
     pub(super) services: BTreeMap<ServiceId, BTreeMap<u32, u32>>,
-    /// Task counts by host port and node slot. Zero counts are omitted.
+    /// Task counts by host port and node index. Zero counts are omitted.
     pub(super) ports: BTreeMap<HostPort, BTreeMap<u32, u32>>,
     pub(super) failures: Failures,
     pub(super) masks: Masks,
@@ -93,7 +94,7 @@ impl NodeTable {
         self.index.get(&id).copied()
     }
 
-    /// Returns all nodes with their slots, ordered by ID.
+    /// Returns all nodes with their indexes, ordered by ID.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &Arc<Node>)> {
         self.index.values().filter_map(|slot| Some((*slot, self.node(*slot)?)))
     }
@@ -143,7 +144,7 @@ impl NodeTable {
         }
     }
 
-    /// Removes a node and returns its slot. Its reservations must be released first.
+    /// Removes a node and returns its index. Its reservations must be released first.
     pub(super) fn remove(&mut self, id: NodeId) -> Option<u32> {
         let slot = self.index.remove(&id)?;
         self.nodes[slot as usize] = None;
@@ -196,7 +197,7 @@ impl NodeTable {
         }
     }
 
-    /// Subtracts `tasks` (counts by node slot) from the service's task counts, so that spreading
+    /// Subtracts `tasks` (counts by node index) from the service's task counts, so that spreading
     /// ignores them until [`Self::restore_counts`].
     pub(super) fn discount(&mut self, service: ServiceId, tasks: &BTreeMap<u32, u32>) {
         for (slot, count) in tasks {
@@ -223,7 +224,7 @@ impl NodeTable {
         (self.order[slot as usize] >> 32) as u32
     }
 
-    /// Returns the slots of the nodes that have a conflicting host port in use.
+    /// Returns the indexes of the nodes that have a conflicting host port in use.
     pub(super) fn port_users(&self, port: &HostPort) -> impl Iterator<Item = u32> {
         let alike = self.ports.range(port.range_start()..);
         let alike =

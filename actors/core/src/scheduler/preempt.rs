@@ -16,8 +16,8 @@ const SEARCHES_MAX: usize = 32;
 
 impl Scheduler {
     /// Assigns preempting tasks whose reserved capacity is now free. Returns the reservations that
-    /// can no longer be met because the node is unavailable or the capacity was taken. Those tasks
-    /// are scheduled again.
+    /// can no longer be used, for example because the node is unavailable or the capacity was
+    /// taken. Those tasks go through normal scheduling again.
     pub(super) fn claim(
         &mut self,
         state: &State,
@@ -60,7 +60,8 @@ impl Scheduler {
     fn will_have_capacity(&self, state: &State, pass: &PlacementPass<'_>, id: TaskId, slot: u32) -> bool {
         let claim = state.task(id).and_then(|task| state.preemption(task));
         let is_committed = claim.is_some_and(|claim| claim.is_open && claim.task == id);
-        // With the minimum priority, no additional tasks are preempted.
+        // Search with the minimum priority, so that only tasks that are already stopping count as
+        // freeing capacity.
         let find_preemption =
             || self.table.find_victims_on(state, &pass.demand, i32::MIN, slot, &mut BTreeMap::new());
         !is_committed || find_preemption().is_some()
@@ -79,9 +80,9 @@ impl Scheduler {
         kept.map(|(_, held)| held.slot).collect()
     }
 
-    /// Preempts lower-priority tasks for an unplaceable task, on the node at `slot` or, if that is
-    /// `None`, on the best node. Returns whether it did. A task that keeps restarting does not
-    /// preempt again.
+    /// Preempts lower-priority tasks for an unplaceable task, on the node at index `slot` or, if
+    /// that is `None`, on the best node. Returns whether it did. A task that keeps restarting does
+    /// not preempt again.
     pub(super) fn free_capacity(
         &mut self,
         state: &State,

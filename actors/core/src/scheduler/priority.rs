@@ -2,8 +2,8 @@
 //!
 //! A task that fits nowhere picks a node where stopping lower-priority tasks frees enough capacity.
 //! Those tasks stop normally, with their grace period, and the capacity is reserved for the
-//! preempting task. Preemptions are recorded in the replicated state, so neither leader changes nor
-//! crash loops make a task's slot preempt repeatedly.
+//! preempting task. Preemptions are recorded in the replicated state, so that a leader change or a
+//! crash loop does not make the same replica preempt other tasks again and again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,8 +70,9 @@ struct Candidate<'a> {
 }
 
 impl NodeTable {
-    /// Finds the node on which preemption stops the lowest-priority and fewest tasks, skipping the
-    /// node slots in `excluded`. The node must pass all filters except resources and host ports.
+    /// Finds the best node for preemption: the one whose victims have the lowest priority and,
+    /// among those, the one with the fewest victims. Skips the node indexes in `excluded`. The node
+    /// must pass all filters except resources and host ports.
     pub(super) fn find_preemption(
         &mut self,
         state: &State,

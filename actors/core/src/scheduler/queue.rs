@@ -40,8 +40,8 @@ pub(super) struct Queue {
     keys: BTreeMap<TaskId, GroupKey>,
 }
 
-/// Returns whether the task is ready to be scheduled. A task in its restart delay is not, or a task
-/// that keeps failing during preparation would be retried without a pause.
+/// Returns whether the task is ready to be scheduled. A task in its restart delay is not. Otherwise
+/// a task that keeps failing during preparation would be retried without a pause.
 pub(super) fn waits(task: &Task) -> bool {
     let is_delayed = task.desired == TaskState::Ready && task.start_after.is_some();
     task.status.state <= TaskState::Pending && task.desired <= TaskState::Running && !is_delayed

@@ -20,8 +20,8 @@ pub struct BranchTasks {
     pub tasks: u32,
 }
 
-/// The ranking of an eligible node. Nodes are compared by the task count of each spread branch in
-/// order, then recent failures, then the service's task count, then the total task count.
+/// The ranking of an eligible node. Nodes are compared by `branches` in order, then by
+/// `is_failing`, `service_tasks` and `tasks`. Lower values rank first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Score {
     /// 1 for the node that gets the next task, 2 for the next best, and so on.
@@ -37,7 +37,7 @@ pub struct Score {
 }
 
 impl NodeTable {
-    /// Returns the scores of the eligible nodes, by slot.
+    /// Returns the scores of the eligible nodes, by node index.
     pub(super) fn scores(&mut self, demand: &Demand, now: Timestamp) -> BTreeMap<u32, Score> {
         self.refresh_ranks();
         let of_service = self.tasks_by_slot(demand, now);

@@ -11,8 +11,9 @@ use crate::model::constraint::Attribute;
 /// Maximum number of cached trees. The cache is cleared when full.
 const TREES_MAX: usize = 64;
 const NONE: u32 = u32::MAX;
-/// Number of branches that a tree may have beyond those its nodes can use. Empty branches are never
-/// removed, so a tree that exceeds this is dropped from the cache.
+/// Number of branches that a tree may have beyond the maximum that its nodes could occupy. Branches
+/// stay when they become empty, so a tree that exceeds this limit is dropped from the cache and
+/// rebuilt on demand.
 const BRANCHES_SPARE: usize = 4096;
 
 /// Maps each node to its leaf branch.

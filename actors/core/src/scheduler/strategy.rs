@@ -1,6 +1,7 @@
-//! Chooses among the eligible nodes. For each spread preference it picks the branch with the fewest
-//! of the service's tasks. Within that branch it prefers nodes without repeated failures, then the
-//! fewest tasks of the service, then the fewest tasks overall, then the lowest ID.
+//! Chooses among the eligible nodes. For each spread preference, it groups the nodes into branches
+//! by attribute value (such as zone) and picks the branch with the fewest of the service's tasks.
+//! Within that branch it prefers nodes without repeated failures, then the fewest tasks of the
+//! service, then the fewest tasks overall, then the lowest ID.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +37,7 @@ pub(super) struct Choice {
 
 impl Choice {
     /// Builds the branch heaps above `leaves`. `counts` holds the service's task count per node
-    /// slot, including ineligible nodes.
+    /// index, including ineligible nodes.
     fn new(tree: &Tree, mut leaves: Heaps<Key>, counts: Option<&BTreeMap<u32, u32>>) -> Self {
         let branch_count = tree.parents.len();
         let mut tasks = vec![0u32; branch_count];
@@ -112,7 +113,7 @@ impl Choice {
 /// The result of placing a group of tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Placed {
-    /// Node slot for each task, in placement order. Shorter than requested if no eligible node
+    /// Node index for each task, in placement order. Shorter than requested if no eligible node
     /// remained.
     pub slots: Vec<u32>,
     /// Rejection count of each filter, if some tasks could not be placed.
@@ -146,7 +147,7 @@ impl NodeTable {
         Placed { slots, rejections }
     }
 
-    /// Returns the service's task count per node slot, with `FAILING` set where it keeps failing.
+    /// Returns the service's task count per node index, with `FAILING` set where it keeps failing.
     pub(super) fn tasks_by_slot(&self, demand: &Demand, now: Timestamp) -> Vec<u32> {
         let mut of_service = vec![0u32; self.nodes.len()];
         for (slot, tasks) in self.services.get(&demand.service).into_iter().flatten() {
@@ -158,8 +159,9 @@ impl NodeTable {
         of_service
     }
 
-    /// Builds the heaps of eligible nodes. `count` tasks use at most the `count` best nodes of a
-    /// leaf, so worse nodes are dropped before the expensive resource filter runs.
+    /// Builds the heaps of eligible nodes. Placing `count` tasks uses at most the `count` best
+    /// nodes of each leaf, so lower-ranked nodes are dropped before the expensive resource filter
+    /// runs.
     pub(super) fn arrange(&mut self, demand: &Demand, count: usize, of_service: &[u32]) -> Choice {
         let candidates = self.candidates(demand);
         let tree = self.trees.tree(&self.nodes, &demand.spread);

@@ -38,7 +38,8 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Places the tasks that need or prefer certain nodes. Returns the others.
+    /// Places or defers the tasks whose storage makes them need or prefer certain nodes. Returns
+    /// the remaining tasks.
     pub(super) fn place_with_storage(
         &mut self,
         state: &State,
@@ -118,7 +119,8 @@ impl Scheduler {
             if self.place_on_one_of(state, pass, task.id, BTreeSet::from([node]), outcome) {
                 return true;
             }
-            // The predecessor frees its ports and resources when it has stopped.
+            // Wait for the previous node if it only lacks ports or resources, because the slot's
+            // previous task frees its own when it has stopped.
             let is_stopping = previous.occupies_node() && !previous.is_live();
             let rejections = self.rejections_of(node, pass).unwrap_or_default();
             let lacks_capacity = !rejections.is_empty()

@@ -54,7 +54,7 @@ impl fmt::Display for WaitReason {
     }
 }
 
-/// Returns a sample message for each reason, for the test that pins the wording.
+/// Returns a sample message for each reason, for the wording snapshot test.
 #[cfg(test)]
 pub(crate) fn examples() -> Vec<String> {
     use super::filter::Filter;

@@ -13,7 +13,7 @@ type Nodes = BTreeSet<NodeId>;
 
 /// Maximum number of node names in a message.
 const NAMES_MAX: usize = 5;
-/// Maximum time between the creation of two services by one deployment of a stack.
+/// Two services of a stack count as deployed together if they were created within this time.
 const DEPLOYMENT_MAX: Duration = Duration::from_secs(300);
 
 /// The placement requirements that follow from a task's volumes.
@@ -100,7 +100,7 @@ pub fn requirement(state: &State, service: &Service, task: &Task) -> Result<Requ
     Ok(requirement)
 }
 
-/// Returns the volumes that keep an assigned task on its node.
+/// Returns the names of the volumes that pin an assigned task to its node.
 #[must_use]
 pub fn pinned_volumes(state: &State, service: &Service, task: &Task) -> Vec<String> {
     let exists_on_other_node = |name: &String| {
@@ -289,7 +289,8 @@ fn moved(volume: &Volume, pin: &VolumePin) -> Option<Location> {
     (pin.is_deleted && !others.is_empty()).then(|| Location::Moved(pin.hostname.clone(), others))
 }
 
-/// Returns whether all copies were created by the same stack deployment, and so hold no data yet.
+/// Returns whether all copies of the volume were created by services that were deployed in the same
+/// stack and at about the same time as `service`. Such copies hold no older data.
 fn is_deployed_with_creators(state: &State, service: &Service, volume: &Volume) -> bool {
     let stack = service.spec.labels.get(STACK_LABEL);
     let is_sibling = |creator: &Arc<Service>| {
@@ -324,7 +325,8 @@ fn common_nodes(state: &State, service: &Service, mount: &VolumeMount) -> Option
         .filter(|nodes: &Nodes| !nodes.is_empty())
 }
 
-/// Returns whether the node chosen for a new volume has rejected every task, and so has no data.
+/// Returns whether the node chosen for a new volume has rejected every task that mounts it. The
+/// node then has no data, and the pin can be ignored.
 fn is_abandoned(state: &State, name: &str, pin: &VolumePin) -> bool {
     if !pin.is_provisional || !state.has_reported_volumes(pin.node) {
         return false;
@@ -336,7 +338,8 @@ fn is_abandoned(state: &State, name: &str, pin: &VolumePin) -> bool {
 /// Returns the node of the newest task that may have used the volume. This covers tasks that
 /// predate their pin.
 fn previous_node(state: &State, service: &Service, task: &Task, mount: &VolumeMount) -> Option<NodeId> {
-    // Searching for each of many new slots would take quadratic time.
+    // Skip the search for new per-slot volumes. Scanning all tasks for each of many new slots would
+    // take quadratic time.
     let is_new = state.records_volumes() && state.volume(&mount.name).is_none();
     let has_history = if mount.is_per_slot { !is_new } else { has_one_writer(&service.spec.mode) };
     if !has_history {

@@ -158,7 +158,7 @@ impl VolumeName {
         let expand = |task: &Task, node: u128, text: &str| {
             let node =
                 NodeAttributes { id: NodeId::from_u128(node), hostname: text, os: text, architecture: text };
-            // The node rejects a task whose template fails, so any name will do.
+            // If expansion fails, the node will reject the task, so the name does not matter.
             Expansion::new(task, &node, labels).mount_source(mount).unwrap_or_else(|_| mount.source.clone())
         };
         let text = expand(task, 0, "a");

@@ -57,7 +57,7 @@ pub fn pin(state: &State, request: PinRequest<'_>, now: Timestamp) -> Result<Ste
     let mut services: BTreeSet<&str> = pins().map(|(name, _)| name.as_str()).collect();
     let replicas = users(state, volume).filter(|task| matches!(task.slot, Slot::Replica(_)));
     services.extend(replicas.filter_map(|task| service_name(task)));
-    // A pin on a removed node protects no data that this change could hide.
+    // Ignore pins on removed nodes. Their data is no longer reachable, so overwriting them is safe.
     let nodes = pins().map(|(_, pin)| pin.node).filter(|node| state.node(*node).is_some());
     let nodes: BTreeSet<NodeId> = nodes.collect();
     match service {
@@ -106,7 +106,7 @@ pub fn unpin(state: &State, volume: &str) -> Result<Step, PinError> {
     Ok(Step { expects: Vec::new(), writes: writes.collect() })
 }
 
-/// Returns the live tasks that mount the volume, whether or not it pins them.
+/// Returns the tasks that are meant to run and mount the volume, whether or not it pins them.
 pub fn users<'a>(state: &'a State, volume: &'a str) -> impl Iterator<Item = &'a Arc<Task>> {
     state.tasks().filter(move |task| task.desired <= TaskState::Running && mounts(state, task, volume))
 }

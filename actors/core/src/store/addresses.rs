@@ -20,8 +20,8 @@ use crate::model::{
 const ADDRESSES_MIN: u128 = 3;
 /// Minimum number of allocatable addresses in an IP range, excluding the gateway.
 const IP_RANGE_MIN: u128 = 2;
-/// Minimum prefix length of an IPv4 subnet, followed by the one for IPv6. A shorter prefix is
-/// probably a typo and would cut hosts off from their network.
+/// Minimum prefix lengths of IPv4 and IPv6 subnets. A shorter prefix is probably a typo, and its
+/// route could cut hosts off from their own network.
 const PREFIX_MIN_V4: u8 = 8;
 const PREFIX_MIN_V6: u8 = 16;
 
@@ -246,7 +246,8 @@ impl State {
         })
     }
 
-    /// Returns the next free address in the pool at index `range`, and the new cursor position.
+    /// Returns the next free address in the network's pool at index `range`, and the offset at
+    /// which the next search starts.
     fn free(&self, network: &Network, range: usize) -> Option<(IpAddr, u128)> {
         let pool = network.spec.pools.get(range)?;
         let places = pool.places();

@@ -182,7 +182,7 @@ fn network_creation_fails_while_pools_are_exhausted() {
     }
     let before = state.clone();
     assert_eq!(create(&mut state, 4, &[]), Err(ApplyError::NoSubnetLeft));
-    assert!(state.networks().eq(before.networks()), "a network was left half made");
+    assert!(state.networks().eq(before.networks()), "a rejected command changed the networks");
     assert!(ApplyError::NoSubnetLeft.to_string().contains("specify a subnet"));
     // An explicit subnet needs no free pool space and may lie outside all pools.
     assert_eq!(create(&mut state, 5, &["10.70.0.0/24"]).as_deref(), Ok("10.70.0.0/24"));
@@ -418,11 +418,11 @@ fn retired_subnet_is_reserved_until_nodes_clear_it() {
     assert_ne!(chosen(&mut state, 2), range);
     apply(&mut state, vec![cleared(1), remove(2)]).unwrap();
     assert_eq!(state.retired_networks().len(), 0);
-    assert_eq!(chosen(&mut state, 3), range, "a network that nobody was in rests not at all");
+    assert_eq!(chosen(&mut state, 3), range, "the subnet is reused once the node has cleaned up");
 }
 
 #[test]
-fn retired_subnet_allows_explicit_use_and_node_removal_frees_it() {
+fn retired_subnet_can_be_requested_explicitly_and_is_freed_by_node_removal() {
     let mut state = with(vec![network(1, "a", &["10.5.0.0/24"])]);
     apply(&mut state, vec![Write::ServiceCreate(Box::new(in_networks(1, &[1])))]).unwrap();
     place(&mut state, 1, 1).unwrap();

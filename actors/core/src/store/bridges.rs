@@ -1,8 +1,8 @@
 //! Tracks which nodes may still have host resources for a network: a bridge, rules or routes.
 //!
-//! A node has a network from its first task in it until the engine releases the last container. If
-//! the network is removed before then, it is *retired*: its subnets are not allocated automatically
-//! until all those nodes report that they have cleaned up.
+//! A node has these resources from when it gets its first task in the network until the engine
+//! releases the last container. If the network is removed before then, it is *retired*: its subnets
+//! are not allocated automatically until all those nodes report that they have cleaned up.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ impl State {
         }
     }
 
-    /// Retires a removed network if any node may still have it.
+    /// Retires a removed network if any node may still have host resources for it.
     pub(super) fn retire(&mut self, network: &Network) {
         if self.bridges.contains_key(&network.id) {
             self.retired.insert(network.id, Arc::new(network.info()));

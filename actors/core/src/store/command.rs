@@ -84,7 +84,8 @@ pub enum Write {
     /// Sets a task's desired state. Ignored unless it moves forward.
     TaskDesired(TaskId, TaskState),
     /// Sets a task's observed status, as reported by its node or, if lost or rejected, by the
-    /// leader. An earlier state is ignored, but the same state with a new message is accepted.
+    /// leader. Ignored if the state would move backwards or is already terminal. The same state
+    /// with a new message is accepted.
     TaskStatus(TaskId, TaskStatus),
     TaskRemove(TaskId),
     /// Creates a network. Rejected if the name or a subnet is taken.
@@ -133,7 +134,8 @@ pub enum Write {
         since: u64,
         status: Option<Box<ScheduleStatus>>,
     },
-    /// Creates a task from its service's current spec, for the scheduled job run with this version.
+    /// Creates a task from its service's current spec, for the run of a scheduled job whose first
+    /// spec version is given.
     TaskOfRun(NewTask, u64),
     /// Stops lower-priority tasks on a node to free capacity for `task`. Ignored if `task` is no
     /// longer pending.
@@ -160,7 +162,7 @@ pub enum Write {
     RootReplace(RootDigest),
     /// Completes the rotation. Ignored while any node still trusts an old root.
     RootRotationEnd,
-    /// Records that a node that holds the root key is no longer a manager.
+    /// Records that a manager was demoted or removed, so that a former manager has the root CA key.
     RootKeyExposed,
     /// Creates a task from the service's rollback target during a rollout. Rejected if there is
     /// none.

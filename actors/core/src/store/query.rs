@@ -62,8 +62,8 @@ impl State {
     }
 
     /// Returns the target of an automatic rollback, which is the service's previous spec. Returns
-    /// `None` if there is none, if its tasks are the same, or if it needs a secret, config or
-    /// permission that no longer exists.
+    /// `None` if there is none, if its task spec equals the current one, or if it needs a removed
+    /// secret or config, or a permission that the cluster no longer grants.
     #[must_use]
     pub fn previous_revision(&self, service: &Service) -> Option<ServiceSpec> {
         let former = service.previous_spec.as_ref().filter(|former| former.task != service.spec.task)?;
@@ -81,7 +81,8 @@ impl State {
         })
     }
 
-    /// Returns the live task that will replace `task` once it is running.
+    /// Returns the live replacement that self-healing created for `task`, if any. `task` is stopped
+    /// once the replacement is running.
     #[must_use]
     pub fn replacement_task(&self, task: TaskId) -> Option<&Arc<Task>> {
         self.replacements.get(&task).and_then(|next| self.tasks.get(next)).filter(|next| next.is_live())

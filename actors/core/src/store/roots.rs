@@ -35,8 +35,8 @@ impl State {
         self.nodes_behind.contains_key(&node)
     }
 
-    /// Returns when a node that holds the newest root key first stopped being a manager, or `None`
-    /// if none has since the last rotation started.
+    /// Returns when the newest root key was first exposed, meaning that a manager that has it was
+    /// demoted or removed. Returns `None` if that has not happened since the last rotation started.
     #[must_use]
     pub fn root_key_exposed(&self) -> Option<Timestamp> {
         self.root_key_exposed
@@ -51,7 +51,8 @@ impl State {
             return Err(ApplyError::OutOfSequence(ObjectId::Cluster));
         }
         if next.is_none() && before.as_ref().is_none_or(|before| before.next.is_none()) {
-            // Nothing to cancel. Lagging nodes must still report their trust state.
+            // There is nothing to cancel. Leave the stored rotation unchanged, because it may still
+            // be waiting for nodes to drop the old roots.
             self.root_rotation = before;
             return Ok(());
         }

@@ -39,7 +39,7 @@ enum SnapshotError {
     Name(ServiceId, ServiceId),
 }
 
-/// Returns whether snapshots include the task. Only an injected bug excludes any.
+/// Returns whether snapshots include the task. Always true unless a bug is injected for testing.
 fn is_kept(task: &&Arc<Task>) -> bool {
     !(is_injected(Bug::SnapshotWithoutFinishedTasks) && task.status.state.is_terminal())
 }
@@ -133,8 +133,8 @@ pub enum Extra {
 }
 
 impl State {
-    /// Returns all secrets and configs, for the snapshot format in which they are the only extra
-    /// data.
+    /// Returns all secrets and configs, for the older snapshot format that stores them instead of a
+    /// list of [`Extra`] values.
     #[must_use]
     pub fn snapshot_contents(&self) -> Vec<Arc<Content>> {
         self.contents.values().cloned().collect()

@@ -41,7 +41,7 @@ pub struct State {
     pub(super) manually_scaled_at: OrdMap<ServiceId, Timestamp>,
     /// Change history of each object.
     pub(super) changes: OrdMap<ObjectId, Arc<ChangeLog>>,
-    /// Maps a task to the replacement that was started alongside it.
+    /// Maps a task to the replacement that self-healing started alongside it.
     pub(super) replacements: OrdMap<TaskId, TaskId>,
     /// The latest preemption made for each service slot.
     pub(super) preemptions: OrdMap<(ServiceId, Slot), Preemption>,

@@ -308,7 +308,7 @@ fn history_records_node_outages_and_outlives_service() {
     let node =
         Node { id, spec: NodeSpec { name: Some("h1".into()), ..NodeSpec::default() }, ..Node::default() };
     write(&mut state, vec![Write::NodeCreate(Box::new(node))]);
-    write(&mut state, vec![Write::NodeStatus(id, status(NodeState::Down, "not noted yet"))]);
+    write(&mut state, vec![Write::NodeStatus(id, status(NodeState::Down, "before history is recorded"))]);
     let audit_entry = |description: &str| {
         Write::AuditEntry(ObjectId::Service(web), Box::new(AuditEntry::by_cluster(description)))
     };

@@ -82,7 +82,7 @@ async fn check_lifecycle(controller: &dyn Controller, task: &Task) -> Verdict {
     let again = expect_ok("second prepare", controller.prepare(task, silent()).await)?;
     ensure(made.container_id == again.container_id, "a second prepare created a second container")?;
     let found = expect_ok("inspect", controller.inspect(task.id).await)?;
-    ensure(found.state == RunState::Created, &format!("prepared, but {:?}", found.state))?;
+    ensure(found.state == RunState::Created, &format!("unexpected state after prepare: {:?}", found.state))?;
     let started = expect_ok("start", controller.start(task).await)?;
     ensure(started.container_id == made.container_id, "start changed the container ID")?;
     ensure(started.pid.is_some(), "a started container has no PID")?;
@@ -95,7 +95,7 @@ async fn check_lifecycle(controller: &dyn Controller, task: &Task) -> Verdict {
     )?;
     let listed = expect_ok("list", controller.list().await)?;
     let mine: Vec<_> = listed.iter().filter(|c| c.task_id == task.id).collect();
-    ensure(mine.len() == 1, &format!("listed {} times", mine.len()))?;
+    ensure(mine.len() == 1, &format!("the container is listed {} times, expected once", mine.len()))?;
     ensure(
         matches!(mine[0].state, RunState::Running { .. }),
         "a running container is not listed as running",
@@ -106,7 +106,10 @@ async fn check_lifecycle(controller: &dyn Controller, task: &Task) -> Verdict {
     ensure(found.status.pid == started.pid, "prepare modified a running container")?;
     let stopped = expect_ok("stop", controller.stop(task).await)?;
     let found = expect_ok("inspect", controller.inspect(task.id).await)?;
-    ensure(found.state == RunState::Exited(stopped.clone()), &format!("stopped, but {:?}", found.state))?;
+    ensure(
+        found.state == RunState::Exited(stopped.clone()),
+        &format!("unexpected state after stop: {:?}", found.state),
+    )?;
     let again = expect_ok("second stop", controller.stop(task).await)?;
     ensure(again == stopped, "a second stop returned a different exit status")?;
     let again = expect_ok("prepare of an exited container", controller.prepare(task, silent()).await)?;
@@ -120,7 +123,10 @@ async fn check_exit_code(controller: &dyn Controller, task: &Task, code: i64) ->
     let exit = expect_ok("wait", controller.wait(task.id).await)?;
     ensure(exit.code == code && !exit.oom_killed, &format!("expected exit code {code}, got {exit:?}"))?;
     let found = expect_ok("inspect", controller.inspect(task.id).await)?;
-    ensure(found.state == RunState::Exited(exit), &format!("exited, but {:?}", found.state))?;
+    ensure(
+        found.state == RunState::Exited(exit),
+        &format!("unexpected state after exit: {:?}", found.state),
+    )?;
     ensure(found.status.exit_code == Some(code), "the exit code is missing from the status")?;
     gone(controller, task).await
 }
@@ -150,7 +156,10 @@ async fn check_prepare_failure(controller: &dyn Controller, task: &Task) -> Verd
 async fn gone(controller: &dyn Controller, task: &Task) -> Verdict {
     expect_ok("remove", controller.remove(task.id).await)?;
     let result = controller.inspect(task.id).await;
-    ensure(result == Err(ControllerError::NotFound(task.id)), &format!("removed, but {result:?}"))
+    ensure(
+        result == Err(ControllerError::NotFound(task.id)),
+        &format!("expected NotFound after remove, got {result:?}"),
+    )
 }
 
 fn silent() -> Progress {

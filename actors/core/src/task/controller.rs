@@ -77,7 +77,7 @@ pub trait Controller: Send + Sync + 'static {
     /// `addr`.
     fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ControllerError>>;
 
-    /// Sets the source from which the runtime fetches images.
+    /// Sets the source from which the runtime fetches images. Does nothing by default.
     fn use_images(&self, _source: Arc<dyn ImageSource>) {}
 
     /// Stores a task's secrets and configs before its container is created. They are kept only in
@@ -170,8 +170,8 @@ pub trait Controller: Send + Sync + 'static {
     /// Lists this node's containers, including exited ones.
     fn list(&self) -> BoxFuture<'_, Result<Vec<LocalContainer>, ControllerError>>;
 
-    /// Removes networks that no container needs and returns the ones that remain. Exited containers
-    /// do not keep a network in `removed` alive.
+    /// Removes networks that no container needs and returns the ones that remain. A network in
+    /// `removed` is deleted even if exited containers still refer to it.
     fn prune_networks<'a>(
         &'a self,
         _removed: &'a BTreeSet<NetworkId>,

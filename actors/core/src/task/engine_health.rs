@@ -10,8 +10,8 @@ use crate::model::NodeCondition;
 const DOWN_AFTER: u32 = 3;
 /// Number of probe intervals without a successful probe after which the engine is considered hung.
 const HUNG_AFTER: u32 = 20;
-/// Number of probe intervals for which tasks that have not started wait for an unavailable engine.
-/// Long enough to cover an engine restart.
+/// Number of probe intervals that an unstarted task waits for an unavailable engine before it
+/// fails. Long enough to cover an engine restart.
 const START_GRACE: u32 = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

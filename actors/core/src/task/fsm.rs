@@ -1,9 +1,10 @@
 //! The task state machine on a node: computes the next step from the desired and observed state.
 //!
-//! It is level-triggered, so it can be evaluated at any time, including after a crash. The observed
-//! state only moves forward, one state per report. An error before `Starting` rejects the task, and
-//! a later one fails it. An unavailable runtime never fails the task; the step is retried with
-//! backoff.
+//! It depends only on the current state, not on events, so it can be evaluated at any time,
+//! including after a crash. The observed state only moves forward, one state per report. An error
+//! before `Starting` rejects the task, and a later one fails it. If the runtime is unavailable, the
+//! step is retried with backoff. The `outage` module decides whether a task has ended in the
+//! meantime.
 
 use super::{Container, ExitStatus, Health, Local, RETRY_DELAY_MAX};
 use crate::injected_bugs::{Bug, is_injected};
@@ -82,9 +83,9 @@ pub fn step(task: &Task, local: &Local, now: Timestamp) -> Next {
     advance(task, local, now)
 }
 
-/// Returns whether the action in progress should be cancelled because the task must stop. Waits and
-/// image pulls are cancelled, while short actions such as start and stop finish. An expired lease
-/// also cancels a start or a drain.
+/// Returns whether the action in progress should be cancelled because the task must stop. `Wait`,
+/// `WaitHealthy` and `Prepare` (the image pull) are cancelled, while short actions such as start
+/// and stop finish. An expired lease also cancels a start or a drain.
 #[must_use]
 pub fn interrupts(task: &Task, local: &Local, in_progress: Action) -> bool {
     if local.is_lease_expired {
@@ -154,8 +155,8 @@ fn handle_shutdown(local: &Local, now: Timestamp) -> Next {
     }
 }
 
-/// Handles an expired lease. The report lets a replacement start, so it is sent only once the
-/// container cannot run.
+/// Stops a task whose lease has expired. Reporting the task as ended lets a replacement start, so
+/// that happens only once the container cannot run.
 fn fence(task: &Task, local: &Local, now: Timestamp) -> Next {
     match &local.container {
         Container::Unknown => Next::Do(Action::Inspect),
@@ -303,7 +304,7 @@ fn message(state: TaskState) -> &'static str {
     }
 }
 
-/// Returns a sample of each error message, for the test that pins the wording.
+/// Returns a sample of each error message, for the wording snapshot test.
 #[cfg(test)]
 pub(crate) fn examples() -> Vec<String> {
     let exit =

@@ -9,7 +9,7 @@ use crate::model::{ContainerFault, ContainerStatus, ServiceId, Slot, TaskId, Tas
 use crate::task::{ControllerError, LocalContainer, Outcome, RETRY_DELAY_MAX, RunState, retry_delay};
 
 /// Error message of a failed health check.
-const HEALTH_ERROR: &str = "unhealthy container: no answer at port 80";
+const HEALTH_ERROR: &str = "unhealthy container: no response on port 80";
 
 pub(crate) fn task() -> Task {
     Task {
@@ -54,7 +54,7 @@ impl Harness {
     fn turn(&mut self, fake_result: FakeResult) -> bool {
         match step(&self.task, &self.local, self.now) {
             Next::Report(status) => {
-                assert!(status.state >= self.local.status.state, "moved back");
+                assert!(status.state >= self.local.status.state, "the task state moved backwards");
                 if status.state != self.local.status.state {
                     self.seen.push(status.state);
                 }
@@ -62,7 +62,10 @@ impl Harness {
                 self.local.failure = None;
             }
             Next::RetryAt(at) => {
-                assert!(at > self.now && at <= self.now.plus(RETRY_DELAY_MAX), "unbounded or past retry");
+                assert!(
+                    at > self.now && at <= self.now.plus(RETRY_DELAY_MAX),
+                    "the retry time is in the past or exceeds the maximum delay"
+                );
                 self.now = at;
             }
             Next::Do(action) => {
@@ -80,7 +83,7 @@ impl Harness {
         }
         let problem = match fake_result {
             FakeResult::Succeeds | FakeResult::Disappears => None,
-            FakeResult::Unavailable => Some(ControllerError::Unavailable("gone fishing".into())),
+            FakeResult::Unavailable => Some(ControllerError::Unavailable("connection refused".into())),
             FakeResult::Fails => Some(ControllerError::Task("no such image".into())),
         };
         let absent = || ControllerError::NotFound(TaskId::from_u128(7));
@@ -165,7 +168,7 @@ impl Harness {
                 return;
             }
         }
-        panic!("does not settle: {:?}", self.local);
+        panic!("the task never became idle: {:?}", self.local);
     }
 }
 
@@ -212,7 +215,7 @@ fn unavailable_runtime_is_retried_without_failing_task() {
             harness.turn(FakeResult::Unavailable);
         }
         assert_eq!(harness.local.status.state, state);
-        let message = "container runtime unavailable: gone fishing";
+        let message = "container runtime unavailable: connection refused";
         assert_eq!(harness.local.status.message, message);
         // The message is also the task's error only while it blocks the start.
         assert_eq!(harness.local.status.error, if state < TaskState::Running { message } else { "" });
@@ -364,7 +367,11 @@ fn unrecorded_container_is_adopted_instead_of_recreated() {
     for fake_result in [FakeResult::Succeeds, FakeResult::Succeeds, FakeResult::Succeeds, FakeResult::Fails] {
         harness.turn(fake_result);
     }
-    assert_ne!(harness.local.status.state, TaskState::Rejected, "it would run beside its successor");
+    assert_ne!(
+        harness.local.status.state,
+        TaskState::Rejected,
+        "the container would keep running alongside the task's replacement"
+    );
     harness.until(TaskState::Running);
     assert_eq!((harness.made, harness.container), (0, running));
 
@@ -375,7 +382,7 @@ fn unrecorded_container_is_adopted_instead_of_recreated() {
 }
 
 #[test]
-fn shutdown_cancels_prepare_and_waits_but_not_start_or_stop() {
+fn shutdown_cancels_only_prepare_and_wait_actions() {
     let mut harness = Harness::new();
     assert!(!interrupts(&harness.task, &harness.local, Action::Wait));
     harness.task.desired = TaskState::Shutdown;
@@ -451,7 +458,7 @@ proptest! {
             prop_assert!(harness.local.status.state >= before);
             let ended = harness.local.status.state.is_terminal();
             let unseen = harness.local.container == Container::Absent && harness.container.is_some();
-            prop_assert!(!(ended && unseen), "ended, and its container is not looked for: {:?}", harness.container);
+            prop_assert!(!(ended && unseen), "ended with an untracked container: {:?}", harness.container);
         }
         prop_assert!(harness.seen.windows(2).all(|pair| pair[0] < pair[1]), "{:?}", harness.seen);
         // Once the runtime recovers, the task settles and leaves no container running.

@@ -1,4 +1,6 @@
-//! A node's lease, without which its at-most-one tasks must not run.
+//! The lease that a node renews with the leader. At-most-one tasks (label
+//! `shoal.failure.at-most-one`) may run only while it is valid, so that they never overlap with
+//! their replacements.
 //!
 //! Times are durations since the task runner started, measured by a monotonic clock.
 
@@ -42,7 +44,9 @@ impl Lease {
         self.requested_at.is_some_and(|at| now < at.saturating_add(length))
     }
 
-    /// Returns when the task must be stopped, or `None` if it has no lease or has not started.
+    /// Returns when the task must be stopped, or `None` if it needs no lease or its container
+    /// cannot be running. If no renewal has been granted yet, the deadline is `ADOPTION_GRACE`
+    /// after `known_since`.
     #[must_use]
     pub fn deadline(&self, task: &Task, local: &Local, known_since: Duration) -> Option<Duration> {
         let length = task.spec.container.options.lease?;

@@ -73,10 +73,12 @@ pub struct Local {
     pub removed: bool,
     /// The task has ended and its container must be removed, but its record is kept.
     pub discard: bool,
-    /// Set when a wait returned an exit with an error message, possibly from a health check. The
-    /// container must be inspected, and is unhealthy if it is still running.
+    /// Set when `Wait` or `WaitHealthy` returned an exit status with an error message, possibly
+    /// from a health check. The container must be inspected, and is unhealthy if it is still
+    /// running.
     pub verify: bool,
-    /// The error message of the last exit that a wait returned, such as the health check's output.
+    /// The error message of the last exit status from `Wait` or `WaitHealthy`, such as the health
+    /// check's output.
     pub exit_error: String,
     /// Whether the task must still be drained before it is stopped.
     pub drains: bool,
@@ -95,10 +97,12 @@ pub struct Local {
 }
 
 impl Local {
-    /// Creates the state for an assigned task that has no local record. Its container is assumed
-    /// absent only if the task is `new` in an ongoing session and has not reached `Preparing`. A
-    /// task in a session's initial set may have started before the node restarted, leaving no
-    /// record or report.
+    /// Creates the state for an assigned task that has no local record.
+    ///
+    /// `new` is true if the task was assigned during the current session with the leader, and false
+    /// if it was in the session's initial assignments. In the latter case it may have started
+    /// before the node restarted, leaving no record or report. The container is therefore assumed
+    /// absent only if the task is `new` and has not reached `Preparing`.
     #[must_use]
     pub fn assigned(task: &Task, new: bool) -> Self {
         let mut status = task.status.clone();
@@ -207,7 +211,8 @@ impl Local {
                 self.progress_message.clear();
                 return;
             }
-            // Once the task has ended or been unassigned, task errors are retried instead.
+            // A task error fails an active task. If the task has ended or been unassigned, the
+            // action is retried instead.
             Err(ControllerError::Task(text)) if !self.removed && !self.status.state.is_terminal() => {
                 self.failure = Some(text);
                 return;
@@ -219,8 +224,8 @@ impl Local {
         self.progress_message = problem;
     }
 
-    /// Records an exit. One with an error message may come from a health check and must be
-    /// verified.
+    /// Records an exit status. If it has an error message, it may come from a failed health check
+    /// while the container still runs, so the container must be inspected.
     fn record_exit(&mut self, exit: ExitStatus) {
         self.verify = !exit.error.is_empty();
         self.exit_error.clone_from(&exit.error);

@@ -6,7 +6,8 @@ use crate::model::{AttachmentId, TaskNetwork};
 
 /// Runtime support for user-managed containers that are attached to overlay networks.
 pub trait StandaloneContainers: Send + Sync {
-    /// Sets up exactly these networks for a container and keeps them until `release_attachment` is called.
+    /// Sets up exactly these networks for a container and keeps them until `release_attachment` is
+    /// called.
     fn hold<'a>(
         &'a self,
         id: AttachmentId,

@@ -1,7 +1,8 @@
 //! Keeps a task from starting while a task that is being stopped may still write to its volumes.
 //!
-//! The orchestrator orders the tasks of one slot. Only the node can order tasks that have nothing
-//! else in common, such as those of a removed stack and of its redeployment.
+//! The orchestrator makes a task wait only for earlier tasks of its own slot. This guard also
+//! covers unrelated tasks that share a volume, such as those of a removed stack and of its
+//! redeployment.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +27,8 @@ impl VolumeGuard {
     /// Records the current state of a task. Returns whether it has just released its volumes.
     ///
     /// `is_unconfirmed` is true if the task was restored from disk and no manager has assigned it
-    /// since. Such a task may have been unassigned before the restart, which is not stored.
+    /// since. Such a task counts as stopping, because it may have been unassigned before the
+    /// restart and that is not stored on disk.
     pub fn update(&mut self, task: &Task, local: &Local, is_unconfirmed: bool) -> bool {
         let is_stopping = task.desired > TaskState::Running
             || local.removed
@@ -51,8 +53,8 @@ impl VolumeGuard {
     /// Returns the status message to show if the task must not start yet, or `None` if it may
     /// start.
     ///
-    /// The volumes of orphaned containers are unknown, so every task that writes to a volume waits
-    /// if `orphans_may_run` is set.
+    /// Orphaned containers belong to no known task, and their volumes are unknown, so every task
+    /// that writes to a volume waits if `orphans_may_run` is set.
     #[must_use]
     pub fn hold(&self, task: &Task, orphans_may_run: bool) -> Option<String> {
         if is_injected(Bug::VolumeWriterNotAwaited) {

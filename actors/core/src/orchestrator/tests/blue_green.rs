@@ -39,7 +39,7 @@ fn traffic_switches_atomically_once_all_new_tasks_run() {
     world.deploy_revision("b");
     let mut whole = 0;
     world.act_observed(&mut |world| {
-        assert_eq!(world.traffic(), count(&[("a", 4)]), "they are watched first");
+        assert_eq!(world.traffic(), count(&[("a", 4)]), "new tasks are monitored before the switch");
         whole = whole.max(world.images().len());
     });
     assert_eq!((whole, world.images()), (2, count(&[("a", 4), ("b", 4)])));
@@ -47,7 +47,7 @@ fn traffic_switches_atomically_once_all_new_tasks_run() {
     world.pass(Duration::from_secs(5));
     world.act_observed(&mut |world| assert_eq!(world.traffic().len(), 1, "{:?}", world.traffic()));
     assert_eq!(world.traffic(), count(&[("b", 4)]));
-    assert_eq!(world.images(), count(&[("a", 4), ("b", 4)]), "the old ones stay");
+    assert_eq!(world.images(), count(&[("a", 4), ("b", 4)]), "old tasks are kept after the switch");
     world.pass(Duration::from_secs(5));
     world.act();
     assert_eq!(world.update_state(), Some(UpdateState::Completed));
@@ -70,7 +70,7 @@ fn traffic_switch_waits_for_manual_promotion() {
     assert_eq!((world.traffic(), world.images()), (count(&[("a", 4)]), count(&[("a", 4), ("b", 4)])));
     world.promote(Promote::Next).unwrap();
     world.orchestrate();
-    assert_eq!(world.traffic(), count(&[("b", 4)]), "at once");
+    assert_eq!(world.traffic(), count(&[("b", 4)]), "traffic switches immediately");
 }
 
 #[test]
@@ -103,7 +103,11 @@ fn rollback_recreates_missing_old_tasks_before_switching() {
     let one = world.live().into_iter().find(|task| task.spec.container.image == "a").unwrap();
     world.report(one.id, TaskState::Failed);
     world.act();
-    assert_eq!(world.images(), count(&[("a", 2), ("b", 3)]), "what has no traffic is not made again");
+    assert_eq!(
+        world.images(),
+        count(&[("a", 2), ("b", 3)]),
+        "a failed old task is not replaced after the switch"
+    );
     world.roll_back();
     world.settle_on_one_revision(3);
     assert_eq!((world.traffic(), world.images()), (count(&[("a", 3)]), count(&[("a", 3)])));

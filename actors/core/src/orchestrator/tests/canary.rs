@@ -64,7 +64,7 @@ impl World {
                 return;
             }
         }
-        panic!("no end:\n{}", self.reasons.join("\n"));
+        panic!("the cluster never became idle:\n{}", self.reasons.join("\n"));
     }
 
     /// Like `act_observed`, but also advances time until no timer is pending.
@@ -103,9 +103,9 @@ fn canary_steps_wait_for_manual_promotion() {
     assert_eq!((world.images(), world.update_state()), (count(&[("a", 4), ("b", 1)]), awaits(1, 2)));
     world.assert_converged();
     world.elect();
-    assert!(world.decide().is_empty(), "a new leader waits as well");
+    assert!(world.decide().is_empty(), "a new leader also waits for promotion");
     world.promote(Promote::Next).unwrap();
-    assert_eq!(world.update_state(), Some(UpdateState::Updating), "whoever asks now learns that it goes on");
+    assert_eq!(world.update_state(), Some(UpdateState::Updating), "promotion updates the status immediately");
     world.settle_observed(enough);
     assert_eq!((world.images(), world.update_state()), (count(&[("a", 4), ("b", 2)]), awaits(2, 2)));
     world.promote(Promote::Next).unwrap();
@@ -124,7 +124,7 @@ fn automatic_promotion_monitors_each_step() {
     let mut seen = BTreeSet::new();
     world.settle_observed(&mut |world| seen.extend([world.images().get("b").copied().unwrap_or_default()]));
     assert!(seen.is_superset(&BTreeSet::from([0, 1, 2, 4])), "{seen:?}");
-    assert!(world.now.since(started) >= Duration::from_secs(120), "each step is watched");
+    assert!(world.now.since(started) >= Duration::from_secs(120), "each step is monitored for 60 s");
     assert_eq!((world.images(), world.update_state()), (count(&[("b", 4)]), Some(UpdateState::Completed)));
     world.assert_converged();
 }
@@ -151,7 +151,7 @@ fn canary_rollback_stops_only_canary_tasks() {
     assert_eq!(world.images(), count(&[("a", 5), ("b", 1)]));
     world.roll_back();
     world.orchestrate();
-    assert_eq!(world.images(), count(&[("a", 5)]), "at once");
+    assert_eq!(world.images(), count(&[("a", 5)]), "the canary is stopped immediately");
     assert!(before.is_subset(&world.live().iter().map(|task| task.id).collect()));
     world.settle();
     assert_eq!(world.update_state(), Some(UpdateState::RollbackCompleted(RollbackCause::User)));
@@ -196,7 +196,11 @@ fn failing_canary_pauses_or_rolls_back() {
                 world.broken.clear();
                 world.deploy_revision("c");
                 world.settle();
-                assert_eq!(world.images(), count(&[("a", 4), ("c", 1)]), "what mends it goes on");
+                assert_eq!(
+                    world.images(),
+                    count(&[("a", 4), ("c", 1)]),
+                    "a fixed revision starts a new canary"
+                );
             }
             (FailureAction::Rollback, Some(UpdateState::RollbackCompleted(RollbackCause::Failure(_)))) => {}
             other => panic!("{other:?}"),
@@ -288,7 +292,11 @@ fn global_service_runs_canaries_on_subset_of_nodes() {
     assert_eq!((world.images(), world.update_state()), (count(&[("a", 3), ("b", 1)]), awaits(1, 1)));
     world.add_node(4);
     world.settle();
-    assert_eq!(world.images(), count(&[("a", 4), ("b", 1)]), "a new node begins with what is decided");
+    assert_eq!(
+        world.images(),
+        count(&[("a", 4), ("b", 1)]),
+        "a new node gets the old revision until promotion"
+    );
     world.promote(Promote::Next).unwrap();
     world.settle();
     assert_eq!(world.images(), count(&[("b", 4)]));

@@ -153,7 +153,7 @@ fn update_does_not_shorten_failure_delay_of_stateful_task() {
 }
 
 #[test]
-fn failure_delay_never_blocks_replacement_of_stateful_task() {
+fn stateful_replacement_does_not_start_if_failure_delay_is_set_to_never() {
     let mut world = running(ONE, with_mount(MountKind::Bind, "/srv"));
     world.set_label(FAILURE_DELAY.key, "never");
     world.cut_off.insert(n(1));

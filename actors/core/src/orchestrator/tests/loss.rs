@@ -19,7 +19,7 @@ fn returning_node_stops_replaced_tasks() {
     world.cut_off.insert(n(1));
     world.node_state(n(1), NodeState::Down);
     world.settle();
-    assert_eq!(world.containers.len(), 6, "the lost ones go on behind the cut");
+    assert_eq!(world.containers.len(), 6, "containers on the partitioned node keep running");
     world.cut_off.clear();
     world.node_state(n(1), NodeState::Ready);
     world.settle();

@@ -145,10 +145,11 @@ impl World {
                 self.try_commit(step.expects, step.writes).unwrap();
             }
         }
-        panic!("plans without end:\n{}", self.reasons.join("\n"));
+        panic!("the orchestrator never became idle:\n{}", self.reasons.join("\n"));
     }
 
-    /// Assigns each pending task to the node with the fewest tasks that the checker accepts.
+    /// Assigns each pending task to the least loaded node on which it violates no invariant, or
+    /// runs the real scheduler if `uses_scheduler` is set. Returns whether anything was committed.
     fn schedule(&mut self) -> bool {
         if self.uses_scheduler {
             return self.run_scheduler();
@@ -260,7 +261,7 @@ impl World {
                 return;
             }
         }
-        panic!("no end:\n{}", self.reasons.join("\n"));
+        panic!("the cluster never became idle:\n{}", self.reasons.join("\n"));
     }
 
     /// Like `act`, but also advances time through all timers that fire within `limit`.

@@ -347,13 +347,17 @@ impl World {
 
     fn check_containers(&self) {
         for task in self.state.tasks().filter(|task| task.status.state == TaskState::Running) {
-            assert!(self.containers.contains_key(&task.id), "{} does not run", task.id);
+            assert!(
+                self.containers.contains_key(&task.id),
+                "task {} is reported as running but has no container",
+                task.id
+            );
         }
         for (id, node) in &self.containers {
             let task = self.state.task(*id);
             assert!(
                 task.is_some_and(|task| task.status.state == TaskState::Running),
-                "{id} runs on {node}, and the state says {task:?}"
+                "task {id} has a container on {node} but is not reported as running: {task:?}"
             );
         }
         for service in self.state.services() {
@@ -363,7 +367,7 @@ impl World {
                     .keys()
                     .filter(|id| self.state.task(**id).is_some_and(|task| task.service_id == service.id))
                     .count();
-                assert!(run as u64 <= replicas, "{run} of {replicas} run");
+                assert!(run as u64 <= replicas, "{run} containers are running for {replicas} replicas");
             }
         }
     }
@@ -422,7 +426,7 @@ proptest! {
         let same: u64 = old.rng.random();
         old.rng = ChaCha8Rng::seed_from_u64(same);
         new.rng = ChaCha8Rng::seed_from_u64(same);
-        // Only the start of the term may make a difference: it restarts failure delays.
+        // Give both leaders the same term start, because failure delays are measured from it.
         new.orchestrator = Orchestrator::new(&new.state, old.orchestrator.since);
         let (old, new) = (old.decide(), new.decide());
         prop_assert_eq!((old.steps, old.reasons), (new.steps, new.reasons));

@@ -28,14 +28,14 @@ fn after_node_loss(label: Option<&str>) -> World {
 fn returning_node_receives_tasks_one_at_a_time() {
     let mut world = after_node_loss(Some("on"));
     world.act();
-    assert_eq!(spread(&world), [3, 3, 0], "it may go again");
+    assert_eq!(spread(&world), [3, 3, 0], "no task moves during the cooldown");
     let mut seen = vec![spread(&world)];
     for _ in 0..200 {
         world.pass(Duration::from_secs(10));
         for _ in 0..20 {
             world.orchestrate();
             let running = world.live().iter().filter(|task| task.status.state == TaskState::Running).count();
-            assert!(running >= 6 && world.live().len() <= 7, "{running} run");
+            assert!(running >= 6 && world.live().len() <= 7, "{running} tasks are running");
             world.schedule();
             world.run_nodes();
         }
@@ -44,7 +44,7 @@ fn returning_node_receives_tasks_one_at_a_time() {
         }
     }
     assert_eq!(seen.last().unwrap(), &[2, 2, 2], "{seen:?}");
-    assert_eq!(seen.len(), 3, "no step back: {seen:?}");
+    assert_eq!(seen.len(), 3, "expected exactly two moves: {seen:?}");
 }
 
 #[test]

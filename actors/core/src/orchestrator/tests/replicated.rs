@@ -72,7 +72,7 @@ fn scale_down_removes_non_running_tasks_first() {
     assert_eq!(world.live_in(1).status.state, TaskState::Pending);
     world.scale(S, 2);
     world.settle();
-    assert!(world.in_slot(1).is_empty(), "its history goes with it");
+    assert!(world.in_slot(1).is_empty(), "a removed slot's history is deleted too");
     world.assert_converged();
 }
 
@@ -83,7 +83,7 @@ fn tasks_of_removed_service_are_stopped_and_deleted() {
     world.settle();
     world.write(Write::ServiceRemove(S));
     world.orchestrate();
-    assert_eq!(world.tasks().len(), 3, "they run until their nodes have stopped them");
+    assert_eq!(world.tasks().len(), 3, "tasks are kept until their nodes have stopped them");
     assert!(world.tasks().iter().all(|task| task.desired == TaskState::Remove));
     world.settle();
     assert!(world.tasks().is_empty());
@@ -110,7 +110,7 @@ fn task_history_is_kept_up_to_the_limit() {
         world.report(task.id, TaskState::Failed);
         world.settle();
     }
-    assert_eq!(world.tasks().len(), 6, "five that ended, and the one that runs");
+    assert_eq!(world.tasks().len(), 6, "five terminated tasks and one running task");
     world.assert_converged();
 }
 
@@ -172,7 +172,7 @@ fn change_marks_only_affected_service_dirty() {
     let message =
         TaskStatus { state: TaskState::Running, message: "healthy".into(), ..TaskStatus::default() };
     world.write(Write::TaskStatus(waits, message));
-    assert!(world.orchestrator.services.is_empty(), "progress is no reason to look");
+    assert!(world.orchestrator.services.is_empty(), "a new status message does not mark the service dirty");
 }
 
 #[test]
@@ -219,7 +219,10 @@ fn task_writes_do_not_repeat_the_spec() {
     world.act();
     assert_eq!(world.live().len(), 300);
     let service = world.state.service(S).unwrap();
-    assert!(world.live().iter().all(|task| Arc::ptr_eq(&task.spec, &service.spec.task)), "and all share one");
+    assert!(
+        world.live().iter().all(|task| Arc::ptr_eq(&task.spec, &service.spec.task)),
+        "all tasks share the service's spec"
+    );
 }
 
 #[test]

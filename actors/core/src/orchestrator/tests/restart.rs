@@ -42,7 +42,7 @@ fn failed_task_is_replaced_after_restart_delay() {
     assert_eq!(
         world.live_in(1).status.state,
         TaskState::Pending,
-        "it waits for its time before it waits for a node"
+        "the task is not scheduled during its restart delay"
     );
     assert_eq!(world.wake_at, new.start_after);
     world.pass(Duration::from_secs(5));
@@ -60,7 +60,7 @@ fn maximum_durations_do_not_overflow() {
     world.orchestrate();
     world.orchestrate();
     let held = world.tasks().into_iter().find(|task| task.desired == TaskState::Ready);
-    assert!(held.is_some(), "the old task may take its time to stop");
+    assert!(held.is_some(), "the new task waits for the old one to stop");
     world.settle();
     end(&mut world, TaskState::Failed);
     world.pass(Duration::from_secs(1_000_000));
@@ -100,7 +100,7 @@ fn on_failure_does_not_restart_completed_task() {
     world.assert_converged();
     world.elect();
     world.settle();
-    assert!(world.live().is_empty(), "a new leader does not run it again");
+    assert!(world.live().is_empty(), "a new leader does not restart the completed task");
 }
 
 #[test]
@@ -126,13 +126,13 @@ fn max_attempts_holds_across_leaders_and_history_limit() {
         }
         runs += 1;
     }
-    assert_eq!(runs, 8, "the first, and seven attempts");
+    assert_eq!(runs, 8, "the first run and seven restarts");
     world.pass(Duration::from_secs(100_000));
     world.settle();
     assert!(world.live().is_empty());
     world.change_task(S, |task| task.container.image = "b".into());
     world.settle();
-    assert_eq!(world.live().len(), 1, "a new specification is a new chance");
+    assert_eq!(world.live().len(), 1, "a spec change resets the attempt count");
     world.assert_converged();
 }
 
@@ -147,10 +147,10 @@ fn restart_attempts_outside_window_are_not_counted() {
     }
     end(&mut world, TaskState::Failed);
     world.act();
-    assert!(world.live().is_empty(), "now there were two restarts within ten seconds");
+    assert!(world.live().is_empty(), "two restarts within the 10 s window reach the limit");
     world.pass(Duration::from_secs(1000));
     world.settle();
-    assert!(world.live().is_empty(), "and it stays so");
+    assert!(world.live().is_empty(), "the task is not restarted after the window has passed");
 }
 
 /// Returns the number of task replacements so far.
@@ -213,7 +213,7 @@ fn rejected_task_waits_for_restart_delay() {
     assert_eq!(
         (waiting.status.state, waiting.node_id),
         (TaskState::Pending, None),
-        "it has no node before its time"
+        "the task is not scheduled during its restart delay"
     );
     assert!(
         waiting.status.message.ends_with("5 s after the previous task exited: no such image"),

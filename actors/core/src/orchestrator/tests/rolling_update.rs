@@ -98,7 +98,7 @@ fn next_update_starts_with_failed_slot() {
     update_to(&mut world, "c");
     world.orchestrate();
     let old_count = world.live().iter().filter(|task| task.spec.container.image == "a").count();
-    assert_eq!(old_count, 2, "one slot is touched, not two");
+    assert_eq!(old_count, 2, "only the failed slot is updated");
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn update_delay_separates_batches() {
     assert_eq!(images(&world), (2, 1));
     world.elect();
     world.act();
-    assert_eq!(images(&world), (2, 1), "a new leader keeps to it");
+    assert_eq!(images(&world), (2, 1), "a new leader honors the update delay");
     assert_eq!(world.wake_at, Some(world.now.plus(delay)));
     world.pass(delay);
     world.act();
@@ -179,7 +179,7 @@ fn start_first_keeps_old_task_until_new_one_runs() {
     for _ in 0..20 {
         world.orchestrate();
         let serving = world.live().iter().filter(|task| task.status.state == TaskState::Running).count();
-        assert!(serving >= 1, "never without one");
+        assert!(serving >= 1, "at least one task must always be running");
         world.schedule();
         world.run_nodes();
     }
@@ -198,7 +198,7 @@ fn update_pauses_after_first_failed_task() {
     assert!(matches!(status(&world).state, UpdateState::Paused(UpdateFailure::TaskFailed(_))));
     world.elect();
     world.settle_within(Duration::from_secs(60));
-    assert_eq!(images(&world), (3, 1), "a new leader does not go on");
+    assert_eq!(images(&world), (3, 1), "a new leader does not resume the paused update");
 }
 
 #[test]
@@ -294,7 +294,7 @@ fn manual_rollback_uses_rollback_config() {
         .try_commit(vec![], vec![Write::ServiceSpec(S, back), Write::ServiceUpdate(S, Some(started))])
         .unwrap();
     world.orchestrate();
-    assert_eq!(images(&world), (3, 1), "three at once");
+    assert_eq!(images(&world), (3, 1), "three tasks are rolled back at once");
     world.settle();
     assert_eq!(images(&world), (4, 0));
     assert_eq!(status(&world).state, UpdateState::RollbackCompleted(RollbackCause::User));
@@ -354,7 +354,7 @@ fn stuck_task_continues_or_rolls_back_as_configured() {
     let mut world = hanging(of(FailureAction::Continue));
     world.pass(Duration::from_secs(100));
     world.orchestrate();
-    assert_eq!(images(&world), (1, 2), "the next one is replaced");
+    assert_eq!(images(&world), (1, 2), "the update continues with the next slot");
     let mut world = hanging(of(FailureAction::Rollback));
     world.pass(Duration::from_secs(100));
     world.settle();
@@ -373,7 +373,7 @@ fn constraint_change_keeps_tasks_on_matching_nodes() {
     });
     world.settle();
     let after: BTreeSet<_> = world.live().iter().map(|task| task.id).collect();
-    assert_eq!(before.intersection(&after).count(), 2, "only the one on h3 moved");
+    assert_eq!(before.intersection(&after).count(), 2, "only the task on h3 moved");
     assert!(world.live().iter().all(|task| task.node_id != Some(n(3))));
     world.assert_converged();
 }
@@ -423,7 +423,7 @@ fn unplaceable(config: UpdateConfig) -> World {
         world.pass(Duration::from_secs(seconds));
         rounds(&mut world);
         let new = world.live().into_iter().find(|task| task.spec.container.image == "b").unwrap();
-        let message = format!("no node fits, told after {seconds} s");
+        let message = format!("no suitable node after {seconds} s");
         let status = TaskStatus { message, at: world.now, ..new.status.clone() };
         world.try_commit(vec![], vec![Write::TaskStatus(new.id, status)]).unwrap();
         assert_eq!(
@@ -448,7 +448,7 @@ fn unschedulable_task_continues_or_rolls_back_as_configured() {
     let of = |failure_action| UpdateConfig { failure_action, ..UpdateConfig::default() };
     let mut world = unplaceable(of(FailureAction::Continue));
     world.orchestrate();
-    assert_eq!(images(&world), (0, 2), "the next one is replaced");
+    assert_eq!(images(&world), (0, 2), "the update continues with the next slot");
     let mut world = unplaceable(of(FailureAction::Rollback));
     world.settle();
     assert_eq!(images(&world), (2, 0));

@@ -1,5 +1,6 @@
 //! Property tests of canary and blue-green rollouts under random user actions, faults and leader
-//! changes. Traffic must never be lost to a revision that was not promoted.
+//! changes. Without faults, serving capacity must never drop. Under blue-green, only one revision
+//! may receive traffic at a time.
 
 use proptest::prelude::*;
 
@@ -111,7 +112,11 @@ impl World {
         let service = self.state.service(S).unwrap();
         if service.spec.labels.get("shoal.update.strategy").is_some_and(|strategy| strategy == "blue-green") {
             let traffic = self.traffic();
-            assert!(traffic.len() <= 1, "both colours: {traffic:?}\n{}", self.reasons.join("\n"));
+            assert!(
+                traffic.len() <= 1,
+                "two revisions receive traffic: {traffic:?}\n{}",
+                self.reasons.join("\n")
+            );
         }
     }
 }
@@ -134,7 +139,7 @@ fn world(blue_green: bool, automatic: bool) -> World {
     ];
     let mut world = running(REPLICAS, &labels, config());
     world.change(S, |spec| spec.rollback = Some(config()));
-    // Write the spec again so that the previous spec has the same settings for a rollback.
+    // Write the spec again, so that the previous spec also has the rollback config.
     world.change(S, |_| {});
     world.settle();
     world

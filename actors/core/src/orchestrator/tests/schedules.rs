@@ -60,7 +60,7 @@ fn scheduled_run_starts_once_across_leader_changes() {
     world.act();
     assert_eq!((running(&world).len(), world.tasks().len()), (0, 2));
     next_hour(&mut world);
-    assert_eq!((running(&world).len(), world.tasks().len()), (2, 4), "the former run stays as history");
+    assert_eq!((running(&world).len(), world.tasks().len()), (2, 4), "the previous run is kept as history");
     end(&mut world, TaskState::Complete);
     world.assert_converged();
 }
@@ -107,7 +107,11 @@ fn run_replaced_before_placement_is_recorded_as_skipped() {
     assert_eq!(skipped(&world), [(SkipReason::Replaced, 2)]);
     world.act();
     next(&mut world);
-    assert_eq!(skipped(&world), [(SkipReason::Replaced, 2)], "the third one has run");
+    assert_eq!(
+        skipped(&world),
+        [(SkipReason::Replaced, 2)],
+        "the third run was placed, so it does not count as skipped"
+    );
 }
 
 #[test]
@@ -127,7 +131,7 @@ fn only_latest_missed_run_starts_unless_too_late() {
 }
 
 #[test]
-fn run_without_slots_finishes_and_blocks_nothing() {
+fn run_without_slots_finishes_and_does_not_block_the_next_run() {
     let mut world = hourly(&[("shoal.schedule.overlap", "forbid")]);
     let scale = |world: &mut World, completions| {
         world.change(S, |spec| spec.mode = ServiceMode::ReplicatedJob { completions, concurrent: 2 });
@@ -165,7 +169,7 @@ fn schedule_can_be_added_changed_and_removed() {
     assert_eq!(running(&world).len(), 1);
     world.change(S, |spec| drop(spec.labels.insert("shoal.schedule".into(), "0 * * * *".into())));
     world.act();
-    assert_eq!((running(&world).len(), runs(&world)), (1, 1), "what it is at goes on");
+    assert_eq!((running(&world).len(), runs(&world)), (1, 1), "the run in progress continues");
     end(&mut world, TaskState::Complete);
     // The new schedule does not catch up on times before it was set.
     world.pass(HOUR * 24);
@@ -175,7 +179,11 @@ fn schedule_can_be_added_changed_and_removed() {
     assert_eq!((running(&world).len(), skipped(&world)), (0, vec![]));
     world.change(S, |spec| drop(spec.labels.remove("shoal.schedule")));
     world.act();
-    assert_eq!((running(&world).len(), world.state.schedule(S)), (0, None), "it was done");
+    assert_eq!(
+        (running(&world).len(), world.state.schedule(S)),
+        (0, None),
+        "a finished job does not run again when its schedule is removed"
+    );
 }
 
 #[test]
@@ -289,7 +297,7 @@ fn timed_out_run_ends_once_its_tasks_stop() {
     next_hour(&mut world);
     world.pass(Duration::from_secs(60));
     world.orchestrate();
-    assert_eq!(runs(&world), 1, "its tasks still stop");
+    assert_eq!(runs(&world), 1, "the run is active while its tasks are stopping");
     world.act();
     assert_eq!(runs(&world), 0);
 }

@@ -148,7 +148,7 @@ fn repinning_volume_moves_task_off_down_node() {
 }
 
 #[test]
-fn pin_of_a_removed_node_is_not_taken_over_by_hostname() {
+fn new_node_with_same_hostname_does_not_inherit_pin() {
     let mut world = database();
     let mut host = Node::clone(world.state.node(n(3)).unwrap());
     world.write(Write::NodeRemove(n(3)));

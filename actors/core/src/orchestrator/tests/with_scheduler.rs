@@ -103,7 +103,7 @@ impl World {
 }
 
 impl Mount {
-    /// A writable mount at `/data`.
+    /// Returns a writable mount at `/data`.
     pub(crate) fn at_data(kind: MountKind, source: &str) -> Self {
         Self {
             kind,

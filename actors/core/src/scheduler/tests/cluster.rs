@@ -69,7 +69,7 @@ pub(super) fn task(number: u128, service: &Service) -> Task {
             TaskId::from_u128(number),
             service.id,
             service.spec.name.as_str(),
-            Slot::Replica(u64::try_from(number).expect("small")),
+            Slot::Replica(u64::try_from(number).expect("fits in u64")),
             Arc::clone(&service.spec.task),
         )
     }

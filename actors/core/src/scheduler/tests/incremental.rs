@@ -110,7 +110,7 @@ fn decide(scheduler: &mut Scheduler, state: &mut State, reject: usize, unobserve
 /// A node's ID, free CPU, memory and generic resources, live task count, and readiness.
 type NodeRow = (NodeId, u64, u64, BTreeMap<String, u64>, u32, bool);
 
-/// Contents of the node table, keyed by node ID instead of slot.
+/// Contents of the node table, keyed by node ID instead of node index.
 #[derive(Debug, PartialEq)]
 struct Ledger {
     nodes: Vec<NodeRow>,

@@ -8,6 +8,6 @@ mod priority;
 mod reasons;
 mod reference;
 
-// The reference scheduler is shared with the benchmark, which imports these modules under another
-// path.
+// `reference.rs` is also compiled into the benchmark, so it imports `model` through its parent
+// module instead of through `crate`.
 use crate::model;

@@ -34,9 +34,10 @@ fn after(state: &State, plan: &Plan) -> State {
 }
 
 fn assigned(state: &State, id: TaskId, node: NodeId) -> Task {
-    let mut task = Task::clone(state.task(id).expect("the task is there"));
+    let mut task = Task::clone(state.task(id).expect("the task exists"));
     task.node_id = Some(node);
-    task.ports = state.service(task.service_id).expect("its service").spec.endpoint.ports.clone();
+    task.ports =
+        state.service(task.service_id).expect("the task's service exists").spec.endpoint.ports.clone();
     task.status = TaskStatus { state: TaskState::Assigned, ..TaskStatus::default() };
     task
 }
@@ -51,7 +52,7 @@ fn exhaustive(state: &State) -> BTreeMap<TaskId, NodeId> {
     waiting.sort_by_key(|task| (Reverse((task.service_id, task.spec_version)), task.id));
     let mut choice = BTreeMap::new();
     for task in waiting {
-        let service = state.service(task.service_id).expect("its service");
+        let service = state.service(task.service_id).expect("the task's service exists");
         let wanted = TaskRequirements { service, version: task.spec_version, spec: &task.spec };
         if let Some(node) = reference.choose(&wanted) {
             reference.add(assigned(state, task.id, node));
@@ -70,9 +71,9 @@ proptest! {
         let mut reference = Reference::new(state.nodes(), state.tasks(), NOW);
         for (id, node) in assignments(&plan) {
             let task = assigned(&state, id, node);
-            let service = state.service(task.service_id).expect("its service");
+            let service = state.service(task.service_id).expect("the task's service exists");
             let wanted = TaskRequirements { service, version: task.spec_version, spec: &task.spec };
-            let found = reference.nodes.iter().find(|found| found.id == node).expect("the node is there");
+            let found = reference.nodes.iter().find(|found| found.id == node).expect("the node exists");
             prop_assert!(reference.fits(found, &wanted), "{id} does not fit on {}", found.name());
             reference.add(task);
         }
@@ -93,7 +94,7 @@ proptest! {
         let plan = scheduler.decide(&state, NOW);
         let next = after(&state, &plan);
         for (id, node) in assignments(&plan) {
-            let task = next.task(id).expect("the task is there");
+            let task = next.task(id).expect("the task exists");
             prop_assert_eq!((task.node_id, task.status.state), (Some(node), TaskState::Assigned));
         }
         prop_assert!(plan.steps.iter().all(|step| step.writes.len() <= 256));
@@ -123,7 +124,7 @@ proptest! {
                 prop_assert_eq!(rejections.count(filter) as usize, count, "{:?}", filter);
             }
             for verdict in verdicts {
-                let slot = scheduler.table.slot(verdict.node).expect("the node is there");
+                let slot = scheduler.table.slot(verdict.node).expect("the node exists");
                 prop_assert_eq!(fitting.get(slot), verdict.fits());
             }
         }
@@ -215,7 +216,7 @@ fn node_rank_follows_spread_failures_and_task_counts() {
     tasks.push(placed(task(2, &other), &other, 3, TaskState::Running));
     tasks.extend((3..=7).map(|number| placed(task(number, &web), &web, 2, TaskState::Failed)));
     let state = state_of(nodes, &[web, other], tasks);
-    let web = state.service_named("s1").expect("it is there");
+    let web = state.service_named("s1").expect("the service exists");
     let verdicts = Scheduler::new(&state).explain(&state, web, NOW);
     let scores: Vec<_> = verdicts.into_iter().filter_map(|verdict| verdict.score).collect();
     // The emptier zone ranks first, and within it the node with fewer tasks. The failing node is
@@ -246,7 +247,7 @@ fn global_task_is_assigned_or_reports_why_it_is_pending() {
     let plan = Scheduler::new(&state).decide(&state, NOW);
     assert_eq!(per_node(&plan), BTreeMap::from([(2, 1)]));
     let next = after(&state, &plan);
-    let waiting = next.task(TaskId::from_u128(3)).expect("the task is there");
+    let waiting = next.task(TaskId::from_u128(3)).expect("the task exists");
     assert_eq!(waiting.status.state, TaskState::Pending);
     assert_eq!(
         waiting.status.message,

@@ -81,7 +81,11 @@ fn preemption_stops_lowest_priority_and_reserves_capacity() {
     // Each `decide` call uses a new scheduler, as after a leader change.
     decide(&mut state);
     end(&mut state, 1, TaskState::Shutdown);
-    assert_eq!(state.task(id(1)).unwrap().status.error, why, "its node knows of no error");
+    assert_eq!(
+        state.task(id(1)).unwrap().status.error,
+        why,
+        "the preemption reason survives a status report without an error"
+    );
     create(&mut state, task(21, &low));
     decide(&mut state);
     assert_eq!((stopping(&state), place(&state, 20), place(&state, 21)), (vec![1, 2], None, None));

@@ -45,8 +45,9 @@ fn only_scales(before: &ServiceSpec, now: &ServiceSpec) -> bool {
     now.labels.contains_key(SCALE.key) && ServiceSpec { mode: now.mode.clone(), ..before.clone() } == *now
 }
 
-/// Returns whether a change keeps the rollback target of a service with error-based rollback. It
-/// does if the tasks are unchanged and the target is not a revision that was rolled back.
+/// Returns whether a spec change leaves the rollback target in place, for a service whose
+/// self-healing rule rolls back on errors. It does if the task spec is unchanged, the target has a
+/// different task spec, and the last update was not a rollback.
 fn keeps_rollback_target(before: &ServiceSpec, former: Option<&ServiceSpec>, now: &Service) -> bool {
     now.spec.labels.contains_key(Rule::Errors.label())
         && before.task == now.spec.task
@@ -82,7 +83,8 @@ fn with_label_changes(
     labels
 }
 
-/// Copies the lease from the labels into the task specification, which is all that nodes receive.
+/// Derives the at-most-one lease duration from the service's labels and stores it in the task spec,
+/// because nodes are assigned only the task spec.
 fn set_lease(spec: &mut ServiceSpec) {
     let lease = failure_policy::lease(&spec.labels);
     if spec.task.container.options.lease != lease {

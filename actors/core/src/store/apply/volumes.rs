@@ -94,7 +94,8 @@ impl Applying<'_> {
         }
     }
 
-    /// Drops the pins of a removed service that no longer record the location of any data.
+    /// Drops a removed service's pins if they are redundant or their node does not have the
+    /// volume's data.
     pub(super) fn prune_pins_of(&mut self, service: &str) {
         let volumes = self.state.volumes.clone();
         for (name, volume) in &volumes {

@@ -1,4 +1,4 @@
-//! Bounds the memory and time of templates with a single counter.
+//! Limits the memory and time used to parse and evaluate templates, with a single byte counter.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ pub(super) const NODE_COST: usize = 96;
 /// Cost of evaluating one element, so that a loop without output also exhausts the budget.
 pub(super) const STEP_COST: usize = 32;
 
-/// Bytes that templates may still allocate, copy or scan. Nothing is refunded.
+/// Bytes that templates may still allocate, copy or scan. Freed memory is not added back.
 #[derive(Debug)]
 pub(super) struct Budget {
     limit: usize,

@@ -1,5 +1,5 @@
-//! The functions of Go's templates except `html`, `js`, `urlquery`, `call` and `slice`, and those
-//! that Docker adds.
+//! Template functions: Docker's additions, and Go's built-in functions except `html`, `js`,
+//! `urlquery`, `call` and `slice`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -13,7 +13,8 @@ use crate::model::ContentKind;
 const STRING_BYTES_MAX: usize = 1 << 20;
 const ARGUMENT_COUNT: Problem = Problem::Invalid("wrong number of arguments");
 
-/// The data of the functions `env`, `secret` and `config`, which only secrets and configs can call.
+/// The data read by the `env`, `secret` and `config` functions, which are available only in secret
+/// and config templates.
 #[derive(Default)]
 pub(super) struct Sources<'a> {
     env: BTreeMap<&'a str, &'a str>,

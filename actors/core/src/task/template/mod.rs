@@ -1,7 +1,7 @@
 //! Expands Go templates such as `{{.Task.Slot}}` in the environment, hostname and mounts of a task,
 //! and in secrets and configs. Unknown names are errors.
 //!
-//! Templates are untrusted. Parsing and evaluation draw on a byte budget, and errors contain
+//! Templates are untrusted. Parsing and evaluation are limited by a byte budget, and errors contain
 //! positions and types but no values.
 
 mod budget;

@@ -1,4 +1,4 @@
-//! Values in templates. Data of the task is borrowed, or computed when a template reads it.
+//! Values in templates. Task data is borrowed, or computed when a template reads it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -7,7 +7,8 @@ use super::budget::{Budget, Output, STEP_COST};
 use super::{Expansion, Problem};
 use crate::model::Slot;
 
-/// A template value. Not `Clone`, so that every copy is charged by [`Value::copy`].
+/// A template value. Not `Clone`, so that every copy goes through [`Value::copy`] and counts
+/// against the budget.
 pub(super) enum Value<'a> {
     Text(Cow<'a, str>),
     Number(i64),
