@@ -5,8 +5,8 @@ use crate::store::{Expect, Write};
 
 /// Maximum number of writes per step.
 pub(crate) const WRITES_PER_STEP: usize = 256;
-/// Maximum size of a step, unless a single atomic group of writes is larger. A log entry holds
-/// several steps.
+/// Maximum size of a step in bytes, unless a single atomic group of writes is larger. A log entry
+/// holds several steps.
 pub(crate) const BYTES_PER_STEP: usize = 128 << 10;
 
 /// Collects writes that share the same preconditions into steps.

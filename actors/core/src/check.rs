@@ -43,9 +43,9 @@ pub enum Violation {
     InconsistentTask { task: TaskId, why: String },
     /// A task's state moved backwards, or an immutable field changed.
     TaskRegressed { task: TaskId, why: String },
-    /// An ingress port was allocated twice.
+    /// An ingress port was allocated twice, or has no published port number.
     DuplicatePort { published: u16, services: Vec<ServiceId> },
-    /// An address has several owners or lies outside its network's ranges.
+    /// An address has several owners or lies outside its network's ranges, or two subnets overlap.
     DuplicateAddress { address: IpAddr, owners: Vec<String> },
     /// A task was deleted while it may still be running.
     LiveTaskDeleted(TaskId),
@@ -61,7 +61,7 @@ pub enum Violation {
     },
     /// A service refers to a secret or config that does not exist.
     ContentMissing { service: ServiceId, name: String },
-    /// An index is inconsistent with the stored objects.
+    /// An index is inconsistent with the stored objects, or an attachment is invalid.
     Index(String),
 }
 

@@ -1,7 +1,7 @@
 //! Decides when a task on an unreachable node is replaced.
 //!
-//! Traffic to such a node stops at once, which is cheap to undo. Replacing a task can lose or fork
-//! data, so the delay depends on the task's storage.
+//! Traffic to such a node stops at once, which is cheap to undo. Replacing a task can lose data or
+//! leave two diverging copies, so the delay depends on the task's storage.
 
 use std::time::Duration;
 
@@ -15,7 +15,8 @@ const REPLICATED_DELAY: Duration = Duration::from_secs(2);
 const SINGLE_DELAY: Duration = Duration::from_secs(10);
 const WRITER_DELAY: Duration = Duration::from_secs(15);
 
-/// Time for which the first leader after a cold start waits for nodes that have not returned.
+/// Time for which the first leader after a cold start (a restart of the whole cluster) waits for
+/// nodes to reconnect before it replaces their tasks.
 pub const COLD_START_GRACE: Duration = Duration::from_secs(60);
 /// Added to the failure delay to get the lease duration. Covers the renewal interval and
 /// reconnecting, so that an interruption shorter than the delay does not stop the task.
@@ -58,7 +59,8 @@ impl FailurePolicy {
     }
 }
 
-/// Returns the lease duration for a service's labels, or `None` unless it opts into at-most-one.
+/// Returns how long a service's tasks may keep running without contact with the leader. Returns
+/// `None` unless `labels` enable [`AT_MOST_ONE`].
 #[must_use]
 pub fn lease(labels: &Labels) -> Option<Duration> {
     let delay = match FAILURE_DELAY.stored(labels) {
@@ -86,7 +88,7 @@ pub fn drain_deadline(node: &Node) -> Option<Duration> {
     DRAIN_DEADLINE.stored(&node.spec.labels)
 }
 
-/// Returns a warning if the service's updates run two tasks on the same volume.
+/// Returns a warning if start-first updates would make two tasks write to the same volume.
 #[must_use]
 pub fn start_first_warning(spec: &ServiceSpec) -> Option<String> {
     let volume = exclusive_volume(spec).filter(|_| starts_first(spec))?;
@@ -103,8 +105,8 @@ pub(crate) fn starts_first(spec: &ServiceSpec) -> bool {
     spec.update.iter().chain(&spec.rollback).any(|config| config.order == UpdateOrder::StartFirst)
 }
 
-/// Returns an error message if old and new tasks of this service must not run side by side: it is
-/// at-most-one, or has an exclusive volume without opting into start-first.
+/// Returns an error message if old and new tasks of this service must not run side by side: it sets
+/// [`AT_MOST_ONE`], or it has a single-writer volume and its update order is not start-first.
 pub(crate) fn overlap_conflict(spec: &ServiceSpec) -> Option<String> {
     if lease(&spec.labels).is_some() {
         return Some(format!("conflicts with {AT_MOST_ONE}: remove one of the two labels"));

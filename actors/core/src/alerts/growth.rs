@@ -8,15 +8,15 @@ use crate::model::Timestamp;
 
 const DAY: Duration = Duration::from_hours(24);
 
-/// Length of history used for the baseline.
+/// Length of history used for the baseline, the normal range that growth is compared with.
 const HISTORY: Duration = Duration::from_hours(8 * 24);
 
 /// Growth is reported only if it reaches the limit within this time.
 const HORIZON: Duration = Duration::from_hours(7 * 24);
 
 /// Detection windows as (bucket length, bucket count). The longest comes first because it gives the
-/// best rate estimate. Day-long buckets hide daily cycles, and any bucket hides a garbage collector
-/// that runs at least once within it.
+/// best rate estimate. Growth is measured on each bucket's minimum, so fluctuations shorter than a
+/// bucket, such as daily cycles or garbage collection, are filtered out.
 const WINDOWS: [(Duration, usize); 8] = [
     (DAY, 4),
     (Duration::from_hours(4), 12),
@@ -32,7 +32,7 @@ const WINDOWS: [(Duration, usize); 8] = [
 /// fraction of the previous quarter's growth. This limits the projection to about twice the window.
 const DAMPING: f64 = 0.88;
 
-/// Stronger damping for little more than a day of history, when growth may just be a daily cycle.
+/// Stronger damping for less than 30 hours of history, when growth may just be a daily cycle.
 const DAMPING_FIRST_DAY: f64 = 0.6;
 
 /// A metric that will reach its limit at the current rate.
@@ -44,8 +44,8 @@ pub(super) struct Growth {
     pub(super) limit_at: Timestamp,
 }
 
-/// Detects ongoing growth. Points must be finite and no later than `now`. Growth that is already
-/// reported only needs to remain steady.
+/// Detects ongoing growth. Points must be finite and no later than `now`. If an alert is already
+/// active (`is_reported`), the damped projection and the baseline are not checked.
 pub(super) fn growth(points: &[Point], limit: f64, is_reported: bool, now: Timestamp) -> Option<Growth> {
     if !limit.is_finite() || limit <= 0.0 {
         return None;

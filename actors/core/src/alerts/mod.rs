@@ -27,7 +27,7 @@ pub struct Point {
     pub mean: f32,
 }
 
-/// The kind of problem that a trend indicates.
+/// The kind of problem that an alert reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AlertKind {
     /// Memory usage is growing and will reach the limit within a week.
@@ -36,14 +36,14 @@ pub enum AlertKind {
     Disk,
     /// Tasks keep restarting more than three times an hour.
     Restarts,
-    /// Connections have been refused for more than 5 minutes.
+    /// Connections have been refused for at least 6 minutes.
     Refused,
 }
 
 impl AlertKind {
     pub const ALL: [Self; 4] = [Self::Memory, Self::Disk, Self::Restarts, Self::Refused];
 
-    /// Returns the metric that this trend is derived from.
+    /// Returns the metric that this kind of alert is based on.
     #[must_use]
     pub const fn metric(self) -> Metric {
         match self {
@@ -55,7 +55,7 @@ impl AlertKind {
     }
 }
 
-/// Identifies a trend. It stays the same when the trend recurs, so that users can silence it.
+/// Identifies an alert. The ID stays the same when the problem recurs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AlertId {
     pub subject: Subject,
@@ -136,9 +136,9 @@ pub struct Series<'a> {
     pub id: AlertId,
     /// Display name of the subject.
     pub name: &'a str,
-    /// Points in any order, at most 5 minutes apart. Restarts and refused connections must be raw
-    /// samples. The last eight days form the baseline. With a day or less, growth is reported later
-    /// because it may be a daily cycle.
+    /// Points in any order, at most 5 minutes apart. Restarts and refused connections must not be
+    /// downsampled. The last eight days form the baseline. With only about a day of history, growth
+    /// is reported later because it may be a daily cycle.
     pub points: &'a [Point],
     /// The memory limit in bytes, or 1 for a disk. Zero if there is none, as for restarts and
     /// refused connections.
@@ -146,7 +146,7 @@ pub struct Series<'a> {
 }
 
 impl Series<'_> {
-    /// Returns the current trend, if any. Pass the previous result for hysteresis: an active trend
+    /// Returns the current alert, if any. Pass the previous result for hysteresis: an active alert
     /// has lower thresholds, so that it does not flap.
     #[must_use]
     pub fn evaluate(&self, previous: Option<&Alert>, now: Timestamp) -> Option<Alert> {

@@ -12,8 +12,8 @@ const SHARE_MIN: f64 = 0.3;
 /// revision that needs more memory.
 const JUMP_MAX: f64 = 3.0;
 
-/// Usage above this fraction of the limit probably caused a failure, so such a history is not a
-/// valid baseline.
+/// Usage above this fraction of the limit probably caused a failure, so a history that contains it
+/// does not count as normal.
 const HARMFUL_USAGE: f64 = 0.97;
 
 /// The minimum and maximum value within a time interval.
@@ -45,7 +45,8 @@ impl Bucket {
 pub(super) struct Rise {
     /// Growth of the floor per bucket (Theil-Sen estimator).
     pub(super) slope: f64,
-    /// Estimated current peak value. Peaks reach the limit first.
+    /// Estimated current peak value. The time to the limit is based on the peak, which reaches it
+    /// before the floor does.
     pub(super) top: f64,
     /// Median floor in each quarter of the window.
     floors: [f64; 4],
@@ -87,16 +88,16 @@ impl Rise {
         (slope > 0.0 && is_monotonic && is_steady).then_some(Self { slope, top, floors, is_gradual })
     }
 
-    /// Returns whether the growth reaches `limit`, given its slowdown so far and a further
-    /// `damping` per quarter of the window. A filling cache levels off before the limit.
+    /// Returns whether the growth is gradual and will reach `limit`, given its slowdown so far and
+    /// a further `damping` per quarter of the window. A filling cache levels off before the limit.
     pub(super) fn may_reach(&self, limit: f64, damping: f64) -> bool {
         let [first, second, third] = [0, 1, 2].map(|nth| self.floors[nth + 1] - self.floors[nth]);
         let ratio = (third / first).sqrt().min(third / second).min(1.0) * damping;
         self.is_gradual && third * ratio / (1.0 - ratio) >= limit - self.floors[3]
     }
 
-    /// Returns whether the floor exceeds the earlier range by at least that range's width, which a
-    /// daily cycle does not.
+    /// Returns whether the floor exceeds its range in `before` by at least that range's width,
+    /// which rules out a daily cycle. Also true if `before` has no data or contains harmful usage.
     pub(super) fn exceeds_baseline(&self, before: &[Bucket], limit: f64) -> bool {
         let mut lows: Vec<f64> =
             before.iter().filter(|bucket| bucket.is_measured()).map(|bucket| bucket.low).collect();

@@ -30,7 +30,8 @@ pub(super) const REFUSED: StreakLimits =
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Streak {
     pub(super) since: Timestamp,
-    /// Mean over the most recent part (twice `pause_max`), which reflects the current rate.
+    /// Mean over the end of the streak (at most twice `pause_max`), which reflects the current
+    /// rate.
     pub(super) mean: f64,
 }
 

@@ -38,7 +38,7 @@ fn series(kind: AlertKind, points: &[Point]) -> Series<'_> {
     Series { id: AlertId { subject: Subject::Service(ServiceId::from_u128(1)), kind }, name, points, limit }
 }
 
-/// Evaluates the series every 20 minutes and returns each trend as first reported.
+/// Evaluates the series every 20 minutes and returns each alert as it was first raised.
 fn alerts_over_time(kind: AlertKind, points: &[Point]) -> Vec<Alert> {
     let mut started = Vec::new();
     let mut previous = None;
@@ -70,7 +70,7 @@ fn leak_is_detected_within_four_hours() {
     let alone = points(54.0, STEP, |hour| leak(hour) * MB);
     for (points, hours_max) in [(alone, 3.0), (with_noise, 4.0), (collected, 4.0)] {
         let started = alerts_over_time(AlertKind::Memory, &points);
-        assert_eq!(started.len(), 1, "it is said once, and holds: {started:?}");
+        assert_eq!(started.len(), 1, "expected one alert that stays active: {started:?}");
         let found = started[0].evaluated_at.since(at(48.0)).as_secs_f64() / 3600.0;
         assert!((1.0..=hours_max).contains(&found), "found after {found} h");
         let left = started[0].limit_at.unwrap().since(started[0].evaluated_at).as_secs_f64() / 3600.0;
@@ -109,7 +109,7 @@ fn leak_is_detected_despite_daily_cycle() {
         points(11.0 * 24.0, STEP, |hour| (400.0 + 2.0 * hour + 80.0 * (hour / 24.0 * TAU).sin()) * MB);
     let started = alerts_over_time(AlertKind::Memory, &points);
     assert_eq!(started.len(), 1, "{started:?}");
-    assert!(started[0].evaluated_at <= at(9.0 * 24.0), "days ahead");
+    assert!(started[0].evaluated_at <= at(9.0 * 24.0), "the alert should come days before the limit");
 }
 
 #[test]
@@ -117,17 +117,17 @@ fn healthy_memory_patterns_raise_no_alert() {
     let after_a_day = |hour: f64, before: f64, after: f64| if hour < 24.0 { before } else { after };
     let curves: [(&str, &dyn Fn(f64) -> f64); 10] = [
         ("constant", &|_| 900.0),
-        ("a collector that runs every 20 min", &|hour| 400.0 + 400.0 * (hour * 3.0).fract()),
-        ("a collector that runs every 5 h", &|hour| 400.0 + 400.0 * (hour / 5.0).fract()),
-        ("a release that needs more", &|hour| after_a_day(hour, 300.0, 800.0)),
-        ("three of them", &|hour| 300.0 + 150.0 * ((hour - 24.0) / 2.0).clamp(0.0, 3.0).floor()),
+        ("garbage collection every 20 min", &|hour| 400.0 + 400.0 * (hour * 3.0).fract()),
+        ("garbage collection every 5 h", &|hour| 400.0 + 400.0 * (hour / 5.0).fract()),
+        ("a revision that needs more memory", &|hour| after_a_day(hour, 300.0, 800.0)),
+        ("three step increases", &|hour| 300.0 + 150.0 * ((hour - 24.0) / 2.0).clamp(0.0, 3.0).floor()),
         ("a cache that fills within an hour", &|hour| 800.0 - 600.0 * (-hour * 2.0).exp()),
         ("a cache that fills within a day", &|hour| 800.0 - 600.0 * (-hour / 8.0).exp()),
-        ("a release that fills it anew", &|hour| {
+        ("a cache that refills after a deployment", &|hour| {
             after_a_day(hour, 700.0, 750.0 - 600.0 * (24.0 - hour).exp())
         }),
-        ("the rhythm of the day", &|hour| 500.0 - 200.0 * (hour / 24.0 * TAU).cos()),
-        ("one that begins at noon", &|hour| 500.0 + 200.0 * (hour / 24.0 * TAU).cos()),
+        ("a daily cycle", &|hour| 500.0 - 200.0 * (hour / 24.0 * TAU).cos()),
+        ("a daily cycle that starts at its peak", &|hour| 500.0 + 200.0 * (hour / 24.0 * TAU).cos()),
     ];
     for (name, curve) in curves {
         for deviation in [0.0, 5.0] {
@@ -144,7 +144,7 @@ fn random_noise_raises_no_alert() {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let level = rng.random_range(100.0..850.0);
         let deviation = rng.random_range(0.0..30.0);
-        // Memory follows a load that fluctuates over minutes to an hour.
+        // Memory usage follows an autocorrelated load that fluctuates over minutes to an hour.
         let memory = rng.random_range(0.0..0.92);
         let mut load = 0.0;
         let points = points(36.0, STEP, |_| {
@@ -159,7 +159,7 @@ fn random_noise_raises_no_alert() {
 }
 
 #[test]
-fn data_gap_neither_hides_nor_fakes_a_leak() {
+fn data_gap_neither_hides_a_leak_nor_causes_a_false_alert() {
     let with_gap = |points: Vec<Point>, from: f64, to: f64| -> Vec<Point> {
         points.into_iter().filter(|point| point.at < at(from) || point.at > at(to)).collect()
     };
@@ -170,7 +170,7 @@ fn data_gap_neither_hides_nor_fakes_a_leak() {
     assert_eq!(
         series(AlertKind::Memory, &leak).evaluate(None, at(64.0)),
         None,
-        "nothing is known of the time since"
+        "stale data should raise no alert"
     );
 }
 
@@ -207,15 +207,15 @@ fn sustained_restarts_are_reported() {
         text(series(AlertKind::Restarts, points).evaluate(None, at(minute / 60.0)))
     };
     let every_ten = restarts((60..=180).step_by(10));
-    assert_eq!(evaluate(&every_ten, 75.0), "", "not yet");
+    assert_eq!(evaluate(&every_ten, 75.0), "", "the streak is still too short");
     assert_eq!(evaluate(&every_ten, 185.0), "web has been restarting every 10 min for 2 h");
-    assert_eq!(evaluate(&every_ten, 215.0), "", "it is over");
-    assert_eq!(evaluate(&restarts((0..=300).step_by(25)), 300.0), "", "less than three an hour");
-    assert_eq!(evaluate(&restarts(100..110), 115.0), "", "a start that took some attempts");
+    assert_eq!(evaluate(&every_ten, 215.0), "", "the streak has ended");
+    assert_eq!(evaluate(&restarts((0..=300).step_by(25)), 300.0), "", "fewer than three restarts per hour");
+    assert_eq!(evaluate(&restarts(100..110), 115.0), "", "a brief crash loop at startup");
 }
 
 #[test]
-fn refused_connections_are_reported_after_five_minutes() {
+fn sustained_refused_connections_are_reported() {
     let refused =
         |rate: f64, from: f64, to: f64| {
             let points = points(3.0, SAMPLE_INTERVAL, |hour| {
@@ -229,8 +229,8 @@ fn refused_connections_are_reported_after_five_minutes() {
         "web has been refusing 12 connections per second for 20 min"
     );
     assert_eq!(refused(0.5, 60.0, 180.0)(80.0), "web has been refusing 30 connections per minute for 20 min");
-    assert_eq!(refused(12.0, 60.0, 80.0)(95.0), "", "it is over");
-    assert_eq!(refused(0.01, 60.0, 180.0)(80.0), "", "somebody knocks at every port");
+    assert_eq!(refused(12.0, 60.0, 80.0)(95.0), "", "the streak has ended");
+    assert_eq!(refused(0.01, 60.0, 180.0)(80.0), "", "a low rate, as from a port scan");
 }
 
 proptest! {

@@ -1,7 +1,8 @@
 //! Rules for attaching standalone containers to overlay networks.
 //!
-//! Containers live on a node's engine, and the managers store their attachments. This module
-//! validates a node's attachment requests and detects stale attachments.
+//! Each container runs on one node's Docker Engine. The managers store its attachment: its
+//! networks, addresses and aliases. This module validates a node's attachment requests and detects
+//! stale attachments.
 
 mod names;
 mod request;

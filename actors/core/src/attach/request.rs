@@ -24,7 +24,8 @@ const ALIASES_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 255;
 /// Maximum number of aliases in one request, across all networks.
 const REQUEST_ALIASES_MAX: usize = NETWORKS_MAX * ALIASES_MAX;
-/// Maximum [`cost`] of all attachments of one node. Every node keeps them in memory.
+/// Maximum total size of one node's attachments, as estimated by [`cost`]. Every node keeps them in
+/// memory.
 const NODE_BYTES_MAX: usize = 2 << 20;
 
 /// A network to attach a container to.
@@ -72,7 +73,7 @@ impl AttachRequest {
     /// Returns an error if the request has too many networks or aliases.
     pub fn check_size(&self) -> Result<(), AttachError> {
         let Self::Attach { networks, .. } = self else { return Ok(()) };
-        // Each network costs a scan of its services, and the requesting node is untrusted.
+        // Checking a network for name conflicts scans all services, and the node is untrusted.
         if networks.len() > NAMED_MAX {
             return Err(too_many());
         }
@@ -98,7 +99,7 @@ fn cost(aliases: &[String]) -> usize {
 pub enum AttachError {
     #[error(transparent)]
     Rejected(#[from] ApplyError),
-    /// A limit is exceeded.
+    /// A limit is exceeded, or an alias is not allowed.
     #[error("{0}")]
     LimitExceeded(String),
     /// The container would shadow a service.
@@ -253,7 +254,7 @@ pub(crate) fn allows_domain_aliases(network: &NetworkSpec) -> bool {
     DOMAIN_ALIASES.stored_or_default(&network.labels)
 }
 
-/// Minimum per-node quota of containers in a network, however small its subnet.
+/// Minimum number of containers that each node may attach to a network, even in a small subnet.
 const SHARE_MIN: u128 = 16;
 
 /// Limits a node's containers to half of a network's addresses (but at least `SHARE_MIN`), leaving

@@ -300,7 +300,7 @@ fn service_name_conflicting_with_container_is_rejected() {
     assert!(message.contains("container 'web' on node") && message.contains("network 'open'"), "{message}");
     assert_eq!(hidden(&state, None, &spec("alias", 1)).map(|hidden| hidden.name), Some("alias".into()));
     assert_eq!(hidden(&state, None, &spec("api", 1)), None);
-    assert_eq!(hidden(&state, None, &spec("web", 2)), None, "it is not in that network");
+    assert_eq!(hidden(&state, None, &spec("web", 2)), None, "the container is not in that network");
     // An existing conflict does not block an update.
     assert_eq!(hidden(&state, Some(&spec("web", 1)), &spec("web", 1)), None);
     assert!(hidden(&state, Some(&spec("web", 2)), &spec("web", 1)).is_some());
@@ -359,7 +359,7 @@ proptest! {
 }
 
 #[test]
-fn domain_names_are_not_allowed_by_default() {
+fn dotted_names_and_aliases_are_not_allowed_by_default() {
     let mut state = state();
     let with_alias = |number: u128, alias: &str| AttachRequest::Attach {
         id: id(number),
@@ -370,8 +370,8 @@ fn domain_names_are_not_allowed_by_default() {
     assert!(rejected.to_string().contains("shoal.domain-aliases=allow"), "{rejected}");
     let placed = submit(&mut state, HERE, &with_alias(1, "api")).unwrap();
     let route = Route::from_attachment(&state, &placed[0]).unwrap();
-    assert_eq!(route.name, "", "nor by its own name");
-    assert_eq!(route.networks[0].aliases, ["api"], "nor by its ID");
+    assert_eq!(route.name, "", "a dotted container name must not resolve");
+    assert_eq!(route.networks[0].aliases, ["api"], "a dotted container ID must not resolve");
 }
 
 #[test]

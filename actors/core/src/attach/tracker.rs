@@ -44,8 +44,8 @@ pub struct AttachmentTracker {
 impl AttachmentTracker {
     /// Returns the changes to report to the managers.
     ///
-    /// The attachments (`attachments`) must be read *before* `containers`. `now` can come from any
-    /// monotonic clock.
+    /// `attachments` must be read *before* `containers`. Otherwise a container created in between
+    /// would be reported as removed. `now` can come from any monotonic clock.
     pub fn reconcile(
         &mut self,
         attachments: &[Arc<Attachment>],
@@ -86,7 +86,7 @@ impl AttachmentTracker {
         steps
     }
 
-    /// Returns the time until the next `CREATION_TIMEOUT` timeout expires and `reconcile` must be called
+    /// Returns the time until the next [`CREATION_TIMEOUT`] expires and `reconcile` must be called
     /// again, or `None` if no timeout is running.
     #[must_use]
     pub fn next(&self, now: Duration) -> Option<Duration> {

@@ -10,7 +10,7 @@ use crate::model::{AuditEntry, Role, ScaleStatus, Service, ServiceId, ServiceMod
 use crate::plan::{Action, Step};
 use crate::store::{Expect, ObjectId, State, Write};
 
-/// Holds the recent load history of each autoscaled service. A new leader starts with an empty one.
+/// Holds the recent load history of each autoscaled service. A new leader starts without history.
 #[derive(Debug, Default)]
 pub struct Autoscaler {
     scalers: BTreeMap<ServiceId, Scaler>,
@@ -31,7 +31,7 @@ fn scale(state: &State, service: &Service, decision: &Decision, now: Timestamp) 
 /// Outcome of a client connecting to a published port of a service that has no running tasks.
 #[derive(Debug, Clone, PartialEq)]
 pub enum WakeOutcome {
-    /// The service is not scaled up, and the client is not held.
+    /// The service is not scaled up, and the client does not wait for a task.
     Rejected,
     /// The service already has replicas. The client may wait up to this duration for one to start.
     Held(Duration),
@@ -50,8 +50,8 @@ impl Autoscaler {
     pub fn wake(&mut self, state: &State, service: ServiceId, now: Timestamp) -> WakeOutcome {
         let Some(service) = state.service(service) else { return WakeOutcome::Rejected };
         let options = match service.spec.settings().scale() {
-            // Any node can send a wake request, so it must have no more effect than a real client
-            // connection.
+            // Any node can send this request, so accept it only where a real client could trigger
+            // it: for services that scale to zero and publish a port.
             Some(options) if options.min == 0 && is_published(&service.spec) => options,
             _ => return WakeOutcome::Rejected,
         };
@@ -108,8 +108,8 @@ impl Autoscaler {
 /// Returns the scaling decision for each autoscaled service, based only on the latest metrics. The
 /// leader also considers recent history, so it may act later.
 ///
-/// `services` may be planned revisions of the services in `state`. A replica count that is only
-/// planned does not count as manual scaling.
+/// `services` may have uncommitted specs, as in a dry run. An uncommitted change to the replica
+/// count does not count as manual scaling.
 pub fn preview<'a>(
     state: &State,
     cache: &MetricsCache,

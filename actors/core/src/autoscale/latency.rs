@@ -7,8 +7,8 @@
 //!   until the new tasks have warmed up.
 //! - At or below 70% of the target, it shrinks by 10%, and by at least one task. Each step down
 //!   takes 5 minutes, so its effect is visible before the next.
-//! - It does not shrink to where the request rate per task approaches one that caused an overload
-//!   in the last day. Otherwise a steady load would make the service oscillate.
+//! - It keeps enough tasks to stay safely below the per-task request rate of the last overload, for
+//!   one day. Otherwise a steady load would make the service oscillate.
 
 use super::load::ServiceLoad;
 use super::scaler::{OVERLOAD_RETENTION, Recommendation, TOLERANCE, percent, tasks_for};
@@ -18,7 +18,7 @@ use crate::model::Timestamp;
 /// Seconds between two samples.
 const PERIOD: f64 = SAMPLE_INTERVAL.as_secs() as f64;
 const GROWTH_MAX: f64 = 1.5;
-/// Fraction of the target latency below which the service may shrink.
+/// Fraction of the target latency at or below which the service may shrink.
 const SCALE_DOWN_LATENCY_FRACTION: f64 = 0.7;
 /// Minimum requests per sample period for scaling up, so that one slow response on a quiet service
 /// is ignored.

@@ -132,7 +132,7 @@ impl ServiceLoad<'_> {
         let values = || self.tasks.iter().map(|task| task.value(metric, now));
         let known =
             || self.tasks.iter().zip(values()).filter_map(|(task, value)| Some((task.worker, value?)));
-        // Only the node with the highest value can exceed the others.
+        // Only the node with the highest value can exceed the cap.
         let busiest = known().max_by(|a, b| a.1.total_cmp(&b.1)).and_then(|(worker, _)| worker);
         let runs_all = !self.has_pending_tasks && self.tasks.iter().all(|task| task.worker == busiest);
         if busiest.is_none() || runs_all || is_injected(Bug::WorkerLoadUncapped) {
@@ -152,7 +152,8 @@ impl ServiceLoad<'_> {
             measured.missing = measured.missing.max(missing);
             match options.target(*metric, &self.service.spec) {
                 Some(target) if missing < self.tasks.len() => {
-                    // The cap only restrains growth: an uneven load is no reason to shrink.
+                    // Cap only the lower bound, which drives scaling up. Capping the upper bound
+                    // would make a service with an uneven load shrink.
                     let low = self.capped(*metric, target, now).into_iter().flatten().sum::<f64>() / target;
                     let high = values().sum::<f64>() / target + missing as f64;
                     measured.add(metric.name(), TaskRequirement { low, high });

@@ -10,9 +10,9 @@
 //!   history, so a new leader waits first.
 //! - *Oscillation*: under a periodic load, scaling reverses direction at most once in 10 minutes. A
 //!   service does not shrink for 10 minutes after reversing to growth, nor below the load projected
-//!   for the 10 minutes after it starts to shrink (`projection.rs`). Spikes are unpredictable and
-//!   always scale up. If a service has to grow within 10 minutes of starting to shrink, its
-//!   scale-down window is 30 minutes for the next day.
+//!   for the 10 minutes after it starts to shrink (`projection.rs`). A load spike is the exception
+//!   and always causes a scale-up. If a service has to grow within 10 minutes of starting to
+//!   shrink, its scale-down window is 30 minutes for the next day.
 //! - *Missing metrics*: count as no load when scaling up and as the target load when scaling down.
 //!   A service does not shrink while any metric has no data at all.
 //! - *Latency*: has its own rules (`latency.rs`) because it is not proportional to load.

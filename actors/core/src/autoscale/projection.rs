@@ -1,10 +1,9 @@
 //! Projects an upper bound for the near-future load from recent history.
 //!
-//! A large load increase always scales a service up, so the only way to avoid growing right after
-//! shrinking is to keep the tasks that will be needed. The model assumes that a periodic load rises
-//! from its minimum the way it fell, and no faster than a parabola. So a falling load stays below
-//! its mirror image, a load that has leveled off stays level, and a load that is rising again may
-//! rise far.
+//! The autoscaler does not scale down below this bound, which avoids scaling up again soon after.
+//! The model assumes that a periodic load is symmetric around its minimum and rises at most
+//! quadratically. A falling load is therefore projected to rebound as fast as it fell, a level load
+//! to stay level, and a rising load to keep rising along the parabola.
 
 use std::time::Duration;
 
@@ -29,7 +28,8 @@ fn bound(past: impl Iterator<Item = (Duration, f64)>, ahead: Duration) -> f64 {
         }
         (high, known) = (high.max(need), age);
     }
-    // The longer side of the minimum determines the steepness of the parabola.
+    // Fit a parabola whose vertex is the minimum and that reaches `high` after `side`, the longer
+    // of the time spans before and after the minimum.
     let side = since_low.max(known.saturating_sub(since_low));
     if side.is_zero() {
         return f64::INFINITY;
@@ -48,10 +48,10 @@ mod tests {
     }
 
     #[test]
-    fn projection_mirrors_recent_load() {
-        assert_eq!(after(|ago| if ago > 5.0 { 40.0 } else { 2.0 }), 2.0, "level");
-        assert_eq!(after(|ago| 2.0 + ago), 14.0, "falls");
-        assert!((after(|ago| (ago - 4.0).powi(2)) - 256.0).abs() < 1e-9, "rises again");
+    fn projection_handles_level_falling_and_rising_loads() {
+        assert_eq!(after(|ago| if ago > 5.0 { 40.0 } else { 2.0 }), 2.0, "level load");
+        assert_eq!(after(|ago| 2.0 + ago), 14.0, "falling load");
+        assert!((after(|ago| (ago - 4.0).powi(2)) - 256.0).abs() < 1e-9, "load that is rising again");
         assert_eq!(highest(std::iter::empty(), Duration::ZERO), f64::INFINITY);
     }
 }

@@ -33,7 +33,7 @@ pub enum Reason {
     RecentlyScaledUp,
     /// There is not enough history yet to scale down.
     CollectingHistory,
-    /// Previews only: the service will shrink if the current load persists.
+    /// Used only in previews: the service will shrink if the current load persists.
     IfLoadPersists,
     /// The count is clamped to the configured range.
     Limits { min: u64, max: u64 },

@@ -17,7 +17,7 @@ use crate::model::{ScaleStatus, ServiceMode, Timestamp};
 pub(super) const TOLERANCE: f64 = 0.1001;
 /// Tolerance for growing soon after shrinking began. Higher, so that noise cannot cause a reversal.
 const REVERSAL_TOLERANCE: f64 = 0.25;
-/// Averaging window for the load, and the duration of a burst.
+/// Averaging window for the load. Also how long a burst's task requirement is kept.
 const AVERAGING_WINDOW: Duration = Duration::from_secs(60);
 /// Ratio of required to current tasks at which one sample counts as a burst (Knative's panic mode).
 const BURST: f64 = 2.0;
@@ -29,8 +29,8 @@ const LONG_WINDOW: Duration = Duration::from_secs(1800);
 /// Minimum time between reversals of the scaling direction. Growing again sooner counts as
 /// flapping.
 const REVERSAL_COOLDOWN: Duration = Duration::from_secs(600);
-/// Projection horizon after the first step down. Longer than `REVERSAL_COOLDOWN` because averages lag and noise
-/// obscures the minimum of the load.
+/// Time after the first scale-down for which the load is projected. Longer than
+/// `REVERSAL_COOLDOWN`, because averages lag and noise obscures the minimum of the load.
 const PROJECTION_HORIZON: Duration = Duration::from_secs(720);
 /// How long overloads and flapping are remembered. Loads tend to repeat daily.
 pub(super) const OVERLOAD_RETENTION: Duration = Duration::from_secs(24 * 3600);
@@ -69,7 +69,7 @@ enum Direction {
     Unchanged,
     /// Holds the time of the reversal, if the service was shrinking before.
     Growing(Option<Timestamp>),
-    /// Holds the time of the first step down.
+    /// Holds the time of the first scale-down since the service last grew.
     Shrinking(Timestamp),
 }
 
@@ -96,8 +96,8 @@ impl Scaler {
     /// Decides the service's replica count.
     ///
     /// Call this whenever new metrics arrive (every 3 s) and as soon as a client waits. Bursts are
-    /// evaluated at that rate and everything else every 15 s. `options` must
-    /// fit the service.
+    /// evaluated at that rate and everything else every 15 s. `options` must have been validated
+    /// against the service's spec.
     pub fn decide(&mut self, options: &ScaleOptions, load: &ServiceLoad<'_>, now: Timestamp) -> Decision {
         let ServiceMode::Replicated { replicas: from } = load.service.spec.mode else {
             return Decision { from: 0, replicas: None, reason: Reason::Off { min: options.min } };
@@ -143,8 +143,8 @@ impl Scaler {
         now: Timestamp,
     ) -> (u64, Reason) {
         let ScaleOptions { min, max, .. } = *options;
-        // Take the idle timer, so that early returns reset it: they do not check whether the
-        // service is in use.
+        // Clear the idle timer here and restore it below. The early returns do not check for
+        // clients, so they must reset it.
         let idle_since = self.idle_since.take();
         let is_manually_scaled =
             load.manually_scaled_at.is_some_and(|at| at.pending_until(MANUAL_SCALE_HOLD, now).is_some());
@@ -165,7 +165,8 @@ impl Scaler {
                 wake(options, load)
             };
         }
-        // Each report covers only its own interval, so all of them are checked for clients.
+        // Check for clients on every call, even if the evaluation is skipped below, because each
+        // report covers only its own interval.
         let is_idle = load.is_idle(options, now);
         let idle_since = idle_since.filter(|_| is_idle);
         // Evaluating more often would shorten the history and could double the replicas faster than
@@ -266,7 +267,8 @@ impl Scaler {
         let there = replicas as f64;
         let above = if self.has_just_shrunk(now) { REVERSAL_TOLERANCE } else { TOLERANCE };
         let (fewer, more) = (there * (1.0 - TOLERANCE), there * (1.0 + above));
-        // New tasks have no metrics at first, so keep the burst's requirement until the burst ends.
+        // New tasks have no metrics at first, so keep using the peak requirement until the burst
+        // ends.
         let burst = self
             .burst
             .filter(|(at, _)| at.pending_until(AVERAGING_WINDOW, now).is_some() && newest.high >= fewer);

@@ -25,7 +25,7 @@ impl fmt::Display for Divergence {
 }
 
 /// Returns the remaining differences from the desired state, or an empty list if the cluster has
-/// converged. Work that is blocked by a down node is ignored.
+/// converged. Tasks that cannot be stopped or removed because their node is down are ignored.
 #[must_use]
 pub fn converged(state: &State) -> Vec<Divergence> {
     let mut missing = Vec::new();
@@ -93,7 +93,7 @@ fn job(state: &State, service: &Service, report: &mut impl FnMut(String)) {
     }
     let left = wanted.difference(&over).count();
     if left > 0 {
-        report(format!("{left} of {} slots of the job are not done", wanted.len()));
+        report(format!("{left} of {} slots of the job have not finished", wanted.len()));
     }
 }
 
@@ -166,7 +166,7 @@ fn is_good(
         return may_end;
     }
     let node = task.node_id.and_then(|id| state.node(id));
-    // A task cannot be moved away from its volume, and a global task on a down node has to wait.
+    // A task pinned by a volume may stay on a drained node, and a global task on a down node.
     let is_pinned = !pinned_volumes(state, service, task).is_empty();
     if node.is_some_and(|node| node.status.state == NodeState::Down) && service.spec.mode.is_global() {
         return true;

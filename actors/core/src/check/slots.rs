@@ -58,7 +58,7 @@ fn has_rollouts(state: &State, service: ServiceId) -> bool {
 pub(super) fn check_no_duplicate_slots(state: &State, found: &mut Vec<Violation>) {
     let mut slots: BTreeMap<(ServiceId, Slot, Option<u64>), Vec<&Task>> = BTreeMap::new();
     for task in state.tasks().filter(|task| runs_on_live_node(state, task)) {
-        // Runs of one schedule may overlap.
+        // Runs of a scheduled job may overlap, so count each run's tasks separately.
         let run = state.schedule(task.service_id).and_then(|_| state.run_of(task));
         slots.entry((task.service_id, task.slot, run)).or_default().push(task);
     }

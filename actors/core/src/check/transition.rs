@@ -65,7 +65,8 @@ fn check_schedule_counts(before: &State, after: &State, found: &mut Vec<Violatio
         {
             (at, due) = (next, due + 1);
         }
-        // Also skip a schedule that was reset in between: its `decided` time is not a due time.
+        // Also skip a schedule that was reset between the two states. In that case `decided` is the
+        // time of the reset instead of a scheduled time.
         let is_own = schedule.next_after(Timestamp(new.decided.0 - 1)) == Some(new.decided);
         if due != counted && is_own && counted <= COUNTED_MAX {
             found.push(Violation::UnaccountedRuns { service: service.id, due, counted });
@@ -99,13 +100,21 @@ fn may_run(state: &State, task: &Task) -> bool {
 fn check_no_regression(old: &Task, new: &Task, found: &mut Vec<Violation>) {
     let mut report_violation = |why: String| found.push(Violation::TaskRegressed { task: old.id, why });
     if new.status.state < old.status.state {
-        report_violation(format!("from {} to {}", old.status.state.as_str(), new.status.state.as_str()));
+        report_violation(format!(
+            "its state went from {} to {}",
+            old.status.state.as_str(),
+            new.status.state.as_str()
+        ));
     }
     if old.status.state.is_terminal() && new.status != old.status {
         report_violation("its status changed after it had ended".into());
     }
     if new.desired < old.desired {
-        report_violation(format!("desired is {}, was {}", new.desired.as_str(), old.desired.as_str()));
+        report_violation(format!(
+            "its desired state is {}, but was {}",
+            new.desired.as_str(),
+            old.desired.as_str()
+        ));
     }
     if old.node_id.is_some() && old.node_id != new.node_id {
         report_violation("its node changed".into());

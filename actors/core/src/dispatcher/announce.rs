@@ -112,8 +112,8 @@ impl Dispatcher {
         self.outputs.extend(changed.into_iter().map(|routes| Output::SendRoutes(nodes.clone(), routes)));
     }
 
-    /// Sends the cluster view to every node if it changed, and otherwise only to nodes whose role
-    /// may have changed.
+    /// Sends the cluster view to every node if it changed, and otherwise only to the `changed`
+    /// nodes. Closes the sessions of removed nodes.
     fn broadcast_cluster_view(&mut self, state: &State, changed: &BTreeSet<NodeId>) {
         let view = cluster_view(state);
         let all = *self.cluster != view;

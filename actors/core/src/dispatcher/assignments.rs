@@ -1,4 +1,4 @@
-//! Task assignments sent to a node: the complete set first, then increments.
+//! Task assignments sent to a node: the complete set first, then incremental updates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Marks the nodes that have not returned after a restart of the whole cluster.
+//! Marks the nodes that have not reconnected after a cold start (a restart of the whole cluster).
 
 use std::collections::BTreeSet;
 
@@ -20,8 +20,8 @@ impl Dispatcher {
         self.cold_start = ColdStart { started_at: now, missing: state.nodes().map(|node| node.id).collect() };
     }
 
-    /// Marks down nodes as missing after the cold start, which restarts their grace period. Nodes
-    /// that were already marked in this cold start are skipped.
+    /// Marks down nodes as missing after the cold start, which restarts the grace period before
+    /// their tasks are replaced. Nodes that were already marked in this cold start are skipped.
     pub(super) fn mark_missing(&mut self, state: &State, now: Timestamp) {
         let ColdStart { started_at, missing } = &self.cold_start;
         let unmarked = missing.iter().filter_map(|&node| {

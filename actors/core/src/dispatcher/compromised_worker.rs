@@ -128,13 +128,13 @@ impl Leader {
         let own = self.state.node(COMPROMISED).expect("the worker is still a member");
         let belongs_to_other_node =
             (2..=NODES).any(|other| own.hostname().eq_ignore_ascii_case(&hostname(other)));
-        assert!(!belongs_to_other_node, "it took {}", own.hostname());
+        assert!(!belongs_to_other_node, "the worker took another node's hostname: {}", own.hostname());
         for (name, volume) in self.state.volumes() {
             assert!(volume.pins.is_empty() && volume.copies.keys().eq([&COMPROMISED]), "volume {name}");
         }
         for task in self.state.tasks() {
             let longest = task.status.message.len().max(task.status.error.len());
-            assert!(longest <= TEXT_BYTES_MAX, "a text of {longest} bytes");
+            assert!(longest <= TEXT_BYTES_MAX, "status text is too long: {longest} bytes");
         }
     }
 }

@@ -9,8 +9,8 @@ use crate::model::{NodeCondition, NodeId, NodeState, NodeStatus, Timestamp};
 use crate::store::{State, Write};
 use crate::task::EngineHealth;
 
-/// Minimum time before a degraded node's status is changed again. Limits the writes that a worker
-/// can cause.
+/// Minimum time before the status of a degraded node (one that is connected but has a condition,
+/// such as a hung engine) is changed again. Limits the writes that a worker can cause.
 const HOLD: Duration = Duration::from_secs(1);
 const AWAITING_ENGINE: &str = "waiting for the container engine";
 

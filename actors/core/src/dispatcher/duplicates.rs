@@ -12,8 +12,8 @@ use crate::model::{NodeId, Timestamp};
 
 /// Longest time between two heartbeat messages, unless the cluster's heartbeat period is longer.
 const MESSAGE_INTERVAL: Duration = Duration::from_secs(2);
-/// Number of messages, `PROOF_SPACING` apart, that prove a session is alive. A single burst could
-/// just be delayed traffic.
+/// Number of messages, at least `PROOF_SPACING` apart, that prove the existing session is alive. A
+/// single burst could just be delayed traffic.
 const PROOFS: u32 = 3;
 const PROOF_SPACING: Duration = Duration::from_secs(1);
 /// Time after which a contender (a host that requested a session for an already connected node) is

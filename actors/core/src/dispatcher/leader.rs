@@ -28,10 +28,10 @@ use crate::time_scale::TimeScale;
 
 /// Interval between calls to [`Dispatcher::tick`].
 const TICK: Duration = Duration::from_millis(130);
-/// Tick interval while any node is suspected.
+/// Tick interval while any node is suspected of having failed.
 const TICK_WHILE_SUSPECTING: Duration = Duration::from_millis(25);
-/// A node's packets prove liveness only if it also sent a session message within this time. This
-/// spans several heartbeats of a node whose packets are arriving.
+/// Network packets from a node count as a sign of life only if it also sent a session message
+/// within this time, which spans several heartbeat messages.
 const SESSION_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of task status reports waiting to be committed.
 const REPORTS_WAITING_MAX: usize = 200_000;
@@ -154,8 +154,8 @@ impl Dispatcher {
         self.sessions.get(&node).is_some_and(|open| open.id == session)
     }
 
-    /// Opens a session for a node, replacing its previous one. A node may reconnect with the same
-    /// incarnation number.
+    /// Opens a session for a node, replacing its previous one. The node's incarnation (start
+    /// counter) must be at least that of the previous session.
     ///
     /// Call [`Dispatcher::begin`] after sending the response to the node.
     ///
@@ -182,8 +182,8 @@ impl Dispatcher {
         }
         self.detector.opened(node, now);
         self.cold_start.missing.remove(&node);
-        // Conditions outlive sessions and leaders. Only a new health report or probe result clears
-        // them.
+        // Node conditions persist across sessions and leader changes. Only a new health report or
+        // probe result clears them.
         let known = self.status(state, node).unwrap_or(&member.status);
         let conditions = known.conditions();
         let has_responded = !description.engine.version.is_empty();

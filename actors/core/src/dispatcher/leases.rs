@@ -1,11 +1,11 @@
-//! Grants leases to nodes that run at-most-one tasks, which must stop before their replacements
-//! start.
+//! Grants leases to nodes that run at-most-one tasks (`shoal.failure.at-most-one`). A node stops
+//! such a task when its lease expires, so that the task never overlaps with its replacement.
 //!
-//! A lease runs from the time at which the node sent its request. The orchestrator waits for it to
-//! expire, counting from the time at which the node disconnected or from the start of the leader's
-//! term. A grant is therefore safe if both times are later than the request: this manager must
-//! still have been the leader, and no node status with an earlier time may be waiting to be
-//! committed.
+//! The node counts a lease from when it sent the request. The orchestrator counts it from when the
+//! node was recorded as disconnected, or from the start of the leader's term. A grant is safe only
+//! if the orchestrator cannot start counting before the request. This manager must therefore
+//! confirm that it was still the leader after the request arrived, and no status change for the
+//! node may be waiting to be committed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -72,7 +72,8 @@ impl Dispatcher {
             }
             let is_connected = state.node(node).is_some_and(|node| node.status.is_connected());
             if is_connected && !self.pending_states.contains_key(&node) {
-                // The node must learn that a task was replaced before it may start that task.
+                // Send assignments first, so that the node cannot use the lease to start a task
+                // that has already been replaced.
                 self.assign(state, node, &DirtySet::All);
                 self.send(node, Message::LeaseGranted(number));
             } else {

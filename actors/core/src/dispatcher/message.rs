@@ -91,7 +91,8 @@ pub enum Incoming {
     Leaving,
     /// The node has cleaned up these removed networks.
     NetworksCleared(Vec<NetworkId>),
-    /// The node's current certificate issuer and trusted roots, sent once they are on disk.
+    /// The node's current certificate issuer and trusted root certificates, sent once they are on
+    /// disk.
     Trust(NodeTrust),
     /// The complete list of the node's named volumes.
     Volumes(VolumeList),

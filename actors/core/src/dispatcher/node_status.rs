@@ -26,8 +26,9 @@ impl Dispatcher {
 
     /// Runs periodic failure detection and returns the nodes newly declared down or disconnected.
     ///
-    /// `late` is how overdue this tick is. `has_quorum_contact` receives a predicate for recently seen
-    /// nodes and returns whether that predicate or Raft shows contact with a majority of managers.
+    /// `late` is how overdue this tick is. `has_quorum_contact` must return whether the leader is
+    /// in contact with a majority of the managers. Its argument returns whether a node's session is
+    /// responsive.
     pub fn tick(
         &mut self,
         state: &State,

@@ -41,8 +41,8 @@ pub(super) struct Pending {
     /// Removed networks that each node has cleaned up.
     pub(super) cleared: BTreeMap<NodeId, BTreeSet<NetworkId>>,
     pub(super) volumes: Vec<(NodeId, Write)>,
-    /// Whether the next batch must contain a command, even an empty one. Committing it settles the
-    /// outcome of earlier failed batches.
+    /// Whether the next batch must contain a command, even an empty one. Once it is committed, no
+    /// earlier batch that seemed to fail can still take effect.
     pub(super) needs_barrier: bool,
 }
 

@@ -11,7 +11,8 @@ use crate::model::{NodeId, Timestamp};
 use crate::store::State;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for a round of probes. Managers that have not reported a result by then are not counted.
+/// Timeout for a round, in which several managers probe one node. Managers that have not reported a
+/// result by then are not counted.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Contribution of each node to the interval between rounds, which limits the probe rate in large

@@ -11,7 +11,7 @@ use crate::store::{State, Write};
 const CONCURRENCY_MAX: usize = 20;
 /// Timeout for a renewal. The request is repeated after the other nodes have had their turn.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// Maximum number of trust reports per command.
+/// Maximum number of trust reports (a node's certificate issuer and trusted roots) per command.
 const WRITES_MAX: usize = 500;
 
 #[derive(Debug, Default)]
@@ -88,7 +88,10 @@ mod tests {
         apply(&mut state, vec![change(1, Some(2))]);
         let stuck: Vec<NodeId> = renewals.due(&state, |_| true, Timestamp(0));
         assert_eq!(stuck.len(), CONCURRENCY_MAX);
-        assert!(renewals.due(&state, |_| true, Timestamp(1_000)).is_empty(), "the others have to wait");
+        assert!(
+            renewals.due(&state, |_| true, Timestamp(1_000)).is_empty(),
+            "the concurrency limit is reached"
+        );
         let mut now = Timestamp(6_000);
         let mut rounds = 0;
         while state.nodes_behind().len() > stuck.len() {
@@ -101,7 +104,7 @@ mod tests {
             apply(&mut state, writes);
             now = now.plus(RETRY_AFTER);
             rounds += 1;
-            assert!(rounds < 5, "{} are behind", state.nodes_behind().len());
+            assert!(rounds < 5, "{} nodes have not renewed", state.nodes_behind().len());
         }
         assert!(state.nodes_behind().eq(stuck.iter().copied()));
         // One stuck node never returns and is removed.

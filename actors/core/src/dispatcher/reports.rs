@@ -12,7 +12,7 @@ use crate::store::{State, Write};
 pub const TEXT_BYTES_MAX: usize = 4096;
 /// Maximum length of a container ID, in bytes. Docker's IDs have 64.
 const ID_BYTES_MAX: usize = 256;
-/// Size limit for the reports proposed together, in bytes.
+/// Approximate size limit for the reports in one command, in bytes.
 const DRAIN_BYTES: usize = 512 << 10;
 
 /// Reason for rejecting a task status report.
@@ -59,8 +59,8 @@ impl Reports {
     /// Queues a node's report for one of its tasks. Reports that change nothing are dropped.
     ///
     /// # Errors
-    /// Returns an error if the node may not report this status. An unknown task is not the node's
-    /// fault: it was deleted in the meantime.
+    /// Returns an error if the node may not report this status. An unknown task does not imply a
+    /// faulty node, because the task may have just been deleted.
     pub fn take(
         &mut self,
         state: &State,

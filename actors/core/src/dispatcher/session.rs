@@ -1,4 +1,5 @@
-//! Session types. Each node has at most one session, which belongs to its newest incarnation.
+//! Session types. Each node has at most one session, which belongs to its newest incarnation (the
+//! latest start of its daemon).
 
 use std::net::SocketAddr;
 

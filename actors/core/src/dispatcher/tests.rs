@@ -83,7 +83,7 @@ mod assignments {
         place(&mut state, 2, OTHER);
         apply(&mut state, Write::TaskCreate(task(3)));
         let Some(Assignments::Complete { tasks, .. }) = AssignmentSet::new(NODE).next(&state) else {
-            panic!("complete")
+            panic!("expected complete assignments")
         };
         assert_eq!(ids(&tasks), [id(1)]);
     }
@@ -99,14 +99,16 @@ mod assignments {
         apply(&mut state, Write::TaskDesired(id(1), TaskState::Shutdown));
         apply(&mut state, Write::TaskStatus(id(2), status(TaskState::Failed)));
         let Some(Assignments::Incremental { sequence, changed, removed }) = set.next(&state) else {
-            panic!("incremental")
+            panic!("expected incremental assignments")
         };
         // A terminated task stays assigned, preserving its logs, until it is deleted from the
         // state.
         assert_eq!((sequence, ids(&changed), removed), (2, vec![id(1), id(3)], vec![]));
         assert_eq!(changed[0].desired, TaskState::Shutdown);
         apply(&mut state, Write::TaskRemove(id(2)));
-        let Some(Assignments::Incremental { removed, .. }) = set.next(&state) else { panic!("incremental") };
+        let Some(Assignments::Incremental { removed, .. }) = set.next(&state) else {
+            panic!("expected incremental assignments")
+        };
         assert_eq!(removed, vec![id(2)]);
         assert_eq!(set.next(&state), None);
     }
@@ -128,7 +130,7 @@ mod assignments {
         apply(&mut state, Write::TaskStatus(id(1), status(TaskState::Running)));
         apply(&mut state, Write::TaskDesired(id(1), TaskState::Shutdown));
         let Some(Assignments::Complete { tasks, .. }) = AssignmentSet::new(NODE).next(&state) else {
-            panic!("complete")
+            panic!("expected complete assignments")
         };
         assert_eq!(tasks[0].desired, TaskState::Shutdown);
     }
@@ -252,7 +254,7 @@ mod sessions {
     }
 
     #[test]
-    fn only_newer_incarnation_replaces_session() {
+    fn newer_incarnation_replaces_session_and_older_is_rejected() {
         let state = state();
         let mut dispatcher = dispatcher(&state);
         dispatcher.open(&state, NODE, FIRST, hello(5), Timestamp(0)).unwrap();
@@ -293,7 +295,7 @@ mod sessions {
         place(&mut state, 1, NODE);
         let mut dispatcher = dispatcher(&state);
         dispatcher.open(&state, NODE, FIRST, hello(1), Timestamp(0)).unwrap();
-        assert_eq!(dispatcher.outputs(), [], "the answer to the node comes first");
+        assert_eq!(dispatcher.outputs(), [], "nothing is sent before `begin`");
         dispatcher.begin(&state, NODE);
         let outputs = dispatcher.outputs();
         let [Output::Send(_, cluster), Output::SendRoutes(_, routes), Output::Send(_, tasks)] = &outputs[..]
@@ -461,7 +463,7 @@ mod reports {
         assert!(reports.is_empty());
         apply(&mut state, Write::TaskStatus(id(1), status(TaskState::Complete)));
         reports.take(&state, NODE, id(1), status(TaskState::Failed)).unwrap();
-        assert!(reports.is_empty(), "it has ended already");
+        assert!(reports.is_empty(), "a terminal state is final");
     }
 
     #[test]
@@ -510,7 +512,9 @@ mod reports {
         let mut reports = Reports::new();
         let long = TaskStatus { error: "ä".repeat(TEXT_BYTES_MAX), ..status(TaskState::Failed) };
         reports.take(&state, NODE, id(1), long).unwrap();
-        let Some(Write::TaskStatus(_, kept)) = reports.drain(&state, 1).pop() else { panic!("a status") };
+        let Some(Write::TaskStatus(_, kept)) = reports.drain(&state, 1).pop() else {
+            panic!("expected a status write")
+        };
         assert_eq!(kept.error.len(), TEXT_BYTES_MAX);
     }
 }

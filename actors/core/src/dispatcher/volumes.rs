@@ -15,12 +15,13 @@ const NAME_BYTES_MAX: usize = 255;
 const LIST_BYTES_MAX: usize = 128 << 10;
 const ENTRY_BYTES: usize = 16;
 
-/// Base cost of a write for rate limiting. Every [`BYTES_PER_MS`] bytes of names add one
-/// millisecond.
+/// Time that each write consumes from its node's rate limit budget. Every [`BYTES_PER_MS`] bytes of
+/// volume names add one millisecond.
 const WRITE_COST: Duration = Duration::from_millis(100);
 const BYTES_PER_MS: usize = 32;
 const FAILURE_COST: Duration = Duration::from_secs(2);
-/// The cost that a node may accumulate before its writes are delayed.
+/// Burst allowance of the rate limiter: the write cost that a node may accumulate before its writes
+/// are delayed.
 const BURST: Duration = Duration::from_secs(1);
 
 /// The named volumes of a node.
@@ -48,7 +49,8 @@ struct Inventory {
     /// The node's latest volume list. Kept after it is written, because a write that seemed to fail
     /// may still be committed later.
     volumes: VolumeList,
-    /// Rate limiter state: the time until which the node's earlier writes use up its budget.
+    /// Rate limiter state. Each write advances this time by its cost, and writes are delayed while
+    /// it is more than [`BURST`] in the future.
     paid_at: Timestamp,
 }
 
@@ -112,9 +114,9 @@ impl Inventories {
 
     /// Returns whether to start recording volumes in the cluster state now.
     ///
-    /// A cluster created by a version with this feature starts when its first volume appears, so
-    /// that older nodes can join until then. This is tried only once, because an older manager
-    /// makes the write fail.
+    /// Recording raises the cluster's minimum version. A cluster that was created by a version with
+    /// this feature starts recording when its first volume appears, so older nodes can join until
+    /// then. This is tried only once, because an older manager makes the write fail.
     fn should_start_recording(&mut self, state: &State) -> bool {
         let begins = !self.has_tried_to_start
             && is_native(state, Feature::Volumes)

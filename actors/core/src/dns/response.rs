@@ -202,7 +202,7 @@ impl NameTable {
         let Some(port) = PortName::of(&name) else { return Answer::NotClusterName };
         match self.find(scope, port.of).map(|found| found.ports(&port, turn)) {
             None => Answer::NotClusterName,
-            // The service is a cluster name, so upstream servers cannot know the port either.
+            // The service exists but has no such port. Upstream servers would not know it either.
             Some(None) => Answer::NoSuchName,
             Some(Some(entries)) if matches!(kind, QueryKind::Srv | QueryKind::Any) && !entries.is_empty() => {
                 Answer::SrvTargets(entries)
@@ -244,7 +244,8 @@ impl NameTable {
         };
         let task = |name: TaskName<'_>| {
             let has_task = |(_, route): &(NetworkId, &Arc<Route>)| {
-                // Tasks have no aliases, and standalone containers no slots.
+                // Task names are formed only from a service's own name, not from an alias or a
+                // standalone container's name.
                 !route.is_container()
                     && route.name.eq_ignore_ascii_case(name.service)
                     && route.tasks().any(|task| is_named(task, &name))

@@ -74,7 +74,7 @@ pub struct NameTable {
 #[derive(Default)]
 struct RouteEntries {
     names: BTreeSet<(Arc<str>, NetworkId)>,
-    /// Virtual IPs only. Task addresses are updated separately from the route's task changes.
+    /// Virtual IPs only. Task addresses are updated separately, based on which tasks changed.
     addresses: BTreeSet<(IpAddr, Owner)>,
     networks: BTreeMap<NetworkId, Arc<NetworkInfo>>,
 }
@@ -183,9 +183,9 @@ impl NameTable {
     /// may be forwarded to upstream DNS servers.
     ///
     /// The gateway of an internal network forwards only for standalone containers that are also in
-    /// a regular network, because they cannot switch gateways if they were connected later. Tasks
-    /// must use their regular network's gateway, since source addresses can be forged within a
-    /// network.
+    /// a non-internal network, because a container keeps its DNS server when it joins another
+    /// network. Tasks must query the gateway of their non-internal network instead, since source
+    /// addresses can be forged within a network.
     #[must_use]
     pub fn may_forward(&self, source: IpAddr, network: &NetworkInfo) -> bool {
         let is_standalone =

@@ -162,7 +162,7 @@ fn missing_record_type_gives_empty_answer() {
 }
 
 #[test]
-fn tasks_name_rotates_through_healthy_tasks() {
+fn tasks_prefix_resolves_to_healthy_tasks_in_rotating_order() {
     let table = example();
     let tasks = |turn| table.answer(&scope(&[1]), "tasks.web", QueryKind::A, turn);
     assert_eq!(tasks(0), addresses([(1, 21), (1, 22)]));
@@ -229,7 +229,9 @@ fn srv_lookup_by_port_name_and_number() {
     let turned = example().answer(&scope(&[1]), "_http._tcp.web", QueryKind::Srv, 1);
     assert_eq!(turned, Answer::SrvTargets(vec![entry(22, 2, 80, &[1], ""), entry(21, 1, 80, &[1], "")]));
     // The targets of the SRV records resolve to the same addresses.
-    let Answer::SrvTargets(entries) = srv(&[1, 2], "_http._tcp.web.back") else { panic!("no places") };
+    let Answer::SrvTargets(entries) = srv(&[1, 2], "_http._tcp.web.back") else {
+        panic!("expected SRV targets")
+    };
     for entry in entries {
         assert_eq!(a(&[1, 2], &entry.target), Answer::Addresses(entry.addresses));
     }
@@ -242,7 +244,7 @@ fn srv_lookup_by_port_name_and_number() {
         addresses: both(2, 30 + slot),
     };
     assert_eq!(srv(&[2], "_5432._tcp.db"), Answer::SrvTargets(vec![db(1), db(2)]));
-    assert_eq!(srv(&[1], "_80._tcp.idle"), Answer::Empty, "nobody takes its traffic");
+    assert_eq!(srv(&[1], "_80._tcp.idle"), Answer::Empty, "the service has no healthy tasks");
     for name in
         ["_http._udp.web", "_._tcp.web", "_0._tcp.web", "_080._tcp.web", "_+80._tcp.web", "_65536._tcp.web"]
     {
@@ -462,7 +464,7 @@ proptest! {
                     let set: BTreeSet<_> = found.iter().collect();
                     prop_assert_eq!(set.len(), found.len());
                     let Answer::Addresses(other) = table.answer(&scope, &name, kind, turn ^ 1) else {
-                        return Err(TestCaseError::fail("another turn, another kind of answer"));
+                        return Err(TestCaseError::fail("the answer type changed with `turn`"));
                     };
                     prop_assert_eq!(set, other.iter().collect());
                 }
@@ -474,7 +476,7 @@ proptest! {
                         // The SRV target also resolves, though a name collision may change its
                         // addresses.
                         let found = table.answer(&scope, &entry.target, QueryKind::Any, 0);
-                        prop_assert!(found != Answer::NotClusterName, "{} names {}", name, entry.target);
+                        prop_assert!(found != Answer::NotClusterName, "{}: unknown SRV target {}", name, entry.target);
                     }
                 }
                 Answer::Names(names) => {

@@ -56,7 +56,7 @@ fn service_change(before: &State, planned: &State, id: ServiceId) -> ObjectChang
 /// Returns the predictions for all affected services, sorted by name.
 pub(super) fn services(before: &State, planned: &State, world: &World) -> Vec<ServicePrediction> {
     let mut ids: BTreeSet<ServiceId> = world.histories.keys().copied().collect();
-    // A changed service without tasks has no history, so also compare the services themselves.
+    // `histories` covers only services with task activity, so add those that changed without any.
     ids.extend(before.services().chain(planned.services()).map(|service| service.id).filter(|id| {
         let (old, new) = (before.service(*id), planned.service(*id));
         !old.zip(new).is_some_and(|(old, new)| Arc::ptr_eq(old, new))
@@ -157,7 +157,8 @@ fn tasks(before: &State, planned: &State, after: &State, id: ServiceId) -> BTree
     slots.into_iter().filter_map(change).collect()
 }
 
-/// Returns `Stay` if the change leaves a task on a drained or lost node, or cannot update it there.
+/// Returns `Stay` if the task must remain on a drained or down node, and the change either causes
+/// this or makes the task outdated.
 fn held(before: &State, after: &State, old: &Task, new: &Task) -> Option<TaskChange> {
     let why = hold_reason(after, new)?;
     let is_outdated =

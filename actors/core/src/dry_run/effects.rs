@@ -113,7 +113,7 @@ pub struct Prediction {
     pub is_complete: bool,
     /// The number of live managers and of all managers, if the cluster would lose quorum.
     pub minority: Option<(usize, usize)>,
-    /// The state right after the change, before reconciliation.
+    /// The state right after the change, before the orchestrator and scheduler react to it.
     pub planned: State,
 }
 

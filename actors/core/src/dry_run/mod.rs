@@ -2,8 +2,8 @@
 //!
 //! The change is applied to a copy of the state, and the real orchestrator and scheduler run on it
 //! in simulated time. Simulated nodes always succeed: images are present, and containers start
-//! instantly and keep running. No rule is duplicated, so the prediction matches the leader's
-//! behavior except for randomness and host failures.
+//! instantly and keep running. Because this is the code that the leader runs, the prediction
+//! matches its behavior except for randomness and host failures.
 //!
 //! Which of several identical tasks goes to which node depends on their random IDs. The number of
 //! tasks per node does not.

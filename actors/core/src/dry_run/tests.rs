@@ -126,7 +126,7 @@ impl Cluster {
                 None => return,
             }
         }
-        panic!("no end");
+        panic!("the cluster did not settle");
     }
 
     fn predict(&self, writes: Vec<Write>) -> Result<Prediction, ApplyError> {
@@ -379,7 +379,7 @@ fn preconditions_cover_only_affected_objects() {
 }
 
 #[test]
-fn long_update_is_cut_off_and_remainder_counted() {
+fn long_update_is_cut_off_and_reports_remaining_tasks() {
     let cluster = Cluster::new(5, vec![service(1, 1_000)]);
     let prediction = cluster.predict(vec![cluster.change(1, image("b"))]).unwrap();
     let web = one(&prediction);

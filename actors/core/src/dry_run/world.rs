@@ -12,8 +12,8 @@ use crate::plan::Plan;
 use crate::scheduler::Scheduler;
 use crate::store::{ApplyError, Command, Event, EventKind, Expect, ObjectId, State, Write};
 
-/// Maximum number of task visits in a simulation. Bounds the cost of updating thousands of tasks
-/// one at a time, where every step visits all of them.
+/// Work limit of a simulation: the total number of tasks that the orchestrator may examine.
+/// Updating thousands of tasks one at a time is expensive, because each step examines all of them.
 const TASK_VISITS_MAX: usize = 150_000;
 /// The simulation ends if the next timer is further away than this.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
@@ -183,8 +183,8 @@ impl World {
             match event.object {
                 ObjectId::Task(id) => tasks.push(id),
                 ObjectId::Service(id) => drop(self.dirty.insert(id)),
-                // A node change can block its tasks or stop them from counting as running, with no
-                // task event.
+                // A node's status affects whether its tasks can advance and count as running, but
+                // causes no task events.
                 ObjectId::Node(id) => tasks.extend(before.tasks_of_node(id).map(|task| task.id)),
                 _ => {}
             }

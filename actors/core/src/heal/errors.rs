@@ -17,7 +17,7 @@ use crate::store::{Expect, ObjectId, State, Write};
 pub const COMPARISON_WINDOW: Duration = Duration::from_mins(30);
 /// Minimum number of responses in each window for a meaningful comparison.
 const RESPONSES_MIN: f64 = 200.0;
-/// Minimum number of errors for a rollback. Fewer may be chance.
+/// Minimum number of errors for a rollback. Fewer are not statistically significant.
 const ERRORS_MIN: f64 = 20.0;
 /// Minimum baseline error rate, used if the previous revision had a lower one.
 const SHARE_MIN: f64 = 0.01;
@@ -46,8 +46,8 @@ pub struct Comparison {
     pub since: ResponseCounts,
 }
 
-/// Returns the services whose latest revision is under observation, each with its error factor and
-/// deployment time.
+/// Returns the services whose latest revision is under observation, each with the factor from its
+/// `shoal.heal.errors` label and its deployment time.
 pub fn watched(state: &State, now: Timestamp) -> impl Iterator<Item = (&Service, f64, Timestamp)> {
     state.services().filter_map(move |service| {
         let factor = service.spec.settings().heal_errors()?;
@@ -64,7 +64,7 @@ pub fn watched(state: &State, now: Timestamp) -> impl Iterator<Item = (&Service,
 }
 
 /// Per-node response counts for each observed revision, keyed by service and task spec version. The
-/// service's history has only totals, which a single worker could forge.
+/// service's metrics history has only totals, which a single worker could forge.
 #[derive(Debug, Default)]
 pub(super) struct NodeCounts(BTreeMap<(ServiceId, u64), BTreeMap<NodeId, ResponseCounts>>);
 
@@ -91,7 +91,8 @@ impl NodeCounts {
     /// excluded. A node that runs all tasks of the revision needs no confirmation.
     fn confirm(&self, state: &State, service: &Service, threshold: f64) -> bool {
         let Some(nodes) = self.0.get(&(service.id, service.task_spec_version)) else { return false };
-        // Each sum is built from scratch, because subtracting a huge count would lose the others.
+        // Recompute each sum instead of subtracting a worker's count from the total, because a huge
+        // forged count would wipe out the others through floating-point rounding.
         let fails_on = |is_included: &dyn Fn(NodeId) -> bool| {
             let counts = nodes.iter().filter(|(node, _)| is_included(**node));
             let (responses, errors) = counts

@@ -27,11 +27,11 @@ const GROWTH_MIN: f64 = 0.005;
 /// Cooldown between replacements in a service. A shorter one applies if a task is about to be
 /// OOM-killed.
 const COOLDOWN: Duration = Duration::from_mins(5);
-/// Minimum age at which a task must cross the memory threshold for a replacement to be worthwhile.
-/// Younger tasks are replaced only if they are about to be OOM-killed.
+/// A task that crosses the memory threshold before this age is replaced only if it is about to be
+/// OOM-killed, because its replacement would soon cross the threshold too.
 const AGE_MIN: Duration = Duration::from_mins(30);
-/// Maximum number of replacements since a user last changed the service, after which tasks younger
-/// than `AGE_MIN` are no longer replaced.
+/// Number of replacements after which tasks younger than `AGE_MIN` are no longer replaced. The
+/// count resets when a user changes the service.
 const TRIES_MAX: usize = 3;
 
 /// State of a task whose memory usage is above the threshold.
@@ -53,7 +53,8 @@ impl HighUsage {
         self.was_below_threshold || self.used - self.first >= GROWTH_MIN
     }
 
-    /// Returns whether usage is still growing fast enough to reach the limit within `ABOVE_THRESHOLD_MIN`.
+    /// Returns whether usage is still growing, and fast enough to reach the limit within
+    /// `ABOVE_THRESHOLD_MIN`.
     fn is_near_oom(&self, now: Timestamp) -> bool {
         let grew_for = self.peak.0.since(self.since);
         let grows = grew_for >= GROWTH_DURATION_MIN && now.since(self.peak.0) < GROWTH_DURATION_MIN;
@@ -158,7 +159,8 @@ fn replace(
         let unattended =
             changes().take_while(|change| !matches!(change.audit_entry.by, Author::Client { .. }));
         let tries = unattended.filter(is_own).count();
-        // High but steady usage from the start is not a leak. The task needs that much memory.
+        // A young task may simply need this much memory, so replace it only to prevent an OOM kill,
+        // and only a limited number of times.
         if !full.is_near_oom(now) || tries >= TRIES_MAX {
             return None;
         }

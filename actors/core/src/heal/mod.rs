@@ -5,8 +5,8 @@
 //! - *Errors*: a revision with a much higher error rate than the previous one is rolled back.
 //! - *Disk*: a node whose disk is nearly full gets no new tasks until space is freed.
 //!
-//! Each action is recorded in the audit log with its reason, is followed by a cooldown, and is not
-//! repeated if it did not help. No rule acts on missing metrics or overrides an update or a user.
+//! Each action is recorded in the audit log with its reason. Cooldowns, retry limits and hysteresis
+//! keep the rules from looping, and no rule acts on missing metrics.
 
 mod disk;
 mod errors;

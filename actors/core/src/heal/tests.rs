@@ -175,7 +175,7 @@ fn leaking_task_stops_once_replacement_runs() {
         }
         cluster.state.task(TASK).unwrap().desired
     };
-    assert_eq!(decide(&mut cluster), TaskState::Running, "the successor does not run yet");
+    assert_eq!(decide(&mut cluster), TaskState::Running, "the replacement is not running yet");
     let status = |state| TaskStatus { state, ..TaskStatus::default() };
     let mut other = cluster.state.clone();
     cluster.write(vec![Write::TaskStatus(replacement_task, status(TaskState::Running))]);
@@ -192,12 +192,16 @@ fn steady_high_memory_is_not_a_leak() {
     let mut cluster = Cluster::new(&[("shoal.heal.memory", "90%")]);
     assert_eq!(cluster.run(HOUR * 3, 0.0, |_| 950.0), [] as [String; 0]);
     cluster.healer = Healer::default();
-    assert_eq!(cluster.run(HOUR, 0.0, |_| 950.0), [] as [String; 0], "nor by the next leader");
-    assert_eq!(cluster.run(HOUR, 0.0, |_| 960.0).len(), 1, "it does grow");
+    assert_eq!(
+        cluster.run(HOUR, 0.0, |_| 950.0),
+        [] as [String; 0],
+        "a new leader must not replace the task either"
+    );
+    assert_eq!(cluster.run(HOUR, 0.0, |_| 960.0).len(), 1, "growing usage counts as a leak");
 }
 
 #[test]
-fn fast_leak_is_replaced_until_retry_limit() {
+fn fast_leaking_task_is_replaced_until_retry_limit() {
     let mut cluster = Cluster::new(&[("shoal.heal.memory", "80%")]);
     // Each task would reach its limit within 100 s.
     let life = |cluster: &mut Cluster| {
@@ -233,7 +237,7 @@ fn bad_revision_rolls_back_after_scaling_or_redeploy() {
     assert_eq!(cluster.compare((1e5, 0.0), (1e5, 1e4)).len(), 1);
     assert_eq!(cluster.state.service(WEB).unwrap().spec, scaled("web:1", 4));
     cluster.write(vec![Write::ServiceSpec(WEB, scaled("web:1", 5)), Write::ServiceUpdate(WEB, None)]);
-    assert!(cluster.compare((1e5, 0.0), (1e5, 1e5)).is_empty(), "the bad release is no way back");
+    assert!(cluster.compare((1e5, 0.0), (1e5, 1e5)).is_empty(), "must not roll back to the bad revision");
 }
 
 #[test]
@@ -252,7 +256,10 @@ fn brief_or_unknown_memory_usage_replaces_nothing() {
 fn high_error_rate_triggers_one_rollback() {
     let labels = [("shoal.heal.errors", "2x")];
     let mut cluster = Cluster::new(&labels);
-    assert!(cluster.compare((1e5, 0.0), (1e5, 1e5)).is_empty(), "there is no release before the first");
+    assert!(
+        cluster.compare((1e5, 0.0), (1e5, 1e5)).is_empty(),
+        "the first revision has nothing to roll back to"
+    );
     cluster.deploy_revision(&labels, "web:2");
     for (before, since) in [
         ((1e5, 1e3), (1e5, 1.9e3)),
@@ -273,7 +280,7 @@ fn high_error_rate_triggers_one_rollback() {
     let web = cluster.state.service(WEB).unwrap();
     assert_eq!(web.spec.task.container.image, "web:1");
     assert!(matches!(web.update.as_ref().unwrap().state, UpdateState::RollbackStarted(_)));
-    assert!(cluster.compare((1e5, 1e3), (1e5, 5e4)).is_empty(), "the way back is no release to go back from");
+    assert!(cluster.compare((1e5, 1e3), (1e5, 5e4)).is_empty(), "a rollback must not be rolled back");
 }
 
 #[test]
@@ -286,7 +293,11 @@ fn errors_of_one_worker_need_confirmation_from_another_node() {
     }
     let updating = crate::model::UpdateStatus::new(UpdateState::Updating, cluster.now);
     cluster.write(vec![Write::ServiceUpdate(WEB, Some(updating))]);
-    assert_eq!(cluster.compare((1e5, 0.0), (1e3, 1e3)), [""; 0], "the first task of a rolling update");
+    assert_eq!(
+        cluster.compare((1e5, 0.0), (1e3, 1e3)),
+        [""; 0],
+        "the first task of a rolling update needs confirmation too"
+    );
     assert_eq!(cluster.compare_nodes((1e5, 0.0), &[(1e3, 100.0), (1e3, 50.0)]).len(), 1);
 }
 
@@ -331,12 +342,15 @@ fn full_disk_pauses_node_unless_user_overrides() {
     label(&mut cluster, None, Some("90%"));
     assert_eq!(cluster.run(minute, 0.95, |_| 0.0), [" accepts no new tasks: its disk is 95% full"]);
     assert_eq!(availability(&cluster), Availability::Pause);
-    assert!(cluster.run(minute, 0.87, |_| 0.0).is_empty(), "it would be full again soon");
+    assert!(cluster.run(minute, 0.87, |_| 0.0).is_empty(), "usage is still within the hysteresis range");
     assert_eq!(cluster.run(minute, 0.8, |_| 0.0).len(), 1);
     assert_eq!(availability(&cluster), Availability::Active);
     cluster.run(minute, 0.95, |_| 0.0);
     label(&mut cluster, Some(Availability::Active), Some("90%"));
-    assert!(cluster.run(minute, 0.99, |_| 0.0).is_empty(), "a person wants tasks there");
+    assert!(
+        cluster.run(minute, 0.99, |_| 0.0).is_empty(),
+        "a node that a user reactivated is not paused again"
+    );
     label(&mut cluster, Some(Availability::Drain), None);
     assert_eq!(cluster.run(minute, 0.99, |_| 0.0).len(), 1);
     assert_eq!(availability(&cluster), Availability::Drain);

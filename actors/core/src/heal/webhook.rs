@@ -33,7 +33,7 @@ pub struct WebhookNotifier {
 }
 
 impl WebhookNotifier {
-    /// Creates the tracker for a leader whose term starts at `now`.
+    /// Creates the notifier for a leader whose term starts at `now`.
     #[must_use]
     pub fn starting_at(now: Timestamp) -> Self {
         Self { since: now, ..Self::default() }

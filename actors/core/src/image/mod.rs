@@ -52,7 +52,7 @@ pub(crate) fn is_same(a: &ContainerSpec, b: &ContainerSpec) -> bool {
 /// Rewrites tasks for a node that runs version 0.1, which cannot decode a recorded image. This is
 /// done per node, so a worker that claims an old version affects only itself.
 pub fn downgrade(tasks: &mut [Arc<Task>]) {
-    // Tasks that share a specification must still share it, or it would be sent once per task.
+    // Tasks that share a spec must still share it, or it would be sent once per task.
     let mut rewritten: BTreeMap<*const TaskSpec, (Arc<TaskSpec>, Arc<TaskSpec>)> = BTreeMap::new();
     for task in tasks {
         let Some(image) = task.spec.container.options.image else { continue };
@@ -62,7 +62,7 @@ pub fn downgrade(tasks: &mut [Arc<Task>]) {
             if let ResolvedImage::Registry(digest) = image {
                 spec.container.image = Reference::parse(&spec.container.image).pinned(digest);
             }
-            // Holding the original keeps its address from being reused.
+            // Keep the original spec alive, so that its pointer stays a unique key in `rewritten`.
             (Arc::clone(&task.spec), Arc::new(spec))
         });
         Arc::make_mut(task).spec = Arc::clone(spec);

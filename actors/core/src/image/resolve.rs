@@ -1,4 +1,4 @@
-//! Decides when an image name is resolved, and which source is trusted.
+//! Decides when an image name is resolved to a digest or image ID, and which source is trusted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub enum Source<'a> {
     Default,
     /// The node with this hostname or full ID.
     Node(&'a str),
-    /// Every node uses its own image of that name, as in Swarm.
+    /// Each node resolves the name itself, so nodes may run different images.
     EachNode,
 }
 
@@ -48,7 +48,8 @@ pub enum SourceError {
 }
 
 /// Finds the node that `name` refers to. Workers choose their own hostnames, so a hostname must not
-/// look like the ID of another node, nor have moved since `current` was resolved.
+/// look like the ID of another node, and must still belong to the node that supplied the `current`
+/// image.
 ///
 /// # Errors
 /// See [`SourceError`].

@@ -94,7 +94,7 @@ fn digest_in_name_is_equivalent_to_recorded_digest() {
 }
 
 #[test]
-fn rebuilt_image_replaces_containers_but_another_source_does_not() {
+fn containers_are_compared_by_image_id_not_by_source_node() {
     let of = |image| container(NAME, Some(ResolvedImage::Engine(image)));
     assert!(!of(local(1, 7)).is_equivalent_to(&of(local(1, 8))));
     assert!(of(local(1, 7)).is_equivalent_to(&of(local(2, 7))));
@@ -220,7 +220,7 @@ fn transfer_tries_source_then_managers_then_nodes_running_image() {
 }
 
 #[test]
-fn recorded_image_does_not_mask_lease_version_requirement() {
+fn at_most_one_service_with_recorded_image_requires_lease_feature() {
     let mut leased = spec(NAME, Some(REGISTRY));
     assert_eq!(create(leased.clone()).feature(), Some(Feature::Images));
     leased.labels.insert(AT_MOST_ONE.key.to_owned(), "true".to_owned());
@@ -288,7 +288,7 @@ proptest! {
     }
 
     #[test]
-    fn early_burst_does_not_excuse_later_stall(size: Option<u64>, burst: usize) {
+    fn early_burst_does_not_extend_timeout_of_later_stall(size: Option<u64>, burst: usize) {
         let mut pace = TransferBudget::new(TransferLimits::for_size(size));
         pace.record(burst, Duration::ZERO);
         pace.record(1, Duration::from_secs(29));

@@ -38,7 +38,7 @@ pub fn steps(container: &ContainerSpec) -> Vec<Step> {
         Some(ResolvedImage::Engine(image)) => {
             let pinned = image.digest.map(|digest| reference.pinned(digest));
             let cached = [Some(image.id.to_string()), pinned.clone()].into_iter().flatten().map(Step::Cached);
-            // The registry has already failed for this image, so it comes last.
+            // The manager's registry lookup failed or was skipped, so try pulling last.
             cached.chain([Step::Transfer]).chain(pinned.map(Step::Pull)).collect()
         }
     }
@@ -65,8 +65,8 @@ pub struct ImageOffer {
 
 /// Chooses the next node to supply a container's image to `receiver`.
 ///
-/// `on_manager` is the image of that name on a manager. It is ignored if the revision has recorded
-/// an engine's image.
+/// `on_manager` is the image of that name on a manager. It is ignored if the recorded image is a
+/// [`ResolvedImage::Engine`].
 #[must_use]
 pub fn offer(
     state: &State,
@@ -96,8 +96,8 @@ pub fn offer(
     Some(ImageOffer { id, size: trusted.map(|image| image.size), holder })
 }
 
-/// Returns whether the node that supplied a container's image is down. Tasks that get no offer then
-/// wait for it instead of being rejected.
+/// Returns whether the node that supplied a container's image is still a member but not ready. If
+/// no other node has the image, tasks then wait for that node instead of being rejected.
 #[must_use]
 pub fn is_source_down(state: &State, container: &ContainerSpec) -> bool {
     let Some(ResolvedImage::Engine(image)) = resolved(container) else { return false };
@@ -141,7 +141,8 @@ impl TransferLimits {
     }
 
     /// Limits the archive to a quarter of the `free` bytes on the engine's disk, so that concurrent
-    /// transfers cannot fill it. An image of trusted `size` may always take twice that size.
+    /// transfers cannot fill it. If the image's `size` is known from a trusted source, twice that
+    /// size is allowed regardless of free space.
     #[must_use]
     pub fn within(self, size: Option<u64>, free: u64) -> Self {
         let allowed = (free / 4).max(size.unwrap_or_default().saturating_mul(2));

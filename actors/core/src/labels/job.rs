@@ -63,7 +63,7 @@ pub(crate) struct Due {
 pub struct JobOptions {
     /// Without a schedule, the job runs once, immediately.
     pub schedule: Option<Schedule>,
-    /// Time limit for each slot.
+    /// Time limit for each slot of the job, including retries.
     pub deadline: Option<Duration>,
 }
 
@@ -164,8 +164,8 @@ impl Schedule {
         Some(due)
     }
 
-    /// Returns the latest due time up to `now`. Searches backwards, because millions may have
-    /// passed since the due time `known`.
+    /// Returns the latest due time up to `now`. Searches backwards from `now`, because there may be
+    /// millions of due times after `known`.
     fn newest(&self, known: Timestamp, now: Timestamp) -> Timestamp {
         let mut back = Duration::from_secs(60);
         let mut newest = None;

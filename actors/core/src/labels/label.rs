@@ -143,7 +143,8 @@ impl<T> fmt::Display for Label<T> {
 /// The minimum version of a label.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Since {
-    /// The label is not gated: older versions ignore it safely, or never receive it.
+    /// The major and minor version that introduced the label. It is always accepted, because older
+    /// versions ignore it safely or never receive it.
     Version(u8, u8),
     /// The label is rejected until the cluster supports this feature.
     Gate(Feature),
@@ -155,7 +156,7 @@ pub struct Entry {
     /// The key. If it ends with a dot, it is the prefix of a family of keys.
     pub key: &'static str,
     pub scopes: &'static [Scope],
-    /// Heading in the reference.
+    /// Section heading in the label reference (`docs/reference/labels.md`).
     pub(super) section: &'static str,
     /// Description of the valid values.
     pub expected: &'static str,
@@ -174,7 +175,7 @@ impl Entry {
         REGISTRY.iter().filter(move |entry| entry.scopes.contains(&scope) && entry.section != INTERNAL)
     }
 
-    /// Returns the features that `labels` require in `scope`, in registry order.
+    /// Returns the version-gated features that `labels` require in `scope`, in registry order.
     pub(crate) fn features(scope: Scope, labels: &Labels) -> impl Iterator<Item = Feature> {
         let present = Self::settable(scope).filter_map(|entry| Some((entry, labels.get(entry.key)?)));
         present.flat_map(|(entry, text)| entry.features_of(text)).flatten()

@@ -1,11 +1,12 @@
-//! Recognizes the value syntax of version 0.1. Other syntax is gated on the cluster's version.
+//! Recognizes the value syntax of version 0.1. Newer syntax is accepted only once all nodes support
+//! it.
 
 /// Returns whether a valid duration uses only whole hours, minutes and seconds.
 pub(super) fn is_duration(text: &str) -> bool {
     !text.contains("ms") && text.chars().all(|c| c.is_ascii_digit() || "hms".contains(c))
 }
 
-/// Returns whether valid canary steps have no space before a percent sign.
+/// Returns whether version 0.1 can parse these canary steps. It rejects a space before `%`.
 pub(super) fn is_steps(text: &str) -> bool {
     !text
         .split(',')

@@ -17,14 +17,14 @@ use crate::version::{Feature, ShoalVersion};
 
 /// Common prefix of all labels.
 pub const LABEL_PREFIX: &str = "shoal.";
-/// The service labels that hold URLs which managers request.
+/// The service labels that hold URLs to which managers send requests.
 pub const URL_LABELS: [&str; 2] = [HEAL_WEBHOOK.key, SCALE_URL.key];
 /// Prefix of the labels that configure autoscaling, other than [`SCALE`].
 pub(super) const SCALE_PREFIX: &str = "shoal.scale.";
 /// Prefix of the labels that configure rollouts.
 pub(super) const UPDATE_PREFIX: &str = "shoal.update.";
-/// Prefixes that are validated on nodes and the cluster. Other unknown keys are accepted there,
-/// because version 0.1 accepted them.
+/// Prefixes under which unknown node and cluster labels are rejected. Other unknown keys are
+/// accepted there, because version 0.1 accepted them.
 pub(super) const RESERVED_PREFIXES: [&str; 4] =
     ["shoal.drain.", "shoal.failure.", "shoal.heal.", VOLUME_DISPOSABLE.key];
 /// Keys that users are likely to guess, and the labels to suggest instead.
@@ -34,7 +34,7 @@ pub(super) const SYNONYMS: [(&str, &str); 4] = [
     ("shoal.cron", SCHEDULE.key),
     ("shoal.webhook", HEAL_WEBHOOK.key),
 ];
-/// The section of the labels that only Shoal sets.
+/// Heading of the reference section for labels that only Shoal sets.
 pub(super) const INTERNAL: &str = "Labels that Shoal sets";
 
 /// Defines a typed constant and a registry entry for each label. The doc comment is the help text.
@@ -76,7 +76,7 @@ registry! {
         /// Target memory usage, relative to the task's reservation, or else its limit.
         SCALE_MEMORY: f64 = "shoal.scale.memory",
             Service, values::UTILIZATION, Gate(Feature::Autoscaling);
-        /// Target requests per second and task, on published ports.
+        /// Target requests per second for each task, on published ports.
         SCALE_REQUESTS: f64 = "shoal.scale.requests",
             Service, values::TARGET, Gate(Feature::Autoscaling);
         /// Target open connections per task, on published ports.
@@ -120,14 +120,15 @@ registry! {
         /// The number of new tasks after each canary step.
         UPDATE_CANARY: Vec<StepSize> = "shoal.update.canary",
             Service, values::STEPS, Gate(Feature::Canaries), default "1";
-        /// Whether a canary or blue-green update continues on its own after each watch period.
+        /// Whether a canary or blue-green update is promoted automatically after each watch period.
         UPDATE_PROMOTION: bool = "shoal.update.promotion",
             Service, values::AUTOMATIC, Gate(Feature::Canaries), default "manual";
-        /// How long canary or green tasks must run before promotion. Without it, the update's
-        /// monitor period applies.
+        /// How long the new tasks of a canary or blue-green update must run before promotion.
+        /// Without it, the update's monitor period applies.
         UPDATE_WATCH: Duration = "shoal.update.watch",
             Service, values::DURATION, Gate(Feature::Canaries);
-        /// How long blue tasks keep running after traffic switches to the green ones.
+        /// How long the old tasks of a blue-green update keep running after traffic switches to the
+        /// new ones.
         UPDATE_KEEP: Duration = "shoal.update.keep",
             Service, values::DURATION, Gate(Feature::Canaries), default "5m";
         /// Promotes a waiting update when it is added to the service. It is not stored.
@@ -142,8 +143,8 @@ registry! {
         /// How published ports distribute traffic over tasks.
         BALANCE: Balance = "shoal.balance",
             Service, values::BALANCE, Gate(Feature::Balancing), default "round-robin";
-        /// How long connections may stay open before a task is stopped. Without it, connections in
-        /// overlay networks get only 10 seconds.
+        /// How long connections may stay open before a task is stopped. The default applies to
+        /// published ports. For connections within overlay networks, it is 10 seconds.
         DRAIN: Duration = "shoal.drain",
             Service, values::DRAIN_TIMEOUT, Version(0, 1), default "60s";
         /// Starts each TCP connection with a PROXY protocol header that has the client's address.
@@ -161,7 +162,7 @@ registry! {
         /// Tasks with a higher priority are placed first, and may preempt tasks with a lower one.
         PRIORITY: i32 = "shoal.priority",
             Service, values::PRIORITY, Gate(Feature::Priorities), default "0";
-        /// Spreads the tasks of a replicated service again after nodes return.
+        /// Redistributes the tasks of a replicated service after nodes become available again.
         REBALANCE: bool = "shoal.rebalance",
             Service, values::SWITCH, Version(0, 2), default "off";
         /// The node whose Docker Engine has the image. Without it, the image comes from the
@@ -186,7 +187,7 @@ registry! {
             Node, values::DURATION, Gate(Feature::FailurePolicy);
     }
     "Self-healing and alerts" => {
-        /// Replaces a task that reaches this share of its memory limit.
+        /// Replaces a task that reaches this percentage of its memory limit.
         HEAL_MEMORY: f64 = "shoal.heal.memory",
             Service, values::THRESHOLD, Gate(Feature::Healing);
         /// Rolls back an update that multiplies the error rate by this factor.
@@ -221,7 +222,8 @@ registry! {
         /// The container's PID namespace. Sharing the host's needs the permission `pid`.
         PID: bool = "shoal.pid",
             Container, values::NAMESPACE, Version(0, 1), default "private";
-        /// Whether a bind mount of the Docker socket reaches the node's engine or the cluster's API.
+        /// Whether a bind mount of the Docker socket connects to the node's engine or the cluster's
+        /// API.
         SOCKET: bool = "shoal.socket",
             Container, values::SOCKET, Version(0, 1), default "cluster";
     }
@@ -253,7 +255,8 @@ registry! {
         /// The task's role while two revisions of its service run.
         TASK_ROLE: String = "shoal.release",
             Task, text("stable, canary, blue or green"), Version(0, 1);
-        /// Marks a running task that receives no traffic, because it goes to the other revision.
+        /// Marks a running task that receives no traffic, because the other revision of a
+        /// blue-green update is live.
         TASK_TRAFFIC: String = "shoal.traffic",
             Task, text("none"), Version(0, 1);
         /// The networks of a task's container.

@@ -57,7 +57,7 @@ impl<'a> ServiceSettings<'a> {
         PRIORITY.stored_or_default(&self.spec.labels)
     }
 
-    /// Returns whether tasks are spread again after nodes return.
+    /// Returns whether tasks are redistributed after nodes become available again.
     #[must_use]
     pub fn rebalances(self) -> bool {
         REBALANCE.stored_or_default(&self.spec.labels)
@@ -69,7 +69,7 @@ impl<'a> ServiceSettings<'a> {
         PROGRESS_DEADLINE.stored_or_default(&self.spec.labels)
     }
 
-    /// Returns the options for the service's traffic.
+    /// Returns the load balancing, connection draining and PROXY protocol options.
     #[must_use]
     pub fn traffic(self) -> mesh::Options {
         let labels = &self.spec.labels;

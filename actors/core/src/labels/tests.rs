@@ -123,7 +123,7 @@ fn priority_label_must_be_integer_in_range() {
 }
 
 #[test]
-fn syntax_that_version_0_1_cannot_parse_is_gated() {
+fn syntax_that_version_0_1_cannot_parse_requires_newer_version() {
     for (key, text, feature) in [
         ("shoal.drain", "1m30s", None),
         ("shoal.drain", "90", None),

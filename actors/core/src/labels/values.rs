@@ -64,7 +64,7 @@ const fn duration(expected: &'static str, parse: fn(&str) -> Option<Duration>) -
     ValueType { is_legacy_syntax: legacy::is_duration, ..simple("duration", expected, parse) }
 }
 
-/// Free text. The description says what it means.
+/// Accepts any text. `expected` is used only for documentation.
 pub(super) const fn text(expected: &'static str) -> ValueType<String> {
     simple("value", expected, |text| Some(text.to_owned()))
 }
@@ -77,12 +77,12 @@ pub(super) const DEADLINE: ValueType<Duration> =
     duration("a duration from 1s to one year, such as 5m", |text| {
         duration_in(text, Duration::from_secs(1)..=DURATION_MAX)
     });
-/// A new leader may need 10 seconds to first evaluate a schedule.
+/// The minimum is 10 seconds, because a new leader may take that long to evaluate a schedule.
 pub(super) const LATENESS: ValueType<Duration> =
     duration("a duration from 10s to one year, such as 5m", |text| {
         duration_in(text, Duration::from_secs(10)..=DURATION_MAX)
     });
-/// Routes store the drain timeout in whole seconds.
+/// Rejects fractions, because routes store the drain timeout in whole seconds.
 pub(super) const DRAIN_TIMEOUT: ValueType<Duration> =
     duration("up to 3600 seconds without a fraction, such as 45s or 2m", |text| {
         duration_in(text, Duration::ZERO..=HOUR).filter(|time| time.subsec_nanos() == 0)
@@ -110,7 +110,7 @@ pub(super) const UTILIZATION: ValueType<f64> =
     simple("value", "a percentage up to 1000%, such as 70%", |text| fraction_in(text, 1..=1000));
 pub(super) const THRESHOLD: ValueType<f64> =
     simple("value", "a percentage from 50% to 99%, such as 90%", |text| fraction_in(text, 50..=99));
-/// The minimum makes the target safe to divide by.
+/// An autoscaling target. It has a positive minimum, because the load is divided by it.
 pub(super) const TARGET: ValueType<f64> =
     simple("value", "a number of at least 0.001, such as 100", |text| {
         text.trim().parse().ok().filter(|number| (0.001..=1e12).contains(number))

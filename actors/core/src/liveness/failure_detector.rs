@@ -1,5 +1,5 @@
-//! The leader's failure detector. Computes node verdicts from timestamped heartbeats and peer probe
-//! results.
+//! The leader's failure detector. Computes a verdict (up, unreachable or down) for each node from
+//! timestamped heartbeats and peer probe results.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -61,7 +61,7 @@ impl DetectorConfig {
     }
 }
 
-/// Results of the indirect probes of a suspected node.
+/// Results of the probes that other nodes sent to a suspected node on the leader's behalf.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PeerReport {
     /// Number of peers asked to probe the node.
@@ -160,7 +160,7 @@ impl Detector {
         self.config = DetectorConfig::for_heartbeat(period, time_scale);
     }
 
-    /// Starts monitoring a node, with a new leader's grace period to open its session. Returns
+    /// Starts monitoring a node and gives it [`DetectorConfig::grace`] to open its session. Returns
     /// `false` if it was already monitored.
     pub fn expect(&mut self, node: NodeId, now: Timestamp) -> bool {
         let before = self.nodes.len();
@@ -242,9 +242,9 @@ impl Detector {
 
     /// Handles a timer tick that fired `late` after it was due.
     ///
-    /// A starved leader has read no messages, so that time does not count as silence. If the clock
-    /// went backwards, message times are shifted too. Otherwise no failure would be detected until
-    /// the clock caught up.
+    /// A leader that was starved of CPU time could not read messages, so the delay does not count
+    /// toward the nodes' timeouts. If the clock went backwards, the last-seen times are moved back
+    /// by the same amount. Otherwise no failure would be detected until the clock caught up.
     pub fn on_tick(&mut self, now: Timestamp, late: Duration) {
         let back = self.ticked.since(now);
         self.ticked = now;
@@ -342,7 +342,8 @@ impl MonitoredNode {
             return self.grace.is_zero().then_some((Verdict::Up, VerdictReason::Heard));
         }
         if self.down {
-            // Only the node's own session brings it back. Relying on probes could make it flap.
+            // A down node recovers only when it sends a message itself. Relying on probes could
+            // make its status flap.
             return Some((Verdict::Down, VerdictReason::NotReconnected));
         }
         if self.stopped && silence < config.restart {
@@ -363,7 +364,7 @@ impl MonitoredNode {
         let extended_timeout = if is_isolated {
             silence >= config.alone
         } else if report.open > 0 && !is_injected(Bug::DownWithoutPeerConfirmation) {
-            // The probing peers may be busy or cut off as well.
+            // Wait longer for outstanding probes, but not forever: the peers may be cut off too.
             since_isolated >= config.no_response_timeout
         } else {
             since_isolated >= config.silence

@@ -1,11 +1,11 @@
 //! Failure detection. When a node's session goes silent, the leader asks peers to probe it, and
 //! declares it down only if none can reach it.
 //!
-//! The leader withholds verdicts when its own view is unreliable:
+//! The leader delays declaring nodes down when its own view is unreliable:
 //!
 //! - It reaches no other node or no majority of the managers, so it is probably isolated itself.
 //!   The other managers, if any, then elect a new leader.
-//! - Its timer was starved, so it has read no messages.
+//! - It was starved of CPU time, so it could not read messages.
 //! - It was just elected, so nodes need time to connect.
 //!
 //! With only one other node, that node's failure is indistinguishable from the leader's isolation,

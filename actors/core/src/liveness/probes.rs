@@ -129,7 +129,7 @@ mod tests {
         assert_eq!((first.len(), ask(1_999)), (PROBERS_MAX, None));
         let both: BTreeSet<_> = first.into_iter().chain(second).collect();
         assert_eq!(both, peers([1, 3, 4, 5, 6, 7, 8, 9]));
-        assert!(ask(10).is_some(), "the clock was set back");
+        assert!(ask(10).is_some(), "a round starts after the clock is set back");
         let unknown = Probes::default().ask(NODE, &peers([2]), EVERY, Timestamp(0)).unwrap();
         assert_eq!(unknown.ask, []);
     }
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn reached_node_may_miss_one_round() {
+    fn node_still_counts_as_reached_after_one_failed_round() {
         let (mut probes, one) = (Probes::default(), NodeId::from_u128(1));
         let ask =
             |probes: &mut Probes, ms| probes.ask(NODE, &peers([1]), EVERY, Timestamp(ms)).unwrap().number;

@@ -51,7 +51,7 @@ fn silent_node_with_failed_probes_is_down() {
     detector.peer_report(NODE, probe_round(1, 0));
     assert_eq!(verdict(&mut detector, 800), Some(Verdict::Up));
     assert_eq!(verdict(&mut detector, 1_000), Some(Verdict::Down));
-    assert_eq!(detector.suspected(at(1_500)).count(), 0, "no probe is needed any more");
+    assert_eq!(detector.suspected(at(1_500)).count(), 0, "a down node is no longer probed");
 }
 
 #[test]
@@ -70,7 +70,11 @@ fn announced_shutdown_gets_ten_second_grace() {
     detector.opened(NODE, at(10_100));
     assert_eq!(verdict(&mut detector, 10_100), Some(Verdict::Up));
     heartbeat_others(&mut detector, 11_100);
-    assert_eq!(verdict(&mut detector, 11_100), Some(Verdict::Down), "it announced nothing since");
+    assert_eq!(
+        verdict(&mut detector, 11_100),
+        Some(Verdict::Down),
+        "the new session ended the shutdown grace period"
+    );
 }
 
 #[test]
@@ -158,7 +162,7 @@ fn session_counts_as_live_until_overdue() {
     let newcomer = NodeId::from_u128(9);
     assert!(detector.is_responsive(NODE, at(449)) && !detector.is_responsive(NODE, at(450)));
     detector.expect(newcomer, at(0));
-    assert!(!detector.is_responsive(newcomer, at(0)), "it is only expected");
+    assert!(!detector.is_responsive(newcomer, at(0)), "the node has not opened a session yet");
     detector.record_message(newcomer, at(500));
     assert!(detector.is_responsive(newcomer, at(600)));
 }
@@ -174,7 +178,7 @@ fn silent_peer_in_two_node_cluster_is_down() {
 }
 
 #[test]
-fn starved_leader_keeps_nodes_up() {
+fn cpu_starved_leader_keeps_nodes_up() {
     let mut detector = detector();
     // The leader read no messages for three seconds, and its timer fires that much late.
     detector.on_tick(at(3_100), Duration::from_secs(3));
@@ -187,7 +191,7 @@ fn new_leader_gives_nodes_grace_period_to_connect() {
         Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::DEFAULT));
     detector.record_message(ME, at(2_000));
     assert!(detector.expect(NODE, at(0)));
-    assert!(!detector.expect(NODE, at(1_000)), "it is watched, and since then");
+    assert!(!detector.expect(NODE, at(1_000)), "the node is already monitored");
     assert_eq!(verdict(&mut detector, 1_500), None);
     assert_eq!(verdict(&mut detector, 2_800), Some(Verdict::Down));
     detector.record_message(NODE, at(2_900));

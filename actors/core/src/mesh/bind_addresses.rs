@@ -115,7 +115,8 @@ pub fn bind_addresses_overlap(a: &[IpNet], b: &[IpNet]) -> bool {
 
 /// Returns the addresses to bind on a host that has the addresses `own`.
 ///
-/// `bind_addresses` must not be empty. A range that covers a whole family yields its unspecified address.
+/// `bind_addresses` must not be empty. A range that covers a whole address family yields `0.0.0.0`
+/// or `::`.
 #[must_use]
 pub fn addresses_to_bind(bind_addresses: &[IpNet], own: &[IpAddr]) -> Vec<IpAddr> {
     let mut found: Vec<IpAddr> = Vec::new();

@@ -48,8 +48,8 @@ pub fn choose(
     best.retain(|(rank, _)| *rank == lowest);
     let at = match turn {
         SelectionCause::New(count) => count,
-        // Continue after the current task instead of using the port's connection counter, which a
-        // client that disconnects after one request would advance twice.
+        // Pick the task after the current one. Using the port's round-robin counter would advance
+        // it twice for a client that sends one request per connection, and skip backends.
         SelectionCause::MovingFrom(task) => best.partition_point(|(_, backend)| backend.task <= task),
     };
     Some(best[at % best.len()].1)

@@ -13,9 +13,9 @@ pub struct Exclusions {
     pub nodes: BTreeSet<NodeId>,
     /// Stopped tasks, each with the reporting node. A report counts only for that node's own tasks.
     pub tasks: BTreeSet<(NodeId, TaskId)>,
-    /// Whether to leave a route unchanged if it would lose all backends. While a leader considers
-    /// their nodes alive, as during a daemon restart, clients should wait instead of being
-    /// rejected.
+    /// Whether to leave a route unchanged if it would lose all backends. Set while there is a
+    /// leader: it still considers these backends alive, as during a daemon restart, so clients
+    /// should wait instead of being rejected.
     pub keep_last: bool,
 }
 
@@ -36,8 +36,8 @@ impl Exclusions {
         if self.keep_last && excluded.len() == route.backends.len() { Vec::new() } else { excluded }
     }
 
-    /// Moves excluded backends to `others`. They keep their addresses, so open connections survive
-    /// a short interruption.
+    /// Moves excluded backends to [`Route::others`]. They keep their addresses, so open connections
+    /// survive a short interruption.
     fn apply(&self, route: &Arc<Route>) -> Arc<Route> {
         let mut filtered = Arc::clone(route);
         for backend in self.backends(route) {

@@ -1,8 +1,9 @@
-//! Decides which nodes with backends this node probes, and which of them are unreachable.
+//! Monitors the peers that run backends: decides which to probe and which are unreachable.
 //!
-//! Gossip only raises a suspicion. A peer is excluded when this node's own probes fail, so no node
-//! can take traffic away from another. Time is counted in rounds: a process that was suspended
-//! misses rounds instead of timing out its peers.
+//! Gossip that a peer is dead only triggers a probe. The peer is excluded from routes only if this
+//! node's own probes fail, so no node can take traffic away from another. Time is counted in probe
+//! rounds rather than by the clock, so that a process that was suspended does not time out its
+//! peers.
 
 #[cfg(test)]
 mod tests;
@@ -79,7 +80,8 @@ impl PeerMonitor {
         }
     }
 
-    /// Schedules probes of nodes that gossip reports as dead, unless that was recently refuted.
+    /// Schedules probes of nodes that gossip reports as dead, unless they recently responded
+    /// despite such a report.
     pub fn suspect(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
         for node in nodes {
             if let Some(peer) = self.peers.get_mut(&node) {

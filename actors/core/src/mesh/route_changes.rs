@@ -114,7 +114,7 @@ pub struct RoutePatch {
 
 impl RoutePatch {
     /// Computes the patch from `before` to `after`. Returns `None` if the whole route should be
-    /// sent instead.
+    /// sent instead, because more than its tasks changed or the patch would not be much smaller.
     fn between(before: &Route, after: &Route) -> Option<Self> {
         if !before.differs_only_in_tasks(after) {
             return None;

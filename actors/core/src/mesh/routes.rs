@@ -20,8 +20,8 @@ use crate::store::State;
 use crate::task::{Expansion, NodeAttributes};
 
 const DRAIN_DIRECT_DEFAULT: Duration = Duration::from_secs(10);
-/// Bit of [`EncodedOptions::flags`] that marks a drain timeout as explicit although it equals the
-/// default.
+/// Bit of [`EncodedOptions::flags`] that is set if a label sets the drain timeout to its default
+/// value.
 const EXPLICIT_DRAIN: u32 = 1 << 8;
 
 /// A route's membership in a network.
@@ -44,9 +44,10 @@ pub enum Balance {
     /// Round robin, with HTTP/1 keep-alive connections also moving to the next task after each
     /// response.
     PerRequest = 1,
-    /// The task with the fewest connections from the entry node.
+    /// The task with the fewest connections from the node that accepted the client.
     LeastConnections = 2,
-    /// Round robin over the tasks on the entry node, as long as any of them accepts connections.
+    /// Round robin over the tasks on the node that accepted the client. Falls back to other nodes
+    /// if no local task accepts connections.
     Local = 3,
 }
 
@@ -73,7 +74,7 @@ pub struct Options {
 }
 
 /// The wire layout of version 0.1. All nodes receive the same bytes, so newer options are stored in
-/// the unused nanoseconds of `drain`, which old nodes can still decode.
+/// `flags`, which old nodes decode as the nanoseconds of the `drain` duration.
 #[derive(Serialize, Deserialize)]
 struct EncodedOptions {
     drain_seconds: u64,
@@ -115,7 +116,7 @@ impl Default for Options {
 
 impl Options {
     /// Returns the drain timeout for direct task-to-task connections. Its default is shorter than
-    /// for clients, because idle connections cannot be distinguished from active ones.
+    /// for published ports, because idle connections cannot be distinguished from active ones.
     #[must_use]
     pub fn drain_direct(&self) -> Duration {
         if self.is_drain_set { self.drain } else { DRAIN_DIRECT_DEFAULT }
@@ -127,7 +128,7 @@ impl Options {
 pub enum RouteOwner {
     /// A service with ingress ports or network attachments.
     Service(ServiceId),
-    /// A standalone container. Its route has one backend, no ports and no task names.
+    /// A standalone container. Its route has one backend, no ports and no per-task DNS names.
     Container(AttachmentId),
     /// A task's hostname. The route only adds a DNS name, and the service's route handles the
     /// task's traffic and addresses.
@@ -158,8 +159,8 @@ pub fn is_eligible_for_traffic(task: &Task, node: &Node) -> bool {
     runs && !task.is_unhealthy() && task.desired == TaskState::Running && node.status.state != NodeState::Down
 }
 
-/// Returns whether the task currently receives traffic: it passes `is_eligible_for_traffic` and does not
-/// belong to the inactive revision of a blue-green rollout.
+/// Returns whether the task currently receives traffic: it passes [`is_eligible_for_traffic`] and
+/// does not belong to the inactive revision of a blue-green rollout.
 #[must_use]
 pub fn receives_traffic(state: &State, task: &Task, node: &Node) -> bool {
     let is_withheld = state.rollout(task.service_id).is_some_and(|rollout| rollout.withholds(task));
@@ -291,8 +292,8 @@ impl Route {
         })
     }
 
-    /// Returns whether the route belongs to a single container. Such routes have no task names, and
-    /// services take precedence over them in DNS.
+    /// Returns whether the route belongs to a single container. Such routes have no per-task DNS
+    /// names, and services take precedence over them in DNS.
     #[must_use]
     pub const fn is_container(&self) -> bool {
         !matches!(self.owner, RouteOwner::Service(_))

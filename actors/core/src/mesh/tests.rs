@@ -252,7 +252,9 @@ fn standalone_container_route_follows_its_lifecycle() {
     let (id, node) = (AttachmentId::from_u128(77), NodeId::from_u128(1));
     assert_eq!(followed.write(vec![enter(77, 1)]), []);
     let made = Write::AttachmentContainer { id, container: "0123456789abcdef".into(), name: "box".into() };
-    let [Routes::Changed { changed, .. }] = &followed.write(vec![made])[..] else { panic!("no route") };
+    let [Routes::Changed { changed, .. }] = &followed.write(vec![made])[..] else {
+        panic!("expected a route change")
+    };
     assert_eq!((changed[0].name.as_str(), changed[0].is_container()), ("box", true));
     assert_eq!(changed[0].networks[0].aliases, ["alias", "0123456789ab"]);
     let task = id.as_task();

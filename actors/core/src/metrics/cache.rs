@@ -14,7 +14,7 @@ use crate::model::{
 };
 use crate::store::State;
 
-/// Maximum number of entries in each list of a report: tasks, service traffic and trends.
+/// Maximum number of entries in each list of a report: tasks, service traffic and alerts.
 pub const REPORT_ITEMS_MAX: usize = 2_000;
 /// Age at which a node's report expires. Its metrics are then missing rather than zero.
 const REPORT_TTL: Duration = SAMPLE_INTERVAL.saturating_mul(3);
@@ -40,7 +40,7 @@ pub struct NodeMetrics {
     /// Traffic that entered through this node, by service name. Any node can forge these values for
     /// any service, so managers take a service's traffic from `tasks` instead.
     pub traffic: Vec<(String, Sample)>,
-    /// Trends that the node detected in its own and its tasks' history.
+    /// Alerts that the node derived from its metrics history.
     pub alerts: Vec<Alert>,
 }
 
@@ -99,7 +99,7 @@ pub fn is_silenced(labels: &BTreeMap<String, String>, metric: Metric) -> bool {
     SILENCE.items(labels).any(|kind| kind == metric.name())
 }
 
-/// Returns the trend with its subject's name taken from the state. Returns `None` if `node` may not
+/// Returns the alert with its subject's name taken from the state. Returns `None` if `node` may not
 /// report on that subject or the alert is silenced.
 fn named(state: &State, own: Option<NodeId>, node: NodeId, alert: &Alert) -> Option<Alert> {
     let (labels, name) = match alert.id.subject {
@@ -143,7 +143,8 @@ fn has_just_exited(task: &Task, is_job: bool, now: Timestamp) -> bool {
 }
 
 impl MetricsCache {
-    /// Stores a node's report. Returns `false` and discards it if it is oversized or implausible.
+    /// Stores a node's report. Returns `false` and discards it if it is oversized, has implausible
+    /// values or repeats an alert.
     pub fn take(&mut self, node: NodeId, metrics: NodeMetrics, now: Timestamp) -> bool {
         let mut samples = metrics.tasks.iter().map(|(_, sample)| sample);
         let mut traffic = metrics.traffic.iter().map(|(_, sample)| sample);
@@ -181,8 +182,8 @@ impl MetricsCache {
         })
     }
 
-    /// Returns the reported trends, except those that are silenced or that the reporting node is
-    /// not allowed to report. Service trends are accepted only from the local node, `own`.
+    /// Returns the reported alerts, except those that are silenced or that the reporting node is
+    /// not allowed to report. Service alerts are accepted only from the local node, `own`.
     #[must_use]
     pub fn alerts(&self, state: &State, own: Option<NodeId>) -> Vec<Alert> {
         let all = self
@@ -239,7 +240,8 @@ impl MetricsCache {
             let sum = sums.entry(task.service_id).or_default();
             sum.add(Metric::Cpu, sample.get(Metric::Cpu));
             sum.add(Metric::Memory, sample.get(Metric::Memory));
-            // The clients of a lost node have moved to other tasks and would be counted twice.
+            // Skip the traffic of tasks on a down node: their clients have moved to other tasks and
+            // would be counted twice.
             if !state.is_on_down_node(task) {
                 served.entry(task.service_id).or_default().add_traffic(sample);
             }
@@ -330,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_metric_covers_pauses_and_ignores_finished_jobs() {
+    fn restart_metric_is_zero_between_exits_and_ignores_finished_jobs() {
         let (mut state, mut cache, task) = (state(), MetricsCache::default(), TaskId::from_u128(1));
         let done = TaskStatus { state: TaskState::Complete, ..TaskStatus::default() };
         let writes = vec![Write::TaskStatus(task, done), Write::TaskDesired(task, TaskState::Shutdown)];
@@ -362,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn trends_are_filtered_by_reporter_and_silence_label() {
+    fn alerts_are_filtered_by_reporter_and_silence_label() {
         let (mut state, mut cache, now) = (state(), MetricsCache::default(), Timestamp(60_000));
         let alert = |subject| Alert {
             id: AlertId {
@@ -389,7 +391,7 @@ mod tests {
         spec.labels.insert(SILENCE.key.into(), "restarts, memory".into());
         let writes = vec![Write::ServiceSpec(WEB, spec)];
         state.apply(2, 1, Command { writes, ..Command::default() }).unwrap();
-        assert_eq!(cache.alerts(&state, Some(node(1))).len(), 1, "the node's");
+        assert_eq!(cache.alerts(&state, Some(node(1))).len(), 1, "only the node's alert remains");
     }
 
     #[test]
@@ -415,7 +417,7 @@ mod tests {
         let down = NodeStatus { state: NodeState::Down, ..NodeStatus::default() };
         let writes = vec![Write::NodeStatus(node(1), down)];
         state.apply(2, 1, Command { writes, ..Command::default() }).unwrap();
-        assert_eq!(requests(&cache, &state), Some(40.0), "the clients of a lost node have moved");
+        assert_eq!(requests(&cache, &state), Some(40.0), "traffic of a down node is not counted");
     }
 
     #[test]

@@ -171,8 +171,8 @@ pub fn step(points: &[Point]) -> Option<Duration> {
     points.windows(2).map(|pair| pair[1].at.since(pair[0].at)).min()
 }
 
-/// Fills gaps in a series with another manager's points. Both must be sorted. Does nothing if their
-/// intervals differ, because the points would overlap.
+/// Fills gaps in a series with points from another manager's history. Both must be sorted. Does
+/// nothing if their intervals differ, because the points would overlap.
 pub fn fill_gaps(own: &mut Vec<Point>, other: &[Point]) {
     if step(own).zip(step(other)).is_none_or(|(own, other)| own == other) {
         own.extend(other);

@@ -144,7 +144,7 @@ impl ChangeLog {
         self.changes.drain(..self.changes.len().saturating_sub(most));
     }
 
-    /// Adds an entry. One command starts at most one revision.
+    /// Adds an entry. Only the first entry of a command can start a revision.
     ///
     /// If the log exceeds `most` entries, evicts the oldest entry of the largest category, so that
     /// frequent autoscaling does not push out revisions or the actions of users and rules.

@@ -9,8 +9,8 @@ use std::fmt;
 use super::{NodeState, NodeStatus, Timestamp};
 
 const SEPARATOR: &str = "; ";
-/// Status message of a node that has not returned since a cold start. It is stored and parsed, so
-/// it must never change.
+/// Status message of a node that has not reconnected since a cold start (a restart of the whole
+/// cluster). It is stored and parsed, so it must never change.
 const COLD_START: &str = "not connected since the cluster restarted";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,7 +95,8 @@ impl NodeStatus {
         Self::with_conditions(NodeState::Down, COLD_START, conditions, since)
     }
 
-    /// Returns whether the node's tasks get the grace period of a cold start.
+    /// Returns whether the node has not reconnected since a cold start. Its tasks then get a grace
+    /// period before they are replaced.
     #[must_use]
     pub fn is_missing_after_cold_start(&self) -> bool {
         self.state == NodeState::Down && self.message.starts_with(COLD_START)

@@ -281,7 +281,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn join_token_parsing_never_panics(text: String) {
+        fn constraint_parsing_never_panics(text: String) {
             let _ = text.parse::<Constraint>();
         }
 

@@ -45,12 +45,13 @@ pub struct ContentSpec {
     pub labels: BTreeMap<String, String>,
     /// Whether the data is a template that is expanded for each task.
     pub is_template: bool,
-    /// Immutable, because tasks depend on it.
+    /// The file content. It cannot be changed after creation.
     pub data: Secret,
 }
 
 impl ContentSpec {
-    /// Returns the base name and the version number, which starts at 1.
+    /// Splits a rotated name such as `key.3` into its base name and version. An object that was
+    /// never rotated has version 1.
     #[must_use]
     pub fn version(&self) -> (&str, u64) {
         let parts = self.name.rsplit_once('.').filter(|_| self.labels.contains_key(ROTATED_BY.key));

@@ -104,8 +104,8 @@ impl<'a> Permissions<'a> {
         self.values().any(|word| word == permission || word == "all")
     }
 
-    /// Checks the host access of a task. Invalid labels pass, because no runtime starts such a
-    /// task.
+    /// Checks the host access of a task. Invalid labels are not an error here, because the node
+    /// rejects such a task.
     ///
     /// # Errors
     /// Returns the first missing permission.

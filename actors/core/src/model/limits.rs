@@ -1,5 +1,5 @@
 //! Size and count limits. Input from users, files and nodes is checked against them on arrival, so
-//! that a typo cannot make a decision arbitrarily expensive.
+//! that a typo cannot make orchestration or scheduling arbitrarily expensive.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ pub const PLACEMENTS_MAX: usize = 128;
 pub const NANO_CPUS_MAX: u64 = 100_000_000_000_000;
 /// Maximum memory or tmpfs size in bytes (1 PiB).
 pub const MEMORY_BYTES_MAX: u64 = 1 << 50;
-/// Maximum process limit, equal to the kernel's.
+/// Largest allowed PID limit of a container, equal to the kernel's `PID_MAX_LIMIT`.
 pub const PIDS_MAX: u64 = 1 << 22;
 /// Maximum amount of a generic resource.
 pub const GENERIC_MAX: u64 = 1_000_000_000;

@@ -17,7 +17,7 @@ pub fn is_local(address: IpAddr) -> bool {
     }
 }
 
-/// Whether the host of a URL is known to be local without resolving it.
+/// Returns whether the host of a URL is known to be local without resolving it.
 pub fn is_local_host(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || host.trim_matches(['[', ']']).parse().is_ok_and(is_local)
 }

@@ -79,15 +79,15 @@ pub use volume::{PinChange, Volume, VolumeCopy, VolumePin, VolumeScope};
 
 use serde::{Deserialize, Serialize};
 
-/// Metadata of every stored object. Set only by `apply`.
+/// Metadata of every stored object. Set only by [`State::apply`](crate::store::State::apply).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
     /// Raft index of the last spec change. Clients use it for optimistic concurrency control.
     pub spec_version: u64,
     /// Raft index of the last change of any kind.
     pub revision: u64,
-    /// Creation time, by the proposer's clock.
+    /// Creation time, by the clock of the manager that proposed the command.
     pub created_at: Timestamp,
-    /// Time of the last change, by the proposer's clock.
+    /// Time of the last change, by the clock of the manager that proposed it.
     pub updated_at: Timestamp,
 }

@@ -35,11 +35,11 @@ impl NodeKeys {
         self.proven == *key || self.issued.contains(key)
     }
 
-    /// Returns the keys after a renewal that was authenticated with `proven` and certified
-    /// `issued`, or `None` if `proven` is not one of the node's keys.
+    /// Returns the keys after a renewal in which the node authenticated with `proven` and received
+    /// a certificate for `issued`, or `None` if `proven` is not one of the node's keys.
     ///
-    /// A renewal that keeps the same key retires no keys. Nodes request one while their current key
-    /// is not on disk yet.
+    /// If `proven` and `issued` are equal, all keys stay valid. A node renews this way while its
+    /// current key has not been written to disk.
     #[must_use]
     pub fn renewed(&self, proven: KeyDigest, issued: KeyDigest) -> Option<Self> {
         if !self.contains(&proven) {

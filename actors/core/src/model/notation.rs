@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The differences between a spec as its client wrote it and the API's rendering of the model:
-/// spacing in constraints, omitted defaults, empty objects. Only the API interprets it, so that
-/// specs read back as they do in Swarm.
+/// The differences between the JSON that a client submitted and the JSON that the API generates
+/// from the stored spec: spacing in constraints, omitted defaults, empty objects. Only the API
+/// interprets it, so that specs read back as they do in Swarm.
 ///
 /// A notation has no effect on tasks, so all notations compare as equal. Otherwise a spec that is
 /// merely written differently would count as a new revision and run a job again. Compare
@@ -15,14 +15,14 @@ pub struct Notation {
     pub overrides: Vec<FieldOverride>,
 }
 
-/// A field whose value as the client wrote it differs from the API's rendering. Values are JSON
-/// text, and `null` stands for an absent field.
+/// A field whose submitted value differs from the one that the API generates. Values are JSON text,
+/// and `null` stands for an absent field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FieldOverride {
     /// JSON pointer into Docker's `ServiceSpec`.
     pub pointer: String,
-    /// If set, the override applies only while the field renders as this value. The cluster can
-    /// change a spec after the client wrote it, for example in a rollback.
+    /// If set, the override applies only while the API generates this value for the field. The
+    /// cluster can change a spec after the client wrote it, for example in a rollback.
     pub rendered: Option<String>,
     pub written: String,
 }

@@ -134,8 +134,8 @@ pub struct ContainerOptions {
     /// Whether the client set the restart policy's window explicitly. Some clients compare the spec
     /// they sent with the one they read back.
     pub has_explicit_restart_window: bool,
-    /// Lease for at-most-one execution: the node stops the task this long after the last renewal.
-    /// Set by `apply` from the service's labels.
+    /// Lease duration for `shoal.failure.at-most-one`: the node stops the task this long after it
+    /// last renewed its lease with the leader. Set by `State::apply` from the service's labels.
     pub lease: Option<Duration>,
     /// The resolved image, recorded by the manager that accepted the revision. `None` if the image
     /// name contains a digest, or if the revision predates image resolution.

@@ -98,8 +98,8 @@ impl AddressPools {
         };
         if pool.prefix_len() < PREFIX_MIN {
             return Err(format!(
-                "address pool {pool} is too large: expected /{PREFIX_MIN} or smaller, such as \
-                 10.0.0.0/8"
+                "address pool {pool} is too large: expected a prefix length of at least {PREFIX_MIN}, \
+                 such as 10.0.0.0/8"
             ));
         }
         let first = pool.network();

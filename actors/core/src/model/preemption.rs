@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{NodeId, TaskId};
 
-/// Records that other tasks were preempted for a slot.
+/// Records that other tasks were preempted to make capacity for a slot's task.
 ///
 /// It is kept as long as the service's spec is unchanged, so that a crash-looping task does not
 /// preempt again on every restart.

@@ -7,14 +7,14 @@ use super::Timestamp;
 
 /// Maximum number of concurrent runs per schedule.
 pub const RUNS_MAX: usize = 16;
-/// Maximum number of skipped-run groups kept.
+/// Maximum number of [`SkippedRuns`] entries kept.
 const SKIPS_MAX: usize = 8;
 
 /// One run of a scheduled job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduledRun {
-    /// First spec version of the run's tasks. A new run is proposed with 0, which `apply` replaces
-    /// with the actual version.
+    /// First spec version of the run's tasks. A new run is proposed with 0, which `State::apply`
+    /// replaces with the actual version.
     pub first: u64,
     /// Last spec version of the run's tasks (inclusive).
     pub last: u64,
@@ -75,9 +75,10 @@ pub struct SkippedRuns {
 /// The state of a service's schedule.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleStatus {
-    /// Raft index of the last change. Set only by `apply`.
+    /// Raft index of the last change. Set only by `State::apply`.
     pub revision: u64,
-    /// The schedule expression that this status belongs to. A different one resets the status.
+    /// The schedule expression that this status belongs to. Changing it resets `decided`, so that
+    /// earlier times are not caught up on.
     pub schedule: String,
     /// All due times up to this one have been processed.
     pub decided: Timestamp,

@@ -299,7 +299,7 @@ impl TaskSpec {
         &self.container.options.notation
     }
 
-    /// Removes the notation, which version 0.1 cannot read.
+    /// Removes the [`Notation`], which version 0.1 cannot read.
     pub fn remove_notation(self: &mut Arc<Self>) {
         if !self.notation().is_empty() {
             Arc::make_mut(self).container.options.notation = Notation::default();
@@ -361,8 +361,8 @@ impl EndpointSpec {
         self.ports.iter().filter(move |port| port.mode == mode)
     }
 
-    /// Gives ingress ports without a published port the numbers that they have in `current`, so
-    /// that a newly inserted port does not take one of them.
+    /// Copies the automatically assigned port numbers from `current` to the matching ingress ports
+    /// that specify none, so that an update keeps them.
     pub fn keep_assigned_ports(&mut self, current: &Self) {
         let key = |port: &PortConfig| (port.protocol, port.published_port);
         let mut taken: BTreeSet<_> = self.ports.iter().map(key).collect();
@@ -454,7 +454,7 @@ pub struct Service {
     pub task_spec_version: u64,
     /// Status of the most recent update.
     pub update: Option<UpdateStatus>,
-    /// Network attachments with their virtual IPs. Set only by `apply`.
+    /// Network attachments with their virtual IPs. Set only by `State::apply`.
     pub networks: Vec<ServiceNetwork>,
 }
 
@@ -467,7 +467,7 @@ impl ServiceSpec {
 }
 
 impl Service {
-    /// Creates a service that is not stored yet. `apply` fills in the remaining fields.
+    /// Creates a service that is not stored yet. `State::apply` fills in the remaining fields.
     #[must_use]
     pub fn new(id: ServiceId, spec: ServiceSpec) -> Self {
         Self {

@@ -144,8 +144,9 @@ pub struct ContainerStatus {
     pub ports: Vec<ChosenPort>,
 }
 
-/// The stored form of `ContainerStatus`. The first format version has no ports field, so ports go
-/// into an extra fault variant and existing variants keep their numbers.
+/// The stored form of `ContainerStatus`. The first format version has no ports field, so ports are
+/// stored in an additional `StoredFault` variant. A status without ports keeps its original
+/// encoding.
 #[derive(Serialize, Deserialize)]
 struct StoredContainer {
     container_id: String,
@@ -240,13 +241,13 @@ pub struct Task {
     pub spec_version: u64,
     /// Host-mode ports that the task occupies on its node.
     pub ports: Vec<PortConfig>,
-    /// Network attachments, filled in when the task is scheduled. Set only by `apply`.
+    /// Network attachments, filled in when the task is scheduled. Set only by `State::apply`.
     pub networks: Vec<TaskNetwork>,
-    /// Desired state: `Ready` (prepare but do not start), `Running`, `Shutdown`, `Failed` (given
-    /// up) or `Remove`.
+    /// Desired state: `Ready` (prepare but do not start), `Running`, `Shutdown`, `Failed` (no
+    /// further retries) or `Remove`.
     pub desired: TaskState,
     /// End of the restart delay, if the slot's previous task exited on its own. The task is not
-    /// scheduled earlier.
+    /// scheduled before then.
     pub start_after: Option<Timestamp>,
     /// Number of consecutive short-lived tasks before this one in the slot, which drives the
     /// restart backoff. Reset once this task [is stable](Self::is_stable). Tracked only by

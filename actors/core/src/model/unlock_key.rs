@@ -5,8 +5,8 @@ use std::fmt;
 use rand::RngCore;
 use serde::{Deserialize, Serialize};
 
-/// A 256-bit secret shared by all managers. It is part of the replicated state, so it is on disk
-/// only inside the data that it locks.
+/// A 256-bit secret shared by all managers. It is part of the replicated state, so it is stored on
+/// disk only within the encrypted data that it protects.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnlockKey([u8; 32]);
 

@@ -41,11 +41,11 @@ impl VolumeScope {
 pub struct VolumeCopy {
     pub scope: VolumeScope,
     /// Name of the global or multi-replica service whose task created this copy, if any. Such a
-    /// copy cannot hold older data of another service.
+    /// copy started out empty, so it holds no earlier data of another service.
     pub created_by: Option<String>,
 }
 
-/// The node on which a service uses a volume.
+/// Pins a service's tasks to the node that has the data of a local volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumePin {
     pub node: NodeId,

@@ -11,7 +11,7 @@ fn replicas_match_kubernetes_hpa_examples() {
         // Twice the target doubles the replicas, and half the target halves them.
         (4, 80.0, 8),
         (4, 20.0, 2),
-        // 50 replicas at 90 % with a target of 75 %.
+        // 50 replicas at 90% with a target of 75%.
         (50, 50.0 * 10.0 * 90.0 / 75.0, 60),
         // One replica at 305% with a target of 50% reaches 7 in two steps.
         (1, 10.0 * 305.0 / 50.0, 7),

@@ -77,7 +77,7 @@ fn periodic_load_reverses_scaling_at_most_every_ten_minutes() {
             });
             let name = format!("{minutes} min, {level} ± {height}, noise {noise}: {turns:?}");
             assert!(turns.iter().all(|seconds| *seconds >= 600), "{name}");
-            assert!(minutes < 60.0 || turns.len() >= 4, "a slow wave is not followed: {name}");
+            assert!(minutes < 60.0 || turns.len() >= 4, "scaling failed to follow a slow cycle: {name}");
         }
     }
 }

@@ -24,7 +24,7 @@ fn id(at: usize) -> NodeId {
 }
 
 fn index(node: NodeId) -> usize {
-    usize::try_from(node.as_u128() - 1).expect("small")
+    usize::try_from(node.as_u128() - 1).expect("test values are small")
 }
 
 /// A probe result in flight: (arrival time, prober, probe number, target, success).
@@ -115,7 +115,7 @@ impl Network {
         self.probes.keep(&suspected);
         let peers = (0..NODES).map(id).filter(|node| self.detector.is_responsive(*node, now)).collect();
         let (silence, probe_timeout) = (self.detector.config().silence, self.detector.config().probe_timeout);
-        let probe_timeout = u64::try_from(probe_timeout.as_millis()).expect("small");
+        let probe_timeout = u64::try_from(probe_timeout.as_millis()).expect("test values are small");
         for node in suspected {
             let asked = self.probes.ask(node, &peers, silence, now);
             let Some(Probe { number, ask, .. }) = asked else { continue };
@@ -271,7 +271,7 @@ fn briefly_isolated_leader_marks_no_node_down() {
         assert_eq!(network.downs(), [], "seed {seed}");
         network.cut_off(0, false);
         network.run(20_000);
-        assert_eq!(network.downs(), [], "seed {seed} after the heal");
+        assert_eq!(network.downs(), [], "seed {seed}, after the partition ended");
     }
 }
 

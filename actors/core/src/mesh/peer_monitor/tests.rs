@@ -70,7 +70,7 @@ fn false_gossip_excludes_no_peer() {
 }
 
 #[test]
-fn connection_failure_is_probed_despite_refuted_gossip() {
+fn connection_failure_triggers_probe_while_gossip_is_ignored() {
     let mut monitor = monitor(0, 2);
     monitor.suspect([node(1)]);
     run(&mut monitor, PROBE_INTERVAL_ROUNDS, true, &[]);
