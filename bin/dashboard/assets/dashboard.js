@@ -1,6 +1,6 @@
 // Live updates for the dashboard. Pages and forms also work without this script.
 const $ = (id) => document.getElementById(id);
-const calm = matchMedia("(prefers-reduced-motion: reduce)");
+const reducedMotion = matchMedia("(prefers-reduced-motion: reduce)");
 
 function element(html) {
   const template = document.createElement("template");
@@ -9,14 +9,14 @@ function element(html) {
 }
 
 // Records the position of each task on the map, so that moves can be animated.
-function places() {
+function taskPositions() {
   const found = new Map();
-  if (calm.matches || document.hidden) return found;
+  if (reducedMotion.matches || document.hidden) return found;
   for (const square of document.querySelectorAll("#boxes .q")) found.set(square.id, square.getBoundingClientRect());
   return found;
 }
 
-function move(before) {
+function animateMoves(before) {
   for (const [id, from] of before) {
     const to = $(id)?.getBoundingClientRect();
     if (!to || (Math.abs(to.x - from.x) < 1 && Math.abs(to.y - from.y) < 1)) continue;
@@ -26,43 +26,43 @@ function move(before) {
 
 // Updates `old` in place to match `now`. Keeping unchanged nodes preserves focus and clicks in
 // progress.
-function become(old, now) {
+function morph(old, now) {
   if (old.isEqualNode(now)) return;
-  const [children, wanted] = [[...old.childNodes], [...now.childNodes]];
-  if (old.nodeName !== now.nodeName || children.length !== wanted.length) return old.replaceWith(now);
+  const [children, expected] = [[...old.childNodes], [...now.childNodes]];
+  if (old.nodeName !== now.nodeName || children.length !== expected.length) return old.replaceWith(now);
   if (!old.attributes) {
     old.data = now.data;
     return;
   }
   for (const { name } of [...old.attributes]) if (!now.hasAttribute(name)) old.removeAttribute(name);
   for (const { name, value } of now.attributes) old.setAttribute(name, value);
-  children.forEach((child, at) => become(child, wanted[at]));
+  children.forEach((child, at) => morph(child, expected[at]));
 }
 
 function patch({ parts, lists }) {
-  const before = places();
-  const fresh = new Map();
+  const before = taskPositions();
+  const added = new Map();
   for (const [id, html] of Object.entries(parts)) {
     const [old, now] = [$(id), element(html)];
-    if (old) become(old, now);
-    else fresh.set(id, now);
+    if (old) morph(old, now);
+    else added.set(id, now);
   }
   for (const [id, order] of Object.entries(lists)) {
     const list = $(id);
     if (!list) continue;
-    const wanted = new Set(order);
-    for (const child of [...list.children]) if (!wanted.has(child.id)) child.remove();
+    const expected = new Set(order);
+    for (const child of [...list.children]) if (!expected.has(child.id)) child.remove();
     order.forEach((part, at) => {
-      const child = fresh.get(part) ?? $(part);
+      const child = added.get(part) ?? $(part);
       if (child && list.children[at] !== child) list.insertBefore(child, list.children[at] ?? null);
     });
   }
-  times();
-  move(before);
+  renderTimes();
+  animateMoves(before);
 }
 
 // Shows timestamps as relative times, with the exact time in the tooltip.
-function times() {
+function renderTimes() {
   for (const time of document.querySelectorAll("time")) {
     const at = new Date(time.dateTime);
     const seconds = Math.max(0, Math.round((Date.now() - at) / 1000));
@@ -73,47 +73,47 @@ function times() {
 }
 
 // Refreshes the charts. New metrics arrive every 15 seconds.
-async function plots() {
+async function refreshCharts() {
   if (document.hidden) return;
-  for (const place of document.querySelectorAll("[data-plots]")) {
-    const answer = await fetch(place.dataset.plots).catch(() => undefined);
-    if (!answer?.ok) continue;
-    const now = element(await answer.text());
-    if (place.firstElementChild) become(place.firstElementChild, now);
-    else place.append(now);
+  for (const container of document.querySelectorAll("[data-charts]")) {
+    const response = await fetch(container.dataset.charts).catch(() => undefined);
+    if (!response?.ok) continue;
+    const now = element(await response.text());
+    if (container.firstElementChild) morph(container.firstElementChild, now);
+    else container.append(now);
   }
 }
-plots();
-setInterval(plots, 15000);
+refreshCharts();
+setInterval(refreshCharts, 15000);
 
 document.addEventListener("click", ({ target }) => {
-  const place = target.dataset?.hours && target.closest("[data-plots]");
-  if (!place) return;
-  const url = new URL(place.dataset.plots, location);
+  const container = target.dataset?.hours && target.closest("[data-charts]");
+  if (!container) return;
+  const url = new URL(container.dataset.charts, location);
   url.searchParams.set("hours", target.dataset.hours);
-  place.dataset.plots = url;
-  plots();
+  container.dataset.charts = url;
+  refreshCharts();
 });
 
 const LINES_MAX = 2000;
 
 function log(lines) {
   const all = $("log");
-  const follows = all.scrollTop + all.clientHeight >= all.scrollHeight - 30;
+  const isAtBottom = all.scrollTop + all.clientHeight >= all.scrollHeight - 30;
   for (const { task, text } of lines) {
     const [line, name] = [document.createElement("div"), document.createElement("b")];
     name.textContent = task;
     line.append(name, " ", text);
-    line.hidden = !fits(line);
+    line.hidden = !matchesFilter(line);
     all.append(line);
   }
   while (all.children.length > LINES_MAX) all.firstChild.remove();
-  if (follows) all.scrollTop = all.scrollHeight;
+  if (isAtBottom) all.scrollTop = all.scrollHeight;
 }
 
-const fits = (line) => line.textContent.toLowerCase().includes($("log-filter").value.toLowerCase());
+const matchesFilter = (line) => line.textContent.toLowerCase().includes($("log-filter").value.toLowerCase());
 $("log-filter")?.addEventListener("input", () => {
-  for (const line of $("log").children) line.hidden = !fits(line);
+  for (const line of $("log").children) line.hidden = !matchesFilter(line);
 });
 
 // Opens a shell. The server emulates the terminal: it sends changed rows and receives keystrokes.
@@ -148,10 +148,10 @@ function shell({ target }) {
   });
   stream.addEventListener("screen", (event) => {
     for (const [row, runs] of Object.entries(JSON.parse(event.data))) {
-      screen.children[row]?.replaceChildren(...runs.map(([text, looks]) => {
+      screen.children[row]?.replaceChildren(...runs.map(([text, classes]) => {
         const run = document.createElement("span");
         run.textContent = text;
-        run.className = looks;
+        run.className = classes;
         return run;
       }));
     }
@@ -177,27 +177,27 @@ function shell({ target }) {
 $("open-shell")?.addEventListener("click", shell);
 
 const { live } = document.body.dataset;
-const say = (text) => ($("connection").textContent = text);
-let stream, again;
+const showConnectionStatus = (text) => ($("connection").textContent = text);
+let stream, reconnectTimer;
 
 function listen() {
-  clearTimeout(again);
+  clearTimeout(reconnectTimer);
   stream?.close();
   stream = new EventSource(live);
   stream.onopen = () => {
-    say("");
+    showConnectionStatus("");
     // The server resends the log after a reconnect.
     $("log")?.replaceChildren();
   };
   stream.onerror = () => {
-    say("Connection lost. Data may be stale. Reconnecting…");
-    // EventSource does not reconnect after an HTTP error status, which it gets while the node
+    showConnectionStatus("Connection lost. Data may be stale. Reconnecting…");
+    // EventSource does not reconnect after an HTTP error status, which occurs while the node
     // restarts.
-    if (stream.readyState === EventSource.CLOSED) again = setTimeout(() => document.hidden || listen(), 2000);
+    if (stream.readyState === EventSource.CLOSED) reconnectTimer = setTimeout(() => document.hidden || listen(), 2000);
   };
   stream.addEventListener("patch", (event) => patch(JSON.parse(event.data)));
   stream.addEventListener("log", (event) => log(JSON.parse(event.data)));
-  stream.addEventListener("gone", () => (stream.close(), say("This object has been removed.")));
+  stream.addEventListener("gone", () => (stream.close(), showConnectionStatus("This object has been removed.")));
 }
 
 // Browsers allow six connections per host across all tabs, so hidden tabs close their stream.
@@ -209,5 +209,5 @@ if (live) {
     else listen();
   });
 }
-times();
-setInterval(times, 5000);
+renderTimes();
+setInterval(renderTimes, 5000);

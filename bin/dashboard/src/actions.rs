@@ -42,11 +42,11 @@ pub(super) async fn perform(
     Ok(Redirect::to(if form.get("do") == Some("remove") { "/ui/" } else { uri.path() }).into_response())
 }
 
-fn unknown(form: &Query) -> HttpError {
+fn unknown_action(form: &Query) -> HttpError {
     HttpError::field("do", format!("unknown action {:?}", form.get("do").unwrap_or_default()))
 }
 
-fn wanted<'a>(form: &'a Query, field: &str) -> Result<&'a str, HttpError> {
+fn required_field<'a>(form: &'a Query, field: &str) -> Result<&'a str, HttpError> {
     form.get(field).ok_or_else(|| HttpError::field(field, "must not be empty"))
 }
 
@@ -60,7 +60,7 @@ async fn service(
     let service = resolve_service(state, name)?;
     match form.get("do") {
         Some("scale") => {
-            let replicas = wanted(form, "replicas")?;
+            let replicas = required_field(form, "replicas")?;
             let replicas: u32 = replicas.parse().map_err(|_| {
                 HttpError::field(
                     "replicas",
@@ -71,7 +71,7 @@ async fn service(
             context.update_service(state, &service, "", edit).await
         }
         Some("image") => {
-            let image = wanted(form, "image")?;
+            let image = required_field(form, "image")?;
             let edit = |spec: &mut Value| spec["TaskTemplate"]["ContainerSpec"]["Image"] = image.into();
             context.update_service(state, &service, "resolveImage=always", edit).await
         }
@@ -88,14 +88,14 @@ async fn service(
         }
         Some("rollback") => context.update_service(state, &service, "rollback=previous", |_| {}).await,
         Some("remove") => context.remove_service(&service).await.map(|()| Vec::new()),
-        _ => Err(unknown(form)),
+        _ => Err(unknown_action(form)),
     }
 }
 
 async fn node(context: &Context, state: &State, name: &str, form: &Query) -> Result<(), HttpError> {
     let node = resolve_node(context, state, name)?;
     let Some(availability @ ("active" | "pause" | "drain")) = form.get("do") else {
-        return Err(unknown(form));
+        return Err(unknown_action(form));
     };
     context.update_node(&node, |spec| spec["Availability"] = availability.into()).await
 }

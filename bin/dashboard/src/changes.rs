@@ -23,8 +23,8 @@ pub(super) fn event(id: String, at: Timestamp, text: String) -> Part {
 
 /// Renders an object's change history, newest first.
 pub(super) fn list(state: &State, object: ObjectId) -> List {
-    // Changes from one command share a version, so the ID includes the list index. The index shifts
-    // when old changes are pruned.
+    // Changes made by one Raft command have the same version, so the element ID also includes the
+    // position in the history. That position shifts when old changes are pruned.
     let item =
         |(at, change): (usize, &Change)| event(format!("c-{}-{at}", change.version), change.at, text(change));
     List::new("changes", state.changes(object).iter().enumerate().rev().map(item))
@@ -37,8 +37,8 @@ pub(super) fn text(change: &Change) -> String {
 }
 
 /// Returns chart markers for the object's changes since `from`.
-pub(super) fn marks(state: &State, object: Option<ObjectId>, from: Timestamp) -> Vec<(Timestamp, String)> {
+pub(super) fn markers(state: &State, object: Option<ObjectId>, from: Timestamp) -> Vec<(Timestamp, String)> {
     let changes = object.map(|object| state.changes(object)).unwrap_or_default();
-    let marks = changes.iter().filter(|change| change.at >= from);
-    marks.map(|change| (change.at, text(change))).collect()
+    let markers = changes.iter().filter(|change| change.at >= from);
+    markers.map(|change| (change.at, text(change))).collect()
 }

@@ -1,4 +1,4 @@
-//! Dashboard page that lists the events of the last 24 hours available on this node.
+//! Dashboard page that lists the cluster's events of the last 24 hours.
 
 use askama::Template;
 use bytes::Bytes;
@@ -30,10 +30,11 @@ pub(super) fn show(context: &Context, state: &State) -> Result<Page, HttpError> 
         let id = format!("e-{}-{at}", time.0);
         (*time, changes::event(id, *time, event_text(line)))
     };
-    // Prefer the audit log over the journal if the cluster has one. It records the author and
-    // survives restarts.
-    let is_reported = |_: &(usize, &(Timestamp, Bytes))| !state.records_changes();
-    let mut rows: Vec<(Timestamp, Part)> = entries.iter().enumerate().filter(is_reported).map(item).collect();
+    // Show this node's recorded Docker events only if the cluster keeps no audit log. The audit log
+    // is preferred because it names the author of a change and survives restarts.
+    let lacks_audit_log = |_: &(usize, &(Timestamp, Bytes))| !state.records_changes();
+    let mut rows: Vec<(Timestamp, Part)> =
+        entries.iter().enumerate().filter(lacks_audit_log).map(item).collect();
     for (object, changes) in state.all_changes() {
         let name = match object {
             ObjectId::Service(id) => {
@@ -62,9 +63,9 @@ fn event_text(line: &[u8]) -> String {
     let mut message = format!("{} {}: {}", text("/Type"), text("/Actor/Attributes/name"), text("/Action"));
     let attributes = event.pointer("/Actor/Attributes").and_then(Value::as_object);
     for (key, value) in attributes.into_iter().flatten() {
-        if let (Some(what), Some(new)) = (key.strip_suffix(".new"), value.as_str()) {
-            let old = text(&format!("/Actor/Attributes/{what}.old"));
-            message += &format!(", {what} {new}");
+        if let (Some(field), Some(new)) = (key.strip_suffix(".new"), value.as_str()) {
+            let old = text(&format!("/Actor/Attributes/{field}.old"));
+            message += &format!(", {field} {new}");
             if !old.is_empty() {
                 message += &format!(" (was {old})");
             }

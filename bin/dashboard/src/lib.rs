@@ -9,6 +9,7 @@
 
 mod actions;
 mod changes;
+mod charts;
 mod emulator;
 mod events;
 #[cfg(any(test, fuzzing))]
@@ -20,7 +21,6 @@ mod networks;
 mod node;
 mod overview;
 mod parts;
-mod plots;
 mod rows;
 mod service;
 mod shell;
@@ -52,10 +52,10 @@ pub use self::emulator::{EMULATE_TERMINAL, emulate_terminal};
 use self::view::{Page, View};
 
 /// Content Security Policy: forbids external resources, framing and cross-origin form targets.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 /// Static assets as (name, content type, contents).
-const FILES: [(&str, &str, &str); 3] = [
+const ASSETS: [(&str, &str, &str); 3] = [
     ("dashboard.css", "text/css; charset=utf-8", include_str!("../assets/dashboard.css")),
     ("dashboard.js", "text/javascript; charset=utf-8", include_str!("../assets/dashboard.js")),
     ("icon.svg", "image/svg+xml", include_str!("../assets/icon.svg")),
@@ -63,9 +63,9 @@ const FILES: [(&str, &str, &str); 3] = [
 
 /// Returns a hash of the static assets. It is the query string of their URLs, so browsers can cache
 /// them without revalidating.
-fn files_version() -> &'static str {
+fn assets_version() -> &'static str {
     static VERSION: LazyLock<String> =
-        LazyLock::new(|| format!("{:x}", BuildHasherDefault::<DefaultHasher>::new().hash_one(FILES)));
+        LazyLock::new(|| format!("{:x}", BuildHasherDefault::<DefaultHasher>::new().hash_one(ASSETS)));
     &VERSION
 }
 
@@ -101,9 +101,9 @@ pub fn router() -> Router {
         .route("/ui", methods().get(page))
         .route("/ui/{*view}", methods().get(page).post(actions::perform))
         .route("/ui/live", methods().get(live::stream))
-        .route("/ui/plots", methods().get(curves))
+        .route("/ui/plots", methods().get(charts_fragment))
         .route("/ui/shell", methods().get(shell::watch).post(shell::keys));
-    for (name, kind, text) in FILES {
+    for (name, kind, text) in ASSETS {
         let handler = move |uri: Uri| async move { asset(&uri, kind, text) };
         router = router.route(&format!("/ui/{name}"), methods().get(handler));
     }
@@ -132,8 +132,8 @@ async fn render_error(mut response: Response) -> Response {
 }
 
 fn asset(uri: &Uri, kind: &'static str, text: &'static str) -> Response {
-    let mut response = secured(StatusCode::OK, kind, text);
-    if uri.query() == Some(files_version()) {
+    let mut response = secure_response(StatusCode::OK, kind, text);
+    if uri.query() == Some(assets_version()) {
         let cached = HeaderValue::from_static("private, max-age=86400, immutable");
         response.headers_mut().insert(CACHE_CONTROL, cached);
     }
@@ -152,12 +152,15 @@ async fn page(
     let state = context.api.state()?;
     let page = view.render(&context, &state)?;
     let address = uri.path_and_query().map_or("/ui/", |address| address.as_str());
-    Ok(whole_page(&page, format!("/ui/live?index={}&of={}", state.applied(), escape(address))))
+    Ok(full_page(&page, format!("/ui/live?index={}&of={}", state.applied(), escape(address))))
 }
 
 /// Returns the charts as an HTML fragment for an open page.
-async fn curves(Extension(context): Extension<Arc<Context>>, query: Query) -> Result<Response, HttpError> {
-    Ok(secured(StatusCode::OK, "text/html; charset=utf-8", plots::show(&context, &query).await?))
+async fn charts_fragment(
+    Extension(context): Extension<Arc<Context>>,
+    query: Query,
+) -> Result<Response, HttpError> {
+    Ok(secure_response(StatusCode::OK, "text/html; charset=utf-8", charts::show(&context, &query).await?))
 }
 
 #[derive(Template)]
@@ -181,25 +184,25 @@ fn warnings_page(warnings: &[String], next: &str) -> Response {
     )
 }
 
-fn whole_page(page: &Page, live: String) -> Response {
+fn full_page(page: &Page, live: String) -> Response {
     let summary = page.lists.last().map(ToString::to_string).unwrap_or_default();
     html(StatusCode::OK, &Layout { title: &page.title, live, summary, body: &page.body })
 }
 
 fn html(status: StatusCode, template: &impl Template) -> Response {
     match template.render() {
-        Ok(text) => secured(status, "text/html; charset=utf-8", text),
+        Ok(text) => secure_response(status, "text/html; charset=utf-8", text),
         Err(error) => HttpError::internal(error.to_string()).into_response(),
     }
 }
 
-fn secured(status: StatusCode, kind: &'static str, text: impl Into<Body>) -> Response {
+fn secure_response(status: StatusCode, kind: &'static str, text: impl Into<Body>) -> Response {
     let mut reply = Response::new(text.into());
     *reply.status_mut() = status;
     let headers = reply.headers_mut();
     for (name, value) in [
         (CONTENT_TYPE, kind),
-        (CONTENT_SECURITY_POLICY, POLICY),
+        (CONTENT_SECURITY_POLICY, CSP),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "same-origin"),
         (CACHE_CONTROL, "no-store"),

@@ -16,19 +16,19 @@ use tokio::time::{Instant, interval_at, sleep};
 
 use super::log_lines::LogReader;
 use super::parts::Shown;
-use super::view::{View, missing};
+use super::view::{View, is_not_found};
 
 /// Maximum number of messages buffered for a slow browser.
 const QUEUE: usize = 4;
 /// Delay for batching a burst of commits into one update.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
-/// Each render adds this multiple of its duration to a cooldown shared by all open pages, which
-/// leaves CPU time for other requests.
+/// Rate limit for rendering. A render that takes time `t` adds `t * COOLDOWN_FACTOR` to a cooldown
+/// that all open pages share, which leaves CPU time for other requests.
 const COOLDOWN_FACTOR: u32 = 8;
 /// Maximum cooldown that a single render can add.
 const COOLDOWN_MAX: Duration = Duration::from_secs(1);
-/// Cooldown that may accumulate before renders are delayed, so that occasional changes appear
-/// immediately on all pages.
+/// Renders are delayed only once the remaining cooldown exceeds this value, so that occasional
+/// changes appear immediately on all pages.
 const COOLDOWN_BURST: Duration = Duration::from_millis(500);
 /// End of the shared render cooldown.
 static COOLDOWN_END: Mutex<Option<Instant>> = Mutex::new(None);
@@ -90,13 +90,13 @@ impl LivePage {
             _ => None,
         };
         // If the browser already shows the current state, skip the initial patch.
-        let is_known = self.context.api.state().is_ok_and(|state| Some(state.applied()) == index);
+        let is_up_to_date = self.context.api.state().is_ok_and(|state| Some(state.applied()) == index);
         let Some((mut message, mut should_continue)) = self.next_update().await else { return };
-        if is_known && should_continue {
+        if is_up_to_date && should_continue {
             message = Bytes::from_static(b":\n\n");
         }
-        let every = self.view.refresh_interval();
-        let mut ticker = interval_at(Instant::now() + every, every);
+        let period = self.view.refresh_interval();
+        let mut ticker = interval_at(Instant::now() + period, period);
         loop {
             if self.messages.send(message).await.is_err() || !should_continue {
                 return;
@@ -140,13 +140,13 @@ impl LivePage {
         let state = self.context.api.state().ok()?;
         match self.view.render(&self.context, &state) {
             Ok(page) => {
-                let patch = self.shown.change(&page.lists);
+                let patch = self.shown.diff(&page.lists);
                 // An empty SSE comment serves as a keep-alive.
-                let is_quiet = patch.is_empty();
-                Some((if is_quiet { Bytes::from_static(b":\n\n") } else { event("patch", &patch) }, true))
+                let is_unchanged = patch.is_empty();
+                Some((if is_unchanged { Bytes::from_static(b":\n\n") } else { event("patch", &patch) }, true))
             }
-            // The browser reloads the page, which then shows the error.
-            Err(error) if missing(&error) => Some((event("gone", &error.message), false)),
+            // The browser closes the stream and reports that the object was removed.
+            Err(error) if is_not_found(&error) => Some((event("gone", &error.message), false)),
             Err(_) => None,
         }
     }

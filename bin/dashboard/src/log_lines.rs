@@ -17,26 +17,26 @@ const LINE_BYTES_MAX: usize = 2_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct LogLine {
-    /// The slot name of the task that wrote the line.
+    /// Name of the task that wrote the line, such as `web.1`.
     task: String,
     text: String,
 }
 
 /// Extracts lines from a multiplexed log stream.
 pub(super) struct LogReader {
-    parts: mpsc::Receiver<Bytes>,
-    rest: BytesMut,
+    chunks: mpsc::Receiver<Bytes>,
+    buffer: BytesMut,
     api: Arc<dyn NodeApi>,
-    /// Slot names by task ID.
+    /// Cache of task names, such as `web.1`, by task ID.
     names: BTreeMap<String, String>,
 }
 
 impl LogReader {
-    pub(super) fn new(parts: mpsc::Receiver<Bytes>, api: Arc<dyn NodeApi>) -> Self {
-        Self { parts, rest: BytesMut::new(), api, names: BTreeMap::new() }
+    pub(super) fn new(chunks: mpsc::Receiver<Bytes>, api: Arc<dyn NodeApi>) -> Self {
+        Self { chunks, buffer: BytesMut::new(), api, names: BTreeMap::new() }
     }
 
-    /// Returns a task's slot name, or its short ID if the task no longer exists.
+    /// Returns a task's name, such as `web.1`, or its short ID if the task no longer exists.
     fn name(&mut self, id: &str) -> String {
         if !self.names.contains_key(id)
             && let Ok(state) = self.api.state()
@@ -50,7 +50,7 @@ impl LogReader {
     /// Waits for the next lines. Never resolves if there is no reader or the log has ended.
     pub(super) async fn next(reader: &mut Option<Self>) -> Vec<LogLine> {
         while let Some(open) = reader {
-            match open.parts.recv().await {
+            match open.chunks.recv().await {
                 Some(bytes) => match open.lines(&bytes) {
                     Some(lines) if lines.is_empty() => {}
                     Some(lines) => return lines,
@@ -63,9 +63,9 @@ impl LogReader {
     }
 
     fn lines(&mut self, bytes: &[u8]) -> Option<Vec<LogLine>> {
-        self.rest.extend_from_slice(bytes);
+        self.buffer.extend_from_slice(bytes);
         let mut lines = Vec::new();
-        while let Some((_, line)) = frames::next(&mut self.rest, FRAME_BYTES_MAX).ok()? {
+        while let Some((_, line)) = frames::next(&mut self.buffer, FRAME_BYTES_MAX).ok()? {
             lines.push(self.line(&String::from_utf8_lossy(&line)));
         }
         Some(lines)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use askama::Template;
 use shoal_api::extension::HttpError;
-use shoal_api::status::{is_present, node_name, node_status_label, word};
+use shoal_api::status::{is_present, node_name, node_status_label, word as task_status};
 use shoal_core::model::{Node, NodeId, Role, Slot, Task};
 use shoal_core::orchestrator::has_outdated_spec;
 use shoal_core::store::State;
@@ -14,12 +14,13 @@ use super::parts::{List, Part};
 use super::rows::{node_link, service_link, slot_text};
 use super::view::{Page, render};
 
-/// Maximum total number of tasks at which each task still gets its own animated DOM element.
+/// Up to this many tasks, each task is an animated DOM element. With more, each node's tasks are
+/// drawn as one SVG image.
 const SQUARES_MAX: usize = 3_000;
-/// Maximum total number of tasks at which the map still shows task names.
+/// Task names are shown only if the map has at most this many tasks.
 const NAMES_MAX: usize = 150;
 /// Number of colors available for services.
-const COLOURS: u64 = 12;
+const COLORS: u64 = 12;
 
 #[derive(Template)]
 #[template(path = "map.html")]
@@ -31,47 +32,47 @@ struct MapPage<'a> {
 
 /// Renders the map. Unassigned tasks come first, followed by all nodes.
 pub(super) fn show(state: &State, leader: Option<NodeId>) -> Result<Page, HttpError> {
-    let mut of_node: BTreeMap<Option<NodeId>, Vec<&Arc<Task>>> = BTreeMap::new();
+    let mut tasks_by_node: BTreeMap<Option<NodeId>, Vec<&Arc<Task>>> = BTreeMap::new();
     let mut newest: BTreeMap<(&str, Slot), &Arc<Task>> = BTreeMap::new();
     for task in state.tasks().filter(|task| is_present(state, task)) {
-        of_node.entry(task.node_id).or_default().push(task);
+        tasks_by_node.entry(task.node_id).or_default().push(task);
         let known = newest.entry((&task.service_name, task.slot)).or_insert(task);
         if (known.meta.created_at, known.id) < (task.meta.created_at, task.id) {
             *known = task;
         }
     }
-    let colours = colours(state);
-    let present: usize = of_node.values().map(Vec::len).sum();
-    let has_elements = present <= SQUARES_MAX;
+    let colors = colors(state);
+    let task_count: usize = tasks_by_node.values().map(Vec::len).sum();
+    let use_dom_elements = task_count <= SQUARES_MAX;
     let draw = |node: Option<(&Node, bool)>, mut tasks: Vec<&Arc<Task>>| {
         tasks.sort_by(|a, b| (&a.service_name, a.slot, a.id).cmp(&(&b.service_name, b.slot, b.id)));
         let is_newest =
             |task: &Task| newest.get(&(&*task.service_name, task.slot)).is_some_and(|new| new.id == task.id);
         let drawn = |task: &Arc<Task>| {
-            Square::new(state, task, is_newest(task), colours.get(&*task.service_name).copied())
+            Square::new(state, task, is_newest(task), colors.get(&*task.service_name).copied())
         };
         let tasks: Vec<Square> = tasks.into_iter().map(drawn).collect();
-        map_box(node, tasks, has_elements)
+        map_box(node, tasks, use_dom_elements)
     };
     let mut nodes: Vec<&Arc<Node>> = state.nodes().collect();
     nodes.sort_by_key(|node| node_name(node));
     let mut boxes = Vec::new();
-    if let Some(waiting) = of_node.remove(&None) {
+    if let Some(waiting) = tasks_by_node.remove(&None) {
         boxes.push(draw(None, waiting));
     }
     for node in nodes {
-        let tasks = of_node.remove(&Some(node.id)).unwrap_or_default();
+        let tasks = tasks_by_node.remove(&Some(node.id)).unwrap_or_default();
         boxes.push(draw(Some((node, leader == Some(node.id))), tasks));
     }
     let boxes = List::new("boxes", boxes);
-    let body = render(&MapPage { has_names: present <= NAMES_MAX, boxes: &boxes })?;
+    let body = render(&MapPage { has_names: task_count <= NAMES_MAX, boxes: &boxes })?;
     Ok(Page::new("Map", body, vec![boxes]))
 }
 
 /// A task on the map.
 struct Square {
     id: String,
-    word: &'static str,
+    status: &'static str,
     /// Whether the task belongs to an outdated revision of its service.
     is_old: bool,
     color: u64,
@@ -81,30 +82,32 @@ struct Square {
 
 /// Assigns a color to each service name. Older services keep their color, and a color is only
 /// reused once all are taken.
-fn colours(state: &State) -> BTreeMap<&str, u64> {
+fn colors(state: &State) -> BTreeMap<&str, u64> {
     let mut services: Vec<_> = state.services().collect();
     services.sort_by_key(|service| (service.meta.created_at, service.id));
-    let (mut taken, mut colours) = (BTreeSet::new(), BTreeMap::new());
+    let (mut taken, mut colors) = (BTreeSet::new(), BTreeMap::new());
     for service in services {
         let name = service.spec.name.as_str();
-        let wanted = name.bytes().fold(7u64, |sum, byte| sum.wrapping_mul(31).wrapping_add(u64::from(byte)));
-        if taken.len() as u64 == COLOURS {
+        let preferred =
+            name.bytes().fold(7u64, |sum, byte| sum.wrapping_mul(31).wrapping_add(u64::from(byte)));
+        if taken.len() as u64 == COLORS {
             taken.clear();
         }
         let free =
-            (0..COLOURS).map(|next| wanted.wrapping_add(next) % COLOURS).find(|color| taken.insert(*color));
-        colours.insert(name, free.unwrap_or_default());
+            (0..COLORS).map(|next| preferred.wrapping_add(next) % COLORS).find(|color| taken.insert(*color));
+        colors.insert(name, free.unwrap_or_default());
     }
-    colours
+    colors
 }
 
 impl Square {
-    /// The newest task of a slot (`is_newest`) uses the slot name as its element ID, so a
-    /// replacement appears to move to its new node.
+    /// The newest task of a slot (`is_newest`) uses the slot name, such as `web.1`, as its element
+    /// ID. When a task is replaced, the browser therefore animates its square moving to the new
+    /// node.
     fn new(state: &State, task: &Task, is_newest: bool, color: Option<u64>) -> Self {
         Self {
             id: if is_newest { format!("q-{}", task.slot_name()) } else { format!("q-{}", task.id) },
-            word: word(state, task),
+            status: task_status(state, task),
             is_old: state
                 .service(task.service_id)
                 .is_some_and(|service| has_outdated_spec(state, service, task)),
@@ -122,7 +125,7 @@ struct MapBox<'a> {
     id: &'a str,
     name: &'a str,
     link: String,
-    word: &'static str,
+    status: &'static str,
     role: &'static str,
     squares: Vec<Square>,
     /// One SVG path per color. Used instead of `squares` when there are too many tasks.
@@ -134,13 +137,13 @@ struct MapBox<'a> {
 const SQUARES_PER_ROW: usize = 10;
 
 /// Renders a node's box with its tasks, or the box of unassigned tasks if `node` is `None`.
-fn map_box(node: Option<(&Node, bool)>, tasks: Vec<Square>, has_elements: bool) -> Part {
+fn map_box(node: Option<(&Node, bool)>, tasks: Vec<Square>, use_dom_elements: bool) -> Part {
     let (id, name) = match node {
         Some((node, _)) => (format!("m-{}", node.id), node_name(node)),
         None => ("m-none".to_owned(), "waiting for a node".to_owned()),
     };
     let mut outlines = BTreeMap::<u64, String>::new();
-    if !has_elements {
+    if !use_dom_elements {
         for (at, task) in tasks.iter().enumerate() {
             let (x, y) = (at % SQUARES_PER_ROW * 5, at / SQUARES_PER_ROW * 5);
             *outlines.entry(task.color).or_default() += &format!("M{x} {y}h4v4h-4z");
@@ -151,13 +154,13 @@ fn map_box(node: Option<(&Node, bool)>, tasks: Vec<Square>, has_elements: bool) 
         id: &id,
         name: &name,
         link: node.map_or_else(|| "/ui/".to_owned(), |(node, _)| node_link(node.id)),
-        word: node.map_or("", |(node, _)| node_status_label(node)),
+        status: node.map_or("", |(node, _)| node_status_label(node)),
         role: match node {
             Some((_, true)) => "leader",
             Some((node, _)) if node.role == Role::Manager => "manager",
             _ => "",
         },
-        squares: if has_elements { tasks } else { Vec::new() },
+        squares: if use_dom_elements { tasks } else { Vec::new() },
         outlines: outlines.into_iter().collect(),
         count,
     };

@@ -53,19 +53,19 @@ pub(super) fn show(context: &Context, state: &State) -> Result<Page, HttpError> 
     for service in state.services() {
         let name = &service.spec.name;
         for port in &service.spec.endpoint.ports {
-            let here = stats
+            let local = stats
                 .ports
                 .iter()
-                .find(|here| here.service == *name && here.published == port.published_port);
-            let how = if port.mode == PortMode::Host { "nodes running a task" } else { "all nodes" };
+                .find(|local| local.service == *name && local.published == port.published_port);
+            let published_on = if port.mode == PortMode::Host { "nodes running a task" } else { "all nodes" };
             let id = format!("p-{}-{:?}-{}", port.published_port, port.protocol, service.id);
             let cells = vec![
                 Cell::text(port.published_port.to_string()),
                 Cell::link(name, rows::service_link(name)),
                 Cell::text(port.target_port.to_string()),
-                Cell::text(how),
-                Cell::text(here.map_or_else(String::new, |here| {
-                    if here.error.is_empty() { format!("{} open", here.open) } else { here.error.clone() }
+                Cell::text(published_on),
+                Cell::text(local.map_or_else(String::new, |local| {
+                    if local.error.is_empty() { format!("{} open", local.open) } else { local.error.clone() }
                 })),
             ];
             ports.push((port.published_port, row(id, cells)));

@@ -8,13 +8,13 @@ use shoal_core::store::{ObjectId, State};
 
 use super::changes;
 use super::parts::List;
-use super::view::{Page, render, tasks, whole};
+use super::view::{Page, render, single_item, tasks};
 
 #[derive(Template)]
 #[template(path = "node.html")]
 struct NodePage<'a> {
     /// URL of the node's charts.
-    plots: String,
+    charts_url: String,
     name: &'a str,
     head: &'a List,
     tasks: &'a List,
@@ -24,10 +24,10 @@ struct NodePage<'a> {
 #[derive(Template)]
 #[template(path = "node_head.html")]
 struct NodeHead<'a> {
-    word: &'static str,
+    status: &'static str,
     role: &'static str,
     /// The reason the node is not ready, or empty if it is.
-    why: &'a str,
+    message: &'a str,
     node: &'a Node,
     engine: &'a str,
     addr: &'a str,
@@ -42,20 +42,20 @@ pub(super) fn show(context: &Context, state: &State, name: &str) -> Result<Page,
     let node = resolve_node(context, state, name)?;
     let description = node.description.as_ref();
     let head = NodeHead {
-        word: status::node_status_label(&node),
-        why: if node.status.state == NodeState::Ready { "" } else { &node.status.message },
+        status: status::node_status_label(&node),
+        message: if node.status.state == NodeState::Ready { "" } else { &node.status.message },
         role: status::role_label(&node, context.api.leader() == Some(node.id)),
         node: &node,
         engine: description.map_or("", |description| description.engine.version.as_str()),
         addr: description.map_or("", |description| description.addr.as_str()),
         gauges: status::gauges(state, &node, &context.api.node_metrics()),
     };
-    let head = whole("head", "head-now", &head);
+    let head = single_item("head", "head-now", &head);
     let tasks = tasks(state, state.tasks_of_node(node.id));
     let changes = changes::list(state, ObjectId::Node(node.id));
     let name = node_name(&node);
     let body = render(&NodePage {
-        plots: format!("/ui/plots?node={}", node.id),
+        charts_url: format!("/ui/plots?node={}", node.id),
         name: &name,
         head: &head,
         tasks: &tasks,

@@ -36,7 +36,7 @@ pub(super) fn show(
     stack: &str,
 ) -> Result<Page, HttpError> {
     let cache = context.api.node_metrics();
-    let used = cache.services(state, extension::now());
+    let usage = cache.services(state, extension::now());
     let found = problems(state, leader, &cache, context.api.local().node_id);
     let problems = List::new("problems", found.iter().take(PROBLEMS_MAX).map(rows::problem));
     let mut all: Vec<&Arc<Node>> = state.nodes().collect();
@@ -44,14 +44,16 @@ pub(super) fn show(
     let cards =
         all.iter().take(CARDS_MAX).map(|node| rows::node_card(state, node, leader == Some(node.id), &cache));
     let nodes = List::new("nodes", cards);
-    let wanted = |service: &&Arc<Service>| {
-        let of_stack = service.spec.labels.get(STACK_LABEL).is_some_and(|name| name == stack);
-        (stack.is_empty() || of_stack) && service.spec.name.contains(search)
+    let matches_filter = |service: &&Arc<Service>| {
+        let is_in_stack = service.spec.labels.get(STACK_LABEL).is_some_and(|name| name == stack);
+        (stack.is_empty() || is_in_stack) && service.spec.name.contains(search)
     };
-    let mut all: Vec<&Arc<Service>> = state.services().filter(wanted).collect();
+    let mut all: Vec<&Arc<Service>> = state.services().filter(matches_filter).collect();
     all.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
-    let shown =
-        all.iter().take(SERVICES_MAX).map(|service| rows::service_row(state, service, used.get(&service.id)));
+    let shown = all
+        .iter()
+        .take(SERVICES_MAX)
+        .map(|service| rows::service_row(state, service, usage.get(&service.id)));
     let services = List::new("services", shown);
     let body =
         render(&OverviewPage { search, stack, problems: &problems, nodes: &nodes, services: &services })?;

@@ -7,7 +7,7 @@ use std::hash::{DefaultHasher, Hasher as _};
 use askama::Template;
 use serde::Serialize;
 
-/// An HTML element with a unique ID.
+/// A rendered HTML element that the browser can replace by its unique ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Part {
     id: String,
@@ -72,14 +72,14 @@ fn hash(value: &(impl std::hash::Hash + ?Sized)) -> u64 {
 }
 
 impl Shown {
-    /// Records `lists` as shown and returns the patch from the previous rendering.
-    pub(super) fn change<'a>(&mut self, lists: &'a [List]) -> Patch<'a> {
+    /// Returns the patch from the previous rendering to `lists`, and records `lists` as shown.
+    pub(super) fn diff<'a>(&mut self, lists: &'a [List]) -> Patch<'a> {
         let mut patch = Patch::default();
         let mut parts = BTreeMap::new();
         for list in lists {
             let order: Vec<&str> = list.parts.iter().map(|part| part.id.as_str()).collect();
-            let is_other = self.lists.insert(list.id, hash(&order)) != Some(hash(&order));
-            if is_other {
+            let order_changed = self.lists.insert(list.id, hash(&order)) != Some(hash(&order));
+            if order_changed {
                 patch.lists.insert(list.id, order);
             }
             for part in &list.parts {
@@ -118,7 +118,7 @@ mod tests {
             let (mut known, mut order): (BTreeMap<String, String>, Vec<String>) = Default::default();
             for texts in all {
                 let lists = [list(&texts)];
-                let patch = shown.change(&lists);
+                let patch = shown.diff(&lists);
                 known.extend(patch.parts.iter().map(|(id, html)| ((*id).to_owned(), (*html).to_owned())));
                 if let Some(now) = patch.lists.get("list") {
                     order = now.iter().map(|id| (*id).to_owned()).collect();
@@ -126,7 +126,7 @@ mod tests {
                 }
                 let html: String = order.iter().map(|id| known[id].as_str()).collect();
                 prop_assert_eq!(html, lists[0].to_string());
-                prop_assert!(shown.change(&lists).is_empty());
+                prop_assert!(shown.diff(&lists).is_empty());
             }
         }
     }

@@ -3,7 +3,8 @@
 use askama::Template;
 use shoal_api::extension::escape;
 use shoal_api::status::{
-    About, Gauge, Problem, count, gauges, node_name, node_status_label, note, role_label, why, word,
+    About, Gauge, Problem, count, gauges, node_name, node_status_label, note as update_status, role_label,
+    why as task_message, word as task_status,
 };
 use shoal_api::time_text;
 use shoal_core::metrics::{Metric, MetricsCache, Sample};
@@ -13,7 +14,7 @@ use shoal_core::units;
 
 use super::parts::Part;
 
-/// Maximum number of tasks at which a service row still shows one status dot per task.
+/// A service row shows one status dot per task only if the service has at most this many tasks.
 const DOTS_MAX: usize = 24;
 /// Maximum displayed length of an image name.
 const IMAGE_CHARS_MAX: usize = 48;
@@ -29,7 +30,7 @@ pub(super) fn node_link(id: NodeId) -> String {
 }
 
 fn dot(state: &State, task: &Task) -> char {
-    match word(state, task) {
+    match task_status(state, task) {
         "unreachable" => '?',
         "running" => '●',
         "failed" | "unhealthy" => '✕',
@@ -44,7 +45,7 @@ fn dot(state: &State, task: &Task) -> char {
 struct ProblemItem<'a> {
     id: &'a str,
     problem: &'a Problem,
-    word: &'static str,
+    severity: &'static str,
     link: String,
     name: &'a str,
 }
@@ -56,7 +57,7 @@ pub(super) fn problem(problem: &Problem) -> Part {
         About::Node(name, id) => (node_link(*id), name.as_str()),
         About::Service(name) => (service_link(name), name.as_str()),
     };
-    let item = ProblemItem { id: &id, problem, word: problem.severity.word(), link, name };
+    let item = ProblemItem { id: &id, problem, severity: problem.severity.word(), link, name };
     Part::new(id.clone(), &item)
 }
 
@@ -68,11 +69,11 @@ struct ServiceRow<'a> {
     link: String,
     count: String,
     dots: String,
-    load: String,
+    usage: String,
     image: String,
     ports: String,
-    is_short: bool,
-    note: String,
+    is_degraded: bool,
+    update_status: String,
 }
 
 /// Returns the image name without its digest. Long names are truncated from the left.
@@ -102,7 +103,7 @@ pub(super) fn service_row(state: &State, service: &Service, used: Option<&Sample
     } else {
         live().map(|task| dot(state, task)).collect()
     };
-    let (count, is_short) = count(state, service);
+    let (count, is_degraded) = count(state, service);
     let id = format!("s-{}", service.id);
     let row = ServiceRow {
         id: &id,
@@ -110,11 +111,11 @@ pub(super) fn service_row(state: &State, service: &Service, used: Option<&Sample
         link: service_link(name),
         count,
         dots,
-        load: used.map(load_text).unwrap_or_default(),
+        usage: used.map(usage_text).unwrap_or_default(),
         image: image_name(&service.spec.task.container.image),
         ports: ports_text(service),
-        is_short,
-        note: note(service).unwrap_or_default(),
+        is_degraded,
+        update_status: update_status(service).unwrap_or_default(),
     };
     Part::new(id.clone(), &row)
 }
@@ -124,7 +125,7 @@ pub(super) fn bytes_text(bytes: u64) -> String {
 }
 
 /// Formats resource usage, for example `0.50 CPU, 120 MB`.
-fn load_text(used: &Sample) -> String {
+fn usage_text(used: &Sample) -> String {
     let cpu = used.get(Metric::Cpu).map(|cpu| format!("{cpu:.2} CPU"));
     let memory = used.get(Metric::Memory).map(|bytes| units::format_size(f64::from(bytes)));
     cpu.into_iter().chain(memory).collect::<Vec<_>>().join(", ")
@@ -136,7 +137,7 @@ struct NodeCard<'a> {
     id: &'a str,
     name: &'a str,
     link: String,
-    word: &'static str,
+    status: &'static str,
     role: &'static str,
     tasks: usize,
     gauges: Vec<Gauge>,
@@ -148,7 +149,7 @@ pub(super) fn node_card(state: &State, node: &Node, is_leader: bool, cache: &Met
         id: &id,
         name: &name,
         link: node_link(node.id),
-        word: node_status_label(node),
+        status: node_status_label(node),
         role: role_label(node, is_leader),
         tasks: state
             .tasks_of_node(node.id)
@@ -165,11 +166,11 @@ struct TaskRow<'a> {
     id: &'a str,
     slot: String,
     service: String,
-    word: &'static str,
+    status: &'static str,
     node: Option<(String, String)>,
     image: String,
-    since: String,
-    why: String,
+    updated_at: String,
+    message: String,
     /// URL and label of the link to the task's page.
     link: Option<(String, &'static str)>,
 }
@@ -186,18 +187,18 @@ pub(super) fn slot_text(task: &Task) -> String {
 pub(super) fn task_row(state: &State, task: &Task) -> Part {
     let id = format!("t-{}", task.id);
     let node = task.node_id.and_then(|node| state.node(node));
-    let runs = state.is_running(task);
+    let is_running = state.is_running(task);
     let row = TaskRow {
         id: &id,
         slot: slot_text(task),
         service: service_link(&task.service_name),
-        word: word(state, task),
+        status: task_status(state, task),
         node: node.map(|node| (node_link(node.id), node_name(node))),
         image: image_name(&task.spec.container.image),
-        since: time_text(task.meta.updated_at),
-        why: why(state, task),
+        updated_at: time_text(task.meta.updated_at),
+        message: task_message(state, task),
         link: (task.status.state >= TaskState::Running)
-            .then(|| (format!("/ui/tasks/{}", task.id), if runs { "Shell" } else { "History" })),
+            .then(|| (format!("/ui/tasks/{}", task.id), if is_running { "Shell" } else { "History" })),
     };
     Part::new(id.clone(), &row)
 }

@@ -15,16 +15,16 @@ use shoal_net::mesh::PortStats;
 use super::changes;
 use super::parts::{List, Part};
 use super::rows::{self, bytes_text};
-use super::view::{Page, STACK_LABEL, render, tasks, whole};
+use super::view::{Page, STACK_LABEL, render, single_item, tasks};
 
-/// Maximum number of nodes listed with reasons for rejecting a pending task.
+/// Maximum number of nodes in the list that explains why pending tasks cannot be scheduled.
 const REASONS_MAX: usize = 20;
 
 #[derive(Template)]
 #[template(path = "service.html")]
 struct ServicePage<'a> {
     /// URL of the service's charts.
-    plots: String,
+    charts_url: String,
     name: &'a str,
     replicas: Option<u64>,
     image: &'a str,
@@ -48,13 +48,13 @@ struct ServiceHead<'a> {
     scaled: Option<(String, String)>,
     waits_for_promotion: bool,
     is_under_way: bool,
-    done: usize,
-    all: usize,
-    before: Option<&'a str>,
-    /// Whether `before` is the image of a revision that was rolled back.
+    updated_tasks: usize,
+    total_tasks: usize,
+    previous_image: Option<&'a str>,
+    /// Whether `previous_image` belongs to a revision that was rolled back.
     is_rolled_back: bool,
     /// The service's `shoal.*` labels.
-    rules: Vec<(&'a String, &'a String)>,
+    shoal_labels: Vec<(&'a String, &'a String)>,
 }
 
 #[derive(Template)]
@@ -63,7 +63,7 @@ struct Reason<'a> {
     id: &'a str,
     name: &'a str,
     link: String,
-    why: String,
+    text: String,
 }
 
 #[derive(Template)]
@@ -82,7 +82,7 @@ struct TrafficRow<'a> {
 /// 404 if the service does not exist.
 pub(super) fn show(context: &Context, state: &State, name: &str) -> Result<Page, HttpError> {
     let service = resolve_service(state, name)?;
-    let head = whole("head", "head-now", &service_head(state, &service));
+    let head = single_item("head", "head-now", &service_head(state, &service));
     let tasks = tasks(state, state.tasks_of_service(service.id));
     let reasons = List::new("reasons", reasons(state, &service));
     let stats = context.api.mesh();
@@ -90,7 +90,7 @@ pub(super) fn show(context: &Context, state: &State, name: &str) -> Result<Page,
     let traffic = List::new("traffic", ports.map(traffic_row));
     let changes = changes::list(state, ObjectId::Service(service.id));
     let body = render(&ServicePage {
-        plots: format!("/ui/plots?service={}", escape(&service.spec.name)),
+        charts_url: format!("/ui/plots?service={}", escape(&service.spec.name)),
         name: &service.spec.name,
         replicas: match service.spec.mode {
             ServiceMode::Replicated { replicas } => Some(replicas),
@@ -109,7 +109,7 @@ pub(super) fn show(context: &Context, state: &State, name: &str) -> Result<Page,
 
 fn service_head<'a>(state: &State, service: &'a Service) -> ServiceHead<'a> {
     let live = || state.tasks_of_service(service.id).filter(|task| task.is_live());
-    let is_done = |task: &&Arc<Task>| has_latest_spec(service, task) && state.is_running(task);
+    let is_updated = |task: &&Arc<Task>| has_latest_spec(service, task) && state.is_running(task);
     let stack = service.spec.labels.get(STACK_LABEL);
     let update = service.update.as_ref();
     ServiceHead {
@@ -131,33 +131,33 @@ fn service_head<'a>(state: &State, service: &'a Service) -> ServiceHead<'a> {
         }),
         waits_for_promotion: update.is_some_and(|update| update.state.awaits_promotion()),
         is_under_way: update.is_some_and(|update| update.state.is_under_way()),
-        done: live().filter(is_done).count(),
-        all: live().count(),
+        updated_tasks: live().filter(is_updated).count(),
+        total_tasks: live().count(),
         is_rolled_back: update.is_some_and(|update| update.state.is_rollback()),
-        // Hide URLs, which may contain tokens.
-        rules: service
+        // Omit labels with a URL, which may contain a token.
+        shoal_labels: service
             .spec
             .labels
             .iter()
             .filter(|(label, text)| label.starts_with("shoal.") && !text.contains("://"))
             .collect(),
-        before: service.previous_spec.as_ref().map(|spec| spec.task.container.image.as_str()),
+        previous_image: service.previous_spec.as_ref().map(|spec| spec.task.container.image.as_str()),
     }
 }
 
-/// Renders the reasons why each node rejects the service's pending tasks.
+/// Renders, for each ineligible node, why it cannot run the service's pending tasks.
 fn reasons(state: &State, service: &Service) -> Vec<Part> {
-    let waits = |task: &Arc<Task>| task.is_live() && task.node_id.is_none();
-    if !state.tasks_of_service(service.id).any(waits) {
+    let is_pending = |task: &Arc<Task>| task.is_live() && task.node_id.is_none();
+    if !state.tasks_of_service(service.id).any(is_pending) {
         return Vec::new();
     }
     let explained = Scheduler::new(state).explain_waiting(state, service, extension::now());
     let nodes = explained.iter().flat_map(|one| &one.nodes).filter(|node| !node.fits()).take(REASONS_MAX);
     let reason = |(at, node): (usize, &NodeVerdict)| {
         let id = format!("r-{at}");
-        let why: Vec<&str> = node.rejections.iter().map(|rejection| rejection.why.as_str()).collect();
+        let causes: Vec<&str> = node.rejections.iter().map(|rejection| rejection.why.as_str()).collect();
         let item =
-            Reason { id: &id, name: &node.name, link: rows::node_link(node.node), why: why.join("; ") };
+            Reason { id: &id, name: &node.name, link: rows::node_link(node.node), text: causes.join("; ") };
         Part::new(id.clone(), &item)
     };
     nodes.enumerate().map(reason).collect()
@@ -179,6 +179,6 @@ fn traffic_row(port: &PortStats) -> Part {
 
 impl ServiceHead<'_> {
     fn percent(&self) -> usize {
-        (self.done * 100).checked_div(self.all).unwrap_or_default()
+        (self.updated_tasks * 100).checked_div(self.total_tasks).unwrap_or_default()
     }
 }

@@ -44,7 +44,7 @@ const QUEUE: usize = 64;
 const IDLE_MAX: Duration = Duration::from_secs(1_800);
 /// Delay for batching output into one screen update.
 const BATCH_DELAY: Duration = Duration::from_millis(15);
-/// Timeout for engine requests.
+/// Timeout for requests to the container engine.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout between the GET of a shell's event stream and the POST that starts the shell.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,19 +52,20 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const OUTPUT_BYTES: usize = 4 << 10;
 /// If emulating one chunk of output takes longer than this, the output is treated as malicious and
 /// the shell is throttled.
-const SLOW: Duration = Duration::from_millis(20);
+const THROTTLE_THRESHOLD: Duration = Duration::from_millis(20);
 /// Timeout for sending the first and the final messages to the browser.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Prefix of the OSC sequence in which a shell reports its session ID. Terminals do not display it.
-const SESSION: &str = "\x1b]7777;";
+/// Prefix of the OSC escape sequence in which a shell reports its Unix session ID. Terminals do not
+/// display it.
+const SESSION_PREFIX: &str = "\x1b]7777;";
 /// Part of the engine's error message for a missing executable.
 const NOT_FOUND: &str = "executable file not found";
 /// Script that reports the session ID, then executes `bash` if available and `sh` otherwise.
-const COMMAND: &str =
+const START_SCRIPT: &str =
     r"printf '\033]7777;%s\007' $$; if command -v bash >/dev/null 2>&1; then exec bash; fi; exec sh";
-/// Script that kills all processes in the session given as `$0`. The engine would leave them
-/// running.
-const END: &str = r#"for signal in HUP KILL; do
+/// Script that kills all processes in the session given as `$0`. The container engine does not stop
+/// them when the exec connection closes.
+const KILL_SCRIPT: &str = r#"for signal in HUP KILL; do
   for process in /proc/[0-9]*; do
     read -r line < "$process/stat" || continue
     set -- ${line##*) }
@@ -118,8 +119,8 @@ pub(super) async fn watch(
     let query = Query::parse(request.uri().query())?;
     let task = resolve_task(&context.api.state()?, query.get("task").unwrap_or_default())?;
     let location = ContainerLocation::of(&context, &task)?;
-    let size = |name, default: u16, (least, most): (u16, u16)| {
-        query.get(name).and_then(|text| text.parse().ok()).unwrap_or(default).clamp(least, most)
+    let size = |name, default: u16, (min, max): (u16, u16)| {
+        query.get(name).and_then(|text| text.parse().ok()).unwrap_or(default).clamp(min, max)
     };
     let size = Size {
         rows: size("rows", 24, (Size::MIN.rows, Size::MAX.rows)),
@@ -128,7 +129,7 @@ pub(super) async fn watch(
     let (typed, keys) = mpsc::channel(QUEUE);
     let id =
         context.draw(|rng| format!("{:032x}", u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64())));
-    let listed = {
+    let registration = {
         let mut open = shells.0.lock();
         if open.len() >= SHELLS_MAX {
             return Err(HttpError::unavailable(format!(
@@ -144,14 +145,14 @@ pub(super) async fn watch(
         let mut shell = Shell { keys, messages, session: None };
         tokio::select! {
             biased;
-            () = listed.context.stopped() => return,
-            () = shell.serve(&listed, &task, &location, size) => {}
+            () = registration.context.stopped() => return,
+            () = shell.serve(&registration, &task, &location, size) => {}
         }
-        let left = shell.session;
+        let session = shell.session;
         // Ends the event stream without waiting for the cleanup.
         drop(shell);
-        if let Some(session) = left
-            && let Err(error) = location.end(&listed.context, session).await
+        if let Some(session) = session
+            && let Err(error) = location.kill_session(&registration.context, session).await
         {
             tracing::info!(
                 error = error.message,
@@ -179,20 +180,20 @@ impl ContainerLocation {
     }
 
     /// Creates an exec instance and returns its ID.
-    async fn prepare(&self, context: &Context, wanted: &Value) -> Result<String, HttpError> {
+    async fn create_exec(&self, context: &Context, exec_config: &Value) -> Result<String, HttpError> {
         let path = format!("/containers/{}/exec", self.container);
-        let made = call_engine(context, self.engine, &path, wanted, false).await?;
-        Ok(escape(&read_field(made.into_body(), "Id").await?))
+        let created = call_engine(context, self.engine, &path, exec_config, false).await?;
+        Ok(escape(&read_field(created.into_body(), "Id").await?))
     }
 
-    /// Starts a shell and returns its hijacked connection.
-    async fn begin(&self, context: &Context, size: Size) -> Result<Upgraded, HttpError> {
-        let wanted = json!({
+    /// Starts a shell and returns the upgraded HTTP connection that carries its input and output.
+    async fn start_shell(&self, context: &Context, size: Size) -> Result<Upgraded, HttpError> {
+        let exec_config = json!({
             "AttachStdin": true, "AttachStdout": true, "AttachStderr": true, "Tty": true,
             "Env": ["TERM=xterm"],
-            "Cmd": ["sh", "-c", COMMAND],
+            "Cmd": ["sh", "-c", START_SCRIPT],
         });
-        let id = self.prepare(context, &wanted).await?;
+        let id = self.create_exec(context, &exec_config).await?;
         let start = json!({ "Detach": false, "Tty": true });
         let started = call_engine(context, self.engine, &format!("/exec/{id}/start"), &start, true).await?;
         let failed = |error| HttpError::unavailable(format!("failed to start shell: {error}"));
@@ -205,9 +206,9 @@ impl ContainerLocation {
     }
 
     /// Kills all processes in the shell's session.
-    async fn end(&self, context: &Context, session: u32) -> Result<(), HttpError> {
-        let wanted = json!({ "Cmd": ["sh", "-c", END, session.to_string()] });
-        let id = self.prepare(context, &wanted).await?;
+    async fn kill_session(&self, context: &Context, session: u32) -> Result<(), HttpError> {
+        let exec_config = json!({ "Cmd": ["sh", "-c", KILL_SCRIPT, session.to_string()] });
+        let id = self.create_exec(context, &exec_config).await?;
         let start = json!({ "Detach": true });
         call_engine(context, self.engine, &format!("/exec/{id}/start"), &start, false).await.map(drop)
     }
@@ -261,7 +262,7 @@ impl Shell {
         let run = async {
             let failed = |error: io::Error| format!("the terminal emulator failed: {error}");
             let emulator = Emulator::start(size).map_err(failed)?;
-            let stream = location.begin(context, size).await.map_err(|error| error.message)?;
+            let stream = location.start_shell(context, size).await.map_err(|error| error.message)?;
             context
                 .record_audit_entry(
                     ObjectId::Service(task.service_id),
@@ -270,8 +271,8 @@ impl Shell {
                 .await;
             self.run(TokioIo::new(stream), emulator, typed).await.map_err(failed)
         };
-        let why = run.await.map_or_else(|error| error, str::to_owned);
-        self.send(event("gone", &why), SEND_TIMEOUT).await;
+        let reason = run.await.map_or_else(|error| error, str::to_owned);
+        self.send(event("gone", &reason), SEND_TIMEOUT).await;
     }
 
     /// Returns whether the browser accepted the message in time.
@@ -284,7 +285,8 @@ impl Shell {
         Ok(self.send(message.into(), within).await)
     }
 
-    /// Runs until the shell ends, is idle for too long, or the browser leaves. Returns the reason.
+    /// Runs until the shell ends, is idle for too long, or the browser disconnects. Returns the
+    /// reason.
     async fn run(
         &mut self,
         stream: TokioIo<Upgraded>,
@@ -292,7 +294,7 @@ impl Shell {
         mut typed: Bytes,
     ) -> io::Result<&'static str> {
         let (mut output, mut input) = tokio::io::split(stream);
-        let (mut buffer, mut begin) = (vec![0; OUTPUT_BYTES], Vec::new());
+        let (mut buffer, mut first_output) = (vec![0; OUTPUT_BYTES], Vec::new());
         let mut idle_at = Instant::now() + IDLE_MAX;
         // Time of the next screen update, if one is pending.
         let mut show_at = None;
@@ -305,9 +307,9 @@ impl Shell {
                         self.session = None;
                         break;
                     };
-                    if self.session.is_none() && begin.len() < OUTPUT_BYTES {
-                        begin.extend_from_slice(&buffer[..count]);
-                        self.session = session_of(&begin);
+                    if self.session.is_none() && first_output.len() < OUTPUT_BYTES {
+                        first_output.extend_from_slice(&buffer[..count]);
+                        self.session = session_of(&first_output);
                     }
                     let started = Instant::now();
                     let response = emulator.process(&buffer[..count]).await?;
@@ -315,7 +317,7 @@ impl Shell {
                         typed = response.into();
                     }
                     show_at.get_or_insert_with(|| Instant::now() + BATCH_DELAY);
-                    if started.elapsed() > SLOW {
+                    if started.elapsed() > THROTTLE_THRESHOLD {
                         sleep(started.elapsed() * 4).await;
                     }
                 }
@@ -336,15 +338,16 @@ impl Shell {
             }
         }
         self.send_screen(&mut emulator, SEND_TIMEOUT).await?;
-        let has_none = self.session.is_none() && String::from_utf8_lossy(&begin).contains(NOT_FOUND);
-        Ok(if has_none { "the image has no shell" } else { "the shell session has ended" })
+        let has_no_shell =
+            self.session.is_none() && String::from_utf8_lossy(&first_output).contains(NOT_FOUND);
+        Ok(if has_no_shell { "the image has no shell" } else { "the shell session has ended" })
     }
 }
 
 /// Parses the session ID that a shell reports at the start of its output.
 fn session_of(output: &[u8]) -> Option<u32> {
     let text = String::from_utf8_lossy(output);
-    let (_, rest) = text.split_once(SESSION)?;
+    let (_, rest) = text.split_once(SESSION_PREFIX)?;
     rest.split_once('\u{7}')?.0.parse().ok()
 }
 

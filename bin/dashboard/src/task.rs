@@ -12,11 +12,11 @@ use super::view::{Page, render, tasks};
 #[template(path = "task.html")]
 struct TaskPage<'a> {
     name: &'a str,
-    runs: bool,
+    can_open_shell: bool,
     /// URL of the shell's event stream.
-    shell: String,
+    shell_url: String,
     /// URL of the task's charts.
-    plots: String,
+    charts_url: String,
     tasks: &'a List,
 }
 
@@ -30,9 +30,9 @@ pub(super) fn show(state: &State, id: &str) -> Result<Page, HttpError> {
     let name = rows::slot_text(&task);
     let body = render(&TaskPage {
         name: &name,
-        runs: !task.status.state.is_terminal(),
-        shell: format!("/ui/shell?task={}", task.id),
-        plots: format!("/ui/plots?task={}", task.id),
+        can_open_shell: !task.status.state.is_terminal(),
+        shell_url: format!("/ui/shell?task={}", task.id),
+        charts_url: format!("/ui/plots?task={}", task.id),
         tasks: &list,
     })?;
     Ok(Page::new(name, body, vec![list]))

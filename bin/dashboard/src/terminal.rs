@@ -28,7 +28,7 @@ impl Size {
     pub(crate) const MAX: Self = Self { rows: 100, columns: 250 };
 }
 
-/// Runs of text, each with its CSS classes.
+/// One screen row, as pairs of text and its CSS classes.
 type Row = Vec<(String, String)>;
 
 impl Dimensions for Size {
@@ -60,8 +60,8 @@ impl EventListener for Responses {
     }
 }
 
-/// Removes the contents of OSC sequences (titles, links, clipboard). The dashboard does not use
-/// them, and the parser buffers them without a limit before it calls any handler.
+/// Removes the contents of OSC escape sequences (titles, links, clipboard). The dashboard does not
+/// use them, and the terminal parser would buffer them without a size limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OscFilter {
     Outside,
@@ -84,7 +84,8 @@ impl OscFilter {
     }
 }
 
-/// Passes the operations that the dashboard needs to the emulator, with limits. Ignores all others.
+/// Wraps the emulator to limit the work that untrusted output can cause. Forwards the operations
+/// that the dashboard needs and ignores all others.
 struct Limited<'a> {
     term: &'a mut Term<Responses>,
     /// Remaining budget of printed characters. One short sequence can repeat a character 65,535
@@ -106,7 +107,7 @@ impl Handler for Limited<'_> {
         if character.is_ascii() {
             return;
         }
-        // A combining character lands in the cursor's cell or in one of the two before it.
+        // A combining character is stored in the cursor's cell or in one of the two before it.
         let cursor = self.term.grid().cursor.point;
         for column in cursor.column.0.saturating_sub(2)..=cursor.column.0 {
             let cell = &mut self.term.grid_mut()[cursor.line][Column(column)];
@@ -172,11 +173,12 @@ impl Terminal {
     /// Processes a chunk of the program's output. Returns the terminal's responses to its queries.
     pub(crate) fn process(&mut self, output: &[u8]) -> String {
         let output: Vec<u8> = output.iter().copied().filter(|byte| self.filter.keeps(*byte)).collect();
-        // Enough to repaint the screen twice.
+        // The budget covers the chunk itself plus two full screens of repeated characters.
         let characters = output.len() + 2 * self.term.columns() * self.term.screen_lines();
         let mut handler = Limited { term: &mut self.term, characters };
         self.parser.advance(&mut handler, &output);
-        // A synchronized update is buffered until it ends, which may never happen.
+        // End any synchronized update (mode 2026), because the parser buffers output until the
+        // program ends it, which may never happen.
         self.parser.stop_sync(&mut handler);
         std::mem::take(&mut self.responses.0.lock())
     }
@@ -208,7 +210,7 @@ impl Terminal {
             let text = [if cell.c.is_control() { ' ' } else { cell.c }];
             let text = text.into_iter().chain(cell.zerowidth().into_iter().flatten().copied());
             match runs.last_mut() {
-                Some((known, alike)) if *alike == classes => known.extend(text),
+                Some((known, run_classes)) if *run_classes == classes => known.extend(text),
                 _ => runs.push((text.collect(), classes)),
             }
         }
@@ -229,11 +231,11 @@ fn classes(cell: &Cell, is_cursor: bool) -> String {
     }
     let named = |is: bool, name: &str| is.then(|| name.to_owned());
     let all = [
-        named(is_cursor, "at"),
+        named(is_cursor, "cursor"),
         named(cell.flags.contains(Flags::BOLD), "bold"),
-        named(cell.flags.intersects(Flags::ALL_UNDERLINES), "under"),
-        fg.map(|fg| format!("ink{fg}")),
-        bg.map(|bg| format!("paper{bg}")),
+        named(cell.flags.intersects(Flags::ALL_UNDERLINES), "underline"),
+        fg.map(|fg| format!("fg{fg}")),
+        bg.map(|bg| format!("bg{bg}")),
     ];
     all.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
@@ -278,18 +280,19 @@ mod tests {
         let mut terminal = terminal(3, 10);
         assert_eq!(terminal.changes().len(), 3);
         terminal.process(b"\x1b[?25l\x1b[1;31mred\x1b[0m <b>");
-        assert_eq!(json!(terminal.changes()), json!({ "0": [["red", "bold ink1"], [" <b>", ""]] }));
+        assert_eq!(json!(terminal.changes()), json!({ "0": [["red", "bold fg1"], [" <b>", ""]] }));
         terminal.process(b"\r\n\x1b[7mx\x1b[0m\x1b[?25h");
         let changes = json!(terminal.changes());
-        assert_eq!(changes, json!({ "1": [["x", "ink0 paper7"], [" ", "at"], ["", ""]] }));
+        assert_eq!(changes, json!({ "1": [["x", "fg0 bg7"], [" ", "cursor"], ["", ""]] }));
         assert!(terminal.changes().is_empty());
-        assert_eq!(terminal.process(b"\x1b[6n"), "\x1b[2;2R", "a program asks where the cursor is");
+        assert_eq!(terminal.process(b"\x1b[6n"), "\x1b[2;2R", "expected a cursor position report");
     }
 
     #[test]
     fn extended_colors_map_to_16_color_palette() {
-        let near = [Color::Indexed(196), Color::Indexed(255), Color::Named(NamedColor::DimGreen)].map(color);
-        assert_eq!(near, [Some(9), Some(15), Some(2)]);
+        let mapped =
+            [Color::Indexed(196), Color::Indexed(255), Color::Named(NamedColor::DimGreen)].map(color);
+        assert_eq!(mapped, [Some(9), Some(15), Some(2)]);
     }
 
     #[test]

@@ -15,9 +15,9 @@ use super::{events, map, networks, node, overview, rows, service, task};
 
 /// Service label that holds the name of the service's stack.
 pub(super) const STACK_LABEL: &str = "com.docker.stack.namespace";
-/// Maximum number of live tasks in a list.
+/// Maximum number of listed tasks that should be running.
 const TASKS_MAX: usize = 200;
-/// Maximum number of stopped tasks in a list.
+/// Maximum number of listed stopped tasks.
 const ENDED_MAX: usize = 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,7 +64,7 @@ struct Summary {
 }
 
 /// Creates a list with a single child that is replaced as a whole.
-pub(super) fn whole(id: &'static str, child: &str, template: &impl Template) -> List {
+pub(super) fn single_item(id: &'static str, child: &str, template: &impl Template) -> List {
     List::new(id, [Part::new(child.to_owned(), template)])
 }
 
@@ -84,8 +84,8 @@ impl View {
         }
     }
 
-    /// Returns the interval for refreshing data that changes without a commit. The refresh also
-    /// keeps browsers and proxies from closing an idle stream.
+    /// Returns the interval for refreshing data that changes without a Raft commit, such as traffic
+    /// statistics. The refresh also keeps browsers and proxies from closing an idle stream.
     pub(super) const fn refresh_interval(&self) -> Duration {
         match self {
             Self::Service(_) | Self::Networks => Duration::from_secs(2),
@@ -114,18 +114,19 @@ impl View {
 }
 
 fn summary(state: &State, leader: Option<NodeId>) -> List {
-    let runs = |task: &&Arc<Task>| task.is_live() && state.is_running(task);
+    let is_running = |task: &&Arc<Task>| task.is_live() && state.is_running(task);
     let summary = Summary {
         ready: state.nodes().filter(|node| node.status.state == NodeState::Ready).count(),
         nodes: state.nodes().len(),
         services: state.services().len(),
-        running: state.tasks().filter(runs).count(),
+        running: state.tasks().filter(is_running).count(),
         leader: leader.and_then(|id| state.node(id)).map(|node| node_name(node)),
     };
-    whole("summary", "summary-now", &summary)
+    single_item("summary", "summary-now", &summary)
 }
 
-/// Renders task rows: live tasks by slot, followed by the most recently stopped ones.
+/// Renders task rows: tasks that should be running, sorted by slot, followed by the most recently
+/// stopped ones.
 pub(super) fn tasks<'a>(state: &State, tasks: impl Iterator<Item = &'a Arc<Task>>) -> List {
     let (mut live, mut ended): (Vec<_>, Vec<_>) = tasks.partition(|task| task.desired <= TaskState::Running);
     live.sort_by(|a, b| (&a.service_name, a.slot, a.id).cmp(&(&b.service_name, b.slot, b.id)));
@@ -135,6 +136,6 @@ pub(super) fn tasks<'a>(state: &State, tasks: impl Iterator<Item = &'a Arc<Task>
 }
 
 /// Returns whether `error` means that the displayed object no longer exists.
-pub(super) fn missing(error: &HttpError) -> bool {
+pub(super) fn is_not_found(error: &HttpError) -> bool {
     error.status == StatusCode::NOT_FOUND
 }

@@ -201,7 +201,7 @@ async fn next(reader: &mut BufReader<UnixStream>, name: &str) -> Value {
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), next).await.expect("no event")
+    tokio::time::timeout(Duration::from_secs(10), next).await.expect("timed out waiting for the event")
 }
 
 #[tokio::test]
@@ -219,9 +219,9 @@ async fn live_stream_patches_only_changed_elements() {
     let id = format!("s-{}", fake.now().service_named("db").unwrap().id);
     assert!(patch["parts"][&id].as_str().unwrap().contains("/ui/services/db"), "{patch}");
     let order = patch["lists"]["services"].as_array().unwrap();
-    assert_eq!((order.len(), &order[0]), (2, &json!(id)), "by name");
+    assert_eq!((order.len(), &order[0]), (2, &json!(id)), "services must be sorted by name");
     let web = format!("s-{}", fake.now().service_named("web").unwrap().id);
-    assert!(patch["parts"].get(&web).is_none(), "what has not changed is not sent: {patch}");
+    assert!(patch["parts"].get(&web).is_none(), "an unchanged row was sent: {patch}");
 }
 
 #[tokio::test]
@@ -253,10 +253,10 @@ async fn metrics_history_is_served_as_json_and_charts() {
         let rejected = server.call("GET", &format!("/shoal/v1/history?{query}"), "").await;
         assert!(rejected.status == 400 && rejected.message().contains(expected), "{rejected:?}");
     }
-    let mistaken = server.call("GET", "/shoal/v1/history?service=host1", "").await;
-    assert!(mistaken.message().ends_with("use --node"), "{mistaken:?}");
-    let curves = text(&server.call("GET", "/ui/plots?service=web", "").await);
-    assert!(curves.contains("aria-label=\"CPU: now 0.25, 0 to 2 in"), "{curves}");
+    let wrong_kind = server.call("GET", "/shoal/v1/history?service=host1", "").await;
+    assert!(wrong_kind.message().ends_with("use --node"), "{wrong_kind:?}");
+    let charts = text(&server.call("GET", "/ui/plots?service=web", "").await);
+    assert!(charts.contains("aria-label=\"CPU: now 0.25, 0 to 2 in"), "{charts}");
     let overview = text(&server.call("GET", "/ui/", "").await);
     assert!(overview.contains("1.00 CPU, 1.9 GB") && overview.contains("40 %"), "{overview}");
 }
@@ -336,9 +336,9 @@ async fn only_current_version_of_assets_is_cacheable() {
     let server = start(&Fake::manager(), None).await;
     let page = text(&server.call("GET", "/ui/", "").await);
     let named = page.split('"').find(|part| part.starts_with("/ui/dashboard.js")).unwrap();
-    for (address, is_kept) in [(named, true), ("/ui/dashboard.js?0", false), ("/ui/", false)] {
+    for (address, is_cacheable) in [(named, true), ("/ui/dashboard.js?0", false), ("/ui/", false)] {
         let reply = server.call("GET", address, "").await;
-        assert_eq!(reply.head.contains("immutable"), is_kept, "{address}");
+        assert_eq!(reply.head.contains("immutable"), is_cacheable, "{address}");
     }
 }
 
@@ -367,11 +367,11 @@ async fn map_marks_task_as_outdated_only_if_update_replaces_it() {
     };
     let mut spec = web.spec.clone();
     Arc::make_mut(&mut spec.task).restart.delay += Duration::from_secs(1);
-    assert!(!is_marked(spec).await, "a new restart policy replaces no task");
+    assert!(!is_marked(spec).await, "a new restart policy must not mark the task as outdated");
     let mut spec = web.spec.clone();
     let port = PortConfig { target_port: 80, mode: PortMode::Host, ..PortConfig::default() };
     spec.endpoint.ports.push(port);
-    assert!(is_marked(spec).await, "a new host port replaces the task");
+    assert!(is_marked(spec).await, "a new host port must mark the task as outdated");
 }
 
 #[tokio::test]
@@ -392,7 +392,8 @@ async fn service_page_shows_stop_reasons() {
     assert!(page.contains("exit 1; its node host1 is drained") && page.contains("its service was updated"));
 }
 
-/// The style sheet uses `:empty` on these elements, which whitespace would defeat.
+/// The style sheet selects these elements with `:empty`, which does not match if they contain
+/// whitespace.
 #[tokio::test]
 async fn empty_problem_list_and_log_contain_no_whitespace() {
     let server = start(&Fake::manager(), None).await;

@@ -20,7 +20,7 @@ fn unterminated_control_strings_are_not_buffered() {
 }
 
 #[test]
-fn largest_screens_take_bounded_memory() {
+fn largest_screen_uses_bounded_memory() {
     let accents = "\u{e0100}".repeat(5);
     let screen = format!("\x1b[1;4;97;107m𝐀{accents}\x1b[96m𝐀{accents}").repeat(12_500);
     let output = format!("{screen}\x1b[?1049h\x1b[H{screen}");
@@ -48,7 +48,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn generated_terminal_output_takes_bounded_memory(
+    fn generated_terminal_output_uses_bounded_memory(
         output in prop::collection::vec(terminal_sequence(), 0..300),
         chunk in 1usize..200,
     ) {

@@ -39,58 +39,60 @@ const WIDTH: f64 = 600.0;
 const HEIGHT: f64 = 120.0;
 
 #[derive(Template)]
-#[template(path = "plots.html")]
-struct Plots {
+#[template(path = "charts.html")]
+struct Charts {
     hours: u64,
     /// The error that prevented loading the charts, or empty if there was none.
-    problem: String,
-    curves: Vec<Chart>,
+    error: String,
+    charts: Vec<Chart>,
 }
 
 struct Chart {
     name: &'static str,
     /// The latest value, formatted for display.
-    now: String,
+    latest: String,
     /// The minimum value, formatted for display.
     low: String,
     /// The maximum value, formatted for display.
     high: String,
-    since: String,
+    /// The length of the charted time range, formatted for display.
+    duration: String,
+    /// SVG path through the mean values.
     line: String,
-    /// SVG path of the band between each step's minimum and maximum.
+    /// SVG path of the band between the minimum and maximum of each data point.
     band: String,
     /// Change markers as (x coordinate, description).
-    marks: Vec<(String, String)>,
+    markers: Vec<(String, String)>,
 }
 
 /// Splits `points` at gaps in the data.
-fn runs(points: &[Point]) -> Vec<&[Point]> {
+fn split_at_gaps(points: &[Point]) -> Vec<&[Point]> {
     let step = step(points).unwrap_or_default();
     points.chunk_by(|a, b| b.at.since(a.at) <= step * 2).collect()
 }
 
-fn curve(
+fn chart(
     metric: Metric,
     name: &'static str,
     points: &[Point],
-    marks: &[(Timestamp, String)],
+    markers: &[(Timestamp, String)],
     (from, now): (Timestamp, Timestamp),
 ) -> Option<Chart> {
     let last = points.last()?;
     let low = points.iter().map(|point| point.low).fold(f32::INFINITY, f32::min);
     let high = points.iter().map(|point| point.high).fold(0.0, f32::max);
-    let whole = now.since(from).max(Duration::from_secs(1)).as_secs_f64();
-    let position = |at: Timestamp| at.since(from).as_secs_f64() / whole * WIDTH;
+    let span_secs = now.since(from).max(Duration::from_secs(1)).as_secs_f64();
+    let position = |at: Timestamp| at.since(from).as_secs_f64() / span_secs * WIDTH;
     let x = |point: &Point| position(point.at);
     let top = if metric == Metric::Disk { high.max(1.0) } else { high };
     // A metric without recent samples, such as that of a service scaled to zero, has no current
     // value.
-    let is_present = step(points).is_none_or(|step| now.since(last.at) <= step * 3);
+    let is_recent = step(points).is_none_or(|step| now.since(last.at) <= step * 3);
     let y = |value: f32| HEIGHT - f64::from(value) / f64::from(top).max(f64::MIN_POSITIVE) * HEIGHT;
     let text = |value: f32| format::text(metric.name(), f64::from(value));
     let (mut line, mut band) = (String::new(), String::new());
     // Writing to a `String` cannot fail.
-    for run in runs(points) {
+    for run in split_at_gaps(points) {
         for (at, point) in run.iter().enumerate() {
             let _ = write!(line, "{}{:.1} {:.1}", if at == 0 { 'M' } else { 'L' }, x(point), y(point.mean));
             let _ = write!(band, "{}{:.1} {:.1}", if at == 0 { 'M' } else { 'L' }, x(point), y(point.high));
@@ -104,13 +106,13 @@ fn curve(
     }
     Some(Chart {
         name,
-        now: if is_present { text(last.mean) } else { "none".to_owned() },
+        latest: if is_recent { text(last.mean) } else { "none".to_owned() },
         low: text(low),
         high: text(high),
-        since: units::format_duration(now.since(from)),
+        duration: units::format_duration(now.since(from)),
         line,
         band,
-        marks: marks
+        markers: markers
             .iter()
             .filter(|(at, _)| *at >= from)
             .map(|(at, text)| (format!("{:.1}", position(*at)), text.clone()))
@@ -122,7 +124,8 @@ fn curve(
 /// metric is shown in place of the charts.
 ///
 /// # Errors
-/// 404 if the subject does not exist, 503 if the node that stores the metrics becomes unavailable.
+/// 404 if the service, node or task does not exist, or 503 if the node that stores the metrics
+/// becomes unavailable.
 pub(super) async fn show(context: &Context, query: &Query) -> Result<String, HttpError> {
     let hours = query.get("hours").and_then(|hours| hours.parse().ok()).unwrap_or(HOURS_DEFAULT);
     let to = extension::now();
@@ -130,29 +133,29 @@ pub(super) async fn show(context: &Context, query: &Query) -> Result<String, Htt
     let from = Timestamp(to.0.saturating_sub(hours * HOUR_MS));
     let state = context.api.state()?;
     let (subject, _) = history_subject(context, &state, query)?;
-    let plot = |metric, from| Plot { subject, metric, from, to, points_max: POINTS_MAX };
+    let request = |metric, from| Plot { subject, metric, from, to, points_max: POINTS_MAX };
     // If the history is shorter than the requested range, start at the first sample.
-    let known = match context.api.history(plot(Metric::Memory, from)).await {
-        Ok(known) => known,
-        Err(error) => return render(&Plots { hours, curves: Vec::new(), problem: error.to_string() }),
+    let memory_points = match context.api.history(request(Metric::Memory, from)).await {
+        Ok(memory_points) => memory_points,
+        Err(error) => return render(&Charts { hours, charts: Vec::new(), error: error.to_string() }),
     };
-    let from = known.first().map_or(from, |first| from.max(first.at));
-    let marks = changes::marks(&state, history_object(&state, subject), from);
+    let from = memory_points.first().map_or(from, |first| from.max(first.at));
+    let markers = changes::markers(&state, history_object(&state, subject), from);
     let mut shown = Vec::new();
     for (metric, name) in CHARTS {
-        let points = context.api.history(plot(metric, from)).await?;
+        let points = context.api.history(request(metric, from)).await?;
         // Omit charts that are zero throughout, except for resource usage.
-        let is_quiet = !matches!(metric, Metric::Cpu | Metric::Memory | Metric::Disk)
+        let is_all_zero = !matches!(metric, Metric::Cpu | Metric::Memory | Metric::Disk)
             && points.iter().all(|point| point.high == 0.0);
-        shown.extend((!is_quiet).then_some((metric, name, points)));
+        shown.extend((!is_all_zero).then_some((metric, name, points)));
     }
     // Use a common start time so that the charts line up vertically.
     let from = shown.iter().filter_map(|(_, _, points)| Some(points.first()?.at)).min().unwrap_or(from);
-    let curves = shown
+    let charts = shown
         .iter()
-        .filter_map(|(metric, name, points)| curve(*metric, name, points, &marks, (from, to)))
+        .filter_map(|(metric, name, points)| chart(*metric, name, points, &markers, (from, to)))
         .collect();
-    render(&Plots { hours, curves, problem: String::new() })
+    render(&Charts { hours, charts, error: String::new() })
 }
 
 #[cfg(test)]
@@ -166,26 +169,26 @@ mod tests {
     #[test]
     fn chart_shows_gaps_markers_and_summary() {
         let points = [point(0, 1.0), point(15, 2.0), point(30, 1.0), point(300, 0.5), point(315, 0.25)];
-        let curve = curve(
+        let chart = chart(
             Metric::Cpu,
             "CPU",
             &points,
-            &[(Timestamp(165_000), "release 2".into())],
+            &[(Timestamp(165_000), "revision 2".into())],
             (Timestamp(0), Timestamp(330_000)),
         )
         .unwrap();
-        assert_eq!(curve.marks, [("300.0".to_owned(), "release 2".to_owned())]);
-        assert_eq!(curve.line.matches('M').count(), 2, "{}", curve.line);
-        assert!(curve.line.starts_with("M0.0 90.0L27.3 60.0"), "{}", curve.line);
-        assert_eq!([curve.now, curve.low, curve.high, curve.since], ["0.25", "0.12", "4", "6 min"]);
+        assert_eq!(chart.markers, [("300.0".to_owned(), "revision 2".to_owned())]);
+        assert_eq!(chart.line.matches('M').count(), 2, "{}", chart.line);
+        assert!(chart.line.starts_with("M0.0 90.0L27.3 60.0"), "{}", chart.line);
+        assert_eq!([chart.latest, chart.low, chart.high, chart.duration], ["0.25", "0.12", "4", "6 min"]);
     }
 
     #[test]
     fn chart_handles_empty_and_extreme_values() {
-        assert!(curve(Metric::Cpu, "", &[], &[], (Timestamp(0), Timestamp(0))).is_none());
+        assert!(chart(Metric::Cpu, "", &[], &[], (Timestamp(0), Timestamp(0))).is_none());
         let points = [point(5, 0.0), point(3, f32::MAX)];
         assert!(
-            !curve(Metric::Memory, "", &points, &[], (Timestamp(0), Timestamp(0)))
+            !chart(Metric::Memory, "", &points, &[], (Timestamp(0), Timestamp(0)))
                 .unwrap()
                 .line
                 .contains("NaN")
