@@ -91,7 +91,7 @@ macro_rules! accessors {
 accessors! {
     Service {
         id: &str = id;
-        /// An update request must include it.
+        /// Update requests must send this version, so that concurrent changes are detected.
         version_index: u64 = version.index;
         created_at: &str = created_at;
         updated_at: &str = updated_at;
@@ -119,11 +119,11 @@ accessors! {
         constraints: &[String] = task_template.placement.constraints;
         force_update: Option<u64> = task_template.force_update;
         restart_condition: &str = task_template.restart_policy.condition;
-        /// The unit is nanoseconds.
+        /// The value is in nanoseconds.
         restart_delay: Option<u64> = task_template.restart_policy.delay;
         /// Zero means unlimited.
         restart_max_attempts: Option<u64> = task_template.restart_policy.max_attempts;
-        /// The unit is nanoseconds.
+        /// The value is in nanoseconds.
         update_monitor: Option<u64> = update_config.monitor;
     }
     Port {
@@ -165,7 +165,7 @@ accessors! {
     }
     Node {
         id: &str = id;
-        /// An update request must include it.
+        /// Update requests must send this version, so that concurrent changes are detected.
         version_index: u64 = version.index;
         created_at: &str = created_at;
         labels: &Map = spec.labels;
@@ -183,7 +183,7 @@ accessors! {
         addr: &str = status.addr;
         conditions: &[NodeCondition] = status.conditions;
         is_leader: bool = manager_status.leader;
-        /// Workers have no reachability.
+        /// Empty for workers.
         reachability: &str = manager_status.reachability;
     }
     NodeCondition {
@@ -219,7 +219,7 @@ accessors! {
     }
     Content {
         id: &str = id;
-        /// An update request must include it.
+        /// Update requests must send this version, so that concurrent changes are detected.
         version_index: u64 = version.index;
         created_at: &str = created_at;
         updated_at: &str = updated_at;
@@ -246,11 +246,11 @@ accessors! {
         error: &str = swarm.error;
         warnings: &[String] = swarm.warnings;
         managers: &[Peer] = swarm.remote_managers;
-        /// Only managers report it.
+        /// Only managers report this field.
         cluster_id: &str = swarm.cluster.id;
-        /// Only managers report it.
+        /// Only managers report this field.
         node_count: u64 = swarm.nodes;
-        /// Only managers report it.
+        /// Only managers report this field.
         manager_count: u64 = swarm.managers;
     }
     Peer {
@@ -325,8 +325,8 @@ impl Task {
         matches!(self.state(), "complete" | "shutdown" | "failed" | "rejected" | "remove" | "orphaned")
     }
 
-    /// Returns the 1-based slot number, or `None` if the service's `spec` is global.
-    /// Docker's API numbers job slots from 0 and omits slot 0.
+    /// Returns the 1-based slot number, or `None` for a task of a global service. `spec` is the
+    /// spec of the task's service. Docker's API numbers job slots from 0 and omits slot 0.
     #[must_use]
     pub fn slot_number(&self, spec: &ServiceSpec) -> Option<u64> {
         let slot = self.slot.unwrap_or_default();

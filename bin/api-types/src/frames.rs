@@ -12,7 +12,8 @@ const STREAM_MAX: u8 = 3;
 #[error("the node sent a malformed container output frame")]
 pub struct Malformed;
 
-/// Returns the stream number and payload length of the next frame, once its header is complete.
+/// Returns the stream number and payload length of the next frame, or `None` if its header is
+/// incomplete.
 pub fn peek(buffer: &[u8], bytes_max: usize) -> Result<Option<(u8, usize)>, Malformed> {
     let Some(head) = buffer.first_chunk::<HEAD_BYTES>() else { return Ok(None) };
     let (stream, length) = (head[0], u32::from_be_bytes([head[4], head[5], head[6], head[7]]) as usize);

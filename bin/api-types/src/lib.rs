@@ -81,7 +81,8 @@ macro_rules! object {
 }
 pub(crate) use object;
 
-/// An empty JSON object, significant only by its presence.
+/// An empty JSON object, for fields whose presence is their only information, such as
+/// `Mode.Global`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Empty {}
 

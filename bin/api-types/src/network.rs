@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{Driver, Map, Version, object};
 
 object! {
-    /// `POST /networks/create`
+    /// Body of `POST /networks/create`.
     NetworkCreate {
         name: String,
         check_duplicate: Value,
@@ -112,7 +112,7 @@ object! {
 }
 
 object! {
-    /// A service in the verbose output of a network inspect.
+    /// A service in the output of `docker network inspect --verbose`.
     NetworkService {
         #[serde(rename = "VIP")]
         vip: String,
@@ -124,7 +124,7 @@ object! {
 }
 
 object! {
-    /// A task in the verbose output of a network inspect.
+    /// A task in the output of `docker network inspect --verbose`.
     NetworkTask {
         name: String,
         #[serde(rename = "EndpointID")]

@@ -67,7 +67,7 @@ object! {
 }
 
 object! {
-    /// Limits and reservations.
+    /// A task's resource limits and reservations.
     Resources {
         limits: Limits,
         reservations: Reservations,
@@ -98,7 +98,7 @@ object! {
 }
 
 object! {
-    /// A user-defined resource.
+    /// A user-defined resource, such as a GPU.
     GenericResource {
         discrete_resource_spec: GenericResourceSpec,
         named_resource_spec: Value,
@@ -141,7 +141,7 @@ object! {
 }
 
 object! {
-    /// The label across whose values tasks are spread.
+    /// The node label by which tasks are spread evenly, such as `node.labels.zone`.
     SpreadOver {
         spread_descriptor: String,
     }
@@ -200,7 +200,7 @@ object! {
 object! {
     /// The image that the current revision runs. A Shoal extension.
     ResolvedImage {
-        /// `registry`, `node` or `each-node`.
+        /// Where the image was resolved: `registry`, `node` or `each-node`.
         source: String,
         /// The digest in the registry, or the image ID on the node.
         digest: String,

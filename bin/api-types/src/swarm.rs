@@ -20,14 +20,14 @@ object! {
 }
 
 object! {
-    /// The orchestrator's settings.
+    /// Orchestration settings: how many stopped tasks are kept.
     Orchestration {
         task_history_retention_limit: i64,
     }
 }
 
 object! {
-    /// Raft's settings.
+    /// Raft snapshot and timing settings.
     RaftConfig {
         snapshot_interval: i64,
         keep_old_snapshots: i64,
@@ -38,7 +38,7 @@ object! {
 }
 
 object! {
-    /// The dispatcher's settings.
+    /// Settings for the heartbeats that nodes send to the leader.
     DispatcherConfig {
         heartbeat_period: i64,
     }
@@ -84,7 +84,7 @@ object! {
 }
 
 object! {
-    /// `POST /swarm/init`
+    /// Body of `POST /swarm/init`.
     InitRequest {
         listen_addr: String,
         advertise_addr: String,
@@ -132,7 +132,7 @@ impl fmt::Debug for UnlockKey {
     }
 }
 
-/// `GET /swarm`
+/// Response to `GET /swarm`.
 #[derive(Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Swarm {
@@ -178,7 +178,7 @@ impl fmt::Debug for JoinTokens {
 }
 
 object! {
-    /// The cluster without its tokens, as in `GET /info`.
+    /// The cluster's details without the join tokens, as returned by `GET /info`.
     ClusterInfo {
         #[serde(rename = "ID")]
         id: String,

@@ -1,4 +1,4 @@
-//! `GET /shoal/v1/names`
+//! Types for `GET /shoal/v1/names`.
 
 use super::responses;
 use crate::Port;

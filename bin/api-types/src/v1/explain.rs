@@ -1,4 +1,4 @@
-//! `GET /shoal/v1/explain`
+//! Types for `GET /shoal/v1/explain`.
 
 use super::responses;
 
@@ -10,7 +10,7 @@ responses! {
         pub id: String,
         /// The service's name.
         pub name: String,
-        /// Tasks that cannot leave their node.
+        /// Tasks that cannot be moved to another node.
         pub bound_tasks: Vec<BoundTask>,
         /// One entry per group of equivalent pending tasks. If no task is pending, one entry for an
         /// additional task.
@@ -88,7 +88,7 @@ responses! {
         pub rank: u32,
         /// The node's group for each spread preference.
         pub spread: Vec<SpreadGroup>,
-        /// Whether the service's tasks recently kept failing on the node.
+        /// Whether the service's tasks have recently failed repeatedly on the node.
         pub keeps_failing: bool,
         /// Number of the service's tasks on the node.
         pub service_tasks: u32,

@@ -1,4 +1,4 @@
-//! `GET /shoal/v1/history`
+//! Types for `GET /shoal/v1/history`.
 
 use std::collections::BTreeMap;
 

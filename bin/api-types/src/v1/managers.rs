@@ -1,4 +1,4 @@
-//! `POST /shoal/v1/managers`
+//! Types for `POST /shoal/v1/managers`.
 
 use crate::object;
 

@@ -1,4 +1,4 @@
-//! `GET /shoal/v1/overview`
+//! Types for `GET /shoal/v1/overview`.
 
 use std::collections::BTreeMap;
 
@@ -54,11 +54,11 @@ responses! {
         pub tasks: TaskSlots,
     }
 
-    /// The used share of a node's resource.
+    /// Utilization of one of a node's resources.
     pub struct Gauge {
         /// `CPU`, `memory`, `disk`, `CPU reserved` or `memory reserved`.
         pub name: String,
-        /// The share in percent.
+        /// Utilization in percent.
         pub percent: u64,
     }
 

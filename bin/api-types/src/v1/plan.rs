@@ -1,4 +1,4 @@
-//! `POST /shoal/v1/plan` and `POST /shoal/v1/apply`
+//! Types for `POST /shoal/v1/plan` and `POST /shoal/v1/apply`.
 
 use serde_json::Value;
 
@@ -88,7 +88,7 @@ responses! {
         pub tasks: TaskCounts,
         /// Time until the last task changes, counting only configured delays and monitor periods.
         pub seconds: f64,
-        /// Whether the simulation ran to completion. Large updates with small batches are cut off.
+        /// Whether the simulation ran to completion. It stops early for very long updates.
         #[serde(rename = "IsWhole")]
         pub is_complete: bool,
         /// Set if the cluster would lose quorum.
@@ -146,7 +146,7 @@ responses! {
         /// empty.
         #[serde(rename = "Trouble")]
         pub update_state: String,
-        /// Number of tasks still to be replaced when the simulation was cut off.
+        /// Number of tasks still to be replaced when the simulation stopped early.
         #[serde(rename = "ToFollow")]
         pub remaining_tasks: usize,
     }
@@ -162,7 +162,7 @@ responses! {
         pub from: String,
         /// Name of the new node. Empty if there is none.
         pub to: String,
-        /// Why the task waits or stays. Empty for other actions.
+        /// The reason for a `wait` or `stay` action. Empty for other actions.
         #[serde(rename = "Why")]
         pub reason: String,
         /// The volumes that pin the task to its node.
@@ -179,12 +179,12 @@ responses! {
 
     /// A service's number of running tasks.
     pub struct RunningCounts {
-        /// The number before the change.
+        /// Running tasks before the change.
         pub before: u32,
-        /// The minimum during the change.
+        /// Lowest number of running tasks during the change.
         #[serde(rename = "Least")]
         pub minimum: u32,
-        /// The number after the change.
+        /// Running tasks after the change.
         pub after: u32,
     }
 

@@ -1,4 +1,4 @@
-//! `GET /shoal/v1/ports`
+//! Types for `GET /shoal/v1/ports`.
 
 use super::responses;
 

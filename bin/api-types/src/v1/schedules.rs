@@ -1,4 +1,4 @@
-//! `GET /shoal/v1/schedules`
+//! Types for `GET /shoal/v1/schedules`.
 
 use super::responses;
 
@@ -36,9 +36,9 @@ responses! {
     pub struct SkippedRuns {
         /// Number of runs.
         pub count: u64,
-        /// The time for which the last of them was scheduled.
+        /// The scheduled time of the last skipped run.
         pub due: String,
-        /// Why they were skipped.
+        /// Why the runs were skipped.
         pub reason: String,
     }
 }

@@ -1,4 +1,4 @@
-//! `/shoal/v1/volumes`
+//! Types for `/shoal/v1/volumes`.
 
 use super::responses;
 use crate::object;
