@@ -4,8 +4,9 @@
 //! - `codec` encodes and decodes values with size limits.
 //! - `v1` defines the messages.
 //!
-//! `v1` serializes the model's structs directly. Golden-byte tests detect when one of them changes,
-//! and `v1` must then keep a copy of the old layout with conversions.
+//! `v1` serializes the structs of `shoal_core::model` directly. The tests in `tests/golden.rs` fail
+//! if their encoding changes. `v1` must then keep a copy of the old struct and convert between the
+//! two.
 //!
 //! # Example
 //!

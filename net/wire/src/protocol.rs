@@ -9,7 +9,7 @@ pub enum Protocol {
     Raft,
     /// Proposals and membership changes, from manager to leader.
     Control,
-    /// Dispatcher sessions from every node to the leader.
+    /// Sessions in which each node receives its tasks from the leader and reports their status.
     Dispatch,
     /// Membership gossip between all nodes.
     Gossip,
@@ -76,70 +76,75 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// v1::Hello → v1::Hello. The first message on every connection. Identifies the sender.
+    /// `v1::Hello` → `v1::Hello`. The first message on every connection. Identifies the sender.
     Hello = 1 in Join,
-    /// v1::JoinRequest → v1::JoinResponse. Requests a first certificate with a join token.
+    /// `v1::JoinRequest` → `v1::JoinResponse`. Requests a first certificate with a join token.
     Join = 2 in Join,
-    /// v1::RenewRequest → v1::JoinResponse. Renews the caller's certificate, which it must present.
+    /// `v1::RenewRequest` → `v1::JoinResponse`. Renews the caller's certificate, which it must
+    /// present.
     Renew = 3 in Join,
-    /// v1::NodeSignature → v1::NodeSignature. Reauthenticates both ends with newer certificates.
-    /// Valid on any connection.
+    /// `v1::NodeSignature` → `v1::NodeSignature`. Reauthenticates both ends with newer
+    /// certificates. Valid on any connection.
     Reauthenticate = 4 in Join,
-    /// openraft's append-entries.
+    /// Raft `AppendEntries` request, which also serves as the heartbeat.
     RaftAppend = 16 in Raft,
-    /// openraft's vote.
+    /// Raft vote or pre-vote request.
     RaftVote = 17 in Raft,
-    /// openraft's snapshot, in chunks.
+    /// One chunk of a Raft snapshot.
     RaftSnapshot = 18 in Raft,
-    /// v1::ProposeRequest → v1::ProposeResponse. Submits a command for the leader to commit.
+    /// `v1::ProposeRequest` → `v1::ProposeResponse`. Submits a command for the leader to commit.
     Propose = 32 in Control,
-    /// () → v1::ReadIndexResponse. Fetches the log index for a linearizable read.
+    /// `()` → `v1::ReadIndexResponse`. Fetches the log index for a linearizable read.
     ReadIndex = 33 in Control,
-    /// v1::MembershipRequest → v1::MembershipResponse. Adds a manager to the Raft voters.
+    /// `v1::MembershipRequest` → `v1::MembershipResponse`. Adds a manager to the Raft voters.
     AddVoter = 34 in Control,
-    /// v1::MembershipRequest → v1::MembershipResponse. Removes a manager from the Raft voters.
+    /// `v1::MembershipRequest` → `v1::MembershipResponse`. Removes a manager from the Raft voters.
     RemoveVoter = 35 in Control,
-    /// A stream: v1::SessionRequest, then v1::ToNode frames one way and v1::FromNode the other.
+    /// A node's session with the leader. The stream starts with `v1::SessionRequest`, followed by
+    /// `v1::ToNode` frames from the leader and `v1::FromNode` frames from the node.
     Session = 48 in Dispatch,
-    /// Frame of a session: v1::ToNode.
+    /// Frame of a session: `v1::ToNode`.
     ToNode = 49 in Dispatch,
-    /// Frame of a session: v1::FromNode.
+    /// Frame of a session: `v1::FromNode`.
     FromNode = 50 in Dispatch,
     /// Frame of a session: mesh routes sent by the leader.
     Routes = 51 in Dispatch,
-    /// v1::AttachRequest → v1::AttachResponse. Manages the network attachments of a node's
+    /// `v1::AttachRequest` → `v1::AttachResponse`. Manages the network attachments of a node's
     /// standalone containers. Served by any manager.
     Attach = 52 in Dispatch,
-    /// () → (). Notifies each manager that the node's daemon is stopping while its containers keep
-    /// running.
+    /// `()` → `()`. Notifies each manager that the node's daemon is stopping while its containers
+    /// keep running.
     Stopping = 53 in Dispatch,
-    /// v1::InputRequest → v1::InputResponse. Fetches inputs, such as secrets and configs, for one
-    /// of the caller's tasks. Served by any manager.
+    /// `v1::InputRequest` → `v1::InputResponse`. Fetches inputs, such as secrets and configs, for
+    /// one of the caller's tasks. Served by any manager.
     Input = 54 in Dispatch,
-    /// A stream: a task ID, then the manager's image archive, if any. Sent only by version 0.1.
+    /// A stream that transfers a task's image. The caller sends the task ID, and the manager
+    /// responds with its image archive, if any. Used only by version 0.1.
     Image = 55 in Dispatch,
-    /// v1::NodeMetrics → (). Reports a node's metrics to each manager.
+    /// `v1::NodeMetrics` → `()`. Reports a node's metrics to each manager.
     Metrics = 56 in Dispatch,
-    /// v1::WakeRequest → v1::WakeResponse. Wakes a service that is scaled to zero. Served only by
-    /// the leader.
+    /// `v1::WakeRequest` → `v1::WakeResponse`. Wakes a service that is scaled to zero. Served only
+    /// by the leader.
     Wake = 57 in Dispatch,
-    /// A stream to a manager: ImageRequest, then a frame with an optional ImageOffer. If the caller
-    /// sends one byte, the archive follows.
+    /// A stream that transfers a task's image through a manager. The caller sends an `ImageRequest`
+    /// and receives an optional `ImageOffer`. If it accepts by sending one byte, the image archive
+    /// follows.
     ImageContent = 60 in Dispatch,
-    /// A stream or datagram that carries a raw chitchat message.
+    /// A stream or datagram that carries a message of the `chitchat` gossip library.
     Gossip = 64 in Gossip,
-    /// v1::LivenessChallenge → v1::NodeSignature. Checks that a node is alive. Since version 0.2,
-    /// an empty request returns v1::PeerStatus.
+    /// `v1::LivenessChallenge` → `v1::NodeSignature`. Checks that a node is alive. Since version
+    /// 0.2, an empty request returns `v1::PeerStatus`.
     Probe = 65 in Gossip,
-    /// () → v1::Instance. Detects cloned nodes.
+    /// `()` → `v1::Instance`. Identifies the daemon process, to detect two hosts with the same node
+    /// ID.
     Instance = 70 in Gossip,
-    /// A stream: v1::ConnectRequest, a v1::connect_status status byte, then the proxied
-    /// connection's bytes in both directions.
+    /// A stream that proxies a connection to a task. The caller sends `v1::ConnectRequest` and
+    /// receives a `v1::connect_status` byte. The connection's data follows in both directions.
     Connect = 80 in Mesh,
     /// A stream that carries HTTP to and from the callee's container engine. Only managers may open
     /// it.
     Engine = 81 in Mesh,
-    /// v1::Plot → data points. Queries a node's metrics history. Only managers may send it.
+    /// `v1::Plot` → `Vec<Point>`. Queries a node's metrics history. Only managers may send it.
     History = 82 in Mesh,
     /// A one-way stream of overlay packets. Each has a `u32` length prefix, followed by its virtio
     /// header and the IP packet.

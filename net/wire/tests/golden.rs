@@ -1,5 +1,6 @@
 //! Golden-byte tests for the version 1 wire and storage formats. A model change that alters these
-//! bytes breaks running clusters. Keep a copy of the old layout in `v1`, with conversions, instead.
+//! bytes breaks running clusters. Instead of changing the bytes, keep a copy of the old struct in
+//! `v1` and convert between the two.
 //!
 //! After adding a message, regenerate the file with `GOLDEN=write cargo test -p shoal-wire --test
 //! golden`.
@@ -262,9 +263,9 @@ fn state() -> State {
         Write::NodeRemove(node(9)),
     ];
     state.apply(2, 3, Command { writes: removals, ..Command::default() }).unwrap();
-    let mut enters = attachments();
-    enters.writes.pop();
-    state.apply(3, 3, enters).unwrap();
+    let mut attach = attachments();
+    attach.writes.pop();
+    state.apply(3, 3, attach).unwrap();
     state
 }
 
@@ -370,7 +371,7 @@ fn attachment() -> Attachment {
     }
 }
 
-fn enter() -> AttachRequest {
+fn attach_request() -> AttachRequest {
     AttachRequest::Attach {
         id: AttachmentId::from_u128(10),
         container: (String::new(), "box".into()),
@@ -388,7 +389,7 @@ fn connect() -> ConnectRequest {
     }
 }
 
-fn taken() -> ApplyError {
+fn port_taken() -> ApplyError {
     ApplyError::PortTaken { published: 80, protocol: Protocol::Tcp, owner: "'web' (6)".into() }
 }
 
@@ -404,7 +405,7 @@ fn attachments() -> Command {
     }
 }
 
-fn of_service() -> Command {
+fn create_task_command() -> Command {
     let task = NewTask {
         id: TaskId::from_u128(7),
         service: ServiceId::from_u128(6),
@@ -419,8 +420,8 @@ fn of_service() -> Command {
     Command { writes: vec![Write::TaskOfService(task), cleared], ..Command::default() }
 }
 
-fn former_voter_command() -> Command {
-    let writes = of_service().writes.into_iter().filter_map(|write| match write {
+fn previous_revision_task_command() -> Command {
+    let writes = create_task_command().writes.into_iter().filter_map(|write| match write {
         Write::TaskOfService(task) => Some(Write::TaskOfPrevious(task)),
         _ => None,
     });
@@ -462,11 +463,11 @@ fn audited_command() -> Command {
         attempts: 0,
         message: "waits".into(),
     };
-    let succeed = Write::TaskReplace(TaskId::from_u128(5), replacement_task);
-    Command { writes: authors.into_iter().map(audit_entry).chain([succeed]).collect(), ..Command::default() }
+    let replace = Write::TaskReplace(TaskId::from_u128(5), replacement_task);
+    Command { writes: authors.into_iter().map(audit_entry).chain([replace]).collect(), ..Command::default() }
 }
 
-fn changed() -> State {
+fn audited_state() -> State {
     let mut state = State::default();
     let writes =
         audited_command().writes.into_iter().filter(|write| matches!(write, Write::AuditEntry(..))).collect();
@@ -507,7 +508,7 @@ fn rotation() -> Command {
 }
 
 /// Builds a state during a CA rotation, in which one node has not yet renewed.
-fn rotated() -> State {
+fn state_during_ca_rotation() -> State {
     let mut state = State::default();
     let nodes = [node(1), node(3)].map(|id| Write::NodeCreate(Box::new(Node { id, ..Node::default() })));
     let mut writes = nodes.to_vec();
@@ -535,7 +536,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ],
         ..Command::default()
     };
-    let tied = Command {
+    let with_expectations = Command {
         expects: vec![
             Expect::SpecVersion(ObjectId::Service(ServiceId::from_u128(6)), 7),
             Expect::Revision(ObjectId::Task(TaskId::from_u128(5)), 8),
@@ -581,7 +582,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ),
         ("propose contents", bytes(&ProposeRequest { id: 15, command: contents() })),
         ("propose removals", bytes(&ProposeRequest { id: 12, command: removes })),
-        ("propose expectations", bytes(&ProposeRequest { id: 13, command: tied })),
+        ("propose expectations", bytes(&ProposeRequest { id: 13, command: with_expectations })),
         ("propose response", bytes(&ProposeResponse::Rejected(ApplyError::NameTaken("web".into())))),
         ("seat request", bytes(&MembershipRequest { node_id: node(2), addr: "10.0.0.2:2377".into() })),
         ("session request", bytes(&SessionRequest { description: description(), incarnation: 3 })),
@@ -608,11 +609,11 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
                 removed: vec![RouteOwner::Service(ServiceId::from_u128(6))],
             }),
         ),
-        ("routes patched", bytes(&patched())),
+        ("routes patched", bytes(&route_patch())),
         ("connect request", bytes(&connect())),
-        ("port taken", bytes(&ProposeResponse::Rejected(taken()))),
+        ("port taken", bytes(&ProposeResponse::Rejected(port_taken()))),
         ("attach list", bytes(&AttachRequest::List)),
-        ("attach enter", bytes(&enter())),
+        ("attach enter", bytes(&attach_request())),
         (
             "attach made",
             bytes(&AttachRequest::Created {
@@ -630,7 +631,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("attach response", bytes(&AttachResponse::Done(vec![Arc::new(attachment())]))),
         ("propose attachments", bytes(&ProposeRequest { id: 15, command: attachments() })),
         ("not attachable", bytes(&ProposeResponse::Rejected(ApplyError::NotAttachable("back".into())))),
-        ("propose task of a service", bytes(&ProposeRequest { id: 16, command: of_service() })),
+        ("propose task of a service", bytes(&ProposeRequest { id: 16, command: create_task_command() })),
         ("tasks", bytes(&ToNode::Tasks(update))),
         ("networks removed", bytes(&ToNode::NetworksRemoved(vec![NetworkId::from_u128(9)]))),
         ("networks cleared", bytes(&FromNode::NetworksCleared(vec![NetworkId::from_u128(9)]))),
@@ -644,8 +645,8 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
                 within_ms: 200,
             }),
         ),
-        ("probed", bytes(&FromNode::Probed { number: 7, node: node(2), proof: Some(life_proof()) })),
-        ("life proof", bytes(&life_proof())),
+        ("probed", bytes(&FromNode::Probed { number: 7, node: node(2), proof: Some(node_signature()) })),
+        ("life proof", bytes(&node_signature())),
         ("container options", bytes(&options())),
         ("container with a port", bytes(&with_port())),
         ("input request", bytes(&InputRequest::Content(TaskId::from_u128(5), ContentId::from_u128(11)))),
@@ -657,17 +658,17 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("renew", bytes(&ToNode::Renew)),
         ("trust", bytes(&FromNode::Trust(trust()))),
         ("propose a rotation", bytes(&ProposeRequest { id: 17, command: rotation() })),
-        ("rotation in a snapshot", bytes(&rotated().extras())),
+        ("rotation in a snapshot", bytes(&state_during_ca_rotation().extras())),
         (
             "propose a task of the former release",
-            bytes(&ProposeRequest { id: 17, command: former_voter_command() }),
+            bytes(&ProposeRequest { id: 17, command: previous_revision_task_command() }),
         ),
         ("replaced runs", bytes(&SkipReason::Replaced)),
         ("figures", bytes(&metrics())),
         ("plot", bytes(&plot())),
         ("propose a scale", bytes(&ProposeRequest { id: 17, command: scale() })),
         ("propose notes and a successor", bytes(&ProposeRequest { id: 17, command: audited_command() })),
-        ("notes in a snapshot", bytes(&changed().extras())),
+        ("notes in a snapshot", bytes(&audited_state().extras())),
         (
             "peer status",
             bytes(&PeerStatus { unreachable: vec![node(2)], stopped: vec![TaskId::from_u128(7)] }),
@@ -777,11 +778,11 @@ fn rollouts() -> Command {
     let awaits = [Promotion::Step { step: 1, steps: 3 }, Promotion::Switch].map(|promotion| {
         Write::ServiceUpdate(id, Some(UpdateStatus::new(UpdateState::AwaitsPromotion(promotion), since)))
     });
-    let alike = of_service().writes.into_iter().filter_map(|write| match write {
+    let copied_tasks = create_task_command().writes.into_iter().filter_map(|write| match write {
         Write::TaskOfService(task) => Some(Write::TaskLike(TaskId::from_u128(5), task)),
         _ => None,
     });
-    let writes = stages.into_iter().map(rollout).chain(awaits).chain(alike).collect();
+    let writes = stages.into_iter().map(rollout).chain(awaits).chain(copied_tasks).collect();
     Command { writes, ..Command::default() }
 }
 
@@ -846,13 +847,13 @@ fn container_options_round_trip_and_keep_legacy_encoding() {
 
 /// Builds a route patch that adds one backend and removes another. It is decoded from bytes because
 /// only the leader can construct patches.
-fn patched() -> Routes {
+fn route_patch() -> Routes {
     let changed = vec![(backend(5), true)];
     let patch = (RouteOwner::Service(ServiceId::from_u128(6)), changed, vec![TaskId::from_u128(3)]);
     codec::decode(&[vec![2], bytes(&vec![patch])].concat()).unwrap()
 }
 
-fn life_proof() -> NodeSignature {
+fn node_signature() -> NodeSignature {
     NodeSignature { certificate: vec![1, 2], signature: vec![3; 64] }
 }
 
@@ -941,7 +942,7 @@ fn encoded_write_never_exceeds_bytes_max() {
             Write::TaskDesired(id, TaskState::Remove),
         ]
     };
-    for write in [0, 1, 300, 70_000].into_iter().flat_map(texts).chain(of_service().writes) {
+    for write in [0, 1, 300, 70_000].into_iter().flat_map(texts).chain(create_task_command().writes) {
         let most = write.bytes_max().unwrap();
         assert!(bytes(&write).len() <= most, "{} > {most}: {write:?}", bytes(&write).len());
     }

@@ -37,7 +37,7 @@ pub type ReadIndexResponse = Outcome<u64>;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipRequest {
     pub node_id: NodeId,
-    /// Address of the node's endpoint.
+    /// The node's advertised address. Empty when removing a voter.
     pub addr: String,
 }
 

@@ -47,10 +47,11 @@ pub enum SessionReply {
     Duplicate(SocketAddr),
 }
 
-/// Identifies a running daemon, as opposed to the node identity in its data directory.
+/// Identifies one daemon process. Hosts with copies of the same data directory have the same node
+/// ID but different instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Instance {
-    /// Random ID of the daemon process. It is never stored, so a clone gets a different one.
+    /// Random ID of the daemon process. It is never stored, so a cloned host gets a different one.
     pub id: u64,
     /// Whether the daemon has a session with a leader.
     pub has_session: bool,
@@ -99,7 +100,8 @@ pub type LivenessChallenge = [u8; 16];
 /// A node's signature and certificate. Other nodes can relay it but not alter it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeSignature {
-    /// The node's certificate in DER, followed by the cross-signed root if needed.
+    /// The node's certificate in DER, followed by the cross-signed root certificate if a CA
+    /// rotation requires it.
     pub certificate: Vec<u8>,
     /// Ed25519 signature made with the certificate's key.
     pub signature: Vec<u8>,
@@ -113,8 +115,8 @@ pub enum ToNode {
     /// Heartbeat acknowledgement.
     Beat(u64),
     Assignments(Assignments),
-    /// The current managers and the node's desired role. The node renews its certificate if the
-    /// role differs.
+    /// The current managers and the node's desired role. The node renews its certificate if that
+    /// has a different role.
     Cluster {
         managers: Vec<ManagerAddr>,
         /// The node's desired role.
@@ -185,16 +187,18 @@ pub enum FromNode {
         node: NodeId,
         proof: Option<NodeSignature>,
     },
-    /// The node's certificate issuer and trusted roots. Sent after `Renew` and after each later
-    /// change. Not sent before `Renew` in a session, because older versions cannot decode it.
+    /// The node's certificate issuer and trusted root CAs. First sent in response to
+    /// `ToNode::Renew`, and then after each change. It is never sent unprompted, because older
+    /// leaders cannot decode it.
     Trust(NodeTrust),
     /// Health of the node's container engine. Sent when the session opens and after each change.
     /// Since version 0.2.
     Engine(EngineHealth),
     /// All named volumes. Sent when the session opens and after each change. Since version 0.2.
     Volumes(BTreeMap<String, VolumeScope>),
-    /// Requests a lease renewal. Sent every second while the node has at-most-one tasks. The number
-    /// is opaque to the leader. Since version 0.2.
+    /// Requests a lease renewal. Sent every second while the node runs tasks that must never have
+    /// two running copies (at-most-one execution). The number is opaque to the leader. Since
+    /// version 0.2.
     RenewLease(u64),
 }
 
@@ -205,7 +209,7 @@ impl FromNode {
     pub const BYTES_MAX: usize = 192 << 10;
 
     /// Decodes a message after checking its size. A list of tiny items takes up to 30 times its
-    /// encoded size in memory, so the limit on frames is not enough.
+    /// encoded size in memory, so the frame size limit alone does not bound memory use.
     ///
     /// # Errors
     /// Returns an error if the message is malformed or exceeds [`Self::REPORTS_MAX`] or

@@ -55,10 +55,11 @@ pub struct Joined {
     pub cluster_id: ClusterId,
     pub node_id: NodeId,
     pub role: Role,
-    /// The node's certificate in DER. During a CA rotation, the next root's cross-signed
-    /// certificate follows.
+    /// The node's certificate in DER. During a CA rotation, it is followed by the new root
+    /// certificate, cross-signed by the old root.
     pub cert_der: Vec<u8>,
-    /// The root certificate in DER. During a CA rotation, the next root follows.
+    /// The root certificate in DER. During a CA rotation, it is followed by the new root
+    /// certificate.
     pub ca_der: Vec<u8>,
     /// Managers to connect to.
     pub managers: Vec<ManagerAddr>,
@@ -82,7 +83,7 @@ pub enum JoinRejection {
     /// Temporary failure. Retry later or with another manager.
     #[error("temporarily unable to issue a certificate: {0}")]
     Unavailable(String),
-    /// The node id in the request belongs to another node.
+    /// The node ID in the request belongs to another node.
     #[error("node {0} is already a member of this cluster")]
     IdInUse(NodeId),
     /// The caller made too many attempts and is rate limited.

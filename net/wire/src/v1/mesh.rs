@@ -18,8 +18,8 @@ pub struct ConnectRequest {
     pub server: SocketAddr,
 }
 
-/// Request to start a task for a service that has none, because a client is waiting on a published
-/// port.
+/// Request to start a task of a service that is scaled to zero, because a client is waiting on its
+/// published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WakeRequest {
     pub service: ServiceId,
@@ -31,7 +31,7 @@ pub struct WakeResponse {
     pub hold_ms: u32,
 }
 
-/// The response to a probe with an empty body.
+/// Response to a `Kind::Probe` request with an empty body.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
     /// Nodes that the sender cannot reach. The receiver confirms this with its own probes.
