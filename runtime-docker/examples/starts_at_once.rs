@@ -3,7 +3,7 @@
 //!
 //! Run `cargo run --release --example starts_at_once -p shoal-runtime-docker -- IMAGE [COUNT]`.
 //! IMAGE must contain `/bin/busybox`.
-#![allow(clippy::unwrap_used, reason = "a measurement that fails may panic")]
+#![allow(clippy::unwrap_used, reason = "a benchmark may panic on errors")]
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! Manages the engine's bridge networks, one for each overlay network that has a local container.
 //!
-//! Which bridges are needed is derived from the engine's container list each time, not from
-//! reference counts, because steps get cancelled, nodes restart and users remove containers by
-//! hand. Only uses that the engine cannot show yet are tracked: containers being created
-//! ([`Bridges::create_for_task`]) and attachments of standalone containers
+//! The needed bridges are computed from the engine's container list each time. Reference counts
+//! would drift, because operations get cancelled, nodes restart and users remove containers by
+//! hand. Only uses that the container list does not show yet are tracked here: containers being
+//! created ([`Bridges::create_for_task`]) and attachments of standalone containers
 //! ([`Bridges::create_for_attachment`]).
 
 use parking_lot::{Mutex, MutexGuard};
@@ -28,8 +28,8 @@ use crate::networks::{Names, request};
 /// Part of the engine's error when another network or a host interface already uses the subnet.
 const OVERLAPS: &str = "overlaps with other one";
 
-/// Retry delays after a subnet overlap. The conflicting network may disappear or turn out to be the
-/// requested one.
+/// Retry delays after a subnet overlap. The conflicting network may be removed meanwhile, or may be
+/// this same network, created by another node on the engine.
 const OVERLAP_RETRY_DELAYS: [Duration; 4] =
     [Duration::ZERO, Duration::from_millis(100), Duration::from_millis(300), Duration::from_millis(600)];
 
@@ -115,8 +115,8 @@ async fn containers(docker: &Docker) -> Result<Vec<ContainerSummary>, Failure> {
 }
 
 impl Bridges {
-    /// Creates the bridges for a container's networks. They stay while the returned guard is held,
-    /// and afterwards while the container needs them.
+    /// Creates the bridges for a container's networks. They are kept while the returned guard is
+    /// alive, and afterwards as long as the container needs them.
     pub(crate) async fn create_for_task(
         self: &Arc<Self>,
         docker: &Docker,

@@ -1,4 +1,5 @@
-//! Timeouts for engine calls, and classification of failures as task or engine errors.
+//! Timeouts for engine calls, and classification of failures as the task's fault
+//! (`ControllerError::Task`) or as a temporary engine problem (`ControllerError::Unavailable`).
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ const MESSAGE_CHARS_MAX: usize = 1024;
 
 /// Substrings of the transient errors that the engine returns while it starts, stops or has lost
 /// containerd. Any other 500 from a create or start, such as a port conflict or a missing binary,
-/// is a task error.
+/// is the task's fault.
 const TRANSIENT_ERRORS: [&str; 11] = [
     "shutting down",
     "context canceled",
@@ -31,8 +32,8 @@ const TRANSIENT_ERRORS: [&str; 11] = [
     "daemon is not running",
 ];
 
-/// Runs an engine call with a timeout. The call is boxed so that its kilobytes of state do not
-/// permanently enlarge the caller's future.
+/// Runs an engine call with a timeout. The call's future is several kilobytes large, so it is boxed
+/// to keep the caller's future small.
 pub(crate) fn within<T>(
     time: Duration,
     call: impl Future<Output = Result<T, Error>>,

@@ -20,7 +20,8 @@ use crate::{labels, networks};
 /// Returns this host's IP addresses.
 pub(crate) type OwnAddresses = dyn Fn() -> std::io::Result<Vec<std::net::IpAddr>> + Send + Sync;
 
-/// Returns the host path of a task's secret or config, given the index of its grant.
+/// Returns the host path of a task's secret or config, given its index in
+/// `ContainerOptions::grants`.
 pub(crate) type GrantPathFn<'a> = dyn Fn(usize) -> std::io::Result<std::path::PathBuf> + Sync + 'a;
 
 /// Builds the container create request for a task.
@@ -166,7 +167,7 @@ fn dns_options(task: &Task, spec: &ContainerSpec) -> Vec<String> {
     if task.networks.is_empty() { spec.dns_options.clone() } else { networks::dns_options(&spec.dns_options) }
 }
 
-/// Returns the container's DNS servers. On overlay networks, the node's own server comes first,
+/// Returns the container's DNS servers. On overlay networks, the node's DNS server comes first,
 /// because it resolves overlay names and forwards other queries.
 fn dns_servers(task: &Task, spec: &ContainerSpec) -> Vec<String> {
     let own = networks::dns_servers(&task.networks).into_iter().map(|ip| ip.to_string());

@@ -156,7 +156,7 @@ fn container_options_are_mapped_to_request() {
     );
     let security_opts = ["label=level:s0", "seccomp={}", "apparmor=unconfined", "no-new-privileges=true"];
     assert_eq!(host.security_opt, Some(strings(&security_opts)));
-    let [data, key] = &host.mounts.unwrap()[..] else { panic!("two mounts") };
+    let [data, key] = &host.mounts.unwrap()[..] else { panic!("expected two mounts") };
     assert_eq!(data.volume_options.as_ref().unwrap().subpath.as_deref(), Some("a"));
     assert_eq!(
         (key.source.as_deref(), key.target.as_deref()),

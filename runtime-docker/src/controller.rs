@@ -40,11 +40,12 @@ const CLIENT_TIMEOUT_SECS: u64 = 1 << 31;
 const STOP_TIMEOUT_MARGIN: Duration = Duration::from_secs(30);
 /// Exit code after SIGKILL, whether from the OOM killer or another sender.
 const KILLED: i64 = 137;
-/// Delay with which the engine may report an OOM kill after the container has exited.
+/// How long to wait after a SIGKILL exit for the engine to report an OOM kill, which it may do
+/// late.
 const OOM_REPORT_DELAY: Duration = Duration::from_millis(250);
 /// Health poll interval while a container is starting.
 const HEALTH_POLL: Duration = Duration::from_millis(250);
-/// Health poll interval while a container is running.
+/// Interval for checking whether a running container has become unhealthy.
 const UNHEALTHY_POLL: Duration = Duration::from_secs(1);
 /// Time to wait for the engine before the cached addresses of a container are used.
 const ADDRESSES_TIMEOUT: Duration = Duration::from_millis(100);
@@ -72,7 +73,8 @@ pub struct DockerController {
     images: Images,
     pub(crate) promised: Reservations,
     files: Files,
-    /// Unfinished tasks whose secrets and configs were stored by this process.
+    /// Unfinished tasks whose secret and config files were written by this daemon process. Their
+    /// files are kept even if no container exists yet.
     given: Mutex<BTreeSet<TaskId>>,
     own: Box<config::OwnAddresses>,
     prober: Prober,
@@ -103,9 +105,9 @@ impl DockerController {
         }
     }
 
-    /// Sets the marker file that records that container processes are visible to the daemon. With
-    /// it, exited containers are detected even if the engine is already down when the daemon
-    /// starts.
+    /// Sets the path of a marker file that records that the daemon can see container processes in
+    /// `/proc`. With the marker, exited containers are detected even if the engine is already down
+    /// when the daemon starts.
     #[must_use]
     pub fn with_process_marker(self, path: PathBuf) -> Self {
         Self { processes: Processes::with_marker(path, &self.socket), ..self }

@@ -40,7 +40,8 @@ impl Files {
         let found = candidates().find_map(|parent| {
             let own = parent.join(self.node.to_string());
             create_private_dir(&parent).ok().filter(|()| is_ours(&parent))?;
-            // Check again: until it had an entry, a node that left could have removed the parent.
+            // Check the parent again. While it was empty, another node that left the cluster could
+            // have removed it, and another user could have recreated it.
             create_private_dir(&own).ok().filter(|()| is_ours(&parent)).map(|()| own)
         });
         let missing = || {
@@ -104,7 +105,7 @@ impl Files {
     fn known(&self) -> Option<PathBuf> {
         let mut known = self.dir.lock();
         if known.is_none() {
-            // Version 0.1 used one name for all users.
+            // Also check the directory of version 0.1, whose name has no user ID.
             let parents = candidates().chain([Path::new(SHARED_MEMORY).join(DIR_NAME)]);
             *known = parents
                 .filter(|parent| is_ours(parent))
@@ -119,7 +120,7 @@ impl Files {
 /// engine can also access.
 fn candidates() -> impl Iterator<Item = PathBuf> {
     let user_runtime_dir = std::env::var_os("XDG_RUNTIME_DIR").map(|dir| Path::new(&dir).join(DIR_NAME));
-    // All users can write to shared memory, so each needs a different name there.
+    // All users can write to `/dev/shm`, so each needs a different name there.
     let shared = Path::new(SHARED_MEMORY).join(format!("{DIR_NAME}-{}", rustix::process::geteuid().as_raw()));
     [Some(Path::new("/run").join(DIR_NAME)), user_runtime_dir, Some(shared)]
         .into_iter()
@@ -131,7 +132,7 @@ fn is_in_memory(location: &Path) -> bool {
     rustix::fs::statfs(location).is_ok_and(|found| MEMORY_FS_MAGIC.contains(&found.f_type))
 }
 
-/// Returns whether the directory is private to this user. In shared memory, another user could have
+/// Returns whether the directory is private to this user. In `/dev/shm`, another user could have
 /// created it first.
 fn is_ours(dir: &Path) -> bool {
     fs::symlink_metadata(dir).is_ok_and(|found| {

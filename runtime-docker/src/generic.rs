@@ -1,5 +1,6 @@
 //! Generic resources from the engine's `node-generic-resources` setting. Counts them by kind and
-//! assigns named ones to tasks. Assignments are recorded in container labels.
+//! assigns named resources, such as individual GPUs, to tasks. Assignments are recorded in
+//! container labels.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -22,7 +22,8 @@ pub(crate) const NETWORK_ID: &str = BRIDGE_NETWORK.key;
 /// Container label with its assigned generic resources, as comma-separated `kind=name` pairs.
 pub(crate) const RESOURCES: &str = CONTAINER_RESOURCES.key;
 
-/// Marks the container of an at-most-one task, so that it is found without a task record.
+/// Marks the container of a task that must never have two running copies (at-most-one execution),
+/// so that the node can find and stop it even without a record of the task.
 pub(crate) const LEASE: &str = CONTAINER_LEASE.key;
 /// Label of a standalone container with the ID of its network attachment.
 pub(crate) const ATTACHMENT: &str = CONTAINER_ATTACHMENT.key;

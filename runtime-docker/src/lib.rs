@@ -1,7 +1,8 @@
 //! A runtime that runs Shoal tasks as containers on a Docker engine.
 //!
-//! `DockerController` implements core's `Controller` and also manages images, bridge networks,
-//! secrets and configs. The exported functions attach standalone containers to overlay networks.
+//! `DockerController` implements the `Controller` trait of `shoal-core` and also manages images,
+//! bridge networks, secrets and configs. The exported functions attach standalone containers to
+//! overlay networks.
 //!
 //! Several nodes may share an engine, because each node only touches containers labeled with its
 //! ID. Labels follow Docker's swarm mode, so tools that read them keep working.

@@ -17,8 +17,8 @@ use shoal_core::task::ControllerError;
 use crate::call::{CHANGE_TIMEOUT, within};
 use crate::labels;
 
-/// Alternative engine names for networks whose regular name is still taken by an old network with
-/// stopping containers.
+/// The names to use on the engine for networks whose regular name is still taken by a removed
+/// network that has containers left.
 pub(crate) type Names = BTreeMap<NetworkId, String>;
 
 /// Rewrites the create request to use the engine's name for the task's primary network.
@@ -65,8 +65,9 @@ pub(crate) fn request(
                  traffic between hosts; set \"firewall-backend\" to \"iptables\" in daemon.json"
             )));
         }
-        // This backend has no DOCKER-USER chain in which to allow unpublished ports. Shoal's own
-        // table still drops connections from outside the network.
+        // The nftables backend has no DOCKER-USER chain in which to allow traffic to unpublished
+        // ports, so turn off the engine's port filtering. Shoal's own nftables table still drops
+        // connections from outside the network.
         options.push(("com.docker.network.bridge.gateway_mode_ipv4", "nat-unprotected".to_owned()));
         options.push(("com.docker.network.bridge.gateway_mode_ipv6", "nat-unprotected".to_owned()));
     }
@@ -109,8 +110,8 @@ pub(crate) fn first(task: &Task) -> Option<(String, NetworkingConfig)> {
 /// Returns the DNS servers for a container on overlay networks: the gateways, where the node serves
 /// DNS.
 pub(crate) fn dns_servers(memberships: &[TaskNetwork]) -> Vec<IpAddr> {
-    // List internal networks last, because their gateways do not forward queries and engines try
-    // only three servers.
+    // List internal networks last, because their gateways do not forward queries and the engine
+    // tries only three servers.
     let (internal, regular): (Vec<_>, Vec<_>) =
         memberships.iter().partition(|membership| membership.network.internal);
     let pools = regular.into_iter().chain(internal).flat_map(|membership| &membership.network.pools);

@@ -1,4 +1,5 @@
-//! Engine health probe. Uses a bare socket to distinguish a refused connection from other errors.
+//! Engine health probe. Uses the socket directly instead of the bollard client, to distinguish a
+//! refused connection from other errors.
 
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -7,8 +8,8 @@ use shoal_core::task::EngineProbe;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-/// One in this many probes requests `/version`. Unlike `/_ping` it involves containerd, but it also
-/// makes the engine start processes.
+/// Every Nth probe requests `/version` instead of `/_ping`. That also checks containerd, but costs
+/// more because the engine starts processes to respond.
 const VERSION_EVERY: u32 = 7;
 const RESPONSE_BYTES_MAX: u64 = 16 << 10;
 

@@ -1,7 +1,8 @@
 //! Finds container processes without the engine, by the container ID in their cgroup paths.
 //!
 //! Finding no process proves nothing if the engine runs in a VM, in another PID namespace or
-//! without cgroups. Results are therefore used only after a running container has been found once.
+//! without cgroups. Missing processes are therefore reported only after the process of a running
+//! container has been found in `/proc` at least once.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

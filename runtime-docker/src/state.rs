@@ -1,4 +1,4 @@
-//! Converts the engine's container descriptions to core's state types.
+//! Converts the engine's container descriptions to the state types of `shoal-core`.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -28,7 +28,7 @@ pub(crate) fn from_inspect(container: &ContainerInspectResponse) -> (RunState, C
     (run, status)
 }
 
-/// Returns the host ports that the engine assigned to ports published without a number.
+/// Returns the host ports that the engine assigned to ports whose published port is 0.
 pub(crate) fn assigned_ports(container: &ContainerInspectResponse, ports: &[PortConfig]) -> Vec<ChosenPort> {
     let bound = container.network_settings.as_ref().and_then(|settings| settings.ports.as_ref());
     let chosen = |port: &PortConfig| {

@@ -40,8 +40,8 @@ fn is_anonymous(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-/// A subscription to volume events. It stays open between calls, so no event is lost, and uses a
-/// bare socket because the content of the events does not matter.
+/// A subscription to volume events. It stays open between calls, so no event is lost, and it reads
+/// the socket directly because the content of the events does not matter.
 #[derive(Default)]
 pub(crate) struct VolumeEvents(Mutex<Option<UnixStream>>);
 

@@ -1,6 +1,6 @@
-//! Waits for a container to exit, using a bare socket. The request stays open for the task's
-//! lifetime. With bollard it would hold 35 KiB of buffers, which adds up to a tenth of a worker's
-//! memory at 50 tasks.
+//! Waits for a container to exit, using the engine's socket directly. The request stays open for
+//! the task's lifetime, and the bollard client would hold 35 KiB of buffers for it. With 50 tasks,
+//! that is a tenth of the worker daemon's memory.
 
 use std::io;
 

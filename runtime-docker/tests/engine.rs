@@ -138,8 +138,10 @@ async fn missing_executable_fails_start_with_engine_error() {
 }
 
 #[tokio::test]
-async fn health_check_determines_running_or_failed() {
-    let Some(image) = image("health_check_determines_running_or_failed") else { return };
+async fn passing_health_check_reports_healthy_and_failing_one_reports_exit() {
+    let Some(image) = image("passing_health_check_reports_healthy_and_failing_one_reports_exit") else {
+        return;
+    };
     let engine = controller(&socket());
     let health = |file: &str| HealthConfig {
         test: ["CMD", "/bin/busybox", "test", "-e", file].iter().map(ToString::to_string).collect(),
@@ -194,37 +196,37 @@ async fn containers_are_scoped_to_node_and_found_after_restart() {
 }
 
 #[tokio::test]
-async fn engine_outage_is_unavailable_and_recoverable() {
-    let Some(image) = image("engine_outage_is_unavailable_and_recoverable") else { return };
-    let mut cable = EngineProxy::new();
-    let engine = Arc::new(controller(cable.socket()));
+async fn calls_fail_during_engine_outage_and_succeed_after_it() {
+    let Some(image) = image("calls_fail_during_engine_outage_and_succeed_after_it") else { return };
+    let mut proxy = EngineProxy::new();
+    let engine = Arc::new(controller(proxy.socket()));
     let task = task(program(&image, &["sleep", "600"]));
     let unavailable = |error: &ControllerError| matches!(error, ControllerError::Unavailable(_));
     assert!(unavailable(&engine.prepare(&task, silent()).await.unwrap_err()));
-    cable.reconnect();
+    proxy.reconnect();
     engine.prepare(&task, silent()).await.unwrap();
-    cable.cut();
+    proxy.cut();
     assert!(unavailable(&engine.start(&task).await.unwrap_err()));
-    cable.reconnect();
+    proxy.reconnect();
     let started = engine.start(&task).await.unwrap();
     let (waiter, id) = (engine.clone(), task.id);
     let wait = tokio::spawn(async move { waiter.wait(id).await });
     tokio::time::sleep(Duration::from_millis(300)).await;
-    cable.cut();
+    proxy.cut();
     assert!(unavailable(&wait.await.unwrap().unwrap_err()));
     for result in [engine.inspect(id).await.map(drop), engine.stop(&task).await.map(drop)] {
         assert!(unavailable(&result.unwrap_err()));
     }
-    cable.reconnect();
+    proxy.reconnect();
     assert_eq!(engine.inspect(id).await.unwrap().status.pid, started.pid);
     engine.remove(id).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn hung_engine_makes_every_call_unavailable() {
-    let mut cable = EngineProxy::new();
-    cable.hang();
-    let engine = controller(cable.socket());
+async fn every_call_to_hung_engine_fails_as_unavailable() {
+    let mut proxy = EngineProxy::new();
+    proxy.hang();
+    let engine = controller(proxy.socket());
     let task = task(ContainerSpec::default());
     let results = [
         engine.prepare(&task, silent()).await.map(drop),
@@ -255,10 +257,10 @@ async fn describe_reports_engine_host_resources_and_platform() {
 #[tokio::test]
 async fn named_volumes_are_listed_and_changes_are_signalled() {
     let Some(_image) = image("named_volumes_are_listed_and_changes_are_signalled") else { return };
-    let mut cable = EngineProxy::new();
-    let engine = controller(cable.socket());
-    assert!(engine.volumes().await.is_err(), "an outage is not an empty list");
-    cable.reconnect();
+    let mut proxy = EngineProxy::new();
+    let engine = controller(proxy.socket());
+    assert!(engine.volumes().await.is_err(), "an engine outage must return an error, not an empty list");
+    proxy.reconnect();
     let is_signalled = async |seconds| {
         tokio::time::timeout(Duration::from_secs(seconds), engine.volumes_changed()).await.is_ok()
     };

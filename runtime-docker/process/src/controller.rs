@@ -24,11 +24,12 @@ use crate::log_writer::LogWriter;
 use crate::proc::{self, ProcessId};
 use crate::record::{Record, TaskDir};
 
-/// Poll interval for an adopted process, which is not a child of this daemon.
+/// Poll interval for a process that an earlier run of the daemon started. It is not a child of this
+/// daemon, so its exit cannot be awaited.
 const ADOPTED_POLL: Duration = Duration::from_millis(250);
 /// Fallback poll interval for a child process, whose exit also wakes the waiter directly.
 const CHILD_POLL: Duration = Duration::from_secs(2);
-/// Maximum time to wait for the wrapper shell to become ready on a busy host.
+/// Maximum time to wait for the wrapper shell (see `launch.rs`) to install its signal handlers.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 const SETTLE_POLL: Duration = Duration::from_millis(2);
 /// Maximum time to wait for a killed process to exit.

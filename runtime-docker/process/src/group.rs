@@ -41,7 +41,8 @@ pub(crate) fn signal(process: &ProcessId, number: i32) -> io::Result<()> {
     sent(unsafe { libc::kill(-group, number) })
 }
 
-/// Kills individual processes, for those that left the process group but are still in the cgroup.
+/// Kills processes by PID. Used for those that left the task's process group but are still in its
+/// cgroup.
 pub(crate) fn kill_all(pids: &[i32]) {
     for pid in pids.iter().filter(|pid| **pid > 1) {
         // SAFETY: `kill` takes no pointers. The PIDs were just read from the task's cgroup.

@@ -1,9 +1,9 @@
 //! The helper process that writes task output to size-limited files.
 //!
-//! Tasks outlive the node, so the node cannot read their output itself, and the output must neither
-//! fill the disk nor block the task. All tasks therefore write to pipes that one helper process
-//! reads. The node passes the read ends over a socket, which is the helper's stdin. The helper
-//! exits once the node is gone and every pipe is closed.
+//! Tasks keep running while the Shoal daemon (the node) is down, so it cannot read their output
+//! itself. The output must also neither fill the disk nor block the task. All tasks therefore write
+//! to pipes that one helper process reads. The node passes the read ends over a socket, which is
+//! the helper's stdin. The helper exits once the node has exited and every pipe is closed.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -34,8 +34,8 @@ const FILES: [&str; 2] = ["stdout.log", "stderr.log"];
 const NAME_BYTES_MAX: usize = 255;
 /// Read buffer size, equal to the default pipe capacity.
 const READ_BYTES: usize = 65_536;
-/// Process name shown by `ps`. It differs from the node's, so that killing nodes with `pkill` does
-/// not kill the helper and with it the tasks.
+/// Process name shown by `ps`. It differs from the node's, so that `pkill` on the node's name does
+/// not kill the helper, which would break the tasks' output pipes.
 const NAME: &CStr = c"shoal-logs";
 
 /// The node's handle to the helper process.
@@ -78,8 +78,8 @@ impl LogWriter {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "no log writer program is configured"));
         };
         let mut command = std::process::Command::new(program);
-        // Use a separate process group so that terminal signals for the node miss the helper. Clear
-        // the environment, which may contain the node's secrets.
+        // Use a separate process group so that terminal signals for the node do not reach the
+        // helper. Clear the environment, which may contain the node's secrets.
         command.arg0(OsStr::from_bytes(NAME.to_bytes()));
         command.args(arguments).arg(&self.dir).env_clear().current_dir("/").process_group(0);
         command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(Stdio::null());
@@ -166,7 +166,7 @@ fn prepare() {
     }
 }
 
-/// Receives a task's directory name and pipes. Returns `None` once the node is gone.
+/// Receives a task's directory name and pipes. Returns `None` once the node has closed the socket.
 fn receive(socket: &OwnedFd) -> Option<(String, Vec<OwnedFd>)> {
     let mut name = [0; NAME_BYTES_MAX];
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(2))];

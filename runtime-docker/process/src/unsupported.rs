@@ -11,8 +11,8 @@ pub(crate) fn unsupported_features(task: &Task) -> Vec<&'static str> {
     let checks = container.healthcheck.as_ref().is_some_and(|check| {
         !check.test.is_empty() && check.test.first().map(String::as_str) != Some("NONE")
     });
-    // A process binds its port directly, so only publishing it under a different number is
-    // unsupported.
+    // A process binds its port directly, so a host-mode port is unsupported only if its published
+    // and target ports differ.
     let maps_ports = task.ports.iter().any(|port| {
         port.mode == PortMode::Host && port.published_port != 0 && port.published_port != port.target_port
     });

@@ -122,7 +122,7 @@ async fn user_workdir_and_environment_are_applied() {
     start(&controller, &task).await;
     assert_eq!(controller.wait(task.id).await.unwrap(), ExitStatus::default());
     assert_eq!(output(&controller, &task).await, "hello /proc 12 34 none\n");
-    wait_for("errors", || log(&controller, &task, "stderr.log") == "bad\n").await;
+    wait_for("the stderr output", || log(&controller, &task, "stderr.log") == "bad\n").await;
 }
 
 #[tokio::test]
@@ -141,7 +141,8 @@ async fn stop_sends_configured_signal_and_reports_exit_code() {
     start(&controller, &task).await;
     assert_eq!(output(&controller, &task).await, "up\n");
     assert_eq!(controller.stop(&task).await.unwrap().code, 7);
-    wait_for("last words", || log(&controller, &task, "stdout.log") == "up\nbye\n").await;
+    wait_for("the output of the signal handler", || log(&controller, &task, "stdout.log") == "up\nbye\n")
+        .await;
 }
 
 #[tokio::test]
@@ -269,7 +270,9 @@ async fn reused_pid_is_not_mistaken_for_task() {
     let began = record.split("\"began\":").nth(1).unwrap().split(',').next().unwrap().to_string();
     std::fs::write(&path, record.replace(&began, "1")).unwrap();
     let second = controller(directory.path());
-    let RunState::Exited(exit) = second.inspect(task.id).await.unwrap().state else { panic!("alive") };
+    let RunState::Exited(exit) = second.inspect(task.id).await.unwrap().state else {
+        panic!("the task is reported as running")
+    };
     assert_eq!((exit.code, exit.error.as_str()), (-1, "exit status unknown"));
     second.remove(task.id).await.unwrap();
     assert!(is_running(&pid.to_string()));
@@ -347,7 +350,7 @@ async fn oom_kill_is_reported() {
     let root =
         std::fs::metadata("/proc/self").is_ok_and(|own| std::os::unix::fs::MetadataExt::uid(&own) == 0);
     if !root || !probe.iter().any(|path| Path::new(path).exists()) {
-        println!("SKIPPED oom_kill_is_reported: no cgroups to write here");
+        println!("SKIPPED oom_kill_is_reported: requires root and cgroups");
         return;
     }
     let directory = tempfile::tempdir().unwrap();

@@ -1,9 +1,9 @@
 //! Verifies an untrusted `docker save` archive while it streams into the local engine.
 //!
-//! Every regular file is forwarded under a generated name, which makes it an opaque blob to the
-//! engine. The sender's names, links, tags and manifest list are dropped. At the end, the image is
-//! assembled by following digests from the trusted ID. Only then are the files appended that make
-//! the engine import it.
+//! Every regular file is forwarded under a generated name, so the engine treats it as an opaque
+//! blob. The sender's file names, links and tags are dropped. At the end, the filter verifies the
+//! image by following digests from the trusted image ID. Only then does it append the metadata
+//! files, such as `manifest.json`, that make the engine import the image.
 //!
 //! Formats: <https://github.com/opencontainers/image-spec> (image layout, index, manifest, config)
 //! and <https://github.com/moby/docker-image-spec> (`manifest.json`).
@@ -22,7 +22,7 @@ const ENTRIES_MAX: usize = 8192;
 const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
 /// Maximum total size of the JSON files that are kept until the end of the archive.
 const KEPT_BYTES_MAX: usize = 4 << 20;
-/// Maximum number of documents that are parsed to find one image.
+/// Maximum number of indexes and manifests that are parsed to find one image.
 const VISITS_MAX: usize = 64;
 const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
@@ -294,8 +294,9 @@ impl ArchiveFilter {
         }
     }
 
-    /// Returns the manifests of an index that this node can run. If the index has a baseline
-    /// variant, only that one is returned, so the sender cannot force another by omitting it.
+    /// Returns the manifests of an index that this node can run. If the index has one for the
+    /// baseline CPU variant, only that one is returned, so the sender cannot force another variant
+    /// by omitting its files.
     fn candidates(&self, mut manifests: Vec<Descriptor>) -> Vec<Descriptor> {
         let is_native = |it: &Platform| {
             it.architecture == self.architecture && it.os.as_deref().is_none_or(|os| os == "linux")

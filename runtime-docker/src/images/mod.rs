@@ -1,4 +1,5 @@
-//! Gets the image of a task into the local engine: from its cache, a registry or another node.
+//! Makes a task's image available in the local engine, by using a cached copy, pulling it from a
+//! registry or transferring it from another node.
 
 mod archive;
 mod pull;
@@ -186,7 +187,8 @@ impl Images {
                 ) => return Err(error),
                 Err(error) => {
                     tracing::warn!(image = container.image, holder = %offer.holder, %error, "failed to receive image");
-                    // The relaying manager may have failed, so such a holder gets a second attempt.
+                    // The failure may be in the manager that relays the transfer, so try the same
+                    // source node once more.
                     if matches!(error, TransferError::Peer(_)) && !interrupted.contains(&offer.holder) {
                         interrupted.push(offer.holder);
                         continue;

@@ -19,7 +19,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 const LAYERS_MAX: usize = 512;
 
 /// Failure of a pull. `Rejected` means that the engine or registry returned an error, and
-/// `Unavailable` that one of them was unreachable.
+/// `Unavailable` means that the request timed out or one of them was unreachable.
 pub(crate) enum PullError {
     Rejected(String),
     Unavailable(ControllerError),

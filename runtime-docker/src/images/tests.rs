@@ -98,7 +98,7 @@ fn legacy_format_image_is_imported_without_sender_tags() {
 }
 
 #[test]
-fn index_keeps_its_id_and_selects_the_native_platform() {
+fn multi_platform_image_keeps_its_id_and_uses_native_platform() {
     let blobs =
         [index(), manifest("arm64"), config("arm64"), manifest("amd64"), config("amd64"), LAYER.into()];
     let blobs: Vec<&[u8]> = blobs.iter().map(Vec::as_slice).collect();

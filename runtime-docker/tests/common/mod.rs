@@ -40,7 +40,7 @@ pub(crate) fn image(test: &str) -> Option<Arc<Image>> {
     static SHARED: Mutex<Weak<Image>> = Mutex::new(Weak::new());
     let socket = socket();
     if !Path::new(&socket).exists() || !Path::new("/bin/busybox").exists() {
-        println!("SKIPPED {test}: no {socket} or no static /bin/busybox here");
+        println!("SKIPPED {test}: requires {socket} and a static /bin/busybox");
         return None;
     }
     let mut shared = SHARED.lock();
@@ -50,7 +50,7 @@ pub(crate) fn image(test: &str) -> Option<Arc<Image>> {
     let name = format!("shoaltest-runtime-{}:1", std::process::id());
     let script = format!("tar -C / -c bin/busybox | docker -H unix://{socket} import - {name}");
     let status = Command::new("sh").args(["-c", &script]).stdout(Stdio::null()).status().unwrap();
-    assert!(status.success(), "docker import");
+    assert!(status.success(), "docker import failed");
     let image = Arc::new(Image(name));
     *shared = Arc::downgrade(&image);
     Some(image)
