@@ -15,17 +15,17 @@ use crate::disk::Disk;
 
 /// Heartbeat and election timeouts.
 ///
-/// A failed leader is replaced after the election timeout (`election_timeout`) plus two round trips with
-/// one durable write each, which is about 0.6 s with the defaults.
+/// A failed leader is replaced after `election_timeout` plus two round trips with one durable write
+/// each, which is about 0.6 s with the defaults.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timing {
-    /// The multiplier that was applied to these values and that applies to all other Raft timers.
+    /// Multiplier for all Raft timers. The durations in this struct already include it.
     pub time_scale: TimeScale,
-    /// Interval between the leader's heartbeats. openraft checks it on a tick of 1.5 times this
-    /// value.
+    /// Interval between the leader's heartbeats. openraft's timer ticks at 1.5 times this value, so
+    /// the actual interval is longer.
     pub heartbeat: Duration,
-    /// Whether followers also treat transport packets as a sign of life, which allows less frequent
-    /// heartbeats.
+    /// Whether followers count any transport packet from the leader, such as a keep-alive, as proof
+    /// that it is alive. This allows less frequent heartbeats.
     pub has_keep_alive: bool,
     /// Time after the leader's last message during which followers do not vote for another
     /// candidate.
@@ -87,7 +87,8 @@ pub struct RaftConfig {
     /// Seed for election timeouts, or `None` for system randomness. Keys, salts and proposal IDs
     /// always use system randomness.
     pub seed: Option<u64>,
-    /// Scope for all Raft tasks. Aborting it is equivalent to killing the process.
+    /// Group in which all of Raft's async tasks are spawned. Aborting it simulates killing the
+    /// process.
     pub tasks: Scope,
     /// Storage to use instead of `dir`.
     pub disk: Option<Arc<dyn Disk>>,
@@ -128,7 +129,8 @@ impl RaftConfig {
         let config = Config {
             cluster_name: "shoal".into(),
             heartbeat_interval: millis(self.timing.heartbeat),
-            // With elections disabled, these only determine the leader lease and the vote timeout.
+            // With openraft's own elections disabled, these only determine the leader lease and the
+            // timeout of vote requests.
             election_timeout_min: millis(self.timing.lease).saturating_sub(1),
             election_timeout_max: millis(self.timing.lease),
             install_snapshot_timeout: 30_000,

@@ -27,10 +27,10 @@ use crate::types::{LogId, Raft};
 /// The current leader, as seen by this manager.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// The current term. A command fenced by a term is accepted only from that term's leader.
+    /// The current term. A command with `term` set is accepted only from the leader of that term.
     pub term: u64,
-    /// The leader, if it was recently in contact with this node or, if it is this node, with a
-    /// majority.
+    /// The leader, if known. A follower reports it only after recent contact with it. A leader
+    /// reports itself only while it is in contact with a majority.
     pub leader: Option<NodeId>,
     /// Whether this node is the leader and has applied everything committed by earlier leaders.
     pub is_me: bool,
@@ -80,7 +80,8 @@ impl Consensus {
         self.raft.metrics().borrow().membership_config.voter_ids().any(|voter| voter == node)
     }
 
-    /// Returns whether the retained vote allows voting for a candidate whose log ends at `theirs`.
+    /// Returns whether this node may vote for a candidate whose log ends at `theirs`, given the log
+    /// it had before an earlier demotion. See [`RetainedVote`].
     pub(super) fn retained_vote_allows(&self, theirs: Option<LogId>) -> bool {
         self.retained_vote.allows(theirs, self.is_voter(self.me))
     }

@@ -103,7 +103,7 @@ pub enum ProposeError {
     /// The state machine rejected the command.
     #[error(transparent)]
     Rejected(#[from] ApplyError),
-    /// A command fenced by a term was submitted to a node that is not the leader. It was not
+    /// A command with `term` set was submitted to a node that is not the leader. It was not
     /// proposed.
     #[error("this manager is not the leader")]
     NotLeader(Option<NodeId>),

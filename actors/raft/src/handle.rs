@@ -62,7 +62,7 @@ impl RaftHandle {
     /// the command has been applied locally. Takes at most 5 s.
     ///
     /// After a leader change the command is retried under the same ID, so it is applied at most
-    /// once. A command fenced by a term is never forwarded or retried, and only that term's leader
+    /// once. A command with `term` set is never forwarded or retried, and only that term's leader
     /// accepts it.
     ///
     /// # Errors
@@ -87,8 +87,9 @@ impl RaftHandle {
         self.consensus.confirm_leadership(term).await
     }
 
-    /// Returns whether a message from another leader was accepted since Raft started. In contrast,
-    /// [`Leadership::leader`] may name a leader that is only known from the stored vote.
+    /// Returns whether this node has accepted a message from a leader since Raft started. In
+    /// contrast, [`Leadership::leader`] may name a leader that is only known from the vote stored
+    /// on disk.
     #[must_use]
     pub fn has_followed_leader(&self) -> bool {
         self.consensus.reachability.has_seen_leader()
@@ -100,8 +101,8 @@ impl RaftHandle {
         self.consensus.view.state()
     }
 
-    /// Returns the digest of the deduplication table that belongs to [`RaftHandle::state`]. It is
-    /// equal on all managers at the same index.
+    /// Returns a hash of the table of recent proposal IDs, which detects retried proposals. It is
+    /// equal on all managers that have applied the same log index.
     #[must_use]
     pub fn dedup_digest(&self) -> u64 {
         self.consensus.view.dedup_digest()
@@ -127,7 +128,8 @@ impl RaftHandle {
     }
 
     /// Subscribes to future events, with one item per batch of applied entries. An **empty** item
-    /// means that a snapshot replaced the state, which must then be read again, as after `Lagged`.
+    /// means that a snapshot replaced the state, which must then be read again, as after
+    /// `RecvError::Lagged`.
     #[must_use]
     pub fn events(&self) -> broadcast::Receiver<Arc<[Event]>> {
         self.consensus.view.events.subscribe()
@@ -146,9 +148,9 @@ impl RaftHandle {
         now.is_me.then_some(now.term)
     }
 
-    /// Returns whether a majority of voters is reachable. A voter counts if it responded within the
-    /// lease time, or if `is_in_contact` returns true (for responses delayed by a slow disk). Detects a
-    /// lost quorum sooner than [`Leadership`].
+    /// Returns whether a majority of voters is reachable. A voter counts if it responded within
+    /// `Timing::lease`, or if `is_in_contact` returns true for it, which covers responses delayed
+    /// by a slow disk. This detects a lost quorum sooner than [`Leadership`].
     #[must_use]
     pub fn has_quorum_contact(&self, is_in_contact: impl Fn(NodeId) -> bool) -> bool {
         self.consensus.is_majority(|node| {
@@ -160,8 +162,8 @@ impl RaftHandle {
     /// log index of the membership.
     ///
     /// # Errors
-    /// Returns an error if there are already seven managers, the node does not catch up within 30
-    /// s, or there is no quorum.
+    /// Returns an error if there are already seven managers, the node does not catch up in time (30
+    /// s), or there is no quorum.
     pub async fn add_voter(&self, node: NodeId, addr: String) -> Result<u64, MembershipError> {
         self.consensus.add_voter(node, addr).await
     }
@@ -203,8 +205,8 @@ impl RaftHandle {
         let consensus = &self.consensus;
         let (log_bytes, log_entries) = consensus.log.volume();
         let leadership = consensus.leadership.borrow().clone();
-        // Hold one borrow at a time. Two borrows of one channel deadlock if its writer is waiting
-        // between them.
+        // Hold only one `watch` borrow at a time. A second borrow of the same channel deadlocks if
+        // a writer started waiting after the first.
         let last_log_index = consensus.raft.metrics().borrow().last_log_index.unwrap_or(0);
         let applied_index = *consensus.view.applied.borrow();
         let mut stats = RaftStats {

@@ -31,8 +31,9 @@ fn own_vote(from: NodeId, vote: &Vote) -> Result<(), String> {
     Err(format!("node {from} sent a message on behalf of node {}", vote.leader_id.node_id))
 }
 
-/// Returns whether the entries directly follow `prev_log_id` and are consecutive. A leader whose
-/// log is purged while it reads sends only the remainder, which openraft would append after a gap.
+/// Returns whether the entries directly follow `prev_log_id` and are consecutive. If the leader's
+/// log is purged while it reads entries, it sends only the remaining ones. openraft would append
+/// those and leave a gap in the log.
 fn has_no_gap(request: &AppendEntriesRequest<TypeConfig>) -> bool {
     let first = request.prev_log_id.map_or(0, |before| before.index + 1);
     (first..).zip(&request.entries).all(|(index, entry)| entry.log_id.index == index)

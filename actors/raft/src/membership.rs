@@ -239,8 +239,8 @@ impl Consensus {
         if !remaining.remove(&node) {
             let gone = BTreeSet::from([node]);
             if self.is_voter(node) {
-                // A removal is in progress: the node is still a voter in the old half of the joint
-                // config.
+                // A removal is in progress: the node is still a voter in the old voter set of the
+                // joint consensus.
                 return self.change(ChangeMembers::RemoveVoters(gone), deadline).await;
             }
             if known.contains_key(&node) {

@@ -74,8 +74,8 @@ impl Chunk {
     }
 }
 
-/// Returns the minimum Shoal version that can read the snapshot, or `ShoalVersion::EARLIEST` if this is
-/// not the first chunk.
+/// Returns the minimum Shoal version that can read the snapshot, or `ShoalVersion::EARLIEST` if
+/// this is not the first chunk.
 pub(super) fn snapshot_needs(request: &InstallSnapshotRequest<TypeConfig>) -> ShoalVersion {
     if request.offset == 0 { snapshot::needs(&request.data) } else { ShoalVersion::EARLIEST }
 }

@@ -100,7 +100,7 @@ pub struct RaftStats {
     pub bytes_written: u64,
     /// Number of proposals that this node received as leader.
     pub proposals: u64,
-    /// Number of proposals that failed, excluding those rejected by the state machine.
+    /// Number of batched proposals that failed, excluding those rejected by the state machine.
     pub proposals_failed: u64,
     /// Number of log entries that the proposals were batched into.
     pub batches: u64,

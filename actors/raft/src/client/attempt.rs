@@ -4,7 +4,7 @@
 /// changes are idempotent.
 pub(crate) struct Retryable {
     pub(crate) reason: String,
-    /// Whether the attempt may have taken effect anyway.
+    /// Whether the attempt may have taken effect despite the failure.
     pub(crate) unknown_outcome: bool,
 }
 
@@ -20,4 +20,5 @@ impl Retryable {
     }
 }
 
+/// The resulting log index. `Err(Ok(_))` may be retried, and `Err(Err(_))` is a final error.
 pub(crate) type Attempt<E> = Result<u64, Result<Retryable, E>>;

@@ -10,14 +10,14 @@ use shoal_wire::codec;
 
 /// Maximum encoded size of one command.
 pub(crate) const COMMAND_BYTES_MAX: usize = 1 << 20;
-/// Target size of a batch. Only a single command may exceed it.
+/// Maximum total size of a batch's commands. A larger command gets a batch of its own.
 pub(crate) const BATCH_BYTES: usize = 256 << 10;
 /// Maximum number of commands in a batch.
 pub(crate) const BATCH_COMMANDS: usize = 1024;
 
 const VERSION: u8 = 1;
-/// Batch format that includes the minimum Shoal version, used if older versions cannot read the
-/// batch.
+/// Batch format that also records the oldest Shoal version that can read the batch. It is used only
+/// if some versions cannot.
 const FORMAT_WITH_MIN_VERSION: u8 = 2;
 
 /// A batch of encoded commands. Integers are little-endian. The layout is:

@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use shoal_core::model::NodeId;
 
-/// Generates proposal IDs. The upper half derives from the node ID, and the lower half counts up
-/// from a random start. That start comes from the salt of the commit hint file, because the
-/// configured seed may be the same after a restart.
+/// Generates 128-bit proposal IDs. The upper half is derived from the node ID, and the lower half
+/// is a counter with a random initial value. That value comes from `LogStore::start_id` instead of
+/// `RaftConfig::seed`, which may be the same after a restart.
 #[derive(Debug)]
 pub(crate) struct ProposalIds {
     node: u64,

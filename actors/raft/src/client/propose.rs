@@ -37,8 +37,8 @@ impl Consensus {
         let Ok(_permit) = self.permits.try_acquire() else {
             return Err(ProposeError::Overloaded(self.proposals_max));
         };
-        // A command fenced by a term is valid only at that term's leader, so it is never forwarded
-        // or retried.
+        // A command with `term` set is "fenced": only the leader of that term may commit it, so it
+        // is never forwarded or retried.
         let fenced = command.term.is_some() && !is_injected(Bug::StaleTermAccepted);
         let request = ProposeRequest { id: self.proposal_ids.next(), command };
         let mut unknown_outcome = false;

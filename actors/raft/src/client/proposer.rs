@@ -1,7 +1,8 @@
 //! Batches concurrent proposals into one log entry.
 //!
 //! openraft writes one append at a time and waits until it is durable. Proposals queue up here in
-//! the meantime, and the next entry takes all of them. A lone proposal is never delayed.
+//! the meantime, and the next entry takes all of them. A proposal is never delayed just to fill a
+//! batch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,7 @@ use crate::types::{Raft, Reply};
 /// previous one.
 const PIPELINE: usize = 3;
 
-/// Time that a deposed leader waits for the results of its pending entries.
+/// How long a manager that has lost leadership waits for the results of its pending entries.
 const DEPOSED_RESULT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reason a proposal on this node failed.
@@ -127,7 +128,7 @@ async fn run(raft: Raft, mut rx: mpsc::Receiver<Item>, scope: Scope, counters: A
 
 /// Waits for an entry's result. Returns `None` if this node stops leading `term` and no result
 /// follows soon. openraft responds when an entry is applied or truncated, but never if a snapshot
-/// replaces it, which would block the pipeline forever.
+/// replaces it, so without the timeout the entry would hold its `PIPELINE` permit forever.
 async fn until_deposed<T>(raft: &Raft, term: u64, reply: impl Future<Output = T>) -> Option<T> {
     let mut reply = std::pin::pin!(reply);
     let mut server = raft.server_metrics();

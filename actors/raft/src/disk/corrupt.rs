@@ -14,7 +14,8 @@ const EXTENSION: &str = "corrupt";
 pub const IDENTITY_REMEDY: &str = "to recover, restore the file from a backup of this node, or move \
     the data directory aside and join the cluster again (see docs/operations/troubleshooting.md)";
 
-/// Remedy for a corrupt Raft file. Restoring a single file would undo votes and acknowledgements.
+/// Remedy for a corrupt Raft file. Restoring just that file is unsafe, because the manager would
+/// forget votes and entries that it has acknowledged.
 pub const RAFT_REMEDY: &str = "to recover, move the data directory aside and join the cluster again; \
     if no other manager is left, restore the data directory from a backup and start with \
     --force-new-cluster (see docs/operations/troubleshooting.md)";
@@ -40,7 +41,7 @@ fn log(path: &Path, cause: &str) {
     tracing::warn!(file = %path.display(), cause, "cache is corrupt; renaming it to *.{EXTENSION} and rebuilding it");
 }
 
-/// Returns the corrupt caches in `dir` that were set aside.
+/// Returns the corrupt caches in `dir` that [`quarantine`] has renamed.
 pub fn list(dir: &Path) -> impl Iterator<Item = PathBuf> {
     let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     paths.filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION))

@@ -36,7 +36,7 @@ impl FaultyDisk {
     fn begin(&self, operation: impl FnOnce() -> DiskFuture<()>) -> DiskFuture<()> {
         let gone = self.gone.lock();
         if *gone {
-            return Box::pin(async { Err(io::Error::other("the process is gone")) });
+            return Box::pin(async { Err(io::Error::other("simulated process exit")) });
         }
         operation()
     }

@@ -17,7 +17,7 @@ use super::interface::{Disk, DiskFuture};
 const AHEAD: u64 = 256 << 10;
 
 type Job = Box<dyn FnOnce(&mut Worker) + Send>;
-/// File name and content of the latest pending `lazy_write` write.
+/// File name and content of the pending `lazy_write`, if any.
 type Note = Option<(String, Vec<u8>)>;
 
 /// A directory on the local file system.

@@ -10,8 +10,9 @@ pub type DiskFuture<T> = BoxFuture<'static, io::Result<T>>;
 /// Files in a private directory. A name may include an existing subdirectory. One caller's
 /// operations run in the order in which they are awaited.
 ///
-/// [`FileDisk`](super::FileDisk) runs them on a dedicated thread. The simulator's implementation keeps files in
-/// memory and can lose unsynced data, tear writes, or be slow or full.
+/// [`FileDisk`](super::FileDisk) runs them on a dedicated thread. The simulator's implementation
+/// keeps files in memory and can simulate lost unsynced data, partial writes, and a slow or full
+/// disk.
 pub trait Disk: Send + Sync + 'static {
     /// Returns the names of all files.
     fn list(&self) -> DiskFuture<Vec<String>>;

@@ -17,8 +17,8 @@ const TICK: Duration = Duration::from_millis(20);
 
 /// No election is started while openraft has been blocked on the disk for longer than this.
 const BUSY: Duration = Duration::from_millis(50);
-/// Number of missed heartbeats after which transport packets alone no longer count as a sign of a
-/// live leader.
+/// Number of missed heartbeats after which the leader is considered lost even if its transport
+/// packets still arrive.
 const MESSAGES_MISSED_MAX: u32 = 4;
 
 /// Runs the election timer until Raft stops.
@@ -67,15 +67,15 @@ pub(crate) async fn elections(consensus: Arc<Consensus>) {
         if consensus.reachability.voted_for_other_than(consensus.me, time_scale.of(VOTE_GRACE)) {
             continue;
         }
-        // openraft cannot campaign while it is blocked on the disk, and a delayed campaign would
-        // only be disruptive.
+        // openraft cannot start an election while it is blocked on the disk. If the election
+        // started late, it could disrupt a leader that was elected in the meantime.
         if consensus.health.busy_for() > time_scale.of(BUSY) {
             continue;
         }
         election_timeout = random_timeout(&consensus);
         let wins = alone || is_injected(Bug::NoPreVote) || would_win(&consensus, groups).await;
-        // This node may have voted for another candidate during the pre-vote. Campaigning now would
-        // only depose it.
+        // This node may have voted for another candidate during the pre-vote. Starting an election
+        // now would disrupt that candidate.
         if wins && !consensus.reachability.voted_for_other_than(consensus.me, time_scale.of(VOTE_GRACE)) {
             Counters::add(&consensus.counters.elections, 1);
             tracing::info!(node = %consensus.me, "starting election");

@@ -14,20 +14,21 @@ use crate::election::reachability::REACHABLE_WITHIN;
 /// Polling interval when nothing changes.
 const TICK: Duration = Duration::from_millis(260);
 
-/// Tracks the log index that must be applied before this node acts as leader.
+/// State of this node's current term as leader.
 #[derive(Default)]
 struct LeaderTerm {
     term: u64,
     started_at: Option<Instant>,
     /// Whether the quorum was lost at the last check.
     interrupted: bool,
+    /// The log index that must be applied before this node acts as leader.
     barrier: u64,
 }
 
 impl LeaderTerm {
-    /// Records that this node leads `term` with a quorum and that its log ends at `last`. After an
-    /// interruption the barrier moves to `last`, because earlier proposals may commit only now and
-    /// must be applied before new decisions.
+    /// Records that this node is the leader of `term`, has a quorum, and that its log ends at index
+    /// `last`. If the quorum had been lost, `barrier` moves to `last`: proposals from that period
+    /// may commit only now, and must be applied before the node acts as leader again.
     fn observe(&mut self, term: u64, last: u64) {
         if self.term != term || self.started_at.is_none() {
             *self = Self { term, started_at: Some(Instant::now()), interrupted: false, barrier: last };
@@ -123,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn barrier_advances_after_quorum_interruption() {
+    fn barrier_moves_to_end_of_log_after_quorum_is_regained() {
         let mut leader_term = LeaderTerm::default();
         let mut barrier = |term, last, interrupted| {
             leader_term.interrupted |= interrupted;

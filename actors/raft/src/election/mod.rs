@@ -1,5 +1,5 @@
-//! Leader election: timeouts, pre-votes, the retained vote of a removed voter, heartbeats and peer
-//! reachability.
+//! Leader election: timeouts, pre-votes, heartbeats, peer reachability, and the vote that a demoted
+//! manager keeps.
 
 pub(crate) mod election_timeout;
 pub(crate) mod leadership;

@@ -18,8 +18,8 @@ use crate::types::{LogId, RaftNode};
 /// Timeout for a pre-vote response, which involves no disk I/O.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(150);
 
-/// Time after voting for a candidate during which this node neither campaigns nor grants a pre-vote
-/// to a different one.
+/// Time after voting for a candidate during which this node neither starts an election nor grants a
+/// pre-vote to another candidate.
 pub(super) const VOTE_GRACE: Duration = Duration::from_millis(250);
 
 type Membership = EffectiveMembership<NodeId, RaftNode>;
@@ -51,12 +51,13 @@ pub(super) async fn would_win(consensus: &Consensus, groups: &[std::collections:
     false
 }
 
-/// Returns the log ID of the committed membership if this node is a voter in it but not in its
-/// latest, uncommitted one.
+/// Returns the log ID of the committed membership if this node is a voter in it, but was removed by
+/// a later membership entry that is not committed yet.
 ///
-/// A candidate's log then only has to reach that entry to get this node's vote. The latest
-/// membership may exist in no other log, so the others need this node's vote but can never match
-/// its log, and as a non-voter it cannot campaign itself.
+/// In that case, this node votes for any candidate whose log includes the committed membership.
+/// Otherwise no leader might be elected: if no other node has the uncommitted entry, the others
+/// need this node's vote but have shorter logs, and this node cannot be a candidate because it is
+/// no longer a voter.
 ///
 /// This is safe because anything committed after that entry was also committed by a majority of the
 /// remaining voters, and a candidate that has the latest membership needs such a majority too.

@@ -17,8 +17,8 @@ struct ReachabilityState {
     responded: BTreeMap<NodeId, Instant>,
     leader: Option<NodeId>,
     leader_at: Instant,
-    /// Time of the leader's last Raft message. Transport packets extend `leader_at` only shortly
-    /// beyond it.
+    /// Time of the leader's last Raft message. Transport packets advance `leader_at` only while
+    /// this is recent.
     last_message_at: Instant,
     /// The last candidate that this node voted for, and when.
     voted: Option<(NodeId, Instant)>,
@@ -66,8 +66,9 @@ impl PeerReachability {
         self.inner().leader.is_some()
     }
 
-    /// Counts the leader's last transport packet as a sign of life, but only if it also sent a
-    /// message within `within`. Its process may be alive without still leading.
+    /// Counts the leader's last transport packet as contact with the leader, but only if its last
+    /// Raft message is more recent than `within`. Packets alone show that its process is alive, not
+    /// that it is still the leader.
     pub(crate) fn record_leader_packet(
         &self,
         last_packet: impl FnOnce(NodeId) -> Option<Instant>,
@@ -99,7 +100,7 @@ impl PeerReachability {
         self.inner().voted.is_some_and(|(candidate, at)| candidate != node && at.elapsed() < within)
     }
 
-    /// Returns the time since the last sign of life from a leader, or since startup.
+    /// Returns the time since the last contact with a leader, or since startup.
     pub(crate) fn leader_silence(&self) -> Duration {
         self.inner().leader_at.elapsed()
     }

@@ -110,8 +110,8 @@ pub async fn retain_vote(
     let retained_vote = RetainedVote::read(&*disk).await?;
     let lost = match promised(&disk, node, unlock_key).await {
         Ok(promised) => promised,
-        // The vote was already retained by an earlier call: a worker only starts without the unlock
-        // key after that has succeeded.
+        // An earlier call has already saved the vote. A demoted manager can start without the
+        // unlock key only after such a call has succeeded.
         Err(OpenError::Key(KeyError::Locked)) if retained_vote != RetainedVote::default() => return Ok(()),
         Err(error) => {
             tracing::warn!(%error, "failed to read this manager's previous vote");

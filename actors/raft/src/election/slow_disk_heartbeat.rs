@@ -25,7 +25,8 @@ pub(crate) async fn heartbeat(consensus: Arc<Consensus>) {
             continue;
         }
         let busy = consensus.health.busy_for();
-        // Do not hold on to leadership with a full disk, because another manager may have space.
+        // Send no heartbeats while the disk is full, so that a manager with free space can take
+        // over.
         if busy < interval * 2
             || busy > consensus.timing.time_scale.of(DISK_STALL_MAX)
             || consensus.health.full().is_some()

@@ -24,8 +24,8 @@ pub(crate) async fn compact(consensus: Arc<Consensus>) {
         let applied = *consensus.view.applied.borrow();
         let snapshot = consensus.snapshots.newest().map_or(0, |last| last.index);
         let (bytes, entries) = consensus.log.volume();
-        // Rewrite files that use an old data key as soon as possible, because they contain the new
-        // unlock key.
+        // Rewrite files that are encrypted with an old data key as soon as possible. They contain
+        // the new unlock key, which anyone with the old data key could read.
         let key = consensus.keys.newest_id();
         let is_outdated = !consensus.snapshots.is_encrypted_with(key);
         let large = bytes > LOG_BYTES_MAX || is_outdated || !consensus.log.is_encrypted_with(key);

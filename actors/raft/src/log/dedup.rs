@@ -14,8 +14,8 @@ const CAPACITY: usize = 16_384;
 
 type Outcome = (u64, Result<(), ApplyError>);
 
-/// Results of the most recent proposals. Clones share structure, because one is taken for each
-/// snapshot while applying is paused.
+/// Results of the most recent proposals. It uses persistent collections so that clones are cheap:
+/// each snapshot clones the table, and no entries are applied during that time.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DedupTable {
     /// Proposal IDs and results, oldest first.
@@ -34,7 +34,7 @@ fn digest(id: u128, (index, outcome): &Outcome) -> u64 {
     words.into_iter().fold(0, |sum, word| (sum ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29))
 }
 
-/// Snapshot form of the table, oldest first.
+/// The table as it is stored in a snapshot, oldest entry first.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Image(#[serde(deserialize_with = "read_list")] Vector<(u128, Outcome)>);
 
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_entries_are_evicted_and_image_round_trips() {
+    fn oldest_entries_are_evicted_and_table_survives_snapshot() {
         let mut dedup = DedupTable::default();
         for id in 0..20_000u32 {
             dedup.insert(id.into(), (id.into(), Ok(())));

@@ -11,8 +11,8 @@
 //! file. Format 1 has none, because every version can read it.
 //!
 //! A frame is written only after the previous one is durable. An unreadable frame that is followed
-//! by a valid one is therefore corruption. One at the end is a torn write that was never
-//! acknowledged.
+//! by a valid one is therefore corruption. An unreadable last frame is a torn (partial) write that
+//! was never acknowledged.
 
 use std::sync::Arc;
 
@@ -114,8 +114,8 @@ pub(crate) struct Sealer {
 }
 
 impl Sealer {
-    /// Returns the header of a new file and a sealer for its frames. `needs` is the oldest Shoal
-    /// version that can read it.
+    /// Returns the header of a new file and the `Sealer` that encrypts its frames. `needs` is the
+    /// oldest Shoal version that can read the file.
     pub(crate) fn new(key: &DataKey, number: u64, needs: ShoalVersion) -> Result<(Vec<u8>, Self), KeyError> {
         let mut salt = [0; 32];
         SystemRandom::new().fill(&mut salt).map_err(|_| KeyError::Random)?;
@@ -240,7 +240,7 @@ impl<'a> Scan<'a> {
         (frame.counter > self.counter).then_some(frame)
     }
 
-    /// Returns the next frame, or `None` at the end of the file or at a torn tail.
+    /// Returns the next frame, or `None` at the end of the file or at a partly written last frame.
     ///
     /// # Errors
     /// Returns an error if this frame is unreadable but a later one is valid.

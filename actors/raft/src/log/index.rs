@@ -38,7 +38,7 @@ pub(crate) struct Index {
     pub(crate) segments: BTreeMap<u64, Segment>,
 }
 
-/// A segment of the log.
+/// One of the files that make up the log.
 #[derive(Clone)]
 pub(crate) struct Segment {
     pub(crate) key: Arc<LessSafeKey>,
@@ -151,10 +151,11 @@ impl Index {
     }
 
     /// Returns the segments other than `active` that can be deleted: leading segments with no
-    /// remaining entries, and any that never held entries. Their other records are repeated in a
-    /// later segment's head.
+    /// remaining entries, and any that never held entries. Their other records are repeated in the
+    /// first record (`Head`) of a later segment.
     ///
-    /// A middle segment whose entries were all replaced is kept, because later heads refer to them.
+    /// A middle segment whose entries were all replaced is kept, because the `Head` records of
+    /// later segments refer to those entries.
     pub(crate) fn dead_segments(&self, active: u64) -> Vec<u64> {
         let oldest = self.slots.iter().map(|slot| slot.location.segment).min().unwrap_or(active);
         self.segments

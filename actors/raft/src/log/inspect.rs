@@ -38,7 +38,7 @@ pub struct EntryId {
     pub leader_term: LeaderTerm,
 }
 
-/// A term and its leader. In openraft one term can have two leaders, one after the other.
+/// A term and its leader. Unlike standard Raft, openraft allows successive leaders within one term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaderTerm {
     pub term: u64,

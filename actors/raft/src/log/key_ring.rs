@@ -1,8 +1,9 @@
 //! The key ring: one file with a manager's data keys, in plaintext or encrypted with the cluster's
 //! unlock key.
 //!
-//! All other secrets in a manager's data directory are encrypted with a data key. Changing the lock
-//! therefore replaces a single file, and after a crash either the old or the new unlock key works.
+//! All other secrets in a manager's data directory are encrypted with a data key. Setting or
+//! changing the unlock key therefore replaces a single file, and after a crash either the old or
+//! the new unlock key works.
 //!
 //! Each new unlock key comes with a new data key for all later writes, so an earlier copy of the
 //! ring cannot decrypt them. Old data keys stay in the ring until no file uses them.
@@ -97,8 +98,8 @@ impl KeyRing {
         Self::open(disk, unlock_key, false).await
     }
 
-    /// Reads the key ring. If `fresh` is set, nothing is encrypted yet, and a missing or locked
-    /// ring is replaced with a new one.
+    /// Reads the key ring. `fresh` means that no encrypted files exist yet, in which case a missing
+    /// or locked ring is replaced with a new one.
     pub async fn open(
         disk: Arc<dyn Disk>,
         unlock_key: Option<&UnlockKey>,
@@ -259,7 +260,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_rotated_ring_decrypts_both_old_and_new_data() {
+    async fn ring_copied_before_rotation_cannot_decrypt_new_data() {
         let disk = MemDisk::default();
         let ring = KeyRing::open(Arc::new(disk.clone()), None, true).await.unwrap();
         ring.lock(Some(UnlockKey::new([1; 32]))).await.unwrap();

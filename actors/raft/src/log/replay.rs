@@ -54,8 +54,9 @@ pub(crate) enum Marks {
     CommitHint(CommitHint),
 }
 
-/// Records the end of the log. It is written without a sync after each durable write, so a log that
-/// ends earlier has lost data. Without it, a corrupt last record would look like a torn write.
+/// Records the commit index and the end of the log in a separate file, which is rewritten without
+/// an fsync after each durable log write. A log that ends earlier than recorded has lost data.
+/// Without this hint, a corrupt last record would look like a write that a crash interrupted.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CommitHint {
     /// The last entry that was both in the log and committed.
@@ -158,7 +159,8 @@ impl Replayed {
         self.index.segments.insert(number, Segment { key: scan.key(), under: scan.under, entries: false });
         let previous = std::mem::replace(&mut self.newest, number);
         let Some(head) = scan.next_frame()? else {
-            // A segment is created atomically with its head, so this cannot be a torn tail.
+            // A segment is created atomically with its first record, so this is corruption and not
+            // a partial write.
             return Err(corrupt(64, "the segment's first record is damaged".into()));
         };
         if head.kind != Kind::Head {
@@ -204,7 +206,7 @@ impl Replayed {
         })
     }
 
-    /// Applies a segment's head and checks that it matches the log replayed so far.
+    /// Applies a segment's `Head` record and checks that it matches the log replayed so far.
     fn head(&mut self, purged: Option<LogId>, last: Option<LogId>) -> Result<(), String> {
         if let Some(purged) = purged {
             self.index.purge(purged);

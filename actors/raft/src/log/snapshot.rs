@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Serialized form of the state, used both on disk and on the wire.
 #[derive(Serialize, Deserialize)]
 enum Image {
-    /// Legacy format, from before specifications were deduplicated.
+    /// Legacy format, which stores a copy of the spec in every task.
     #[serde(skip_serializing)]
     V1(StateV1, dedup::Image),
     V2(State, dedup::Image),
@@ -62,7 +62,7 @@ pub(crate) fn needs(image: &[u8]) -> ShoalVersion {
     }
 }
 
-/// The full replicated state, including the dedup table.
+/// The full replicated state, including the table that deduplicates proposals.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Replicated {
     pub(crate) state: State,
@@ -292,7 +292,7 @@ mod tests {
             let bytes = codec::encode(&image(replicated)).unwrap();
             (bytes[0], decode(&bytes).unwrap().state)
         };
-        assert_eq!(decoded(&state), (1, state.clone()), "older managers can read this format");
+        assert_eq!(decoded(&state), (1, state.clone()), "an empty state must use the V2 format");
         let spec = ContentSpec {
             kind: ContentKind::Secret,
             name: "key".into(),
@@ -306,7 +306,7 @@ mod tests {
         assert_eq!(decoded(&state), (2, state.clone()));
         let writes = vec![Write::UnlockKey(Some(UnlockKey::new([7; 32])))];
         state.apply(3, 1, Command { writes, ..Command::default() }).unwrap();
-        assert_eq!(decoded(&state), (3, state.clone()), "newer data keeps its format version");
+        assert_eq!(decoded(&state), (3, state.clone()), "an unlock key requires the V4 format");
         let writes = vec![Write::ContentRemove(ContentId::from_u128(1))];
         state.apply(4, 1, Command { writes, ..Command::default() }).unwrap();
         assert_eq!(decoded(&state), (3, state));

@@ -28,7 +28,7 @@ const EVENT_BACKLOG: usize = 1024;
 pub(crate) struct View {
     state: RwLock<State>,
     last: Mutex<Option<LogId>>,
-    /// Digest of the dedup table that belongs to this state.
+    /// Hash of the proposal deduplication table that belongs to this state.
     dedup_digest: AtomicU64,
     pub(crate) applied: watch::Sender<u64>,
     pub(crate) events: broadcast::Sender<Arc<[Event]>>,
@@ -54,7 +54,7 @@ impl View {
         *self.last.lock()
     }
 
-    /// Returns the digest of the dedup table for the current state.
+    /// Returns the hash of the proposal deduplication table for the current state.
     pub(crate) fn dedup_digest(&self) -> u64 {
         self.dedup_digest.load(Relaxed)
     }
@@ -129,8 +129,8 @@ impl StateMachine {
                 outcomes.push(known.clone());
                 continue;
             }
-            // Most commands are leader writes, which carry a term and are never retried, so they
-            // need no dedup entry.
+            // Most commands come from the leader itself and have `term` set. They are never
+            // retried, so they need no entry in the deduplication table.
             let may_be_retried = command.term.is_none();
             let applied = state.apply(log_id.index, log_id.leader_id.term, command);
             let outcome = (log_id.index, applied.map(|applied| events.extend(applied.events)));

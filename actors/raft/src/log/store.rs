@@ -128,7 +128,7 @@ pub(crate) struct LogStore {
     offset: u64,
     /// Whether the next write must start a new segment, for example after a failed write.
     closed: bool,
-    /// Header and sealer of the commit hint file.
+    /// File header and encryption state of the [`CommitHint`] file.
     hint_file: (Vec<u8>, Sealer),
     /// Snapshot store that must cover entries before they are purged.
     snapshots: Option<Arc<SnapshotStore>>,
@@ -190,8 +190,8 @@ impl LogStore {
             snapshots: None,
             held_back: Vec::new(),
         };
-        // Never append to an old segment after a restart. This leaves a torn tail untouched and
-        // ensures that no nonce is reused.
+        // Never append to an old segment after a restart. Its last record may be incomplete, and
+        // overwriting it would reuse an encryption nonce.
         store.rotate().await.map_err(|error| OpenError::io(&segment_name(store.segment), error.into()))?;
         store.remove_dead().await;
         Ok(store)
@@ -215,8 +215,8 @@ impl LogStore {
         Arc::clone(&self.shared)
     }
 
-    /// Returns a random ID that changes at every start, taken from the salt of the commit hint
-    /// file.
+    /// Returns a random ID that changes at every start, taken from the encryption salt of the
+    /// [`CommitHint`] file.
     pub(crate) fn start_id(&self) -> u64 {
         frame::salt_number(&self.hint_file.0)
     }
@@ -257,7 +257,8 @@ impl LogStore {
         index: u64,
         content: &[u8],
     ) -> Result<FrameLocation, WriteError> {
-        // Also rotate if the data key changed, so that nothing more is written with the old key.
+        // Also start a new segment if the data key changed, so that nothing more is written with
+        // the old key.
         if self.closed || self.offset >= SEGMENT_BYTES || self.sealer.under != self.keys.newest_id() {
             self.rotate().await?;
         }

@@ -18,7 +18,8 @@ impl LogStore {
         Ok(())
     }
 
-    /// Adopts the vote retained from an earlier membership if it is newer than the vote in the log.
+    /// Adopts the vote that this node kept when it was last demoted, if that is newer than the vote
+    /// in the log.
     pub(crate) fn has_voted(&mut self, vote: Option<Vote>) {
         if vote > self.vote {
             self.vote = vote;

@@ -29,8 +29,9 @@ pub(super) fn id(n: u64) -> NodeId {
     NodeId::from(n)
 }
 
-/// Returns a command that creates a marker node numbered `n` (a "trace"), which tests can look for.
-pub(super) fn trace(n: u64) -> Command {
+/// Returns a command that creates marker `n`: a dummy node object that tests can look for in the
+/// state.
+pub(super) fn marker(n: u64) -> Command {
     let node = Node { id: NodeId::from_u128(1 << 100 | u128::from(n)), ..Node::default() };
     Command { writes: vec![Write::NodeCreate(Box::new(node))], ..Command::default() }
 }
@@ -113,18 +114,18 @@ impl Cluster {
             }
             sleep(Duration::from_millis(5)).await;
         }
-        panic!("no leader");
+        panic!("no leader was elected within 20 s");
     }
 
     pub(super) fn followers(&self, leader: u64) -> Vec<u64> {
         self.nodes.keys().copied().filter(|n| *n != leader).collect()
     }
 
-    /// Proposes a trace on manager `n` until it is committed. Returns the elapsed time.
-    pub(super) async fn write_at(&self, n: u64, trace_number: u64) -> Duration {
+    /// Proposes a marker on manager `n` until it is committed. Returns the elapsed time.
+    pub(super) async fn write_at(&self, n: u64, marker_number: u64) -> Duration {
         let started_at = Instant::now();
         loop {
-            match self.nodes[&n].propose(trace(trace_number)).await {
+            match self.nodes[&n].propose(marker(marker_number)).await {
                 Ok(_) => return started_at.elapsed(),
                 // An earlier attempt may have been committed despite its error.
                 Err(ProposeError::Rejected(_)) => return started_at.elapsed(),
@@ -133,18 +134,21 @@ impl Cluster {
         }
     }
 
-    pub(super) fn traces(&self, n: u64) -> BTreeSet<u64> {
+    pub(super) fn markers(&self, n: u64) -> BTreeSet<u64> {
         let low = |id: NodeId| u64::try_from(id.as_u128() & u128::from(u64::MAX)).unwrap();
         self.nodes[&n].state().nodes().map(|node| low(node.id)).collect()
     }
 
-    /// Waits until manager `n` has applied the given traces.
-    pub(super) async fn await_traces(&self, n: u64, wanted: impl IntoIterator<Item = u64>) {
+    /// Waits until manager `n` has applied the given markers.
+    pub(super) async fn wait_for_markers(&self, n: u64, wanted: impl IntoIterator<Item = u64>) {
         let wanted: BTreeSet<u64> = wanted.into_iter().collect();
         let started_at = Instant::now();
-        while !self.traces(n).is_superset(&wanted) {
-            let missing: Vec<_> = wanted.difference(&self.traces(n)).copied().collect();
-            assert!(started_at.elapsed() < Duration::from_secs(20), "node {n} lacks {missing:?}");
+        while !self.markers(n).is_superset(&wanted) {
+            let missing: Vec<_> = wanted.difference(&self.markers(n)).copied().collect();
+            assert!(
+                started_at.elapsed() < Duration::from_secs(20),
+                "manager {n} has not applied markers {missing:?}"
+            );
             sleep(Duration::from_millis(10)).await;
         }
     }

@@ -59,7 +59,7 @@ impl Disk for MemDisk {
         file.resize(file.len().max(at + count), 0);
         file[at..at + count].copy_from_slice(&bytes[..count]);
         Self::done(match (torn, full) {
-            (Some(_), _) => Err(io::Error::other("the machine is off")),
+            (Some(_), _) => Err(io::Error::other("simulated power loss")),
             (_, Some(_)) => Err(io::ErrorKind::StorageFull.into()),
             _ => Ok(()),
         })

@@ -7,19 +7,19 @@ use std::time::Duration;
 use shoal_core::store::Command;
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{Cluster, id, trace};
+use super::cluster::{Cluster, id, marker};
 use crate::ProposeError;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_on_any_manager_is_applied_before_returning() {
     let cluster = Cluster::of(3).await;
     for n in 1..=3 {
-        let index = cluster.nodes[&n].propose(trace(n)).await.unwrap();
-        assert!(cluster.traces(n).contains(&n));
+        let index = cluster.nodes[&n].propose(marker(n)).await.unwrap();
+        assert!(cluster.markers(n).contains(&n));
         assert!(*cluster.nodes[&n].applied().borrow() >= index);
         let read = cluster.nodes[&(n % 3 + 1)].read_index().await.unwrap();
         assert!(read >= index, "{read} {index}");
-        assert!(cluster.traces(n % 3 + 1).contains(&n));
+        assert!(cluster.markers(n % 3 + 1).contains(&n));
     }
     cluster.stop().await;
 }
@@ -58,11 +58,11 @@ async fn writes_resume_quickly_after_leader_loss() {
         } else {
             cluster.network.heal();
         }
-        cluster.await_traces(leader, (1000..=1000 + round).chain(2000..=2000 + round)).await;
+        cluster.wait_for_markers(leader, (1000..=1000 + round).chain(2000..=2000 + round)).await;
     }
     times.sort();
-    // The benchmark requires every failover to take under a second. The limits are looser here
-    // because other tests load the machine.
+    // The target is that every failover takes under a second. The limits are looser here because
+    // other tests load the machine.
     assert!(times[3] < Duration::from_secs(1) && times[5] < Duration::from_secs(3), "{times:?}");
     cluster.stop().await;
 }
@@ -79,7 +79,7 @@ async fn in_flight_proposals_apply_once_across_failover() {
                 tokio::spawn(async move {
                     for n in 0..40 {
                         // Applying it twice would fail, because the node would already exist.
-                        handle.propose(trace(round * 10_000 + client * 100 + n)).await.unwrap();
+                        handle.propose(marker(round * 10_000 + client * 100 + n)).await.unwrap();
                     }
                 })
             })
@@ -90,7 +90,7 @@ async fn in_flight_proposals_apply_once_across_failover() {
             client.await.unwrap();
         }
         cluster.network.heal();
-        cluster.await_traces(leader, (0..64).map(|client| round * 10_000 + client * 100 + 39)).await;
+        cluster.wait_for_markers(leader, (0..64).map(|client| round * 10_000 + client * 100 + 39)).await;
     }
     cluster.stop().await;
 }
@@ -102,14 +102,14 @@ async fn isolated_leader_keeps_local_state_but_rejects_writes() {
     cluster.write_at(leader, 1).await;
     cluster.network.isolate(id(leader));
     let started_at = Instant::now();
-    let error = cluster.nodes[&leader].propose(trace(2)).await.unwrap_err();
+    let error = cluster.nodes[&leader].propose(marker(2)).await.unwrap_err();
     assert!(matches!(error, ProposeError::Unavailable(_) | ProposeError::NoLeader(_)), "{error}");
     assert!(started_at.elapsed() < Duration::from_secs(5), "{:?}", started_at.elapsed());
     assert!(error.to_string().contains("1 of 3"), "{error}");
     let started_at = Instant::now();
     cluster.nodes[&leader].read_index().await.unwrap_err();
     assert!(started_at.elapsed() < Duration::from_secs(2));
-    assert!(cluster.traces(leader).contains(&1));
+    assert!(cluster.markers(leader).contains(&1));
     // The leader has stepped down by now.
     assert_eq!(cluster.nodes[&leader].leadership().borrow().leader, None);
     cluster.network.heal();
@@ -124,7 +124,7 @@ async fn rejoining_follower_does_not_trigger_election() {
     let term = cluster.nodes[&leader].leadership().borrow().term;
     let other = cluster.followers(leader)[0];
     cluster.network.isolate(id(other));
-    // Several election timeouts.
+    // Wait for several election timeouts.
     sleep(Duration::from_secs(4)).await;
     cluster.network.heal();
     cluster.write_at(other, 1).await;
@@ -148,7 +148,7 @@ async fn acknowledged_writes_survive_kills_under_load() {
                 clients.push(tokio::spawn(async move {
                     loop {
                         let n = next.fetch_add(1, Ordering::Relaxed);
-                        match handle.propose(trace(n)).await {
+                        match handle.propose(marker(n)).await {
                             Ok(_) => acknowledged.lock().push(n),
                             Err(_) => sleep(Duration::from_millis(10)).await,
                         }
@@ -175,13 +175,13 @@ async fn acknowledged_writes_survive_kills_under_load() {
     let acknowledged = acknowledged.lock().clone();
     assert!(acknowledged.len() > 500, "{}", acknowledged.len());
     for n in 1..=3 {
-        cluster.await_traces(n, acknowledged.iter().copied()).await;
+        cluster.wait_for_markers(n, acknowledged.iter().copied()).await;
     }
     let states: Vec<_> = {
         for n in 1..=3 {
             cluster.nodes[&n].read_index().await.unwrap();
         }
-        (1..=3).map(|n| cluster.traces(n)).collect()
+        (1..=3).map(|n| cluster.markers(n)).collect()
     };
     assert!(states.windows(2).all(|pair| pair[0] == pair[1]));
     cluster.stop().await;
@@ -198,7 +198,7 @@ async fn single_manager_resumes_leading_after_restart() {
     let started_at = Instant::now();
     assert_eq!(cluster.leader().await, 1);
     assert!(started_at.elapsed() < Duration::from_secs(1));
-    assert_eq!(cluster.traces(1).len(), 50);
+    assert_eq!(cluster.markers(1).len(), 50);
     cluster.stop().await;
 }
 
@@ -208,12 +208,12 @@ async fn restarted_manager_serves_committed_state_without_quorum() {
     for n in 0..20 {
         cluster.write_at(1, n).await;
     }
-    cluster.await_traces(3, 0..20).await;
+    cluster.wait_for_markers(3, 0..20).await;
     for n in 1..=3 {
         cluster.kill(n).await;
     }
     cluster.start(3).await;
-    cluster.await_traces(3, 0..19).await;
+    cluster.wait_for_markers(3, 0..19).await;
     cluster.stop().await;
 }
 
@@ -222,9 +222,9 @@ async fn only_retryable_proposals_enter_dedup_table() {
     let cluster = Cluster::of(1).await;
     let (leader, before) = (&cluster.nodes[&1], cluster.nodes[&1].dedup_digest());
     let term = leader.leadership().borrow().term;
-    leader.propose(Command { term: Some(term), ..trace(1) }).await.unwrap();
+    leader.propose(Command { term: Some(term), ..marker(1) }).await.unwrap();
     assert_eq!(leader.dedup_digest(), before);
-    leader.propose(trace(2)).await.unwrap();
+    leader.propose(marker(2)).await.unwrap();
     assert_ne!(leader.dedup_digest(), before);
     cluster.stop().await;
 }
@@ -234,14 +234,14 @@ async fn command_with_term_is_accepted_only_by_leader_of_that_term() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let term = cluster.nodes[&leader].leadership().borrow().term;
-    let fenced = |n, term| Command { term: Some(term), ..trace(n) };
+    let fenced = |n, term| Command { term: Some(term), ..marker(n) };
     let follower = cluster.followers(leader)[0];
     let error = cluster.nodes[&follower].propose(fenced(1, term)).await.unwrap_err();
     assert!(matches!(error, ProposeError::NotLeader(_)), "{error}");
     let error = cluster.nodes[&leader].propose(fenced(2, term - 1)).await.unwrap_err();
     assert!(matches!(error, ProposeError::Rejected(_)), "{error}");
     cluster.nodes[&leader].propose(fenced(3, term)).await.unwrap();
-    assert_eq!(cluster.traces(leader), [3].into());
+    assert_eq!(cluster.markers(leader), [3].into());
     cluster.stop().await;
 }
 

@@ -9,7 +9,7 @@ use shoal_core::store::{Command, Write};
 use shoal_wire::{Kind, codec};
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{Cluster, id, trace};
+use super::cluster::{Cluster, id, marker};
 use crate::message::VoteMessage;
 use crate::types::Vote;
 use crate::{ProposeError, RaftHandle};
@@ -21,16 +21,16 @@ async fn leader_with_full_disk_is_replaced_and_recovers() {
     let other = cluster.followers(leader)[0];
     cluster.write_at(leader, 1).await;
     cluster.disks[&leader].full.store(true, SeqCst);
-    let error = cluster.nodes[&leader].propose(trace(2)).await.unwrap_err();
+    let error = cluster.nodes[&leader].propose(marker(2)).await.unwrap_err();
     assert!(error.to_string().contains("disk is full"), "{error}");
     assert!(cluster.nodes[&leader].metrics().disk_full.is_some());
     cluster.write_at(other, 3).await;
     cluster.disks[&leader].full.store(false, SeqCst);
-    cluster.await_traces(leader, [1, 3]).await;
+    cluster.wait_for_markers(leader, [1, 3]).await;
     cluster.write_at(leader, 4).await;
     assert!(cluster.nodes[&leader].metrics().disk_full.is_none());
     for n in 1..=3 {
-        cluster.await_traces(n, [1, 3, 4]).await;
+        cluster.wait_for_markers(n, [1, 3, 4]).await;
     }
     cluster.stop().await;
 }
@@ -47,7 +47,7 @@ async fn full_disks_reject_writes_without_losing_data() {
     }
     let started_at = Instant::now();
     for n in 1..=3 {
-        cluster.nodes[&n].propose(trace(100 + n)).await.unwrap_err();
+        cluster.nodes[&n].propose(marker(100 + n)).await.unwrap_err();
     }
     assert!(started_at.elapsed() < Duration::from_secs(15));
     for disk in cluster.disks.values() {
@@ -59,7 +59,7 @@ async fn full_disks_reject_writes_without_losing_data() {
         cluster.start(n).await;
     }
     for n in 1..=3 {
-        cluster.await_traces(n, 0..=20).await;
+        cluster.wait_for_markers(n, 0..=20).await;
     }
     cluster.stop().await;
 }
@@ -100,7 +100,7 @@ async fn wrong_or_missing_data_key_fails_startup() {
     assert!(error.to_string().contains("key is missing"), "{error}");
     std::fs::write(&key, good).unwrap();
     cluster.start(1).await;
-    cluster.await_traces(1, [1]).await;
+    cluster.wait_for_markers(1, [1]).await;
     cluster.stop().await;
 }
 
@@ -118,7 +118,7 @@ async fn oversized_proposal_is_rejected() {
 async fn large_changes_reach_all_managers() {
     let cluster = Cluster::of(3).await;
     for n in 0..20 {
-        let mut command = trace(n);
+        let mut command = marker(n);
         let status = NodeStatus { message: "x".repeat(900_000), ..NodeStatus::default() };
         let Write::NodeCreate(node) = &command.writes[0] else { panic!() };
         let status = Write::NodeStatus(node.id, status);
@@ -126,7 +126,7 @@ async fn large_changes_reach_all_managers() {
         cluster.nodes[&1].propose(command).await.unwrap();
     }
     for n in 1..=3 {
-        cluster.await_traces(n, 0..20).await;
+        cluster.wait_for_markers(n, 0..20).await;
     }
     cluster.stop().await;
 }
@@ -139,7 +139,7 @@ async fn proposals_over_queue_limit_are_rejected() {
     let mut waiting = Vec::new();
     for n in 0..5000 {
         let handle = cluster.nodes[&leader].clone();
-        waiting.push(tokio::spawn(async move { handle.propose(trace(n)).await }));
+        waiting.push(tokio::spawn(async move { handle.propose(marker(n)).await }));
     }
     let mut rejected = 0;
     for task in waiting {

@@ -57,6 +57,6 @@ async fn key_rotation_reencrypts_all_files_and_keeps_log() {
     let mut config = cluster.config(leader);
     config.unlock_key = Some(key(2));
     cluster.start_with(leader, config).await;
-    cluster.await_traces(leader, 1..=3).await;
+    cluster.wait_for_markers(leader, 1..=3).await;
     cluster.stop().await;
 }

@@ -299,7 +299,7 @@ async fn write_waits_until_full_disk_has_space() {
 }
 
 #[tokio::test]
-async fn external_reader_follows_growing_log() {
+async fn inspect_segment_reads_records_as_they_are_appended() {
     let disk = MemDisk::default();
     let mut log = open(&disk).await.unwrap();
     let name = disk.list().await.unwrap().into_iter().find(|name| Segment::is_segment_name(name)).unwrap();
@@ -311,7 +311,7 @@ async fn external_reader_follows_growing_log() {
     log.write_entries(vec![first.clone(), second.clone()]).await.unwrap();
     let bytes = disk.read(&name).await.unwrap();
     assert_eq!(next_records(&bytes[..bytes.len() - 1]), [], "a truncated record is not returned");
-    let [Record::Entries(written)] = &next_records(&bytes)[..] else { panic!("one record") };
+    let [Record::Entries(written)] = &next_records(&bytes)[..] else { panic!("expected one Entries record") };
     assert_eq!(
         written.iter().map(|w| w.at).collect::<Vec<_>>(),
         [EntryId::from(first.log_id), EntryId::from(second.log_id)]
@@ -323,7 +323,7 @@ async fn external_reader_follows_growing_log() {
     let [Record::Truncated(1), Record::Entries(written), Record::Purged(upto)] =
         &next_records(&disk.read(&name).await.unwrap())[..]
     else {
-        panic!("three records");
+        panic!("expected Truncated, Entries and Purged records");
     };
     assert_eq!((written[0].at, *upto), (EntryId::from(other.log_id), EntryId::from(first.log_id)));
     assert_ne!(written[0].payload_hash, hash);
@@ -350,7 +350,7 @@ async fn new_format_entries_use_segments_that_old_versions_reject() {
     let error = open(&disk).await.err().unwrap();
     let named = matches!(&error, OpenError::TooOld { file, needs } if *file == last.0 && *needs == later);
     assert!(named && oldest != last.0, "{error}");
-    assert!(*disk.files.lock() == before, "nothing was changed");
+    assert!(*disk.files.lock() == before, "the failed open must not change any file");
 }
 
 fn segments(disk: &MemDisk) -> BTreeMap<String, Vec<u8>> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::cluster::{Cluster, id, trace};
+use super::cluster::{Cluster, id, marker};
 use crate::{MembershipError, RaftHandle, StartError, forget, retain_vote};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -78,7 +78,7 @@ async fn voter_can_be_removed_and_readded_repeatedly() {
         cluster.write_at(n, round).await;
     }
     for n in 1..=3 {
-        cluster.await_traces(n, 0..10).await;
+        cluster.wait_for_markers(n, 0..10).await;
     }
     cluster.stop().await;
 }
@@ -111,7 +111,7 @@ async fn force_new_cluster_keeps_state_of_one_manager() {
     for n in 0..20 {
         cluster.write_at(1, n).await;
     }
-    cluster.await_traces(2, 0..20).await;
+    cluster.wait_for_markers(2, 0..20).await;
     for n in 1..=3 {
         cluster.kill(n).await;
     }
@@ -120,12 +120,12 @@ async fn force_new_cluster_keeps_state_of_one_manager() {
     cluster.start_with(2, config).await;
     assert_eq!(cluster.leader().await, 2);
     assert_eq!(cluster.nodes[&2].voters().len(), 1);
-    cluster.await_traces(2, 0..20).await;
+    cluster.wait_for_markers(2, 0..20).await;
     cluster.write_at(2, 20).await;
     // The new cluster accepts new managers.
     cluster.start(4).await;
     cluster.nodes[&2].add_voter(id(4), "node-4".into()).await.unwrap();
-    cluster.await_traces(4, 0..=20).await;
+    cluster.wait_for_markers(4, 0..=20).await;
     cluster.stop().await;
 }
 
@@ -139,7 +139,7 @@ async fn force_new_cluster_without_state_and_second_bootstrap_fail() {
     cluster.form(1).await;
     let error = cluster.nodes[&1].bootstrap().await.unwrap_err();
     assert!(matches!(error, StartError::AlreadyMember), "{error}");
-    cluster.nodes[&1].propose(trace(1)).await.unwrap();
+    cluster.nodes[&1].propose(marker(1)).await.unwrap();
     cluster.stop().await;
 }
 
@@ -147,9 +147,9 @@ async fn force_new_cluster_without_state_and_second_bootstrap_fail() {
 async fn retained_vote_prevents_election_of_stale_manager() {
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
-    let [forgetful, stale] = cluster.followers(leader)[..] else { panic!("three managers") };
+    let [forgetful, stale] = cluster.followers(leader)[..] else { panic!("expected two followers") };
     cluster.write_at(leader, 1).await;
-    cluster.await_traces(stale, [1]).await;
+    cluster.wait_for_markers(stale, [1]).await;
     cluster.kill(stale).await;
     cluster.start(4).await;
     cluster.nodes[&leader].add_voter(id(4), "node-4".into()).await.unwrap();
@@ -163,8 +163,8 @@ async fn retained_vote_prevents_election_of_stale_manager() {
     forget(&dir, None).await.unwrap();
     let left: Vec<_> = std::fs::read_dir(&dir).unwrap().map(|file| file.unwrap().file_name()).collect();
     assert_eq!(left, ["former"]);
-    // `forgetful` returns with an empty log and can only reach `stale`, whose outdated membership
-    // makes the two of them a majority.
+    // `forgetful` returns with an empty log and can only reach `stale`. According to the outdated
+    // membership of `stale`, the two of them are a majority.
     for (one, other) in [(leader, forgetful), (leader, stale), (4, forgetful), (4, stale)] {
         cluster.network.cut(id(one), id(other));
         cluster.network.cut(id(other), id(one));
@@ -174,11 +174,11 @@ async fn retained_vote_prevents_election_of_stale_manager() {
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert!(
         !cluster.nodes[&stale].leadership().borrow().is_me,
-        "it was elected by a voter that had lost its log"
+        "the stale manager was elected by a voter that had deleted its log"
     );
     // After the partition heals, `stale` catches up and `forgetful` can be added again.
     cluster.network.heal();
-    cluster.await_traces(stale, [1, 2]).await;
+    cluster.wait_for_markers(stale, [1, 2]).await;
     let leader = cluster.leader().await;
     cluster.nodes[&leader].add_voter(id(forgetful), format!("node-{forgetful}")).await.unwrap();
     cluster.write_at(forgetful, 3).await;

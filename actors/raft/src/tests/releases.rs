@@ -7,7 +7,7 @@ use shoal_core::model::{ContentKind, Timestamp};
 use shoal_core::store::{Command, Write};
 use shoal_core::version::ShoalVersion;
 
-use super::cluster::trace;
+use super::cluster::marker;
 use crate::{MemoryNetwork, RaftConfig, RaftHandle};
 
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/releases");
@@ -36,7 +36,11 @@ async fn state_from_earlier_versions_is_loaded() {
         let state = raft.state();
         let web = state.services().find(|service| service.spec.name == "web").unwrap();
         assert_eq!(web.spec.endpoint.ports[0].published_port, 18080);
-        assert_eq!(web.spec.task.container.env, ["LATE=1"], "the change after the snapshot");
+        assert_eq!(
+            web.spec.task.container.env,
+            ["LATE=1"],
+            "the log entry after the snapshot was not applied"
+        );
         assert!(state.tasks_of_service(web.id).count() >= 2);
         let secret = state.contents(ContentKind::Secret).next().unwrap();
         assert_eq!((secret.spec.name.as_str(), secret.spec.data.0.as_slice()), ("key", &b"hello\n"[..]));
@@ -49,7 +53,7 @@ async fn state_from_earlier_versions_is_loaded() {
             assert!(state.schedule(yearly.id).is_some() && state.rollout(web.id).is_some());
         }
         // The loaded state accepts new writes and survives a restart.
-        raft.propose(trace(7)).await.unwrap();
+        raft.propose(marker(7)).await.unwrap();
         let writes = state.services().map(|service| Write::ServiceRemove(service.id)).collect();
         raft.propose(Command { at: Timestamp(1), writes, ..Command::default() }).await.unwrap();
         raft.shutdown().await;

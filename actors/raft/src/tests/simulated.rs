@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{id, trace};
+use super::cluster::{id, marker};
 use super::disks::MemDisk;
 use shoal_net::runtime::task_scope::Scope;
 
@@ -73,14 +73,15 @@ async fn scenario(seed: u64) -> String {
     let mut scenario = String::new();
     for round in 0..5 {
         let leader = cluster.leader().await;
-        cluster.nodes[&leader].0.propose(trace(round)).await.unwrap();
+        cluster.nodes[&leader].0.propose(marker(round)).await.unwrap();
         cluster.kill(leader);
         let lost = Instant::now();
         let (other, _) = cluster.nodes.values().next().unwrap();
-        other.propose(trace(100 + round)).await.unwrap();
+        other.propose(marker(100 + round)).await.unwrap();
         let took = lost.elapsed();
         assert!(took < Duration::from_secs(1), "{took:?}");
-        writeln!(scenario, "{:?}: {leader} lost, {took:?} until a write", started_at.elapsed()).unwrap();
+        writeln!(scenario, "{:?}: killed leader {leader}, next write after {took:?}", started_at.elapsed())
+            .unwrap();
         cluster.start(leader, seed).await;
         sleep(Duration::from_secs(2)).await;
         let applied: Vec<_> = cluster.nodes.values().map(|(handle, _)| *handle.applied().borrow()).collect();
@@ -98,11 +99,11 @@ fn on_virtual_time<T>(future: impl Future<Output = T>) -> T {
 #[test]
 fn same_seed_produces_same_run() {
     let run = |seed| on_virtual_time(scenario(seed));
-    let stories: Vec<_> = (0..4).map(run).collect();
-    for (seed, scenario) in (0..4).zip(&stories) {
+    let transcripts: Vec<_> = (0..4).map(run).collect();
+    for (seed, scenario) in (0..4).zip(&transcripts) {
         assert_eq!(run(seed), *scenario);
     }
-    assert!(stories.windows(2).any(|pair| pair[0] != pair[1]), "all seeds produced the same run");
+    assert!(transcripts.windows(2).any(|pair| pair[0] != pair[1]), "all seeds produced the same run");
 }
 
 #[test]
@@ -113,7 +114,7 @@ fn restarted_leader_must_be_reelected() {
         let before = cluster.nodes[&leader].0.leadership().borrow().term;
         let mut written = 0;
         for n in 0..8 {
-            written = cluster.nodes[&leader].0.propose(trace(n)).await.unwrap();
+            written = cluster.nodes[&leader].0.propose(marker(n)).await.unwrap();
         }
         // The commit hint is not durable: after a power loss it may be missing or outdated.
         cluster.kill(leader);
@@ -156,14 +157,14 @@ fn leader_crash_during_self_removal_does_not_block_cluster() {
         assert_eq!(
             cluster.nodes[&1].0.voter_groups(),
             [[id(2)].into()],
-            "the node has lost the entry that it wrote"
+            "manager 1 must keep the final membership entry after its restart"
         );
-        assert_eq!(cluster.nodes[&2].0.voter_groups().len(), 2, "the other node has received the entry");
+        assert_eq!(cluster.nodes[&2].0.voter_groups().len(), 2, "manager 2 must still be in joint consensus");
         let leads = tokio::time::timeout(Duration::from_secs(5), cluster.leader()).await;
         assert_eq!(leads, Ok(2));
-        cluster.nodes[&2].0.propose(trace(1)).await.unwrap();
+        cluster.nodes[&2].0.propose(marker(1)).await.unwrap();
         cluster.nodes[&2].0.remove_voter(id(1)).await.unwrap();
         assert_eq!(cluster.nodes[&2].0.voters().keys().collect::<Vec<_>>(), [&id(2)]);
-        cluster.nodes[&2].0.propose(trace(2)).await.unwrap();
+        cluster.nodes[&2].0.propose(marker(2)).await.unwrap();
     });
 }

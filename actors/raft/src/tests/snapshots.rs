@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{Cluster, id, trace};
+use super::cluster::{Cluster, id, marker};
 use crate::RaftHandle;
 
 async fn compacted(n: u64, cluster: &Cluster) {
@@ -37,7 +37,7 @@ async fn new_manager_installs_snapshot_then_follows_log() {
     cluster.start(2).await;
     let mut events = cluster.nodes[&2].events();
     cluster.nodes[&1].add_voter(id(2), "node-2".into()).await.unwrap();
-    cluster.await_traces(2, 0..300).await;
+    cluster.wait_for_markers(2, 0..300).await;
     assert_eq!(cluster.nodes[&2].metrics().snapshots_installed, 1);
     // The first event batch is empty, which signals a full reload.
     assert!(events.recv().await.unwrap().is_empty());
@@ -57,13 +57,13 @@ async fn lagging_manager_catches_up_from_snapshot() {
     }
     compacted(leader, &cluster).await;
     cluster.start(lagging).await;
-    cluster.await_traces(lagging, 0..300).await;
+    cluster.wait_for_markers(lagging, 0..300).await;
     // On a slow machine a newer snapshot may follow the first.
     assert!(cluster.nodes[&lagging].metrics().snapshots_installed >= 1);
     // The installed snapshot survives a restart.
     cluster.kill(lagging).await;
     cluster.start(lagging).await;
-    cluster.await_traces(lagging, 0..300).await;
+    cluster.wait_for_markers(lagging, 0..300).await;
     cluster.stop().await;
 }
 
@@ -83,7 +83,7 @@ async fn cluster_restarts_from_snapshots_and_logs() {
         cluster.start(n).await;
     }
     for n in 1..=3 {
-        cluster.await_traces(n, 0..400).await;
+        cluster.wait_for_markers(n, 0..400).await;
     }
     cluster.write_at(2, 400).await;
     cluster.stop().await;
@@ -112,7 +112,7 @@ async fn corrupt_or_missing_snapshot_fails_startup() {
     assert!(error.to_string().contains("raft/snapshot"), "{error}");
     std::fs::write(&file, good).unwrap();
     cluster.start(1).await;
-    cluster.await_traces(1, 0..300).await;
-    cluster.nodes[&1].propose(trace(300)).await.unwrap();
+    cluster.wait_for_markers(1, 0..300).await;
+    cluster.nodes[&1].propose(marker(300)).await.unwrap();
     cluster.stop().await;
 }
