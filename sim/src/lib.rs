@@ -27,7 +27,7 @@
 //!     hooks::in_virtual_time(async { run(&plan, &Trace::new(false)).await })
 //! })
 //! .expect("the simulation panicked")?;
-//! assert!(matches!(report.verdict, Verdict::Kept));
+//! assert!(matches!(report.verdict, Verdict::Passed));
 //! # anyhow::Ok(())
 //! ```
 

@@ -90,16 +90,6 @@ pub struct MembershipChurn {
 }
 
 impl Fault {
-    /// Returns the text that the trace records and hashes for this fault.
-    #[must_use]
-    pub fn trace_text(&self) -> String {
-        match self {
-            // Uses the variant's former name, so that trace hashes stay the same.
-            Self::MembershipChurn(churn) => format!("Reseated({churn:?})"),
-            other => format!("{other:?}"),
-        }
-    }
-
     /// Returns the affected hosts, numbered from 1. An empty list means all hosts.
     #[must_use]
     pub fn hosts(&self) -> Vec<usize> {
@@ -197,7 +187,7 @@ pub fn generated(options: &Options) -> Vec<ScheduledFault> {
 /// Uses a separate RNG so that the other faults are unaffected.
 fn membership_churn(options: &Options) -> Option<ScheduledFault> {
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed ^ 0x5ea7);
-    let generated = rng.random_range(0..100) < options.weights.reseated;
+    let generated = rng.random_range(0..100) < options.weights.membership_churn;
     if !generated || options.fault_every.is_zero() || options.managers != 3 || options.hosts == 3 {
         return None;
     }
@@ -354,7 +344,7 @@ mod tests {
             let minute = Duration::from_secs(60);
             let with = Options::generated(seed, Profile::Everything, Depth::Fast, minute);
             let mut without = with.clone();
-            without.weights.reseated = 0;
+            without.weights.membership_churn = 0;
             let (mut all, others) = (generated(&with), generated(&without));
             assert!(all.is_sorted_by_key(|scheduled| scheduled.at));
             all.retain(|scheduled| {

@@ -39,14 +39,14 @@ pub enum EventKind {
     },
     /// A fault began.
     Fault {
-        /// Matches the ID in the `Mended` event that ends the fault.
+        /// Matches the ID in the `Healed` event that ends the fault.
         id: u64,
         text: String,
         /// The affected hosts. Empty means all hosts.
         hosts: Vec<usize>,
     },
     /// A fault ended.
-    Mended {
+    Healed {
         /// ID of the corresponding `Fault` event.
         id: u64,
     },
@@ -62,7 +62,7 @@ pub enum EventKind {
         step: String,
     },
     /// A client operation completed.
-    Person {
+    Operation {
         /// The host that received the request.
         host: usize,
         text: String,
@@ -86,14 +86,14 @@ impl EventKind {
             Self::Message { from, to, .. } => vec![*from, *to],
             Self::Fault { hosts, .. } => hosts.clone(),
             Self::Note { host, .. } => host.iter().copied().collect(),
-            Self::Mended { .. } | Self::Broken { .. } => Vec::new(),
+            Self::Healed { .. } | Self::Broken { .. } => Vec::new(),
             Self::Up { host }
             | Self::Down { host, .. }
             | Self::Held { host, .. }
             | Self::Leads { host, .. }
             | Self::Follows { host }
             | Self::Task { host, .. }
-            | Self::Person { host, .. } => vec![*host],
+            | Self::Operation { host, .. } => vec![*host],
         }
     }
 }

@@ -98,8 +98,7 @@ pub struct Weights {
     pub reboot: u32,
     /// Probability in percent that an eligible run contains a `Fault::MembershipChurn`. It occurs
     /// at most once per run.
-    #[serde(rename = "membership_churn")]
-    pub reseated: u32,
+    pub membership_churn: u32,
 }
 
 impl Weights {
@@ -139,7 +138,7 @@ impl Weights {
             brownout: weight(disks, 4),
             shorthanded: weight(churn, 2),
             reboot: weight(crashes, 3),
-            reseated: weight(churn, 25),
+            membership_churn: weight(churn, 25),
         }
     }
 }
@@ -203,8 +202,7 @@ pub struct Options {
     /// Whether clients deploy services with volumes and failure policies.
     #[serde(default)]
     pub volumes: bool,
-    #[serde(rename = "failure_rates")]
-    pub mishaps: FailureRates,
+    pub failure_rates: FailureRates,
     pub weights: Weights,
 }
 
@@ -256,7 +254,7 @@ impl Options {
                 (10_000, 500)
             },
             history: rng.random_range(0..=5),
-            mishaps: if (everything || focused) && rng.random_bool(0.5) {
+            failure_rates: if (everything || focused) && rng.random_bool(0.5) {
                 FailureRates {
                     prepare_fails: 0.05,
                     crashes: 0.1,

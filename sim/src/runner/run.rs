@@ -40,9 +40,9 @@ const RETAINED_VOTE: &str = "former";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
     /// All invariants held.
-    Kept,
+    Passed,
     /// Invariant violations, each prefixed with the name of its checker.
-    Broken(Vec<String>),
+    Violated(Vec<String>),
     /// The cluster did not recover in time. Describes the remaining problem.
     NotRecovered(String),
 }
@@ -243,7 +243,7 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
             );
             let verdict = match &result {
                 Ok(()) => heal(&client, &mut world, &engines, &broken).await,
-                Err(_) => Verdict::Kept,
+                Err(_) => Verdict::Passed,
             };
             over.set(true);
             (result, verdict)
@@ -275,22 +275,22 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
     };
     let healed_after = Instant::now().saturating_duration_since(formed + options.chaos);
     let _ = rejoining.await;
-    if verdict == Verdict::Kept {
+    if verdict == Verdict::Passed {
         checkers.final_check(&nodes);
     }
     let mut verdict = verdict;
     if !checkers.found.is_empty() {
-        verdict = Verdict::Broken(checkers.found.clone());
+        verdict = Verdict::Violated(checkers.found.clone());
     } else if let Err(error) = result {
         match error.downcast::<Broken>() {
-            Ok(Broken(what)) => verdict = Verdict::Broken(vec![format!("shutdown: {what}")]),
+            Ok(Broken(what)) => verdict = Verdict::Violated(vec![format!("shutdown: {what}")]),
             Err(error) => return Err(error.context("a node did not restart")),
         }
     }
-    if verdict == Verdict::Kept
+    if verdict == Verdict::Passed
         && let Err(error) = world.end().await
     {
-        verdict = Verdict::Broken(vec![format!("shutdown: {error:#}")]);
+        verdict = Verdict::Violated(vec![format!("shutdown: {error:#}")]);
     }
     let (sent, lost) = world.fabric.counts();
     let [done, rejected, unknown] = client.tally();
@@ -377,7 +377,7 @@ async fn heal(client: &Client, world: &mut World, engines: &[Engine], broken: &C
                     }
                     match world.restart_all().await.map_err(anyhow::Error::downcast::<Broken>) {
                         Ok(()) => {}
-                        Err(Ok(Broken(what))) => return Verdict::Broken(vec![format!("shutdown: {what}")]),
+                        Err(Ok(Broken(what))) => return Verdict::Violated(vec![format!("shutdown: {what}")]),
                         Err(Err(error)) => return Verdict::NotRecovered(format!("{error:#}")),
                     }
                     give_up = Instant::now() + world.options.heal;
@@ -395,7 +395,11 @@ async fn heal(client: &Client, world: &mut World, engines: &[Engine], broken: &C
                         violations
                     });
                     let violations = violations.unwrap_or_default();
-                    return if violations.is_empty() { Verdict::Kept } else { Verdict::Broken(violations) };
+                    return if violations.is_empty() {
+                        Verdict::Passed
+                    } else {
+                        Verdict::Violated(violations)
+                    };
                 }
                 Some(what) => {
                     problem = what;

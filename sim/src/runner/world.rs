@@ -116,7 +116,7 @@ impl World {
         if self.options.records {
             host.records.set_disk(host.disk.clone(), seed);
         }
-        host.engine.set_failure_rates(self.options.mishaps);
+        host.engine.set_failure_rates(self.options.failure_rates);
         host
     }
 
@@ -594,14 +594,14 @@ impl World {
                     self.heal(&fault).await?;
                     self.forget(&fault);
                     self.reapply_faults();
-                    self.trace.event(EventKind::Mended { id });
+                    self.trace.event(EventKind::Healed { id });
                 }
                 if pending_heals.is_empty() {
                     self.fault_free_since.set(Some(Instant::now()));
                 }
             } else if let Some((scheduled, id)) = ahead.next() {
                 self.fault_free_since.set(None);
-                let (text, hosts) = (scheduled.fault.trace_text(), scheduled.fault.hosts());
+                let (text, hosts) = (format!("{:?}", scheduled.fault), scheduled.fault.hosts());
                 self.trace.event(EventKind::Fault { id, text, hosts });
                 self.faults.borrow_mut().push(scheduled.fault.clone());
                 self.inject_fault(scheduled).await?;
@@ -611,7 +611,7 @@ impl World {
         for ((_, id), fault) in pending_heals {
             self.heal(&fault).await?;
             self.forget(&fault);
-            self.trace.event(EventKind::Mended { id });
+            self.trace.event(EventKind::Healed { id });
         }
         for number in 1..=self.options.hosts {
             self.start(number).await?;

@@ -186,7 +186,7 @@ impl Workload {
             Ok(Err(error)) => format!("refused: {error}"),
             Err(_) => "unknown".to_owned(),
         };
-        self.trace.event(EventKind::Person { host: through, text: format!("joins as a {role}"), answer });
+        self.trace.event(EventKind::Operation { host: through, text: format!("joins as a {role}"), answer });
     }
 
     fn join_timeout(&self) -> Duration {
@@ -226,7 +226,7 @@ impl Workload {
             }
             let text = "joins with a rotated token".to_owned();
             let answer = format!("{joined:?}");
-            self.trace.event(EventKind::Person { host: through, text, answer });
+            self.trace.event(EventKind::Operation { host: through, text, answer });
         }
         host.kill().await;
         host.wipe();

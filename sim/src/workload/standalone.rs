@@ -44,7 +44,7 @@ impl Workload {
             Ok(Err(error)) => format!("refused: {error}"),
             Err(_) => "unknown".to_owned(),
         };
-        self.trace.event(EventKind::Person { host, text: format!("attach {id} to {names:?}"), answer });
+        self.trace.event(EventKind::Operation { host, text: format!("attach {id} to {names:?}"), answer });
         let Ok(Ok(attachments)) = attachments else { return };
         let Some(membership) = attachments.first().filter(|_| killed != 0) else { return };
         let entered =

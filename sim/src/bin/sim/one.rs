@@ -64,7 +64,7 @@ pub(crate) fn live(plan: &Plan, keep: bool) -> anyhow::Result<(Outcome, Vec<Even
         (Ok(Report { verdict: Verdict::NotRecovered(violation), .. }), _) => {
             (EXIT_NOT_RECOVERED, vec![violation.clone()])
         }
-        (Ok(Report { verdict: Verdict::Broken(found), .. }), _) => (EXIT_VIOLATION, found.clone()),
+        (Ok(Report { verdict: Verdict::Violated(found), .. }), _) => (EXIT_VIOLATION, found.clone()),
         (Ok(_), _) => (0, Vec::new()),
     };
     let figures = result.report.map(|report| report.figures).unwrap_or_default();

@@ -9,7 +9,7 @@ const SMALL = FONT.replace("12px", "11px");
 
 const view = { from: model.from, to: model.to, width: 800, height: 500, scroll: 0, hits: [] };
 const shown = {
-  life: true, broken: true, leaders: true, tasks: true, faults: true, persons: true, notes: false,
+  life: true, broken: true, leaders: true, tasks: true, faults: true, operations: true, notes: false,
   messages: true, faint: true, labels: new Set(),
 };
 const PLAIN_COLOURS = [
@@ -47,7 +47,7 @@ const verdictRows = () => Math.min(3, model.broken.length);
 function layOut(available) {
   const head = AXIS + verdictRows() * CAPTION + (shown.faults ? model.captions * CAPTION : 0) + 4;
   const traffic = shown.messages ? TRAFFIC : 0;
-  const captions = (lane) => (shown.faults ? lane.captions : 0) + (shown.persons && lane.persons ? 1 : 0);
+  const captions = (lane) => (shown.faults ? lane.captions : 0) + (shown.operations && lane.operations ? 1 : 0);
   const fixed = (lane) => captions(lane) * CAPTION + 26 + traffic;
   const rows = (lane) => shown.tasks ? lane.rows : 0;
   const sum = (of) => model.lanes.reduce((total, lane) => total + of(lane), 0);

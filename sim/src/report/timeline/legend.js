@@ -7,14 +7,14 @@ const SWATCHES = {
   leaders: '<rect y="1" width="26" height="12" opacity=".5" fill="#5b8def"/><path d="M0 7H26" stroke="var(--up)" stroke-width="2.5"/>',
   faults: '<rect width="26" height="14" fill="var(--fault)" opacity=".25"/><path d="M.5 0V14M25.5 0V14" stroke="var(--fault)"/>',
   tasks: '<path d="M0 7H26" stroke="var(--dim)"/><rect x="6" y="2" width="14" height="10" fill="#7fae9a"/>',
-  persons: '<circle cx="7" cy="7" r="5.5" fill="var(--done)"/><circle cx="19" cy="7" r="5.5" fill="var(--refused)"/>',
+  operations: '<circle cx="7" cy="7" r="5.5" fill="var(--done)"/><circle cx="19" cy="7" r="5.5" fill="var(--refused)"/>',
   notes: '<path d="M13 2L18 7L13 12L8 7Z" fill="var(--note)"/>',
   broken: '<path d="M13 0V14" stroke="var(--broken)" stroke-width="2.5"/>',
   lost: '<path d="M2 12L13 6" stroke="var(--broken)"/><path d="M10 3L16 9M16 3L10 9" stroke="var(--broken)" stroke-width="1.6"/>',
   faint: '<path d="M2 1L6 13M8 1L12 13M14 1L18 13M20 1L24 13" stroke="var(--dim)" opacity=".5"/>',
 };
 const SWITCHES = [
-  ["leaders", "leader", "l"], ["tasks", "container", "c"], ["faults", "fault", "f"], ["persons", "client ✓ succeeded ✗ rejected ? unknown", "p"],
+  ["leaders", "leader", "l"], ["tasks", "container", "c"], ["faults", "fault", "f"], ["operations", "client ✓ succeeded ✗ rejected ? unknown", "p"],
   ["notes", "notes", "n"], ["messages", "messages", "m"], ["faint", "dim frequent messages", "h"],
 ];
 

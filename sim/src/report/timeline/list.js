@@ -2,7 +2,7 @@
 
 const CLASS_OF = {
   up: "life", down: "life", held: "life", leads: "leaders", follows: "leaders", message: "messages", fault: "faults",
-  mended: "faults", task: "tasks", person: "persons", broken: "broken", note: "notes",
+  healed: "faults", task: "tasks", operation: "operations", broken: "broken", note: "notes",
 };
 
 function isListed(n) {
@@ -61,10 +61,10 @@ function listRow(index) {
 function eventColour(what) {
   switch (what.kind) {
     case "message": return what.arrived_us === null ? colours.broken : labelColour(model.labels.get(what.label));
-    case "fault": case "mended": return colours.fault;
+    case "fault": case "healed": return colours.fault;
     case "leads": return colours.terms[what.term % colours.terms.length];
     case "task": return taskColour(what.task);
-    case "person": return colours[what.answer] || colours.note;
+    case "operation": return colours[what.answer] || colours.note;
     case "broken": return colours.broken;
     case "up": return colours.up;
     case "down": case "held": return colours.held;

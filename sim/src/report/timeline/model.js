@@ -5,14 +5,14 @@
 const data = JSON.parse(document.getElementById("data").textContent);
 
 function newLane(host, index) {
-  return { host, index, life: [], leads: [], tasks: [], rows: 0, captions: 0, persons: 0, state: "off" };
+  return { host, index, life: [], leads: [], tasks: [], rows: 0, captions: 0, operations: 0, state: "off" };
 }
 
 function buildModel(data) {
   const lanes = data.lanes.map(newLane);
   const model = {
     from: data.from_us, to: Math.max(data.to_us, data.from_us + 1), lanes, byHost: new Map(lanes.map((lane) => [lane.host, lane])),
-    events: data.events, things: [], faults: [], messages: [], persons: [], notes: [], marks: [], broken: [],
+    events: data.events, things: [], faults: [], messages: [], operations: [], notes: [], marks: [], broken: [],
     labels: new Map(), open: { faults: new Map(), tasks: new Map() },
   };
   data.events.forEach((event, n) => {
@@ -90,14 +90,14 @@ const TAKE = {
   fault(model, at, what, n) {
     const touched = what.hosts.map((host) => model.byHost.get(host)).sort((a, b) => a.index - b.index);
     const all = touched.length === 0 || touched.length === model.lanes.length;
-    const thing = { cls: "faults", from: at, to: model.to, mended: null, text: what.text, lanes: all ? model.lanes : touched, all, n };
+    const thing = { cls: "faults", from: at, to: model.to, healed: null, text: what.text, lanes: all ? model.lanes : touched, all, n };
     model.open.faults.set(what.id, thing);
     model.faults.push(thing);
     return thing;
   },
-  mended(model, at, what) {
+  healed(model, at, what) {
     const thing = model.open.faults.get(what.id);
-    if (thing) { thing.to = at; thing.mended = at; }
+    if (thing) { thing.to = at; thing.healed = at; }
     return thing || null;
   },
   task(model, at, what, n) {
@@ -115,11 +115,11 @@ const TAKE = {
     if (what.step === "removed") { thing.to = at; thing.gone = true; }
     return thing;
   },
-  person(model, at, what, n) {
+  operation(model, at, what, n) {
     const lane = model.byHost.get(what.host);
-    const thing = { cls: "persons", lane, at, text: what.text, answer: what.answer, n };
-    lane.persons += 1;
-    model.persons.push(thing);
+    const thing = { cls: "operations", lane, at, text: what.text, answer: what.answer, n };
+    lane.operations += 1;
+    model.operations.push(thing);
     return thing;
   },
   broken(model, at, what, n) {

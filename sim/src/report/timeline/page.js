@@ -149,7 +149,7 @@ function thingsAt(px, py) {
   return found.sort((a, b) => a.order - b.order || a.far - b.far).map((place) => place.thing);
 }
 
-const ORDER = { broken: 0, persons: 1, notes: 1, messages: 2, leaders: 3, tasks: 3, traffic: 3, life: 4, bundle: 5, faults: 6 };
+const ORDER = { broken: 0, operations: 1, notes: 1, messages: 2, leaders: 3, tasks: 3, traffic: 3, life: 4, bundle: 5, faults: 6 };
 
 function distance(px, py, x0, y0, x1, y1) {
   const [dx, dy] = [x1 - x0, y1 - y0];

@@ -57,7 +57,7 @@ function drawBands(g) {
       g.fillRect(left, top, Math.max(1.5, right - left), bottom - top);
       g.globalAlpha = 0.75;
       if (fault.from >= view.from) g.fillRect(left, top, 1, bottom - top);
-      if (fault.mended !== null && fault.to <= view.to) g.fillRect(right - 1, top, 1, bottom - top);
+      if (fault.healed !== null && fault.to <= view.to) g.fillRect(right - 1, top, 1, bottom - top);
       g.globalAlpha = 1;
       hit(fault, left, top, Math.max(right, left + 3), bottom);
     }
@@ -186,9 +186,9 @@ function drawRun(g, task, y, high, [left, right]) {
 
 const SIGNS = { done: "✓", refused: "✗", unknown: "?" };
 
-function drawPersons(g) {
+function drawOperations(g) {
   const byLane = new Map();
-  for (const it of model.persons) if (inView(it.at, it.at)) byLane.set(it.lane, [...(byLane.get(it.lane) || []), it]);
+  for (const it of model.operations) if (inView(it.at, it.at)) byLane.set(it.lane, [...(byLane.get(it.lane) || []), it]);
   for (const [lane, all] of byLane) {
     all.forEach((it, index) => {
       const [cx, cy] = [x(it.at), lane.y - 19];
@@ -288,7 +288,7 @@ function drawScene(g) {
     if (shown.leaders) model.lanes.forEach((lane) => drawTerms(g, lane));
     if (shown.notes) drawNotes(g);
     drawMarks(g);
-    if (shown.persons) drawPersons(g);
+    if (shown.operations) drawOperations(g);
     if (shown.faults) drawFaultCaptions(g);
   });
   drawGutter(g);

@@ -108,7 +108,7 @@ fn earlier_events_still_in_effect_are_shown() {
         event(2, EventKind::Leads { host: 1, term: 1 }),
         fault(3, 1),
         fault(3, 2),
-        event(4, EventKind::Mended { id: 1 }),
+        event(4, EventKind::Healed { id: 1 }),
         task(4, "gone", "started"),
         task(5, "here", "started"),
         task(6, "gone", "removed"),

@@ -89,10 +89,10 @@ fn effect(kind: &EventKind) -> Option<(Key<'_>, bool)> {
         EventKind::Leads { host, .. } => (Key::Lead(*host), true),
         EventKind::Follows { host } => (Key::Lead(*host), false),
         EventKind::Fault { id, .. } => (Key::Fault(*id), true),
-        EventKind::Mended { id } => (Key::Fault(*id), false),
+        EventKind::Healed { id } => (Key::Fault(*id), false),
         EventKind::Task { host, task, step } => (Key::Task(*host, task), step != "removed"),
         EventKind::Message { .. }
-        | EventKind::Person { .. }
+        | EventKind::Operation { .. }
         | EventKind::Broken { .. }
         | EventKind::Note { .. } => return None,
     })

@@ -221,7 +221,7 @@ impl Client {
             memory.seen = memory.seen.max(index);
         }
         let answer = outcome.status().to_owned();
-        self.trace.event(EventKind::Person { host: host_of(node), text: text.to_owned(), answer });
+        self.trace.event(EventKind::Operation { host: host_of(node), text: text.to_owned(), answer });
         outcome
     }
 
@@ -247,7 +247,7 @@ impl Client {
             Err(_) => "unknown",
         };
         let text = "read all".to_owned();
-        self.trace.event(EventKind::Person { host: host_of(node), text, answer: status.to_owned() });
+        self.trace.event(EventKind::Operation { host: host_of(node), text, answer: status.to_owned() });
     }
 
     /// Returns a violation for each service in `state` that does not match the clients' records.

@@ -98,7 +98,7 @@ impl Sample {
         ];
         for (id, (from, to, text, hosts)) in (1..).zip(faults) {
             self.put(from, EventKind::Fault { id, text: text.to_owned(), hosts: hosts.to_vec() });
-            self.put(to, EventKind::Mended { id });
+            self.put(to, EventKind::Healed { id });
         }
     }
 
@@ -178,7 +178,7 @@ impl Sample {
             (48_800_000, 3, "remove s4", "unknown"),
         ];
         for (at, host, text, answer) in operations {
-            self.put(at, EventKind::Person { host, text: text.to_owned(), answer: answer.to_owned() });
+            self.put(at, EventKind::Operation { host, text: text.to_owned(), answer: answer.to_owned() });
         }
     }
 }
