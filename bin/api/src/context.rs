@@ -98,11 +98,6 @@ impl Context {
         f(&mut *self.rng.lock())
     }
 
-    /// Alias of [`Context::with_rng`], used by the dashboard.
-    pub fn draw<T>(&self, f: impl FnOnce(&mut dyn RngCore) -> T) -> T {
-        self.with_rng(f)
-    }
-
     /// Reads the state with linearizable consistency if possible, and otherwise marks it as stale.
     pub(super) async fn read(&self) -> Result<Snapshot, HttpError> {
         match tokio::time::timeout(READ_TIMEOUT, self.api.read()).await {

@@ -101,7 +101,7 @@ pub fn router() -> Router {
         .route("/ui", methods().get(page))
         .route("/ui/{*view}", methods().get(page).post(actions::perform))
         .route("/ui/live", methods().get(live::stream))
-        .route("/ui/plots", methods().get(charts_fragment))
+        .route("/ui/charts", methods().get(charts_fragment))
         .route("/ui/shell", methods().get(shell::watch).post(shell::keys));
     for (name, kind, text) in ASSETS {
         let handler = move |uri: Uri| async move { asset(&uri, kind, text) };

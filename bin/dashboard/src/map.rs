@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use askama::Template;
 use shoal_api::extension::HttpError;
-use shoal_api::status::{is_present, node_name, node_status_label, word as task_status};
+use shoal_api::status::{is_present, node_name, node_status_label, task_status};
 use shoal_core::model::{Node, NodeId, Role, Slot, Task};
 use shoal_core::orchestrator::has_outdated_spec;
 use shoal_core::store::State;

@@ -55,7 +55,7 @@ pub(super) fn show(context: &Context, state: &State, name: &str) -> Result<Page,
     let changes = changes::list(state, ObjectId::Node(node.id));
     let name = node_name(&node);
     let body = render(&NodePage {
-        charts_url: format!("/ui/plots?node={}", node.id),
+        charts_url: format!("/ui/charts?node={}", node.id),
         name: &name,
         head: &head,
         tasks: &tasks,

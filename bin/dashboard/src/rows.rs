@@ -3,8 +3,8 @@
 use askama::Template;
 use shoal_api::extension::escape;
 use shoal_api::status::{
-    About, Gauge, Problem, count, gauges, node_name, node_status_label, note as update_status, role_label,
-    why as task_message, word as task_status,
+    About, Gauge, Problem, count, gauges, node_name, node_status_label, role_label, task_message,
+    task_status, update_status,
 };
 use shoal_api::time_text;
 use shoal_core::metrics::{Metric, MetricsCache, Sample};
@@ -57,7 +57,7 @@ pub(super) fn problem(problem: &Problem) -> Part {
         About::Node(name, id) => (node_link(*id), name.as_str()),
         About::Service(name) => (service_link(name), name.as_str()),
     };
-    let item = ProblemItem { id: &id, problem, severity: problem.severity.word(), link, name };
+    let item = ProblemItem { id: &id, problem, severity: problem.severity.as_str(), link, name };
     Part::new(id.clone(), &item)
 }
 

@@ -90,7 +90,7 @@ pub(super) fn show(context: &Context, state: &State, name: &str) -> Result<Page,
     let traffic = List::new("traffic", ports.map(traffic_row));
     let changes = changes::list(state, ObjectId::Service(service.id));
     let body = render(&ServicePage {
-        charts_url: format!("/ui/plots?service={}", escape(&service.spec.name)),
+        charts_url: format!("/ui/charts?service={}", escape(&service.spec.name)),
         name: &service.spec.name,
         replicas: match service.spec.mode {
             ServiceMode::Replicated { replicas } => Some(replicas),

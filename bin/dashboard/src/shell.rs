@@ -127,8 +127,8 @@ pub(super) async fn watch(
         columns: size("columns", 80, (Size::MIN.columns, Size::MAX.columns)),
     };
     let (typed, keys) = mpsc::channel(QUEUE);
-    let id =
-        context.draw(|rng| format!("{:032x}", u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64())));
+    let id = context
+        .with_rng(|rng| format!("{:032x}", u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64())));
     let registration = {
         let mut open = shells.0.lock();
         if open.len() >= SHELLS_MAX {

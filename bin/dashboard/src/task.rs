@@ -32,7 +32,7 @@ pub(super) fn show(state: &State, id: &str) -> Result<Page, HttpError> {
         name: &name,
         can_open_shell: !task.status.state.is_terminal(),
         shell_url: format!("/ui/shell?task={}", task.id),
-        charts_url: format!("/ui/plots?task={}", task.id),
+        charts_url: format!("/ui/charts?task={}", task.id),
         tasks: &list,
     })?;
     Ok(Page::new(name, body, vec![list]))

@@ -13,8 +13,8 @@ use crate::clock;
 use crate::context::Context;
 use crate::error::HttpError;
 use crate::status::{
-    About, PROBLEMS_MAX, Problem, count, gauges, is_present, node_name, node_status_label, note, problems,
-    role_label, word,
+    About, PROBLEMS_MAX, Problem, count, gauges, is_present, node_name, node_status_label, problems,
+    role_label, task_status, update_status,
 };
 
 /// `GET /shoal/v1/overview`
@@ -56,7 +56,7 @@ fn slots(state: &State) -> BTreeMap<Option<NodeId>, v1::TaskSlots> {
         };
         let of_service =
             placed.entry(task.node_id).or_default().0.entry(task.service_name.to_string()).or_default();
-        of_service.entry(word(state, task).to_owned()).or_default().push(number);
+        of_service.entry(task_status(state, task).to_owned()).or_default().push(number);
     }
     let lists = placed.values_mut().flat_map(|slots| slots.0.values_mut()).flat_map(BTreeMap::values_mut);
     lists.for_each(|slots| slots.sort_unstable());
@@ -70,7 +70,7 @@ fn problem_json(problem: &Problem) -> v1::Problem {
         About::Service(name) => ("service", name.as_str()),
     };
     v1::Problem {
-        severity: problem.severity.word().to_owned(),
+        severity: problem.severity.as_str().to_owned(),
         kind: kind.to_owned(),
         name: name.to_owned(),
         message: problem.text.clone(),
@@ -104,6 +104,6 @@ fn service_json(state: &State, service: &Service, used: Option<&Sample>) -> v1::
         degraded,
         cpu: used(Metric::Cpu),
         memory: used(Metric::Memory),
-        status: note(service),
+        status: update_status(service),
     }
 }

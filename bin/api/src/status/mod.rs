@@ -7,11 +7,11 @@ use shoal_core::model::{Availability, Node, NodeState, Role, Service, ServiceMod
 use shoal_core::store::State;
 use shoal_core::units;
 
-pub use self::problems::{About, PROBLEMS_MAX, Problem, Severity, node_name, problems, why};
+pub use self::problems::{About, PROBLEMS_MAX, Problem, Severity, node_name, problems, task_message};
 use crate::handlers::services::status;
 
 /// Returns a one-word task status, such as `running`, `starting`, `waiting` or `failed`.
-pub fn word(state: &State, task: &Task) -> &'static str {
+pub fn task_status(state: &State, task: &Task) -> &'static str {
     match task.status.state {
         _ if is_lost(state, task) => "lost",
         _ if task.is_live() && state.is_on_down_node(task) => "unreachable",
@@ -39,7 +39,7 @@ pub fn count(state: &State, service: &Service) -> (String, bool) {
 }
 
 /// Returns the state of an unfinished update, or else a note that the service is scaled to zero.
-pub fn note(service: &Service) -> Option<String> {
+pub fn update_status(service: &Service) -> Option<String> {
     let in_progress = service.update.as_ref().filter(|update| !update.state.is_completed());
     in_progress.map(|update| update.state.to_string()).or_else(|| sleeps(service))
 }

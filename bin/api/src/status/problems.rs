@@ -30,7 +30,7 @@ pub enum Severity {
 
 impl Severity {
     /// Returns the level's name in lowercase.
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Critical => "critical",
             Self::Warning => "warning",
@@ -181,8 +181,9 @@ fn service_problem(state: &State, service: &Service) -> Option<(Severity, String
         let failed = state
             .tasks_of_service(service.id)
             .find(|task| task.desired <= TaskState::Running && has_failed(task));
-        return failed
-            .map(|task| (Severity::Warning, format!("{} failed: {}", task.slot_name(), why(state, task))));
+        return failed.map(|task| {
+            (Severity::Warning, format!("{} failed: {}", task.slot_name(), task_message(state, task)))
+        });
     }
     if running + done >= desired {
         return None;
@@ -197,8 +198,10 @@ fn service_problem(state: &State, service: &Service) -> Option<(Severity, String
     };
     let during = if is_updated { " during update" } else { "" };
     let waits = state.tasks_of_service(service.id).filter(|task| task.desired <= TaskState::Running);
-    let reason =
-        waits.filter(|task| !state.is_running(task)).map(|task| why(state, task)).find(|why| !why.is_empty());
+    let reason = waits
+        .filter(|task| !state.is_running(task))
+        .map(|task| task_message(state, task))
+        .find(|why| !why.is_empty());
     let reason = reason.map(|why| format!(": {why}")).unwrap_or_default();
     Some((severity, format!("{running} of {desired} tasks running{during}{reason}")))
 }
@@ -218,7 +221,7 @@ fn has_failed(task: &Task) -> bool {
 
 /// Explains a task's status with its error, stop reason and hold reason. Falls back to its status
 /// message.
-pub fn why(state: &State, task: &Task) -> String {
+pub fn task_message(state: &State, task: &Task) -> String {
     let stop = state.stop_record(task.id).map(|record| record.reason.as_str());
     let reasons = join_reasons([Some(task.status.error.as_str()), stop, hold_reason(state, task).as_deref()]);
     if reasons.is_empty() { task.status.message.clone() } else { reasons }

@@ -255,7 +255,7 @@ async fn metrics_history_is_served_as_json_and_charts() {
     }
     let wrong_kind = server.call("GET", "/shoal/v1/history?service=host1", "").await;
     assert!(wrong_kind.message().ends_with("use --node"), "{wrong_kind:?}");
-    let charts = text(&server.call("GET", "/ui/plots?service=web", "").await);
+    let charts = text(&server.call("GET", "/ui/charts?service=web", "").await);
     assert!(charts.contains("aria-label=\"CPU: now 0.25, 0 to 2 in"), "{charts}");
     let overview = text(&server.call("GET", "/ui/", "").await);
     assert!(overview.contains("1.00 CPU, 1.9 GB") && overview.contains("40 %"), "{overview}");

@@ -46,7 +46,7 @@ async fn unknown_methods_and_paths_return_html_404_and_are_counted() {
     let (options, mut registry) = (options(), Registry::default());
     registry.register_collector(Box::new(options.rejections.clone()));
     let server = Server::with(&Fake::manager(), None, options).await;
-    for (method, path) in [("HEAD", "/ui/live"), ("PUT", "/ui/"), ("POST", "/ui/plots"), ("GET", "/ui/none")]
+    for (method, path) in [("HEAD", "/ui/live"), ("PUT", "/ui/"), ("POST", "/ui/charts"), ("GET", "/ui/none")]
     {
         let reply = server.call(method, path, "").await;
         assert_eq!((reply.status, reply.header("allow")), (404, None), "{method} {path}");
