@@ -153,8 +153,8 @@ bugs! {
     /// A node is declared down when only the leader cannot reach it (any system with a single
     /// heartbeat).
     DownWithoutPeerConfirmation = "down-without-peer-confirmation",
-    /// After the clock is set back, every missed heartbeat looks recent, so no node is declared
-    /// down.
+    /// After the clock is set back, each node's last heartbeat still looks recent, so no node is
+    /// declared down.
     BackwardClockJumpIgnored = "backward-clock-jump-ignored",
     // Identity.
     /// Only a join token's CA digest is checked, not its secret, so a rotated token still works.

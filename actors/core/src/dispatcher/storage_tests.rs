@@ -277,7 +277,7 @@ fn lease_waits_while_failed_status_write_may_still_commit() {
 }
 
 #[test]
-fn lease_is_not_granted_to_a_later_session() {
+fn lease_requested_in_a_replaced_session_is_not_granted() {
     let mut leader = Leader::new();
     leader.receive(Incoming::RenewLease(1));
     assert!(leader.dispatcher.begin_lease_check(leader.now));

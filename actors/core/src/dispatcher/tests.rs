@@ -467,7 +467,7 @@ mod reports {
     }
 
     #[test]
-    fn same_state_with_new_message_is_accepted() {
+    fn report_that_changes_only_the_status_message_is_accepted() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut reports = Reports::new();

@@ -43,7 +43,10 @@ pub enum SourceError {
     NotFound(String),
     #[error("{0} matches several nodes: use the full node ID")]
     Ambiguous(String),
-    #[error("{0} is no longer the node that supplied the current image: use the full node ID to confirm")]
+    #[error(
+        "the node named {0} is no longer the node that supplied the current image: use the full \
+         node ID to confirm"
+    )]
     Changed(String),
 }
 

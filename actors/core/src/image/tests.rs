@@ -175,7 +175,7 @@ fn transfer_uses_only_a_part_of_the_free_disk_space() {
 }
 
 #[test]
-fn image_from_a_named_worker_is_not_reused_without_the_label() {
+fn worker_image_is_not_reused_after_image_source_label_is_removed() {
     let mut named = spec(NAME, Some(ResolvedImage::Engine(local(3, 7))));
     named.labels.insert(IMAGE_SOURCE.key.to_owned(), "h3".to_owned());
     let error = LookupError::Rejected("denied".to_owned());
