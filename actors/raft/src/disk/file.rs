@@ -159,7 +159,9 @@ impl Worker {
             let filled = file.metadata()?.len();
             self.open = Some(Open { name: name.to_owned(), file, filled });
         }
-        let Some(open) = &mut self.open else { return Err(io::Error::other("no open file")) };
+        let Some(open) = &mut self.open else {
+            return Err(io::Error::other(format!("raft file {name} is not open for writing")));
+        };
         let end = offset + bytes.len() as u64;
         if end > open.filled {
             let filled = end.next_multiple_of(AHEAD);

@@ -24,7 +24,8 @@ struct ReachabilityState {
     voted: Option<(NodeId, Instant)>,
 }
 
-/// The previous vote, kept so that it can be restored.
+/// The vote that [`PeerReachability::voted_for`] replaced. It is restored if the new vote is not
+/// granted after all.
 pub(crate) struct LastVote(Option<(NodeId, Instant)>);
 
 /// Contact times of other managers and the leader, and this node's last vote.
