@@ -97,7 +97,8 @@ impl Node {
         tracing::info!("unlocked");
         let resumed = self.clone().resume_or_wait(guard, *opened, saved, force_new_cluster).await;
         if let Err(error) = &resumed {
-            // Exit with the error, as a failed unlocked start would.
+            // Make the daemon exit with the error, as it does when a node without autolock fails to
+            // start.
             self.0.resumption.fail(error.to_string());
         }
         resumed
