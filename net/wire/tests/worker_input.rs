@@ -68,7 +68,7 @@ fn every_message_kind_is_listed_in_worker_input_doc() {
 }
 
 #[test]
-fn every_field_from_a_worker_is_listed() {
+fn every_field_from_a_worker_is_listed_in_worker_input_doc() {
     // Each name must be in a row that also names the message.
     let messages = [
         ("Hello", names::<v1::Hello>()),

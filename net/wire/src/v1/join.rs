@@ -31,7 +31,8 @@ pub struct JoinRequest {
     pub availability: shoal_core::model::Availability,
     /// Address at which the node listens.
     pub addr: String,
-    /// The node's hostname, used in messages.
+    /// The node's hostname. It names the node in logs and errors, and is its initial hostname in
+    /// the cluster state.
     pub hostname: String,
 }
 
