@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn address_validation_starts_before_member_limit_is_reached() {
+    fn address_validation_starts_before_spoofed_connections_lock_out_a_member() {
         let admission = Admission::default();
         admission.expect(ip(7));
         let mut forged = Vec::new();

@@ -1,5 +1,5 @@
-//! Defends against a holder of the CA key, who can forge a certificate for any node but does not
-//! have that node's recorded key.
+//! Checks a manager's public key against the keys recorded for it. An attacker with the CA key can
+//! forge a certificate for any node, but does not have that node's private key.
 
 use std::time::Duration;
 
