@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn parent_is_removed_with_its_last_node() {
+    fn shared_parent_directory_is_removed_with_last_node_directory() {
         let root = tempfile::tempdir().unwrap();
         let parent = root.path().join(DIR_NAME);
         let [first, second] = [1, 2].map(|number| {

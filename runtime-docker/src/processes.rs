@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn missing_processes_are_reported_only_once_containers_are_visible() {
+    async fn missing_processes_are_reported_only_after_a_container_process_was_found() {
         let own = fs::read_to_string("/proc/self/cgroup").unwrap();
         let containers = BTreeSet::from([own.clone(), "no-such-container".to_owned()]);
         let processes = Processes::default();

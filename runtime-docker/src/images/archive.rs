@@ -71,7 +71,8 @@ struct Document {
 
 #[derive(Deserialize)]
 struct Descriptor {
-    /// Empty for the unrelated `config` object of an image configuration.
+    /// Empty if the document is an image configuration. Its `config` object is also parsed as this
+    /// type, but holds container defaults and has no digest.
     #[serde(default)]
     digest: String,
     platform: Option<Platform>,
