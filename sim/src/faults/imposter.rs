@@ -122,7 +122,7 @@ impl Imposter {
         let endpoint = stub_nodes::endpoint(wire, signed_by, id, &scope, Arc::new(FakeLeader::default()))?;
         let membership = join(GossipConfig {
             every: shoal_net::gossip::GOSSIP_INTERVAL,
-            credentials: endpoint.credentials().context("no certificate")?,
+            credentials: endpoint.credentials().context("the imposter has no certificate")?,
             incarnation: 1,
             addr: address(number),
             seeds: Vec::new(),

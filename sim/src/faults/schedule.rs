@@ -142,8 +142,8 @@ pub const STARVE: (Duration, Duration) = (Duration::from_millis(400), Duration::
 const CLOCK_JUMP_MS_MAX: i64 = 3_600_000;
 /// Maximum clock drift in milliseconds per second (10%).
 const CLOCK_DRIFT_MS_MAX: i64 = 100;
-/// Maximum fault duration at any time scale. A replacement task waits only a minute for its
-/// predecessor, after which both may run.
+/// Maximum fault duration, applied after time scaling. It is below the minute that a replacement
+/// task waits for its predecessor to stop, because a longer fault could make both run at once.
 const FAULT_DURATION_MAX: Duration = Duration::from_secs(45);
 /// Delay between killing the other managers and demoting one in a `Shorthanded` fault.
 pub const DEMOTE_AFTER: Duration = Duration::from_secs(5);

@@ -190,7 +190,8 @@ impl World {
         let tokens = first.state()?.cluster().context("no cluster object")?.tokens.clone();
         for number in 2..=self.options.hosts {
             let token = if number <= self.options.managers { &tokens.manager } else { &tokens.worker };
-            let node = self.hosts[number - 1].node().context("a host is not running")?.clone();
+            let node =
+                self.hosts[number - 1].node().with_context(|| format!("h{number} is not running"))?.clone();
             timeout(most, node.join(joining(1, token)))
                 .await
                 .with_context(|| format!("h{number}: join timed out"))??;
