@@ -48,7 +48,8 @@ const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(1);
 const METRICS_FILE: &str = "metrics";
 /// Subdirectory of the data directory for tasks of the process runtime.
 const PROCESSES: &str = "processes";
-/// Marker file in the data directory, indicating that the daemon can see container processes.
+/// Marker file in the data directory. It records that container processes are visible in `/proc`,
+/// so that a restarted daemon can detect exited containers while the engine is down.
 const PROCESS_MARKER: &str = "containers-visible";
 /// Name of the read-only socket in the data directory, used if the API has no Unix socket.
 const READ_ONLY_SOCKET: &str = "shoal.sock.ro";
