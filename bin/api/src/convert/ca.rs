@@ -23,7 +23,7 @@ const NAMED_MAX: usize = 5;
 /// The root CA state of the cluster and its nodes.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RootView {
-    /// The root that all nodes trust and the current issuer.
+    /// The cluster's trust root and the CA that currently issues certificates.
     pub(crate) tls: TlsInfo,
     /// Whether some node may still accept certificates of a previous root.
     pub(crate) is_rotating: bool,

@@ -106,8 +106,9 @@ pub(crate) async fn create(
     make(context, parts, Value::Object(wanted), &attachment).await
 }
 
-/// Creates the container on the engine and reports its ID to the managers. If the outcome is
-/// unknown, the node resolves it when it next reconciles its containers.
+/// Creates the container on the engine and reports its ID to the managers. If it is unknown
+/// whether the container exists, the attachment is kept until the node next reconciles its
+/// containers.
 async fn make(
     context: &Arc<Context>,
     parts: Parts,

@@ -213,7 +213,7 @@ async fn plan_queries_autoscaling_url() {
 }
 
 #[tokio::test]
-async fn plan_previews_autoscaling_despite_replica_change() {
+async fn plan_previews_autoscaled_replicas_instead_of_requested_count() {
     let server = Server::start(&Fake::manager(), None).await;
     let scaled = |replicas| {
         let mut worker = spec("worker", replicas);
