@@ -15,7 +15,7 @@ const DEPTH_MAX: usize = 64;
 pub(super) const NODE_BYTES: usize = 128;
 /// Number of spaces added to an under-indented line of a flow collection.
 const EXTRA_INDENT: usize = 32;
-/// Maximum number of lines per file that are re-indented.
+/// Maximum number of times that a file is parsed again after indenting an under-indented line.
 const RETRIES_MAX: usize = 200;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
