@@ -70,7 +70,7 @@ pub(super) struct Flags {
     /// Address pool for network subnets, used with --init (repeatable) [default: 10.128.0.0/9].
     #[arg(long, value_name = "CIDR")]
     pub(super) default_addr_pool: Vec<String>,
-    /// Prefix length of subnets from the pool [default: 24, or 20 without --default-addr-pool].
+    /// Prefix length of subnets from the pool [default: 24 with --default-addr-pool, otherwise 20].
     #[arg(long, value_name = "N")]
     pub(super) default_addr_pool_mask_length: Option<String>,
     /// Initial availability of the node with --init or --join: active, pause or drain [default:

@@ -163,7 +163,7 @@ pub struct InitArgs {
     /// Address pool for network subnets (repeatable) [default: 10.128.0.0/9].
     #[arg(long, value_name = "CIDR")]
     pub default_addr_pool: Vec<String>,
-    /// Prefix length of subnets from the pool [default: 24, or 20 without --default-addr-pool].
+    /// Prefix length of subnets from the pool [default: 24 with --default-addr-pool, otherwise 20].
     #[arg(long, value_name = "N")]
     pub default_addr_pool_mask_length: Option<u8>,
     /// Cluster settings.
