@@ -59,7 +59,11 @@ fn frame(payload: &[u8]) -> Vec<u8> {
 
 fn frame_length(prefix: [u8; 4]) -> io::Result<usize> {
     let length = u32::from_be_bytes(prefix) as usize;
-    if length <= FRAME_BYTES_MAX { Ok(length) } else { Err(io::Error::other("frame is too large")) }
+    if length <= FRAME_BYTES_MAX {
+        Ok(length)
+    } else {
+        Err(io::Error::other("terminal emulator frame is too large"))
+    }
 }
 
 /// Handle to the emulator's child process. Dropping it kills the process.

@@ -292,7 +292,7 @@ async fn autoscaling_labels_are_validated_and_status_is_shown() {
 }
 
 #[tokio::test]
-async fn rejoined_host_has_two_node_pages_and_map_hides_lost_tasks() {
+async fn lost_task_is_shown_only_on_old_node_page_after_host_rejoins() {
     let (fake, lost) = (Fake::manager(), NodeId::from_u128(2));
     fake.add_node(lost, "host1", Role::Worker, NodeState::Down);
     let server = start(&fake, None).await;
