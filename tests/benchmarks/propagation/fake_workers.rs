@@ -91,8 +91,8 @@ async fn node(engine: &Engine, dir: &Path, address: IpAddr, number: u16) -> Resu
     Ok(Node::start(config).await?)
 }
 
-/// Stops the container of each task ID read from stdin and prints the monotonic time in
-/// nanoseconds.
+/// Stops the container of each task ID read from stdin and prints when it was stopped, in
+/// nanoseconds of the monotonic clock.
 fn stop_tasks_from_stdin(engines: &[Engine]) -> Result<()> {
     for line in std::io::stdin().lock().lines() {
         let task: TaskId = line?.parse().map_err(|error| anyhow::anyhow!("invalid task ID: {error}"))?;

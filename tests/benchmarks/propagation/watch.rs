@@ -57,7 +57,7 @@ impl Watch {
         Ok(Self { names, rules, api })
     }
 
-    /// Returns one observer per component for an upcoming change.
+    /// Returns one [`Waiter`] for each entry of [`KINDS`]. Call this before making the change.
     pub(crate) fn begin<'a>(&'a self, change: &'a Change) -> Result<[Waiter<'a>; KINDS.len()]> {
         // Discard events from earlier changes.
         self.rules.set_nonblocking(true)?;

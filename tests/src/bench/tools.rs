@@ -131,7 +131,8 @@ pub(super) fn logs(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
                 Ok(response) => {
                     best = best.max(response.body.len() as f64 / 1e6 / started.elapsed().as_secs_f64());
                 }
-                // Swarm may never finish, which is reported as its result.
+                // Swarm may never finish sending the logs. If no run succeeds, the row
+                // reports a timeout.
                 Err(error) => {
                     eprintln!("{peer:?}: {error:#}");
                     break;

@@ -16,7 +16,7 @@ use crate::sh;
 
 /// Timeout for API calls that are not expected to block.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Polling interval for slow conditions.
+/// Interval between checks while waiting for a change in the cluster.
 pub const POLL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -212,7 +212,7 @@ impl Host {
 
     /// Mounts a tmpfs of `bytes` on the node's data directory. The node must not be running.
     pub fn limit_node_data(&self, bytes: u64) -> Result<()> {
-        ensure!(self.node.is_none(), "the node of h{} is running", self.number());
+        ensure!(self.node.is_none(), "the node of h{} must be stopped first", self.number());
         let dir = self.node_data().display().to_string();
         self.inside().script(&format!("mkdir -p {dir}; mount -t tmpfs -o size={bytes} none {dir}")).map(drop)
     }

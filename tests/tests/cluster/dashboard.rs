@@ -279,7 +279,7 @@ fn link_authentication(lab: &mut Lab, peer: Peer) -> Result<()> {
                 Ok(TcpStream::connect_timeout(&address.parse()?, Duration::from_secs(2)).is_ok())
             })
         };
-    ensure!(reaches(cluster.lab.host(1).metrics_address())?, "another host cannot reach this host at all");
+    ensure!(reaches(cluster.lab.host(1).metrics_address())?, "h2 cannot reach the metrics port of h1");
     ensure!(!reaches(outside)?, "another host can reach the dashboard");
     Ok(())
 }

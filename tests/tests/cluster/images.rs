@@ -14,7 +14,7 @@ use super::{ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("image_identity_follows_a_registry_tag_and_survives_its_outage", registry),
-    ours("image_identity_follows_local_builds_and_ignores_workers", local_builds),
+    ours("image_identity_follows_manager_builds_not_worker_builds", local_builds),
     ours("images_are_copied_between_image_stores", image_stores),
 ];
 

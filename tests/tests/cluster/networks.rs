@@ -654,7 +654,7 @@ fn outlive(lab: &mut Lab, peer: Peer) -> Result<()> {
         let output = sh::run(&mut inside(&cluster, 2, &from, &["sh", "-c", &script]), LOAD_TIMEOUT)?;
         reached += usize::from(output.text().contains("200 OK"));
     }
-    ensure!(reached >= 2, "{reached} local tasks respond without the daemon");
+    ensure!(reached >= 2, "{reached} tasks responded while the daemon was down, expected at least 2");
     cluster.restart(2)?;
     cluster.await_ready(1, 2)?;
     // The node serves both the tasks that it adopted and new ones.

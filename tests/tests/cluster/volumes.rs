@@ -83,7 +83,7 @@ fn every_placement(lab: &mut Lab, peer: Peer) -> Result<()> {
     let deploy = ["stack", "deploy", "--quiet", "--compose-file", &file, "app"];
     cluster.shoal(1, &deploy)?;
     let hosts = Vec::from_iter(hosts_with_volume(cluster.lab, "data"));
-    let [home] = hosts[..] else { anyhow::bail!("the volume is on hosts {hosts:?}") };
+    let [home] = hosts[..] else { anyhow::bail!("the volume is on hosts {hosts:?}, expected exactly one") };
     let await_stack = || {
         await_only_on(&cluster, "app_db", home, 1)?;
         await_only_on(&cluster, "app_reader", home, 2)
