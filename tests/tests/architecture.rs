@@ -104,7 +104,7 @@ fn unlisted_dependencies(graph: &Graph) -> Vec<String> {
 }
 
 /// Returns the transitive dependencies of `from`.
-fn reached(graph: &Graph, from: &str) -> BTreeSet<String> {
+fn transitive_dependencies(graph: &Graph, from: &str) -> BTreeSet<String> {
     let mut seen = BTreeSet::new();
     let mut open = vec![from.to_owned()];
     while let Some(package) = open.pop() {
@@ -122,7 +122,11 @@ fn metadata() -> Metadata {
     // Use only the lock file, and skip dependencies of other platforms, which are not downloaded.
     let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
     let options = ["--locked".to_owned(), "--filter-platform".to_owned(), platform];
-    MetadataCommand::new().manifest_path(manifest).other_options(options).exec().expect("cargo metadata")
+    MetadataCommand::new()
+        .manifest_path(manifest)
+        .other_options(options)
+        .exec()
+        .expect("failed to run cargo metadata")
 }
 
 /// Returns the declared dependencies of the workspace packages, including dev and build
@@ -171,19 +175,23 @@ fn all_listed_packages_exist() {
 #[test]
 fn core_has_no_io_or_clock_dependencies() {
     let metadata = metadata();
-    let core = metadata.workspace_packages().into_iter().find(|p| p.name == "shoal-core").expect("core");
+    let core = metadata
+        .workspace_packages()
+        .into_iter()
+        .find(|p| p.name == "shoal-core")
+        .expect("shoal-core is not in the workspace");
     for dependency in core.dependencies.iter().filter(|d| d.kind != DependencyKind::Development) {
         let name = dependency.name.as_str();
-        assert!(CORE_MAY_USE.contains(&name), "shoal-core depends on {name}: decisions must stay pure");
+        assert!(CORE_MAY_USE.contains(&name), "shoal-core depends on {name}, which is not in CORE_MAY_USE");
     }
-    let reached = reached(&linked(&metadata), "shoal-core");
-    assert!(reached.contains("imbl"), "the dependency graph lacks a known dependency");
+    let reached = transitive_dependencies(&linked(&metadata), "shoal-core");
+    assert!(reached.contains("imbl"), "the dependency graph is incomplete: shoal-core should reach imbl");
     for forbidden in CORE_MUST_NOT_REACH {
         assert!(!reached.contains(forbidden), "shoal-core depends transitively on {forbidden}");
     }
 }
 
-fn forged(package: &str, dependency: &str) -> Vec<String> {
+fn violations_after_adding(package: &str, dependency: &str) -> Vec<String> {
     let mut graph = workspace(&metadata());
     graph.entry(package.to_owned()).or_default().insert(dependency.to_owned());
     unlisted_dependencies(&graph)
@@ -200,14 +208,14 @@ fn forbidden_dependency_is_reported_by_name() {
         ("shoal", "shoal-sim"),
         ("shoal-sim", "shoal"),
     ] {
-        assert_eq!(forged(package, dependency), [format!("{package} -> {dependency}")]);
+        assert_eq!(violations_after_adding(package, dependency), [format!("{package} -> {dependency}")]);
     }
 }
 
 #[test]
 fn unlisted_package_is_reported() {
     let expected = "package shoal-extra is not listed in the architecture";
-    assert_eq!(forged("shoal-extra", "serde"), [expected]);
+    assert_eq!(violations_after_adding("shoal-extra", "serde"), [expected]);
 }
 
 #[test]
@@ -216,16 +224,16 @@ fn transitive_dependencies_are_found() {
         ("a".into(), BTreeSet::from(["b".into()])),
         ("b".into(), BTreeSet::from(["tokio".into(), "a".into()])),
     ]);
-    assert!(reached(&graph, "a").contains("tokio"));
+    assert!(transitive_dependencies(&graph, "a").contains("tokio"));
 }
 
 /// Returns the source of each module under `directory` by module path, excluding test modules.
 fn modules(directory: &Path, module: &str) -> BTreeMap<String, String> {
     let mut found = BTreeMap::new();
-    for entry in std::fs::read_dir(directory).expect("source directory") {
-        let path = entry.expect("directory entry").path();
-        let read = || std::fs::read_to_string(&path).expect("source file");
-        match path.file_stem().and_then(|stem| stem.to_str()).expect("file name") {
+    for entry in std::fs::read_dir(directory).expect("failed to list the source directory") {
+        let path = entry.expect("failed to read a directory entry").path();
+        let read = || std::fs::read_to_string(&path).expect("failed to read a source file");
+        match path.file_stem().and_then(|stem| stem.to_str()).expect("the file name is not UTF-8") {
             "tests" => {}
             "mod" | "lib" => found.extend([(module.to_owned(), read())]),
             name if path.is_dir() => found.extend(modules(&path, &format!("{module}::{name}"))),
@@ -283,7 +291,7 @@ fn cyclic_imports(modules: &BTreeMap<String, String>) -> Vec<String> {
         graph.insert(from.clone(), imports.filter(|to| to != from).collect());
     }
     let edges = graph.iter().flat_map(|(from, imports)| imports.iter().map(move |to| (from, to)));
-    let cyclic = edges.filter(|(from, to)| reached(&graph, to).contains(*from));
+    let cyclic = edges.filter(|(from, to)| transitive_dependencies(&graph, to).contains(*from));
     cyclic.map(|(from, to)| format!("{from} -> {to}")).collect()
 }
 
@@ -291,7 +299,7 @@ fn cyclic_imports(modules: &BTreeMap<String, String>) -> Vec<String> {
 fn listed_directories_have_no_import_cycles() {
     for (directory, module) in ACYCLIC {
         let modules = modules(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(directory), module);
-        assert!(modules.len() > 10, "too few modules in {directory}");
+        assert!(modules.len() > 10, "expected to find more than 10 modules in {directory}");
         let found = cyclic_imports(&modules);
         assert!(found.is_empty(), "import cycle in {directory}: {found:#?}");
     }
@@ -345,9 +353,9 @@ fn threat_model_cites_only_existing_tests() {
             let is_test = [format!("fn {name}("), format!("ours(\"{name}\",")]
                 .iter()
                 .any(|text| sources.contains(text));
-            assert!(is_test, "{name} is not a test: {row}");
+            assert!(is_test, "the threat model cites {name}, which is not a test: {row}");
         }
         count += 1;
     }
-    assert!(count >= 8, "{count} rows");
+    assert!(count >= 8, "expected at least 8 rows in the threat model, found {count}");
 }

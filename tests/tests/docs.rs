@@ -109,12 +109,12 @@ fn broken_links_and_paths_are_detected() {
     let page = repository().join("README.md");
     assert!(check_link(&page, "docs/README.md#guides").is_ok());
     for link in ["docs/missing.md", "docs/README.md#missing", "#missing"] {
-        assert!(check_link(&page, link).is_err(), "{link}");
+        assert!(check_link(&page, link).is_err(), "the broken link {link} was not detected");
     }
     for span in ["docs/missing", "core/missing", "missing/file.rs"] {
-        assert!(is_missing_path(&page, span), "{span}");
+        assert!(is_missing_path(&page, span), "the missing path {span} was not detected");
     }
     for span in ["docs/guides", "core/lib.rs", "text/plain", "/var/lib/shoal"] {
-        assert!(!is_missing_path(&page, span), "{span}");
+        assert!(!is_missing_path(&page, span), "{span} was wrongly reported as missing");
     }
 }

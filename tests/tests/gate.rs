@@ -29,9 +29,12 @@ const SCENARIOS: &str =
 fn summary_succeeds_when_all_steps_pass() {
     let (succeeds, summary_text) =
         summary(&[("ok", "format", ""), ("ok", "tests", PASSED), ("ok", "real-hosts", SCENARIOS)]).unwrap();
-    assert!(succeeds, "{summary_text}");
-    assert!(summary_text.ends_with("\n2 passed, 0 failed, 0 skipped\n"), "{summary_text}");
-    assert!(summary_text.contains("      2.0 s  b\n      1.5 s  a\n"), "{summary_text}");
+    assert!(succeeds, "expected the script to succeed: {summary_text}");
+    assert!(summary_text.ends_with("\n2 passed, 0 failed, 0 skipped\n"), "unexpected totals: {summary_text}");
+    assert!(
+        summary_text.contains("      2.0 s  b\n      1.5 s  a\n"),
+        "expected the slowest test first: {summary_text}"
+    );
 }
 
 #[test]
@@ -43,8 +46,11 @@ fn summary_counts_doctests_and_does_not_skip_long_simulations() {
     let simulations = "test a ... ok <9.000s>\ntest result: ok. 1 passed; 0 failed; 0 ignored; 0 measured\n";
     let (succeeds, output) =
         summary(&[("ok", "tests", tests), ("ok", "simulator-tests", simulations)]).unwrap();
-    assert!(succeeds, "{output}");
-    assert!(output.ends_with("skipped:\nfailures:\n\n3 passed, 0 failed, 0 skipped\n"), "{output}");
+    assert!(succeeds, "expected the script to succeed: {output}");
+    assert!(
+        output.ends_with("skipped:\nfailures:\n\n3 passed, 0 failed, 0 skipped\n"),
+        "unexpected totals: {output}"
+    );
 }
 
 #[test]
@@ -53,11 +59,11 @@ fn summary_fails_and_shows_failed_test_output() {
         test result: FAILED. 0 passed; 1 failed; 0 ignored; 0 measured; 0 filtered out\n";
     let (succeeds, summary_text) =
         summary(&[("FAILED", "tests", log), ("ok", "real-hosts", SCENARIOS)]).unwrap();
-    assert!(!succeeds, "{summary_text}");
+    assert!(!succeeds, "expected the script to fail: {summary_text}");
     assert!(
         summary_text.contains("  the reason\n")
             && summary_text.ends_with("\n1 passed, 1 failed, 0 skipped\n"),
-        "{summary_text}"
+        "expected the failed test's output and the totals: {summary_text}"
     );
 }
 
@@ -65,9 +71,9 @@ fn summary_fails_and_shows_failed_test_output() {
 fn summary_fails_on_failed_step_or_no_tests() {
     let (succeeds, summary_text) =
         summary(&[("ok", "tests", PASSED), ("FAILED", "format", "Diff in main.rs\n")]).unwrap();
-    assert!(!succeeds, "{summary_text}");
-    assert!(summary_text.ends_with("\n1 passed, 1 failed, 0 skipped\n"), "{summary_text}");
+    assert!(!succeeds, "expected the script to fail: {summary_text}");
+    assert!(summary_text.ends_with("\n1 passed, 1 failed, 0 skipped\n"), "unexpected totals: {summary_text}");
 
     let (succeeds, summary_text) = summary(&[("ok", "format", "")]).unwrap();
-    assert!(!succeeds, "{summary_text}");
+    assert!(!succeeds, "expected the script to fail: {summary_text}");
 }

@@ -13,7 +13,8 @@ use shoal_tests::{sh, wait};
 use super::faults::containers;
 use super::{START_MAX, ensure_contains, ours};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[ours("restarted_managers_wait_for_unlock_key", locked)];
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[ours("restarted_managers_wait_for_unlock_key", unlock_after_restart)];
 
 const POLL: Duration = Duration::from_millis(100);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,7 +40,11 @@ fn key(cluster: &Cluster<'_>, host: usize) -> Result<String> {
 /// Restarts a manager and checks that it is locked.
 fn restart_locked(cluster: &mut Cluster<'_>, host: usize) -> Result<()> {
     cluster.restart(host)?;
-    ensure!(state(cluster, host)? == "locked", "h{host} is {}", state(cluster, host)?);
+    ensure!(
+        state(cluster, host)? == "locked",
+        "h{host} is {} after its restart, expected locked",
+        state(cluster, host)?
+    );
     ensure_contains(&cluster.docker_fails(host, &["node", "ls"])?, "docker swarm unlock")
 }
 
@@ -58,7 +63,7 @@ fn await_key_files(data: &Path, locked: bool) -> Result<()> {
     .map(drop)
 }
 
-fn locked(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn unlock_after_restart(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 1)?;
     cluster.create(1, "web", 4, &[])?;
     cluster.await_running("web", 4, &[], START_MAX)?;
@@ -81,7 +86,7 @@ fn locked(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure_contains(&unlock(&cluster, one, &format!("SWMKEY-1-{}", "A".repeat(43)))?.text(), "invalid key")?;
     ensure_contains(&unlock(&cluster, one, "SWMKEY-1-x")?.text(), "invalid key string")?;
     let unlocked = unlock(&cluster, one, &first)?;
-    ensure!(unlocked.ok(), "{}", unlocked.text());
+    ensure!(unlocked.ok(), "the current unlock key was rejected: {}", unlocked.text());
     println!("ready {:?} after it was unlocked", cluster.await_ready(survivor, 4)?);
     ensure_contains(&unlock(&cluster, one, &first)?.text(), "swarm is not locked")?;
 
@@ -93,7 +98,10 @@ fn locked(lab: &mut Lab, peer: Peer) -> Result<()> {
     restart_locked(&mut cluster, one)?;
     let missed = unlock(&cluster, one, &first)?;
     ensure!(missed.ok(), "failed to unlock an offline manager with its previous key: {}", missed.text());
-    let second = wait::until("the new key", START_MAX, POLL, || key(&cluster, survivor))?.0;
+    let second = wait::until("a manager to return the rotated unlock key", START_MAX, POLL, || {
+        key(&cluster, survivor)
+    })?
+    .0;
     ensure!(second != first && second.starts_with("SWMKEY-1-"), "the key was not rotated");
     restart_locked(&mut cluster, leader)?;
     // The leader may have been killed before it re-encrypted its files with the new key, so fall
@@ -114,7 +122,7 @@ fn locked(lab: &mut Lab, peer: Peer) -> Result<()> {
             Ok(())
         })?;
         let unlocked = unlock(&cluster, host, &second)?;
-        ensure!(unlocked.ok(), "{}", unlocked.text());
+        ensure!(unlocked.ok(), "the current unlock key was rejected: {}", unlocked.text());
         cluster.await_ready(host, 4)?;
     }
     cluster.shoal(1, &["swarm", "update", "--autolock=false"])?;

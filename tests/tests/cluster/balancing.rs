@@ -13,7 +13,8 @@ use shoal_tests::wait;
 use super::mesh::{at, create, create_of, load, lost, send_datagrams};
 use super::{START_MAX, networks, ours};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[ours("sequential_requests_are_shared_equally", shares)];
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[ours("sequential_requests_are_shared_equally", even_distribution)];
 
 /// Host that runs the client. It is not in the cluster.
 const CLIENT: usize = 3;
@@ -38,7 +39,7 @@ fn await_shares(what: &str, expected: &[u64], run: impl Fn() -> Result<Value>) -
     .map(drop)
 }
 
-fn shares(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn even_distribution(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
     create(
@@ -75,6 +76,9 @@ fn shares(lab: &mut Lab, peer: Peer) -> Result<()> {
     // Send requests faster than keep-alive connections can be moved between tasks. No request may
     // be lost.
     let busy = by_port(1, &["seconds=2", "clients=4", "each", "keep"])?;
-    ensure!(lost(&busy) == 0 && networks::servers(&busy) == 5, "{busy}");
+    ensure!(
+        lost(&busy) == 0 && networks::servers(&busy) == 5,
+        "expected responses from all five tasks and no lost requests: {busy}"
+    );
     Ok(())
 }

@@ -35,7 +35,7 @@ const OUTSIDE: usize = 5;
 
 /// Creates a CA with openssl, as a user would. Returns the certificate path, the key path and the
 /// loaded CA.
-fn ca(dir: &Path) -> Result<(PathBuf, PathBuf, CertificateAuthority)> {
+fn create_ca(dir: &Path) -> Result<(PathBuf, PathBuf, CertificateAuthority)> {
     let file = |name: &str| dir.join(name);
     let text = |name: &str| file(name).display().to_string();
     let (cert, key) = (text("ours.pem"), text("ours.key"));
@@ -54,7 +54,11 @@ fn ca(dir: &Path) -> Result<(PathBuf, PathBuf, CertificateAuthority)> {
 }
 
 /// Forges credentials for a nonexistent manager, signed by `ca`.
-fn forged(ca: &CertificateAuthority, member: &Credentials, roots: Vec<u8>) -> Result<Arc<Credentials>> {
+fn forge_manager_credentials(
+    ca: &CertificateAuthority,
+    member: &Credentials,
+    roots: Vec<u8>,
+) -> Result<Arc<Credentials>> {
     let (key, node_id) = (NodeKey::generate()?, NodeId::from_u128(7));
     let identity = Identity { node_id, role: NodeRole::Manager, as_of: 1 << 40, ..*member.identity() };
     let now = (config()?.clock)();
@@ -64,7 +68,7 @@ fn forged(ca: &CertificateAuthority, member: &Credentials, roots: Vec<u8>) -> Re
 
 fn rotation(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 1)?;
-    let (cert, key, ours) = ca(cluster.lab.host(1).dir())?;
+    let (cert, key, ours) = create_ca(cluster.lab.host(1).dir())?;
     mesh::create(&cluster, "web", 3, &["--publish", "8080:80", "--constraint", "node.role==worker"])?;
     cluster.await_running("web", 3, &[], START_MAX)?;
     let leader = cluster.leader(1)?;
@@ -83,7 +87,10 @@ fn rotation(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     let (cert, key) = (cert.display().to_string(), key.display().to_string());
     cluster.docker(survivor, &["swarm", "ca", "--rotate", "--ca-cert", &cert, "--ca-key", &key])?;
-    ensure!(cluster.docker(survivor, &["swarm", "ca"])? == std::fs::read_to_string(&cert)?.trim());
+    ensure!(
+        cluster.docker(survivor, &["swarm", "ca"])? == std::fs::read_to_string(&cert)?.trim(),
+        "the cluster does not use the supplied CA certificate"
+    );
     let token = cluster.token(survivor, Role::Worker)?;
 
     // Nodes would reject a forged certificate because its key is not registered, so this attacker
@@ -99,9 +106,9 @@ fn rotation(lab: &mut Lab, peer: Peer) -> Result<()> {
         thread::sleep(POLL);
     }
     let started_at = Instant::now();
-    let replaced = replace(&mut cluster, leader, survivor);
+    let replaced = rotate_with_leader_failure(&mut cluster, leader, survivor);
     is_over.store(true, Ordering::Relaxed);
-    let stayed = staying.join().map_err(|_| anyhow!("the intruder panicked"))?;
+    let stayed = staying.join().map_err(|_| anyhow!("the attacker thread panicked"))?;
     replaced.and(stayed)?;
     println!("the rotation took {:?}, including a leader failure", started_at.elapsed());
     for asking in asking {
@@ -111,11 +118,11 @@ fn rotation(lab: &mut Lab, peer: Peer) -> Result<()> {
 
     // The attacker also trusts the new root, so that only the nodes can reject the handshake.
     let root = std::fs::read(cluster.lab.host(survivor).node_data().join("identity").join(CA_FILE))?;
-    let intruder = forged(&ours, &member, [member.root(), &root].concat())?;
+    let intruder = forge_manager_credentials(&ours, &member, [member.root(), &root].concat())?;
     let nodes = cluster.nodes(survivor)?;
     let responded =
         cluster.lab.host(OUTSIDE).inside().in_network(|| block_on_new_runtime(attack(&intruder, &nodes)))?;
-    ensure!(responded == 0, "{responded} calls with the old key were served");
+    ensure!(responded == 0, "{responded} calls with a certificate signed by the old CA succeeded");
     cluster.start(OUTSIDE)?;
     let via = cluster.lab.host(survivor).address_with(2377);
     let rejected = cluster.docker_fails(OUTSIDE, &["swarm", "join", "--token", &token, &via])?;
@@ -126,14 +133,14 @@ fn rotation(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 /// Starts a root CA rotation, kills the leader and checks that the rotation waits for it. Then
 /// restarts the leader and waits for the rotation to finish.
-fn replace(cluster: &mut Cluster<'_>, leader: usize, survivor: usize) -> Result<()> {
+fn rotate_with_leader_failure(cluster: &mut Cluster<'_>, leader: usize, survivor: usize) -> Result<()> {
     cluster.docker(survivor, &["swarm", "ca", "--rotate", "--detach"])?;
     cluster.kill(leader)?;
     cluster.await_state(survivor, leader, "down", START_MAX)?;
     let info = cluster.docker(survivor, &["info", "--format", "{{json .Warnings}}"])?;
     super::ensure_contains(&info, &format!("waiting for h{leader}"))?;
     cluster.restart(leader)?;
-    wait::until("one root on all nodes", ROTATION_TIMEOUT, POLL, || {
+    wait::until("all nodes to trust the new root CA", ROTATION_TIMEOUT, POLL, || {
         let (swarm, nodes) = (cluster.api(survivor).get("/swarm")?, cluster.api(survivor).get("/nodes")?);
         let has = |node: &serde_json::Value| node["Description"]["TLSInfo"] == swarm["TLSInfo"];
         let all = nodes.as_array().context("expected a list of nodes")?.iter().all(has);
@@ -155,7 +162,7 @@ async fn hold_connection(
     while !is_over.load(Ordering::Relaxed) {
         tokio::time::sleep(POLL).await;
     }
-    ensure!(speaker.connection.closed().is_some(), "a connection that uses the old key is still open");
+    ensure!(speaker.connection.closed().is_some(), "a connection authenticated by the old CA is still open");
     Ok(())
 }
 

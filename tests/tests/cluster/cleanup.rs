@@ -12,11 +12,11 @@ use super::networks::{create, form};
 use super::{START_MAX, STOP_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("bridges_are_removed_despite_restarting_tasks", dying),
-    ours("subnet_held_by_down_node_is_not_reallocated", resting).light(),
-    ours("subnet_conflict_is_reported_on_tasks", in_the_way).light(),
-    ours("leaving_cluster_restores_host_state", left),
-    ours("unpublished_ports_leave_no_kernel_rules", ports),
+    ours("bridges_are_removed_despite_restarting_tasks", removal_during_restarts),
+    ours("subnet_held_by_down_node_is_not_reallocated", subnet_of_down_node).light(),
+    ours("subnet_conflict_is_reported_on_tasks", subnet_conflict).light(),
+    ours("leaving_cluster_restores_host_state", leave_cluster),
+    ours("unpublished_ports_leave_no_kernel_rules", unpublish_port),
 ];
 
 const POLL: Duration = Duration::from_millis(200);
@@ -29,7 +29,7 @@ fn networks_of(lab: &Lab, host: usize) -> Result<String> {
 
 /// Removes networks whose tasks restart constantly, so that the removal races with container
 /// creation.
-fn dying(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn removal_during_restarts(lab: &mut Lab, peer: Peer) -> Result<()> {
     const ROUNDS: usize = 8;
     let cluster = form(lab, peer, 1, 2)?;
     for round in 0..ROUNDS {
@@ -67,18 +67,18 @@ fn dying(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn range_of(cluster: &Cluster<'_>, network: &str) -> Result<String> {
+fn subnet_of(cluster: &Cluster<'_>, network: &str) -> Result<String> {
     let format = "{{range .IPAM.Config}}{{.Subnet}}{{end}}";
     cluster.docker(1, &["network", "inspect", "--format", format, network])
 }
 
 /// Removes a network while a host that has its bridge is down.
-fn resting(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn subnet_of_down_node(lab: &mut Lab, peer: Peer) -> Result<()> {
     const NETWORK: [&str; 4] = ["network", "create", "--driver", "overlay"];
     const SPREAD: [&str; 2] = ["--replicas-max-per-node", "1"];
     let cluster = form(lab, peer, 1, 2)?;
     cluster.docker(1, &[&NETWORK[..], &["old"]].concat())?;
-    let range = range_of(&cluster, "old")?;
+    let range = subnet_of(&cluster, "old")?;
     create(&cluster, "web", 3, &[&["--network", "old"], &SPREAD[..]].concat())?;
     cluster.lab.cut(3)?;
     cluster.await_state(1, 3, "down", START_MAX)?;
@@ -86,7 +86,7 @@ fn resting(lab: &mut Lab, peer: Peer) -> Result<()> {
     wait::until("the network's removal", STOP_MAX, POLL, || cluster.docker(1, &["network", "rm", "old"]))?;
     std::thread::sleep(Duration::from_secs(5));
     cluster.docker(1, &[&NETWORK[..], &["other"]].concat())?;
-    ensure!(range_of(&cluster, "other")? != range, "{range} was reallocated while h3 still uses it");
+    ensure!(subnet_of(&cluster, "other")? != range, "{range} was reallocated while h3 still uses it");
     // An explicitly requested subnet is granted, and the host removes its old bridge when it
     // returns.
     cluster.docker(1, &[&NETWORK[..], &["--subnet", &range, "new"]].concat())?;
@@ -95,20 +95,20 @@ fn resting(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["service", "scale", "--detach", "site=3"])?;
     cluster.await_running("site", 3, &[], START_MAX)?;
     let found = networks_of(cluster.lab, 3)?;
-    ensure!(!found.contains("old"), "h3 has {found}");
+    ensure!(!found.contains("old"), "h3 still has the removed network `old`: {found}");
     cluster.docker(1, &["service", "rm", "site"])?;
     cluster.docker(1, &["network", "rm", "other"])?;
     wait::until("the network's removal", STOP_MAX, POLL, || cluster.docker(1, &["network", "rm", "new"]))?;
     wait::until("the subnet to be reallocated", CLEANUP_TIMEOUT, POLL, || {
         cluster.docker(1, &[&NETWORK[..], &["next"]].concat())?;
-        let given = range_of(&cluster, "next")?;
+        let given = subnet_of(&cluster, "next")?;
         cluster.docker(1, &["network", "rm", "next"])?;
         wait::seen(given == range, || given.clone())
     })
     .map(drop)
 }
 
-fn in_the_way(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn subnet_conflict(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 1)?;
     let range = ["--subnet", "10.99.0.0/24"];
     cluster.lab.docker(2, &[&["network", "create"], &range[..], &["mine"]].concat())?;
@@ -122,7 +122,7 @@ fn in_the_way(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("web", 2, &[], START_MAX)?;
     cluster.await_tasks("web", 2)?;
     let output = cluster.docker(1, &["service", "ps", "--no-trunc", "web"])?;
-    ensure!(!output.contains("mine"), "the error was not cleared: {output}");
+    ensure!(!output.contains("mine"), "the subnet conflict is still reported: {output}");
     Ok(())
 }
 
@@ -143,13 +143,13 @@ pub(crate) fn ensure_state_restored(lab: &Lab, host: usize, before: &str) -> Res
     let now = traces(lab.host(host))?;
     let (old, new): (Vec<&str>, Vec<&str>) = (before.lines().collect(), now.lines().collect());
     let left: Vec<_> = new.iter().filter(|line| !old.contains(line)).collect();
-    ensure!(left.is_empty(), "h{host} has leftovers: {left:#?}");
+    ensure!(left.is_empty(), "h{host} has networks, containers or kernel state left over: {left:#?}");
     Ok(())
 }
 
 /// Publishes a web page on port 8080 and requests it between all pairs of hosts, which installs the
 /// rules that preserve client addresses.
-fn page(cluster: &Cluster<'_>, hosts: usize) -> Result<()> {
+fn publish_and_request_page(cluster: &Cluster<'_>, hosts: usize) -> Result<()> {
     let service = [
         "service",
         "create",
@@ -179,10 +179,10 @@ fn page(cluster: &Cluster<'_>, hosts: usize) -> Result<()> {
     .map(drop)
 }
 
-fn ports(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn unpublish_port(lab: &mut Lab, peer: Peer) -> Result<()> {
     let before: Vec<String> = (1..=3).map(|host| traces(lab.host(host))).collect::<Result<_>>()?;
     let cluster = form(lab, peer, 1, 2)?;
-    page(&cluster, 3)?;
+    publish_and_request_page(&cluster, 3)?;
     cluster.docker(1, &["service", "rm", "page"])?;
     for host in 1..=3 {
         wait::until("the host's state to be restored", CLEANUP_TIMEOUT, POLL, || {
@@ -193,7 +193,7 @@ fn ports(lab: &mut Lab, peer: Peer) -> Result<()> {
 }
 
 /// A worker leaves a healthy cluster, then a manager leaves after losing all other managers.
-fn left(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn leave_cluster(lab: &mut Lab, peer: Peer) -> Result<()> {
     let before: Vec<String> = (1..=4).map(|host| traces(lab.host(host))).collect::<Result<_>>()?;
     let mut cluster = Cluster::form(lab, peer, 3, 1)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "--attachable", "back"])?;
@@ -203,7 +203,7 @@ fn left(lab: &mut Lab, peer: Peer) -> Result<()> {
         3,
         &["run", "--detach", "--network", "back", "--name", "mine", "busybox:latest", "sleep", "1d"],
     )?;
-    page(&cluster, 4)?;
+    publish_and_request_page(&cluster, 4)?;
     cluster.docker(4, &["swarm", "leave"])?;
     ensure_state_restored(cluster.lab, 4, &before[3])?;
     cluster.kill(1)?;

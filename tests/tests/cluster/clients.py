@@ -9,7 +9,7 @@ def until(what, holds):
         if holds():
             return
         time.sleep(0.1)
-    sys.exit("no " + what)
+    sys.exit("timed out waiting for " + what)
 
 def running(service):
     return [task for task in service.tasks({"desired-state": "running"}) if task["Status"]["State"] == "running"]
@@ -29,13 +29,13 @@ service = client.services.create(
     healthcheck=Healthcheck(test=["CMD", "true"], interval=1000000000),
     secrets=[SecretReference(secret.id, "key")], configs=[ConfigReference(config.id, "conf", filename="/conf")])
 until("two tasks", lambda: len(running(service)) == 2)
-until("logs", lambda: b"".join(service.logs(stdout=True)).count(b"the-key\nsome-config\n") == 2)
+until("the logs of both tasks", lambda: b"".join(service.logs(stdout=True)).count(b"the-key\nsome-config\n") == 2)
 assert [found.name for found in client.services.list(filters={"label": "tier=front"})] == ["web"]
 assert service.scale(3)
 until("three tasks", lambda: len(running(service)) == 3)
 service.reload()
 service.update(env=["A=2"], fetch_current_spec=True)
-until("the update's end", lambda: service.reload() or service.attrs.get("UpdateStatus", {}).get("State") == "completed")
+until("the update to complete", lambda: service.reload() or service.attrs.get("UpdateStatus", {}).get("State") == "completed")
 service.reload()
 assert service.force_update()
 node = client.nodes.list()[0]
@@ -43,7 +43,7 @@ spec = node.attrs["Spec"]
 spec["Labels"] = {"zone": "a"}
 assert node.update(spec)
 assert client.nodes.list()[0].reload() is None
-until("events", lambda: any(
+until("a service update event", lambda: any(
     event["Type"] == "service" and event["Action"] == "update"
     for event in client.events(since=int(begun) - 1, until=int(time.time()) + 1, decode=True)))
 try:
@@ -57,7 +57,7 @@ service.remove()
 job = client.services.create("busybox:latest", ["true"], name="job", mode={"ReplicatedJob": {"TotalCompletions": 3, "MaxConcurrent": 2}})
 until("the job to finish", lambda: [task["Status"]["State"] for task in job.tasks()] == ["complete"] * 3)
 job.remove()
-until("an end", lambda: client.services.list() == [])
+until("all services to be removed", lambda: client.services.list() == [])
 
 def swarm(**changes):
     """Applies a change and returns the resulting settings."""
@@ -78,5 +78,5 @@ until("the CA rotation", lambda: client.swarm.reload() or not client.swarm.attrs
 assert client.swarm.attrs["TLSInfo"]["TrustRoot"] != root
 for thing in (secret, config):
     thing.remove()
-until("the network's end", lambda: net.remove() is None)
+until("the network's removal", lambda: net.remove() is None)
 print("docker", docker.__version__, "passed all checks")

@@ -15,7 +15,7 @@ use shoal_tests::{requirements, sh, wait};
 use super::{START_MAX, both, ensure_contains, mesh, metrics, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("voting_app_update_loses_no_votes", votes),
+    ours("voting_app_update_loses_no_votes", voting_app),
     both("all_docker_cli_versions_run_a_stack", cli_versions).light(),
     both("python_sdk_manages_services", python).light(),
     ours("compose_runs_containers_through_node_api", compose).light(),
@@ -27,7 +27,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
 const VOTING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/voting");
 
-fn votes(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn voting_app(lab: &mut Lab, peer: Peer) -> Result<()> {
     let dir = lab.host(1).dir().join("voting");
     sh::run_checked(Command::new("cp").args(["-r", VOTING]).arg(&dir), START_MAX)?;
     std::fs::write(dir.join("password"), "hunter2\n")?;
@@ -90,7 +90,7 @@ fn votes(lab: &mut Lab, peer: Peer) -> Result<()> {
 }
 
 /// Returns every `docker` binary in `PATH`. Distributions ship an older version than Docker does.
-fn commands() -> Vec<PathBuf> {
+fn docker_binaries() -> Vec<PathBuf> {
     let dirs = std::env::var_os("PATH").map(|path| std::env::split_paths(&path).collect::<Vec<_>>());
     let mut found: Vec<PathBuf> = dirs
         .into_iter()
@@ -120,7 +120,7 @@ fn cli_versions(lab: &mut Lab, peer: Peer) -> Result<()> {
     std::fs::write(dir.join("small.yml"), SMALL)?;
     let file = dir.join("small.yml").display().to_string();
     let cluster = Cluster::form(lab, peer, 1, 1)?;
-    for (number, program) in commands().iter().enumerate() {
+    for (number, program) in docker_binaries().iter().enumerate() {
         let socket = format!("unix://{}", cluster.socket(1).display());
         let run = |args: &[&str]| {
             sh::run_checked(Command::new(program).args(["--host", &socket]).args(args), COMMAND_TIMEOUT)

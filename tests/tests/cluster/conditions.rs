@@ -12,7 +12,7 @@ use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("dead_engine_ends_only_exited_tasks", dead_engine),
-    ours("unreachable_node_is_not_ready", unreachable),
+    ours("unreachable_node_is_not_ready", unreachable_node),
     ours("cluster_recovers_after_all_managers_move", managers_move),
     ours("cloned_manager_is_rejected", cloned_manager),
 ];
@@ -47,7 +47,7 @@ fn dead_engine(lab: &mut Lab, peer: Peer) -> Result<()> {
         .script(&format!("kill -9 {}", victim["Status"]["ContainerStatus"]["PID"]))?;
     cluster.lab.host_mut(2).start_node(&[])?;
     cluster.await_running("web", 3, &[2], START_MAX)?;
-    eventually("the task states", || {
+    eventually("the killed task to be failed and the other one running", || {
         let tasks = cluster.tasks(1, "web")?;
         let is = |task: &Value, state: &str| {
             tasks.iter().any(|it| it["ID"] == task["ID"] && it["Status"]["State"] == state)
@@ -60,7 +60,7 @@ fn dead_engine(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_ready(1, 2).map(drop)
 }
 
-fn unreachable(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn unreachable_node(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 1, 0)?;
     let closed_port = cluster.lab.host(2).address_with(9);
     cluster.lab.host_mut(2).start_node(&["--advertise", &closed_port])?;
@@ -86,13 +86,13 @@ fn managers_move(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.lab.host_mut(host).readdress(to)?;
     }
     for (host, to) in moves {
-        eventually("the new local address", || {
+        eventually("the node to detect its new address", || {
             ensure_contains(&cluster.api(host).get("/info")?["Swarm"]["NodeAddr"].to_string(), to)
         })?;
     }
     ensure!(
         !cluster.try_shoal(1, &["swarm", "set-managers", moves[2].1])?.ok(),
-        "a worker was accepted as a manager"
+        "`swarm set-managers` accepted the address of a worker"
     );
     for (host, _) in moves {
         cluster.shoal(host, &["swarm", "set-managers", moves[0].1, moves[1].1])?;
@@ -135,7 +135,7 @@ fn cloned_manager(lab: &mut Lab, peer: Peer) -> Result<()> {
         let node = cluster.api(1).get("/nodes/h2")?;
         ensure!(
             node["ManagerStatus"]["Addr"] == cluster.lab.host(2).address_with(2377),
-            "address changed: {node}"
+            "the clone changed the manager address of h2: {node}"
         );
         ensure!(containers(&cluster)? == before, "the clone changed the running tasks");
     }

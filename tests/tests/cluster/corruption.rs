@@ -16,8 +16,8 @@ use super::faults::containers;
 use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("corrupt_caches_are_rebuilt_without_restarting_containers", caches),
-    ours("corrupt_files_are_reported_with_a_remedy", every_file),
+    ours("corrupt_caches_are_rebuilt_without_restarting_containers", corrupt_caches),
+    ours("corrupt_files_are_reported_with_a_remedy", corrupt_each_file),
 ];
 
 const POLL: Duration = Duration::from_millis(100);
@@ -51,7 +51,7 @@ impl Damage {
     }
 }
 
-fn caches(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn corrupt_caches(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let client = WebClient::deploy(&cluster, 2)?;
     let before = containers(&cluster)?;
@@ -68,10 +68,15 @@ fn caches(lab: &mut Lab, peer: Peer) -> Result<()> {
         wait::until("the task to be adopted", START_MAX, POLL, || {
             let page = Page::parse(&host.metrics()?.text());
             let seen = ["shoal_tasks_local", "shoal_node_corrupt_files"].map(|name| page.sum(name));
-            wait::seen(seen == [Some(1.0), Some(3.0)], || format!("{seen:?}"))
+            wait::seen(seen == [Some(1.0), Some(3.0)], || {
+                format!("[local tasks, corrupt files] is {seen:?}, expected [1, 3]")
+            })
         })?;
         client.await_backends(cluster.lab, 1)?;
-        ensure!(containers(&cluster)? == before, "{damage:?}: containers changed");
+        ensure!(
+            containers(&cluster)? == before,
+            "{damage:?}: rebuilding the caches changed the running containers"
+        );
     }
     cluster.docker(2, &["swarm", "leave"])?;
     cluster.await_none_on("client", 2, START_MAX)?;
@@ -85,7 +90,7 @@ fn files(host: &Host) -> Result<String> {
     host.inside().script(&format!("find {} -type f -printf '%P\\n'", host.node_data().display()))
 }
 
-fn every_file(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn corrupt_each_file(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     let (api, data) = (cluster.api(1), cluster.lab.host(1).node_data());
     cluster.docker(1, &["swarm", "update", "--snapshot-interval", "100"])?;
@@ -107,13 +112,22 @@ fn every_file(lab: &mut Lab, peer: Peer) -> Result<()> {
             let started = host.start_node(&[]).is_ok();
             let log = fs::read_to_string(host.node_log())?;
             let case = format!("{name}, {damage:?}: {log}");
-            ensure!(!log.contains("panicked"), "{case}");
-            ensure!(started == (CACHES.contains(&name) || OPTIONAL.contains(&name)), "{case}");
+            ensure!(!log.contains("panicked"), "the node panicked: {case}");
+            ensure!(
+                started == (CACHES.contains(&name) || OPTIONAL.contains(&name)),
+                "the node must start if and only if the corrupt file is a cache or optional: {case}"
+            );
             if started {
-                ensure!(services(&api).with_context(|| case.clone())? == expected, "state lost: {case}");
+                ensure!(
+                    services(&api).with_context(|| case.clone())? == expected,
+                    "the list of services changed: {case}"
+                );
                 host.kill_node()?;
             } else {
-                ensure!(log.contains(name) && log.contains("to recover, "), "{case}");
+                ensure!(
+                    log.contains(name) && log.contains("to recover, "),
+                    "the log does not name the file and a remedy: {case}"
+                );
             }
         }
     }

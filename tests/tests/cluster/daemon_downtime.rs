@@ -15,7 +15,7 @@ use super::networks::{container, form, load, lookup, request};
 use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("stopping_node_completes_in_flight_requests", stopped),
+    ours("stopping_node_completes_in_flight_requests", restart_under_load),
     ours("overlay_connections_survive_node_restart", traffic_outlives_daemon),
 ];
 
@@ -27,7 +27,7 @@ fn is_connection_refused(reason: &str) -> bool {
 }
 
 /// Restarts the node that clients connect through. Every accepted request must get a response.
-fn stopped(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn restart_under_load(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 1)?;
     mesh::create(&cluster, "web", 4, &["--publish", "8080:80"])?;
     cluster.await_running("web", 4, &[], START_MAX)?;
@@ -55,7 +55,7 @@ fn stopped(lab: &mut Lab, peer: Peer) -> Result<()> {
                 reasons.keys().all(|reason| is_connection_refused(reason)),
                 "accepted requests were lost: {stats}"
             );
-            ensure!(stats["answered"].as_u64() > Some(10), "too few requests were sent: {stats}");
+            ensure!(stats["answered"].as_u64() > Some(10), "expected more than 10 responses: {stats}");
         }
         cluster.await_ready(host % 3 + 1, 4)?;
     }
@@ -101,7 +101,7 @@ fn check_restart_keeps_connections(cluster: &mut Cluster<'_>, host: usize) -> Re
     let url = format!("http://{address}:80/");
     let slow = format!("{url}slow/4000");
     let open = [
-        ("kept", request(cluster, from, &url, &["clients=4", "keep", "pause=50"])?),
+        ("keep-alive", request(cluster, from, &url, &["clients=4", "keep", "pause=50"])?),
         ("slow", request(cluster, from, &slow, &["requests=4", "clients=4"])?),
     ];
     thread::sleep(Duration::from_millis(700));
@@ -140,7 +140,7 @@ fn check_kernel_keeps_routing(cluster: &mut Cluster<'_>) -> Result<()> {
     let stats = load(cluster, (2, &requester), &near, &["requests=40", "clients=4"])?;
     println!("via the virtual IP to a task on the same host: {stats}");
     ensure!(lost(&stats) == 0, "the virtual IP stopped working while the daemon was down: {stats}");
-    println!("names: {:?}", lookup(cluster, (2, &requester), "near"));
+    println!("DNS lookup while the daemon is down: {:?}", lookup(cluster, (2, &requester), "near"));
     let script =
         format!("echo | timeout 10 nc {} 80 2>&1; echo ended with $?", cluster.virtual_address("far")?);
     let mut command = docker(&cluster.lab.host(2).engine_socket());

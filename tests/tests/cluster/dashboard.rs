@@ -17,8 +17,8 @@ use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("dashboard_passes_accessibility_audit", accessibility),
-    ours("dashboard_updates_live_and_applies_forms", follows),
-    ours("dashboard_reconnects_and_its_buttons_work", buttons),
+    ours("dashboard_updates_live_and_applies_forms", live_updates),
+    ours("dashboard_reconnects_and_its_buttons_work", reconnect_and_buttons),
     ours("dashboard_opens_shell_in_remote_container", shell),
     ours("dashboard_requires_link_and_same_origin", link_authentication),
 ];
@@ -44,10 +44,17 @@ fn shell(lab: &mut Lab, peer: Peer) -> Result<()> {
     // Open the dashboard as `xdg-open` would, through a private file that keeps the token off the
     // command line.
     let (ui_proxy, launcher) = UiProxy::open_with_launcher(&cluster, 1)?;
-    ensure!(std::fs::metadata(&launcher)?.permissions().mode() & 0o077 == 0, "the launcher is not private");
+    ensure!(
+        std::fs::metadata(&launcher)?.permissions().mode() & 0o077 == 0,
+        "the launcher file is accessible to other users"
+    );
     browser.go(&format!("file://{launcher}"))?;
     browser.wait_for("the cluster overview", "/2 of 2 nodes ready/.test(document.body?.innerText)")?;
-    ensure!(!PathBuf::from(launcher).exists(), "the launcher of {} still exists", ui_proxy.address());
+    ensure!(
+        !PathBuf::from(launcher).exists(),
+        "the launcher file for {} was not deleted after use",
+        ui_proxy.address()
+    );
     browser.follow("web")?;
     browser.follow("Shell")?;
     browser.click_on("Open shell")?;
@@ -84,7 +91,7 @@ fn shell(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn follows(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn live_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut browser = Browser::start(lab.host(1).inside())?;
     let cluster = Cluster::form(lab, peer, 3, 0)?;
     let update = ["--update-parallelism", "1", "--update-delay", "500ms", "--update-monitor", "1s"];
@@ -116,7 +123,7 @@ fn follows(lab: &mut Lab, peer: Peer) -> Result<()> {
     browser.follow("Update")?;
     browser.follow("Map")?;
     browser.wait_for(
-        "both revisions",
+        "old and new tasks on the map",
         "document.querySelector('#boxes .old') && document.querySelector('#boxes .running:not(.old)')",
     )?;
     browser.wait_for(
@@ -143,7 +150,7 @@ fn follows(lab: &mut Lab, peer: Peer) -> Result<()> {
     browser.script(stays)?;
     cluster.lab.cut(3)?;
     browser.wait_for(
-        "the lost node",
+        "h3 to be shown as down",
         "stays && /h3 is down/.test(document.getElementById('problems').innerText)",
     )?;
     browser.wait_for("the rescheduled tasks", "/6.6/.test(document.getElementById('services').innerText)")?;
@@ -181,7 +188,7 @@ fn follows(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn buttons(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn reconnect_and_buttons(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut browser = Browser::start(lab.host(1).inside())?;
     let mut cluster = Cluster::form(lab, peer, 1, 0)?;
     let flags =
@@ -230,16 +237,25 @@ fn link_authentication(lab: &mut Lab, peer: Peer) -> Result<()> {
     let host = format!("Host: {address}\r\n");
     let expect = |what: &str, status: &str, line: &str, headers: &str, form: &str| {
         let response = ui_proxy.request(&cluster, line, headers, form)?;
-        ensure!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{what}: {line} returned {response}");
+        ensure!(
+            response.starts_with(&format!("HTTP/1.1 {status} ")),
+            "{what}: expected status {status} for {line}, got {response}"
+        );
         Ok(response)
     };
-    let invited = format!("GET {}", ui_proxy.link.split_once(address).context("no address")?.1);
+    let invited = format!(
+        "GET {}",
+        ui_proxy.link.split_once(address).context("the login link lacks the dashboard's address")?.1
+    );
     let foreign = "Host: shoal.example\r\n";
     expect("no cookie", "403", "GET /ui/", &host, "")?;
     expect("a wrong token", "403", "GET /ui/?token=0123", &host, "")?;
     expect("the login link with a foreign Host header", "403", &invited, foreign, "")?;
     let response = expect("the login link", "303", &invited, &host, "")?;
-    let cookie = response.lines().find_map(|line| line.strip_prefix("set-cookie: ")).context("no cookie")?;
+    let cookie = response
+        .lines()
+        .find_map(|line| line.strip_prefix("set-cookie: "))
+        .context("the login response sets no cookie")?;
     for protection in ["HttpOnly", "SameSite=Strict"] {
         ensure_contains(cookie, protection)?;
     }
@@ -331,15 +347,24 @@ fn accessibility(lab: &mut Lab, peer: Peer) -> Result<()> {
             }
         }
     }
-    ensure!(faults.is_empty(), "{} faults:\n{}", faults.len(), faults.join("\n"));
+    ensure!(
+        faults.is_empty(),
+        "{} accessibility, layout or console problems:\n{}",
+        faults.len(),
+        faults.join("\n")
+    );
     Ok(())
 }
 
 /// Returns the accessibility and layout problems of the current page.
 fn audit(browser: &mut Browser) -> Result<Vec<String>> {
     let output = browser.script(AUDIT_SCRIPT)?;
-    let mut faults: Vec<String> =
-        output.as_array().context("expected a list")?.iter().map(|fault| fault.to_string()).collect();
+    let mut faults: Vec<String> = output
+        .as_array()
+        .context("the audit script did not return a list")?
+        .iter()
+        .map(|fault| fault.to_string())
+        .collect();
     for control in browser.controls()? {
         if control.role.is_empty() || control.name.trim().is_empty() {
             faults.push(format!("control without an accessible role or name: {control:?}"));
@@ -395,18 +420,18 @@ for (const [one, place] of texts) {
   // Skip visually hidden text that exists only for screen readers.
   if (!place.width || place.right < 0 || one.clientWidth === 1 || !one.checkVisibility({ visibilityProperty: true })) continue;
   const has = contrast(style.color, one), wants = size >= 24 || (size >= 18.66 && style.fontWeight >= 700) ? 3 : 4.5;
-  if (has < wants) faults.push(`contrast ${has.toFixed(1)}, not ${wants}: ${tell(one)}`);
+  if (has < wants) faults.push(`contrast ratio is ${has.toFixed(1)}, expected at least ${wants}: ${tell(one)}`);
 }
 
 const levels = all("h1, h2, h3, h4, h5, h6").map((one) => Number(one.tagName[1]));
-if (levels[0] !== 1 || levels.some((level, at) => level > (levels[at - 1] ?? 0) + 1)) faults.push(`headings jump: ${levels}`);
+if (levels[0] !== 1 || levels.some((level, at) => level > (levels[at - 1] ?? 0) + 1)) faults.push(`heading levels are skipped: ${levels}`);
 if (root.scrollWidth > root.clientWidth) {
   const widest = all("main *, header *").sort((a, b) => b.getBoundingClientRect().right - a.getBoundingClientRect().right)[0];
-  faults.push(`${root.scrollWidth} px wide on ${root.clientWidth}: ${tell(widest)}`);
+  faults.push(`the page is ${root.scrollWidth} px wide in a ${root.clientWidth} px viewport: ${tell(widest)}`);
 }
-all("img, iframe, main script, main style").forEach((one) => faults.push(`a stranger's text is no text: ${tell(one)}`));
+all("img, iframe, main script, main style").forEach((one) => faults.push(`unescaped user input created an element: ${tell(one)}`));
 const ids = all("[id]").map((one) => one.id);
-ids.filter((id, at) => ids.indexOf(id) !== at).forEach((id) => faults.push(`two have the id ${id}`));
+ids.filter((id, at) => ids.indexOf(id) !== at).forEach((id) => faults.push(`duplicate element ID ${id}`));
 
 const can = "a[href], button, input:not([type=hidden]), select, textarea, summary, [tabindex='0']";
 window.reachable = new Set(all(can).filter((one) => one.checkVisibility()));
@@ -418,7 +443,7 @@ window.step = () => {
   reachable.delete(at);
   const isThere = place.right > 0 && place.bottom > 0 && place.left < innerWidth && place.top < innerHeight;
   const isShown = isThere && style.outlineStyle !== "none" && parseFloat(style.outlineWidth) >= 2 && contrast(style.outlineColor, at.parentElement) >= 3;
-  return isShown ? "" : `the keyboard is there, and nothing shows it: ${tell(at)}`;
+  return isShown ? "" : `focused element has no visible focus indicator: ${tell(at)}`;
 };
 return faults;
 })()"##;

@@ -14,20 +14,20 @@ use super::quorum::fill;
 use super::{START_MAX, STOP_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("process_task_output_cannot_fill_the_disk", flooded).alone(),
-    ours("manager_started_on_full_disk_waits_for_space", started_full),
+    ours("process_task_output_cannot_fill_the_disk", output_flood).alone(),
+    ours("manager_started_on_full_disk_waits_for_space", start_on_full_disk),
 ];
 
 const MIB: u64 = 1024 * 1024;
 
-fn flooded(lab: &mut Lab, _: Peer) -> Result<()> {
-    let result = flood(lab);
+fn output_flood(lab: &mut Lab, _: Peer) -> Result<()> {
+    let result = check_output_flood(lab);
     // There is no engine to clean up the task, and it would slow down the next scenario.
     lab.host(1).inside().script("pkill -KILL -x yes || true")?;
     result
 }
 
-fn flood(lab: &mut Lab) -> Result<()> {
+fn check_output_flood(lab: &mut Lab) -> Result<()> {
     const PLAIN: [&str; 2] = ["--engine", "process"];
     lab.host(1).limit_node_data(96 * MIB)?;
     lab.host_mut(1).start_node(&PLAIN)?;
@@ -40,17 +40,24 @@ fn flood(lab: &mut Lab) -> Result<()> {
     let (task, _) = wait::until("a running task", START_MAX, Duration::from_millis(100), || {
         let tasks = cluster.tasks(1, "flood")?;
         let task = tasks.iter().find(|task| task["Status"]["State"] == "running");
-        task.and_then(|task| task["ID"].as_str()).map(str::to_owned).with_context(|| format!("{tasks:?}"))
+        task.and_then(|task| task["ID"].as_str())
+            .map(str::to_owned)
+            .with_context(|| format!("no task is running: {tasks:?}"))
     })?;
     let dir = cluster.lab.host(1).node_data().join("processes").join(&task).display().to_string();
-    wait::until("a second log file", START_MAX, Duration::from_millis(100), || {
+    wait::until("the task's log to be rotated", START_MAX, Duration::from_millis(100), || {
         cluster.lab.host(1).inside().script(&format!("test -e {dir}/stdout.log.1"))
     })?;
     cluster.lab.host_mut(1).kill_node()?;
     thread::sleep(Duration::from_secs(3));
-    cluster.lab.host(1).inside().script("pgrep -x yes").context("the task exited with its node")?;
+    cluster
+        .lab
+        .host(1)
+        .inside()
+        .script("pgrep -x yes")
+        .context("the task did not survive the kill of its node")?;
     cluster.lab.host_mut(1).start_node(&PLAIN)?;
-    wait::until("an accepted write", START_MAX, Duration::from_millis(200), || {
+    wait::until("the restarted node to accept a write", START_MAX, Duration::from_millis(200), || {
         cluster.api(1).post("/services/create", &empty_service("after"))
     })?;
     let tasks = cluster.tasks(1, "flood")?;
@@ -74,7 +81,7 @@ fn flood(lab: &mut Lab) -> Result<()> {
     .map(drop)
 }
 
-fn started_full(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn start_on_full_disk(lab: &mut Lab, peer: Peer) -> Result<()> {
     const VICTIM: usize = 2;
     lab.host(VICTIM).limit_node_data(48 * MIB)?;
     let mut cluster = Cluster::form(lab, peer, 3, 0)?;
@@ -86,7 +93,11 @@ fn started_full(lab: &mut Lab, peer: Peer) -> Result<()> {
     for _ in 0..2 {
         cluster.restart(VICTIM)?;
         let info = cluster.api(VICTIM).get("/info")?;
-        ensure!(info["Swarm"]["LocalNodeState"] == "pending", "{}", info["Swarm"]);
+        ensure!(
+            info["Swarm"]["LocalNodeState"] == "pending",
+            "expected the node to be pending on a full disk: {}",
+            info["Swarm"]
+        );
         ensure_contains(&info["Swarm"]["Error"].to_string(), "has no space")?;
         println!(
             "stopped within {:?} while waiting for disk space",

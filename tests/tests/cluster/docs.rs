@@ -124,7 +124,7 @@ fn examples(lab: &mut Lab, _: Peer) -> Result<()> {
     Ok(())
 }
 
-/// Returns the in-memory directories for the secrets of tasks. All hosts share their parents.
+/// Lists the in-memory directories for task secrets. All lab hosts see the same ones.
 fn secret_directories(host: &Host) -> Result<BTreeSet<String>> {
     let script = r"shopt -s nullglob; printf '%s\n' {/run,/dev/shm}/shoal-files*/{,*}";
     Ok(host.inside().script(script)?.split_whitespace().map(str::to_owned).collect())

@@ -17,10 +17,10 @@ use super::streams::{connect, echoes};
 use super::{START_MAX, STOP_MAX, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("upgraded_connection_lasts_until_drain_timeout", upgraded).light(),
-    ours("removed_service_completes_requests_via_port", removed).light(),
-    ours("removed_service_completes_requests_via_dns_name", removed_by_name),
-    ours("short_drain_timeout_resets_connections", aborted).light(),
+    ours("upgraded_connection_lasts_until_drain_timeout", upgraded_connections).light(),
+    ours("removed_service_completes_requests_via_port", removal_via_port).light(),
+    ours("removed_service_completes_requests_via_dns_name", removal_via_dns_name),
+    ours("short_drain_timeout_resets_connections", short_drain_timeout).light(),
 ];
 
 const POLL: Duration = Duration::from_millis(100);
@@ -40,7 +40,7 @@ fn form<'a>(lab: &'a mut Lab, peer: Peer, drain: &str) -> Result<Cluster<'a>> {
     cluster.await_running("web", 2, &[], START_MAX)?;
     for host in [1, 2] {
         await_response(&cluster, CLIENT, host, PORT)?;
-        wait::until("both tasks", START_MAX, POLL, || {
+        wait::until("responses from both tasks", START_MAX, POLL, || {
             let stats =
                 mesh::load(&cluster, CLIENT, &mesh::at(host, PORT), &["requests=8", "clients=8", "each"])?;
             let both = stats["servers"].as_object().is_some_and(|servers| servers.len() == 2);
@@ -61,7 +61,11 @@ fn upgrade(cluster: &Cluster<'_>, host: usize) -> Result<TcpStream> {
         stream.read_exact(&mut byte).context("failed to read the response headers")?;
         head.extend(byte);
     }
-    ensure!(head.starts_with(b"HTTP/1.1 101 "), "unexpected response: {}", String::from_utf8_lossy(&head));
+    ensure!(
+        head.starts_with(b"HTTP/1.1 101 "),
+        "expected status 101 for the upgrade, got: {}",
+        String::from_utf8_lossy(&head)
+    );
     Ok(stream)
 }
 
@@ -92,7 +96,7 @@ fn open_echo_connections(cluster: &Cluster<'_>) -> Result<Vec<JoinHandle<End>>> 
 
 /// Checks that all connections were reset. Returns their end times since `started_at`, in ascending
 /// order.
-fn ends(open_echo_connections: Vec<JoinHandle<End>>, started_at: Instant) -> Result<Vec<Duration>> {
+fn await_resets(open_echo_connections: Vec<JoinHandle<End>>, started_at: Instant) -> Result<Vec<Duration>> {
     let mut all = Vec::new();
     for talk in open_echo_connections {
         let (at, kind) = talk.join().ok().context("a client panicked")?;
@@ -105,16 +109,17 @@ fn ends(open_echo_connections: Vec<JoinHandle<End>>, started_at: Instant) -> Res
 }
 
 /// Returns the total number of connections that both nodes have reset after a drain timeout.
-fn cut(cluster: &Cluster<'_>) -> Result<u64> {
+fn reset_count(cluster: &Cluster<'_>) -> Result<u64> {
     let mut all = 0;
     for host in [1, 2] {
         let found = cluster.api(host).get("/shoal/v1/ports")?;
-        all += found["CutConnections"].as_u64().with_context(|| format!("missing metric: {found}"))?;
+        all +=
+            found["CutConnections"].as_u64().with_context(|| format!("missing CutConnections in {found}"))?;
     }
     Ok(all)
 }
 
-fn upgraded(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn upgraded_connections(lab: &mut Lab, peer: Peer) -> Result<()> {
     const DRAIN: Duration = Duration::from_secs(8);
     let cluster = form(lab, peer, "8s")?;
     let open_echo_connections = open_echo_connections(&cluster)?;
@@ -122,7 +127,7 @@ fn upgraded(lab: &mut Lab, peer: Peer) -> Result<()> {
     let kept = mesh::request(&cluster, CLIENT, &mesh::at(1, PORT), &["clients=4", "keep"])?;
     let started_at = Instant::now();
     cluster.update(1, "web", &["--env-add", "A=1"])?;
-    let ends = ends(open_echo_connections, started_at)?;
+    let ends = await_resets(open_echo_connections, started_at)?;
     // Tasks are updated one at a time, so the second task's connections last two drain timeouts.
     let (first, last) =
         (ends.first().context("no connection was reset")?, ends.last().context("no connection was reset")?);
@@ -130,13 +135,17 @@ fn upgraded(lab: &mut Lab, peer: Peer) -> Result<()> {
         ensure!(*end >= least, "the {what} task's connections were reset too early, after {end:?}");
         ensure!(*end < least + LATE_MAX, "the {what} task's connections were reset too late, after {end:?}");
     }
-    ensure!(cut(&cluster)? == count, "only {} of {count} resets were counted", cut(&cluster)?);
+    ensure!(
+        reset_count(&cluster)? == count,
+        "the nodes counted {} resets, expected {count}",
+        reset_count(&cluster)?
+    );
     let stats = kept.end()?;
     ensure!(lost(&stats) == 0, "other clients lost requests: {stats}");
     Ok(())
 }
 
-fn removed(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn removal_via_port(lab: &mut Lab, peer: Peer) -> Result<()> {
     const CLIENTS: u64 = 8;
     let cluster = form(lab, peer, "60s")?;
     let request = |host| {
@@ -164,11 +173,11 @@ fn removed(lab: &mut Lab, peer: Peer) -> Result<()> {
         let none = mesh::load(&cluster, CLIENT, &mesh::at(host, PORT), &["requests=2"])?;
         ensure!(lost(&none) == 2, "h{host} responds for a removed service: {none}");
     }
-    ensure!(cut(&cluster)? == 0, "connections were reset");
+    ensure!(reset_count(&cluster)? == 0, "connections were reset instead of drained");
     Ok(())
 }
 
-fn removed_by_name(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn removal_via_dns_name(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = networks::form(lab, peer, 1, 2)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
     networks::create(&cluster, "asks", 1, &["--network", "back", "--constraint", "node.role==manager"])?;
@@ -185,7 +194,7 @@ fn removed_by_name(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("web", 0, &[], STOP_MAX).map(drop)
 }
 
-fn aborted(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn short_drain_timeout(lab: &mut Lab, peer: Peer) -> Result<()> {
     const DRAIN: Duration = Duration::from_secs(2);
     let cluster = form(lab, peer, "2s")?;
     for end in [&["service", "scale", "--detach", "web=0"][..], &["service", "rm", "web"]] {
@@ -199,7 +208,7 @@ fn aborted(lab: &mut Lab, peer: Peer) -> Result<()> {
         std::thread::sleep(POLL * 5);
         let started_at = Instant::now();
         cluster.docker(1, end)?;
-        let ends = ends(open_echo_connections, started_at)?;
+        let ends = await_resets(open_echo_connections, started_at)?;
         let (earliest, latest) = (
             ends.first().context("no connection was reset")?,
             ends.last().context("no connection was reset")?,

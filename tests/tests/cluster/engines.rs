@@ -105,7 +105,10 @@ fn firewalls(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     cluster.docker(2, &["swarm", "leave"])?;
     let rules = cluster.lab.host(2).inside().script("nft list table inet host; iptables-save")?;
-    ensure!(!rules.contains("shl-") && rules.contains("reject"), "rules after leaving: {rules}");
+    ensure!(
+        !rules.contains("shl-") && rules.contains("reject"),
+        "leaving must remove Shoal's firewall rules and keep the host's: {rules}"
+    );
     Ok(())
 }
 
@@ -130,7 +133,7 @@ fn upgrade(lab: &mut Lab, peer: Peer) -> Result<()> {
 
     cluster.lab.host_mut(2).upgrade_engine(newer)?;
     await_connected(&cluster, "web")?;
-    ensure!(bridge(cluster.lab)? == before, "the bridge was recreated");
+    ensure!(bridge(cluster.lab)? == before, "the bridge was recreated after the engine upgrade");
     for host in [1, 2] {
         ensure_no_direct_access(&cluster, host, "web")?;
     }

@@ -23,8 +23,8 @@ use super::mesh::{await_response, create, create_of, load, lost, send_datagrams}
 use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("hoarding_worker_does_not_starve_clients", hoarder),
-    ours("stalled_udp_task_does_not_block_others", deaf),
+    ours("hoarding_worker_does_not_starve_clients", worker_exhausts_resources),
+    ours("stalled_udp_task_does_not_block_others", stalled_udp_task),
 ];
 
 /// Maximum memory growth of an attacked node. It covers the connections, the streams and a few MiB
@@ -37,7 +37,7 @@ const EPHEMERAL_PORTS: std::ops::Range<u16> = 32_768..33_768;
 const CONCURRENCY: usize = 64;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn hoarder(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn worker_exhausts_resources(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 2)?;
     let (first, last) = (EPHEMERAL_PORTS.start, EPHEMERAL_PORTS.end - 1);
     let range = format!("echo {first} {last} > /proc/sys/net/ipv4/ip_local_port_range");
@@ -60,7 +60,7 @@ fn hoarder(lab: &mut Lab, peer: Peer) -> Result<()> {
     let host = cluster.lab.host(3);
     std::thread::scope(|scope| -> Result<()> {
         let ((taken, is_taken), (go, may_go)) = (channel(), channel());
-        let attack = hoard(stolen, victim, task, taken, may_go);
+        let attack = hold_resources(stolen, victim, task, taken, may_go);
         let attack = scope.spawn(|| host.inside().in_network(|| block_on_new_runtime(attack)));
         let held =
             is_taken.recv_timeout(START_MAX * 3).context("the attack did not acquire any resources")?;
@@ -70,18 +70,18 @@ fn hoarder(lab: &mut Lab, peer: Peer) -> Result<()> {
         let own = send_datagrams(&cluster, 2, &format!("{}:5353", address(1)), "10")?;
         drop(go);
         attack.join().map_err(|_| anyhow::anyhow!("the attack panicked"))??;
-        ensure!(grown <= MEMORY_MAX, "memory grew by {grown} bytes");
+        ensure!(grown <= MEMORY_MAX, "the node's memory grew by {grown} bytes, limit {MEMORY_MAX}");
         ensure!(lost(&stats) == 0, "another client's requests failed: {stats}");
         ensure!(lost(&own) == 0, "datagrams from a local process were lost: {own}");
         Ok(())
     })?;
     let ended = cluster.lab.exited_nodes();
-    ensure!(ended.is_empty(), "{ended:?}");
+    ensure!(ended.is_empty(), "nodes exited during the attack: {ended:?}");
     Ok(())
 }
 
 /// Floods a paused task with large datagrams through its own node and another one.
-fn deaf(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn stalled_udp_task(lab: &mut Lab, peer: Peer) -> Result<()> {
     const CLIENTS: usize = 400;
     const DATAGRAMS: usize = 20;
     let cluster = Cluster::form(lab, peer, 1, 1)?;
@@ -92,7 +92,8 @@ fn deaf(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     cluster.await_tasks("deaf", 1)?;
     let tasks = cluster.tasks(1, "deaf")?;
-    let container = tasks[0]["Status"]["ContainerStatus"]["ContainerID"].as_str().context("no container")?;
+    let container =
+        tasks[0]["Status"]["ContainerStatus"]["ContainerID"].as_str().context("the task has no container")?;
     let host = cluster.lab.host(2);
     cluster.lab.docker(2, &["pause", container])?;
     let before = (cluster.lab.host(1).node_memory()?, host.node_memory()?);
@@ -105,18 +106,21 @@ fn deaf(lab: &mut Lab, peer: Peer) -> Result<()> {
     })?;
     for at in 1..=2 {
         let stats = send_datagrams(&cluster, 3, &format!("{}:5354", address(at)), "10")?;
-        ensure!(lost(&stats) == 0, "datagrams to another task via h{at}: {stats}");
+        ensure!(lost(&stats) == 0, "datagrams to the unpaused task were lost via h{at}: {stats}");
     }
     let after = (cluster.lab.host(1).node_memory()?, host.node_memory()?);
     println!("memory of both nodes before and after: {before:?} {after:?}");
-    ensure!(after.0 <= before.0 + MEMORY_MAX && after.1 <= before.1 + MEMORY_MAX, "{before:?} {after:?}");
+    ensure!(
+        after.0 <= before.0 + MEMORY_MAX && after.1 <= before.1 + MEMORY_MAX,
+        "the memory of (h1, h2) grew too much: from {before:?} to {after:?} bytes"
+    );
     cluster.lab.docker(2, &["unpause", container]).map(drop)
 }
 
 /// Ties up the victim's resources with incomplete messages, and with UDP flows to `task` whose
 /// forged source is the victim's host or another client. Holds them until the sender of `may_go` is
 /// dropped.
-async fn hoard(
+async fn hold_resources(
     stolen: Arc<Credentials>,
     victim: Node,
     task: TaskId,
@@ -132,9 +136,9 @@ async fn hoard(
         parts.push((speaker, streams));
     }
     let own = EPHEMERAL_PORTS.map(|port| SocketAddr::new(victim.addr.ip(), port));
-    let own = connect(&stolen, victim, task, own).await?;
+    let own = open_udp_flows(&stolen, victim, task, own).await?;
     let elsewhere = (1_024..10_000).map(|port| SocketAddr::from(([198, 51, 100, 7], port)));
-    let elsewhere = connect(&stolen, victim, task, elsewhere).await?;
+    let elsewhere = open_udp_flows(&stolen, victim, task, elsewhere).await?;
     let (own_count, count) = (own.len(), elsewhere.len());
     let held =
         format!("{bytes} bytes of fragments, {own_count} flows with the host's address and {count} others");
@@ -148,7 +152,7 @@ async fn hoard(
 
 /// Opens UDP flows to a task on behalf of `clients` until the node rejects them. Returns the open
 /// streams.
-async fn connect(
+async fn open_udp_flows(
     stolen: &Arc<Credentials>,
     to: Node,
     task: TaskId,

@@ -19,7 +19,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     both("cut_off_worker_is_replaced_and_cleaned_up", worker_cut),
     both("cut_off_leader_is_replaced", leader_cut),
     ours("node_stays_up_if_only_its_link_to_leader_is_cut", cut_from_leader_only),
-    both("cluster_recovers_from_partition", split),
+    both("cluster_recovers_from_partition", partition),
     ours("starved_leader_marks_no_node_down", leader_starved),
     ours("tasks_recover_after_engine_is_killed", engine_killed),
     ours("short_engine_hang_keeps_node_and_tasks", engine_hangs),
@@ -30,20 +30,24 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts all `count` tasks of a service on `host`, while allowing them to move to any other host
 /// later.
-fn all_on(cluster: &Cluster<'_>, host: usize, service: &str, count: usize) -> Result<()> {
+fn start_all_on(cluster: &Cluster<'_>, host: usize, service: &str, count: usize) -> Result<()> {
     cluster.docker(1, &["node", "update", "--label-add", "home=yes", &format!("h{host}")])?;
     cluster.create(1, service, count, &["--constraint", "node.labels.home==yes"])?;
     cluster.await_running(service, count, &[], START_MAX)?;
     for other in (1..=cluster.lab.size()).filter(|&other| other != host) {
         cluster.docker(1, &["node", "update", "--label-add", "home=yes", &format!("h{other}")])?;
     }
-    ensure!(cluster.running(service)? == BTreeMap::from([(host, count)]), "{:?}", cluster.running(service)?);
+    ensure!(
+        cluster.running(service)? == BTreeMap::from([(host, count)]),
+        "expected all tasks of {service} on h{host}: {:?}",
+        cluster.running(service)?
+    );
     Ok(())
 }
 
 fn worker_cut(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 2)?;
-    all_on(&cluster, 4, "web", 20)?;
+    start_all_on(&cluster, 4, "web", 20)?;
     let observer = Observer::start(cluster.lab);
     observer.expect("web", 20);
     observer.mute(4);
@@ -87,7 +91,10 @@ fn leader_cut(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("web", 5, &[], START_MAX)?;
     let (cut, took) = measure::leader_cut(&cluster, &[1, 2, 3], "after", FAILOVER_TIMEOUT)?;
     println!("write accepted {took:?} after leader h{cut} was disconnected");
-    ensure!(peer == Peer::Swarm || took < Duration::from_secs(8), "a write was accepted only after {took:?}");
+    ensure!(
+        peer == Peer::Swarm || took < Duration::from_secs(8),
+        "the first write after the failover took {took:?}, expected under 8 s"
+    );
     let other = cut % 3 + 1;
     ensure!(cluster.leader(other)? != cut, "h{other} still reports h{cut} as leader");
     cluster.await_running("web", 5, &[cut], FAILOVER_TIMEOUT)?;
@@ -95,12 +102,14 @@ fn leader_cut(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.lab.heal(cut)?;
     wait::until("the old leader to catch up", FAILOVER_TIMEOUT, Duration::from_millis(100), || {
         let seen = services(&cluster.api(cut))?;
-        wait::seen(seen.is_superset(&known), || format!("{} of {}", seen.len(), known.len()))
+        wait::seen(seen.is_superset(&known), || {
+            format!("it lists {} of {} services", seen.len(), known.len())
+        })
     })?;
     cluster.await_ready(other, 5)?;
     cluster.await_running("web", 5, &[], FAILOVER_TIMEOUT)?;
     let leaders = cluster.nodes(cut)?.iter().filter(|node| node.leader).count();
-    ensure!(leaders == 1, "{leaders} leaders");
+    ensure!(leaders == 1, "h{cut} lists {leaders} leaders, expected one");
     Ok(())
 }
 
@@ -124,7 +133,7 @@ fn cut_from_leader_only(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     ensure!(
         containers(&cluster)? == before,
-        "tasks were moved: {:?}, before {before:?}",
+        "tasks were moved: now {:?}, previously {before:?}",
         containers(&cluster)?
     );
     cluster.lab.heal_all()?;
@@ -154,7 +163,7 @@ fn leader_starved(lab: &mut Lab, peer: Peer) -> Result<()> {
         }
         ensure!(
             containers(&cluster)? == before,
-            "tasks were moved: {:?}, before {before:?}",
+            "tasks were moved: now {:?}, previously {before:?}",
             containers(&cluster)?
         );
         cluster.await_ready(leader % 3 + 1, 5)?;
@@ -176,14 +185,14 @@ fn engine_hangs(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(responded.is_ok(), "a node with a hung engine does not respond: {responded:?}");
     ensure!(
         containers(&cluster)? == before,
-        "tasks were moved: {:?}, before {before:?}",
+        "tasks were moved: now {:?}, previously {before:?}",
         containers(&cluster)?
     );
     cluster.create(1, "next", 2, &["--constraint", "node.hostname==h4"])?;
     cluster.await_running("next", 2, &[], START_MAX).map(drop)
 }
 
-fn split(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn partition(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 2)?;
     cluster.create(1, "web", 10, &[])?;
     cluster.await_running("web", 10, &[], START_MAX)?;
@@ -203,7 +212,7 @@ fn split(lab: &mut Lab, peer: Peer) -> Result<()> {
     if peer == Peer::Shoal {
         ensure!(
             started.elapsed() < Duration::from_secs(6),
-            "the rejection took {:?}: {rejected:?}",
+            "the minority took {:?} to reject a write, expected under 6 s: {rejected:?}",
             started.elapsed()
         );
     }
@@ -230,7 +239,7 @@ fn engine_killed(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.lab.kill_engine(4)?;
     cluster.await_state(1, 4, "disconnected", START_MAX)?;
     // The node keeps serving its API and reports the engine failure.
-    ensure!(cluster.lab.host(4).has_node(), "no node on h4");
+    ensure!(cluster.lab.host(4).has_node(), "the node on h4 exited when its engine was killed");
     let ping = cluster.api(4).call("GET", "/info", None);
     ensure!(ping.is_ok(), "the node without an engine does not respond: {ping:?}");
     await_engine_reported(&cluster, true)?;

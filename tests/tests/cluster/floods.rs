@@ -11,8 +11,8 @@ use super::mesh::{create_of, lost, send_datagrams};
 use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("udp_flood_does_not_exhaust_file_descriptors", datagrams),
-    ours("invalid_token_flood_does_not_block_joins", tokens),
+    ours("udp_flood_does_not_exhaust_file_descriptors", udp_flood),
+    ours("invalid_token_flood_does_not_block_joins", invalid_token_flood),
 ];
 
 /// Python script that sends one datagram from each source port, to make the node open a socket for
@@ -28,7 +28,7 @@ for port in range(2000, 64000):
             pass
 ";
 
-fn datagrams(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn udp_flood(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 0)?;
     create_of(
         &cluster,
@@ -49,14 +49,18 @@ fn datagrams(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.docker(1, &["network", "create", "--driver", "overlay", &name])?;
         cluster.docker(1, &["network", "rm", &name])?;
     }
-    ensure!(cluster.nodes(2)?.iter().all(|node| node.state == "ready"), "{:?}", cluster.nodes(2)?);
+    ensure!(
+        cluster.nodes(2)?.iter().all(|node| node.state == "ready"),
+        "not all nodes are ready after the flood: {:?}",
+        cluster.nodes(2)?
+    );
     // The flood's flows are inactive, so a real client can still open new ones.
     let stats = send_datagrams(&cluster, 5, &format!("{at}:5353"), "20")?;
-    ensure!(lost(&stats) == 0, "a client got no response: {stats}");
+    ensure!(lost(&stats) == 0, "a legitimate client lost datagrams after the flood: {stats}");
     Ok(())
 }
 
-fn tokens(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn invalid_token_flood(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 1, 0)?;
     let token = cluster.token(1, Role::Worker)?;
     let wrong = format!("{}{}", &token[..token.len() - 2], if token.ends_with("00") { "11" } else { "00" });
@@ -71,6 +75,6 @@ fn tokens(lab: &mut Lab, peer: Peer) -> Result<()> {
         ensure!(!rejected.ok(), "a wrong token was accepted: {}", rejected.text());
     }
     let took = cluster.join(3, Role::Worker, 1)?;
-    ensure!(took < Duration::from_secs(10), "joining from another host took {took:?}");
+    ensure!(took < Duration::from_secs(10), "joining from another host took {took:?}, expected under 10 s");
     Ok(())
 }

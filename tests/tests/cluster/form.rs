@@ -16,11 +16,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     both("docker_cli_forms_and_changes_cluster", through_docker),
     ours("shoal_cli_forms_and_changes_cluster", through_shoal),
     both("old_join_token_is_rejected_after_rotation", rotated_token),
-    ours("daemon_flags_init_and_join_cluster", by_flags),
-    ours("cluster_forms_over_ipv6", over_v6),
+    ours("daemon_flags_init_and_join_cluster", daemon_flags),
+    ours("cluster_forms_over_ipv6", over_ipv6),
     both("demoting_last_manager_is_rejected", last_manager),
-    ours("demotion_that_loses_quorum_is_rejected", quorum_kept),
-    ours("writes_are_visible_on_all_managers", any_manager),
+    ours("demotion_that_loses_quorum_is_rejected", demotion_without_quorum),
+    ours("writes_are_visible_on_all_managers", read_after_write),
 ];
 
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -56,7 +56,7 @@ fn forms_and_changes(lab: &mut Lab, peer: Peer, run: Run) -> Result<()> {
     }
     check_node_updates(&cluster, run)?;
     check_role_changes(&cluster, run)?;
-    leaving(&cluster, run, &via)
+    check_leave_and_rejoin(&cluster, run, &via)
 }
 
 fn check_node_updates(cluster: &Cluster<'_>, run: Run) -> Result<()> {
@@ -65,7 +65,7 @@ fn check_node_updates(cluster: &Cluster<'_>, run: Run) -> Result<()> {
     let spec = &inspected[0]["Spec"];
     ensure!(
         spec["Labels"]["disk"] == "ssd" && spec["Availability"] == "pause",
-        "h4 does not match the update: {inspected}"
+        "h4 lacks the updated label or availability: {inspected}"
     );
     let own: Value = serde_json::from_str(&run(cluster, 1, &["node", "inspect", "self"])?)?;
     ensure!(own[0]["Description"]["Hostname"] == "h1", "`self` does not refer to h1: {own}");
@@ -91,7 +91,7 @@ fn check_role_changes(cluster: &Cluster<'_>, run: Run) -> Result<()> {
     Ok(())
 }
 
-fn leaving(cluster: &Cluster<'_>, run: Run, via: &str) -> Result<()> {
+fn check_leave_and_rejoin(cluster: &Cluster<'_>, run: Run, via: &str) -> Result<()> {
     run(cluster, 5, &["swarm", "leave"])?;
     cluster.await_state(1, 5, "down", CHANGE_TIMEOUT)?;
     run(cluster, 1, &["node", "rm", "h5"])?;
@@ -123,7 +123,7 @@ fn rotated_token(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_ready(1, 2).map(drop)
 }
 
-fn by_flags(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn daemon_flags(lab: &mut Lab, peer: Peer) -> Result<()> {
     lab.host_mut(1).start_node(&["--init", "--label", "zone=a"])?;
     let cluster = Cluster::new(lab, peer);
     cluster.await_ready(1, 1)?;
@@ -144,11 +144,11 @@ fn by_flags(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(cluster.nodes(1)?.len() == 5, "h4 joined twice: {:?}", cluster.nodes(1)?);
     let inspected: Value = serde_json::from_str(&cluster.docker(2, &["node", "inspect", "h1"])?)?;
     let labels = [&inspected[0]["Spec"]["Labels"], &inspected[0]["Description"]["Engine"]["Labels"]];
-    ensure!(labels.iter().any(|labels| labels["zone"] == "a"), "h1 has no label zone: {inspected}");
+    ensure!(labels.iter().any(|labels| labels["zone"] == "a"), "h1 lacks the label zone=a: {inspected}");
     Ok(())
 }
 
-fn over_v6(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn over_ipv6(lab: &mut Lab, peer: Peer) -> Result<()> {
     for host in 1..=4 {
         lab.host_mut(host).readdress(&address_v6(host))?;
     }
@@ -158,7 +158,7 @@ fn over_v6(lab: &mut Lab, peer: Peer) -> Result<()> {
     let node = cluster.api(1).get(&format!("/nodes/{}", cluster.node(1, 4)?.id))?;
     ensure!(
         node["Status"]["Addr"] == address_v6(4).as_str(),
-        "h4 has the unexpected address {}",
+        "h4 does not report its IPv6 address: {}",
         node["Status"]
     );
     // A failover shows that sessions, gossip and Raft all work over IPv6.
@@ -175,7 +175,7 @@ fn last_manager(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn quorum_kept(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn demotion_without_quorum(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 0)?;
     cluster.kill(3)?;
     wait::until("h3 to become unreachable", CHANGE_TIMEOUT, Duration::from_millis(100), || {
@@ -189,7 +189,7 @@ fn quorum_kept(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["service", "ls"]).map(drop)
 }
 
-fn any_manager(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn read_after_write(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 0)?;
     for manager in 1..=3 {
         let name = format!("by-{manager}");
@@ -201,7 +201,7 @@ fn any_manager(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.docker(manager % 3 + 1, &["service", "rm", &name])?;
         for other in 1..=3 {
             let listed = cluster.docker(other, &["service", "ls", "--format", "{{.Name}}"])?;
-            ensure!(!listed.contains(&name), "h{other} still lists {name}");
+            ensure!(!listed.contains(&name), "h{other} still lists the removed service {name}");
         }
     }
     Ok(())

@@ -16,8 +16,8 @@ use super::{START_MAX, ensure_contains, networks, ours};
 use shoal_tests::load_generator::LoadGenerator;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("task_gets_no_traffic_until_healthy", late),
-    ours("unhealthy_task_is_replaced_without_lost_requests", turns),
+    ours("task_gets_no_traffic_until_healthy", initially_unhealthy),
+    ours("unhealthy_task_is_replaced_without_lost_requests", becomes_unhealthy),
 ];
 
 const POLL: Duration = Duration::from_millis(100);
@@ -67,21 +67,21 @@ impl<'a> AccessPaths<'a> {
         for host in 1..=3 {
             let url = mesh::at(host, 8080);
             let stats = mesh::load(self.cluster, 4, &url, &["requests=12", "clients=2", "each"])?;
-            all.push((url, responded(&stats)));
+            all.push((url, responding_hosts(&stats)));
         }
         for name in [self.virtual_address.as_str(), "web"] {
             let url = format!("http://{name}:80/");
             let flags = ["requests=12", "clients=2", "each"];
             all.push((
                 url.clone(),
-                responded(&networks::load(self.cluster, (1, &self.requester), &url, &flags)?),
+                responding_hosts(&networks::load(self.cluster, (1, &self.requester), &url, &flags)?),
             ));
         }
         let mut by_name = Names::new();
         for address in networks::lookup(self.cluster, (1, &self.requester), "tasks.web")? {
             let url = format!("http://{address}:80/");
             let stats = networks::load(self.cluster, (1, &self.requester), &url, &["requests=1", "each"])?;
-            by_name.extend(responded(&stats));
+            by_name.extend(responding_hosts(&stats));
         }
         all.push(("tasks.web".to_owned(), by_name));
         Ok(all)
@@ -100,7 +100,10 @@ impl<'a> AccessPaths<'a> {
     fn stays(&self, hosts: &[usize]) -> Result<()> {
         for _ in 0..4 {
             let all = self.answering()?;
-            ensure!(all.iter().all(|(_, found)| *found == names(hosts)), "expected only {hosts:?}: {all:?}");
+            ensure!(
+                all.iter().all(|(_, found)| *found == names(hosts)),
+                "expected responses only from hosts {hosts:?}: {all:?}"
+            );
             std::thread::sleep(POLL * 5);
         }
         Ok(())
@@ -125,7 +128,7 @@ impl<'a> AccessPaths<'a> {
 }
 
 /// Extracts the responding hostnames from client statistics. Each response starts with one.
-fn responded(stats: &Value) -> Names {
+fn responding_hosts(stats: &Value) -> Names {
     let servers = stats["servers"].as_object().into_iter().flat_map(|servers| servers.keys());
     servers.filter_map(|response| response.split(' ').next().map(str::to_owned)).collect()
 }
@@ -134,11 +137,11 @@ fn responded(stats: &Value) -> Names {
 fn touch(cluster: &Cluster<'_>, host: usize, file: &str) -> Result<()> {
     let container = networks::container(cluster, host, "web")?;
     let output = cluster.lab.docker(host, &["exec", &container, "touch", file])?;
-    ensure!(output.ok(), "h{host}: {}", output.text());
+    ensure!(output.ok(), "failed to create {file} in the task on h{host}: {}", output.text());
     Ok(())
 }
 
-fn late(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn initially_unhealthy(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, "test -e /tmp/well", "1000")?;
     let ways = AccessPaths::new(&cluster)?;
     ways.stays(&[])?;
@@ -153,7 +156,7 @@ fn late(lab: &mut Lab, peer: Peer) -> Result<()> {
     ways.await_exactly(&[2, 3])
 }
 
-fn turns(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn becomes_unhealthy(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, "test ! -e /tmp/ill", "3")?;
     let ways = AccessPaths::new(&cluster)?;
     ways.await_exactly(&[2, 3])?;
@@ -165,7 +168,10 @@ fn turns(lab: &mut Lab, peer: Peer) -> Result<()> {
     for client in asking {
         let stats = client.end()?;
         println!("while one task becomes unhealthy: {stats}");
-        ensure!(lost(&stats) == 0 && stats["answered"].as_u64() > Some(20), "lost requests: {stats}");
+        ensure!(
+            lost(&stats) == 0 && stats["answered"].as_u64() > Some(20),
+            "expected over 20 responses and no lost requests: {stats}"
+        );
     }
     let tasks = cluster.tasks(1, "web")?;
     let failed = tasks.iter().find(|task| task["Status"]["State"] == "failed").context("no failed task")?;

@@ -106,9 +106,17 @@ fn await_version(cluster: &Cluster<'_>, service: &str, hosts: usize, version: &s
     for host in 1..=hosts {
         eventually(&format!("version {version} on h{host}"), || {
             let id = cluster.docker(host, &["ps", "--quiet", "--filter", &filter])?;
-            ensure!(id.lines().count() == 1, "containers {id:?}: {}", cluster.why(service));
+            ensure!(
+                id.lines().count() == 1,
+                "expected one container, found {id:?}: {}",
+                cluster.why(service)
+            );
             let found = cluster.docker(host, &["exec", &id, "cat", "/version"])?;
-            ensure!(found == version, "version {found}: {}", cluster.why(service));
+            ensure!(
+                found == version,
+                "the container has version {found}, expected {version}: {}",
+                cluster.why(service)
+            );
             Ok(())
         })?;
     }
@@ -127,7 +135,9 @@ fn registry(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut registry = Registry::start(lab, 3)?;
     let mut cluster = Cluster::form(lab, peer, 1, 1)?;
     let image = &format!("{REGISTRY}/app:latest");
-    eventually("login", || registry.docker(&cluster, &["login", "-u", "ci", "-p", "example", REGISTRY]))?;
+    eventually("the registry login to succeed", || {
+        registry.docker(&cluster, &["login", "-u", "ci", "-p", "example", REGISTRY])
+    })?;
     build(&cluster, 2, image, "stale")?;
     registry.push(&cluster, image, "one")?;
     registry.docker(
@@ -164,7 +174,7 @@ fn local_builds(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_version(&cluster, "app", 2, "two")?;
     cluster.shoal(1, &["service", "rollback", "--detach", "app"])?;
     await_version(&cluster, "app", 2, "one")?;
-    ensure!(tags(&cluster, 2)? == worker_tags, "a transfer changed the tags of h2");
+    ensure!(tags(&cluster, 2)? == worker_tags, "an image transfer changed the tags of h2");
 
     let manager_tags = tags(&cluster, 1)?;
     let output =
@@ -175,7 +185,7 @@ fn local_builds(lab: &mut Lab, peer: Peer) -> Result<()> {
     })?;
     cluster.shoal(1, &["service", "update", "--detach", "--label-add", "shoal.image.source=h2", "other"])?;
     await_version(&cluster, "other", 2, "worker")?;
-    ensure!(tags(&cluster, 1)? == manager_tags, "a transfer changed the tags of h1");
+    ensure!(tags(&cluster, 1)? == manager_tags, "an image transfer changed the tags of h1");
 
     // A node that takes over the source's hostname is not trusted, not even for a new tag.
     cluster.docker(2, &["swarm", "leave"])?;

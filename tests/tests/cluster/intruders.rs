@@ -33,7 +33,7 @@ use super::faults::containers;
 use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("compromised_worker_cannot_affect_other_nodes", worker),
+    ours("compromised_worker_cannot_affect_other_nodes", compromised_worker),
     ours("unauthenticated_peers_cannot_exhaust_memory", unauthenticated_peers),
 ];
 
@@ -42,7 +42,7 @@ const COMPROMISED: usize = 5;
 /// Timeout for each attack request.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(300);
 
-fn worker(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn compromised_worker(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 2)?;
     cluster.create(1, "web", 8, &["--constraint", &format!("node.hostname!=h{COMPROMISED}")])?;
     cluster.await_running("web", 8, &[COMPROMISED], START_MAX)?;
@@ -55,7 +55,7 @@ fn worker(lab: &mut Lab, peer: Peer) -> Result<()> {
     println!("{admitted} calls succeeded");
 
     let ended = cluster.lab.exited_nodes();
-    ensure!(ended.is_empty(), "{ended:?}");
+    ensure!(ended.is_empty(), "nodes exited during the attack: {ended:?}");
     ensure!(containers(&cluster)? == before, "the tasks on other nodes changed");
     cluster.docker(1, &["service", "scale", "web=9"])?;
     cluster.await_running("web", 9, &[COMPROMISED], START_MAX)?;
@@ -110,7 +110,9 @@ async fn attack(stolen: &Arc<Credentials>, nodes: &[NodeId]) -> Result<usize> {
                 }
             }
         }
-        gossip(stolen, at(host)?, nodes).await.with_context(|| format!("h{host}"))?;
+        send_malicious_gossip(stolen, at(host)?, nodes)
+            .await
+            .with_context(|| format!("the gossip attack on h{host}"))?;
     }
     Ok(responded)
 }
@@ -118,7 +120,7 @@ async fn attack(stolen: &Arc<Credentials>, nodes: &[NodeId]) -> Result<usize> {
 /// Sends gossip crafted to crash nodes or hide managers: a delta with a false maximum version, a
 /// thousand fake members, and forged entries for other nodes. Then checks that gossip still
 /// responds.
-async fn gossip(stolen: &Arc<Credentials>, to: SocketAddr, nodes: &[NodeId]) -> Result<()> {
+async fn send_malicious_gossip(stolen: &Arc<Credentials>, to: SocketAddr, nodes: &[NodeId]) -> Result<()> {
     let speaker = Speaker::member(config()?.transport()?, stolen.clone(), Protocol::Gossip, to)
         .await
         .context("the worker was rejected")?;
@@ -191,7 +193,8 @@ fn unauthenticated_peers(lab: &mut Lab, peer: Peer) -> Result<()> {
     let before = cluster.lab.host(1).node_memory()?;
     let hosts: Vec<_> = cluster.lab.hosts()[1..].iter().collect();
     let taken = std::thread::scope(|scope| -> Result<Vec<(usize, u64)>> {
-        let hoard = |host: &Host| host.inside().in_network(|| block_on_new_runtime(hoard(pin, to)));
+        let hoard =
+            |host: &Host| host.inside().in_network(|| block_on_new_runtime(hold_join_connections(pin, to)));
         let hoards: Vec<_> = hosts.iter().map(|host| scope.spawn(move || hoard(host))).collect();
         std::thread::sleep(Duration::from_secs(4));
         let during = cluster.lab.host(1).node_memory()?;
@@ -206,15 +209,15 @@ fn unauthenticated_peers(lab: &mut Lab, peer: Peer) -> Result<()> {
     println!(
         "unauthenticated clients sent {bytes} unread bytes, and the node's memory grew by {grown} bytes"
     );
-    ensure!(bytes > 0, "the attack did not acquire any resources");
-    ensure!(grown <= MEMORY_MAX, "memory grew by {grown} bytes");
+    ensure!(bytes > 0, "the attackers could not send any data, so nothing was tested");
+    ensure!(grown <= MEMORY_MAX, "the node's memory grew by {grown} bytes, limit {MEMORY_MAX}");
     cluster.start(2)?;
     cluster.join(2, Role::Worker, 1).map(drop)
 }
 
 /// Opens many join connections and holds incomplete messages on them for a few seconds. Returns the
 /// number of bytes sent.
-async fn hoard(pin: [u8; 32], to: SocketAddr) -> Result<usize> {
+async fn hold_join_connections(pin: [u8; 32], to: SocketAddr) -> Result<usize> {
     const CALLERS: usize = 60;
     let transport = config()?.transport()?;
     let mut callers = tokio::task::JoinSet::new();

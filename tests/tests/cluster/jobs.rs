@@ -7,11 +7,13 @@ use shoal_tests::runner::Scenario;
 
 use super::{START_MAX, both, ensure_contains, ours};
 
-pub(crate) const SCENARIOS: &[Scenario] =
-    &[both("job_runs_each_slot_once", once), ours("completed_job_is_not_rerun_after_failover", stays)];
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    both("job_runs_each_slot_once", run_to_completion),
+    ours("completed_job_is_not_rerun_after_failover", failover_after_completion),
+];
 
 /// Returns the number of known tasks of a service and how many of them completed.
-fn tasks(cluster: &Cluster<'_>, host: usize, service: &str) -> Result<(usize, usize)> {
+fn task_counts(cluster: &Cluster<'_>, host: usize, service: &str) -> Result<(usize, usize)> {
     let tasks = cluster.tasks(host, service)?;
     let done = tasks.iter().filter(|task| task["Status"]["State"] == "complete").count();
     Ok((tasks.len(), done))
@@ -20,13 +22,17 @@ fn tasks(cluster: &Cluster<'_>, host: usize, service: &str) -> Result<(usize, us
 const JOB: [&str; 8] =
     ["service", "create", "--mode", "replicated-job", "--replicas", "5", "--max-concurrent", "2"];
 
-fn once(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn run_to_completion(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     // The CLI blocks until the job completes.
     let output =
         cluster.docker(1, &[&JOB[..], &["--name", "job", "busybox:latest", "sleep", "1"]].concat())?;
     ensure_contains(&output, "job complete")?;
-    ensure!(tasks(&cluster, 1, "job")? == (5, 5), "{:?}", tasks(&cluster, 1, "job")?);
+    ensure!(
+        task_counts(&cluster, 1, "job")? == (5, 5),
+        "expected five tasks, all complete, got (total, complete) = {:?}",
+        task_counts(&cluster, 1, "job")?
+    );
     ensure_contains(&cluster.docker(1, &["service", "ls"])?, "0/2 (5/5 completed)")?;
     let output = cluster.docker(
         1,
@@ -36,15 +42,22 @@ fn once(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure_contains(&cluster.docker(1, &["service", "ls"])?, "0/0 (2/2 completed)")?;
     ensure_contains(&cluster.docker(1, &["service", "ps", "job"])?, "Complete")?;
     cluster.docker(1, &["service", "update", "--force", "job"])?;
-    ensure!(tasks(&cluster, 1, "job")?.1 == 5, "{:?}", tasks(&cluster, 1, "job")?);
+    ensure!(
+        task_counts(&cluster, 1, "job")?.1 == 5,
+        "expected five complete tasks after the rerun, got (total, complete) = {:?}",
+        task_counts(&cluster, 1, "job")?
+    );
     Ok(())
 }
 
-fn stays(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn failover_after_completion(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 0)?;
     let output =
         cluster.shoal(1, &[&JOB[..], &["--name", "job", "busybox:latest", "sleep", "1"]].concat())?;
-    ensure!(tasks(&cluster, 1, "job")? == (5, 5), "{output}");
+    ensure!(
+        task_counts(&cluster, 1, "job")? == (5, 5),
+        "the CLI returned without exactly five completed tasks: {output}"
+    );
     // A label change must not rerun the job.
     cluster.docker(1, &["service", "update", "--detach", "--label-add", "a=b", "job"])?;
     let leader = cluster.leader(2)?;
@@ -52,7 +65,11 @@ fn stays(lab: &mut Lab, peer: Peer) -> Result<()> {
     let other = leader % 3 + 1;
     cluster.create(other, "web", 2, &[])?;
     cluster.await_running("web", 2, &[], START_MAX)?;
-    ensure!(tasks(&cluster, other, "job")? == (5, 5), "{:?}", tasks(&cluster, other, "job")?);
+    ensure!(
+        task_counts(&cluster, other, "job")? == (5, 5),
+        "expected five tasks, all complete, got (total, complete) = {:?}",
+        task_counts(&cluster, other, "job")?
+    );
     let failed = cluster.try_shoal(
         other,
         &[
@@ -70,6 +87,6 @@ fn stays(lab: &mut Lab, peer: Peer) -> Result<()> {
             "false",
         ],
     )?;
-    ensure!(failed.code == Some(4), "{failed:?}");
+    ensure!(failed.code == Some(4), "expected exit code 4 for a failed job: {failed:?}");
     ensure_contains(&failed.text(), "will not be restarted")
 }

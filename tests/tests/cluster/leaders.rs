@@ -19,9 +19,9 @@ use super::networks::{container, form, load, request, servers};
 use super::{START_MAX, STOP_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("next_leader_completes_rollout", rollout),
-    ours("next_leader_completes_network_change", networks),
-    ours("network_creation_is_exactly_once_across_failover", creations),
+    ours("next_leader_completes_rollout", failover_during_rollout),
+    ours("next_leader_completes_network_change", failover_during_network_change),
+    ours("network_creation_is_exactly_once_across_failover", failover_during_network_creation),
 ];
 
 const POLL: Duration = Duration::from_millis(20);
@@ -38,7 +38,7 @@ fn managers(cluster: &Cluster<'_>) -> Result<(usize, usize, usize)> {
 }
 
 /// Returns whether a task's observed and desired states are both running.
-fn runs(task: &Value) -> bool {
+fn is_running(task: &Value) -> bool {
     task["Status"]["State"] == "running" && task["DesiredState"] == "running"
 }
 
@@ -52,8 +52,8 @@ fn await_tasks(
     let what = format!("{count} up-to-date tasks of {service}");
     let (found, _) = wait::until(&what, ROLLOUT_TIMEOUT, POLL, || {
         let mut tasks = cluster.tasks(at, service)?;
-        tasks.retain(|task| runs(task) && wanted(task));
-        wait::seen(tasks.len() >= count, || format!("{}", tasks.len()))?;
+        tasks.retain(|task| is_running(task) && wanted(task));
+        wait::seen(tasks.len() >= count, || format!("{} such tasks", tasks.len()))?;
         Ok(tasks)
     })?;
     Ok(found)
@@ -68,13 +68,13 @@ fn await_update(cluster: &Cluster<'_>, at: usize, service: &str) -> Result<()> {
         Ok(state)
     })?;
     println!("the update finished {took:?} after the leader was lost");
-    ensure!(state == "completed", "the update is {state}");
+    ensure!(state == "completed", "the update ended as {state}, expected completed");
     Ok(())
 }
 
 /// Kills the leader in the middle of a rollout and right after one is accepted, for both update
 /// orders.
-fn rollout(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn failover_during_rollout(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 2)?;
     mesh::create(&cluster, "web", 4, &[&["--publish", "8080:80"][..], &SLOW_ROLLOUT_FLAGS].concat())?;
     cluster.await_running("web", 4, &[], START_MAX)?;
@@ -89,7 +89,7 @@ fn rollout(lab: &mut Lab, peer: Peer) -> Result<()> {
             let slow = format!("{}slow/300", at(host, 8080));
             asking.push(("slow", host, mesh::request(&cluster, requester, &slow, &["clients=6"])?));
             let flags = ["clients=4", "keep", "pause=20"];
-            asking.push(("kept", host, mesh::request(&cluster, requester, &at(host, 8080), &flags)?));
+            asking.push(("keep-alive", host, mesh::request(&cluster, requester, &at(host, 8080), &flags)?));
         }
         let mark = format!("RELEASE={order}-{started}-{leader}");
         let is_new = |task: &Value| {
@@ -103,7 +103,7 @@ fn rollout(lab: &mut Lab, peer: Peer) -> Result<()> {
         await_update(&cluster, survivor, "web")?;
         ensure!(cluster.leader(survivor)? != leader, "h{leader} is still the leader");
         let tasks = await_tasks(&cluster, (survivor, "web", 4), is_new)?;
-        ensure!(tasks.len() == 4, "{} tasks", tasks.len());
+        ensure!(tasks.len() == 4, "expected four updated tasks, found {}", tasks.len());
         cluster.await_running("web", 4, &[], STOP_MAX)?;
         for (how, host, asking) in asking {
             let stats = asking.end()?;
@@ -137,7 +137,7 @@ fn virtual_addresses(cluster: &Cluster<'_>, at: usize, service: &str) -> Result<
 }
 
 /// Adds one network to a service and removes another, killing the leader during each update.
-fn networks(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn failover_during_network_change(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = form(lab, peer, 3, 2)?;
     for network in ["one", "two"] {
         cluster.docker(1, &["network", "create", "--driver", "overlay", network])?;
@@ -170,15 +170,18 @@ fn networks(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.kill(leader)?;
         await_update(&cluster, survivor, "web")?;
         let tasks = await_tasks(&cluster, (survivor, "web", 4), is_new)?;
-        ensure!(tasks.len() == 4, "{} tasks", tasks.len());
+        ensure!(tasks.len() == 4, "expected four updated tasks, found {}", tasks.len());
         cluster.await_running("web", 4, &[], STOP_MAX)?;
         let stats = asking.end()?;
         println!("{flag} {network}, by {name}: {stats}");
-        ensure!(lost(&stats) == 0, "{flag} lost requests by {name}: {stats}");
+        ensure!(lost(&stats) == 0, "requests to {name} were lost during {flag}: {stats}");
         ensure_unique_addresses(&cluster, survivor, expected_networks.len())?;
         let url = format!("http://web.{}:80/", expected_networks[expected_networks.len() - 1]);
         let stats = load(&cluster, (5, &requester), &url, &["requests=60", "clients=2", "each"])?;
-        ensure!(lost(&stats) == 0 && servers(&stats) == 4, "after {flag}: {stats}");
+        ensure!(
+            lost(&stats) == 0 && servers(&stats) == 4,
+            "after {flag}, expected responses from four tasks and no lost requests: {stats}"
+        );
         cluster.restart(leader)?;
         cluster.await_ready(survivor, 5)?;
     }
@@ -190,11 +193,11 @@ fn networks(lab: &mut Lab, peer: Peer) -> Result<()> {
 /// Checks that all addresses are unique and that `web` has one virtual IP per network.
 fn ensure_unique_addresses(cluster: &Cluster<'_>, at: usize, networks: usize) -> Result<()> {
     let own = virtual_addresses(cluster, at, "web")?;
-    ensure!(own.len() == networks, "virtual IPs: {own:?}");
+    ensure!(own.len() == networks, "expected {networks} virtual IPs, found {own:?}");
     let mut all = own;
     all.extend(virtual_addresses(cluster, at, "asks")?);
     for service in ["web", "asks"] {
-        for task in cluster.tasks(at, service)?.iter().filter(|task| runs(task)) {
+        for task in cluster.tasks(at, service)?.iter().filter(|task| is_running(task)) {
             all.extend(memberships(task)?.into_values());
         }
     }
@@ -204,7 +207,7 @@ fn ensure_unique_addresses(cluster: &Cluster<'_>, at: usize, networks: usize) ->
 }
 
 /// Returns the name and subnet of each cluster network that a manager lists.
-fn listed(manager: &Api) -> Result<Vec<(String, String)>> {
+fn cluster_networks(manager: &Api) -> Result<Vec<(String, String)>> {
     let list = manager.get("/networks")?;
     let of = |network: &Value| {
         let name = network["Name"].as_str()?;
@@ -238,7 +241,7 @@ fn create_until(api: &Api, tag: usize, stop: &AtomicBool) -> Result<Vec<String>>
 }
 
 /// Creates networks through two managers while the third, the leader, is killed.
-fn creations(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn failover_during_network_creation(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 0)?;
     let mut made = BTreeSet::new();
     for round in 0..2 {
@@ -273,12 +276,13 @@ fn creations(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.await_ready(survivor, 3)?;
         let started = Instant::now();
         wait::until("all managers to list the same networks", START_MAX, POLL, || {
-            let lists: Vec<_> = (1..=3).map(|host| listed(&cluster.api(host))).collect::<Result<_>>()?;
+            let lists: Vec<_> =
+                (1..=3).map(|host| cluster_networks(&cluster.api(host))).collect::<Result<_>>()?;
             wait::seen(lists.iter().all(|list| *list == lists[0]), || format!("{lists:?}"))
         })?;
         println!("h{leader} listed them {:?} after becoming ready", started.elapsed());
     }
-    let found = listed(&cluster.api(1))?;
+    let found = cluster_networks(&cluster.api(1))?;
     let (names, subnets): (Vec<_>, Vec<_>) = found.iter().cloned().unzip();
     ensure!(
         names.iter().collect::<BTreeSet<_>>() == made.iter().collect(),

@@ -14,11 +14,11 @@ use super::faults::containers;
 use super::{START_MAX, STOP_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("moderate_packet_loss_marks_no_node_down", fifth),
-    ours("heavy_packet_loss_loses_no_writes", half),
+    ours("moderate_packet_loss_marks_no_node_down", moderate_loss),
+    ours("heavy_packet_loss_loses_no_writes", heavy_loss),
 ];
 
-fn fifth(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn moderate_loss(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 2)?;
     cluster.create(1, "web", 10, &[])?;
     cluster.await_running("web", 10, &[], START_MAX)?;
@@ -37,14 +37,14 @@ fn fifth(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.lab.heal_all()?;
     ensure!(
         containers(&cluster)? == before,
-        "tasks were moved: {:?}, before {before:?}",
+        "tasks were moved: now {:?}, previously {before:?}",
         containers(&cluster)?
     );
     println!("under 20 % loss: {:?}", clients.finish(&apis)?);
     Ok(())
 }
 
-fn half(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn heavy_loss(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 2)?;
     let observer = Observer::start(cluster.lab);
     observer.expect("web", 10);

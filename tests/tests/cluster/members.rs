@@ -13,10 +13,10 @@ use super::{START_MAX, STOP_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("repeated_joins_and_leaves_leave_no_stale_nodes", fifty_joins_and_leaves),
-    ours("removed_node_is_rejected_immediately", removed),
-    ours("node_reconnects_after_address_change", moved),
-    ours("brief_node_stop_replaces_no_tasks", paused),
-    ours("promoted_workers_survive_loss_of_first_manager", promoted),
+    ours("removed_node_is_rejected_immediately", forced_removal),
+    ours("node_reconnects_after_address_change", address_change),
+    ours("brief_node_stop_replaces_no_tasks", brief_stop),
+    ours("promoted_workers_survive_loss_of_first_manager", promotion),
 ];
 
 /// Two hosts concurrently join and leave 25 times each.
@@ -30,13 +30,13 @@ fn fifty_joins_and_leaves(lab: &mut Lab, peer: Peer) -> Result<()> {
         let hosts = [4, 5].map(|host| scope.spawn(move || rounds(host)));
         let mut times = Vec::new();
         for host in hosts {
-            times.extend(host.join().map_err(|_| anyhow!("a host panicked"))??);
+            times.extend(host.join().map_err(|_| anyhow!("a join thread panicked"))??);
         }
         Ok(times)
     })?;
     println!("join: p50 {:?}, p99 {:?}", stats::percentile(&times, 50), stats::percentile(&times, 99));
     let nodes = cluster.nodes(3)?;
-    ensure!(nodes.len() == 3, "unexpected remaining nodes: {nodes:?}");
+    ensure!(nodes.len() == 3, "expected only the three managers to remain: {nodes:?}");
     ensure!(nodes.iter().all(|node| node.reachability.is_some()), "expected three managers: {nodes:?}");
     cluster.create(1, "web", 4, &[])?;
     cluster.await_running("web", 4, &[4, 5], START_MAX).map(drop)
@@ -60,7 +60,7 @@ fn join_and_leave(cluster: &Cluster<'_>, host: usize, round: usize) -> Result<Du
     Ok(took)
 }
 
-fn removed(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn forced_removal(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 2)?;
     cluster.create(1, "web", 10, &[])?;
     cluster.await_running("web", 10, &[], START_MAX)?;
@@ -81,7 +81,7 @@ fn removed(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.lab.host_mut(5).stop_node()?;
     cluster.restart(5)?;
     thread::sleep(Duration::from_secs(3));
-    ensure!(cluster.node(1, 5).is_err(), "h5 is listed again: {:?}", cluster.nodes(1)?);
+    ensure!(cluster.node(1, 5).is_err(), "the removed node h5 is listed again: {:?}", cluster.nodes(1)?);
     // It can rejoin after leaving explicitly.
     cluster.docker(5, &["swarm", "leave", "--force"])?;
     cluster.join(5, Role::Worker, 1)?;
@@ -89,7 +89,7 @@ fn removed(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("web", 10, &[], STOP_MAX).map(drop)
 }
 
-fn moved(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn address_change(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 1)?;
     cluster.create(1, "web", 4, &[])?;
     cluster.await_running("web", 4, &[], START_MAX)?;
@@ -119,7 +119,7 @@ fn moved(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 /// Stops nodes for longer than failure detection takes, as a binary upgrade would. No task may be
 /// replaced.
-fn paused(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn brief_stop(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 1)?;
     cluster.create(1, "web", 8, &[])?;
     cluster.await_running("web", 8, &[], START_MAX)?;
@@ -135,7 +135,7 @@ fn paused(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn promoted(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn promotion(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 1, 4)?;
     cluster.create(1, "web", 5, &["--constraint", "node.hostname!=h1"])?;
     cluster.await_running("web", 5, &[], START_MAX)?;

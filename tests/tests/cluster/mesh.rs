@@ -13,14 +13,14 @@ use super::{START_MAX, STOP_MAX, ensure_contains, networks, ours};
 use shoal_tests::load_generator::{LoadGenerator, parse_stats};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("published_port_works_on_every_node", everywhere),
-    ours("conflicting_published_port_is_rejected", one_owner),
-    ours("published_port_binds_only_labeled_addresses", at_addresses),
+    ours("published_port_works_on_every_node", port_on_every_node),
+    ours("conflicting_published_port_is_rejected", port_conflicts),
+    ours("published_port_binds_only_labeled_addresses", bind_addresses),
     ours("rollouts_lose_no_requests", rolling_updates),
-    ours("udp_traffic_passes_published_ports", datagrams),
-    ours("udp_flows_move_off_a_drained_task", datagrams_leave),
-    ours("task_sees_tcp_client_address", client_address),
-    ours("task_sees_udp_client_address", client_address_by_datagrams),
+    ours("udp_traffic_passes_published_ports", udp_traffic),
+    ours("udp_flows_move_off_a_drained_task", udp_flows_during_drain),
+    ours("task_sees_tcp_client_address", tcp_client_address),
+    ours("task_sees_udp_client_address", udp_client_address),
     ours("udp_flow_recovers_from_broken_return_path", udp_reply_rules_deleted),
     ours("traffic_avoids_a_lost_node", lost_node),
 ];
@@ -98,14 +98,14 @@ pub(super) fn await_response(cluster: &Cluster<'_>, from: usize, host: usize, po
     .map(drop)
 }
 
-fn everywhere(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn port_on_every_node(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 2)?;
     create(&cluster, "web", 2, &["--publish", "8080:80", "--constraint", "node.role==manager"])?;
     cluster.await_running("web", 2, &[], START_MAX)?;
     for host in 1..=5 {
         await_response(&cluster, 4, host, 8080)?;
         let stats = load(&cluster, 5, &at(host, 8080), &["requests=40", "clients=4", "each"])?;
-        ensure!(lost(&stats) == 0, "h{host}: {stats}");
+        ensure!(lost(&stats) == 0, "requests through h{host} were lost: {stats}");
     }
     // A node without a local task balances over both tasks.
     let stats = load(&cluster, 4, &at(4, 8080), &["requests=40", "clients=4", "each"])?;
@@ -114,7 +114,7 @@ fn everywhere(lab: &mut Lab, peer: Peer) -> Result<()> {
         "expected responses from both tasks: {stats}"
     );
     let v6 = load(&cluster, 4, "http://[::1]:8080/", &["requests=4"])?;
-    ensure!(lost(&v6) == 0, "over IPv6: {v6}");
+    ensure!(lost(&v6) == 0, "requests over IPv6 were lost: {v6}");
     ensure_contains(&cluster.docker(1, &["service", "ls"])?, "*:8080->80/tcp")?;
     let ports = cluster.shoal(4, &["port", "ls"])?;
     ensure_contains(&ports, "8080/tcp")?;
@@ -130,7 +130,7 @@ fn everywhere(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn one_owner(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn port_conflicts(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     let create = |name: &str, publish: &str| {
         let args = [
@@ -146,10 +146,10 @@ fn one_owner(lab: &mut Lab, peer: Peer) -> Result<()> {
         ];
         cluster.try_docker(1, &[&args[..], &["busybox:latest", "sleep", "1d"]].concat())
     };
-    ensure!(create("web", "8080:80")?.ok(), "web was rejected");
+    ensure!(create("web", "8080:80")?.ok(), "the first service to publish port 8080 was rejected");
     for publish in ["8080:81", "published=8080,target=82,mode=host"] {
         let rejected = create("other", publish)?;
-        ensure!(!rejected.ok(), "{publish} was accepted");
+        ensure!(!rejected.ok(), "the conflicting port {publish} was accepted");
         ensure_contains(&rejected.text(), "port '8080' is already in use by service 'web'")?;
     }
     ensure!(create("dynamic", "80")?.ok(), "the dynamic port was rejected");
@@ -171,7 +171,7 @@ fn responses(cluster: &Cluster<'_>, from: usize, to: &str) -> Result<String> {
 }
 
 fn await_response_from(cluster: &Cluster<'_>, from: usize, to: &str, name: &str) -> Result<()> {
-    wait::until(&format!("{name} at {to}"), START_MAX, POLL, || {
+    wait::until(&format!("{to} to respond with {name:?} (empty means no response)"), START_MAX, POLL, || {
         let found = responses(cluster, from, to)?;
         wait::seen(if name.is_empty() { found == "{}" } else { found.contains(name) }, || found)
     })
@@ -180,7 +180,7 @@ fn await_response_from(cluster: &Cluster<'_>, from: usize, to: &str, name: &str)
 
 /// Two services publish the same port on different addresses. A node without a matching address
 /// does not listen.
-fn at_addresses(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn bind_addresses(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let (first, second) = (address(1), address(2));
     let label = |at: &str| format!("shoal.publish.8080={at}");
@@ -229,7 +229,10 @@ fn at_addresses(lab: &mut Lab, peer: Peer) -> Result<()> {
             wait::seen(lost(&stats) == 0, || stats.to_string())
         })?;
     }
-    ensure!(lost(&send_datagrams(2, &format!("{first}:5353"))?) == 1, "UDP responds on another address");
+    ensure!(
+        lost(&send_datagrams(2, &format!("{first}:5353"))?) == 1,
+        "the UDP port responds on an address that it is not bound to"
+    );
     let on_second = [
         "--hostname",
         "host",
@@ -257,7 +260,10 @@ fn at_addresses(lab: &mut Lab, peer: Peer) -> Result<()> {
     for (host, here) in [(1, "no such address"), (2, "listening")] {
         let ports = cluster.shoal(host, &["port", "ls"])?;
         let line = ports.lines().find(|line| line.starts_with("8088/tcp")).unwrap_or_default();
-        ensure!(line.contains(&second) && line.ends_with(here), "on h{host}: {ports}");
+        ensure!(
+            line.contains(&second) && line.ends_with(here),
+            "expected port 8088 at {second} with status {here:?} on h{host}: {ports}"
+        );
     }
     Ok(())
 }
@@ -302,8 +308,8 @@ fn rolling_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
         let asking = [
             ("slow", 4, &slow, &["clients=10"][..]),
             // Keep-alive connections must survive too, including mostly idle ones.
-            ("kept", 5, &url, &["clients=8", "keep"]),
-            ("waiting", 5, &url, &["clients=2", "keep", "pause=3000"]),
+            ("keep-alive", 5, &url, &["clients=8", "keep"]),
+            ("idle keep-alive", 5, &url, &["clients=2", "keep", "pause=3000"]),
             // Large bodies take a different code path, for both local and remote tasks.
             ("bulk", 5, &big, &["clients=2", "keep", "pause=100"]),
         ];
@@ -331,7 +337,7 @@ fn rolling_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 /// Checks that UDP works with large datagrams and IPv6, and that replies come from the destination
 /// address.
-fn datagrams(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn udp_traffic(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 2)?;
     create_of(
         &cluster,
@@ -355,7 +361,7 @@ fn datagrams(lab: &mut Lab, peer: Peer) -> Result<()> {
         (1, format!("{}:5353", address(3))),
     ] {
         let stats = send_datagrams(from, &addr)?;
-        ensure!(lost(&stats) == 0, "{addr}: {stats}");
+        ensure!(lost(&stats) == 0, "datagrams from h{from} to {addr} were lost: {stats}");
     }
     let stats = send_datagrams(1, &format!("{}:5353", address(1)))?;
     ensure!(
@@ -371,7 +377,7 @@ fn datagrams(lab: &mut Lab, peer: Peer) -> Result<()> {
         (2, "[::1]:5353".to_owned()),
         (1, format!("{}:5353", address(3))),
     ] {
-        wait::until("a refusal", STOP_MAX, POLL, || {
+        wait::until("datagrams to be refused", STOP_MAX, POLL, || {
             let stats = send_datagrams(from, &addr)?;
             wait::seen(stats["refused"] == 20, || format!("h{from} to {addr}: {stats}"))
         })?;
@@ -384,7 +390,7 @@ fn datagrams(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 /// Checks that continuously active UDP flows move to the remaining task, through both a published
 /// port and a virtual IP.
-fn datagrams_leave(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn udp_flows_during_drain(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
     let one_each = ["--network", "back", "--replicas-max-per-node", "1", "--label", "shoal.drain=5s"];
@@ -432,13 +438,13 @@ fn datagrams_leave(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(lasts.len() == 1, "the last responses came from several tasks: {lasts:?}");
     ensure!(
         moved.len() == 2 && moved.values().all(|count| *count > 0),
-        "no flow moved to another task: {moved:?}"
+        "expected a flow on each route to move to another task: {moved:?}"
     );
     Ok(())
 }
 
 /// Checks that a task sees the client's address, with and without the PROXY protocol.
-fn client_address(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn tcp_client_address(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 2)?;
     let flags =
         ["--publish", "8080:80", "--label", "shoal.proxy-protocol=v2", "--constraint", "node.hostname==h1"];
@@ -468,7 +474,7 @@ pub(super) fn send_datagrams(cluster: &Cluster<'_>, from: usize, addr: &str, cou
 }
 
 /// Starts one UDP task on h1 for each (name, published port, extra flags) and waits until all run.
-fn echoes(cluster: &Cluster<'_>, services: &[(&str, &str, &[&str])]) -> Result<()> {
+fn start_udp_services(cluster: &Cluster<'_>, services: &[(&str, &str, &[&str])]) -> Result<()> {
     for (name, publish, more) in services {
         let flags = [&["--publish", *publish, "--constraint", "node.hostname==h1"], *more].concat();
         create_of(cluster, name, 1, &flags, if *name == "sink" { "sink" } else { "echo" })?;
@@ -480,19 +486,19 @@ fn echoes(cluster: &Cluster<'_>, services: &[(&str, &str, &[&str])]) -> Result<(
 /// preserved.
 const BRIDGE: &str = "172.20.1.1";
 
-fn is_seen(stats: &Value, client: &str) -> bool {
+fn has_only_source(stats: &Value, client: &str) -> bool {
     stats["seen"].as_object().is_some_and(|seen| seen.keys().eq([client]))
 }
 
 /// Checks that datagrams, including large ones, keep the client's source address through any node.
-fn client_address_by_datagrams(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn udp_client_address(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 2)?;
     for name in ["second", "first"] {
         cluster.docker(1, &["network", "create", "--driver", "overlay", name])?;
     }
     // A task in several networks is reached through the one that has its default route.
     let both = ["--network", "second", "--network", "first"];
-    echoes(
+    start_udp_services(
         &cluster,
         &[("echo", "5353:80/udp", &[]), ("other", "5354:80/udp", &[]), ("both", "5355:80/udp", &both)],
     )?;
@@ -514,7 +520,7 @@ fn client_address_by_datagrams(lab: &mut Lab, peer: Peer) -> Result<()> {
         let stats = send_datagrams(&cluster, from, &at, "20")?;
         println!("from h{from} at h{host}: {stats}");
         ensure!(lost(&stats) == 0, "h{from} lost datagrams at h{host}: {stats}");
-        ensure!(is_seen(&stats, &client), "{client} was not seen at h{host}: {stats}");
+        ensure!(has_only_source(&stats, &client), "expected source address {client} via h{host}: {stats}");
     }
     // One socket, bound to the published port number, sends through several nodes. Only the first
     // flow to each task keeps the client's address.
@@ -528,7 +534,7 @@ fn client_address_by_datagrams(lab: &mut Lab, peer: Peer) -> Result<()> {
     println!("from one socket: {stats}");
     for (number, at) in all.iter().enumerate() {
         let client = if number % 3 == 0 { address(4) } else { BRIDGE.to_owned() };
-        ensure!(stats[at] == client, "{at} did not see {client}: {stats}");
+        ensure!(stats[at] == client, "expected source address {client} via {at}: {stats}");
     }
     Ok(())
 }
@@ -538,7 +544,7 @@ fn client_address_by_datagrams(lab: &mut Lab, peer: Peer) -> Result<()> {
 /// task that never replies still sees the client's address.
 fn udp_reply_rules_deleted(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 2)?;
-    echoes(
+    start_udp_services(
         &cluster,
         &[
             ("far", "5353:80/udp", &[]),
@@ -563,28 +569,37 @@ fn udp_reply_rules_deleted(lab: &mut Lab, peer: Peer) -> Result<()> {
     };
     let ensure_continued = |what: &str, stats: &Value| -> Result<()> {
         let longest = stats["longest_ms"].as_u64();
-        ensure!(longest > Some(1_500) && longest < Some(4_000), "{what} did not resume in time: {stats}");
+        ensure!(
+            longest > Some(1_500) && longest < Some(4_000),
+            "the flow to `{what}` should pause for 1.5 to 4 s: {stats}"
+        );
         Ok(())
     };
     let known = || -> Result<()> {
         let stats = send_datagrams(&cluster, 3, &format!("{}:5355", address(1)), "1")?;
-        ensure!(is_seen(&stats, &client), "the client address was not preserved: {stats}");
+        ensure!(has_only_source(&stats, &client), "the client address was not preserved: {stats}");
         Ok(())
     };
-    wait::until("a response", START_MAX, POLL, known)?;
+    wait::until("an echo with the client's address", START_MAX, POLL, known)?;
     let before = rules()?;
     for (what, at, port, broken) in
         [("far", 2, 5353, "nft delete table inet shoal_clients"), ("near", 1, 5354, "ip rule del pref 5301")]
     {
         host.script(broken)?;
         let first = stats(what, at, port, "5")?;
-        ensure!(is_seen(&first, BRIDGE), "{what} saw the wrong client address: {first}");
+        ensure!(
+            has_only_source(&first, BRIDGE),
+            "`{what}` should see the bridge address as the source: {first}"
+        );
         ensure_continued(what, &first)?;
         let next = stats(what, at, port, "1")?;
-        ensure!(is_seen(&next, BRIDGE), "{what}: a later flow had the wrong client address: {next}");
+        ensure!(
+            has_only_source(&next, BRIDGE),
+            "{what}: a later flow should also come from the bridge address: {next}"
+        );
         ensure!(next["longest_ms"].as_u64() < Some(1_000), "{what}: a later flow was interrupted: {next}");
         let after = rules()?;
-        ensure!(after == before, "the rules changed: {before}\n{after}");
+        ensure!(after == before, "the rules were not restored: expected\n{before}\ngot\n{after}");
     }
     // This task has replied before, so only the rules are repaired and the flow keeps its address.
     known()?;
@@ -592,12 +607,18 @@ fn udp_reply_rules_deleted(lab: &mut Lab, peer: Peer) -> Result<()> {
     let sink = LoadGenerator::start(stream(2, 5356, "eof"))?;
     let known = stats("known", 1, 5355, "5")?;
     ensure_continued("known", &known)?;
-    ensure!(is_seen(&known, &client), "a task that had replied before saw the wrong client address: {known}");
+    ensure!(
+        has_only_source(&known, &client),
+        "a task that had replied before saw the wrong client address: {known}"
+    );
     let sink = sink.end()?;
-    ensure!(sink["answered"] == 0, "the sink responded: {sink}");
+    ensure!(sink["answered"] == 0, "the receive-only task responded: {sink}");
     let id = networks::container(&cluster, 1, "sink")?;
     let log = cluster.lab.docker(1, &["logs", &id])?.text();
-    ensure!(log.lines().eq([&client, BRIDGE, &client]), "the sink received {log}");
+    ensure!(
+        log.lines().eq([&client, BRIDGE, &client]),
+        "expected the sources {client}, {BRIDGE}, {client} in the sink's log: {log}"
+    );
     Ok(())
 }
 
@@ -611,7 +632,7 @@ fn lost_node(lab: &mut Lab, peer: Peer) -> Result<()> {
     // Connections sent to the lost node are retried on another one.
     let stats = load(&cluster, 4, &at(4, 8080), &["seconds=6", "clients=4"])?;
     println!("while a node is down: {stats}");
-    ensure!(lost(&stats) == 0, "lost requests: {stats}");
+    ensure!(lost(&stats) == 0, "requests were lost while h5 was disconnected: {stats}");
     cluster.lab.heal(5)?;
     Ok(())
 }

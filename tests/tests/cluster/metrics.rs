@@ -15,9 +15,9 @@ use shoal_tests::{http, requirements, wait};
 use super::{START_MAX, STOP_MAX, ensure_contains, mesh, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("every_bounded_metric_is_documented", described),
-    ours("traffic_is_counted_on_the_nodes_it_passes", counted),
-    ours("prometheus_scrapes_three_nodes", scraped),
+    ours("every_bounded_metric_is_documented", metrics_match_reference),
+    ours("traffic_is_counted_on_the_nodes_it_passes", traffic_counters),
+    ours("prometheus_scrapes_three_nodes", prometheus_scrape),
 ];
 
 /// Metric name prefixes that every node must export.
@@ -49,9 +49,12 @@ fn documented_metrics() -> BTreeMap<&'static str, &'static str> {
 /// Fetches a node's metrics and checks that they are well-formed.
 fn page(cluster: &Cluster<'_>, host: usize) -> Result<Page> {
     let response = cluster.lab.host(host).metrics()?;
-    ensure!(response.status == 200, "/metrics returned {}", response.status);
+    ensure!(response.status == 200, "/metrics returned status {}, expected 200", response.status);
     let kind = response.header("content-type").unwrap_or_default();
-    ensure!(kind.starts_with("application/openmetrics-text"), "unexpected content type {kind:?}");
+    ensure!(
+        kind.starts_with("application/openmetrics-text"),
+        "expected the OpenMetrics content type, got {kind:?}"
+    );
     ensure!(response.text().ends_with("# EOF\n"), "the metrics lack the EOF marker");
     let page = Page::parse(&response.text());
     ensure!(page.undescribed().is_empty(), "metrics without help text or type: {:?}", page.undescribed());
@@ -82,7 +85,7 @@ fn with_traffic(lab: &mut Lab, peer: Peer) -> Result<Cluster<'_>> {
     Ok(cluster)
 }
 
-fn described(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn metrics_match_reference(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = with_traffic(lab, peer)?;
     let manual = documented_metrics();
     let mut seen = BTreeMap::new();
@@ -108,7 +111,7 @@ fn described(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn counted(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn traffic_counters(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = with_traffic(lab, peer)?;
     // All requests go from h1 to h2. Counters in `some` must reach 50, and those in `none` must
     // be 0.
@@ -160,7 +163,7 @@ fn counted(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure_contains(&text, "shoal_mesh_connections_total{service=\"web\",port=\"8080\",protocol=\"tcp\"} ")
 }
 
-fn scraped(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn prometheus_scrape(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 0)?;
     cluster.create(1, "web", 3, &[])?;
     cluster.await_running("web", 3, &[], START_MAX)?;

@@ -17,22 +17,22 @@ use super::{START_MAX, STOP_MAX, ensure_contains, ours};
 use shoal_tests::load_generator::{LoadGenerator, parse_stats};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("overlay_connects_tasks_across_hosts", across),
+    ours("overlay_connects_tasks_across_hosts", cross_host_traffic),
     ours("unanswered_connection_attempt_moves_to_another_task", unanswered_connection),
     ours("large_transfers_work_with_small_host_mtu", small_mtu),
     ours("networks_are_isolated", network_isolation),
-    ours("internal_network_reaches_only_its_members", internal),
+    ours("internal_network_reaches_only_its_members", internal_network),
     ours("invalid_network_requests_are_rejected", rejections),
-    ours("prune_removes_only_unused_networks", pruned),
-    ours("dns_records_follow_task_changes", names),
+    ours("prune_removes_only_unused_networks", prune_networks),
+    ours("dns_records_follow_task_changes", dns_records),
     ours("rollouts_lose_no_requests_by_dns_name", rolling_updates),
-    ours("running_service_can_add_and_remove_networks", added),
-    ours("network_survives_rule_flush_and_daemon_crash", outlive),
-    ours("exhausted_subnet_is_reported_on_pending_tasks", full),
-    ours("dual_stack_network_carries_ipv6", families),
-    ours("standalone_containers_share_network_with_tasks", attached),
+    ours("running_service_can_add_and_remove_networks", add_and_remove_network),
+    ours("network_survives_rule_flush_and_daemon_crash", rule_flush_and_daemon_crash),
+    ours("exhausted_subnet_is_reported_on_pending_tasks", exhausted_subnet),
+    ours("dual_stack_network_carries_ipv6", dual_stack),
+    ours("standalone_containers_share_network_with_tasks", standalone_containers),
     ours("removed_containers_release_their_addresses", address_released),
-    ours("subnets_come_from_default_address_pools", pools),
+    ours("subnets_come_from_default_address_pools", address_pools),
 ];
 
 const POLL: Duration = Duration::from_millis(100);
@@ -125,10 +125,10 @@ pub(super) fn await_response(cluster: &Cluster<'_>, from: (usize, &str), url: &s
     .map(drop)
 }
 
-fn unreachable(cluster: &Cluster<'_>, (host, container): (usize, &str), address: &str) -> Result<()> {
+fn ensure_unreachable(cluster: &Cluster<'_>, (host, container): (usize, &str), address: &str) -> Result<()> {
     let script = format!("echo | timeout 2 nc {address} 80");
     let output = sh::run(&mut inside(cluster, host, container, &["sh", "-c", &script]), LOAD_TIMEOUT)?;
-    ensure!(!output.ok(), "h{host} reached {address}");
+    ensure!(!output.ok(), "a container on h{host} reached {address}, which must be isolated");
     Ok(())
 }
 
@@ -152,7 +152,7 @@ fn addresses_at(cluster: &Cluster<'_>, manager: usize, service: &str) -> Result<
 
 /// Checks that a prune removes unused networks, and that a node's bridge for an overlay network
 /// cannot be removed by name or ID.
-fn pruned(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn prune_networks(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 1)?;
     for name in ["back", "idle"] {
         cluster.docker(1, &["network", "create", "--driver", "overlay", "--label", "of=test", name])?;
@@ -178,17 +178,26 @@ fn pruned(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     cluster.docker(2, &["network", "create", "local"])?;
     let on_worker = cluster.docker(2, &["network", "prune", "--force"])?;
-    ensure!(on_worker.contains("local") && !on_worker.contains("back"), "on a worker: {on_worker}");
+    ensure!(
+        on_worker.contains("local") && !on_worker.contains("back"),
+        "a prune on a worker must remove only local networks: {on_worker}"
+    );
     let other = cluster.docker(1, &["network", "prune", "--force", "--filter", "label!=of"])?;
-    ensure!(other.contains("plain") && !other.contains("idle"), "by label: {other}");
+    ensure!(
+        other.contains("plain") && !other.contains("idle"),
+        "the label filter must prune `plain` and keep `idle`: {other}"
+    );
     let young = cluster.shoal(1, &["network", "prune", "--filter", "until=1h"])?;
-    ensure!(young.trim().is_empty(), "younger than an hour: {young}");
+    ensure!(young.trim().is_empty(), "`until=1h` pruned networks younger than an hour: {young}");
     ensure!(
         cluster.shoal(1, &["network", "prune"])?.trim() == "idle",
         "expected only the unused network to be pruned"
     );
     let stats = load(&cluster, (2, &web), "http://web:80/", &["requests=20", "each"])?;
-    ensure!(lost(&stats) == 0 && servers(&stats) == 2, "after pruning: {stats}");
+    ensure!(
+        lost(&stats) == 0 && servers(&stats) == 2,
+        "expected both tasks to respond without loss after pruning: {stats}"
+    );
     for (what, expected) in [("service", "Networks      back 10."), ("network", "Services      web (10.")] {
         let name = if what == "service" { "web" } else { "back" };
         ensure_contains(&cluster.shoal(1, &[what, "inspect", "--pretty", name])?, expected)?;
@@ -225,21 +234,24 @@ fn small_mtu(lab: &mut Lab, peer: Peer) -> Result<()> {
         for to in all.iter().chain([&address]) {
             let url = format!("http://{to}:80/big/3000000");
             let stats = load(&cluster, (host, &container), &url, &["requests=6", "clients=2", "each"])?;
-            ensure!(lost(&stats) == 0, "h{host} to {to}: {stats}");
+            ensure!(lost(&stats) == 0, "large responses from {to} to h{host} were lost: {stats}");
         }
         let url = format!("http://{}:8080/big/3000000", shoal_tests::lab::address(host));
         let stats = load(&cluster, (host, &container), &url, &["requests=6", "clients=2", "each"])?;
-        ensure!(lost(&stats) == 0, "h{host} through its port: {stats}");
+        ensure!(
+            lost(&stats) == 0,
+            "large responses through the published port of h{host} were lost: {stats}"
+        );
     }
     ensure_contains(&narrowed()?, "mtu 1280")
 }
 
-fn across(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn cross_host_traffic(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 2)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
     create(&cluster, "web", 6, &["--network", "back"])?;
     let all = addresses(&cluster, "web")?;
-    ensure!(all.len() == 6, "addresses: {all:?}");
+    ensure!(all.len() == 6, "expected six task addresses: {all:?}");
     let address = cluster.virtual_address("web")?;
     for filter in ["1", "0"] {
         // Test both settings, because hosts differ in whether bridged packets pass through
@@ -255,7 +267,10 @@ fn across(lab: &mut Lab, peer: Peer) -> Result<()> {
             let from = (host, container.as_str());
             for task in &all {
                 let stats = load(&cluster, from, &format!("http://{task}:80/big/100000"), &["requests=3"])?;
-                ensure!(lost(&stats) == 0, "h{host} to {task}, bridge-nf {filter}: {stats}");
+                ensure!(
+                    lost(&stats) == 0,
+                    "h{host} lost requests to {task} with bridge-nf-call-iptables={filter}: {stats}"
+                );
             }
             for name in [address.as_str(), "web"] {
                 let stats = load(
@@ -266,7 +281,7 @@ fn across(lab: &mut Lab, peer: Peer) -> Result<()> {
                 )?;
                 ensure!(
                     lost(&stats) == 0 && servers(&stats) == 6,
-                    "h{host} to {name}, bridge-nf {filter}: {stats}"
+                    "h{host} lost requests or missed a task of {name} (bridge-nf={filter}): {stats}"
                 );
             }
         }
@@ -286,7 +301,7 @@ fn across(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["service", "scale", "--detach", "web=0"])?;
     cluster.await_running("web", 0, &[], STOP_MAX)?;
     let requester = container(&cluster, 2, "asks")?;
-    wait::until("a refusal", PROPAGATION_TIMEOUT, POLL, || {
+    wait::until("the virtual IP to refuse connections", PROPAGATION_TIMEOUT, POLL, || {
         let stats = load(&cluster, (2, &requester), &format!("http://{address}:80/"), &["requests=2"])?;
         let rejected = lost(&stats) == 2 && stats["slowest_ms"].as_u64() < Some(500);
         wait::seen(rejected, || stats.to_string())
@@ -320,11 +335,11 @@ fn unanswered_connection(lab: &mut Lab, peer: Peer) -> Result<()> {
     let stats = removed.and_then(|()| requests.end());
     h2.run(&["nft", "delete", "table", "inet", "blackhole"])?;
     let stats = stats?;
-    ensure!(lost(&stats) == 0, "the connection attempt was not moved: {stats}");
+    ensure!(lost(&stats) == 0, "the connection attempt did not move to the other task: {stats}");
     Ok(())
 }
 
-fn internal(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn internal_network(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 1)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "--internal", "back"])?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "front"])?;
@@ -343,17 +358,23 @@ fn internal(lab: &mut Lab, peer: Peer) -> Result<()> {
     })?;
 
     let gateway = cluster.api(1).get("/networks/back")?["IPAM"]["Config"][0]["Gateway"].take();
-    for host in [gateway.as_str().context("no gateway")?, &shoal_tests::lab::address(1)] {
+    for host in [gateway.as_str().context("the network has no gateway")?, &shoal_tests::lab::address(1)] {
         let script = format!("printf 'GET / HTTP/1.0\\r\\n\\r\\n' | timeout 1 nc {host} 8080");
         let output = sh::run(&mut inside(&cluster, 1, &inside_only, &["sh", "-c", &script]), LOAD_TIMEOUT)?;
-        ensure!(!output.text().contains("HTTP/"), "the published port is reachable at {host}");
+        ensure!(
+            !output.text().contains("HTTP/"),
+            "a task in an internal network reached the published port at {host}"
+        );
     }
     ensure!(rejected(&cluster, "leaving")? > 0.0, "dropped packets are not counted");
 
     for (container, is_forwarded) in [(&inside_only, false), (&both, true)] {
         let lookup = ["sh", "-c", "timeout 1 nslookup leak.example.test"];
         sh::run(&mut inside(&cluster, 1, container, &lookup), LOAD_TIMEOUT)?;
-        ensure!(upstream.recv(&mut [0; 512]).is_ok() == is_forwarded, "expected forwarding: {is_forwarded}");
+        ensure!(
+            upstream.recv(&mut [0; 512]).is_ok() == is_forwarded,
+            "the DNS query must be forwarded upstream only for the task in a non-internal network"
+        );
     }
     Ok(())
 }
@@ -367,7 +388,7 @@ fn network_isolation(lab: &mut Lab, peer: Peer) -> Result<()> {
     create(&cluster, "both", 2, &["--network", "one", "--network", "two"])?;
     let a = container(&cluster, 1, "a")?;
     for address in addresses(&cluster, "b")?.into_iter().chain([cluster.virtual_address("b")?]) {
-        unreachable(&cluster, (1, &a), &address)?;
+        ensure_unreachable(&cluster, (1, &a), &address)?;
     }
     let crossed = rejected(&cluster, "crossing")?;
     ensure!(crossed > 0.0, "packets dropped between networks are not counted");
@@ -404,12 +425,12 @@ fn network_isolation(lab: &mut Lab, peer: Peer) -> Result<()> {
         let output = sh::run(&mut cluster.lab.host(1).inside().command(args), LOAD_TIMEOUT)?;
         ensure!(
             output.ok() && output.text().contains("100% packet loss"),
-            "as {borrowed}: {}",
+            "expected pings with the spoofed source {borrowed} to be dropped: {}",
             output.text()
         );
     }
     let after = rejected(&cluster, "foreign")?;
-    ensure!(after > before, "rejected foreign packets were not counted: {before} before, {after} after");
+    ensure!(after > before, "dropped spoofed packets were not counted: {before} before, {after} after");
     Ok(())
 }
 
@@ -421,7 +442,7 @@ fn rejected(cluster: &Cluster<'_>, reason: &str) -> Result<f64> {
         .samples
         .iter()
         .find(|(name, labels, _)| name == "shoal_overlay_refused_packets_total" && *labels == label);
-    sample.map(|(.., value)| *value).with_context(|| format!("no metric for {reason}"))
+    sample.map(|(.., value)| *value).with_context(|| format!("no dropped-packet metric with reason {reason}"))
 }
 
 fn rejections(lab: &mut Lab, peer: Peer) -> Result<()> {
@@ -454,7 +475,7 @@ fn rejections(lab: &mut Lab, peer: Peer) -> Result<()> {
         wait::seen(output.ok(), || output.text())
     })?;
     // The network's bridge and rules must be removed from the host.
-    wait::until("a clean host", STOP_MAX, POLL, || {
+    wait::until("the network's bridge and rules to be removed", STOP_MAX, POLL, || {
         let output =
             cluster.lab.docker(1, &["network", "ls", "--filter", "label=shoal.network.id", "--quiet"])?;
         let rules = sh::run(
@@ -503,7 +524,7 @@ fn await_dns_matches_tasks(
 }
 
 /// Checks that DNS is promptly correct on every host after each kind of service change.
-fn names(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn dns_records(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = form(lab, peer, 3, 1)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
     create(&cluster, "asks", 4, &["--network", "back"])?;
@@ -518,12 +539,15 @@ fn names(lab: &mut Lab, peer: Peer) -> Result<()> {
             "{name} does not resolve to {address}"
         );
     }
-    ensure!(lookup(&cluster, (4, &requester), "web.1")?.len() == 1, "a task has no name");
+    ensure!(
+        lookup(&cluster, (4, &requester), "web.1")?.len() == 1,
+        "the task name web.1 does not resolve to one address"
+    );
     let output = cluster.shoal(1, &["network", "names", "web"])?;
     ensure_contains(&output, &format!("back {address}"))?;
     ensure!(
         output.lines().filter(|line| line.contains("healthy") && line.contains("yes")).count() == 3,
-        "{output}"
+        "expected three healthy tasks in `network names`: {output}"
     );
     cluster.docker(1, &["service", "scale", "--detach", "web=5"])?;
     cluster.await_running("web", 5, &[], START_MAX)?;
@@ -583,7 +607,7 @@ fn rolling_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
         ("a rolling update", &["service", "update", "--no-resolve-image", "--env-add", "A=1", "web"]),
         ("a scale-down", &["service", "scale", "web=1"]),
         (
-            "start first",
+            "a start-first update",
             &[
                 "service",
                 "update",
@@ -603,12 +627,12 @@ fn rolling_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
         std::thread::sleep(Duration::from_secs(2));
         let stats = asking.end()?;
         println!("{what}, by name: {stats}");
-        ensure!(lost(&stats) == 0, "{what} lost requests by name: {stats}");
+        ensure!(lost(&stats) == 0, "requests to the service name were lost during {what}: {stats}");
     }
     Ok(())
 }
 
-fn added(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn add_and_remove_network(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 1)?;
     for network in ["one", "two"] {
         cluster.docker(1, &["network", "create", "--driver", "overlay", network])?;
@@ -621,12 +645,15 @@ fn added(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_response(&cluster, (2, &requester), "http://web:80/")?;
     update(&["--network-rm", "one"])?;
     await_response(&cluster, (2, &requester), "http://web:80/")?;
-    ensure!(addresses(&cluster, "web")?.len() == 2, "the old network still exists");
+    ensure!(
+        addresses(&cluster, "web")?.len() == 2,
+        "expected one address for each of the two tasks after --network-rm"
+    );
     cluster.docker(1, &["network", "rm", "one"])?;
     Ok(())
 }
 
-fn outlive(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn rule_flush_and_daemon_crash(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = form(lab, peer, 1, 1)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
     create(&cluster, "web", 4, &["--network", "back", "--label", "shoal.failure.delay=never"])?;
@@ -661,20 +688,20 @@ fn outlive(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.change(1, "web", &["service", "scale", "web=8"])?;
     cluster.await_running("web", 8, &[], START_MAX)?;
     let from = container(&cluster, 2, "web")?;
-    wait::until("tasks on both hosts", Duration::from_secs(15), POLL, || {
+    wait::until("responses from all eight tasks", Duration::from_secs(15), POLL, || {
         let stats = load(&cluster, (2, &from), &url, &["requests=100", "each"])?;
         wait::seen(lost(&stats) == 0 && servers(&stats) == 8, || stats.to_string())
     })?;
     Ok(())
 }
 
-fn full(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn exhausted_subnet(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 0)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "--subnet", "10.9.9.0/29", "small"])?;
     mesh::create(&cluster, "web", 6, &["--network", "small"])?;
     // The /29 has room for a gateway, a virtual IP and four tasks.
     cluster.await_running("web", 4, &[], START_MAX)?;
-    let message = wait::until("the reason", STOP_MAX, POLL, || {
+    let message = wait::until("a pending task to report the exhausted subnet", STOP_MAX, POLL, || {
         let tasks = cluster.tasks(1, "web")?;
         let waiting = tasks.iter().find(|task| task["Status"]["State"] == "pending");
         let error = waiting.and_then(|task| task["Status"]["Err"].as_str()).unwrap_or_default().to_owned();
@@ -686,7 +713,7 @@ fn full(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn families(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn dual_stack(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 1)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "--ipv6", "dual"])?;
     create(&cluster, "web", 4, &["--network", "dual"])?;
@@ -694,7 +721,7 @@ fn families(lab: &mut Lab, peer: Peer) -> Result<()> {
     for task in cluster.tasks(1, "web")? {
         let memberships = &task["NetworksAttachments"][0]["Addresses"];
         let second = memberships[1].as_str().and_then(|address| address.split('/').next());
-        all.push(second.with_context(|| format!("no second address: {memberships}"))?.to_owned());
+        all.push(second.with_context(|| format!("the task has no IPv6 address: {memberships}"))?.to_owned());
     }
     let from = container(&cluster, 2, "web")?;
     for address in all {
@@ -705,7 +732,7 @@ fn families(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 /// Checks that standalone containers on a manager and a worker communicate with tasks and each
 /// other.
-fn attached(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn standalone_containers(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = form(lab, peer, 1, 2)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "--attachable", "--ipv6", "back"])?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "shut"])?;
@@ -726,7 +753,7 @@ fn attached(lab: &mut Lab, peer: Peer) -> Result<()> {
         await_response(&cluster, (2, &task), &format!("http://[{}]:80/", found[1]))?;
     }
     let found = lookup(&cluster, (3, "two"), "tasks.web")?;
-    ensure!(found.len() == 6, "tasks.web resolves to {found:?}");
+    ensure!(found.len() == 6, "expected three IPv4 and three IPv6 addresses for tasks.web: {found:?}");
     ensure_contains(&cluster.docker(1, &["network", "inspect", "back"])?, "\"one\"")?;
 
     let rejected = |host: usize, flags: &[&str], expected: &str| -> Result<()> {
@@ -863,7 +890,7 @@ fn address_released(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 /// Checks that subnets and addresses come from the pools set by `swarm init` or by the daemon's
 /// flags.
-fn pools(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn address_pools(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::new(lab, peer);
     cluster.start(1)?;
     let length = "--default-addr-pool-mask-length";
@@ -889,7 +916,7 @@ fn pools(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.docker(1, &["network", "create", "--driver", "overlay", name])?;
         let format = "{{(index .IPAM.Config 0).Subnet}}";
         let found = cluster.docker(1, &["network", "inspect", "--format", format, name])?;
-        ensure!(found.trim() == subnet, "{name} has {found}");
+        ensure!(found.trim() == subnet, "network {name} has subnet {found}, expected {subnet}");
     }
     let range = ["--subnet", "10.9.8.0/24", "--ip-range", "10.9.8.128/29"];
     cluster.docker(1, &[&["network", "create", "--driver", "overlay"][..], &range, &["part"]].concat())?;
@@ -897,7 +924,7 @@ fn pools(lab: &mut Lab, peer: Peer) -> Result<()> {
     // The manager sees a task as running slightly later than the engine does.
     let (all, _) = wait::until("the addresses of two tasks and their service", START_MAX, POLL, || {
         let all = [addresses(&cluster, "web")?, vec![cluster.virtual_address("web")?]].concat();
-        ensure!(all.len() == 3, "{all:?}");
+        ensure!(all.len() == 3, "expected three addresses: {all:?}");
         Ok(all)
     })?;
     let number = |address: &String| address.strip_prefix("10.9.8.").and_then(|last| last.parse::<u8>().ok());

@@ -12,7 +12,8 @@ use shoal_tests::{sh, wait};
 
 use super::{START_MAX, ensure_contains, ours};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[ours("package_installs_runs_and_purges_cleanly", installed)];
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[ours("package_installs_runs_and_purges_cleanly", install_and_purge)];
 
 const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/build");
 const BUILD_TIMEOUT: Duration = Duration::from_secs(300);
@@ -28,7 +29,7 @@ const FILES: [&str; 8] = [
 ];
 
 /// Packages the test binaries, which are not a release build, and tests installation and removal.
-fn installed(lab: &mut Lab, _: Peer) -> Result<()> {
+fn install_and_purge(lab: &mut Lab, _: Peer) -> Result<()> {
     let host = lab.host(1);
     let (programs, output) = (binary("node")?, host.dir().join("packages"));
     let programs = programs.parent().context("the program has no parent directory")?;
@@ -36,10 +37,15 @@ fn installed(lab: &mut Lab, _: Peer) -> Result<()> {
         Command::new(BUILD).env("LEVEL", "1").arg("--programs").arg(programs).arg("--output").arg(&output),
         BUILD_TIMEOUT,
     )?;
-    let [package, archive] = &made.lines().collect::<Vec<_>>()[..] else { anyhow::bail!("built {made}") };
+    let [package, archive] = &made.lines().collect::<Vec<_>>()[..] else {
+        anyhow::bail!("expected the build to print a package path and an archive path: {made}")
+    };
     let listed = sh::run_checked(Command::new("tar").args(["-tzf", archive]), START_MAX)?;
     for file in FILES {
-        ensure!(listed.lines().any(|line| line.strip_prefix('.') == Some(file)), "{file} is not in {listed}");
+        ensure!(
+            listed.lines().any(|line| line.strip_prefix('.') == Some(file)),
+            "the archive lacks {file}: {listed}"
+        );
     }
     let systemd = Systemd::install(host, Path::new(package))?;
     for file in FILES {
@@ -47,8 +53,9 @@ fn installed(lab: &mut Lab, _: Peer) -> Result<()> {
     }
     systemd.run(&["systemctl", "start", "shoal-node"])?;
     let request = ["docker", "-H", "unix:///run/shoal/shoal.sock", "info"];
-    let (info, _) =
-        wait::until("docker info", START_MAX, Duration::from_millis(100), || systemd.run(&request))?;
+    let (info, _) = wait::until("`docker info` to succeed", START_MAX, Duration::from_millis(100), || {
+        systemd.run(&request)
+    })?;
     ensure_contains(&info, "Swarm: inactive")?;
     systemd.run(&["shoal", "swarm", "init", "--advertise-addr", host.address()])?;
     ensure_contains(&systemd.run(&["shoal", "node", "ls"])?, "leader")?;

@@ -37,7 +37,7 @@ fn global(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster
         .docker(1, &[&args[..], &["--stop-grace-period", "1s", "busybox:latest", "sleep", "1d"]].concat())?;
     cluster.await_running("agent", 4, &[], START_MAX)?;
-    wait::until("4/4", START_MAX, Duration::from_millis(50), || {
+    wait::until("`service ls` to show 4/4 replicas", START_MAX, Duration::from_millis(50), || {
         ensure_contains(&cluster.docker(1, &["service", "ls"])?, "4/4")
     })?;
     // A new node gets a task. A drained node loses its task and gets one again when reactivated.
@@ -46,7 +46,7 @@ fn global(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("agent", 5, &[], START_MAX)?;
     cluster.docker(1, &["node", "update", "--availability", "drain", "h4"])?;
     cluster.await_running("agent", 4, &[], STOP_MAX)?;
-    ensure!(!cluster.running("agent")?.contains_key(&4), "h4 still runs the task");
+    ensure!(!cluster.running("agent")?.contains_key(&4), "the drained node h4 still runs its task");
     cluster.docker(1, &["node", "update", "--availability", "active", "h4"])?;
     cluster.await_running("agent", 5, &[], START_MAX)?;
     let running = cluster.running("agent")?;
@@ -165,11 +165,18 @@ fn availability(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["node", "update", "--availability", "active", "h3"])?;
     cluster.docker(1, &["node", "update", "--availability", "active", "h2"])?;
     std::thread::sleep(Duration::from_secs(2));
-    ensure!(cluster.running("web")? == running, "tasks moved: {:?}", cluster.running("web")?);
+    ensure!(
+        cluster.running("web")? == running,
+        "reactivating the nodes moved tasks: {:?}",
+        cluster.running("web")?
+    );
     cluster.docker(1, &["service", "scale", "--detach", "web=9"])?;
     cluster.await_running("web", 9, &[], START_MAX)?;
     let running = cluster.running("web")?;
-    ensure!(running.get(&3).is_some_and(|&count| count >= 2), "h3 got no new tasks: {running:?}");
+    ensure!(
+        running.get(&3).is_some_and(|&count| count >= 2),
+        "expected at least two new tasks on h3: {running:?}"
+    );
     Ok(())
 }
 

@@ -11,8 +11,8 @@ use shoal_tests::runner::Scenario;
 use super::{START_MAX, STOP_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("drain_plan_matches_actual_placement", drain),
-    ours("stack_plan_applies_atomically_or_is_rejected", stack),
+    ours("drain_plan_matches_actual_placement", drain_plan),
+    ours("stack_plan_applies_atomically_or_is_rejected", stack_plan),
 ];
 
 /// Applies the task moves in `prediction` to `running` and returns the predicted task count per
@@ -22,12 +22,15 @@ fn predicted_placement(
     prediction: &Value,
     service: &str,
 ) -> Result<BTreeMap<usize, usize>> {
-    let services = prediction["Services"].as_array().context("no services")?;
+    let services = prediction["Services"].as_array().context("the plan has no list of services")?;
     let of_service = services.iter().filter(|found| found["Name"] == service);
     for task in of_service.filter_map(|found| found["Tasks"].as_array()).flatten() {
         let host = |field: &str| task[field].as_str()?.strip_prefix('h')?.parse::<usize>().ok();
         if let Some(from) = host("From") {
-            *running.get_mut(&from).with_context(|| format!("nothing ran on h{from}: {task}"))? -= 1;
+            *running
+                .get_mut(&from)
+                .with_context(|| format!("the plan moves a task from h{from}, which runs none: {task}"))? -=
+                1;
         }
         if let Some(to) = host("To") {
             *running.entry(to).or_default() += 1;
@@ -37,7 +40,7 @@ fn predicted_placement(
     Ok(running)
 }
 
-fn drain(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn drain_plan(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 1)?;
     for (name, replicas) in [("web", 7), ("db", 4)] {
         cluster.create(1, name, replicas, &[])?;
@@ -68,7 +71,7 @@ fn drain(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     // The node is already drained, so the plan is empty.
     let again = cluster.try_shoal(1, &["plan", "--detailed-exitcode", "node", "drain", "h4"])?;
-    ensure!(again.code == Some(0), "{again:?}");
+    ensure!(again.code == Some(0), "expected exit code 0 for an empty plan: {again:?}");
     ensure_contains(&again.text(), "Nothing would change")
 }
 
@@ -80,7 +83,7 @@ secrets:
   key: {file: ./key}
 ";
 
-fn stack(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn stack_plan(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 2, 0)?;
     let dir = tempfile::tempdir()?;
     let path = |name: &str| dir.path().join(name).display().to_string();
@@ -89,7 +92,7 @@ fn stack(lab: &mut Lab, peer: Peer) -> Result<()> {
     let (file, kept) = (path("compose.yaml"), path("plan"));
     let plan = ["plan", "--detailed-exitcode", "--out", &kept, "stack", "deploy", "-c", &file, "shop"];
     let output = cluster.try_shoal(1, &plan)?;
-    ensure!(output.code == Some(2), "{output:?}");
+    ensure!(output.code == Some(2), "expected exit code 2 for a plan with changes: {output:?}");
     for expected in ["+ secret shop_key", "+ service shop_web", "+ service shop_db", "tasks: 4 start"] {
         ensure_contains(&output.text(), expected)?;
     }
@@ -101,7 +104,7 @@ fn stack(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.shoal(2, &["apply", &kept])?;
     cluster.await_running("shop_web", 3, &[], START_MAX)?;
     let again = cluster.try_shoal(1, &["apply", &kept])?;
-    ensure!(again.code == Some(1), "{again:?}");
+    ensure!(again.code == Some(1), "expected exit code 1 when applying a plan twice: {again:?}");
     ensure_contains(&again.text(), "already exists")?;
 
     // A concurrent change makes the whole plan fail, and the error names the changed service.
@@ -109,7 +112,7 @@ fn stack(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.try_shoal(1, &plan)?;
     cluster.shoal(1, &["service", "scale", "--detach", "shop_web=1"])?;
     let rejected = cluster.try_shoal(1, &["apply", &kept])?;
-    ensure!(rejected.code == Some(1), "{rejected:?}");
+    ensure!(rejected.code == Some(1), "expected exit code 1 for an outdated plan: {rejected:?}");
     ensure_contains(&rejected.text(), "service shop_web has changed): nothing was applied")?;
     cluster.await_running("shop_web", 1, &[], STOP_MAX).map(drop)
 }

@@ -12,9 +12,9 @@ use super::mesh::{self, TRAFFIC, await_response, load, lost, port};
 use super::{START_MAX, STOP_MAX, ensure_contains, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("refused_connection_is_retried_on_another_task", refuses),
+    ours("refused_connection_is_retried_on_another_task", task_refuses_connections),
     ours("requests_wait_for_task_that_listens_late", listens_late),
-    ours("port_conflict_is_reported_and_other_nodes_serve", taken),
+    ours("port_conflict_is_reported_and_other_nodes_serve", host_port_in_use),
     ours("published_ports_and_virtual_ips_work_over_ipv6", over_ipv6),
 ];
 
@@ -23,13 +23,13 @@ const POLL: Duration = Duration::from_millis(100);
 const CLIENT: usize = 4;
 
 /// Returns the service's row in `shoal port ls`.
-fn shown(cluster: &Cluster<'_>, host: usize, service: &str) -> Result<String> {
+fn port_row(cluster: &Cluster<'_>, host: usize, service: &str) -> Result<String> {
     let output = cluster.shoal(host, &["port", "ls", service])?;
-    output.lines().nth(1).map(str::to_owned).with_context(|| format!("no port: {output}"))
+    output.lines().nth(1).map(str::to_owned).with_context(|| format!("`port ls` lists no port: {output}"))
 }
 
 /// One of two tasks runs without listening. The other must serve all requests through every node.
-fn refuses(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn task_refuses_connections(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 2)?;
     let on_third = "sh -c 'if [ \"$(hostname)\" = h3 ]; then exec sleep 1d; fi; exec \"$@\"' --";
     let placed = ["--constraint", "node.role==worker", "--replicas-max-per-node", "1"];
@@ -45,18 +45,24 @@ fn refuses(lab: &mut Lab, peer: Peer) -> Result<()> {
         let before = port(&cluster, host, "web")?["Retries"].as_u64().context("missing retry count")?;
         // The task that refused a connection is retried after two seconds.
         let stats = load(&cluster, CLIENT, &mesh::at(host, 8080), &["seconds=7", "clients=4", "each"])?;
-        ensure!(lost(&stats) == 0, "h{host}: {stats}");
+        ensure!(lost(&stats) == 0, "requests through h{host} were lost: {stats}");
         let servers = stats["servers"].as_object().context("missing server statistics")?;
-        ensure!(servers.keys().all(|name| name.starts_with("h2 ")), "h{host}: {stats}");
+        ensure!(
+            servers.keys().all(|name| name.starts_with("h2 ")),
+            "expected only the task on h2 to respond through h{host}: {stats}"
+        );
         let port = port(&cluster, host, "web")?;
         let retries = port["Retries"].as_u64().context("missing retry count")?;
         println!("h{host}: {} responses, {} retries", stats["answered"], retries - before);
-        ensure!(retries >= before + 2, "h{host}: {retries} retries, previously {before}");
+        ensure!(
+            retries >= before + 2,
+            "expected at least two more retries on h{host}: {before} before, {retries} after"
+        );
         ensure!(port["RefusedConnections"] == 0, "h{host} refused clients: {port}");
-        let line = shown(&cluster, host, "web")?;
+        let line = port_row(&cluster, host, "web")?;
         let columns: Vec<&str> = line.split_whitespace().collect();
         let column = columns.get(8).and_then(|column| column.parse::<u64>().ok());
-        ensure!(column >= Some(retries), "RETRIES is not {retries}: {line}");
+        ensure!(column >= Some(retries), "expected at least {retries} in the RETRIES column: {line}");
     }
     Ok(())
 }
@@ -91,26 +97,26 @@ fn listens_late(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn taken(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn host_port_in_use(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 2)?;
     let host = cluster.lab.host(2);
     let (log, pid) = (host.dir().join("program.log"), host.dir().join("program.pid"));
     let mut program = host.inside().spawn(&[TRAFFIC, "serve", "8080"].map(str::to_owned), &log, &pid)?;
-    let result = beside(&cluster);
+    let result = check_while_port_in_use(&cluster);
     host.inside().signal("KILL", &pid)?;
     program.wait()?;
     result?;
-    wait::until("the port on h2", START_MAX, POLL, || {
-        let line = shown(&cluster, 2, "web")?;
+    wait::until("h2 to listen on the freed port", START_MAX, POLL, || {
+        let line = port_row(&cluster, 2, "web")?;
         wait::seen(line.ends_with("listening"), || line)
     })?;
     await_response(&cluster, CLIENT, 2, 8080)
 }
 
 /// Runs the checks that apply while another program occupies the port on h2.
-fn beside(cluster: &Cluster<'_>) -> Result<()> {
+fn check_while_port_in_use(cluster: &Cluster<'_>) -> Result<()> {
     let own = mesh::at(2, 8080);
-    wait::until("the program on h2", STOP_MAX, POLL, || {
+    wait::until("the conflicting program on h2 to respond", STOP_MAX, POLL, || {
         let stats = load(cluster, CLIENT, &own, &["requests=1", "each"])?;
         wait::seen(lost(&stats) == 0, || stats.to_string())
     })?;
@@ -118,16 +124,19 @@ fn beside(cluster: &Cluster<'_>) -> Result<()> {
     cluster.await_running("web", 2, &[], START_MAX)?;
     for host in [1, 3] {
         await_response(cluster, CLIENT, host, 8080)?;
-        let line = shown(cluster, host, "web")?;
-        ensure!(line.ends_with("listening"), "on h{host}: {line}");
+        let line = port_row(cluster, host, "web")?;
+        ensure!(line.ends_with("listening"), "h{host} is not listening on the port: {line}");
         let stats = load(cluster, CLIENT, &mesh::at(host, 8080), &["requests=20", "each"])?;
-        ensure!(lost(&stats) == 0, "h{host}: {stats}");
+        ensure!(lost(&stats) == 0, "requests through h{host} were lost: {stats}");
         ensure_contains(&stats["servers"].to_string(), "task ")?;
     }
-    let line = shown(cluster, 2, "web")?;
+    let line = port_row(cluster, 2, "web")?;
     ensure_contains(&line, "port 8080 of this host: Address already in use")?;
     let stats = load(cluster, CLIENT, &own, &["requests=1", "each"])?;
-    ensure!(!stats["servers"].to_string().contains("task "), "two programs share one port: {stats}");
+    ensure!(
+        !stats["servers"].to_string().contains("task "),
+        "a task responded on the port that another program holds: {stats}"
+    );
     Ok(())
 }
 
@@ -144,9 +153,12 @@ fn over_ipv6(lab: &mut Lab, peer: Peer) -> Result<()> {
             wait::seen(lost(&stats) == 0, || stats.to_string())
         })?;
         let stats = load(&cluster, CLIENT, &url, &["requests=40", "clients=4", "each"])?;
-        ensure!(lost(&stats) == 0, "{url}: {stats}");
+        ensure!(lost(&stats) == 0, "requests to {url} were lost: {stats}");
         let servers = stats["servers"].to_string();
-        ensure!(servers.contains("h2 ") && servers.contains("h3 "), "{url}: {stats}");
+        ensure!(
+            servers.contains("h2 ") && servers.contains("h3 "),
+            "{url} does not reach both tasks: {stats}"
+        );
     }
     let service = cluster.api(1).get("/services/web")?;
     let vips = service["Endpoint"]["VirtualIPs"].as_array().context("missing virtual IPs")?;

@@ -15,8 +15,8 @@ use super::networks::servers;
 use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("unreachable_proxy_does_not_block_rollout", held),
-    ours("cut_off_node_is_unrouted_but_serves_local_tasks", lost_backends),
+    ours("unreachable_proxy_does_not_block_rollout", changes_with_unreachable_proxy),
+    ours("cut_off_node_is_unrouted_but_serves_local_tasks", disconnected_node),
 ];
 
 /// Timeout for each change. Waiting for an unreachable node's connections would take the 60 s
@@ -38,7 +38,7 @@ fn cut(cluster: &Cluster<'_>, host: usize, silent: bool) -> Result<()> {
 }
 
 /// Opens connections through h5 to tasks on other hosts, makes h5 unreachable, then stops tasks.
-fn held(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn changes_with_unreachable_proxy(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 2)?;
     let flags = ["--publish", "8080:80", "--constraint", "node.hostname!=h5"];
     let time_scale = ["--update-delay", "0s", "--update-monitor", "500ms"];
@@ -76,7 +76,7 @@ fn held(lab: &mut Lab, peer: Peer) -> Result<()> {
         silence(&cluster, 5, false)?;
         changed.with_context(|| what.to_owned())?;
         println!("{what}: {took:?}");
-        ensure!(took < CHANGE_TIMEOUT, "{what} took {took:?}");
+        ensure!(took < CHANGE_TIMEOUT, "{what} took {took:?}, expected under {CHANGE_TIMEOUT:?}");
         let stats = other.end()?;
         ensure!(lost(&stats) == 0, "{what} lost requests through h4: {stats}");
         cluster.await_ready(1, 5)?;
@@ -114,7 +114,7 @@ fn await_backends(cluster: &Cluster<'_>, hosts: &[usize], count: u64, limit: Dur
 }
 
 /// Runs one task per host and repeatedly disconnects h5.
-fn lost_backends(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn disconnected_node(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 2)?;
     // The lost task cannot be replaced, so each proxy has one backend fewer until h5 returns.
     mesh::create(&cluster, "web", 5, &["--publish", "8080:80", "--replicas-max-per-node", "1"])?;
@@ -140,6 +140,9 @@ fn lost_backends(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.lab.heal(5)?;
         cluster.await_ready(1, 5)?;
     }
-    ensure!(fastest < Duration::from_secs(3), "the fastest of three attempts took {fastest:?}");
+    ensure!(
+        fastest < Duration::from_secs(3),
+        "removing the lost backend took at best {fastest:?}, expected under 3 s"
+    );
     Ok(())
 }

@@ -16,7 +16,7 @@ use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("quorum_loss_gives_stale_reads_and_failed_writes", quorum_lost_and_restored).alone(),
-    ours("force_new_cluster_recovers_from_quorum_loss", forced),
+    ours("force_new_cluster_recovers_from_quorum_loss", force_new_cluster),
     ours("full_follower_disk_loses_no_writes", follower_full).alone(),
     ours("full_leader_disk_loses_no_writes", leader_full).alone(),
 ];
@@ -33,13 +33,31 @@ fn quorum_lost_and_restored(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.kill(2)?;
     let started = Instant::now();
     let response = cluster.api(3).call("POST", "/services/create", Some(&empty_service("late")))?;
-    ensure!(started.elapsed() < REJECTION_TIMEOUT, "the rejection took {:?}", started.elapsed());
-    ensure!(response.status >= 500, "unexpected status {}: {}", response.status, response.text());
+    ensure!(
+        started.elapsed() < REJECTION_TIMEOUT,
+        "rejecting a write without a quorum took too long: {:?}",
+        started.elapsed()
+    );
+    ensure!(
+        response.status >= 500,
+        "expected a server error for a write without a quorum, got {}: {}",
+        response.status,
+        response.text()
+    );
     ensure_contains(&response.text(), "leader")?;
     let started = Instant::now();
     let read = cluster.api(3).call("GET", "/services", None)?;
-    ensure!(read.status == 200, "a read returned {}: {}", read.status, read.text());
-    ensure!(started.elapsed() < REJECTION_TIMEOUT, "the read took {:?}", started.elapsed());
+    ensure!(
+        read.status == 200,
+        "expected status 200 for a read without a quorum, got {}: {}",
+        read.status,
+        read.text()
+    );
+    ensure!(
+        started.elapsed() < REJECTION_TIMEOUT,
+        "a read without a quorum took too long: {:?}",
+        started.elapsed()
+    );
     ensure_contains(&read.text(), "\"web\"")?;
     let warned = read.header("warning").is_some_and(|warning| warning.contains("stale"));
     ensure!(warned, "the response is not marked as stale: {:?}", read.head);
@@ -51,7 +69,7 @@ fn quorum_lost_and_restored(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_ready(1, 5)?;
     ensure!(
         containers(&cluster)? == before,
-        "tasks were replaced: {:?}, before {before:?}",
+        "tasks were replaced: now {:?}, previously {before:?}",
         containers(&cluster)?
     );
     let fresh = cluster.api(3).call("GET", "/services", None)?;
@@ -59,7 +77,7 @@ fn quorum_lost_and_restored(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn forced(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn force_new_cluster(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 2)?;
     cluster.create(
         1,
@@ -81,7 +99,7 @@ fn forced(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("web", 4, &[], START_MAX)?;
     ensure!(
         containers(&cluster)? == before,
-        "tasks were replaced: {:?}, before {before:?}",
+        "tasks were replaced: now {:?}, previously {before:?}",
         containers(&cluster)?
     );
     // The recovered cluster accepts a new manager.
@@ -126,14 +144,14 @@ fn disk_full(lab: &mut Lab, peer: Peer, victim: usize) -> Result<()> {
     // The node with the full disk may reject a write, but must not lose one that it acknowledged.
     acknowledged.extend(write_many(&cluster, &[victim], 1));
     for &manager in &others {
-        holds(&cluster, manager, &acknowledged)?;
+        await_services(&cluster, manager, &acknowledged)?;
     }
     let free = cluster
         .lab
         .host(victim)
         .inside()
-        .script(&format!("df --output=avail -B1 {}", data(&cluster, victim)))?;
-    cluster.lab.host(victim).inside().script(&format!("rm -f {}/filler", data(&cluster, victim)))?;
+        .script(&format!("df --output=avail -B1 {}", data_dir(&cluster, victim)))?;
+    cluster.lab.host(victim).inside().script(&format!("rm -f {}/filler", data_dir(&cluster, victim)))?;
     match cluster.kill(victim) {
         Ok(()) => {
             println!(
@@ -145,24 +163,24 @@ fn disk_full(lab: &mut Lab, peer: Peer, victim: usize) -> Result<()> {
     }
     cluster.restart(victim)?;
     for manager in 1..=3 {
-        holds(&cluster, manager, &acknowledged)?;
+        await_services(&cluster, manager, &acknowledged)?;
     }
     cluster.await_ready(others[0], 4)?;
     ensure!(
         containers(&cluster)? == before,
-        "tasks were replaced: {:?}, before {before:?}",
+        "tasks were replaced: now {:?}, previously {before:?}",
         containers(&cluster)?
     );
     Ok(())
 }
 
-fn data(cluster: &Cluster<'_>, host: usize) -> String {
+fn data_dir(cluster: &Cluster<'_>, host: usize) -> String {
     cluster.lab.host(host).node_data().display().to_string()
 }
 
 /// Fills all free space in the node's data directory.
 pub(crate) fn fill(cluster: &Cluster<'_>, host: usize) -> Result<()> {
-    let dir = data(cluster, host);
+    let dir = data_dir(cluster, host);
     let script = format!("dd if=/dev/zero of={dir}/filler bs=4k 2>&1 || true");
     ensure_contains(&cluster.lab.host(host).inside().script(&script)?, "No space left on device")
 }
@@ -185,7 +203,7 @@ fn write_many(cluster: &Cluster<'_>, managers: &[usize], count: usize) -> Vec<St
 
 /// Waits until a manager has all the services in `names`. Fetches them one by one, because listing
 /// all the large specs would stall the manager long enough to miss heartbeats.
-fn holds(cluster: &Cluster<'_>, manager: usize, names: &[String]) -> Result<()> {
+fn await_services(cluster: &Cluster<'_>, manager: usize, names: &[String]) -> Result<()> {
     let api = cluster.api(manager);
     wait::until("all acknowledged writes", START_MAX, Duration::from_millis(200), || {
         let missing: Vec<_> =

@@ -10,11 +10,11 @@ use shoal_tests::runner::Scenario;
 use super::{both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("unsupported_fields_are_rejected_by_name", rejected),
-    both("commands_for_wrong_node_role_are_rejected", wrong_place),
+    ours("unsupported_fields_are_rejected_by_name", unsupported_fields),
+    both("commands_for_wrong_node_role_are_rejected", wrong_node_role),
 ];
 
-fn rejected(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn unsupported_fields(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     let cases: [(&str, Value, &str); 5] = [
         ("/Replica", json!(3), "Replica"),
@@ -34,7 +34,12 @@ fn rejected(lab: &mut Lab, peer: Peer) -> Result<()> {
             object.insert(field.to_owned(), value);
         }
         let response = cluster.api(1).call("POST", "/services/create", Some(&spec))?;
-        ensure!(response.status == 400, "{pointer} returned {}: {}", response.status, response.text());
+        ensure!(
+            response.status == 400,
+            "expected status 400 for {pointer}, got {}: {}",
+            response.status,
+            response.text()
+        );
         ensure_contains(&response.text(), word)?;
     }
     let create = ["service", "create", "--init", "--detach", "--name", "odd"];
@@ -57,7 +62,7 @@ fn rejected(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn wrong_place(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn wrong_node_role(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 1, 1)?;
     ensure_contains(
         &cluster.docker_fails(2, &["node", "ls"])?,

@@ -16,7 +16,7 @@ use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("cold_start_gives_nodes_time_to_return", cold_start).light(),
-    ours("only_long_outage_replaces_task_with_reason", interruptions).light(),
+    ours("only_long_outage_replaces_task_with_reason", short_and_long_outage).light(),
     ours("at_most_one_task_runs_during_partition", at_most_one).light(),
     ours("start_first_drain_is_lossless_and_honors_deadline", start_first_drain),
     ours("drain_moves_one_replica_at_a_time", gradual_drain).light(),
@@ -51,7 +51,7 @@ fn cold_start(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn interruptions(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn short_and_long_outage(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let global = ["service", "create", "--init", "--detach", "--mode", "global", "--name", "agent"];
     cluster.docker(1, &[&global[..], &["--no-resolve-image", "busybox:latest", "sleep", "1d"]].concat())?;
@@ -70,10 +70,10 @@ fn interruptions(lab: &mut Lab, peer: Peer) -> Result<()> {
     let reason = "node h2 is down";
     ensure_contains(&cluster.docker(1, &["service", "ps", "--no-trunc", "web"])?, reason)?;
     ensure_contains(&cluster.shoal(1, &["service", "ps", "--no-trunc", "web"])?, reason)?;
-    eventually("the reason in the events", || {
+    eventually("the replacement reason in the events", || {
         ensure_contains(&cluster.docker(1, &["events", "--since", "5m", "--until", "0s"])?, reason)
     })?;
-    eventually("the reason in the history", || {
+    eventually("the replacement reason in the history", || {
         ensure_contains(&cluster.shoal(1, &["history", "web"])?, reason)
     })?;
 
@@ -99,7 +99,7 @@ fn at_most_one(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_ready(1, 2)?;
     eventually("the watcher to see both hosts", || {
         let hosts = watcher.ensure_no_overlap()?;
-        ensure!(hosts == BTreeSet::from([1, 2]), "the program ran on hosts {hosts:?}");
+        ensure!(hosts == BTreeSet::from([1, 2]), "the task ran on hosts {hosts:?}, expected 1 and 2");
         Ok(())
     })?;
 
@@ -138,7 +138,11 @@ fn start_first_drain(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
 
     // No node can run a replacement for `stuck`, so only a drain deadline stops the original task.
-    ensure!(cluster.running("stuck")?.contains_key(&2), "`stuck` was stopped: {}", cluster.why("stuck"));
+    ensure!(
+        cluster.running("stuck")?.contains_key(&2),
+        "`stuck` was stopped without a replacement or a drain deadline: {}",
+        cluster.why("stuck")
+    );
     cluster.shoal(1, &["node", "update", "--availability", "drain", "--drain-deadline", "2s", "h2"])?;
     cluster.await_none_on("stuck", 2, START_MAX).map(drop)
 }
@@ -153,10 +157,17 @@ fn gradual_drain(lab: &mut Lab, peer: Peer) -> Result<()> {
     eventually("the end of the drain", || {
         let running = cluster.running_tasks("web")?;
         fewest = fewest.min(running.len());
-        ensure!(running.len() == 3 && running.iter().all(|task| task["NodeID"] != node), "{running:?}");
+        ensure!(
+            running.len() == 3 && running.iter().all(|task| task["NodeID"] != node),
+            "expected three running tasks, none on h2: {running:?}"
+        );
         Ok(())
     })?;
-    ensure!(fewest >= 2, "only {fewest} of 3 replicas ran: {}", cluster.why("web"));
+    ensure!(
+        fewest >= 2,
+        "only {fewest} of 3 replicas ran during the drain, expected at least 2: {}",
+        cluster.why("web")
+    );
     Ok(())
 }
 
@@ -168,7 +179,10 @@ fn start_first_update(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.update(1, "web", &["--env-add", revision])?;
         cluster.await_running("web", 3, &[], START_MAX)?;
         let running = cluster.running("web")?;
-        ensure!(running == BTreeMap::from([(1, 1), (2, 1), (3, 1)]), "{revision} runs on {running:?}");
+        ensure!(
+            running == BTreeMap::from([(1, 1), (2, 1), (3, 1)]),
+            "expected one task per host after {revision}: {running:?}"
+        );
     }
     Ok(())
 }

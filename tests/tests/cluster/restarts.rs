@@ -16,14 +16,14 @@ use super::faults::containers;
 use super::{START_MAX, STOP_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("restarted_node_adopts_its_containers", adopted),
-    ours("full_cluster_restart_keeps_containers", whole),
+    ours("restarted_node_adopts_its_containers", container_adoption),
+    ours("full_cluster_restart_keeps_containers", full_cluster_restart),
     ours("killing_each_node_in_turn_loses_no_writes", killed_in_turn),
-    ours("drain_during_scaling_loses_no_writes", drained),
-    ours("systemd_keeps_restarting_a_crashing_node", kept_by_systemd).light(),
+    ours("drain_during_scaling_loses_no_writes", drain_during_scaling),
+    ours("systemd_keeps_restarting_a_crashing_node", systemd_restarts).light(),
 ];
 
-fn adopted(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn container_adoption(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 1, 2)?;
     cluster.create(1, "web", 6, &["--label", "shoal.failure.delay=15s"])?;
     cluster.await_running("web", 6, &[], START_MAX)?;
@@ -58,7 +58,7 @@ fn adopted(lab: &mut Lab, peer: Peer) -> Result<()> {
     .map(drop)
 }
 
-fn whole(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn full_cluster_restart(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 2)?;
     cluster.create(1, "web", 15, &[])?;
     cluster.await_running("web", 15, &[], START_MAX)?;
@@ -75,11 +75,11 @@ fn whole(lab: &mut Lab, peer: Peer) -> Result<()> {
     thread::sleep(Duration::from_secs(5));
     ensure!(
         containers(&cluster)? == before,
-        "tasks were replaced: {:?}, before {before:?}",
+        "tasks were replaced: now {:?}, previously {before:?}",
         containers(&cluster)?
     );
     let configs = cluster.docker(2, &["config", "ls", "--format", "{{.Name}}"])?;
-    ensure!(configs.trim() == "page", "configs after the restart: {configs}");
+    ensure!(configs.trim() == "page", "expected the config `page` to survive the restart, found: {configs}");
     cluster.docker(3, &["service", "scale", "--detach", "web=16"])?;
     cluster.await_running("web", 16, &[], START_MAX).map(drop)
 }
@@ -102,7 +102,7 @@ fn killed_in_turn(lab: &mut Lab, peer: Peer) -> Result<()> {
             cluster.restart(host)?;
             // Wait for recovery, so that two managers are never down at once.
             cluster.await_ready(if host == 1 { 2 } else { 1 }, 5)?;
-            // Otherwise the observer would add up the overlapping excess of successive kills.
+            // Let surplus containers stop, so that those of successive kills do not add up.
             wait::until("replaced containers to stop", STOP_MAX, Duration::from_millis(200), || {
                 let running: usize = containers(&cluster)?.values().map(Vec::len).sum();
                 wait::seen(running <= 10, || format!("{running} containers are running"))
@@ -116,7 +116,7 @@ fn killed_in_turn(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn drained(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn drain_during_scaling(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 2)?;
     let observer = Observer::start(cluster.lab);
     observer.expect("web", 10);
@@ -142,7 +142,7 @@ fn drained(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 /// Checks that the packaged unit overrides systemd's start limit, which by default gives up after
 /// five starts regardless of `Restart=`.
-fn kept_by_systemd(lab: &mut Lab, _: Peer) -> Result<()> {
+fn systemd_restarts(lab: &mut Lab, _: Peer) -> Result<()> {
     let host = lab.host(1);
     let systemd = Systemd::start(host)?;
     let started = Instant::now();
@@ -152,7 +152,7 @@ fn kept_by_systemd(lab: &mut Lab, _: Peer) -> Result<()> {
         let (pid, _) =
             wait::until(&what, START_MAX, Duration::from_millis(50), || match systemd.node()? {
                 Ok(pid) if pid != killed => Ok(pid),
-                other => bail!("{other:?}"),
+                other => bail!("no new node process: {other:?}"),
             })?;
         if ends < 7 {
             systemd.kill_node(pid)?;

@@ -15,10 +15,10 @@ use shoal_tests::{sh, wait};
 use super::{START_MAX, STOP_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("failed_rollout_rolls_back_automatically", rolls_back).light(),
-    both("failed_rollout_pauses_until_spec_is_fixed", pauses).light(),
-    ours("rollout_honors_update_delay", rests).light(),
-    ours("non_container_changes_restart_no_tasks", restarts_none).light(),
+    ours("failed_rollout_rolls_back_automatically", automatic_rollback).light(),
+    both("failed_rollout_pauses_until_spec_is_fixed", pause_on_failure).light(),
+    ours("rollout_honors_update_delay", update_delay).light(),
+    ours("non_container_changes_restart_no_tasks", changes_without_restart).light(),
 ];
 
 const POLL: Duration = Duration::from_millis(100);
@@ -60,7 +60,7 @@ fn await_update(cluster: &Cluster<'_>, state: &str) -> Result<String> {
 const BAD: [&[&str]; 3] =
     [&["--image", "no-such-image:1"], &["--args", "/no/such/program"], &["--args", "sh -c 'exit 3'"]];
 
-fn rolls_back(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn automatic_rollback(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     create(&cluster, &["--update-failure-action", "rollback", "--update-max-failure-ratio", "0.3"])?;
     let good = inspect(&cluster)?["Spec"]["TaskTemplate"]["ContainerSpec"].clone();
@@ -88,7 +88,7 @@ fn rolls_back(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_update(&cluster, "rollback_completed").map(drop)
 }
 
-fn pauses(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn pause_on_failure(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     create(&cluster, &["--update-failure-action", "pause"])?;
     let before = containers(&cluster)?;
@@ -106,12 +106,12 @@ fn pauses(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_update(&cluster, "completed")?;
     cluster.await_running("web", 3, &[], START_MAX)?;
     let kept = containers(&cluster)?.intersection(&before).count();
-    ensure!(kept == 0, "{kept} old tasks remain");
+    ensure!(kept == 0, "{kept} old tasks remain after the update completed");
     Ok(())
 }
 
 /// Returns the sorted start times of the running `web` containers, in Unix milliseconds.
-fn started(cluster: &Cluster<'_>) -> Result<Vec<i64>> {
+fn start_times(cluster: &Cluster<'_>) -> Result<Vec<i64>> {
     let mut all = Vec::new();
     for host in cluster.lab.hosts().iter().filter(|host| host.has_engine()) {
         for one in engine::running(&host.engine())?.iter().filter(|one| one.service == "web") {
@@ -126,7 +126,7 @@ fn started(cluster: &Cluster<'_>) -> Result<Vec<i64>> {
     Ok(all)
 }
 
-fn rests(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn update_delay(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let flags = "--update-delay 3s --update-monitor 1500ms --update-parallelism 1 --update-order start-first \
                  --update-max-failure-ratio 0.25 --rollback-delay 2s --rollback-monitor 1s --rollback-parallelism 2";
@@ -145,7 +145,7 @@ fn rests(lab: &mut Lab, peer: Peer) -> Result<()> {
     let spec = inspect(&cluster)?;
     ensure!(kept(&spec), "the update settings were not stored: {}", spec["Spec"]);
     cluster.docker(1, &[&UPDATE[..], &["--env-add", "A=1", "web"]].concat())?;
-    let at = started(&cluster)?;
+    let at = start_times(&cluster)?;
     println!("started at {at:?}");
     ensure!(
         at.len() == 3 && at.windows(2).all(|two| two[1] - two[0] >= 3_000),
@@ -159,11 +159,11 @@ fn rests(lab: &mut Lab, peer: Peer) -> Result<()> {
         "the update settings were not stored: {}",
         spec["Spec"]
     );
-    ensure!(started(&cluster)? == at, "changing the update settings restarted tasks");
+    ensure!(start_times(&cluster)? == at, "changing the update settings restarted tasks");
     Ok(())
 }
 
-fn restarts_none(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn changes_without_restart(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     for host in ["h1", "h2"] {
         cluster.docker(1, &["node", "update", "--label-add", "zone=a", host])?;

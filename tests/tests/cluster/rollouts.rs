@@ -30,11 +30,11 @@ fn deploy_first_revision(cluster: &Cluster<'_>, labels: &[&str]) -> Result<()> {
 }
 
 /// Returns the names of the revisions that respond through any host.
-fn answering(cluster: &Cluster<'_>) -> Result<Vec<String>> {
+fn responding_revisions(cluster: &Cluster<'_>) -> Result<Vec<String>> {
     let mut all = Vec::new();
     for host in 1..=2 {
         let stats = load(cluster, 2, &at(host, 8080), &["requests=30", "clients=3", "each"])?;
-        ensure!(lost(&stats) == 0, "h{host}: {stats}");
+        ensure!(lost(&stats) == 0, "requests through h{host} were lost: {stats}");
         // Each response starts with the task's hostname.
         let servers = stats["servers"].as_object().context("missing server statistics")?;
         all.extend(servers.keys().filter_map(|server| server.split(' ').next()).map(str::to_owned));
@@ -47,12 +47,12 @@ fn answering(cluster: &Cluster<'_>) -> Result<Vec<String>> {
 /// Waits until only the revision `revision` responds, then checks that this stays so.
 fn await_only(cluster: &Cluster<'_>, revision: &str) -> Result<()> {
     wait::until(&format!("responses only from {revision}"), START_MAX, POLL, || {
-        let found = answering(cluster)?;
+        let found = responding_revisions(cluster)?;
         wait::seen(found == [revision], || format!("{found:?}"))
     })?;
     for _ in 0..3 {
-        let found = answering(cluster)?;
-        ensure!(found == [revision], "traffic returned to the old revision: {found:?}");
+        let found = responding_revisions(cluster)?;
+        ensure!(found == [revision], "expected responses only from {revision}: {found:?}");
     }
     Ok(())
 }
@@ -61,10 +61,10 @@ fn status(cluster: &Cluster<'_>) -> Result<Value> {
     Ok(cluster.api(1).get("/services/web")?["UpdateStatus"].clone())
 }
 
-fn await_status(cluster: &Cluster<'_>, fits: impl Fn(&Value) -> bool) -> Result<()> {
+fn await_status(cluster: &Cluster<'_>, is_expected: impl Fn(&Value) -> bool) -> Result<()> {
     wait::until("the update's next state", START_MAX, POLL, || {
         let status = status(cluster)?;
-        wait::seen(fits(&status), || status.to_string())
+        wait::seen(is_expected(&status), || status.to_string())
     })
     .map(drop)
 }
@@ -84,13 +84,19 @@ fn canaries(lab: &mut Lab, peer: Peer) -> Result<()> {
     // The Docker CLI must return successfully while the rollout waits for promotion.
     cluster.docker(1, &[&UPDATE[..], &["--hostname", "green", "web"]].concat())?;
     await_status(&cluster, awaits_promotion)?;
-    let found = answering(&cluster)?;
-    ensure!(found == ["blue", "green"], "the canary receives no traffic: {found:?}");
+    let found = responding_revisions(&cluster)?;
+    ensure!(
+        found == ["blue", "green"],
+        "expected responses from both the stable tasks and the canary: {found:?}"
+    );
     cluster.await_running("web", 4, &[], START_MAX)?;
     let shown = cluster.docker(1, &["service", "inspect", "--pretty", "web"])?;
     ensure_contains(&shown, "canaries of step 1 of 2 are running")?;
     let listed = cluster.shoal(1, &["service", "ps", "web"])?;
-    ensure!(listed.matches("canary").count() == 1 && listed.matches("stable").count() == 3, "{listed}");
+    ensure!(
+        listed.matches("canary").count() == 1 && listed.matches("stable").count() == 3,
+        "expected one canary and three stable tasks: {listed}"
+    );
 
     let promote = ["--label-add", "shoal.update.promote=next", "web"];
     cluster.docker(1, &[&UPDATE[..], &promote].concat())?;
@@ -125,10 +131,13 @@ fn blue_green(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &[&UPDATE[..], &["--hostname", "green", "web"]].concat())?;
     await_status(&cluster, awaits_promotion)?;
     cluster.await_running("web", 6, &[], START_MAX)?;
-    let found = answering(&cluster)?;
+    let found = responding_revisions(&cluster)?;
     ensure!(found == ["blue"], "the new tasks already receive traffic: {found:?}");
     let listed = cluster.shoal(1, &["service", "ps", "web"])?;
-    ensure!(listed.matches("green").count() == 3 && listed.matches("blue").count() == 3, "{listed}");
+    ensure!(
+        listed.matches("green").count() == 3 && listed.matches("blue").count() == 3,
+        "expected three green and three blue tasks: {listed}"
+    );
 
     cluster.shoal(1, &["service", "promote", "--detach", "web"])?;
     await_only(&cluster, "green")?;
@@ -143,7 +152,7 @@ fn blue_green(lab: &mut Lab, peer: Peer) -> Result<()> {
         let responded = |revision: &str| {
             stats["servers"].as_object().is_some_and(|all| all.keys().any(|it| it.starts_with(revision)))
         };
-        ensure!(responded("blue") && responded("green"), "expected both revisions: {stats}");
+        ensure!(responded("blue") && responded("green"), "expected responses from both revisions: {stats}");
     }
     Ok(())
 }

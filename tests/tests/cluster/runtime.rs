@@ -14,8 +14,8 @@ use super::{START_MAX, STOP_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     both("container_matches_service_spec", container_matches_spec).light(),
-    both("unstartable_task_reports_engine_error", rejected).light(),
-    ours("node_socket_passes_requests_to_engine", passed_through).light(),
+    both("unstartable_task_reports_engine_error", unstartable_tasks).light(),
+    ours("node_socket_passes_requests_to_engine", engine_passthrough).light(),
 ];
 
 fn container_matches_spec(lab: &mut Lab, peer: Peer) -> Result<()> {
@@ -30,7 +30,7 @@ fn container_matches_spec(lab: &mut Lab, peer: Peer) -> Result<()> {
     args.extend(["busybox:latest", "sh", "-c", "echo started; sleep 1d"]);
     cluster.docker(1, &args)?;
     cluster.await_running("full", 1, &[1], START_MAX)?;
-    let container = only(&cluster, 2, "full")?;
+    let container = running_container(&cluster, 2, "full")?;
     let seen = cluster.lab.host(2).engine().get(&format!("/containers/{}/json", container.id))?;
     let (config, host) = (&seen["Config"], &seen["HostConfig"]);
     let checks = [
@@ -59,7 +59,7 @@ fn container_matches_spec(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure_contains(&log.text(), "started")
 }
 
-fn rejected(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn unstartable_tasks(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     let create = |name: &str, more: &[&str]| {
         let args = [
@@ -102,22 +102,29 @@ fn rejected(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn passed_through(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn engine_passthrough(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     let output = cluster.docker(1, &["run", "--rm", "busybox:latest", "echo", "hello from here"])?;
-    ensure!(output == "hello from here", "unexpected output {output:?}");
+    ensure!(output == "hello from here", "`docker run` printed {output:?} instead of the echoed text");
     let id = cluster.docker(1, &["run", "--detach", "--name", "plain", "busybox:latest", "sleep", "1d"])?;
     ensure_contains(&cluster.docker(1, &["ps", "--no-trunc"])?, &id)?;
     // `exec` uses a hijacked, bidirectional stream.
-    ensure!(cluster.docker(1, &["exec", "plain", "sh", "-c", "echo $((6*7)); exit 0"])? == "42", "no 42");
+    ensure!(
+        cluster.docker(1, &["exec", "plain", "sh", "-c", "echo $((6*7)); exit 0"])? == "42",
+        "`docker exec` did not return the command's output"
+    );
     let code = cluster.try_docker(1, &["exec", "plain", "sh", "-c", "exit 9"])?.code;
-    ensure!(code == Some(9), "unexpected exit code {code:?}");
+    ensure!(code == Some(9), "`docker exec` exited with {code:?}, expected 9");
     for args in [&["images"][..], &["version"], &["info"], &["volume", "ls"], &["network", "ls"]] {
         cluster.docker(1, args)?;
     }
     ensure_contains(&cluster.docker(1, &["info"])?, "Swarm: active")?;
     let ping = cluster.api(1).call("GET", "/_ping", None)?;
-    ensure!(ping.header("swarm") == Some("active/manager"), "unexpected ping headers {:?}", ping.head);
+    ensure!(
+        ping.header("swarm") == Some("active/manager"),
+        "expected the header `Swarm: active/manager` in {:?}",
+        ping.head
+    );
     let filter = http::encode(r#"{"name":["plain"]}"#);
     let direct = cluster.lab.host(1).engine().get(&format!("/containers/json?filters={filter}"))?;
     let through = cluster.api(1).get(&format!("/containers/json?filters={filter}"))?;
@@ -136,7 +143,10 @@ fn passed_through(lab: &mut Lab, peer: Peer) -> Result<()> {
 }
 
 /// Returns the running container of a service on `host`.
-fn only(cluster: &Cluster<'_>, host: usize, service: &str) -> Result<Container> {
+fn running_container(cluster: &Cluster<'_>, host: usize, service: &str) -> Result<Container> {
     let containers = engine::running(&cluster.lab.host(host).engine())?;
-    containers.into_iter().find(|container| container.service == service).context("no container")
+    containers
+        .into_iter()
+        .find(|container| container.service == service)
+        .context("the service has no running container on the host")
 }

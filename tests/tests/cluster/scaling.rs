@@ -16,12 +16,12 @@ use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("load_scales_service_and_manual_scale_overrides", scale_by_load),
-    ours("keep_alive_load_spreads_to_new_tasks", share_kept),
+    ours("keep_alive_load_spreads_to_new_tasks", keep_alive_rebalancing),
     ours("leaking_task_is_replaced_before_oom", replace_leak).light(),
     ours("first_request_wakes_service_from_zero", wake_from_zero).light(),
     ours("rollout_with_high_error_rate_is_rolled_back", roll_back_errors).light(),
-    ours("node_is_paused_while_its_disk_is_full", spare_full_disk).light(),
-    ours("metrics_history_survives_node_loss", remember),
+    ours("node_is_paused_while_its_disk_is_full", pause_on_full_disk).light(),
+    ours("metrics_history_survives_node_loss", history_after_node_loss),
 ];
 
 const POLL: Duration = Duration::from_millis(100);
@@ -53,7 +53,7 @@ fn scale_by_load(lab: &mut Lab, peer: Peer) -> Result<()> {
     let running: usize = cluster.running("web")?.values().sum();
     ensure!(running == 2, "the manual replica count was overridden: {running} tasks are running");
     let stats = asking.end()?;
-    ensure!(lost(&stats) == 0, "{stats}");
+    ensure!(lost(&stats) == 0, "requests were lost: {stats}");
     let beyond = cluster.try_shoal(1, &["service", "scale", "--detach", "web=9"])?;
     ensure_contains(&beyond.stderr, "so the service will run 5")?;
     Ok(())
@@ -74,7 +74,7 @@ fn await_metric(cluster: &Cluster<'_>, of: &str, metric: &str) -> Result<()> {
     .map(drop)
 }
 
-fn share_kept(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn keep_alive_rebalancing(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let labels = ["--label", "shoal.scale=1..9", "--label", "shoal.scale.requests=42"];
     create(&cluster, "web", 1, &[&["--publish", "8080:80"], &labels[..]].concat())?;
@@ -100,7 +100,7 @@ fn share_kept(lab: &mut Lab, peer: Peer) -> Result<()> {
         }
     }
     for stats in [few.end()?, many.end()?] {
-        ensure!(lost(&stats) == 0, "{stats}");
+        ensure!(lost(&stats) == 0, "requests were lost: {stats}");
     }
     Ok(())
 }
@@ -132,11 +132,11 @@ fn wake_from_zero(lab: &mut Lab, peer: Peer) -> Result<()> {
         let started = Instant::now();
         // Connect through the worker, which has to request the wake-up from the manager.
         let stats = load(&cluster, 1, &at(2, 8080), &["requests=1"])?;
-        ensure!(lost(&stats) == 0, "{stats}");
+        ensure!(lost(&stats) == 0, "requests were lost: {stats}");
         Ok(started.elapsed())
     };
     // The port opens as soon as the worker receives the service's route.
-    wait::until("the port of a service without tasks", START_MAX, POLL, || {
+    wait::until("the port to open although the service has no tasks", START_MAX, POLL, || {
         let open = port(&cluster, 2, "web")?;
         wait::seen(open["Error"] == "" && !open.is_null(), || open.to_string())
     })?;
@@ -154,7 +154,10 @@ fn wake_from_zero(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("web", 0, &[], START_MAX)?;
     let started = Instant::now();
     let stats = load(&cluster, 1, &at(2, 8080), &["requests=1"])?;
-    ensure!(lost(&stats) > 0 && started.elapsed() < Duration::from_secs(10), "{stats}");
+    ensure!(
+        lost(&stats) > 0 && started.elapsed() < Duration::from_secs(10),
+        "expected the request to fail quickly without autoscaling: {stats}"
+    );
     Ok(())
 }
 
@@ -195,7 +198,7 @@ fn roll_back_errors(lab: &mut Lab, peer: Peer) -> Result<()> {
     asking.end().map(drop)
 }
 
-fn spare_full_disk(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn pause_on_full_disk(lab: &mut Lab, peer: Peer) -> Result<()> {
     lab.host(2).limit_node_data(64 << 20)?;
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     cluster.docker(1, &["node", "update", "--label-add", "shoal.heal.disk=95%", "h2"])?;
@@ -214,7 +217,7 @@ fn spare_full_disk(lab: &mut Lab, peer: Peer) -> Result<()> {
     is("active").map(drop)
 }
 
-fn remember(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn history_after_node_loss(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 1)?;
     create(&cluster, "web", 2, &["--constraint", "node.hostname==h4"])?;
     cluster.await_running("web", 2, &[], START_MAX)?;

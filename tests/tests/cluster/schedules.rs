@@ -13,7 +13,7 @@ use shoal_tests::wait;
 use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("scheduled_job_runs_once_per_tick_across_failover", each_time),
+    ours("scheduled_job_runs_once_per_tick_across_failover", schedule_across_failover),
     ours("unschedulable_job_fails_at_deadline_with_reason", deadline).light(),
     ours("higher_priority_service_preempts_a_task", priority).light(),
 ];
@@ -24,7 +24,7 @@ const PERIOD: u64 = 3;
 
 /// Returns the start time of each run, in periods since midnight. Uses a run's earliest task,
 /// because a task on a lost node is replaced within the same run.
-fn started(cluster: &Cluster<'_>, at: usize) -> Result<Vec<u64>> {
+fn run_periods(cluster: &Cluster<'_>, at: usize) -> Result<Vec<u64>> {
     let mut runs: BTreeMap<u64, u64> = BTreeMap::new();
     for task in cluster.tasks(at, "tick")? {
         let run = task["JobIteration"]["Index"].as_u64().context("missing job iteration")?;
@@ -40,10 +40,10 @@ fn started(cluster: &Cluster<'_>, at: usize) -> Result<Vec<u64>> {
 
 fn schedule(cluster: &Cluster<'_>, at: usize) -> Result<Value> {
     let list = cluster.api(at).get("/shoal/v1/schedules?service=tick")?;
-    list.get(0).cloned().context("no schedule")
+    list.get(0).cloned().context("the service has no schedule")
 }
 
-fn each_time(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn schedule_across_failover(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 0)?;
     cluster.docker(1, &["swarm", "update", "--task-history-limit", "100"])?;
     let label = format!("shoal.schedule=*/{PERIOD} * * * * *");
@@ -56,9 +56,9 @@ fn each_time(lab: &mut Lab, peer: Peer) -> Result<()> {
     let labels = ["--label", &label, "--label", "shoal.failure.delay=0s"];
     cluster.docker(1, &[&job[..], &labels, &["--detach", "busybox:latest", "true"]].concat())?;
     let runs = |cluster: &Cluster<'_>, at: usize, count: usize| {
-        wait::until("more runs", START_MAX, EVERY, || {
-            let runs = started(cluster, at)?;
-            ensure!(runs.len() >= count, "{runs:?}");
+        wait::until("more scheduled runs", START_MAX, EVERY, || {
+            let runs = run_periods(cluster, at)?;
+            ensure!(runs.len() >= count, "expected at least {count} runs: {runs:?}");
             Ok(runs)
         })
     };
@@ -66,7 +66,7 @@ fn each_time(lab: &mut Lab, peer: Peer) -> Result<()> {
     let leader = cluster.leader(1)?;
     cluster.kill(leader)?;
     let other = leader % 3 + 1;
-    let before = started(&cluster, other)?.len();
+    let before = run_periods(&cluster, other)?.len();
     let (runs, _) = runs(&cluster, other, before + 3)?;
     let distinct: BTreeSet<u64> = runs.iter().copied().collect();
     ensure!(distinct.len() == runs.len(), "the job ran twice for one scheduled time: {runs:?}");
@@ -74,12 +74,16 @@ fn each_time(lab: &mut Lab, peer: Peer) -> Result<()> {
     let status = schedule(&cluster, other)?;
     let skipped = status["Skipped"]
         .as_array()
-        .context("expected a list")?
+        .context("expected a list of skipped runs")?
         .iter()
         .filter_map(|skip| skip["Count"].as_u64());
-    let (first, last) = (distinct.first().context("no runs")?, distinct.last().context("no runs")?);
+    let (first, last) =
+        (distinct.first().context("the job never ran")?, distinct.last().context("the job never ran")?);
     let (due, accounted) = (last - first + 1, distinct.len() as u64 + skipped.sum::<u64>());
-    ensure!(due <= accounted, "{accounted} of {due} runs are accounted for: {runs:?}, {status}");
+    ensure!(
+        due <= accounted,
+        "only {accounted} of {due} due runs started or were reported as skipped: {runs:?}, {status}"
+    );
     ensure_contains(&cluster.shoal(other, &["service", "schedules"])?, "*/3 * * * * * UTC")?;
     Ok(())
 }
@@ -104,7 +108,7 @@ fn deadline(lab: &mut Lab, peer: Peer) -> Result<()> {
             "true",
         ],
     )?;
-    wait::until("the job to finish", START_MAX, EVERY, || {
+    wait::until("the job's task to be rejected at its deadline", START_MAX, EVERY, || {
         let output = cluster.docker(1, &["service", "ps", "--no-trunc", "late"])?;
         ensure_contains(&output, "Rejected")?;
         ensure_contains(
@@ -118,7 +122,9 @@ fn deadline(lab: &mut Lab, peer: Peer) -> Result<()> {
 fn priority(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     let nodes = cluster.api(1).get("/nodes")?;
-    let cpus = nodes[0]["Description"]["Resources"]["NanoCPUs"].as_u64().context("no CPUs")? / 1_000_000_000;
+    let cpus =
+        nodes[0]["Description"]["Resources"]["NanoCPUs"].as_u64().context("the node reports no CPU count")?
+            / 1_000_000_000;
     cluster.create(1, "batch", usize::try_from(cpus)?, &["--reserve-cpu", "1"])?;
     cluster.await_running("batch", usize::try_from(cpus)?, &[], START_MAX)?;
     cluster.create(1, "shop", 1, &["--reserve-cpu", "1", "--label", "shoal.priority=10"])?;
@@ -127,6 +133,9 @@ fn priority(lab: &mut Lab, peer: Peer) -> Result<()> {
         let output = cluster.docker(1, &["service", "ps", "--no-trunc", "batch"])?;
         ensure_contains(&output, "insufficient resources")
     })?;
-    ensure!(cluster.running("batch")?.values().sum::<usize>() + 1 == usize::try_from(cpus)?);
+    ensure!(
+        cluster.running("batch")?.values().sum::<usize>() + 1 == usize::try_from(cpus)?,
+        "expected exactly one task of batch to be preempted"
+    );
     Ok(())
 }

@@ -16,8 +16,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     both("docker_cli_manages_service_lifecycle", through_docker),
     ours("shoal_cli_manages_service_lifecycle", through_shoal),
     both("scaling_up_and_down_never_overshoots", scaling),
-    both("failed_task_is_restarted_and_kept_in_history", restarted).light(),
-    both("restart_policy_limits_restarts", not_restarted).light(),
+    both("failed_task_is_restarted_and_kept_in_history", restart_on_failure).light(),
+    both("restart_policy_limits_restarts", restart_limits).light(),
     ours("sixty_tasks_start_on_three_hosts", sixty_replicas),
 ];
 
@@ -25,18 +25,21 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 type Run = fn(&Cluster<'_>, usize, &[&str]) -> Result<String>;
 
 fn through_docker(lab: &mut Lab, peer: Peer) -> Result<()> {
-    lives(lab, peer, |cluster, host, args| cluster.docker(host, args))
+    check_lifecycle(lab, peer, |cluster, host, args| cluster.docker(host, args))
 }
 
 fn through_shoal(lab: &mut Lab, peer: Peer) -> Result<()> {
-    lives(lab, peer, |cluster, host, args| cluster.shoal(host, args))?;
-    // Reuse the cluster that `lives` formed.
+    check_lifecycle(lab, peer, |cluster, host, args| cluster.shoal(host, args))?;
+    // Reuse the cluster that `check_lifecycle` formed.
     let cluster = Cluster::new(lab, peer);
     cluster.create(1, "web", 1, &[])?;
     for list in [&["node", "ls"][..], &["service", "ls"], &["service", "ps", "web"], &["info"]] {
         let json = cluster.shoal(1, &[list, &["--format", "json"]].concat())?;
         let parsed: Result<Vec<Value>, _> = serde_json::Deserializer::from_str(&json).into_iter().collect();
-        ensure!(parsed.is_ok_and(|values| !values.is_empty()), "shoal {list:?} as JSON: {json}");
+        ensure!(
+            parsed.is_ok_and(|values| !values.is_empty()),
+            "shoal {list:?} printed empty or invalid JSON: {json}"
+        );
     }
     for shell in ["bash", "zsh", "fish"] {
         ensure_contains(&cluster.shoal(1, &["completions", shell])?, "COMPLETE")?;
@@ -44,7 +47,7 @@ fn through_shoal(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn lives(lab: &mut Lab, peer: Peer, run: Run) -> Result<()> {
+fn check_lifecycle(lab: &mut Lab, peer: Peer, run: Run) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 2)?;
     // Without --detach, the command returns only once the service is running.
     let image = ["--stop-grace-period", "1s", "busybox:latest", "sleep", "1d"];
@@ -68,7 +71,7 @@ fn lives(lab: &mut Lab, peer: Peer, run: Run) -> Result<()> {
     let inspected: Value = serde_json::from_str(&run(&cluster, 1, &["service", "inspect", "web"])?)?;
     ensure!(
         inspected[0]["Spec"]["Mode"]["Replicated"]["Replicas"] == 3,
-        "the service does not match the spec: {inspected}"
+        "expected three replicas in the spec: {inspected}"
     );
     ensure_contains(&run(&cluster, 1, &["service", "inspect", "--pretty", "web"])?, "web")?;
     run(&cluster, 1, &["service", "scale", "web=6"])?;
@@ -104,7 +107,7 @@ fn scaling(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-fn restarted(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn restart_on_failure(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let args = [
         "service",
@@ -125,11 +128,15 @@ fn restarted(lab: &mut Lab, peer: Peer) -> Result<()> {
     })?;
     println!("three failures and restarts took {took:?}");
     let failed = tasks.iter().find(|task| task["Status"]["State"] == "failed").context("no failed task")?;
-    ensure!(failed["Status"]["ContainerStatus"]["ExitCode"] == 7, "no exit code: {}", failed["Status"]);
+    ensure!(
+        failed["Status"]["ContainerStatus"]["ExitCode"] == 7,
+        "expected exit code 7 in the task status: {}",
+        failed["Status"]
+    );
     ensure_contains(&cluster.docker(1, &["service", "ps", "--no-trunc", "flaky"])?, "non-zero exit (7)")
 }
 
-fn not_restarted(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn restart_limits(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     for (name, condition, code, ends) in
         [("once", "none", "3", "failed"), ("done", "on-failure", "0", "complete")]
@@ -174,11 +181,11 @@ fn not_restarted(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &[&args[..], &more].concat())?;
     wait::until("one start and two restarts", START_MAX, Duration::from_millis(100), || {
         let count = cluster.tasks(1, "thrice")?.len();
-        wait::seen(count == 3, || format!("{count}"))
+        wait::seen(count == 3, || format!("{count} tasks"))
     })?;
     std::thread::sleep(Duration::from_secs(3));
     let count = cluster.tasks(1, "thrice")?.len();
-    ensure!(count == 3, "{count} attempts, 3 allowed");
+    ensure!(count == 3, "the task was started {count} times, expected 3");
     Ok(())
 }
 

@@ -16,14 +16,14 @@ use super::{START_MAX, STOP_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     both("docker_cli_redeploys_and_removes_stack", through_docker),
-    ours("changed_secret_is_rolled_out_and_back", versions),
-    ours("stack_services_start_in_dependency_order", needs).light(),
+    ours("changed_secret_is_rolled_out_and_back", secret_versions),
+    ours("stack_services_start_in_dependency_order", dependency_order).light(),
     ours("redeploying_failing_stack_fails_again", repeated_failure).light(),
     ours("port_moves_between_services_or_nothing_changes", port_handover).light(),
-    ours("mounted_docker_socket_serves_cluster_api", sockets).light(),
-    ours("tasks_resolve_each_other_as_in_swarm", peers),
-    ours("stack_is_redeployed_while_old_tasks_stop", stubborn).light(),
-    ours("stack_commands_show_progress_on_terminal", terminal).light(),
+    ours("mounted_docker_socket_serves_cluster_api", mounted_socket).light(),
+    ours("tasks_resolve_each_other_as_in_swarm", peer_name_resolution),
+    ours("stack_is_redeployed_while_old_tasks_stop", redeploy_while_stopping).light(),
+    ours("stack_commands_show_progress_on_terminal", terminal_progress).light(),
 ];
 
 const STACK: &str = r#"
@@ -96,13 +96,13 @@ fn through_docker(lab: &mut Lab, peer: Peer) -> Result<()> {
 }
 
 /// Returns the secret's content as read by each task of `app_web`.
-fn keys(cluster: &Cluster<'_>) -> Result<Vec<String>> {
+fn secret_contents(cluster: &Cluster<'_>) -> Result<Vec<String>> {
     (1..=3)
         .map(|slot| cluster.shoal(2, &["exec", &format!("app_web.{slot}"), "cat", "/run/secrets/key"]))
         .collect()
 }
 
-fn versions(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn secret_versions(lab: &mut Lab, peer: Peer) -> Result<()> {
     let dir = lab.host(1).dir().to_owned();
     let file = write(&dir, STACK)?;
     let cluster = Cluster::form(lab, peer, 3, 0)?;
@@ -110,20 +110,32 @@ fn versions(lab: &mut Lab, peer: Peer) -> Result<()> {
     // Always deploy through the same manager. Each host has imported its own busybox, so another
     // manager would resolve a different image.
     cluster.shoal(3, &deploy)?;
-    ensure!(keys(&cluster)? == ["first-key"; 3], "{:?}", keys(&cluster)?);
+    ensure!(
+        secret_contents(&cluster)? == ["first-key"; 3],
+        "expected the first secret in all tasks: {:?}",
+        secret_contents(&cluster)?
+    );
     std::fs::write(dir.join("key"), "second-key\n")?;
     let output = cluster.shoal(3, &deploy)?;
     ensure_contains(&output, "changed service app_web")?;
     ensure_contains(&output, "unchanged service app_db")?;
-    ensure!(keys(&cluster)? == ["second-key"; 3], "{:?}", keys(&cluster)?);
+    ensure!(
+        secret_contents(&cluster)? == ["second-key"; 3],
+        "expected the second secret in all tasks: {:?}",
+        secret_contents(&cluster)?
+    );
     cluster.shoal(1, &["service", "rollback", "--quiet", "app_web"])?;
-    ensure!(keys(&cluster)? == ["first-key"; 3], "{:?}", keys(&cluster)?);
+    ensure!(
+        secret_contents(&cluster)? == ["first-key"; 3],
+        "expected the first secret in all tasks: {:?}",
+        secret_contents(&cluster)?
+    );
     ensure_contains(&cluster.shoal(2, &["service", "logs", "--tail", "1", "app_web"])?, "@h")?;
     let secrets = cluster.shoal(1, &["secret", "ls"])?;
-    ensure!(!secrets.contains("first-key"), "{secrets}");
+    ensure!(!secrets.contains("first-key"), "`secret ls` reveals a secret's content: {secrets}");
     cluster.shoal(1, &["stack", "rm", "--quiet", "app"])?;
     let left = cluster.shoal(1, &["secret", "ls", "--quiet"])?;
-    ensure!(left.is_empty(), "left: {left}");
+    ensure!(left.is_empty(), "secrets remain after `stack rm`: {left}");
     Ok(())
 }
 
@@ -141,7 +153,7 @@ fn repeated_failure(lab: &mut Lab, peer: Peer) -> Result<()> {
     let keys = "command: sh -c 'sleep 2; exit 1', deploy: {restart_policy: {delay: 100ms}, update_config: {monitor: 60s}}";
     for _ in 0..2 {
         let output = deploy_inline(&cluster, &[("web", keys)])?;
-        ensure!(output.code != Some(0), "{output:?}");
+        ensure!(output.code != Some(0), "deploying a failing stack succeeded: {output:?}");
         ensure_contains(&output.text(), "gave up waiting")?;
     }
     Ok(())
@@ -152,7 +164,7 @@ fn port_handover(lab: &mut Lab, peer: Peer) -> Result<()> {
     let idle = "command: sleep 1d, deploy: {update_config: {monitor: 100ms}}";
     let published = &format!("{idle}, ports: ['8080:80']");
     let output = deploy_inline(&cluster, &[("web", published), ("old", idle)])?;
-    ensure!(output.code == Some(0), "{output:?}");
+    ensure!(output.code == Some(0), "the deployment failed: {output:?}");
 
     let waiting = &format!("{idle}, depends_on: [proxy]");
     let output = deploy_inline(&cluster, &[("web", waiting), ("proxy", published)])?;
@@ -161,11 +173,11 @@ fn port_handover(lab: &mut Lab, peer: Peer) -> Result<()> {
 
     let waiting = &format!("{idle}, depends_on: [db]");
     let output = deploy_inline(&cluster, &[("web", waiting), ("proxy", published), ("db", idle)])?;
-    ensure!(output.code == Some(0), "{output:?}");
+    ensure!(output.code == Some(0), "the deployment failed: {output:?}");
     Ok(())
 }
 
-const NEEDS: &str = r"
+const STACK_WITH_DEPENDENCIES: &str = r"
 services:
   db: {image: 'busybox:latest', init: true, command: sleep 1d, healthcheck: {test: 'test -e /ready || touch /ready; test -e /ready', interval: 1s}}
   migrate:
@@ -180,8 +192,8 @@ services:
     depends_on: {migrate: {condition: service_completed_successfully}}
 ";
 
-fn needs(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let file = write(lab.host(1).dir(), NEEDS)?;
+fn dependency_order(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let file = write(lab.host(1).dir(), STACK_WITH_DEPENDENCIES)?;
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     cluster.shoal(1, &["stack", "deploy", "--quiet", "--compose-file", &file, "app"])?;
     let stamp = |service: &str, field: &str| -> Result<String> {
@@ -193,7 +205,7 @@ fn needs(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(ended < started, "web started at {started}, but the migration finished at {ended}");
     std::fs::write(&file, "services:\n  web:\n    imgae: x\n")?;
     let wrong = cluster.try_shoal(1, &["stack", "deploy", "--compose-file", &file, "app"])?;
-    ensure!(wrong.code == Some(2), "{wrong:?}");
+    ensure!(wrong.code == Some(2), "expected exit code 2 for an invalid stack file: {wrong:?}");
     ensure_contains(&wrong.text(), "stack.yml:3: services.web.imgae: unknown key; did you mean image?")
 }
 
@@ -218,7 +230,7 @@ const READS: [&str; 17] = [
     "/v1.41/system/df",
 ];
 
-fn sockets(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn mounted_socket(lab: &mut Lab, peer: Peer) -> Result<()> {
     let host = lab.host(1).inside().pid();
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     let create = ["service", "create", "--init", "--quiet", "--mount"];
@@ -227,7 +239,7 @@ fn sockets(lab: &mut Lab, peer: Peer) -> Result<()> {
         .docker(1, &[&create[..], &[mount, "--name", "tool", "busybox:latest", "sleep", "1d"]].concat())?;
     let seen = cluster.shoal(1, &["exec", "tool.1", "stat", "-c", "%i", "/var/run/docker.sock"])?;
     let own = std::fs::metadata(cluster.socket(1))?.ino().to_string();
-    ensure!(seen == own, "the container sees socket {seen}, but the cluster's is {own}");
+    ensure!(seen == own, "the mounted socket has inode {seen}, expected the node's socket with inode {own}");
     // Connect through the container's filesystem, as its process would.
     let container = cluster.api(1).get("/containers/tool.1/json")?;
     let pid = container["State"]["Pid"].as_u64().context("the container has no process")?;
@@ -246,14 +258,18 @@ fn sockets(lab: &mut Lab, peer: Peer) -> Result<()> {
     for path in READS {
         let is_denied =
             ["swarm", "secrets", "configs", "plugins", "df"].iter().any(|end| path.ends_with(end));
-        ensure!(viewer.get(path).is_err() == is_denied, "wrong access to {path} on the read-only socket");
+        ensure!(
+            viewer.get(path).is_err() == is_denied,
+            "the read-only socket must {} {path}",
+            if is_denied { "deny" } else { "allow" }
+        );
     }
     ensure!(viewer.get("/containers/tool.1/export").is_err(), "the read-only socket exports containers");
     cluster.docker(1, &["service", "rm", "tool", "viewer"])?;
     cluster.await_running("tool", 0, &[], STOP_MAX).map(drop)
 }
 
-fn peers(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn peer_name_resolution(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 2)?;
     for network in ["back", "front"] {
         cluster.docker(1, &["network", "create", "--driver", "overlay", network])?;
@@ -268,15 +284,20 @@ fn peers(lab: &mut Lab, peer: Peer) -> Result<()> {
     // A container's hostname is its short ID. Programs advertise it to peers, so it must resolve.
     for (of, from) in [(1, 2), (2, 3), (3, 1)] {
         let hostname = inside(of, &["hostname"])?;
-        wait::until(&format!("{hostname} in task {from}"), START_MAX, Duration::from_millis(200), || {
-            let found = inside(from, &["ping", "-c", "1", "-W", "2", &hostname]);
-            wait::seen(found.is_ok(), || format!("{found:?}"))
-        })?;
+        wait::until(
+            &format!("task {from} to reach the hostname {hostname}"),
+            START_MAX,
+            Duration::from_millis(200),
+            || {
+                let found = inside(from, &["ping", "-c", "1", "-W", "2", &hostname]);
+                wait::seen(found.is_ok(), || format!("{found:?}"))
+            },
+        )?;
     }
     inside(1, &["ping", "-c", "1", "-W", "2", "web"])?;
     let found = inside(1, &["nslookup", "-type=a", "tasks.web"])?;
     let addresses = found.matches("Address: ").count();
-    ensure!(addresses == 3, "three tasks in two networks have {addresses} addresses: {found}");
+    ensure!(addresses == 3, "expected one address for each of three tasks, got {addresses}: {found}");
     let task = cluster.tasks(1, "web")?.swap_remove(0);
     let id = task["ID"].as_str().context("a task has no ID")?;
     let seen = cluster.docker(1, &["inspect", "--format", "{{.Status.ContainerStatus.ContainerID}}", id])?;
@@ -287,7 +308,7 @@ fn peers(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-const STUBBORN: &str = r#"
+const IGNORES_SIGTERM: &str = r#"
 services:
   web:
     image: busybox:latest
@@ -296,8 +317,8 @@ services:
     deploy: {replicas: 2}
 "#;
 
-fn stubborn(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let file = write(lab.host(1).dir(), STUBBORN)?;
+fn redeploy_while_stopping(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let file = write(lab.host(1).dir(), IGNORES_SIGTERM)?;
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let deploy = ["stack", "deploy", "--compose-file", &file, "app"];
     cluster.docker(1, &deploy)?;
@@ -315,7 +336,7 @@ fn stubborn(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.shoal(1, &["exec", "app_web.1", "ping", "-c", "1", "-W", "5", "app_web"]).map(drop)
 }
 
-fn terminal(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn terminal_progress(lab: &mut Lab, peer: Peer) -> Result<()> {
     let file = write(lab.host(1).dir(), STACK)?;
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     let program = lab::binary("shoal")?;
@@ -330,7 +351,7 @@ fn terminal(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure_contains(&run(&format!("stack deploy --compose-file {file} app"))?, "3/3 running")?;
     let tasks = run("stack ps app")?;
     let widest = tasks.lines().map(|line| line.trim_end().chars().count()).max();
-    ensure!(widest <= Some(80), "{widest:?} columns: {tasks}");
+    ensure!(widest <= Some(80), "the output is {widest:?} columns wide, expected at most 80: {tasks}");
     run("service scale app_web=1 app_db=2")?;
     run("stack rm app").map(drop)
 }

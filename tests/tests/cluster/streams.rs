@@ -15,9 +15,9 @@ use super::mesh::{self, await_response, load, lost, port};
 use super::{START_MAX, STOP_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("proxy_forwards_half_close_and_reset", ends_and_resets),
+    ours("proxy_forwards_half_close_and_reset", half_close_and_reset),
     ours("slow_readers_block_no_others_and_lose_no_data", slow_readers),
-    ours("idle_connections_stay_usable", idle).light(),
+    ours("idle_connections_stay_usable", idle_connections).light(),
 ];
 
 const POLL: Duration = Duration::from_millis(100);
@@ -29,7 +29,7 @@ const PORT: u16 = 8080;
 /// A transfer size that exceeds all buffers on the path.
 const LARGE: u64 = 64 << 20;
 /// Upper bound on buffered bytes: four socket buffers and one QUIC stream.
-const HELD_MAX: u64 = 40 << 20;
+const BUFFERED_MAX: u64 = 40 << 20;
 
 /// Forms a cluster with one task on h2, published on h1 and h2.
 fn form(lab: &mut Lab, peer: Peer) -> Result<Cluster<'_>> {
@@ -82,13 +82,13 @@ pub(super) fn reset_connection(stream: TcpStream) -> Result<()> {
 fn report(cluster: &Cluster<'_>, host: usize, key: &str) -> Result<String> {
     let url = format!("http://{}:{PORT}/told/{key}", address(host));
     let stats = load(cluster, CLIENT, &url, &["requests=1", "each"])?;
-    ensure!(lost(&stats) == 0, "another request got no response: {stats}");
+    ensure!(lost(&stats) == 0, "the request for the task's report failed: {stats}");
     let text = stats["servers"].as_object().and_then(|servers| servers.keys().next());
     text.cloned().with_context(|| format!("missing report: {stats}"))
 }
 
 fn await_report(cluster: &Cluster<'_>, host: usize, key: &str, expected: &str) -> Result<()> {
-    wait::until(&format!("{key} to be {expected:?}"), STOP_MAX, POLL, || {
+    wait::until(&format!("the task to report {expected:?} for connection {key}"), STOP_MAX, POLL, || {
         let text = report(cluster, host, key)?;
         wait::seen(text.contains(expected), || text)
     })
@@ -98,7 +98,7 @@ fn await_report(cluster: &Cluster<'_>, host: usize, key: &str, expected: &str) -
 /// Returns the number of open client connections on a node.
 fn open(cluster: &Cluster<'_>, host: usize) -> Result<u64> {
     let found = port(cluster, host, "web")?;
-    found["OpenConnections"].as_u64().with_context(|| format!("missing metric: {found}"))
+    found["OpenConnections"].as_u64().with_context(|| format!("missing OpenConnections in {found}"))
 }
 
 fn await_none_open(cluster: &Cluster<'_>) -> Result<()> {
@@ -111,7 +111,7 @@ fn await_none_open(cluster: &Cluster<'_>) -> Result<()> {
     Ok(())
 }
 
-fn ends_and_resets(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn half_close_and_reset(lab: &mut Lab, peer: Peer) -> Result<()> {
     const SOME: u64 = 3 << 20;
     let cluster = form(lab, peer)?;
     for (route, host) in INGRESS_HOSTS {
@@ -154,7 +154,10 @@ fn ends_and_resets(lab: &mut Lab, peer: Peer) -> Result<()> {
         for word in ["break", "late"] {
             let mut stream = raw(&cluster, host, &format!("{route}-{word} {word}"))?;
             let broken = stream.read(&mut [0; 16]).map_err(|error| error.kind());
-            ensure!(broken == Err(ErrorKind::ConnectionReset), "{route}, {word}: the client saw {broken:?}");
+            ensure!(
+                broken == Err(ErrorKind::ConnectionReset),
+                "{route}, {word}: expected a connection reset, got {broken:?}"
+            );
         }
     }
     await_none_open(&cluster)
@@ -174,13 +177,18 @@ impl Read for Slow<'_> {
 /// Waits until backpressure stalls the task's writes. Returns the number of bytes that it has sent.
 fn await_stall(cluster: &Cluster<'_>, host: usize, key: &str) -> Result<u64> {
     let mut last = String::new();
-    let (text, _) = wait::until(&format!("{key} to stall"), START_MAX, POLL * 10, || {
-        let text = report(cluster, host, key)?;
-        let is_stalled = text == last && text.starts_with("sent ");
-        last.clone_from(&text);
-        wait::seen(is_stalled, || text.clone())?;
-        Ok(text)
-    })?;
+    let (text, _) = wait::until(
+        &format!("the task's writes on connection {key} to stall"),
+        START_MAX,
+        POLL * 10,
+        || {
+            let text = report(cluster, host, key)?;
+            let is_stalled = text == last && text.starts_with("sent ");
+            last.clone_from(&text);
+            wait::seen(is_stalled, || text.clone())?;
+            Ok(text)
+        },
+    )?;
     text.trim_start_matches("sent ").parse().with_context(|| format!("unexpected report for {key}: {text}"))
 }
 
@@ -199,10 +207,10 @@ fn slow_readers(lab: &mut Lab, peer: Peer) -> Result<()> {
         for key in &keys {
             let sent = await_stall(&cluster, host, key)?;
             println!("{route}, {key}: {sent} of {LARGE} bytes are in flight");
-            ensure!(sent < HELD_MAX, "{route}: {sent} bytes are buffered for a stalled reader");
+            ensure!(sent < BUFFERED_MAX, "{route}: {sent} bytes are buffered for a stalled reader");
         }
         let stats = load(&cluster, CLIENT, &mesh::at(host, PORT), &["requests=100", "clients=4"])?;
-        ensure!(lost(&stats) == 0, "{route}, alongside stalled readers: {stats}");
+        ensure!(lost(&stats) == 0, "{route}: requests were lost while other readers were stalled: {stats}");
         for (host, (before, now)) in (1..).zip(before.into_iter().zip(memory()?)) {
             let grown = now.saturating_sub(before);
             println!("{route}: h{host} grew by {} KiB", grown >> 10);
@@ -226,7 +234,7 @@ fn slow_readers(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_none_open(&cluster)
 }
 
-fn idle(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn idle_connections(lab: &mut Lab, peer: Peer) -> Result<()> {
     const COUNT: usize = 500;
     let cluster = form(lab, peer)?;
     for (route, host) in INGRESS_HOSTS {
@@ -237,7 +245,8 @@ fn idle(lab: &mut Lab, peer: Peer) -> Result<()> {
         for pause in [0, 8] {
             std::thread::sleep(Duration::from_secs(pause));
             for (number, stream) in streams.iter().enumerate() {
-                echoes(stream, &number.to_string()).with_context(|| format!("{route}, number {number}"))?;
+                echoes(stream, &number.to_string())
+                    .with_context(|| format!("{route}: no echo on connection {number}"))?;
             }
             let open = open(&cluster, host)?;
             ensure!(open >= COUNT as u64, "{route}: {open} of {COUNT} connections are open");

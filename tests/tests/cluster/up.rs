@@ -14,7 +14,7 @@ use super::{STOP_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("shoal_up_serves_demo_and_down_cleans_up", up_and_down),
-    ours("shoal_down_cleans_up_after_killed_nodes", killed),
+    ours("shoal_down_cleans_up_after_killed_nodes", down_after_kill),
 ];
 
 /// Timeout for starting three nodes, building an image and deploying a service.
@@ -46,7 +46,7 @@ fn up_and_down(lab: &mut Lab, _: Peer) -> Result<()> {
         let line = output.lines().find(|line| line.contains(&format!("http://{address}:8080 ")));
         ensure!(line.is_some_and(|line| line.contains(" demo.")), "no response from {address}: {output}");
         let page = host.http(&format!("{address}:8080"), "/")?.text();
-        ensure!(page.starts_with("demo."), "{address} returned {page}");
+        ensure!(page.starts_with("demo."), "expected a demo task's name from {address}, got {page}");
     }
     ensure_contains(&run(&["up", "--engine", &engine])?, "A cluster is already running in")?;
     run(&["down"])?;
@@ -59,7 +59,7 @@ fn up_and_down(lab: &mut Lab, _: Peer) -> Result<()> {
 }
 
 /// Runs `shoal down` after two of three nodes were killed, so there is no quorum.
-fn killed(lab: &mut Lab, _: Peer) -> Result<()> {
+fn down_after_kill(lab: &mut Lab, _: Peer) -> Result<()> {
     let host = lab.host(1);
     let before = traces(host)?;
     let engine = format!("unix://{}", host.engine_socket().display());

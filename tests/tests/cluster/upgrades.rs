@@ -25,7 +25,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 
 fn upgrade(lab: &mut Lab, peer: Peer) -> Result<()> {
     const PORT: u16 = 8080;
-    let earlier = PathBuf::from(std::env::var_os(EARLIER).context("the earlier version is not set")?);
+    let earlier = PathBuf::from(std::env::var_os(EARLIER).context("SHOAL_EARLIER is not set")?);
     for host in 1..=5 {
         lab.host_mut(host).use_node(Some(earlier.clone()));
     }
@@ -55,7 +55,7 @@ fn upgrade(lab: &mut Lab, peer: Peer) -> Result<()> {
         thread::sleep(Duration::from_secs(2));
         for client in asking {
             let stats = client.end()?;
-            ensure!(lost(&stats) == 0, "while h{host} was upgraded: {stats}");
+            ensure!(lost(&stats) == 0, "requests were lost while h{host} was upgraded: {stats}");
             responded += stats["answered"].as_u64().unwrap_or_default();
         }
     }

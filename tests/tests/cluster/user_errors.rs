@@ -13,9 +13,9 @@ use shoal_tests::wait;
 use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("absurd_values_are_rejected_without_memory_growth", absurd),
-    ours("many_tasks_with_large_env_run_and_fail_over", large),
-    ours("cli_gives_up_waiting_when_task_keeps_restarting", ends).light(),
+    ours("absurd_values_are_rejected_without_memory_growth", absurd_values),
+    ours("many_tasks_with_large_env_run_and_fail_over", large_environment),
+    ours("cli_gives_up_waiting_when_task_keeps_restarting", restart_loop).light(),
 ];
 
 /// Allowed memory growth of the leader. Actually creating the tasks for an absurd replica count
@@ -23,7 +23,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 const GROWTH_MAX: u64 = 64 << 20;
 const POLL: Duration = Duration::from_millis(200);
 
-fn absurd(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn absurd_values(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 0)?;
     cluster.create(1, "web", 1, &[])?;
     cluster.await_running("web", 1, &[], START_MAX)?;
@@ -48,7 +48,7 @@ fn absurd(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 /// Runs hundreds of tasks with a large environment variable, then disconnects a worker. Uses the
 /// process runtime, so that the tasks can start at once.
-fn large(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn large_environment(lab: &mut Lab, peer: Peer) -> Result<()> {
     const TASKS: usize = 300;
     let cluster = Cluster::new(lab, peer);
     for host in 1..=4 {
@@ -64,15 +64,15 @@ fn large(lab: &mut Lab, peer: Peer) -> Result<()> {
     let create = ["service", "create", "--init", "--detach", "--no-resolve-image", "--name", "large"];
     let task = ["--env", &text, "--replicas", &replicas, "plain", "sleep", "1d"];
     cluster.docker(1, &[&create[..], &task].concat())?;
-    all_run(&cluster, TASKS, 0, None)?;
+    await_all_running(&cluster, TASKS, 0, None)?;
     let lost = cluster.node(1, 4)?.id;
     cluster.lab.cut(4)?;
     cluster.await_state(1, 4, "down", START_MAX)?;
-    all_run(&cluster, TASKS, TASKS / 8, Some(&lost))
+    await_all_running(&cluster, TASKS, TASKS / 8, Some(&lost))
 }
 
-/// Waits until `count` tasks run, none of them on the node `lost`, and `gone` more have ended.
-fn all_run(cluster: &Cluster<'_>, count: usize, gone: usize, lost: Option<&str>) -> Result<()> {
+/// Waits until `count` tasks run, none on the node `lost`, and at least `gone` others are listed.
+fn await_all_running(cluster: &Cluster<'_>, count: usize, gone: usize, lost: Option<&str>) -> Result<()> {
     let ((), took) = wait::until("all tasks running", START_MAX * 2, POLL, || {
         let all = cluster.tasks(1, "large")?;
         let total = all.len();
@@ -86,13 +86,18 @@ fn all_run(cluster: &Cluster<'_>, count: usize, gone: usize, lost: Option<&str>)
     Ok(())
 }
 
-fn ends(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn restart_loop(lab: &mut Lab, peer: Peer) -> Result<()> {
     const GAVE_UP: i32 = 4;
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     let create =
         ["service", "create", "--init", "--name", "loop", "--restart-delay", "0s", "busybox:latest", "true"];
     let output = cluster.try_shoal(1, &create)?;
-    ensure!(output.code == Some(GAVE_UP), "the command exited with {:?}: {}", output.code, output.text());
+    ensure!(
+        output.code == Some(GAVE_UP),
+        "expected exit code {GAVE_UP}, got {:?}: {}",
+        output.code,
+        output.text()
+    );
     for expected in ["loop.1", "gave up waiting", "ended 3 times"] {
         ensure_contains(&output.text(), expected)?;
     }

@@ -13,7 +13,7 @@ use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("existing_volumes_decide_placement_unless_ambiguous", existing_volumes).light(),
-    ours("placement_follows_volume_after_scaling_and_redeploy", every_placement).light(),
+    ours("placement_follows_volume_after_scaling_and_redeploy", scaling_and_redeploy).light(),
     ours("pinned_task_stays_until_volume_is_repinned", pinned_task).light(),
 ];
 
@@ -36,7 +36,10 @@ pub(super) fn make_busiest(cluster: &Cluster<'_>, host: usize) -> Result<()> {
 fn await_only_on(cluster: &Cluster<'_>, service: &str, host: usize, count: usize) -> Result<()> {
     cluster.await_running(service, count, &[], START_MAX)?;
     let running = cluster.running(service)?;
-    ensure!(running == BTreeMap::from([(host, count)]), "{service} runs on {running:?}, expected h{host}");
+    ensure!(
+        running == BTreeMap::from([(host, count)]),
+        "{service} runs on {running:?}, expected {count} tasks on h{host}"
+    );
     Ok(())
 }
 
@@ -63,7 +66,10 @@ fn existing_volumes(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.shoal(1, &["volume", "pin", "copied", "h3"])?;
     await_only_on(&cluster, "undecided", 3, 1)?;
     let hosts = ["data", "copied"].map(|name| Vec::from_iter(hosts_with_volume(cluster.lab, name)));
-    ensure!(hosts == [vec![3], vec![2, 3]], "the volumes are on hosts {hosts:?}");
+    ensure!(
+        hosts == [vec![3], vec![2, 3]],
+        "expected `data` on h3 and `copied` on h2 and h3, found {hosts:?}"
+    );
     Ok(())
 }
 
@@ -76,7 +82,7 @@ services:
 volumes: {data: {name: data}}
 ";
 
-fn every_placement(lab: &mut Lab, peer: Peer) -> Result<()> {
+fn scaling_and_redeploy(lab: &mut Lab, peer: Peer) -> Result<()> {
     let file = lab.dir().join("volumes.yml").display().to_string();
     std::fs::write(&file, STACK)?;
     let cluster = Cluster::form(lab, peer, 1, 2)?;
@@ -94,7 +100,7 @@ fn every_placement(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["service", "scale", "--detach", "app_db=0"])?;
     eventually("the removal of all tasks", || {
         let tasks = cluster.tasks(1, "app_db")?;
-        ensure!(tasks.is_empty(), "{tasks:?}");
+        ensure!(tasks.is_empty(), "tasks remain: {tasks:?}");
         Ok(())
     })?;
     cluster.docker(1, &["service", "scale", "--detach", "app_db=1"])?;
@@ -110,7 +116,7 @@ fn every_placement(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.shoal(1, &deploy)?;
     await_stack()?;
     let hosts = hosts_with_volume(cluster.lab, "data");
-    ensure!(hosts == BTreeSet::from([home]), "the volume is on hosts {hosts:?}");
+    ensure!(hosts == BTreeSet::from([home]), "the volume is on hosts {hosts:?}, expected only h{home}");
     Ok(())
 }
 
@@ -147,7 +153,7 @@ fn pinned_task(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure_held("down")?;
 
     let rejected = cluster.try_shoal(1, &["volume", "pin", "data", "h1"])?;
-    ensure!(!rejected.ok(), "a node without the volume was accepted");
+    ensure!(!rejected.ok(), "the volume was pinned to a node that does not have it");
     ensure_contains(&rejected.text(), "--allow-empty")?;
     cluster.shoal(1, &["volume", "pin", "--allow-empty", "data", "h1"])?;
     cluster.await_replaced("db", 1, 2)?;

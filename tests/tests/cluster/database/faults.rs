@@ -10,7 +10,7 @@ use super::NODES;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// The host loses its link.
+    /// The host's network link goes down briefly.
     Interruption,
     /// The host cannot reach the other nodes for longer than any default replacement delay.
     /// Clients still reach both sides.
@@ -19,7 +19,7 @@ pub(super) enum Kind {
     DaemonCrash,
     EngineCrash,
     Reboot,
-    /// Affects all nodes.
+    /// All hosts lose power at once.
     PowerLoss,
     Update,
     /// Rolls back an update that may still be in progress.

@@ -90,7 +90,7 @@ impl<'lab> Database<'lab> {
     }
 
     fn deploy_stack(&self, revision: u32) -> Result<()> {
-        eventually("the deployment", || {
+        eventually("`docker stack deploy` to succeed", || {
             let mut docker = lab::docker(&self.cluster.socket(1));
             docker.args(["stack", "deploy", "--resolve-image", "never", "--compose-file", STACK, "app"]);
             sh::run_checked(docker.env("REVISION", revision.to_string()), DOCKER_TIMEOUT)
@@ -153,7 +153,7 @@ impl<'lab> Database<'lab> {
                 self.cluster.docker(1, &["service", "rollback", "--detach", SERVICE]).map(drop)
             }
             Kind::Redeploy => {
-                eventually("the removal", || cluster.docker(1, &["stack", "rm", "app"]))?;
+                eventually("`docker stack rm` to succeed", || cluster.docker(1, &["stack", "rm", "app"]))?;
                 wait();
                 self.deploy_stack(self.revision)
             }
@@ -184,11 +184,12 @@ impl<'lab> Database<'lab> {
         ensure!(ran_on.is_subset(&home), "PostgreSQL ran on hosts {ran_on:?}, expected {home:?}");
         ensure!(stored_on == home, "the volume is on hosts {stored_on:?}, expected {home:?}");
         let container = recovered?;
-        ensure!(ran_on == home, "the watcher missed the running database");
+        ensure!(ran_on == home, "the process watcher never saw PostgreSQL running");
 
         let acknowledged = self.writers.acknowledged();
         let (client, server) = (self.cluster.lab.host(CLIENT).inside(), server(self.home)?);
-        let stored = eventually("the stored rows", || postgres::rows(client, server))?;
+        let stored =
+            eventually("the query for the stored rows to succeed", || postgres::rows(client, server))?;
         let missing: Vec<_> = acknowledged.difference(&stored).collect();
         ensure!(missing.is_empty(), "acknowledged rows are missing: {missing:?}");
         Ok(container)
@@ -213,7 +214,10 @@ impl<'lab> Database<'lab> {
         let [task] = &tasks[..] else { anyhow::bail!("expected one task: {tasks:?}") };
         let (status, env) = (&task["Status"], &task["Spec"]["ContainerSpec"]["Env"][0]);
         let expected = format!("REVISION={}", self.revision);
-        ensure!(status["State"] == "running" && *env == expected, "expected {expected}: {env}, {status}");
+        ensure!(
+            status["State"] == "running" && *env == expected,
+            "expected a running task with {expected}, got {env} and {status}"
+        );
         let id = status["ContainerStatus"]["ContainerID"].as_str().context("the task has no container")?;
         // Check with the engine too, because the task's status may predate the fault.
         let state =
