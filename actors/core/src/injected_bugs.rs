@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bug_names_round_trip() {
+    fn injected_bug_names_parse_back_to_same_bug() {
         for bug in Bug::ALL {
             assert_eq!(Bug::from_name(bug.name()), Some(*bug));
             assert!(bug.name().chars().all(|c| c.is_ascii_lowercase() || c == '-'), "{}", bug.name());

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_configured_address_is_replaced_until_it_returns() {
+    fn node_advertises_current_address_while_configured_one_is_missing() {
         let home = NodeAddress::select(addr(1), true, None, None);
         let mut current = home;
         for host in [2, 2, 3] {
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn nat_address_is_kept_but_the_move_is_detected() {
+    fn node_behind_nat_keeps_advertised_address_but_detects_local_change() {
         let before = NodeAddress::select(addr(99), false, Some(addr(1).ip()), None);
         let after = NodeAddress::select(addr(99), false, Some(addr(2).ip()), Some(before));
         assert_eq!(after.advertised, addr(99));
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn move_is_confirmed_by_leader_or_leaderless_peers() {
+    fn address_change_is_confirmed_by_leader_or_by_peers_without_leader() {
         let isolated = MoveEvidence { peers: 2, ..MoveEvidence::default() };
         assert!(!isolated.confirms_move());
         assert!(!MoveEvidence { is_leader: true, ..isolated }.confirms_move());

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn promotion_and_demotion_steps_are_ordered() {
+    fn role_change_renews_certificate_before_starting_or_stopping_raft() {
         let promoted = LifecycleState { wanted: DesiredMembership::Member(Role::Manager), ..worker() };
         assert_eq!(steps(promoted), [Step::Renew, Step::StartRaft, Step::RequestVoterRole]);
         let manager = LifecycleState {
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn every_state_converges_within_three_steps() {
+    fn node_reaches_desired_role_within_three_steps_from_any_state() {
         for wanted in [Role::Worker, Role::Manager] {
             for certified in [Role::Worker, Role::Manager] {
                 for consensus in [

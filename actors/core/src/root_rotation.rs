@@ -111,7 +111,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn rotation_advances_only_when_all_nodes_catch_up() {
+    fn ca_rotation_advances_only_after_all_nodes_complete_current_stage() {
         let mut state = state_of(2);
         assert_eq!((next_step(&state), awaited(&state).count()), (None, 0));
         apply(&mut state, change(1, Some(2)));
@@ -140,7 +140,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn automatic_rotations_are_batched_and_an_hour_apart() {
+    fn automatic_ca_rotations_are_batched_and_at_least_an_hour_apart() {
         let mut state = state_of(5);
         let mut cluster = Cluster::clone(state.cluster().unwrap());
         cluster.spec.labels.insert(ROTATE_CA.key.into(), "auto".into());
@@ -219,7 +219,7 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn nodes_keep_mutual_trust_and_converge_on_one_root(
+        fn nodes_trust_each_other_throughout_ca_rotation_and_end_with_one_root(
             history in prop::collection::vec(apply_op(), 0..200)
         ) {
             let mut state = state_of(4);

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_scale_multiplies_durations_and_is_bounded() {
+    fn time_scale_multiplies_durations_and_rejects_out_of_range_factors() {
         let second = Duration::from_secs(1);
         assert_eq!(TimeScale::default().of(second), second);
         assert_eq!(

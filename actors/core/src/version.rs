@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn feature_requires_all_its_readers_to_be_upgraded() {
+    fn feature_is_rejected_until_all_nodes_that_use_it_are_upgraded() {
         let state = state(&[Role::Manager, Role::Manager, Role::Worker]);
         let old = |old: u128| {
             move |node| {
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn version_label_finalizes_upgrade_irreversibly() {
+    fn minimum_version_label_requires_upgraded_nodes_and_cannot_be_lowered() {
         let mut state = state(&[Role::Manager, Role::Worker]);
         let labelled = |text: &str| {
             let spec = ClusterSpec {
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn promotion_requires_cluster_minimum_version() {
+    fn node_older_than_cluster_minimum_version_cannot_be_promoted() {
         let state = state(&[Role::Manager, Role::Worker]);
         let promotion = |state: &State| {
             let id = NodeId::from_u128(2);
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn newest_feature_among_labels_is_selected() {
+    fn labels_require_the_newest_feature_that_they_use() {
         let labels = [PRIORITY.key, SCALE.key].map(|label| (label.to_owned(), String::new()));
         assert_eq!(Feature::from_labels(&labels.into()), Some(Feature::Autoscaling));
     }

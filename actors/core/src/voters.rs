@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn unwanted_voters_are_removed_but_one_voter_remains() {
+    fn non_managers_are_removed_from_voters_until_one_voter_remains() {
         let state = state(&[(1, Role::Worker), (2, Role::Manager)]);
         let removed = |ids: &[u128]| {
             let actions = decide(&state, &voters(ids)).into_iter();

@@ -34,7 +34,7 @@ fn updates() -> Vec<String> {
 }
 
 #[test]
-fn user_messages_match_wording_file() {
+fn user_facing_messages_match_golden_file() {
     let mut text = String::new();
     for (title, examples) in [
         ("a task is stopped or replaced because", orchestrator::reason::examples()),

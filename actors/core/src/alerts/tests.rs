@@ -63,7 +63,7 @@ fn leak(hour: f64) -> f64 {
 }
 
 #[test]
-fn leak_is_detected_within_four_hours() {
+fn memory_leak_raises_alert_within_four_hours() {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let with_noise = points(54.0, STEP, |hour| noisy(leak(hour), 10.0, &mut rng));
     let collected = points(54.0, STEP, |hour| (leak(hour) + 60.0 * (hour * 6.7).fract() - 30.0) * MB);
@@ -79,7 +79,7 @@ fn leak_is_detected_within_four_hours() {
 }
 
 #[test]
-fn growth_alert_states_rate_and_time_to_limit() {
+fn memory_and_disk_alerts_state_time_until_limit() {
     let leak = points(51.0, STEP, |hour| leak(hour) * MB);
     let alert = series(AlertKind::Memory, &leak).evaluate(None, at(51.0)).unwrap();
     assert_eq!(
@@ -104,7 +104,7 @@ fn growth_alert_states_rate_and_time_to_limit() {
 }
 
 #[test]
-fn leak_is_detected_despite_daily_cycle() {
+fn memory_leak_raises_alert_despite_daily_usage_cycle() {
     let points =
         points(11.0 * 24.0, STEP, |hour| (400.0 + 2.0 * hour + 80.0 * (hour / 24.0 * TAU).sin()) * MB);
     let started = alerts_over_time(AlertKind::Memory, &points);
@@ -175,7 +175,7 @@ fn data_gap_neither_hides_a_leak_nor_causes_a_false_alert() {
 }
 
 #[test]
-fn future_and_nan_points_are_ignored() {
+fn alert_evaluation_ignores_future_and_nan_points() {
     let mut points = points(51.0, STEP, |hour| leak(hour) * MB);
     let right = series(AlertKind::Memory, &points).evaluate(None, at(51.0));
     points.insert(40, Point { at: at(500.0), mean: 1e30 });
@@ -235,7 +235,7 @@ fn sustained_refused_connections_are_reported() {
 
 proptest! {
     #[test]
-    fn arbitrary_input_never_panics(
+    fn alert_evaluation_never_panics_on_arbitrary_metrics(
         values in prop::collection::vec((any::<u64>(), prop::num::f32::ANY), 0..50),
         near in prop::collection::vec(prop::num::f32::ANY, 0..200),
         limit in prop::num::f64::ANY,

@@ -166,7 +166,7 @@ fn node_cannot_modify_other_nodes_attachments() {
 }
 
 #[test]
-fn attachment_blocks_network_removal_until_node_is_removed() {
+fn attached_container_blocks_network_removal_until_its_node_is_removed() {
     let mut state = state();
     submit(&mut state, HERE, &enter(7, "box", &["open"])).unwrap();
     let remove = || vec![Write::NetworkRemove(NetworkId::from_u128(1))];
@@ -193,7 +193,7 @@ fn seconds(seconds: u64) -> Duration {
 }
 
 #[test]
-fn tracker_reports_uncreated_renamed_and_removed_containers() {
+fn attachment_tracker_reports_created_renamed_and_missing_containers() {
     let mut state = state();
     let mut tracker = AttachmentTracker::default();
     let attachments = submit(&mut state, HERE, &enter(7, "", &["open"])).unwrap();
@@ -221,7 +221,7 @@ fn tracker_reports_uncreated_renamed_and_removed_containers() {
 }
 
 #[test]
-fn disconnected_network_is_released_after_timeout() {
+fn attachment_is_released_a_minute_after_container_leaves_network() {
     let mut state = state();
     let mut tracker = AttachmentTracker::default();
     let attachments = submit(&mut state, HERE, &enter(7, "c0ffee", &["open", "more"])).unwrap();
@@ -309,7 +309,7 @@ fn service_name_conflicting_with_container_is_rejected() {
 proptest! {
     /// A name conflict is detected whether the service or the container is created first.
     #[test]
-    fn name_conflict_is_independent_of_creation_order(
+    fn service_and_container_names_conflict_in_either_creation_order(
         service in "[abW]{1,2}", name in "(tasks\\.)?[abw]{1,2}(\\.open)?", alias in "[aBw]{1,2}",
     ) {
         let mut first = state();
@@ -328,7 +328,7 @@ proptest! {
     /// After any sequence of requests, each address has one owner and no attachment changes its
     /// node.
     #[test]
-    fn arbitrary_requests_preserve_invariants(
+    fn random_attach_requests_never_duplicate_addresses_or_change_owner_node(
         asks in prop::collection::vec((0..5u8, 1..6u128, any::<bool>(), 0..4usize), 1..60)
     ) {
         let mut state = state();
@@ -359,7 +359,7 @@ proptest! {
 }
 
 #[test]
-fn dotted_names_and_aliases_are_not_allowed_by_default() {
+fn dotted_alias_is_rejected_and_dotted_container_name_gets_no_dns_entry() {
     let mut state = state();
     let with_alias = |number: u128, alias: &str| AttachRequest::Attach {
         id: id(number),
@@ -375,7 +375,7 @@ fn dotted_names_and_aliases_are_not_allowed_by_default() {
 }
 
 #[test]
-fn node_uses_at_most_half_of_network_addresses() {
+fn containers_of_one_node_get_at_most_half_of_network_addresses() {
     let mut state = state();
     let pools = vec![Pool::new("10.8.0.0/26".parse().unwrap(), None).unwrap()];
     let spec = NetworkSpec { name: "wide".into(), attachable: true, pools, ..NetworkSpec::default() };

@@ -332,7 +332,7 @@ mod tests {
     const SCALE_TO_ZERO: [(&str, &str); 2] = [("shoal.scale", "0..9"), ("shoal.scale.requests", "100")];
 
     #[test]
-    fn worker_without_a_task_does_not_affect_scaling() {
+    fn metrics_from_worker_without_a_task_do_not_affect_scaling() {
         for lie in [vec![(OTHER, requests(1e6))], vec![(OTHER, requests(0.0))], Vec::new()] {
             let mut cluster = Cluster::new(&SCALE_TO_ZERO, 1);
             cluster.run(40, &[&[(NODE, requests(50.0))], &lie[..]].concat());
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_several_workers_cannot_inflate_the_load() {
+    fn inflated_metrics_from_one_of_two_workers_cause_no_scale_up() {
         let lie = Sample::from_values([1e9; Metric::ALL.len()]);
         let honest = requests(10.0).with(Metric::Latency, 0.1);
         let labels =
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_reports_delay_scale_to_zero_but_keep_idle_timer() {
+    fn missing_metrics_delay_scale_to_zero_without_resetting_idle_timer() {
         let (mut cluster, idle) = (Cluster::new(&SCALE_TO_ZERO, 1), [(NODE, requests(0.0))]);
         cluster.run(28, &idle);
         cluster.run(10, &[]);
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn client_between_two_evaluations_resets_the_idle_timer() {
+    fn traffic_between_autoscaler_evaluations_prevents_scale_to_zero() {
         let (mut cluster, idle) = (Cluster::new(&SCALE_TO_ZERO, 1), [(NODE, requests(0.0))]);
         // Evaluations happen in intervals 1, 5, 9 and so on.
         for _ in 0..10 {
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn unpublished_service_is_not_scaled_up_from_zero() {
+    fn wake_request_is_rejected_for_service_without_published_ports() {
         let labels = [("shoal.scale", "0..9"), ("shoal.scale.url", "http://q"), ("shoal.scale.value", "10")];
         let mut cluster = Cluster::new(&labels, 0);
         cluster.change(|spec| spec.endpoint.ports.clear());
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn fourfold_load_scales_up_in_two_samples_and_back_down() {
+    fn service_scales_up_within_two_samples_and_down_after_load_drops() {
         let mut cluster = Cluster::new(&[("shoal.scale", "2..10"), ("shoal.scale.requests", "100")], 2);
         cluster.serve(200.0, 40);
         assert_eq!((cluster.replicas(), cluster.log_message.len()), (2, 0), "{:?}", cluster.log_message);
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn new_leader_respects_manual_scaling() {
+    fn manual_scaling_still_pauses_autoscaler_after_leader_change() {
         let mut cluster = Cluster::new(&[("shoal.scale", "2..10"), ("shoal.scale.requests", "100")], 2);
         cluster.change(|spec| spec.mode = ServiceMode::Replicated { replicas: 3 });
         cluster.autoscaler = Autoscaler::default();
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn wake_request_is_rejected_unless_minimum_is_zero() {
+    fn wake_request_is_rejected_for_service_that_cannot_scale_to_zero() {
         for labels in [&[][..], &[("shoal.scale", "1..3"), ("shoal.scale.requests", "100")]] {
             let mut cluster = Cluster::new(labels, 0);
             let (state, now) = (&cluster.state, cluster.now);
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn previous_spec_follows_autoscaled_replica_count() {
+    fn autoscaling_also_updates_replica_count_of_rollback_spec() {
         let mut cluster = Cluster::new(&[("shoal.scale", "2..10"), ("shoal.scale.requests", "100")], 2);
         let former = cluster.state.service(WEB).unwrap().spec.clone();
         let mut next = former.clone();
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn enabling_autoscaling_is_not_manual_scaling() {
+    fn autoscaler_acts_immediately_after_scale_label_is_added() {
         let mut cluster = Cluster::new(&[("shoal.scale.requests", "100")], 2);
         cluster.change(|spec| drop(spec.labels.insert(SCALE.key.into(), "2..10".into())));
         cluster.serve(800.0, 2);
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn preview_reflects_load_and_manual_scaling() {
+    fn scaling_preview_shows_next_replica_count_and_reason() {
         let labels = [("shoal.scale", "1..9"), ("shoal.scale.url", "http://q"), ("shoal.scale.value", "10")];
         let mut cluster = Cluster::new(&labels, 4);
         cluster.run_tasks();

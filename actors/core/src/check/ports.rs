@@ -81,7 +81,7 @@ mod tests {
     proptest! {
         /// Comparing addresses as integers gives the same result as comparing ranges.
         #[test]
-        fn checker_and_allocator_agree_on_address_overlap(a in nets(), b in nets()) {
+        fn invariant_checker_and_port_allocator_agree_on_bind_address_overlap(a in nets(), b in nets()) {
             let port = |at: &[IpNet]| PortConfig { at: at.to_vec(), ..PortConfig::default() };
             prop_assert_eq!(addresses_overlap(&port(&a), &port(&b)), bind_addresses_overlap(&a, &b));
         }

@@ -65,7 +65,7 @@ fn reach(state: &State, number: u128, to: TaskState) -> State {
 }
 
 #[test]
-fn running_service_converges_without_violations() {
+fn normal_task_startup_violates_no_invariant() {
     let empty = state(TaskSpec::default(), 1);
     assert_eq!(converged(&empty).len(), 1);
     let made = create(&empty, task(&empty, 1, 1));
@@ -90,7 +90,7 @@ fn duplicate_task_in_slot_is_detected() {
 }
 
 #[test]
-fn excess_tasks_are_detected_but_scale_down_is_allowed() {
+fn creating_excess_replica_is_a_violation_but_scaling_down_is_not() {
     let one = state(TaskSpec::default(), 1);
     let full = create(&one, task(&one, 1, 1));
     let above = create(&full, task(&full, 2, 2));
@@ -178,7 +178,7 @@ fn task_state_regression_is_detected() {
 }
 
 #[test]
-fn inconsistent_tasks_are_detected() {
+fn task_with_invalid_state_node_or_slot_is_a_violation() {
     let state = state(TaskSpec::default(), 1);
     let odd = |change: &dyn Fn(&mut Task)| {
         let mut task = task(&state, 1, 1);
@@ -195,7 +195,7 @@ fn inconsistent_tasks_are_detected() {
 }
 
 #[test]
-fn leftover_and_lost_tasks_prevent_convergence() {
+fn convergence_check_fails_for_stopping_failed_or_lost_tasks() {
     let state = state(TaskSpec::default(), 1);
     let runs = reach(&assign(&create(&state, task(&state, 1, 1)), 1, vec![]), 1, TaskState::Running);
     assert_eq!(converged(&runs), []);

@@ -197,7 +197,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn compromised_worker_can_only_change_itself(
+        fn compromised_worker_cannot_change_other_nodes_or_their_tasks(
             messages in prop::collection::vec((any_incoming(), prop::option::weighted(0.1, any_description())), 1..60),
         ) {
             let mut leader = Leader::default();

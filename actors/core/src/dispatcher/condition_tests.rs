@@ -102,7 +102,7 @@ impl Cluster {
 }
 
 #[test]
-fn engine_condition_survives_a_leader_change() {
+fn hung_engine_condition_is_kept_after_leader_change() {
     let mut cluster = Cluster::new(&[]);
     cluster.receive(id(WORKER), Incoming::Engine(EngineHealth::Hung));
     cluster.run(1);
@@ -135,7 +135,7 @@ fn node_behind_nat_is_not_ready_until_it_is_reachable() {
 }
 
 #[test]
-fn only_a_majority_of_managers_makes_a_node_unreachable() {
+fn node_is_disconnected_only_if_most_managers_cannot_reach_it() {
     let mut cluster = Cluster::new(&[1]);
     cluster.run(60);
     assert_eq!(cluster.history, [Ready]);
@@ -145,7 +145,7 @@ fn only_a_majority_of_managers_makes_a_node_unreachable() {
 }
 
 #[test]
-fn clone_is_rejected_and_the_original_keeps_its_session() {
+fn cloned_node_is_rejected_and_original_keeps_its_session() {
     let mut cluster = Cluster::new(&[]);
     for _ in 0..3 {
         assert_eq!(cluster.open(WORKER, 9, 2), Err(SessionError::Contested(id(WORKER))));
@@ -156,7 +156,7 @@ fn clone_is_rejected_and_the_original_keeps_its_session() {
 }
 
 #[test]
-fn restarted_node_is_not_a_duplicate() {
+fn restarted_node_is_accepted_once_its_old_session_is_silent() {
     let mut cluster = Cluster::new(&[]);
     cluster.open(WORKER, WORKER, 2).unwrap();
     cluster.is_silent = true;

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn description_updates_are_rate_limited() {
+    fn node_description_writes_are_rate_limited() {
         let id = NodeId::from_u128(1);
         let mut state = State::default();
         let mut write = |write| {

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn renewals_are_batched_and_not_blocked_by_stuck_nodes() {
+    fn certificate_renewals_are_batched_and_not_blocked_by_unresponsive_nodes() {
         let mut state = state_of(50);
         let mut renewals = Renewals::default();
         assert!(renewals.due(&state, |_| true, Timestamp(0)).is_empty());
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_without_a_recorded_key_are_asked_to_renew() {
+    fn node_without_recorded_key_is_asked_to_renew_its_certificate() {
         let (mut state, mut renewals) = (state_of(2), Renewals::default());
         let [first, second] = [1, 2].map(NodeId::from_u128);
         let record = |node| vec![Write::NodeKey { node, proven: [1; 32], issued: [2; 32] }];
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn disconnected_nodes_and_redundant_reports_are_skipped() {
+    fn ca_rotation_skips_disconnected_nodes_and_redundant_trust_reports() {
         let mut state = state_of(3);
         apply(&mut state, vec![change(1, Some(2))]);
         let mut renewals = Renewals::default();

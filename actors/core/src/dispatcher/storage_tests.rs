@@ -126,7 +126,7 @@ fn down(since: Timestamp) -> NodeStatus {
 }
 
 #[test]
-fn volume_reports_are_written_as_differences() {
+fn volume_report_writes_only_changed_volumes() {
     let mut leader = Leader::recording();
     leader.report(&[]);
     assert_eq!(leader.commit(), [Write::NodeVolumes { node: NODE, added: vec![], removed: vec![] }]);
@@ -181,7 +181,7 @@ fn new_cluster_starts_tracking_volumes_with_its_first_volume() {
 }
 
 #[test]
-fn volume_report_survives_failed_and_late_commits() {
+fn stored_volumes_match_latest_report_despite_failed_or_late_commits() {
     let mut leader = Leader::recording();
     leader.report(&[("a", Local)]);
     let late = leader.fail();
@@ -197,7 +197,7 @@ fn volume_report_survives_failed_and_late_commits() {
 }
 
 #[test]
-fn volume_list_is_validated_and_bounded() {
+fn volume_report_drops_invalid_names_and_is_truncated() {
     let mut leader = Leader::recording();
     leader.report(&[
         ("", Local),
@@ -214,7 +214,7 @@ fn volume_list_is_validated_and_bounded() {
 }
 
 #[test]
-fn volume_writes_are_rate_limited_by_size() {
+fn large_volume_reports_are_written_less_often_than_small_ones() {
     let writes_in_ten_seconds = |names: u32| {
         let mut leader = Leader::recording();
         let mut writes = 0;
@@ -235,7 +235,7 @@ fn volume_writes_are_rate_limited_by_size() {
 }
 
 #[test]
-fn lease_needs_a_leadership_check_that_began_after_the_request() {
+fn lease_is_granted_only_after_leader_reconfirms_its_leadership() {
     let mut leader = Leader::new();
     leader.check_lease(1, false);
     leader.tick(1);
@@ -253,7 +253,7 @@ fn lease_needs_a_leadership_check_that_began_after_the_request() {
 }
 
 #[test]
-fn lease_waits_until_the_node_is_recorded_as_connected() {
+fn lease_is_not_granted_until_node_is_recorded_as_connected() {
     let mut leader = Leader::new();
     leader.queue_down();
     leader.check_lease(1, true);
@@ -266,7 +266,7 @@ fn lease_waits_until_the_node_is_recorded_as_connected() {
 }
 
 #[test]
-fn lease_waits_while_failed_status_write_may_still_commit() {
+fn lease_is_not_granted_while_node_down_write_may_still_commit() {
     let mut leader = Leader::new();
     leader.queue_down();
     leader.fail();
@@ -287,7 +287,7 @@ fn lease_requested_in_a_replaced_session_is_not_granted() {
 }
 
 #[test]
-fn only_nodes_that_never_connected_are_missing_after_a_cold_start() {
+fn node_is_marked_missing_only_if_it_never_reconnects_after_cluster_restart() {
     for (is_cold, connects) in [(true, false), (true, true), (false, false)] {
         let mut leader = Leader::new();
         leader.begin_term(is_cold);
@@ -304,7 +304,7 @@ fn only_nodes_that_never_connected_are_missing_after_a_cold_start() {
 }
 
 #[test]
-fn each_cold_start_restarts_the_grace_period_of_a_down_node() {
+fn each_cluster_restart_resets_grace_period_of_down_node() {
     let mut leader = Leader::new();
     leader.write(Write::NodeStatus(OTHER, down(Timestamp(1))));
     for _ in 0..2 {
@@ -320,7 +320,7 @@ fn each_cold_start_restarts_the_grace_period_of_a_down_node() {
 }
 
 #[test]
-fn truncated_report_keeps_pinned_volumes() {
+fn truncated_volume_report_keeps_pinned_volumes() {
     let mut leader = Leader::recording();
     let mut volumes = VolumeList::from([("zz".to_owned(), Local)]);
     leader.receive(Incoming::Volumes(volumes.clone()));

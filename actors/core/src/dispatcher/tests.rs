@@ -55,7 +55,7 @@ fn ids(tasks: &[Arc<Task>]) -> Vec<TaskId> {
 }
 
 #[test]
-fn truncated_status_is_small_in_memory() {
+fn truncating_task_status_frees_excess_capacity() {
     use crate::model::limits::PORTS_MAX;
     let port = crate::model::ChosenPort { protocol: Default::default(), target: 1, published: 1 };
     let container = Some(ContainerStatus { ports: vec![port; 500_000], ..ContainerStatus::default() });
@@ -69,7 +69,7 @@ mod assignments {
     use super::*;
 
     #[test]
-    fn first_message_is_full_task_set_even_if_empty() {
+    fn first_assignment_message_is_complete_task_set_even_if_empty() {
         let state = state();
         let mut set = AssignmentSet::new(NODE);
         assert_eq!(set.next(&state), Some(Assignments::Complete { sequence: 1, tasks: vec![] }));
@@ -89,7 +89,7 @@ mod assignments {
     }
 
     #[test]
-    fn later_messages_are_numbered_increments() {
+    fn later_assignment_messages_contain_only_changed_tasks() {
         let mut state = state();
         place(&mut state, 1, NODE);
         place(&mut state, 2, NODE);
@@ -114,7 +114,7 @@ mod assignments {
     }
 
     #[test]
-    fn reported_status_is_not_echoed() {
+    fn task_status_change_is_not_sent_back_to_node() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut set = AssignmentSet::new(NODE);
@@ -136,7 +136,7 @@ mod assignments {
     }
 
     #[test]
-    fn reset_resends_complete_set() {
+    fn resetting_assignments_resends_all_tasks() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut set = AssignmentSet::new(NODE);
@@ -148,7 +148,7 @@ mod assignments {
     }
 
     #[test]
-    fn large_changes_are_split_into_several_messages() {
+    fn large_assignment_change_is_split_into_several_messages() {
         let mut state = state();
         let mut set = AssignmentSet::new(NODE);
         set.next(&state).unwrap();
@@ -184,7 +184,9 @@ mod assignments {
 
     proptest! {
         #[test]
-        fn applying_messages_reproduces_assigned_tasks(ops in proptest::collection::vec((0..6u8, 1..8u128), 1..60)) {
+        fn replaying_assignment_messages_yields_all_tasks_of_node(
+            ops in proptest::collection::vec((0..6u8, 1..8u128), 1..60),
+        ) {
             let mut state = state();
             let mut set = AssignmentSet::new(NODE);
             let mut dirty_only = AssignmentSet::new(NODE);
@@ -254,7 +256,7 @@ mod sessions {
     }
 
     #[test]
-    fn newer_incarnation_replaces_session_and_older_is_rejected() {
+    fn restarted_node_replaces_its_session_and_older_process_is_rejected() {
         let state = state();
         let mut dispatcher = dispatcher(&state);
         dispatcher.open(&state, NODE, FIRST, hello(5), Timestamp(0)).unwrap();
@@ -279,7 +281,7 @@ mod sessions {
     }
 
     #[test]
-    fn unknown_and_removed_nodes_are_rejected() {
+    fn unknown_and_removed_nodes_cannot_open_a_session() {
         let mut state = state();
         let outsider = NodeId::from_u128(77);
         let mut dispatcher = dispatcher(&state);
@@ -307,7 +309,7 @@ mod sessions {
     }
 
     #[test]
-    fn reports_are_acknowledged_after_commit() {
+    fn task_status_report_is_acknowledged_only_after_commit() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut dispatcher = with_session(&state);
@@ -323,7 +325,7 @@ mod sessions {
     }
 
     #[test]
-    fn failed_commit_closes_reporting_session() {
+    fn session_is_closed_if_its_status_report_fails_to_commit() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut dispatcher = with_session(&state);
@@ -432,7 +434,7 @@ mod reports {
     }
 
     #[test]
-    fn only_most_advanced_status_of_a_task_is_written() {
+    fn queued_status_reports_of_a_task_are_merged_into_one_write() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut reports = Reports::new();
@@ -453,7 +455,7 @@ mod reports {
     }
 
     #[test]
-    fn redundant_report_is_dropped() {
+    fn repeated_or_outdated_task_status_report_is_dropped() {
         let mut state = state();
         place(&mut state, 1, NODE);
         apply(&mut state, Write::TaskStatus(id(1), status(TaskState::Running)));
@@ -480,7 +482,7 @@ mod reports {
     }
 
     #[test]
-    fn status_reports_are_taken_in_bounded_batches_terminal_first() {
+    fn status_writes_are_batched_with_terminal_states_first() {
         let mut state = state();
         let mut reports = Reports::new();
         for number in 1..=4 {
@@ -506,7 +508,7 @@ mod reports {
     }
 
     #[test]
-    fn long_texts_are_truncated_at_char_boundary() {
+    fn long_task_error_is_truncated_at_char_boundary() {
         let mut state = state();
         place(&mut state, 1, NODE);
         let mut reports = Reports::new();

@@ -134,7 +134,7 @@ fn service_resolves_to_vip_in_shared_network() {
 }
 
 #[test]
-fn service_without_vip_resolves_to_tasks() {
+fn service_without_vip_resolves_to_task_addresses() {
     assert_eq!(a(&[2], "db"), addresses([(2, 31), (2, 32)]));
     assert_eq!(example().answer(&scope(&[2]), "db", QueryKind::A, 1), addresses([(2, 32), (2, 31)]));
 }
@@ -172,7 +172,7 @@ fn tasks_prefix_resolves_to_healthy_tasks_in_rotating_order() {
 }
 
 #[test]
-fn names_accept_network_suffix() {
+fn name_with_network_suffix_resolves_only_in_that_network() {
     assert_eq!(a(&[1, 2], "web.front"), addresses([(1, 10)]));
     assert_eq!(a(&[1, 2], "web.BACK."), addresses([(2, 10)]));
     assert_eq!(a(&[1, 2], "tasks.web.back"), addresses([(2, 21), (2, 22)]));
@@ -183,7 +183,7 @@ fn names_accept_network_suffix() {
 }
 
 #[test]
-fn task_names_resolve() {
+fn task_name_resolves_to_address_of_that_task() {
     assert_eq!(a(&[1], "web.1"), addresses([(1, 21)]));
     assert_eq!(a(&[1, 2], "web.2"), addresses([(1, 22)]));
     assert_eq!(a(&[1], &format!("web.2.{}", id(22))), addresses([(1, 22)]));
@@ -202,7 +202,7 @@ fn task_names_resolve() {
 }
 
 #[test]
-fn alias_resolves_to_all_its_owners() {
+fn shared_alias_resolves_to_all_services_that_use_it() {
     assert_eq!(a(&[1], "www"), addresses([(1, 10)]));
     assert_eq!(a(&[2], "web.example.com"), addresses([(2, 10)]));
     assert_eq!(a(&[2], "data"), addresses([(2, 31), (2, 32), (2, 41)]));
@@ -211,7 +211,7 @@ fn alias_resolves_to_all_its_owners() {
 }
 
 #[test]
-fn srv_lookup_by_port_name_and_number() {
+fn srv_query_by_port_name_or_number_returns_healthy_tasks() {
     let entry = |task: u8, slot: u8, port, networks: &[u8], suffix: &str| SrvTarget {
         port,
         target: format!("Web.{slot}.{}{suffix}", id(task.into())),
@@ -256,7 +256,7 @@ fn srv_lookup_by_port_name_and_number() {
 }
 
 #[test]
-fn reverse_lookup_returns_owner_name() {
+fn reverse_lookup_returns_service_or_task_name() {
     let ptr = |networks: &[u8], name: &str| query(networks, name, QueryKind::Ptr);
     let names = |name: String| Answer::Names(vec![name]);
     assert_eq!(ptr(&[1], "10.0.1.10.in-addr.arpa."), names("Web.Front".into()));
@@ -284,7 +284,7 @@ fn reverse_lookup_returns_owner_name() {
 }
 
 #[test]
-fn unknown_and_out_of_scope_names_are_not_resolved() {
+fn unknown_names_and_names_in_other_networks_are_not_resolved() {
     for name in
         ["db", "tasks.db", "db.1", "db.back", "example.com", "web.com", "tasks", "", ".", "front", "..", "é"]
     {
@@ -294,7 +294,7 @@ fn unknown_and_out_of_scope_names_are_not_resolved() {
 }
 
 #[test]
-fn external_client_sees_all_networks() {
+fn external_client_resolves_names_in_all_networks() {
     let query = |name: &str| example().answer(&Scope::All, name, QueryKind::A, 0);
     assert_eq!(query("web"), addresses([(1, 10), (2, 10)]));
     assert_eq!(query("web.back"), addresses([(2, 10)]));
@@ -303,7 +303,7 @@ fn external_client_sees_all_networks() {
 }
 
 #[test]
-fn scope_includes_task_networks_and_gateway_network() {
+fn task_can_query_all_its_networks_and_other_clients_only_one() {
     let table = example();
     assert_eq!(table.scope(v4(1, 21), network_id(1)), scope(&[1, 2]));
     // In order: a starting task, an unknown address, a virtual IP, and an address from another
@@ -422,7 +422,9 @@ fn visible(routes: &BTreeMap<RouteOwner, Arc<Route>>, scope: &Scope) -> BTreeSet
 proptest! {
     /// An incrementally updated table equals a rebuilt one, and earlier clones are unaffected.
     #[test]
-    fn incremental_updates_match_rebuilt_table(changes in prop::collection::vec(any_change(), 1..30)) {
+    fn incrementally_updated_name_table_equals_rebuilt_table(
+        changes in prop::collection::vec(any_change(), 1..30),
+    ) {
         let (mut routes, mut followed) = (BTreeMap::new(), NameTable::default());
         for (id, after) in changes {
             let (id, after) = (RouteOwner::Service(ServiceId::from_u128(id.into())), after.map(Arc::new));
@@ -442,7 +444,7 @@ proptest! {
     /// Answers contain only visible, healthy addresses of the requested family. `turn` affects only
     /// the order, and case and a trailing dot have no effect.
     #[test]
-    fn answers_contain_only_visible_healthy_addresses(
+    fn dns_answers_contain_only_healthy_addresses_in_client_networks(
         routes in prop::collection::vec(any_route(), 0..6),
         asked in prop::collection::vec((any_scope(), any_name(), any_kind(), any::<u64>()), 1..40),
     ) {
@@ -547,7 +549,7 @@ fn attached(id: u8, name: &str, networks: &[u8], aliases: &[&str]) -> Route {
 }
 
 #[test]
-fn internal_gateway_forwards_only_for_standalone_containers_with_a_regular_network() {
+fn internal_network_forwards_dns_only_for_standalone_container_with_external_access() {
     let internal = Arc::new(NetworkInfo { internal: true, ..(*network(2)).clone() });
     let in_both = attached(73, "task", &[2, 1], &[]);
     let task = Route { owner: RouteOwner::Service(ServiceId::from_u128(73)), ..in_both };
@@ -564,7 +566,7 @@ fn internal_gateway_forwards_only_for_standalone_containers_with_a_regular_netwo
 }
 
 #[test]
-fn standalone_container_resolves_only_by_name_and_alias() {
+fn standalone_container_resolves_by_name_and_alias_but_has_no_task_names() {
     let table = table([attached(71, "Box", &[1, 2], &["crate"])]);
     let a = |name: &str| table.answer(&scope(&[2]), name, QueryKind::A, 0);
     assert_eq!(a("box"), addresses([(2, 71)]));

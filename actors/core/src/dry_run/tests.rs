@@ -286,7 +286,7 @@ fn one(prediction: &Prediction) -> &ServicePrediction {
 }
 
 #[test]
-fn drain_predicts_moves_and_minimum_running_count() {
+fn dry_run_of_drain_predicts_moved_tasks_and_minimum_running_count() {
     let cluster = Cluster::new(3, vec![service(1, 6)]);
     let prediction = cluster.predict(vec![cluster.availability(3, Availability::Drain)]).unwrap();
     let web = one(&prediction);
@@ -302,7 +302,7 @@ fn drain_predicts_moves_and_minimum_running_count() {
 }
 
 #[test]
-fn update_batches_follow_update_config() {
+fn predicted_update_batches_follow_parallelism_and_delay() {
     let rules = |order| UpdateConfig {
         parallelism: 2,
         delay: Duration::from_secs(10),
@@ -322,7 +322,7 @@ fn update_batches_follow_update_config() {
 }
 
 #[test]
-fn unschedulable_task_waits_and_pauses_update() {
+fn dry_run_predicts_paused_update_for_unschedulable_task() {
     let cluster = Cluster::new(2, vec![service(1, 2)]);
     let huge = |spec: &mut ServiceSpec| {
         Arc::make_mut(&mut spec.task).resources.reservations.nano_cpus = 99 * CPU;
@@ -335,7 +335,7 @@ fn unschedulable_task_waits_and_pauses_update() {
 }
 
 #[test]
-fn dry_run_excludes_unrelated_activity() {
+fn dry_run_omits_pending_work_of_other_services() {
     let mut cluster = Cluster::new(2, vec![service(1, 2), service(2, 1)]);
     let task = cluster.state.tasks_of_service(ServiceId::from_u128(1)).next().unwrap().id;
     let failed = TaskStatus { state: TaskState::Failed, ..TaskStatus::default() };
@@ -347,7 +347,7 @@ fn dry_run_excludes_unrelated_activity() {
 }
 
 #[test]
-fn invalid_change_returns_error() {
+fn dry_run_of_port_conflict_returns_error() {
     let port = |number| {
         let mut service = service(number, 1);
         service.spec.endpoint.ports =
@@ -360,7 +360,7 @@ fn invalid_change_returns_error() {
 }
 
 #[test]
-fn preconditions_cover_only_affected_objects() {
+fn dry_run_plan_is_invalidated_only_by_changes_to_nodes_it_uses() {
     let mut cluster = Cluster::new(4, vec![service(1, 3), service(2, 1)]);
     let writes = vec![cluster.availability(1, Availability::Drain)];
     let prediction = cluster.predict(writes.clone()).unwrap();
@@ -379,7 +379,7 @@ fn preconditions_cover_only_affected_objects() {
 }
 
 #[test]
-fn long_update_is_cut_off_and_reports_remaining_tasks() {
+fn dry_run_of_large_update_stops_early_and_counts_remaining_tasks() {
     let cluster = Cluster::new(5, vec![service(1, 1_000)]);
     let prediction = cluster.predict(vec![cluster.change(1, image("b"))]).unwrap();
     let web = one(&prediction);
@@ -392,7 +392,7 @@ fn long_update_is_cut_off_and_reports_remaining_tasks() {
 }
 
 #[test]
-fn job_is_simulated_to_completion() {
+fn dry_run_of_job_predicts_all_its_tasks() {
     let mut job = service(1, 0);
     job.spec.mode = ServiceMode::ReplicatedJob { completions: 5, concurrent: 2 };
     job.spec.task = Arc::new(TaskSpec::default());
@@ -433,7 +433,7 @@ fn forced_run_of_scheduled_job_is_predicted() {
 }
 
 #[test]
-fn quorum_loss_predicts_no_replacements() {
+fn dry_run_predicts_no_replacement_tasks_after_quorum_loss() {
     let mut cluster = Cluster::new(5, vec![service(1, 5)]);
     let role = |number| Write::NodeRole(n(number), Role::Manager);
     cluster.write((1..=3).map(role).collect());
@@ -448,7 +448,7 @@ fn quorum_loss_predicts_no_replacements() {
 }
 
 #[test]
-fn canary_starts_alongside_old_tasks_and_awaits_promotion() {
+fn dry_run_of_canary_update_predicts_one_extra_task_awaiting_promotion() {
     let mut canary = service(1, 4);
     canary.spec.labels.insert("shoal.update.canary".into(), "1".into());
     let mut cluster = Cluster::new(4, vec![canary]);
@@ -462,7 +462,7 @@ fn canary_starts_alongside_old_tasks_and_awaits_promotion() {
 }
 
 #[test]
-fn pinned_task_stays_on_a_lost_or_drained_node() {
+fn dry_run_keeps_task_with_local_volume_on_down_or_drained_node() {
     let mut db = service(1, 1);
     let mount = Mount {
         kind: MountKind::Volume,
@@ -499,7 +499,7 @@ fn pinned_task_stays_on_a_lost_or_drained_node() {
 }
 
 #[test]
-fn lost_task_without_a_free_node_is_predicted_to_wait() {
+fn dry_run_of_node_loss_predicts_pending_task_if_no_other_node_fits() {
     let mut web = service(1, 2);
     Arc::make_mut(&mut web.spec.task).placement.max_replicas = 1;
     let cluster = Cluster::new(2, vec![web]);

@@ -156,7 +156,7 @@ impl Cluster {
 }
 
 #[test]
-fn leaking_task_stops_once_replacement_runs() {
+fn task_with_memory_leak_is_stopped_once_its_replacement_runs() {
     let mut cluster = Cluster::new(&[("shoal.heal.memory", "90%")]);
     let leaks = |task: TaskId| if task == TASK { 950.0 } else { 100.0 };
     assert_eq!(cluster.run(HOUR, 0.0, |_| 100.0), [] as [String; 0]);
@@ -188,7 +188,7 @@ fn leaking_task_stops_once_replacement_runs() {
 }
 
 #[test]
-fn steady_high_memory_is_not_a_leak() {
+fn task_with_high_but_steady_memory_usage_is_not_replaced() {
     let mut cluster = Cluster::new(&[("shoal.heal.memory", "90%")]);
     assert_eq!(cluster.run(HOUR * 3, 0.0, |_| 950.0), [] as [String; 0]);
     cluster.healer = Healer::default();
@@ -225,7 +225,7 @@ fn fast_leaking_task_is_replaced_until_retry_limit() {
 }
 
 #[test]
-fn bad_revision_rolls_back_after_scaling_or_redeploy() {
+fn revision_with_errors_is_rolled_back_even_after_scaling_or_redeploy() {
     let labels = [("shoal.heal.errors", "2x")];
     let mut cluster = Cluster::new(&labels);
     cluster.deploy_revision(&labels, "web:2");
@@ -241,7 +241,7 @@ fn bad_revision_rolls_back_after_scaling_or_redeploy() {
 }
 
 #[test]
-fn brief_or_unknown_memory_usage_replaces_nothing() {
+fn task_is_not_replaced_for_brief_memory_spike_or_missing_metric() {
     let mut cluster = Cluster::new(&[("shoal.heal.memory", "90%")]);
     cluster.now = cluster.now.plus(HOUR);
     for _ in 0..10 {
@@ -284,7 +284,7 @@ fn high_error_rate_triggers_one_rollback() {
 }
 
 #[test]
-fn errors_of_one_worker_need_confirmation_from_another_node() {
+fn errors_reported_by_only_one_worker_trigger_no_rollback() {
     let labels = [("shoal.heal.errors", "2x")];
     let mut cluster = Cluster::new(&labels);
     cluster.deploy_revision(&labels, "web:2");

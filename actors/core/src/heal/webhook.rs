@@ -91,7 +91,7 @@ mod tests {
     const WEB: ServiceId = ServiceId::from_u128(1);
 
     #[test]
-    fn automatic_changes_notify_once_and_are_rate_limited() {
+    fn webhook_is_notified_once_per_automatic_change_and_rate_limited() {
         let spec = ServiceSpec {
             name: "web".into(),
             labels: [("shoal.heal.webhook".to_owned(), "http://pager/".to_owned())].into(),

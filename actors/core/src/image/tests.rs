@@ -61,7 +61,7 @@ fn create(spec: ServiceSpec) -> Write {
 }
 
 #[test]
-fn reference_is_split_into_repository_and_version() {
+fn image_reference_is_split_into_repository_and_tag_or_digest() {
     for (name, repository, version, exact) in [
         ("db", "db", "latest", "db:latest"),
         ("busybox:1", "busybox", "1", "busybox:1"),
@@ -80,7 +80,7 @@ fn reference_is_split_into_repository_and_version() {
 }
 
 #[test]
-fn digest_in_name_is_equivalent_to_recorded_digest() {
+fn digest_in_image_name_is_equivalent_to_same_resolved_digest() {
     let pinned = container(&format!("nginx:latest@{}", Digest([1; 32])), None);
     for (name, image, expected) in [
         ("docker.io/library/nginx", Some(REGISTRY), true),
@@ -94,7 +94,7 @@ fn digest_in_name_is_equivalent_to_recorded_digest() {
 }
 
 #[test]
-fn containers_are_compared_by_image_id_not_by_source_node() {
+fn container_specs_are_compared_by_image_id_not_by_source_node() {
     let of = |image| container(NAME, Some(ResolvedImage::Engine(image)));
     assert!(!of(local(1, 7)).is_equivalent_to(&of(local(1, 8))));
     assert!(of(local(1, 7)).is_equivalent_to(&of(local(2, 7))));
@@ -122,7 +122,7 @@ fn image_is_resolved_again_according_to_refresh_mode() {
 }
 
 #[test]
-fn failed_lookup_falls_back_to_trusted_sources_with_a_warning() {
+fn failed_registry_lookup_falls_back_to_known_image_with_a_warning() {
     let (old, new) = (ResolvedImage::Engine(local(1, 7)), local(1, 8));
     let other = ServiceSpec { name: "other".to_owned(), ..spec(NAME, Some(REGISTRY)) };
     for (existing, cached, expected, warning) in [
@@ -143,14 +143,14 @@ fn failed_lookup_falls_back_to_trusted_sources_with_a_warning() {
 }
 
 #[test]
-fn locally_built_image_needs_no_warning() {
+fn locally_built_image_resolves_without_a_warning() {
     let error = LookupError::Unreachable("down".to_owned());
     let resolution = resolve_without_registry(&cluster([]), &spec("app:1", None), &error, Some(local(1, 7)));
     assert_eq!(resolution, ResolvedImage::Engine(local(1, 7)).into());
 }
 
 #[test]
-fn private_hub_image_in_the_containerd_store_gets_a_warning() {
+fn denied_docker_hub_lookup_warns_only_for_namespaced_image() {
     let cached = EngineImage { digest: Some(local(1, 7).id), ..local(1, 7) };
     let error = LookupError::Rejected("denied".to_owned());
     let warns =
@@ -159,7 +159,7 @@ fn private_hub_image_in_the_containerd_store_gets_a_warning() {
 }
 
 #[test]
-fn only_a_source_that_is_still_a_member_counts_as_down() {
+fn image_source_node_does_not_count_as_down_after_leaving_cluster() {
     let down = NodeStatus { state: NodeState::Down, ..NodeStatus::default() };
     let state = cluster([Write::NodeStatus(node(2), down)]);
     let is_down =
@@ -168,7 +168,7 @@ fn only_a_source_that_is_still_a_member_counts_as_down() {
 }
 
 #[test]
-fn transfer_uses_only_a_part_of_the_free_disk_space() {
+fn image_transfer_size_is_limited_by_free_disk_space() {
     let bytes = |size, free| TransferLimits::for_size(size).within(size, free).bytes;
     assert_eq!([bytes(None, 4 << 30), bytes(None, 1 << 40)], [1 << 30, 16 << 30]);
     assert_eq!([bytes(Some(1 << 30), 4 << 30), bytes(Some(1 << 30), 16 << 30)], [2 << 30, 4 << 30]);
@@ -196,7 +196,7 @@ fn resolved_image_is_never_fetched_by_its_tag() {
 }
 
 #[test]
-fn transfer_tries_source_then_managers_then_nodes_running_image() {
+fn image_is_fetched_from_source_node_then_managers_then_nodes_running_it() {
     let image = Some(ResolvedImage::Engine(local(2, 7)));
     let running = |number, image| {
         let task = Task::new(
@@ -220,7 +220,7 @@ fn transfer_tries_source_then_managers_then_nodes_running_image() {
 }
 
 #[test]
-fn at_most_one_service_with_recorded_image_requires_lease_feature() {
+fn at_most_one_label_requires_lease_feature_even_with_resolved_image() {
     let mut leased = spec(NAME, Some(REGISTRY));
     assert_eq!(create(leased.clone()).feature(), Some(Feature::Images));
     leased.labels.insert(AT_MOST_ONE.key.to_owned(), "true".to_owned());
@@ -229,7 +229,7 @@ fn at_most_one_service_with_recorded_image_requires_lease_feature() {
 }
 
 #[test]
-fn only_old_managers_block_recording_a_resolved_image() {
+fn storing_resolved_image_requires_upgraded_managers_but_not_workers() {
     let command = Command { writes: vec![create(spec(NAME, Some(REGISTRY)))], ..Command::default() };
     let check = |old| {
         version::check(&cluster([]), &command, |id| (id == node(old)).then_some(ShoalVersion::new(0, 1)))
@@ -238,7 +238,7 @@ fn only_old_managers_block_recording_a_resolved_image() {
 }
 
 #[test]
-fn old_worker_does_not_block_updates_of_features_in_use() {
+fn old_version_worker_blocks_only_updates_that_add_a_new_feature() {
     let mut balanced = spec(NAME, None);
     balanced.labels.insert(BALANCE.key.into(), "local".into());
     let is_allowed = |current: ServiceSpec| {
@@ -288,7 +288,7 @@ proptest! {
     }
 
     #[test]
-    fn early_burst_does_not_extend_timeout_of_later_stall(size: Option<u64>, burst: usize) {
+    fn fast_start_of_image_transfer_does_not_extend_stall_timeout(size: Option<u64>, burst: usize) {
         let mut pace = TransferBudget::new(TransferLimits::for_size(size));
         pace.record(burst, Duration::ZERO);
         pace.record(1, Duration::from_secs(29));

@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn due_returns_latest_time_and_counts_missed_ones() {
+    fn schedule_returns_latest_due_time_and_counts_missed_runs() {
         let now = at("2026-10-25T10:00:30Z");
         let due = |pattern: &str, since: &str| schedule(pattern, "UTC").due(at(since), now);
         assert_eq!(due("0 * * * *", "2026-10-25T10:00:00Z"), None);
@@ -276,7 +276,7 @@ mod tests {
         }
 
         #[test]
-        fn due_times_are_strictly_increasing(minute in 0..60u8, from in 0u64..4_000_000_000_000) {
+        fn scheduled_run_times_are_strictly_increasing(minute in 0..60u8, from in 0u64..4_000_000_000_000) {
             let schedule = schedule(&format!("{minute} */3 * * *"), "America/New_York");
             let first = schedule.next_after(Timestamp(from)).unwrap();
             let second = schedule.next_after(first).unwrap();

@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn strategy_incompatible_with_service_is_rejected() {
+    fn update_strategy_incompatible_with_service_mode_or_ports_is_rejected() {
         let port =
             |published_port| PortConfig { published_port, mode: PortMode::Host, ..PortConfig::default() };
         let some = ServiceMode::Replicated { replicas: 2 };

@@ -29,7 +29,7 @@ fn spec(pairs: &[(&str, &str)]) -> ServiceSpec {
 }
 
 #[test]
-fn reference_page_is_up_to_date() {
+fn generated_label_documentation_is_up_to_date() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/labels.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(&file, reference_page()).unwrap();
@@ -39,7 +39,7 @@ fn reference_page_is_up_to_date() {
 }
 
 #[test]
-fn defaults_are_valid_and_keys_are_unique_per_scope() {
+fn label_defaults_are_valid_and_keys_are_unique_per_scope() {
     for entry in REGISTRY {
         assert!(entry.default.is_empty() || (entry.check)(entry.default).is_ok(), "{}", entry.key);
         let shares_scope = |other: &&Entry| other.scopes.iter().any(|scope| entry.scopes.contains(scope));
@@ -49,7 +49,7 @@ fn defaults_are_valid_and_keys_are_unique_per_scope() {
 }
 
 #[test]
-fn unknown_service_label_gets_a_useful_hint() {
+fn error_for_unknown_service_label_suggests_a_fix() {
     for (key, hint) in [
         ("shoal.scael", "did you mean shoal.scale?"),
         ("shoal.cron", "did you mean shoal.schedule?"),
@@ -105,7 +105,7 @@ fn invalid_stored_label_does_not_affect_other_settings() {
 }
 
 #[test]
-fn explicit_drain_timeout_applies_to_direct_connections() {
+fn drain_label_overrides_default_timeout_for_direct_connections() {
     let direct = |pairs| spec(pairs).settings().traffic().drain_direct().as_secs();
     assert_eq!(
         (direct(&[]), direct(&[("shoal.drain", "60s")]), direct(&[("shoal.drain", "5")])),
@@ -123,7 +123,7 @@ fn priority_label_must_be_integer_in_range() {
 }
 
 #[test]
-fn syntax_that_version_0_1_cannot_parse_requires_newer_version() {
+fn label_syntax_unknown_to_version_0_1_requires_newer_version() {
     for (key, text, feature) in [
         ("shoal.drain", "1m30s", None),
         ("shoal.drain", "90", None),
@@ -150,7 +150,7 @@ fn syntax_that_version_0_1_cannot_parse_requires_newer_version() {
 
 proptest! {
     #[test]
-    fn value_parsers_never_panic(text in "\\PC*|[0-9.%,+ hmsµkgb]{0,24}") {
+    fn label_value_parsers_never_panic(text in "\\PC*|[0-9.%,+ hmsµkgb]{0,24}") {
         for entry in REGISTRY {
             let _ = ((entry.check)(&text), (entry.is_legacy_syntax)(&text));
         }

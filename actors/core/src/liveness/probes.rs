@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn rounds_rotate_peers_and_exclude_target() {
+    fn each_probe_round_asks_different_peers_and_never_the_target_node() {
         let (mut probes, all) = (Probes::default(), peers(1..=9));
         let mut ask = |ms| probes.ask(NODE, &all, EVERY, Timestamp(ms)).map(|probe| probe.ask);
         let (first, second) = (ask(1_000).unwrap(), ask(1_500).unwrap());
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_and_unrequested_results_are_ignored() {
+    fn duplicate_and_unrequested_probe_results_are_ignored() {
         let mut probes = Probes::default();
         let [one, two, other] = [1, 3, 9].map(NodeId::from_u128);
         let probe = probes.ask(NODE, &peers([1, 3]), EVERY, Timestamp(0)).unwrap();
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn node_still_counts_as_reached_after_one_failed_round() {
+    fn node_still_counts_as_reachable_after_one_failed_probe_round() {
         let (mut probes, one) = (Probes::default(), NodeId::from_u128(1));
         let ask =
             |probes: &mut Probes, ms| probes.ask(NODE, &peers([1]), EVERY, Timestamp(ms)).unwrap().number;

@@ -55,7 +55,7 @@ fn silent_node_with_failed_probes_is_down() {
 }
 
 #[test]
-fn announced_shutdown_gets_ten_second_grace() {
+fn node_that_announces_shutdown_is_down_only_after_ten_seconds() {
     let mut detector = detector();
     detector.stops(NODE);
     detector.record_message(NODE, at(0));
@@ -86,7 +86,7 @@ fn maximum_heartbeat_period_does_not_overflow() {
 }
 
 #[test]
-fn node_reached_by_peers_is_unreachable_not_down() {
+fn silent_node_that_peers_can_reach_is_not_marked_down() {
     let mut detector = detector();
     for (peer_report, ms) in
         [(probe_round(3, 1), 5_000), (PeerReport { asked: 3, open: 1, reached_by: 2 }, 60_000)]
@@ -98,7 +98,7 @@ fn node_reached_by_peers_is_unreachable_not_down() {
 }
 
 #[test]
-fn unprobed_node_is_down_after_new_leader_grace() {
+fn new_leader_marks_unprobed_silent_node_down_after_grace_period() {
     let mut detector =
         Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::DEFAULT));
     for id in 1..=3 {
@@ -111,7 +111,7 @@ fn unprobed_node_is_down_after_new_leader_grace() {
 }
 
 #[test]
-fn outstanding_probes_extend_timeout_by_half() {
+fn unanswered_probes_extend_node_down_timeout_by_half() {
     let mut detector = detector();
     detector.peer_report(NODE, PeerReport { asked: 3, open: 1, reached_by: 0 });
     for (ms, expected) in [(1_000, None), (1_349, None), (1_350, Some(Verdict::Down))] {
@@ -121,7 +121,7 @@ fn outstanding_probes_extend_timeout_by_half() {
 }
 
 #[test]
-fn unreachable_verdict_waits_for_its_longer_timeout() {
+fn briefly_silent_node_that_peers_can_reach_is_not_yet_unreachable() {
     let mut detector = detector();
     heartbeat_others(&mut detector, 1_000);
     detector.peer_report(NODE, probe_round(1, 1));
@@ -129,7 +129,7 @@ fn unreachable_verdict_waits_for_its_longer_timeout() {
 }
 
 #[test]
-fn isolated_leader_delays_down_verdicts() {
+fn isolated_leader_waits_longer_before_marking_nodes_down() {
     let mut detector = detector();
     detector.record_message(ME, at(5_000));
     assert_eq!(verdict(&mut detector, 5_000), None);
@@ -138,7 +138,7 @@ fn isolated_leader_delays_down_verdicts() {
 }
 
 #[test]
-fn lost_majority_suspends_verdicts_and_resets_timeouts() {
+fn quorum_loss_pauses_failure_detection_and_restarts_timeouts() {
     let mut detector = detector();
     for (ms, majority, expected) in [
         (900, false, None),
@@ -157,7 +157,7 @@ fn lost_majority_suspends_verdicts_and_resets_timeouts() {
 }
 
 #[test]
-fn session_counts_as_live_until_overdue() {
+fn node_is_responsive_until_its_heartbeat_is_overdue() {
     let mut detector = detector();
     let newcomer = NodeId::from_u128(9);
     assert!(detector.is_responsive(NODE, at(449)) && !detector.is_responsive(NODE, at(450)));
@@ -178,7 +178,7 @@ fn silent_peer_in_two_node_cluster_is_down() {
 }
 
 #[test]
-fn cpu_starved_leader_keeps_nodes_up() {
+fn cpu_starved_leader_does_not_mark_nodes_down() {
     let mut detector = detector();
     // The leader read no messages for three seconds, and its timer fires that much late.
     detector.on_tick(at(3_100), Duration::from_secs(3));
@@ -199,7 +199,7 @@ fn new_leader_gives_nodes_grace_period_to_connect() {
 }
 
 #[test]
-fn grace_period_ends_once_all_probes_fail() {
+fn new_leader_grace_period_for_node_ends_once_all_probes_fail() {
     let mut detector =
         Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::DEFAULT));
     for id in 1..=3 {
@@ -213,7 +213,7 @@ fn grace_period_ends_once_all_probes_fail() {
 }
 
 #[test]
-fn down_nodes_do_not_count_toward_isolation() {
+fn leader_detects_failure_of_last_peer_when_others_are_already_down() {
     let mut detector = detector();
     heartbeat_others(&mut detector, 1_000);
     assert_eq!(verdict(&mut detector, 1_000), Some(Verdict::Down));
@@ -224,7 +224,7 @@ fn down_nodes_do_not_count_toward_isolation() {
 }
 
 #[test]
-fn down_node_recovers_only_through_its_session() {
+fn down_node_recovers_on_its_own_heartbeat_but_not_on_peer_probe() {
     let mut detector = detector();
     heartbeat_others(&mut detector, 1_000);
     assert_eq!(verdict(&mut detector, 1_000), Some(Verdict::Down));
@@ -248,7 +248,7 @@ fn failure_is_detected_after_clock_goes_backwards() {
 }
 
 #[test]
-fn next_deadline_is_earliest_silence_timeout() {
+fn next_detector_deadline_is_earliest_heartbeat_timeout() {
     let mut detector = detector();
     detector.record_message(ME, at(200));
     assert_eq!(detector.next_deadline(at(300)), Some(at(900)));
@@ -256,7 +256,7 @@ fn next_deadline_is_earliest_silence_timeout() {
 }
 
 #[test]
-fn new_leader_skips_grace_when_probes_fail() {
+fn new_leader_marks_node_down_before_grace_period_ends_if_probes_fail() {
     let mut detector =
         Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::DEFAULT));
     detector.expect(NODE, at(0));
@@ -270,7 +270,9 @@ proptest! {
     /// Heartbeats are sent every 300 ms. Each attempt has a 20% chance of being lost, in which case
     /// QUIC retransmits it up to 400 ms later.
     #[test]
-    fn twenty_percent_loss_never_marks_node_down(delays in prop::collection::vec((0u32..5, 0u32..5, 0u32..5, 0u64..300), 200)) {
+    fn twenty_percent_heartbeat_loss_never_marks_node_down(
+        delays in prop::collection::vec((0u32..5, 0u32..5, 0u32..5, 0u64..300), 200),
+    ) {
         let mut detector = detector();
         let (mut arrivals, mut now) = (Vec::new(), 0);
         for (first, second, third, extra) in delays {
@@ -296,7 +298,9 @@ proptest! {
     }
 
     #[test]
-    fn silent_node_is_down_only_if_no_peer_reaches_it(record_message in 0u64..10_000, now in 0u64..20_000, reached_by in 0u32..3) {
+    fn silent_node_is_down_only_if_no_peer_reaches_it(
+        record_message in 0u64..10_000, now in 0u64..20_000, reached_by in 0u32..3,
+    ) {
         let mut detector = detector();
         detector.record_message(NODE, at(record_message));
         heartbeat_others(&mut detector, now);

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn protocol_specific_label_takes_precedence() {
+    fn publish_label_with_protocol_overrides_label_without_protocol() {
         let mut ports = [port(53, Protocol::Tcp), port(53, Protocol::Udp), port(80, Protocol::Tcp)];
         let labels =
             [("shoal.publish.53", "10.1.2.3/8, ::1"), ("shoal.publish.53/udp", "127.0.0.1"), ("a", "b")];
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn host_binds_only_its_matching_addresses() {
+    fn host_binds_only_its_own_addresses_that_match_publish_label() {
         let own = addresses(&["127.0.0.1", "10.0.0.7", "10.9.0.7", "192.0.2.7", "::1", "2001:db8::7"]);
         for (bind_addresses, expected) in [
             (vec!["192.0.2.8"], vec![]),
@@ -239,7 +239,7 @@ mod tests {
         /// A host binds only addresses in the port's ranges, and ports with disjoint ranges share
         /// none.
         #[test]
-        fn disjoint_ranges_share_no_bind_address(
+        fn non_overlapping_subnets_never_select_the_same_bind_address(
             a in prop::collection::vec((any::<[u8; 4]>(), 0u8..=32), 1..4),
             b in prop::collection::vec((any::<[u8; 4]>(), 0u8..=32), 1..4),
             own in prop::collection::vec(any::<[u8; 4]>(), 0..8),
@@ -255,7 +255,7 @@ mod tests {
         }
 
         #[test]
-        fn label_parsing_never_panics(name: String, text: String) {
+        fn publish_label_parsing_never_panics(name: String, text: String) {
             let _ = read(&[(&format!("{PUBLISH}{name}"), &text)], &mut [port(80, Protocol::Tcp)]);
         }
     }

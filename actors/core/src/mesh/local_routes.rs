@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn node_cannot_exclude_tasks_of_other_nodes() {
+    fn node_cannot_remove_tasks_of_other_nodes_from_load_balancing() {
         let tasks = [1, 2].map(|task| (NodeId::from_u128(1), TaskId::from_u128(task))).into();
         let filtered = Exclusions { tasks, ..Exclusions::default() }.apply(&route([1, 2]));
         assert_eq!((ids(&filtered.backends), ids(&filtered.others)), (vec![2], vec![1]));
@@ -143,7 +143,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn data_plane_matches_routes_minus_exclusions(
+        fn local_routes_omit_backends_on_unreachable_nodes(
             steps in vec((0..12u128, btree_set(0..4u128, 0..4), any::<bool>()), 1..40),
         ) {
             let (mut local, mut served) = (LocalRoutes::default(), BTreeMap::new());

@@ -150,7 +150,7 @@ fn node_loss_removes_backends_and_service_removal_removes_route() {
 }
 
 #[test]
-fn running_task_leaves_routes_while_its_node_is_down() {
+fn running_task_receives_no_traffic_while_its_node_is_down() {
     let mut followed = Followed::new();
     followed.write(vec![
         Write::ServiceCreate(Box::new(service(1, 80))),
@@ -165,7 +165,7 @@ fn running_task_leaves_routes_while_its_node_is_down() {
 }
 
 #[test]
-fn services_without_ingress_ports_have_no_route() {
+fn service_without_ingress_port_or_network_has_no_route() {
     let mut followed = Followed::new();
     let mut hosts = service(1, 80);
     hosts.spec.endpoint.ports[0].mode = PortMode::Host;
@@ -175,7 +175,7 @@ fn services_without_ingress_ports_have_no_route() {
 }
 
 #[test]
-fn backends_are_chosen_by_the_balance_option() {
+fn backend_selection_follows_load_balancing_mode() {
     let mut followed = Followed::new();
     followed.write(vec![Write::ServiceCreate(Box::new(service(1, 80)))]);
     let empty = Route::clone(followed.table.routes().next().unwrap());
@@ -205,7 +205,7 @@ fn backends_are_chosen_by_the_balance_option() {
 }
 
 #[test]
-fn canary_overrides_the_balance_option_until_it_is_promoted() {
+fn canary_rollout_forces_per_request_balancing_until_promotion() {
     let (mut followed, mut web) = (Followed::new(), service(1, 80));
     web.spec.labels.insert(BALANCE.key.into(), "local".into());
     for (write, expected) in [
@@ -247,7 +247,7 @@ fn traffic_labels_are_parsed_and_validated() {
 }
 
 #[test]
-fn standalone_container_route_follows_its_lifecycle() {
+fn standalone_container_is_routable_only_while_created_and_its_node_is_up() {
     let mut followed = Followed::new();
     let (id, node) = (AttachmentId::from_u128(77), NodeId::from_u128(1));
     assert_eq!(followed.write(vec![enter(77, 1)]), []);
@@ -270,7 +270,7 @@ fn standalone_container_route_follows_its_lifecycle() {
 }
 
 #[test]
-fn task_change_in_large_service_sends_small_patch() {
+fn task_change_in_large_service_sends_small_route_update() {
     let mut followed = Followed::new();
     followed.write(vec![Write::ServiceCreate(Box::new(service(1, 80)))]);
     let tasks = (1..=5_000).map(|id| Write::TaskCreate(task(id, 1, 1 + id % 2, TaskState::Running).into()));
@@ -425,7 +425,9 @@ proptest! {
     /// An incrementally updated table equals a rebuilt one, and so does a node's copy built from
     /// the messages.
     #[test]
-    fn incremental_routes_match_rebuilt_table(writes in prop::collection::vec(any_write(), 1..60)) {
+    fn incrementally_updated_route_table_equals_rebuilt_table(
+        writes in prop::collection::vec(any_write(), 1..60),
+    ) {
         let mut followed = Followed::new();
         let mut received: BTreeMap<RouteOwner, std::sync::Arc<Route>> = BTreeMap::new();
         for write in writes {
@@ -442,7 +444,7 @@ proptest! {
 }
 
 #[test]
-fn keep_alive_connection_moves_only_to_even_out_load() {
+fn keep_alive_connection_moves_only_to_healthy_less_loaded_backend() {
     let with = |open| Load { open, ..Load::default() };
     assert_eq!([0, 2, 3, 4, 9].map(|open| should_move_to(4, with(open))), [true, true, false, false, false]);
     assert!(!should_move_to(4, Load { failed: true, ..with(0) }));

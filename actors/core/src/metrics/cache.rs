@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn service_metrics_sum_usage_and_weight_latency() {
+    fn service_cpu_is_summed_and_latency_is_weighted_by_requests() {
         let (state, mut cache, now) = (state(), MetricsCache::default(), Timestamp(60_000));
         assert!(cache.take(node(1), metrics(1, 0.5, 30.0, 0.1), now));
         assert!(cache.take(node(2), metrics(2, 1.0, 10.0, 0.5), now));
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_metric_is_zero_between_exits_and_ignores_finished_jobs() {
+    fn restart_metric_counts_only_recent_exits_and_ignores_finished_jobs() {
         let (mut state, mut cache, task) = (state(), MetricsCache::default(), TaskId::from_u128(1));
         let done = TaskStatus { state: TaskState::Complete, ..TaskStatus::default() };
         let writes = vec![Write::TaskStatus(task, done), Write::TaskDesired(task, TaskState::Shutdown)];
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn implausible_metrics_and_other_nodes_tasks_are_discarded() {
+    fn invalid_metrics_and_metrics_for_tasks_of_other_nodes_are_discarded() {
         let (state, mut cache, now) = (state(), MetricsCache::default(), Timestamp(60_000));
         assert!(cache.take(node(1), metrics(2, 64.0, 0.0, 0.0), now));
         assert_eq!(cache.services(&state, now)[&WEB].get(Metric::Cpu), None);
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn mean_ignores_missing_values() {
+    fn mean_of_metric_samples_ignores_missing_values() {
         let some = |cpu| Sample::default().with(Metric::Cpu, cpu).with(Metric::Restarts, cpu);
         let mean = Sample::mean(&[some(1.0), Sample::default(), some(2.0)]);
         assert_eq!((mean.get(Metric::Cpu), mean.get(Metric::Restarts)), (Some(1.5), Some(2.0)));
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn alerts_are_filtered_by_reporter_and_silence_label() {
+    fn alerts_about_other_nodes_and_silenced_alerts_are_dropped() {
         let (mut state, mut cache, now) = (state(), MetricsCache::default(), Timestamp(60_000));
         let alert = |subject| Alert {
             id: AlertId {
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_reports_do_not_lower_traffic() {
+    fn missing_node_report_does_not_lower_service_request_rate() {
         let (mut state, mut cache, now) =
             (state(), MetricsCache::default(), Timestamp(0).plus(REPORT_INTERVAL * 3));
         let requests =
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_connections_count_once_a_task_confirms_them() {
+    fn refused_connections_count_only_if_a_node_running_the_service_reports_them() {
         let (state, mut cache, now) = (state(), MetricsCache::default(), Timestamp(60_000));
         let refused = Sample::default().with(Metric::Refused, 5.0);
         let entry = NodeMetrics { traffic: vec![("web".into(), refused)], ..NodeMetrics::default() };

@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frequent_scaling_does_not_evict_revisions_or_user_changes() {
+    fn change_log_keeps_revisions_and_user_changes_despite_frequent_scaling() {
         let mut log = ChangeLog::default();
         let eva = AuditEntry {
             by: Author::Client { name: "eva".into(), node: "h1".into() },
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn revision_count_survives_eviction() {
+    fn revision_numbers_continue_after_change_log_drops_old_entries() {
         let mut log = ChangeLog::default();
         let audit_entry = || AuditEntry::by_cluster("é".repeat(AUDIT_ENTRY_BYTES_MAX));
         for version in 1..=10 {

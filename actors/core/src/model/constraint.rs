@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn all_swarm_attributes_are_supported() {
+    fn constraints_match_on_all_swarm_node_attributes() {
         for (text, fits) in [
             ("node.id==0000000000000000000000007", true),
             ("node.hostname == h1", true),

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn report_without_engine_keeps_known_resources() {
+    fn node_description_without_engine_info_keeps_previous_resources() {
         let resources = Resources { nano_cpus: 4, ..Resources::default() };
         let engine = EngineInfo { version: "1".into(), ..EngineInfo::default() };
         let known = NodeDescription { resources, engine, addr: "a".into(), ..NodeDescription::default() };

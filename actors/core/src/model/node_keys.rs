@@ -66,12 +66,12 @@ mod tests {
     }
 
     #[test]
-    fn unknown_key_cannot_renew() {
+    fn certificate_renewal_with_unknown_key_is_rejected() {
         assert_eq!(NodeKeys::new(key(1)).renewed(key(9), key(9)), None);
     }
 
     #[test]
-    fn second_renewal_retires_the_original_key_and_keys_obtained_with_it() {
+    fn renewing_with_new_key_revokes_old_key_and_other_keys_issued_to_it() {
         let keys = NodeKeys::new(key(1)).renewed(key(1), key(2)).unwrap();
         let keys = keys.renewed(key(1), key(9)).unwrap();
         assert!([1, 2, 9].iter().all(|number| keys.contains(&key(*number))));
@@ -95,7 +95,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lost_responses_failed_writes_and_restarts_never_lock_a_node_out(
+        fn node_key_stays_valid_despite_lost_renewal_responses_and_restarts(
             steps in prop::collection::vec(step(), 0..200)
         ) {
             let (mut memory, mut disk) = (key(0), key(0));

@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn engine_networks_are_found_by_name() {
+    fn predefined_engine_networks_are_found_by_name() {
         for network in EngineNetwork::ALL {
             assert_eq!(EngineNetwork::named(network.name()), Some(network));
         }

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wait_is_bounded_despite_clock_skew() {
+    fn delay_ends_immediately_if_its_start_time_is_far_in_the_future() {
         let pending_until = |started_at: u64, now: u64| {
             Timestamp(started_at).pending_until(Duration::from_millis(100), Timestamp(now)).map(|end| end.0)
         };

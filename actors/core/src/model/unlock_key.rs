@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_follows_autolock_and_rotation_settings() {
+    fn unlock_key_is_created_rotated_or_removed_with_autolock_settings() {
         let (old, new) = (UnlockKey::new([1; 32]), UnlockKey::new([2; 32]));
         for (current, autolock, rotates, expected) in [
             (None, false, false, None),
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn debug_output_hides_key() {
+    fn debug_output_hides_unlock_key() {
         assert_eq!(format!("{:?}", UnlockKey::new([7; 32])), "UnlockKey(…)");
     }
 }

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn filter_drops_spoofed_and_cross_network_packets() {
+    fn packet_filter_drops_spoofed_and_cross_network_packets() {
         let one =
             route(1, &[], vec![backend(1, HERE, 1, "10.1.0.1")], vec![backend(2, THERE, 1, "10.1.0.2")]);
         let two = route(2, &[], vec![backend(3, THERE, 2, "10.2.0.3")], vec![]);
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn virtual_ip_tracks_its_backends() {
+    fn virtual_ip_backends_are_updated_when_route_changes() {
         let some = vec![backend(1, HERE, 1, "10.1.0.1"), backend(2, THERE, 1, "10.1.0.2")];
         let before = route(1, &["10.1.9.9"], some.clone(), vec![backend(3, HERE, 1, "10.1.0.3")]);
         let mut table = table(&[Arc::clone(&before)]);
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn released_address_routes_until_expired_or_reassigned() {
+    fn released_address_stays_routable_until_it_expires_or_is_reassigned() {
         let one = route(1, &["10.1.9.9"], vec![backend(1, HERE, 1, "10.1.0.1")], vec![]);
         let two = route(2, &[], vec![backend(2, THERE, 1, "10.1.0.2")], vec![]);
         let mut both = table(&[Arc::clone(&one), Arc::clone(&two)]);

@@ -84,7 +84,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn bits_behave_as_a_set(a: BTreeSet<u8>, b: BTreeSet<u8>) {
+        fn bitset_operations_match_btree_set(a: BTreeSet<u8>, b: BTreeSet<u8>) {
             let a: BTreeSet<u32> = a.into_iter().map(u32::from).collect();
             let b: BTreeSet<u32> = b.into_iter().map(u32::from).collect();
             let mut both = bits(&a);

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn five_recent_failures_mark_node_as_failing() {
+    fn five_recent_task_failures_mark_node_as_failing_for_that_service() {
         let (service, mut failures) = (ServiceId::from_u128(1), Failures::default());
         for number in 0..5 {
             assert!(failures.failing(service, 3, Timestamp(60_000)).is_empty());

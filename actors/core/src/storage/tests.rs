@@ -50,7 +50,7 @@ fn driver_options_determine_volume_scope() {
 }
 
 #[test]
-fn name_template_determines_volume_ownership() {
+fn volume_name_template_determines_whether_volume_is_per_service_or_per_slot() {
     for (source, expected, is_writable) in [
         ("{{.Service.Name}}-data", Some(("db-data", false)), true),
         ("data{{ .Task.Slot }}", Some(("data2", true)), true),
@@ -65,7 +65,7 @@ fn name_template_determines_volume_ownership() {
 }
 
 #[test]
-fn disposable_volume_is_found_by_name_stack_name_or_path() {
+fn disposable_label_matches_volume_by_full_name_short_name_or_mount_path() {
     for item in ["shop_cache", "cache", "/data", "*"] {
         let spec =
             service("shop_cache", &[(VOLUME_DISPOSABLE.key, item), ("com.docker.stack.namespace", "shop")]);
@@ -74,7 +74,7 @@ fn disposable_volume_is_found_by_name_stack_name_or_path() {
 }
 
 #[test]
-fn invalid_label_error_names_the_label() {
+fn error_for_invalid_volume_or_failure_label_names_the_label() {
     for (label, value) in [
         (VOLUME_DISPOSABLE.key, "other"),
         (VOLUME_DISPOSABLE.key, ""),
@@ -90,7 +90,7 @@ fn invalid_label_error_names_the_label() {
 }
 
 #[test]
-fn overlapping_writers_need_start_first_and_get_a_warning() {
+fn canary_with_writable_volume_requires_start_first_and_gets_a_warning() {
     let canary = service("data", &[("shoal.update.strategy", "canary")]);
     assert!(RolloutSettings::of(&canary).unwrap_err().problem.contains("volume data"));
     assert_eq!(start_first_warning(&canary), None);
@@ -99,7 +99,7 @@ fn overlapping_writers_need_start_first_and_get_a_warning() {
 }
 
 #[test]
-fn single_writer_of_shared_volume_cannot_use_blue_green() {
+fn blue_green_is_rejected_for_single_replica_with_writable_shared_volume() {
     let mut spec = service("data", &[("shoal.update.strategy", "blue-green")]);
     Arc::make_mut(&mut spec.task).container.mounts[0].volume_driver = Some(("ebs".into(), BTreeMap::new()));
     assert!(RolloutSettings::of(&spec).is_err());
@@ -108,7 +108,7 @@ fn single_writer_of_shared_volume_cannot_use_blue_green() {
 }
 
 #[test]
-fn at_most_one_rejects_overlapping_updates() {
+fn at_most_one_service_cannot_use_start_first_or_blue_green() {
     let label = ("shoal.failure.at-most-one", "true");
     assert!(ServiceSettings::parse(&starting_first(service("", &[label]))).is_err());
     assert!(RolloutSettings::of(&service("", &[label, ("shoal.update.strategy", "blue-green")])).is_err());

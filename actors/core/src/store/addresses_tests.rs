@@ -233,7 +233,7 @@ fn service_keeps_virtual_ip_across_updates() {
 }
 
 #[test]
-fn network_in_use_cannot_be_removed() {
+fn network_cannot_be_removed_until_its_services_are_removed() {
     let mut state = with(vec![network(1, "a", &[])]);
     apply(&mut state, vec![Write::ServiceCreate(Box::new(in_networks(1, &[1])))]).unwrap();
     place(&mut state, 1, 1).unwrap();
@@ -308,7 +308,9 @@ proptest! {
     /// Pools yield exactly as many subnets as fit, subnets never overlap, and released ones are
     /// reused.
     #[test]
-    fn exhausted_pool_reuses_released_subnet(size in 24u8..=29, length in 22u8..=26, back in any::<prop::sample::Index>()) {
+    fn subnet_of_removed_network_is_reused_when_pool_is_exhausted(
+        size in 24u8..=29, length in 22u8..=26, back in any::<prop::sample::Index>(),
+    ) {
         let mut state = with(vec![]);
         let pool = format!("10.50.0.0/{length}");
         apply(&mut state, vec![from_pools(&[&pool], Some(size.max(length).into()))]).unwrap();
@@ -393,7 +395,7 @@ fn chosen(state: &mut State, id: u128) -> IpNet {
 }
 
 #[test]
-fn retired_subnet_is_reserved_until_nodes_clear_it() {
+fn subnet_of_removed_network_is_reserved_until_nodes_clean_it_up() {
     let mut state = with(vec![]);
     apply(
         &mut state,
@@ -422,7 +424,7 @@ fn retired_subnet_is_reserved_until_nodes_clear_it() {
 }
 
 #[test]
-fn retired_subnet_can_be_requested_explicitly_and_is_freed_by_node_removal() {
+fn subnet_awaiting_cleanup_can_be_requested_and_is_freed_by_node_removal() {
     let mut state = with(vec![network(1, "a", &["10.5.0.0/24"])]);
     apply(&mut state, vec![Write::ServiceCreate(Box::new(in_networks(1, &[1])))]).unwrap();
     place(&mut state, 1, 1).unwrap();

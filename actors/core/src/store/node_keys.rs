@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn recorded_keys_reject_other_keys_until_they_are_reset() {
+    fn node_is_rejected_with_unrecorded_key_until_keys_are_reset() {
         let mut state = state_of(2);
         let verify = |state: &State, key| state.verify_peer(NODE, &[key; 32], Role::Worker);
         assert_eq!((verify(&state, 9), state.nodes_without_keys().count()), (Ok(()), 0));
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn workers_and_removed_nodes_are_not_managers() {
+    fn peer_verification_rejects_removed_node_and_worker_claiming_manager_role() {
         let mut state = state_of(1);
         apply(&mut state, renewal(1, 1)).unwrap();
         assert_eq!(state.verify_peer(NODE, &[1; 32], Role::Manager), Err(PeerError::NotManager(NODE)));

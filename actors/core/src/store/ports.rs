@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn allocation_fails_when_dynamic_range_is_taken() {
+    fn dynamic_port_allocation_fails_when_whole_range_is_published() {
         let mut state = State::default();
         let all = DYNAMIC_PORTS.map(|number| port(PortMode::Ingress, number)).collect();
         create(&mut state, with_ports(1, all)).unwrap();

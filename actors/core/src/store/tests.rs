@@ -106,7 +106,7 @@ fn status_change_does_not_invalidate_spec_version() {
 }
 
 #[test]
-fn placement_preconditions_fail_after_node_changes() {
+fn command_is_rejected_if_expected_node_state_or_role_has_changed() {
     let mut state = with(vec![Write::NodeCreate(node(1))]);
     let id = NodeId::from_u128(1);
     let version = state.node(id).unwrap().meta.spec_version;
@@ -146,7 +146,7 @@ fn removed_node_id_cannot_be_reused() {
 }
 
 #[test]
-fn observed_state_only_moves_forward() {
+fn observed_task_state_never_moves_backwards() {
     let mut state = with(vec![Write::TaskCreate(task(1, 1))]);
     let id = TaskId::from_u128(1);
     let report = |state| Write::TaskStatus(id, TaskStatus { state, ..TaskStatus::default() });
@@ -256,7 +256,9 @@ fn any_write() -> impl Strategy<Value = Write> {
 
 proptest! {
     #[test]
-    fn indexes_stay_consistent_with_objects(commands in prop::collection::vec(prop::collection::vec(any_write(), 1..4), 1..60)) {
+    fn indexes_stay_consistent_with_objects(
+        commands in prop::collection::vec(prop::collection::vec(any_write(), 1..4), 1..60),
+    ) {
         let mut state = State::default();
         for (index, writes) in commands.into_iter().enumerate() {
             let before = state.clone();
@@ -281,7 +283,9 @@ proptest! {
     }
 
     #[test]
-    fn applying_is_deterministic(commands in prop::collection::vec(prop::collection::vec(any_write(), 1..4), 1..40)) {
+    fn applying_same_commands_yields_same_state(
+        commands in prop::collection::vec(prop::collection::vec(any_write(), 1..4), 1..40),
+    ) {
         let run = || {
             let mut state = State::default();
             let results: Vec<_> = commands.iter().enumerate().map(|(i, w)| state.apply(i as u64 + 1, 1, command(w.clone()))).collect();
@@ -297,7 +301,7 @@ fn audit_log(state: &State, object: ObjectId) -> Vec<String> {
 }
 
 #[test]
-fn history_records_node_outages_and_outlives_service() {
+fn audit_log_records_node_outages_and_keeps_entries_of_removed_service() {
     let (mut state, id, web) = (State::default(), NodeId::from_u128(1), ServiceId::from_u128(2));
     let write = |state: &mut State, writes: Vec<Write>| {
         let index = state.applied() + 1;
@@ -323,7 +327,7 @@ fn history_records_node_outages_and_outlives_service() {
 }
 
 #[test]
-fn scaling_autoscaled_service_keeps_rollback_target() {
+fn scaling_autoscaled_service_does_not_change_rollback_image() {
     for (label, image, replicas) in [("shoal.scale", "a", 5), ("other", "b", 1)] {
         let (mut state, id) = (State::default(), ServiceId::from_u128(2));
         let mut write = |write: Write| {

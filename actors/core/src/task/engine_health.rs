@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_engine_may_still_complete_requests() {
+    fn requests_to_hung_engine_count_as_lost_only_after_connections_are_refused() {
         assert_eq!(after(&[(Pending, 20)]).health(), Some(EngineHealth::Hung));
         assert!(!after(&[(Pending, 600)]).outage().unwrap().requests_are_lost);
         assert!(after(&[(Pending, 600), (Refused, 10)]).outage().unwrap().requests_are_lost);

@@ -173,7 +173,7 @@ impl Harness {
 }
 
 #[test]
-fn task_reports_every_state_in_order() {
+fn successful_task_reports_each_state_from_accepted_to_complete() {
     use TaskState::{Accepted, Complete, Preparing, Ready, Running, Starting};
     let mut harness = Harness::new();
     harness.settle(FakeResult::Succeeds);
@@ -193,7 +193,7 @@ fn task_stays_ready_until_desired_state_is_running() {
 }
 
 #[test]
-fn task_error_rejects_before_start_and_fails_after() {
+fn task_is_rejected_on_prepare_error_and_failed_on_start_error() {
     let mut harness = Harness::new();
     harness.settle(FakeResult::Fails);
     assert_eq!(harness.local.status.state, TaskState::Rejected);
@@ -225,7 +225,7 @@ fn unavailable_runtime_is_retried_without_failing_task() {
 }
 
 #[test]
-fn unhealthy_starting_container_is_stopped_and_fails() {
+fn container_unhealthy_at_startup_is_stopped_and_its_task_fails() {
     let mut harness = Harness::new();
     harness.until(TaskState::Starting);
     harness.turn(FakeResult::Succeeds);
@@ -236,7 +236,7 @@ fn unhealthy_starting_container_is_stopped_and_fails() {
 }
 
 #[test]
-fn unhealthy_running_container_is_stopped_and_fails() {
+fn container_that_becomes_unhealthy_is_stopped_and_its_task_fails() {
     let mut harness = Harness::new();
     harness.until(TaskState::Running);
     let unhealthy_exit = ExitStatus { code: 137, error: HEALTH_ERROR.into(), ..ExitStatus::default() };
@@ -278,7 +278,7 @@ fn node_restart_resumes_stopping_unhealthy_task() {
 }
 
 #[test]
-fn exit_with_error_message_is_reported_as_failure() {
+fn task_error_includes_exit_code_and_engine_error_message() {
     let mut harness = Harness::new();
     harness.until(TaskState::Running);
     let exit = ExitStatus { code: 3, error: "no such device".into(), ..ExitStatus::default() };
@@ -289,7 +289,7 @@ fn exit_with_error_message_is_reported_as_failure() {
 }
 
 #[test]
-fn node_restart_adopts_running_container() {
+fn running_container_is_adopted_after_node_restart() {
     let mut harness = Harness::new();
     harness.until(TaskState::Running);
     harness.local = Local::restored(harness.local.status.clone());
@@ -316,7 +316,7 @@ fn unassigned_task_is_stopped_removed_and_forgotten() {
 }
 
 #[test]
-fn task_is_drained_once_before_stop() {
+fn task_connections_are_drained_once_before_container_is_stopped() {
     for removed in [false, true] {
         let mut harness = Harness::new();
         harness.local.drains = true;
@@ -335,7 +335,7 @@ fn task_is_drained_once_before_stop() {
 }
 
 #[test]
-fn repeated_stop_failures_force_removal() {
+fn container_is_removed_after_five_failed_stop_attempts() {
     let mut harness = Harness::new();
     harness.until(TaskState::Running);
     harness.local.removed = true;
@@ -350,7 +350,7 @@ fn repeated_stop_failures_force_removal() {
 }
 
 #[test]
-fn running_task_without_container_is_not_recreated() {
+fn running_task_fails_if_its_container_is_missing() {
     let mut task = task();
     task.status.state = TaskState::Running;
     let mut harness = Harness { local: Local::assigned(&task, true), task, ..Harness::new() };
@@ -429,7 +429,7 @@ fn event() -> impl Strategy<Value = Event> {
 
 proptest! {
     #[test]
-    fn state_only_advances_and_container_is_cleaned_up(
+    fn task_state_never_regresses_and_container_is_removed_despite_crashes(
         history in prop::collection::vec((fake_result(), event()), 0..120),
     ) {
         let mut harness = Harness::new();

@@ -87,7 +87,7 @@ mod tests {
     use crate::store::{Command, Write};
 
     #[test]
-    fn node_gets_only_content_granted_to_its_active_tasks() {
+    fn node_can_fetch_only_secrets_granted_to_its_active_tasks() {
         let (node, other) = (NodeId::from_u128(1), NodeId::from_u128(2));
         let (granted, another) = (ContentId::from_u128(3), ContentId::from_u128(4));
         let content = |id: ContentId, name: &str| {

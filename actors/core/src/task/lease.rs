@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_counts_from_the_latest_granted_request() {
+    fn lease_expiry_is_measured_from_latest_granted_renewal_request() {
         let mut lease = Lease::default();
         assert!(lease.allows_start(&task(), SECOND) && !lease.allows_start(&leased(), SECOND));
         for requested_at in [5, 4, 99] {
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_container_that_may_run_has_a_deadline() {
+    fn lease_deadline_applies_only_to_containers_that_may_be_running() {
         let deadline =
             |state, container| Lease::default().deadline(&leased(), &local(state, container), SECOND);
         assert_eq!(deadline(TaskState::Running, Container::Unknown), Some(4 * SECOND));
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn expired_lease_is_reported_only_after_container_stops() {
+    fn task_with_expired_lease_fails_only_after_its_container_stops() {
         let next = |container| {
             let mut local = Local { drains: true, ..local(TaskState::Starting, container) };
             local.status.message = "starting".into();

@@ -75,21 +75,21 @@ mod tests {
     }
 
     #[test]
-    fn running_task_ends_only_without_a_process() {
+    fn running_task_fails_during_engine_outage_only_if_its_process_is_gone() {
         let running = local(Running, Container::Unknown);
         assert_eq!(end(&running, None, DEAD, "other"), None);
         assert_eq!(end(&running, None, SHORT, "c"), Some(Failed));
     }
 
     #[test]
-    fn unstarted_task_is_rejected_after_the_grace_period() {
+    fn unstarted_task_is_rejected_after_prolonged_engine_outage() {
         let new = local(Preparing, Container::Absent);
         assert_eq!(end(&new, None, SHORT, "other"), None);
         assert_eq!(end(&new, Some(Action::Prepare), HUNG, "other"), Some(Rejected));
     }
 
     #[test]
-    fn task_that_may_still_start_does_not_end() {
+    fn task_is_not_failed_during_engine_outage_while_its_container_may_start() {
         for doubtful in [local(Starting, Container::Created), local(Ready, Container::Unknown)] {
             assert_eq!(end(&doubtful, None, HUNG, "c"), None);
             assert_eq!(end(&doubtful, None, DEAD, "other"), None);

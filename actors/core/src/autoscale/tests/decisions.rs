@@ -29,7 +29,7 @@ fn replicas_match_kubernetes_hpa_examples() {
 }
 
 #[test]
-fn decisions_include_reasons() {
+fn scaling_decisions_state_their_reason() {
     let mut web = Simulated::new(3, &BY_CONNECTIONS);
     assert_eq!(web.pass(30.0).to_string(), "stays at 3: connections are at 100% of target");
     assert_eq!(web.decide(&[]).to_string(), "waiting for new metrics");
@@ -47,7 +47,7 @@ fn decisions_include_reasons() {
 }
 
 #[test]
-fn new_leader_grows_immediately_and_shrinks_after_window() {
+fn new_leader_scales_up_immediately_but_down_only_after_five_minutes() {
     let mut web = Simulated::new(6, &BY_CONNECTIONS);
     assert_eq!(web.pass(20.0).to_string(), "stays at 6: observing the load for 5 min before scaling down");
     assert_eq!(web.minutes(4, 20.0), [""; 0]);
@@ -74,7 +74,7 @@ fn missing_metrics_block_scale_down_but_not_scale_up() {
 }
 
 #[test]
-fn implausible_metrics_are_ignored() {
+fn scaler_ignores_nan_negative_and_huge_metrics() {
     for lie in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, -5.0, 1e30, f32::MAX] {
         let mut web = Simulated::new(3, &BY_CONNECTIONS);
         assert_eq!(web.pass(lie.into()).to_string(), "waiting for metrics from 3 of 3 tasks", "{lie}");
@@ -83,7 +83,7 @@ fn implausible_metrics_are_ignored() {
 }
 
 #[test]
-fn stale_metrics_are_ignored() {
+fn scaler_ignores_stale_metrics() {
     let mut web = Simulated::new(3, &BY_CONNECTIONS);
     let sample = Sample::default().with(Metric::Connections, 90.0);
     let task = TaskLoad { running_since: Timestamp(0), newest: Some((web.now, sample)), worker: None };
@@ -101,7 +101,7 @@ fn stale_metrics_are_ignored() {
 }
 
 #[test]
-fn cpu_is_ignored_during_task_warmup() {
+fn scaler_ignores_cpu_usage_of_just_started_tasks() {
     let mut web = Simulated::new(4, &[("shoal.scale", "1..9"), ("shoal.scale.cpu", "50%")]);
     let busy = Sample::default().with(Metric::Cpu, 0.9);
     web.tasks = vec![web.now; 4];
@@ -111,7 +111,7 @@ fn cpu_is_ignored_during_task_warmup() {
 }
 
 #[test]
-fn unavailable_metric_blocks_scale_down() {
+fn unavailable_external_metric_blocks_scale_down() {
     let queue = [("shoal.scale.url", "http://queue/"), ("shoal.scale.value", "100")];
     let mut web = Simulated::new(6, &[BY_CONNECTIONS, queue].concat());
     web.external = Some(250.0);
@@ -164,7 +164,7 @@ fn only_running_tasks_count_toward_load() {
 }
 
 #[test]
-fn manual_count_is_clamped_and_zero_disables_scaling() {
+fn manual_replica_count_is_clamped_to_range_and_zero_disables_autoscaling() {
     let mut web = Simulated::new(3, &[("shoal.scale", "2..10"), ("shoal.scale.connections", "10")]);
     web.pass(30.0);
     web.scale(1);

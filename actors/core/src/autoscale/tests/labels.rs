@@ -63,7 +63,7 @@ fn invalid_scale_labels_are_rejected() {
 }
 
 #[test]
-fn labels_incompatible_with_service_are_rejected() {
+fn scale_labels_incompatible_with_service_spec_are_rejected() {
     let fit = |labels: &[(&str, &str)], change: &dyn Fn(&mut ServiceSpec)| {
         let mut spec = spec(labels, 1);
         change(&mut spec);

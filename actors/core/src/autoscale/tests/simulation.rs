@@ -66,7 +66,7 @@ fn waves() -> impl Iterator<Item = (f64, f64, f64)> {
 }
 
 #[test]
-fn periodic_load_reverses_scaling_at_most_every_ten_minutes() {
+fn scaling_on_periodic_load_changes_direction_at_most_every_ten_minutes() {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     for (minutes, level, height) in waves() {
         for noise in [0.0, 0.05] {
@@ -83,7 +83,7 @@ fn periodic_load_reverses_scaling_at_most_every_ten_minutes() {
 }
 
 #[test]
-fn latency_scaling_reverses_at_most_every_ten_minutes() {
+fn scaling_on_latency_changes_direction_at_most_every_ten_minutes() {
     for (minutes, level, height) in waves() {
         let mut web = Simulated::new(1, &[("shoal.scale", "1..100"), ("shoal.scale.latency", "50ms")]);
         let turns = turns(|seconds| {
@@ -97,7 +97,7 @@ fn latency_scaling_reverses_at_most_every_ten_minutes() {
 }
 
 #[test]
-fn noisy_load_scales_down_after_drop() {
+fn service_scales_down_after_load_drop_despite_noise() {
     for seed in 0..50 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut web = Simulated::new(40, &BY_CONNECTIONS);
@@ -127,7 +127,7 @@ fn latency(requests: f32) -> f32 {
 }
 
 #[test]
-fn latency_scaling_converges() {
+fn scaling_on_latency_settles_at_replica_count_that_meets_target() {
     for requests in [0.1, 5.0, 90.0, 150.0, 300.0, 1000.0, 4000.0] {
         for target in ["20ms", "50ms", "300ms"] {
             for replicas in [1, 60] {
@@ -199,7 +199,7 @@ proptest! {
     }
 
     #[test]
-    fn sine_load_does_not_flap_across_leader_changes(
+    fn replica_count_does_not_flap_under_periodic_load_and_leader_changes(
         (minutes, phase) in (1.0f64..90.0, 0.0f64..5400.0),
         (level, height) in (10.0f64..1000.0, 0.0f64..=1.0),
         replicas in 1u64..200,

@@ -200,7 +200,7 @@ impl Network {
 }
 
 #[test]
-fn live_nodes_stay_up_under_twenty_percent_loss() {
+fn live_nodes_stay_up_under_twenty_percent_packet_loss() {
     for seed in 0..30 {
         let mut network = Network::new(seed, 0.2);
         network.run(120_000);
@@ -209,7 +209,7 @@ fn live_nodes_stay_up_under_twenty_percent_loss() {
 }
 
 #[test]
-fn dead_node_is_down_within_two_seconds_despite_loss() {
+fn dead_node_is_marked_down_within_two_seconds_despite_packet_loss() {
     for (seed, loss) in (0..400).map(|seed| (seed, if seed % 2 == 0 { 0.0 } else { 0.2 })) {
         let mut network = Network::new(seed, loss);
         network.run(5_000 + seed * STEP_MS);
@@ -276,7 +276,7 @@ fn briefly_isolated_leader_marks_no_node_down() {
 }
 
 #[test]
-fn starved_leader_marks_no_node_down_on_resume() {
+fn leader_marks_no_node_down_after_resuming_from_cpu_starvation() {
     for seed in 0..100 {
         let mut network = Network::new(seed, 0.1);
         network.run(5_000 + seed * STEP_MS);

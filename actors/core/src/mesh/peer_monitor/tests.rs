@@ -33,7 +33,7 @@ fn unreachable(monitor: &PeerMonitor) -> Vec<u128> {
 }
 
 #[test]
-fn silent_peer_is_excluded_and_restored_without_leader() {
+fn without_leader_silent_peer_is_excluded_until_it_responds() {
     let mut monitor = monitor(0, 4);
     run(&mut monitor, UNREACHABLE_AFTER, false, &[2]);
     assert!(unreachable(&monitor).is_empty());
@@ -44,7 +44,7 @@ fn silent_peer_is_excluded_and_restored_without_leader() {
 }
 
 #[test]
-fn only_suspects_are_probed_with_leader() {
+fn only_suspected_peers_are_probed_while_leader_is_available() {
     let mut monitor = monitor(0, 4);
     assert_eq!(run(&mut monitor, 100, true, &[2]), 0);
     assert!(monitor.is_idle());
@@ -57,7 +57,7 @@ fn only_suspects_are_probed_with_leader() {
 }
 
 #[test]
-fn false_gossip_excludes_no_peer() {
+fn false_failure_gossip_does_not_exclude_responsive_peers() {
     let mut monitor = monitor(0, 500);
     let mut probes = 0;
     for _ in 0..REFUTED_FOR {
@@ -70,7 +70,7 @@ fn false_gossip_excludes_no_peer() {
 }
 
 #[test]
-fn connection_failure_triggers_probe_while_gossip_is_ignored() {
+fn connection_failure_triggers_probe_even_if_peer_just_responded() {
     let mut monitor = monitor(0, 2);
     monitor.suspect([node(1)]);
     run(&mut monitor, PROBE_INTERVAL_ROUNDS, true, &[]);
@@ -88,7 +88,7 @@ fn peer_with_new_address_is_no_longer_excluded() {
 }
 
 #[test]
-fn stopped_tasks_are_excluded_only_without_leader() {
+fn stopped_tasks_are_excluded_locally_only_while_there_is_no_leader() {
     let mut monitor = monitor(0, 2);
     let [own, remote] = [7, 8].map(TaskId::from_u128);
     monitor.round(false);
@@ -99,7 +99,7 @@ fn stopped_tasks_are_excluded_only_without_leader() {
 }
 
 #[test]
-fn gossip_reaches_nodes_that_do_not_monitor_the_dead_peer() {
+fn all_nodes_learn_of_dead_peer_through_gossip() {
     const DEAD: u128 = 199;
     let mut monitors: Vec<_> = (0..DEAD).map(|local| monitor(local, DEAD + 1)).collect();
     let mut informed = Vec::new();

@@ -134,7 +134,7 @@ fn rollback_before_switch_stops_new_tasks() {
 }
 
 #[test]
-fn failing_new_tasks_never_receive_traffic() {
+fn failing_blue_green_revision_never_receives_traffic() {
     for failure_action in [FailureAction::Pause, FailureAction::Continue, FailureAction::Rollback] {
         let mut world = running(3, &automatic(), UpdateConfig { failure_action, ..UpdateConfig::default() });
         world.broken.insert("b".into());
@@ -168,7 +168,7 @@ fn failure_after_switch_returns_traffic_to_old_tasks() {
 }
 
 #[test]
-fn blue_green_without_capacity_reports_pending_task_and_pauses() {
+fn blue_green_update_without_capacity_reports_pending_task_and_pauses() {
     let mut world = World::new(1);
     let mut task = spec("a");
     task.resources.reservations.memory_bytes = 3 << 30;
@@ -188,7 +188,7 @@ fn blue_green_without_capacity_reports_pending_task_and_pauses() {
 }
 
 #[test]
-fn at_most_two_revisions_run_at_once() {
+fn blue_green_runs_at_most_two_revisions_at_once() {
     let mut world = running(3, &automatic(), UpdateConfig::default());
     world.deploy_revision("b");
     world.settle_within(Duration::from_secs(60));

@@ -116,7 +116,7 @@ fn canary_steps_wait_for_manual_promotion() {
 }
 
 #[test]
-fn automatic_promotion_monitors_each_step() {
+fn automatic_canary_promotion_waits_for_watch_period_at_each_step() {
     let labels = [STEPS[0], ("shoal.update.promotion", "auto"), ("shoal.update.watch", "60s")];
     let mut world = running(4, &labels, UpdateConfig::default());
     world.deploy_revision("b");
@@ -130,7 +130,7 @@ fn automatic_promotion_monitors_each_step() {
 }
 
 #[test]
-fn all_steps_can_be_promoted_at_once() {
+fn all_canary_steps_can_be_promoted_at_once() {
     let mut world = running(4, &STEPS, UpdateConfig::default());
     world.deploy_revision("b");
     world.settle();
@@ -223,7 +223,7 @@ fn canary_failure_while_awaiting_promotion_rolls_back() {
 }
 
 #[test]
-fn old_revision_is_maintained_until_promotion() {
+fn replacement_tasks_use_old_revision_until_canary_is_promoted() {
     let mut world = running(4, &ONE_STEP, UpdateConfig::default());
     world.deploy_revision("b");
     world.settle();
@@ -273,7 +273,7 @@ fn rollback_skips_canary_revision_that_was_never_promoted() {
 }
 
 #[test]
-fn update_after_canary_is_always_start_first() {
+fn promoted_canary_update_uses_start_first_even_if_stop_first_is_configured() {
     let config = UpdateConfig { order: UpdateOrder::StopFirst, parallelism: 2, ..UpdateConfig::default() };
     let mut world = running(5, &[ONE_STEP[0], ("shoal.update.promotion", "auto")], config);
     world.deploy_revision("b");

@@ -96,7 +96,7 @@ fn cancelled_start_first_drain_keeps_original_task() {
 }
 
 #[test]
-fn start_first_update_preserves_the_spread() {
+fn start_first_update_keeps_tasks_evenly_spread_over_nodes() {
     for (replicas, parallelism) in [(3, 1), (3, 2), (6, 1), (6, 4), (6, 0)] {
         let mut world = World::scheduled(3);
         world.replicated(replicas, spec("a"));

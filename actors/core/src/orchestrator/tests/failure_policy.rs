@@ -41,7 +41,7 @@ fn at_most_one() -> (World, Arc<Task>) {
 }
 
 #[test]
-fn default_failure_delay_depends_on_replicas_and_storage() {
+fn default_replacement_delay_after_node_loss_depends_on_replicas_and_storage() {
     let mut nfs = with_volume("data");
     nfs.container.mounts[0].volume_driver = Some(("local".into(), [("type".into(), "nfs".into())].into()));
     let mut read_only = with_mount(MountKind::Bind, "/srv");
@@ -76,7 +76,7 @@ fn service_failure_delay_overrides_node_failure_delay() {
 }
 
 #[test]
-fn task_with_local_volume_is_replaced_only_if_disposable() {
+fn task_on_down_node_is_replaced_only_if_its_local_volume_is_disposable() {
     let mut world = running(ONE, with_volume("data"));
     world.set_label(FAILURE_DELAY.key, "1s");
     assert_eq!(delay_after_loss(world), None);
@@ -101,7 +101,7 @@ fn original_task_is_kept_if_node_returns_before_replacement_runs() {
 }
 
 #[test]
-fn new_leader_keeps_a_pending_replacement_and_records_the_reason() {
+fn new_leader_finishes_replacing_task_on_down_node_and_records_stop_reason() {
     let mut world = running(ONE, spec("a"));
     let original = world.live_in(1);
     world.node_state(n(1), NodeState::Down);
@@ -128,7 +128,7 @@ fn failing_replacement_backs_off_and_keeps_original_task() {
 }
 
 #[test]
-fn cold_start_gives_missing_nodes_a_minute() {
+fn tasks_of_node_missing_after_cluster_restart_are_replaced_after_a_minute() {
     let mut world = running(TWO, spec("a"));
     let status = NodeStatus::missing_after_cold_start(&BTreeSet::new(), world.now);
     world.write(Write::NodeStatus(n(1), status));
@@ -177,7 +177,7 @@ fn global_update_completes_without_a_down_node_and_resumes_later() {
 }
 
 #[test]
-fn replacing_an_at_most_one_task_waits_for_lease_expiry() {
+fn at_most_one_task_is_replaced_only_after_its_lease_expires() {
     let paths: [fn(&mut World, NodeId); 6] = [
         |world, node| world.node_state(node, NodeState::Down),
         |world, node| world.node_state(node, NodeState::Disconnected),
@@ -210,7 +210,7 @@ fn replacing_an_at_most_one_task_waits_for_lease_expiry() {
 }
 
 #[test]
-fn at_most_one_replacement_waits_for_connected_node_to_stop_task() {
+fn at_most_one_task_on_connected_node_is_replaced_only_after_it_stops() {
     let (mut world, _) = at_most_one();
     world.force_update();
     world.settle();

@@ -25,7 +25,7 @@ fn global_service_runs_on_every_node_including_new_ones() {
 }
 
 #[test]
-fn drained_node_loses_task_until_reactivated() {
+fn global_task_is_stopped_on_drained_node_and_recreated_on_reactivation() {
     let mut world = World::new(2);
     global(&mut world);
     world.availability(n(1), Availability::Drain);
@@ -38,7 +38,7 @@ fn drained_node_loses_task_until_reactivated() {
 }
 
 #[test]
-fn paused_node_keeps_task_but_gets_no_new_one() {
+fn paused_node_keeps_its_global_task_but_gets_no_new_one() {
     let mut world = World::new(2);
     world.availability(n(2), Availability::Pause);
     global(&mut world);
@@ -80,7 +80,7 @@ fn global_task_on_down_node_is_kept_until_node_returns() {
 }
 
 #[test]
-fn task_of_removed_node_is_deleted() {
+fn global_task_of_removed_node_is_deleted() {
     let mut world = World::new(2);
     global(&mut world);
     world.write(Write::NodeRemove(n(1)));

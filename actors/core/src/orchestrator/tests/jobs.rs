@@ -48,7 +48,7 @@ fn job_runs_each_slot_once_within_concurrency_limit() {
 }
 
 #[test]
-fn slot_fails_permanently_after_max_attempts() {
+fn job_slot_is_not_retried_after_max_attempts() {
     let mut world = job(2, 1, 1);
     end(&mut world, TaskState::Failed);
     assert_eq!(world.live_in(1).attempts, 1);
@@ -122,7 +122,7 @@ fn job_rollback_clears_update_status() {
 }
 
 #[test]
-fn completed_slots_do_not_rerun_after_rescaling() {
+fn completed_job_slots_do_not_rerun_after_scaling_down_and_up() {
     let mut world = job(3, 3, 0);
     end(&mut world, TaskState::Complete);
     for completions in [0, 3] {

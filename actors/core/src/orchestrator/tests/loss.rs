@@ -14,7 +14,7 @@ fn count_on(world: &World, node: NodeId) -> usize {
 }
 
 #[test]
-fn returning_node_stops_replaced_tasks() {
+fn replaced_tasks_are_stopped_when_their_node_returns() {
     let mut world = four_on_two();
     world.cut_off.insert(n(1));
     world.node_state(n(1), NodeState::Down);
@@ -80,7 +80,7 @@ fn drain_stops_each_task_before_starting_its_replacement() {
 }
 
 #[test]
-fn replacement_waits_limited_time_for_stuck_task() {
+fn replacement_starts_after_timeout_if_old_task_does_not_stop() {
     let mut world = four_on_two();
     world.cut_off.insert(n(1));
     world.availability(n(1), Availability::Drain);
@@ -92,7 +92,7 @@ fn replacement_waits_limited_time_for_stuck_task() {
 }
 
 #[test]
-fn new_leader_restarts_stop_timeout_despite_clock_skew() {
+fn new_leader_waits_full_task_stop_timeout_despite_clock_skew() {
     let limit = Duration::from_secs(70);
     for clock in [Duration::ZERO, Duration::from_secs(300)] {
         for ahead in [true, false] {
@@ -116,7 +116,7 @@ fn new_leader_restarts_stop_timeout_despite_clock_skew() {
 }
 
 #[test]
-fn paused_node_keeps_tasks_but_gets_no_more() {
+fn paused_node_keeps_its_replicas_but_gets_no_new_ones() {
     let mut world = four_on_two();
     world.availability(n(1), Availability::Pause);
     world.scale(S, 8);
@@ -125,7 +125,7 @@ fn paused_node_keeps_tasks_but_gets_no_more() {
 }
 
 #[test]
-fn label_change_evicts_tasks_that_require_the_label() {
+fn node_label_change_evicts_tasks_whose_constraint_no_longer_matches() {
     let mut world = World::new(2);
     world.label(n(1), "disk", "ssd");
     let mut task = spec("a");
@@ -164,7 +164,7 @@ fn reduced_node_resources_evict_excess_tasks() {
 }
 
 #[test]
-fn lost_tasks_do_not_count_as_restart_attempts() {
+fn replacements_after_node_loss_do_not_count_as_restart_attempts() {
     let mut world = World::new(2);
     let mut task = spec("a");
     task.restart.max_attempts = 1;

@@ -412,7 +412,7 @@ proptest! {
     }
 
     #[test]
-    fn plans_are_deterministic(seed: u64, ops in proptest::collection::vec(act(), 1..40)) {
+    fn orchestrator_plans_are_deterministic(seed: u64, ops in proptest::collection::vec(act(), 1..40)) {
         let mut one = run_scenario(seed, &ops);
         let mut two = run_scenario(seed, &ops);
         prop_assert_eq!(&one.state, &two.state);

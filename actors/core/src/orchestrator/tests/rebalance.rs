@@ -25,7 +25,7 @@ fn after_node_loss(label: Option<&str>) -> World {
 }
 
 #[test]
-fn returning_node_receives_tasks_one_at_a_time() {
+fn rebalancing_moves_tasks_to_returned_node_one_at_a_time() {
     let mut world = after_node_loss(Some("on"));
     world.act();
     assert_eq!(spread(&world), [3, 3, 0], "no task moves during the cooldown");
@@ -55,7 +55,7 @@ fn rebalancing_is_off_by_default() {
 }
 
 #[test]
-fn no_rebalancing_without_eligible_node() {
+fn rebalancing_does_not_move_tasks_to_paused_node() {
     let mut world = after_node_loss(Some("on"));
     world.availability(n(3), Availability::Pause);
     world.settle_within(Duration::from_secs(3600));
@@ -77,7 +77,7 @@ fn failed_rebalancing_move_is_not_retried_immediately() {
 }
 
 #[test]
-fn service_created_during_outage_is_rebalanced() {
+fn service_created_while_node_is_down_is_rebalanced_when_it_returns() {
     let mut world = World::new(3);
     world.node_state(n(3), NodeState::Down);
     world.replicated(6, spec("a"));

@@ -19,7 +19,7 @@ fn new_service_numbers_slots_from_one() {
 }
 
 #[test]
-fn new_tasks_are_pending_with_message() {
+fn new_task_is_pending_with_scheduling_message() {
     let mut world = World::new(0);
     world.replicated(1, spec("a"));
     world.orchestrate();
@@ -149,7 +149,7 @@ fn plan_for_outdated_spec_is_rejected() {
 }
 
 #[test]
-fn uncommitted_plan_is_produced_again() {
+fn orchestrator_repeats_plan_that_was_not_committed() {
     let mut world = World::new(1);
     world.replicated(2, spec("a"));
     let lost = world.decide();
@@ -158,7 +158,7 @@ fn uncommitted_plan_is_produced_again() {
 }
 
 #[test]
-fn change_marks_only_affected_service_dirty() {
+fn scaling_queues_only_that_service_for_reconciliation() {
     let mut world = World::new(1);
     for number in 1..=20 {
         world.create(ServiceId::from_u128(number), ServiceMode::Replicated { replicas: 1 }, spec("a"));
@@ -176,7 +176,7 @@ fn change_marks_only_affected_service_dirty() {
 }
 
 #[test]
-fn large_service_is_created_in_bounded_steps_and_plans() {
+fn tasks_of_large_service_are_created_in_bounded_batches() {
     let mut world = World::new(0);
     world.replicated(20_000, spec("a"));
     let mut plans = 0;
@@ -208,7 +208,7 @@ fn tasks_created_per_pass_are_capped_for_huge_replica_count() {
 }
 
 #[test]
-fn task_writes_do_not_repeat_the_spec() {
+fn new_tasks_share_service_spec_instead_of_copying_it() {
     let mut world = World::new(3);
     let mut large = spec("a");
     large.container.env = vec!["X=".to_owned() + &"x".repeat(100_000)];
@@ -226,7 +226,7 @@ fn task_writes_do_not_repeat_the_spec() {
 }
 
 #[test]
-fn large_service_keeps_less_history_per_slot() {
+fn large_service_keeps_fewer_terminated_tasks_per_slot() {
     let mut state = State::default();
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let apply = |state: &mut State, writes| {

@@ -52,7 +52,7 @@ fn failed_task_is_replaced_after_restart_delay() {
 }
 
 #[test]
-fn maximum_durations_do_not_overflow() {
+fn maximum_restart_delay_and_stop_grace_period_do_not_overflow() {
     let mut task = policy(RestartCondition::Any, u64::MAX, 1, u64::MAX);
     task.container.stop_grace_period = Some(Duration::MAX);
     let mut world = with_one(task);
@@ -69,7 +69,7 @@ fn maximum_durations_do_not_overflow() {
 }
 
 #[test]
-fn zero_delay_restarts_immediately() {
+fn task_with_zero_restart_delay_is_restarted_immediately() {
     let mut world = with_one(policy(RestartCondition::Any, 0, 0, 0));
     end(&mut world, TaskState::Rejected);
     let new = world.live_in(1);
@@ -90,7 +90,7 @@ fn new_leader_honors_restart_delay() {
 }
 
 #[test]
-fn on_failure_does_not_restart_completed_task() {
+fn restart_condition_on_failure_does_not_restart_completed_task() {
     let mut world = with_one(policy(RestartCondition::OnFailure, 0, 0, 0));
     end(&mut world, TaskState::Failed);
     world.act();
@@ -104,7 +104,7 @@ fn on_failure_does_not_restart_completed_task() {
 }
 
 #[test]
-fn condition_none_never_restarts() {
+fn restart_condition_none_does_not_restart_failed_task() {
     let mut world = with_one(policy(RestartCondition::None, 0, 0, 0));
     end(&mut world, TaskState::Failed);
     world.settle();
@@ -113,7 +113,7 @@ fn condition_none_never_restarts() {
 }
 
 #[test]
-fn max_attempts_holds_across_leaders_and_history_limit() {
+fn max_restart_attempts_is_enforced_across_leader_changes() {
     let mut world = with_one(policy(RestartCondition::Any, 1, 7, 0));
     let mut runs = 1;
     loop {
@@ -177,7 +177,7 @@ fn crash_loop_backs_off_exponentially() {
 }
 
 #[test]
-fn stable_task_resets_backoff() {
+fn restart_backoff_resets_after_task_runs_long_enough() {
     let mut world = with_one(policy(RestartCondition::Any, 5, 0, 0));
     for _ in 0..4 {
         world.pass(Duration::from_secs(6));
@@ -189,7 +189,7 @@ fn stable_task_resets_backoff() {
 }
 
 #[test]
-fn slow_startup_does_not_reset_backoff() {
+fn time_spent_starting_does_not_reset_restart_backoff() {
     let mut world = World::new(1);
     world.replicated(1, policy(RestartCondition::Any, 0, 0, 0));
     world.orchestrate();
@@ -204,7 +204,7 @@ fn slow_startup_does_not_reset_backoff() {
 }
 
 #[test]
-fn rejected_task_waits_for_restart_delay() {
+fn rejected_task_is_replaced_after_restart_delay() {
     let mut world = World::new(2);
     world.uncreatable.insert("a".into());
     world.replicated(1, policy(RestartCondition::Any, 5, 0, 0));
@@ -234,7 +234,7 @@ fn crash_loop_backs_off_with_zero_delay() {
 }
 
 #[test]
-fn attempt_count_survives_history_pruning() {
+fn restart_attempt_count_survives_task_history_pruning() {
     let mut world = with_one(policy(RestartCondition::Any, 0, 300, 0));
     for _ in 0..300 {
         world.pass(Duration::from_secs(2));

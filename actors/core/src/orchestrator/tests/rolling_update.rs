@@ -66,7 +66,7 @@ fn update_respects_parallelism() {
 }
 
 #[test]
-fn slot_awaiting_restart_counts_toward_parallelism() {
+fn slot_awaiting_restart_counts_toward_update_parallelism() {
     let mut world = running(3, UpdateConfig::default());
     let failed = world.live_in(1);
     world.report(failed.id, TaskState::Failed);
@@ -82,7 +82,7 @@ fn slot_awaiting_restart_counts_toward_parallelism() {
 }
 
 #[test]
-fn next_update_starts_with_failed_slot() {
+fn update_after_failed_update_replaces_failed_slot_first() {
     let mut world = running(3, UpdateConfig::default());
     world.broken.insert("b".into());
     update_to(&mut world, "b");
@@ -102,7 +102,7 @@ fn next_update_starts_with_failed_slot() {
 }
 
 #[test]
-fn credential_change_replaces_no_task() {
+fn registry_credential_change_replaces_no_task() {
     let mut world = running(3, UpdateConfig::default());
     let before: Vec<_> = world.live().iter().map(|task| task.id).collect();
     world.change_task(S, |task| {
@@ -215,7 +215,7 @@ fn paused_update_resumes_with_new_spec() {
 }
 
 #[test]
-fn consecutive_bad_revisions_affect_one_slot() {
+fn two_failing_updates_in_a_row_take_down_only_one_replica() {
     for rounds in 0..8 {
         let mut world = running(4, UpdateConfig::default());
         world.broken.extend(["b".into(), "c".into()]);
@@ -233,7 +233,7 @@ fn consecutive_bad_revisions_affect_one_slot() {
 }
 
 #[test]
-fn failures_within_ratio_do_not_stop_update() {
+fn failures_within_max_failure_ratio_do_not_stop_update() {
     let config = UpdateConfig { max_failure_millionths: 250_000, ..UpdateConfig::default() };
     let mut world = running(4, config);
     update_to(&mut world, "b");
@@ -246,7 +246,7 @@ fn failures_within_ratio_do_not_stop_update() {
 }
 
 #[test]
-fn update_with_continue_completes_despite_failures() {
+fn update_with_failure_action_continue_completes_despite_failures() {
     let config = UpdateConfig { failure_action: FailureAction::Continue, ..UpdateConfig::default() };
     let mut world = running(3, config);
     world.broken.insert("b".into());
@@ -349,7 +349,7 @@ fn stuck_task_pauses_update_at_progress_deadline() {
 }
 
 #[test]
-fn stuck_task_continues_or_rolls_back_as_configured() {
+fn update_with_stuck_task_continues_or_rolls_back_per_failure_action() {
     let of = |failure_action| UpdateConfig { failure_action, ..UpdateConfig::default() };
     let mut world = hanging(of(FailureAction::Continue));
     world.pass(Duration::from_secs(100));
@@ -379,7 +379,7 @@ fn constraint_change_keeps_tasks_on_matching_nodes() {
 }
 
 #[test]
-fn pending_tasks_get_new_constraints() {
+fn pending_tasks_start_after_unsatisfiable_constraint_is_removed() {
     let mut world = World::new(1);
     let mut task = spec("a");
     task.placement.constraints.push("node.hostname==nowhere".parse().unwrap());
@@ -392,7 +392,7 @@ fn pending_tasks_get_new_constraints() {
 }
 
 #[test]
-fn unschedulable_replacement_is_reported_before_deadline() {
+fn update_status_reports_unschedulable_task_before_progress_deadline() {
     let mut world = running(2, UpdateConfig::default());
     world.change_task(S, |task| {
         task.container.image = "b".into();
@@ -444,7 +444,7 @@ fn unschedulable_task_pauses_update() {
 }
 
 #[test]
-fn unschedulable_task_continues_or_rolls_back_as_configured() {
+fn update_with_unschedulable_task_continues_or_rolls_back_per_failure_action() {
     let of = |failure_action| UpdateConfig { failure_action, ..UpdateConfig::default() };
     let mut world = unplaceable(of(FailureAction::Continue));
     world.orchestrate();
@@ -509,7 +509,7 @@ fn update_survives_leader_changes_and_node_loss() {
 }
 
 #[test]
-fn start_first_update_completes_with_global_host_ports() {
+fn start_first_update_of_global_service_with_host_port_completes() {
     let mut world = World::new(2);
     world.create(S, ServiceMode::Global, spec("a"));
     world.change(S, |spec| {
@@ -584,7 +584,7 @@ fn old_task_failure_does_not_block_later_update() {
 }
 
 #[test]
-fn slot_never_has_three_tasks_after_partial_commit() {
+fn partly_committed_update_leaves_at_most_two_live_tasks_in_slot() {
     let mut world = mid_update(RestartCondition::Any);
     update_to(&mut world, "c");
     let makes = |write: &Write| matches!(write, Write::TaskOfService(_));

@@ -66,7 +66,7 @@ fn scheduled_run_starts_once_across_leader_changes() {
 }
 
 #[test]
-fn overlap_policy_allows_forbids_or_replaces_runs() {
+fn overlapping_scheduled_runs_are_allowed_skipped_or_replaced_per_policy() {
     let mut world = hourly(&[]);
     next_hour(&mut world);
     next_hour(&mut world);
@@ -115,7 +115,7 @@ fn run_replaced_before_placement_is_recorded_as_skipped() {
 }
 
 #[test]
-fn only_latest_missed_run_starts_unless_too_late() {
+fn only_latest_missed_run_starts_and_only_within_lateness_limit() {
     let mut world = hourly(&[("shoal.schedule.late", "600s")]);
     world.pass(HOUR * 4);
     world.elect();
@@ -131,7 +131,7 @@ fn only_latest_missed_run_starts_unless_too_late() {
 }
 
 #[test]
-fn run_without_slots_finishes_and_does_not_block_the_next_run() {
+fn scheduled_run_with_zero_completions_does_not_block_next_run() {
     let mut world = hourly(&[("shoal.schedule.overlap", "forbid")]);
     let scale = |world: &mut World, completions| {
         world.change(S, |spec| spec.mode = ServiceMode::ReplicatedJob { completions, concurrent: 2 });
@@ -147,7 +147,7 @@ fn run_without_slots_finishes_and_does_not_block_the_next_run() {
 }
 
 #[test]
-fn spec_change_waits_for_next_run_but_force_starts_run() {
+fn scheduled_job_runs_on_forced_update_but_not_on_spec_change() {
     let mut world = hourly(&[]);
     next_hour(&mut world);
     world.change_task(S, |task| task.container.image = "b".into());
@@ -209,7 +209,7 @@ fn job_slot_fails_permanently_at_deadline() {
 }
 
 #[test]
-fn deadline_error_includes_scheduling_reason() {
+fn job_deadline_error_says_why_task_was_not_scheduled() {
     let mut world = World::new(0);
     world.create(S, ServiceMode::ReplicatedJob { completions: 1, concurrent: 1 }, spec("a"));
     world.change(S, |spec| drop(spec.labels.insert("shoal.job.deadline".into(), "1m".into())));
@@ -228,7 +228,7 @@ fn deadline_error_includes_scheduling_reason() {
 }
 
 #[test]
-fn manual_run_waits_when_overlap_is_forbidden() {
+fn forced_run_waits_for_active_run_when_overlap_is_forbidden() {
     let mut world = hourly(&[("shoal.schedule.overlap", "forbid")]);
     next_hour(&mut world);
     let first = running(&world);
@@ -241,7 +241,7 @@ fn manual_run_waits_when_overlap_is_forbidden() {
 }
 
 #[test]
-fn active_run_keeps_its_original_spec() {
+fn active_scheduled_run_keeps_its_spec_when_job_is_updated() {
     let mut world = hourly(&[]);
     world.change(S, |spec| spec.mode = ServiceMode::ReplicatedJob { completions: 3, concurrent: 1 });
     next_hour(&mut world);
@@ -281,7 +281,7 @@ fn changed_job_runs_immediately_only_without_schedule() {
 }
 
 #[test]
-fn rollback_after_forced_run_starts_no_run() {
+fn rolling_back_forced_update_does_not_run_scheduled_job_again() {
     let mut world = hourly(&[]);
     world.change_task(S, |task| task.force_update += 1);
     world.act();

@@ -65,7 +65,7 @@ fn first_placement_waits_for_volume_report_of_new_node() {
 }
 
 #[test]
-fn ambiguous_volume_waits_for_a_pin_or_a_constraint() {
+fn task_with_volume_on_several_nodes_waits_for_pin_or_constraint() {
     for uses_pin in [true, false] {
         let mut world = World::scheduled(3);
         (2..=3).for_each(|node| world.report_volume(n(node), "data", VolumeScope::Local));
@@ -85,7 +85,7 @@ fn ambiguous_volume_waits_for_a_pin_or_a_constraint() {
 }
 
 #[test]
-fn pin_outlives_its_service_and_overrides_other_copies() {
+fn volume_pin_of_removed_service_still_places_new_service() {
     let mut world = database();
     world.report_volume(n(1), "data", VolumeScope::Local);
     remove(&mut world);
@@ -95,7 +95,7 @@ fn pin_outlives_its_service_and_overrides_other_copies() {
 }
 
 #[test]
-fn pin_of_deleted_volume_is_released_with_its_service() {
+fn pin_of_deleted_volume_is_removed_when_its_service_is_removed() {
     let mut world = database();
     world.write(Write::NodeVolumes { node: n(3), added: Vec::new(), removed: vec!["data".into()] });
     assert!(world.state.volume_pin("data", "s900").is_some());
@@ -148,7 +148,7 @@ fn repinning_volume_moves_task_off_down_node() {
 }
 
 #[test]
-fn new_node_with_same_hostname_does_not_inherit_pin() {
+fn new_node_with_same_hostname_does_not_inherit_volume_pin() {
     let mut world = database();
     let mut host = Node::clone(world.state.node(n(3)).unwrap());
     world.write(Write::NodeRemove(n(3)));
@@ -165,7 +165,7 @@ fn new_node_with_same_hostname_does_not_inherit_pin() {
 }
 
 #[test]
-fn pin_on_removed_node_does_not_make_repinning_ambiguous() {
+fn volume_can_be_repinned_once_node_with_conflicting_pin_is_removed() {
     let mut world = database();
     let stale = crate::storage::pin_change(&world.state, "backup", "data", n(2));
     world.write(Write::VolumePin(Box::new(stale)));
@@ -176,7 +176,7 @@ fn pin_on_removed_node_does_not_make_repinning_ambiguous() {
 }
 
 #[test]
-fn drain_keeps_a_pinned_task_and_defers_its_update() {
+fn task_with_pinned_volume_stays_on_drained_node_and_its_update_waits() {
     let mut world = database();
     let task = world.live_in(1);
     world.label(n(3), DRAIN_DEADLINE.key, "1s");
@@ -191,7 +191,7 @@ fn drain_keeps_a_pinned_task_and_defers_its_update() {
 }
 
 #[test]
-fn services_that_share_a_new_volume_run_together() {
+fn services_that_share_a_new_volume_run_on_the_same_node() {
     for (mode, task, expected) in [
         (ONE, with_volume("data"), vec![1]),
         (ONE, on_host("h2"), vec![2]),
@@ -208,7 +208,7 @@ fn services_that_share_a_new_volume_run_together() {
 }
 
 #[test]
-fn replicas_stay_with_a_shared_volume_while_its_owner_is_absent() {
+fn recreated_replicas_return_to_volume_node_after_pinning_service_is_removed() {
     let mut world = database();
     let three = ServiceMode::Replicated { replicas: 3 };
     world.create(OTHER, three.clone(), with_volume("data"));
@@ -222,7 +222,7 @@ fn replicas_stay_with_a_shared_volume_while_its_owner_is_absent() {
 }
 
 #[test]
-fn original_replica_stays_pinned_while_its_service_is_scaled_up() {
+fn volume_pin_survives_scaling_up_node_failure_and_scaling_down() {
     let mut world = database();
     world.scale(S, 2);
     world.settle();
@@ -235,7 +235,7 @@ fn original_replica_stays_pinned_while_its_service_is_scaled_up() {
 }
 
 #[test]
-fn pin_selects_the_replica_that_survives_scaling_down() {
+fn scaling_down_keeps_replica_on_node_that_volume_is_pinned_to() {
     let mut world = World::scheduled(3);
     world.replicated(3, with_volume("data"));
     world.settle();
@@ -246,7 +246,7 @@ fn pin_selects_the_replica_that_survives_scaling_down() {
 }
 
 #[test]
-fn global_service_volumes_are_ambiguous_outside_its_stack() {
+fn volume_created_by_global_service_is_usable_without_pin_only_in_same_stack() {
     for is_same_stack in [true, false] {
         let mut world = World::scheduled(3);
         world.create(OTHER, ServiceMode::Global, with_volume("data"));
@@ -263,7 +263,7 @@ fn global_service_volumes_are_ambiguous_outside_its_stack() {
 }
 
 #[test]
-fn shared_volume_defined_on_one_node_keeps_its_task_during_a_drain() {
+fn task_stays_on_drained_node_if_no_other_node_has_its_shared_volume() {
     let mut world = World::scheduled(2);
     world.report_volume(n(2), "data", VolumeScope::Shared);
     world.replicated(1, with_volume("data"));
@@ -274,7 +274,7 @@ fn shared_volume_defined_on_one_node_keeps_its_task_during_a_drain() {
 }
 
 #[test]
-fn update_on_a_paused_node_reports_why_it_waits() {
+fn update_of_task_pinned_to_paused_node_reports_why_it_waits() {
     let mut world = database();
     world.availability(n(3), Availability::Pause);
     assert_eq!(hold_reason(&world.state, &world.live_in(1)), None);
@@ -284,7 +284,7 @@ fn update_on_a_paused_node_reports_why_it_waits() {
 }
 
 #[test]
-fn pin_moves_all_services_that_share_the_volume() {
+fn repinning_volume_moves_all_services_that_use_it() {
     let mut world = database();
     world.create(OTHER, ServiceMode::Replicated { replicas: 2 }, with_volume("data"));
     world.settle();
@@ -293,7 +293,7 @@ fn pin_moves_all_services_that_share_the_volume() {
 }
 
 #[test]
-fn writers_constrained_to_different_nodes_have_separate_volumes() {
+fn services_constrained_to_different_nodes_can_use_same_volume_name() {
     let mut world = World::scheduled(3);
     world.replicated(1, on_host("h2"));
     world.settle();
@@ -312,7 +312,7 @@ fn constraint_excluding_volume_node_leaves_task_pending() {
 }
 
 #[test]
-fn copies_created_by_a_global_service_do_not_make_a_volume_ambiguous() {
+fn task_is_placed_on_original_volume_despite_copies_from_global_service() {
     let mut world = World::scheduled(3);
     world.report_volume(n(2), "data", VolumeScope::Local);
     world.create(OTHER, ServiceMode::Global, with_volume("data"));
@@ -323,7 +323,7 @@ fn copies_created_by_a_global_service_do_not_make_a_volume_ambiguous() {
 }
 
 #[test]
-fn external_shared_volume_fails_over_among_its_nodes() {
+fn task_fails_over_to_another_node_that_has_its_shared_volume() {
     let mut world = World::scheduled(3);
     (2..=3).for_each(|node| world.report_volume(n(node), "data", VolumeScope::Shared));
     world.replicated(1, with_volume("data"));
@@ -334,7 +334,7 @@ fn external_shared_volume_fails_over_among_its_nodes() {
 }
 
 #[test]
-fn node_that_rejects_the_first_task_is_not_pinned() {
+fn volume_is_not_pinned_to_node_that_rejected_the_task() {
     let mut world = World::scheduled(2);
     world.uncreatable.insert("a".into());
     world.replicated(1, with_volume("data"));
@@ -346,7 +346,7 @@ fn node_that_rejects_the_first_task_is_not_pinned() {
 }
 
 #[test]
-fn slot_volumes_survive_scaling_down_and_up() {
+fn replicas_return_to_their_per_slot_volumes_after_scaling_down_and_up() {
     let mut world = World::scheduled(3);
     world.replicated(4, with_volume("data{{.Task.Slot}}"));
     world.settle();
@@ -359,7 +359,7 @@ fn slot_volumes_survive_scaling_down_and_up() {
 }
 
 #[test]
-fn scaling_up_spreads_and_scaling_down_keeps_the_original_data() {
+fn scaling_up_spreads_replicas_and_scaling_down_keeps_original_volume_node() {
     let mut world = database();
     world.scale(S, 3);
     world.settle();
@@ -374,7 +374,7 @@ fn scaling_up_spreads_and_scaling_down_keeps_the_original_data() {
 }
 
 #[test]
-fn writer_prefers_its_previous_node_even_if_it_must_wait_for_resources() {
+fn task_with_writable_bind_mount_is_replaced_on_the_same_node() {
     let mut world = World::scheduled(3);
     let mut task = with_mount(MountKind::Bind, "/srv");
     task.resources.reservations.memory_bytes = 5 << 30;
@@ -390,7 +390,7 @@ fn writer_prefers_its_previous_node_even_if_it_must_wait_for_resources() {
 }
 
 #[test]
-fn task_placed_before_upgrade_keeps_node_and_gets_pinned() {
+fn task_keeps_its_node_during_upgrade_and_its_volume_is_pinned_afterwards() {
     let mut world = database_in(World::upgraded(3));
     world.force_update();
     world.settle();
@@ -401,7 +401,7 @@ fn task_placed_before_upgrade_keeps_node_and_gets_pinned() {
 }
 
 #[test]
-fn snapshot_extras_restore_volumes_reasons_and_drains() {
+fn snapshot_restores_volumes_stop_reasons_and_drain_start_times() {
     let mut world = database();
     world.force_update();
     world.settle();

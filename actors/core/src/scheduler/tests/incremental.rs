@@ -150,7 +150,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, ..ProptestConfig::default() })]
 
     #[test]
-    fn incremental_scheduler_matches_rebuilt_scheduler(
+    fn incrementally_updated_scheduler_plans_the_same_as_rebuilt_scheduler(
         mut state in any_cluster(),
         priorities in vec(select(vec!["-5", "0", "5"]), 3),
         changes in vec(any_change(), 0..60),

@@ -66,7 +66,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_placement_violates_a_filter(state in any_cluster()) {
+    fn tasks_are_placed_only_on_nodes_that_meet_their_requirements(state in any_cluster()) {
         let plan = Scheduler::new(&state).decide(&state, NOW);
         let mut reference = Reference::new(state.nodes(), state.tasks(), NOW);
         for (id, node) in assignments(&plan) {
@@ -80,7 +80,7 @@ proptest! {
     }
 
     #[test]
-    fn placement_equals_the_exhaustive_greedy_choice(state in any_cluster()) {
+    fn placement_matches_brute_force_reference_scheduler(state in any_cluster()) {
         let plan = Scheduler::new(&state).decide(&state, NOW);
         let ours: BTreeMap<TaskId, NodeId> = assignments(&plan).into_iter().collect();
         // Tasks in a group are interchangeable, but their order is deterministic, so compare
@@ -109,7 +109,7 @@ proptest! {
     }
 
     #[test]
-    fn bulk_filters_match_per_node_explanations(state in any_cluster()) {
+    fn scheduler_filters_reject_the_same_nodes_that_explain_reports(state in any_cluster()) {
         let mut scheduler = Scheduler::new(&state);
         for service in state.services() {
             let verdicts = scheduler.explain(&state, service, NOW);
@@ -133,7 +133,7 @@ proptest! {
 
 proptest! {
     #[test]
-    fn top_ranked_node_gets_the_task(state in any_cluster()) {
+    fn task_is_placed_on_node_that_explain_ranks_first(state in any_cluster()) {
         for service in state.services() {
             let waiting = task(1_000, service);
             let mut next = state.clone();
@@ -176,7 +176,7 @@ fn per_node(plan: &Plan) -> BTreeMap<u128, usize> {
 }
 
 #[test]
-fn spread_balances_zones_of_unequal_size() {
+fn spread_preference_gives_equal_task_counts_to_zones_of_unequal_size() {
     let zone = |number: u128, zone: &str| {
         let mut node = node(number);
         node.spec.labels.insert("zone".into(), zone.into());
@@ -204,7 +204,7 @@ fn node_with_repeated_failures_is_chosen_last() {
 }
 
 #[test]
-fn node_rank_follows_spread_failures_and_task_counts() {
+fn nodes_are_ranked_by_spread_preference_failures_and_task_count() {
     let zoned = |number: u128, zone: &str| {
         let mut node = node(number);
         node.spec.labels.insert("zone".into(), zone.into());
@@ -280,7 +280,7 @@ fn host_port_stays_reserved_until_task_stops() {
 }
 
 #[test]
-fn proposed_placement_keeps_reservation_on_task_change() {
+fn uncommitted_placement_keeps_resources_reserved_when_task_status_changes() {
     let mut spec = TaskSpec::default();
     spec.resources.reservations.nano_cpus = 3 * CPU;
     let web = service(1, spec, None);

@@ -65,7 +65,7 @@ fn place(state: &State, number: u128) -> Option<NodeId> {
 }
 
 #[test]
-fn preemption_stops_lowest_priority_and_reserves_capacity() {
+fn preemption_stops_lowest_priority_tasks_and_reserves_their_resources() {
     let (mut state, low, high) = full();
     let explained = Scheduler::new(&state).explain(&state, &high, NOW);
     let victims: Vec<_> = explained.iter().map(|node| node.preempts.join(" ")).collect();
@@ -116,7 +116,7 @@ fn crash_looping_task_does_not_preempt_again() {
 }
 
 #[test]
-fn equal_priority_does_not_preempt_and_higher_is_placed_first() {
+fn equal_priority_task_does_not_preempt_and_higher_priority_is_placed_first() {
     let (mut state, low, _) = full();
     create(&mut state, task(20, &low));
     decide(&mut state);
@@ -141,7 +141,7 @@ fn preemption_prefers_tasks_that_are_already_stopping() {
 }
 
 #[test]
-fn preempted_port_is_reserved_once_and_task_moves_if_it_is_taken() {
+fn preempted_port_is_reserved_for_one_task_which_moves_if_port_is_taken() {
     let port =
         PortConfig { target_port: 80, published_port: 80, mode: PortMode::Host, ..PortConfig::default() };
     let (mut low, mut high) = (needing(1, 1, "0"), needing(2, 1, "5"));

@@ -59,7 +59,7 @@ fn explain_reports_rejection_details_per_node() {
 }
 
 #[test]
-fn pending_reason_updates_are_rate_limited() {
+fn status_message_updates_of_pending_task_are_rate_limited() {
     let mut spec = TaskSpec::default();
     spec.resources.reservations.nano_cpus = 8 * CPU;
     let web = service(1, spec, None);

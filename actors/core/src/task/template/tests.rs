@@ -135,7 +135,7 @@ fn file_templates_read_environment_and_other_files() {
 }
 
 #[test]
-fn work_without_output_exhausts_the_budget() {
+fn expensive_template_is_rejected_even_if_it_produces_no_output() {
     let large = format!("{{{{$a := print `{}`}}}}", "x".repeat(20_000));
     let in_loops = |body: &str| "{{range $.Service.Labels}}".repeat(20) + body + &"{{end}}".repeat(20);
     for template in [
@@ -153,7 +153,7 @@ fn work_without_output_exhausts_the_budget() {
 }
 
 #[test]
-fn templates_of_a_task_share_their_budget() {
+fn all_templates_of_a_task_share_one_evaluation_limit() {
     let large = "{{$a := `x`}}".to_owned() + &"{{$a := print $a $a}}".repeat(15);
     let printed = |count| expand_container(|spec| spec.env = vec![large.clone() + "{{$a}}"; count]);
     assert!(printed(2).is_ok() && matches!(printed(3).unwrap_err().1.problem, Problem::TooLong(_)));
@@ -170,13 +170,13 @@ fn templates_of_a_task_share_their_budget() {
 }
 
 #[test]
-fn largest_config_with_many_placeholders_fits_the_budget() {
+fn large_config_with_many_placeholders_stays_within_evaluation_limit() {
     let source = format!("{}{{{{.Task.Slot}}}}\n", "x".repeat(85)).repeat(10_000);
     assert!(expand_files("", vec![file(ContentKind::Config, "large", &source, true)]).is_ok());
 }
 
 #[test]
-fn hostname_and_volume_name_have_length_limits() {
+fn expanded_hostname_or_volume_name_that_is_too_long_is_rejected() {
     let long = "{{.Task.ID}}".repeat(20);
     let (field, error) = expand_container(|spec| spec.hostname.clone_from(&long)).unwrap_err();
     assert_eq!((field.as_str(), error.problem), ("Hostname", Problem::TooLong(HOST_NAME_BYTES_MAX)));
@@ -214,7 +214,7 @@ fn template_errors_do_not_leak_secret_values() {
 
 proptest! {
     #[test]
-    fn arbitrary_text_never_panics_and_plain_text_is_kept(text in ".{0,80}") {
+    fn template_expansion_never_panics_and_leaves_plain_text_unchanged(text in ".{0,80}") {
         let expanded = expand(&text);
         if !text.contains("{{") {
             prop_assert_eq!(expanded.unwrap(), text);
@@ -222,7 +222,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_actions_never_panic(
+    fn template_expansion_never_panics_on_random_syntax(
         words in proptest::collection::vec(
             prop_oneof![
                 Just("{{"), Just("}}"), Just("if"), Just("end"), Just("else"), Just("range"), Just("$x"), Just(":="),
