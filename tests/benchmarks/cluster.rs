@@ -1,6 +1,6 @@
-//! Benchmarks Shoal against Docker Swarm in the same lab and the same run.
+//! Benchmarks Shoal against Docker Swarm, using the same test hosts for both.
 //!
-//! Run `bench_cluster [--runs N] [--only FIGURE]… [--peer shoal|swarm]` as root. Both systems use
+//! Run `bench_cluster [--runs N] [--only NAME]… [--peer shoal|swarm]` as root. Both systems use
 //! fsync, the same engines and the same API calls. Build with the release settings: `cargo build
 //! --profile dist -p shoal -p shoal-tests`.
 
@@ -50,7 +50,7 @@ fn bench() -> Result<()> {
         }
     }
     println!("{}", table.markdown());
-    ensure!(failed.is_empty(), "failed measurements: {}", failed.join(", "));
+    ensure!(failed.is_empty(), "these benchmarks failed: {}", failed.join(", "));
     Ok(())
 }
 
@@ -65,16 +65,16 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Option<(Settings, Vec
             ("--only", Some(name)) => {
                 ensure!(
                     BENCHMARKS.iter().any(|metric| metric.name == name),
-                    "unknown measurement {name}; usage: {USAGE}"
+                    "unknown benchmark {name:?} for --only; usage: {USAGE}"
                 );
                 only.push(name);
             }
             ("--peer", Some(peer)) => match peer.as_str() {
                 "shoal" => settings.swarm = false,
                 "swarm" => settings.shoal = false,
-                other => bail!("unknown peer {other}; usage: {USAGE}"),
+                other => bail!("invalid --peer {other:?}: expected shoal or swarm"),
             },
-            _ => bail!("unknown argument {arg}; usage: {USAGE}"),
+            _ => bail!("unknown or incomplete argument {arg:?}; usage: {USAGE}"),
         }
     }
     Ok(Some((settings, only)))

@@ -27,7 +27,7 @@ const USAGE: &str = "bench_dashboard [--services N]";
 const HOSTS: usize = 5;
 /// Host number of the worker that runs the scale-from-zero measurement.
 const WORKER: usize = 5;
-/// Timeout for all containers to start, even sequentially on a small machine.
+/// Timeout for all containers to start. It is long because a small machine starts them one by one.
 const START_MAX: Duration = Duration::from_secs(900);
 const POLL: Duration = Duration::from_secs(1);
 /// Number of dashboard pages open at the same time.
@@ -61,7 +61,8 @@ fn services() -> Result<usize> {
     }
 }
 
-/// Subscribes to a page's live updates. Returns a channel of lines with their arrival times.
+/// Subscribes to the server-sent events of the dashboard page at path `of`. Returns a channel of
+/// the received lines with their arrival times.
 fn open(cluster: &Cluster<'_>, of: &str) -> Result<mpsc::Receiver<(Instant, String)>> {
     let mut stream = UnixStream::connect(cluster.socket(1))?;
     write!(stream, "GET /ui/live?of={of} HTTP/1.1\r\nHost: node\r\n\r\n")?;
@@ -76,8 +77,8 @@ fn open(cluster: &Cluster<'_>, of: &str) -> Result<mpsc::Receiver<(Instant, Stri
     Ok(messages)
 }
 
-/// Measures the time from the browser's request until the map of 1,000 tasks is painted. Adds
-/// pending tasks to the `running` ones to reach that number.
+/// Measures the time from the browser's request until the map of 1,000 tasks is painted. `running`
+/// is the number of existing tasks. The rest are created as pending tasks.
 fn drawn(cluster: &Cluster<'_>, running: usize) -> Result<Vec<Duration>> {
     cluster.create(1, "many", DRAWN.saturating_sub(running), &["--constraint", "node.hostname==none"])?;
     let (ui_proxy, mut browser) = (UiProxy::open(cluster, 1)?, Browser::start(cluster.lab.host(1).inside())?);
@@ -97,7 +98,9 @@ fn drawn(cluster: &Cluster<'_>, running: usize) -> Result<Vec<Duration>> {
             "all tasks",
             &format!("document.querySelectorAll('#boxes .q').length >= {DRAWN} && window.drawn"),
         )?;
-        times.push(Duration::from_secs_f64(took.as_f64().context("missing draw time")? / 1e3));
+        times.push(Duration::from_secs_f64(
+            took.as_f64().context("the page's render time is not a number")? / 1e3,
+        ));
     }
     cluster.docker(1, &["service", "rm", "many"])?;
     Ok(times)
@@ -114,10 +117,10 @@ fn first_response(cluster: &Cluster<'_>, host: usize, at: &str, started: Instant
             write!(stream, "GET / HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n")?;
             let mut response = String::new();
             stream.read_to_string(&mut response)?;
-            ensure!(response.starts_with("HTTP/1.1 200"), "{at} returned {response:?}");
+            ensure!(response.starts_with("HTTP/1.1 200"), "expected HTTP 200 from {at}, got {response:?}");
             return Ok(started.elapsed());
         }
-        bail!("no response from {at}")
+        bail!("no HTTP response from {at} within 30 s")
     })
 }
 
@@ -140,7 +143,7 @@ fn from_zero(cluster: &Cluster<'_>) -> Result<(Vec<Duration>, Vec<Duration>)> {
         let labels = ["--label", "shoal.scale=0..3", "--label", "shoal.scale.requests=1000"];
         let constraint = ["--constraint", "node.hostname==h5", "--publish", &publish];
         traffic::create(cluster, &program, "serve", (&name, 0), &[&labels[..], &constraint].concat())?;
-        wait::until("an open port", START_MAX, Duration::from_millis(50), || {
+        wait::until("the published port to open", START_MAX, Duration::from_millis(50), || {
             let port = cluster.api(1).get(&format!("/shoal/v1/ports?service={name}"))?;
             wait::seen(port["Ports"][0]["Error"] == "", || port.to_string())
         })?;
@@ -165,12 +168,12 @@ fn bench() -> Result<()> {
         });
         api.post("/services/create", &spec)?;
     }
-    wait::until("a task of each service", START_MAX, POLL, || {
+    wait::until("all services to run", START_MAX, POLL, || {
         let tasks = api.get("/tasks")?;
         let running =
             tasks.as_array().into_iter().flatten().filter(|task| task["Status"]["State"] == "running");
         let running = running.count();
-        wait::seen(running == services, || format!("{running} of {services} are running"))
+        wait::seen(running == services, || format!("{running} of {services} tasks are running"))
     })?;
     thread::sleep(Duration::from_secs(20));
     let mut table = Table::default();
@@ -184,7 +187,7 @@ fn bench() -> Result<()> {
     for _ in 0..LOADS {
         let started = Instant::now();
         let page = api.call("GET", "/ui/", None)?;
-        ensure!(page.status == 200, "the dashboard returned {}", page.status);
+        ensure!(page.status == 200, "GET /ui/ returned status {}", page.status);
         times.push(started.elapsed());
         bytes = page.body.len();
     }
@@ -193,7 +196,7 @@ fn bench() -> Result<()> {
     let (mut map, started) = (Vec::new(), Instant::now());
     while map.len() < LOADS && started.elapsed() < WATCHED {
         let started = Instant::now();
-        ensure!(api.call("GET", "/ui/map", None)?.status == 200, "missing task map");
+        ensure!(api.call("GET", "/ui/map", None)?.status == 200, "GET /ui/map did not return status 200");
         map.push(started.elapsed());
     }
     row("map of all tasks", "≤ 100 ms", spread(&map), "");
@@ -213,7 +216,7 @@ fn bench() -> Result<()> {
         api.post(&format!("/services/s0/update?version={}", service["Version"]["Index"]), &spec)?;
         let shown = loop {
             let (at, line) =
-                watched.recv_timeout(Duration::from_secs(10)).context("the dashboard sent no update")?;
+                watched.recv_timeout(Duration::from_secs(10)).context("no dashboard update within 10 s")?;
             if line.starts_with("event: patch") && at >= started {
                 break at;
             }

@@ -27,7 +27,7 @@ const PERIOD: u64 = 3;
 const CREATE: [&str; 6] = ["service", "create", "--detach", "--no-resolve-image", "--mode", "replicated-job"];
 /// Timeout for one API call. Engines are slow under high concurrency.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time allowed per task, enough for the slowest machine.
+/// Timeout per task. The timeout of the whole job is this times the number of tasks.
 const TASK_MAX: Duration = Duration::from_secs(5);
 
 struct Options {
@@ -104,12 +104,14 @@ fn delays(runs: usize) -> Result<()> {
         let tasks = cluster.tasks(1, "tick")?;
         let is_done = |task: &&Value| task["Status"]["State"] == "complete";
         let done: Vec<Value> = tasks.iter().filter(is_done).cloned().collect();
-        wait::seen(done.len() >= runs, || done.len().to_string()).map(|()| done)
+        wait::seen(done.len() >= runs, || format!("{} completed runs", done.len())).map(|()| done)
     };
-    let (done, _) = wait::until("completed runs", limit, Duration::from_millis(500), done)?;
+    let (done, _) = wait::until("the scheduled runs to complete", limit, Duration::from_millis(500), done)?;
     let mut late = [const { Vec::new() }; 3];
     for task in &done {
-        let id = task["Status"]["ContainerStatus"]["ContainerID"].as_str().context("no container")?;
+        let id = task["Status"]["ContainerStatus"]["ContainerID"]
+            .as_str()
+            .context("a completed task has no container ID")?;
         let container = cluster.api(1).get(&format!("/containers/{id}/json"))?;
         let times = [&task["CreatedAt"], &container["Created"], &container["State"]["StartedAt"]];
         for (late, time) in late.iter_mut().zip(times) {
@@ -129,7 +131,7 @@ fn delays(runs: usize) -> Result<()> {
 /// Returns how late the timestamp is relative to its scheduled time, the preceding multiple of
 /// `PERIOD`.
 fn since_due(time: &Value) -> Result<Duration> {
-    let text = time.as_str().context("missing timestamp")?;
+    let text = time.as_str().context("expected a timestamp string")?;
     let seconds = text.get("2026-01-31T12:00:".len()..).and_then(|rest| rest.strip_suffix('Z'));
     let seconds: f64 = seconds.with_context(|| format!("invalid timestamp {text}"))?.parse()?;
     Ok(Duration::try_from_secs_f64(seconds % PERIOD as f64)?)
@@ -150,16 +152,18 @@ fn engines(tasks: usize, at_once: usize) -> Result<Duration> {
                     while given.fetch_add(1, Ordering::Relaxed) < tasks {
                         let wanted = json!({"Image": "busybox:latest", "Cmd": ["sleep", "1"]});
                         let made = engine.post("/containers/create", &wanted)?;
-                        let id = made["Id"].as_str().context("missing container ID")?;
+                        let id = made["Id"].as_str().context("the container create response has no ID")?;
                         engine.post(&format!("/containers/{id}/start"), &json!(null))?;
                         let ended = engine.post(&format!("/containers/{id}/wait"), &json!(null))?;
-                        ensure!(ended["StatusCode"] == 0, "a container exited with {ended}");
+                        ensure!(ended["StatusCode"] == 0, "a baseline container failed: {ended}");
                     }
                     Ok(())
                 })
             })
             .collect();
-        clients.into_iter().try_for_each(|client| client.join().map_err(|_| anyhow!("a client panicked"))?)
+        clients
+            .into_iter()
+            .try_for_each(|client| client.join().map_err(|_| anyhow!("a client thread panicked"))?)
     })?;
     Ok(started.elapsed())
 }
@@ -177,7 +181,7 @@ fn job(peer: Peer, tasks: usize, at_once: usize) -> Result<Duration> {
     let all_done = || {
         let services = api.get("/services?status=true")?;
         let done = services[0]["ServiceStatus"]["CompletedTasks"].as_u64().unwrap_or_default();
-        wait::seen(done == tasks as u64, || done.to_string())
+        wait::seen(done == tasks as u64, || format!("{done} completed tasks"))
     };
     let limit = TASK_MAX * u32::try_from(tasks)?;
     wait::until(&format!("{tasks} completed tasks"), limit, Duration::from_millis(200), all_done)?;

@@ -99,7 +99,7 @@ struct ExecTarget<'a> {
 }
 
 impl<'a> ExecTarget<'a> {
-    /// Selects the network namespace of the service's only container.
+    /// Returns a target in the network namespace of the service's only container on host `number`.
     fn of(cluster: &'a Cluster<'_>, number: usize, service: &str) -> Result<Self> {
         let host = cluster.lab.host(number);
         let mut list = docker(&host.engine_socket());
@@ -137,7 +137,10 @@ impl Drop for Server {
 
 fn task_address(cluster: &Cluster<'_>, service: &str) -> Result<String> {
     let tasks = cluster.tasks(1, service)?;
-    let running = tasks.iter().find(|task| task["Status"]["State"] == "running").context("no task")?;
+    let running = tasks
+        .iter()
+        .find(|task| task["Status"]["State"] == "running")
+        .context("the service has no running task")?;
     Ok(bare(&running["NetworksAttachments"][0]["Addresses"][0])?.to_owned())
 }
 
@@ -160,7 +163,9 @@ impl Measurements {
         self.many.push(rate);
         let output = from.run(&["busybox", "ping", "-q", "-c", "40", "-i", "0.05", to], seconds)?;
         let least = output.split("= ").nth(1).and_then(|times| times.split('/').next());
-        self.trip.push(least.with_context(|| output.clone())?.parse()?);
+        self.trip.push(
+            least.with_context(|| format!("no round-trip time in the ping output: {output}"))?.parse()?,
+        );
         // Ignore a wrk failure, because the direct host-to-host path has no HTTP server.
         let url = format!("http://{to}:80/");
         let asked = from.run(&["wrk", "-t", "1", "-c", "32", "-d", &format!("{seconds}s"), &url], seconds);
@@ -188,13 +193,13 @@ fn rate(from: &ExecTarget<'_>, to: &str, flows: usize, seconds: u64) -> Result<f
     let output = from.run(&["iperf3", "-J", "-c", to, "-P", &flows, "-t", &duration], seconds)?;
     let output: Value = serde_json::from_str(&output)?;
     let bits = output["end"]["sum_received"]["bits_per_second"].as_f64();
-    Ok(bits.with_context(|| format!("missing result: {}", output["error"]))? / 1e9)
+    Ok(bits.with_context(|| format!("iperf3 reported no throughput: {}", output["error"]))? / 1e9)
 }
 
 /// Returns the machine's total busy CPU time in seconds.
 fn busy() -> Result<f64> {
     let text = std::fs::read_to_string("/proc/stat")?;
-    let line = text.lines().next().context("missing results")?;
+    let line = text.lines().next().context("/proc/stat is empty")?;
     let ticks: Vec<f64> = line.split_whitespace().skip(1).filter_map(|field| field.parse().ok()).collect();
     // Skip idle and iowait. Guest time is already included in user time.
     let counted = [0, 1, 2, 5, 6, 7].into_iter().filter_map(|at| ticks.get(at));

@@ -23,7 +23,7 @@ const SERVICES: u16 = 4;
 const FIRST_PORT: u16 = 8080;
 const REPLICAS: usize = 3;
 const REQUESTS: u64 = 500;
-/// Number of requests that the tutorial lost with Swarm.
+/// Number of lost requests that the Docker tutorial reports for Swarm.
 const PUBLISHED: u64 = 8;
 /// How long ab runs before the update starts.
 const HEAD_START: Duration = Duration::from_secs(3);
@@ -70,10 +70,10 @@ fn measure(cluster: &Cluster<'_>, runs: usize) -> Result<Vec<u64>> {
     let program = traffic::program()?;
     for port in ports() {
         let publish = format!("{port}:80");
-        // PID 1 ignores signals that it has no handler for, except SIGKILL.
+        // Stop with SIGKILL, so that the server aborts its requests as in the tutorial.
         let flags = ["--publish", &publish, "--stop-signal", "SIGKILL", "--update-monitor", "1s"];
-        // Keep tasks off ab's host. They would echo a different client address, and ab counts
-        // responses of a different length as failures.
+        // Run no task on h3, where `ab` runs. Its responses would contain a different client
+        // address, and `ab` counts responses of a different length as failures.
         let flags = [&flags[..], &["--constraint", "node.hostname!=h3"]].concat();
         traffic::create(cluster, &program, "serve", (&name(port), REPLICAS), &flags)?;
     }
@@ -100,12 +100,12 @@ fn measure(cluster: &Cluster<'_>, runs: usize) -> Result<Vec<u64>> {
             Ok(update.stdout(Stdio::null()).spawn()?)
         });
         for mut update in updates.collect::<Result<Vec<Child>>>()? {
-            let ended = sh::wait(&mut update, UPDATE_TIMEOUT).context("an update timed out")?;
-            ensure!(ended.success(), "an update ended with {ended}");
+            let ended = sh::wait(&mut update, UPDATE_TIMEOUT).context("`docker service update` timed out")?;
+            ensure!(ended.success(), "`docker service update` failed ({ended})");
         }
         for child in asking {
             let output = String::from_utf8(child.wait_with_output()?.stdout)?;
-            let missed = missed(&output).with_context(|| output.clone())?;
+            let missed = missed(&output).with_context(|| format!("no summary in the ab output: {output}"))?;
             if missed > 0 {
                 eprintln!("{output}");
             }

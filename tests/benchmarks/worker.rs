@@ -1,5 +1,5 @@
 //! Measures the memory and CPU use of a worker with 50 tasks, idle and after a typical workload.
-//! Compares it with the engine's memory growth as a Swarm worker.
+//! For comparison, also measures how much dockerd's memory grows as a Swarm worker.
 //!
 //! Run `bench_worker` as root. Build with the release settings: `cargo build --profile dist -p
 //! shoal -p shoal-tests`.

@@ -66,7 +66,8 @@ impl Browser {
         command.arg("--remote-debugging-pipe").arg(format!("--user-data-dir={}", profile.path().display()));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut program = host.in_network(|| command.spawn().context("failed to start the browser"))?;
-        let (commands, output) = (program.stdin.take(), program.stdout.take().context("missing stdout")?);
+        let (commands, output) =
+            (program.stdin.take(), program.stdout.take().context("the browser's stdout is not piped")?);
         let (heard, responses) = channel();
         thread::spawn(move || {
             for message in BufReader::new(output).split(0).map_while(Result::ok) {
@@ -91,7 +92,7 @@ impl Browser {
             self.call(&format!("{part}.enable"), json!({}))?;
         }
         self.call("Page.addScriptToEvaluateOnNewDocument", json!({"source": WATCH}))?;
-        // Without this, no element on the page has keyboard focus.
+        // Emulate a focused window, because otherwise no element can receive keyboard focus.
         self.call("Emulation.setFocusEmulationEnabled", json!({"enabled": true}))?;
         self.size(1200, 900)
     }
@@ -109,14 +110,16 @@ impl Browser {
         let commands = self.commands.as_mut().context("the browser has been closed")?;
         commands
             .write_all(format!("{order}\0").as_bytes())
-            .with_context(|| format!("{method}: the browser exited"))?;
+            .with_context(|| format!("failed to send DevTools command {method} to the browser"))?;
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let mut message =
-                self.responses.recv_timeout(left).with_context(|| format!("{method}: no response"))?;
+            let mut message = self
+                .responses
+                .recv_timeout(left)
+                .with_context(|| format!("no response to DevTools command {method}"))?;
             if message["id"] == self.asked {
-                ensure!(message["error"].is_null(), "{method}: {}", message["error"]);
+                ensure!(message["error"].is_null(), "DevTools command {method} failed: {}", message["error"]);
                 return Ok(message["result"].take());
             }
             self.record_event(&message);
@@ -140,7 +143,7 @@ impl Browser {
     /// Returns the browser errors since the last call, and the current page's CSP violations.
     pub fn console_errors(&mut self) -> Result<Vec<String>> {
         let stopped = self.script("stopped")?;
-        let stopped = stopped.as_array().into_iter().flatten().map(|one| format!("stopped: {one}"));
+        let stopped = stopped.as_array().into_iter().flatten().map(|one| format!("CSP violation: {one}"));
         Ok(std::mem::take(&mut self.console_errors).into_iter().chain(stopped).collect())
     }
 
@@ -160,12 +163,12 @@ impl Browser {
     pub fn go(&mut self, url: &str) -> Result<()> {
         self.script("window.left = true")?;
         let gone = self.call("Page.navigate", json!({"url": url}))?;
-        ensure!(gone["errorText"].is_null(), "{url}: {}", gone["errorText"]);
+        ensure!(gone["errorText"].is_null(), "failed to load {url}: {}", gone["errorText"]);
         self.await_next()
     }
 
     fn await_next(&mut self) -> Result<()> {
-        self.wait_for("the next page", "!window.left && document.readyState === 'complete'").map(drop)
+        self.wait_for("the next page to load", "!window.left && document.readyState === 'complete'").map(drop)
     }
 
     /// Evaluates a script on the page and returns its value.
@@ -190,7 +193,7 @@ impl Browser {
             let is_true = !matches!(&value, Value::Null | Value::Bool(false)) && value != 0 && value != "";
             if !is_true {
                 let page = self.script("`${location.pathname}: ${document.body.innerText}`")?;
-                bail!("{value} on {}", page.as_str().unwrap_or_default());
+                bail!("the script returned {value} on page {}", page.as_str().unwrap_or_default());
             }
             Ok(value)
         });
@@ -205,7 +208,7 @@ impl Browser {
              const at = found.getBoundingClientRect(), [x, y] = [at.x + at.width / 2, at.y + at.height / 2]; \
              return found.contains(document.elementFromPoint(x, y)) ? {{x, y}} : null; }})()"
         ))?;
-        ensure!(position.is_object(), "no clickable element: {found}");
+        ensure!(position.is_object(), "the element is missing or covered: {found}");
         self.mouse("mousePressed", &position)?;
         Ok(position)
     }
@@ -267,7 +270,7 @@ impl Browser {
         };
         Ok(tree["nodes"]
             .as_array()
-            .context("missing accessibility tree")?
+            .context("the browser returned no accessibility tree")?
             .iter()
             .filter_map(control)
             .collect())
@@ -286,7 +289,7 @@ impl Browser {
     pub fn screenshot(&mut self, file: &Path) -> Result<()> {
         let whole = json!({"format": "png", "captureBeyondViewport": true});
         let taken = self.call("Page.captureScreenshot", whole)?;
-        let text = taken["data"].as_str().context("missing screenshot data")?;
+        let text = taken["data"].as_str().context("the browser returned no screenshot data")?;
         let mut decode = sh::command("base64");
         let mut decoder = decode
             .arg("--decode")
@@ -294,7 +297,7 @@ impl Browser {
             .stdout(std::fs::File::create(file)?)
             .spawn()
             .context("failed to start base64")?;
-        decoder.stdin.take().context("missing stdin")?.write_all(text.as_bytes())?;
+        decoder.stdin.take().context("the stdin of base64 is not piped")?.write_all(text.as_bytes())?;
         ensure!(decoder.wait()?.success(), "failed to write screenshot {}", file.display());
         Ok(())
     }

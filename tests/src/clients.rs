@@ -40,7 +40,7 @@ pub struct Tally {
     pub failed: usize,
 }
 
-/// One client for each manager.
+/// Background client threads, one per manager. They stop on drop.
 #[derive(Debug)]
 pub struct Clients {
     ledger: Arc<Mutex<Ledger>>,
@@ -93,9 +93,17 @@ impl Clients {
                     Expectation::Open => false,
                 })
                 .collect();
-            ensure!(lost.is_empty(), "acknowledged changes were lost: {lost:?} (of {:?})", ledger.tally);
+            ensure!(
+                lost.is_empty(),
+                "acknowledged changes were lost: {lost:?}; request counts: {:?}",
+                ledger.tally
+            );
         }
-        ensure!(ledger.tally.acknowledged > 0, "no change was accepted: {}", ledger.last_failure);
+        ensure!(
+            ledger.tally.acknowledged > 0,
+            "no service change succeeded; last error: {}",
+            ledger.last_failure
+        );
         Ok(ledger.tally)
     }
 

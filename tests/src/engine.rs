@@ -13,7 +13,7 @@ pub struct Container {
     pub service: String,
     /// Task ID.
     pub task: String,
-    /// Task name without the ID: the service name plus the slot or node.
+    /// Task name without the task ID, such as `web.1`, or `web.NODE_ID` for a global service.
     pub slot: String,
 }
 

@@ -65,7 +65,7 @@ impl Api {
             .with_context(|| format!("failed to connect to {}", self.socket.display()))?;
         stream.set_write_timeout(Some(self.limit))?;
         exchange(stream, |stream, left| stream.set_read_timeout(Some(left)), self.limit, method, path, body)
-            .with_context(|| format!("{method} {path} on {}", self.socket.display()))
+            .with_context(|| format!("{method} {path} on {} failed", self.socket.display()))
     }
 
     /// Sends a GET request and parses the JSON response.
@@ -84,8 +84,8 @@ impl Api {
     /// # Errors
     /// Fails like [`Self::call`], or if the status is not 2xx.
     pub fn post(&self, path: &str, body: &Value) -> Result<Value> {
-        // An unread request body makes the server reset the connection, which can lose the
-        // response.
+        // Send no body for `Null`. A server that leaves a body unread resets the connection, which
+        // can lose the response.
         let response = self.call("POST", path, Some(body).filter(|body| !body.is_null()))?;
         ensure!(
             (200..300).contains(&response.status),
@@ -213,9 +213,11 @@ fn unchunk(mut rest: &[u8]) -> Result<Vec<u8>> {
         if size == 0 {
             return Ok(body);
         }
-        let (chunk, after) = rest[start..].split_at_checked(size.try_into()?).context("truncated chunk")?;
+        let (chunk, after) = rest[start..]
+            .split_at_checked(size.try_into()?)
+            .context("truncated chunk in the response body")?;
         body.extend_from_slice(chunk);
-        rest = after.strip_prefix(b"\r\n").context("truncated chunk")?;
+        rest = after.strip_prefix(b"\r\n").context("truncated chunk in the response body")?;
     }
 }
 

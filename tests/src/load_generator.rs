@@ -8,7 +8,8 @@ use serde_json::Value;
 
 /// Parses the JSON statistics that a client printed.
 pub fn parse_stats(output: &str) -> Result<Value> {
-    serde_json::from_str(output.trim()).with_context(|| format!("missing statistics: {output}"))
+    serde_json::from_str(output.trim())
+        .with_context(|| format!("expected JSON statistics from the load generator, got {output:?}"))
 }
 
 /// A running load generator. It is killed on drop, so a failed scenario does not leak it.
@@ -22,12 +23,17 @@ impl LoadGenerator {
     /// only once it is sending requests, because a containerized client can take seconds to start
     /// on a busy host and would miss earlier events.
     pub fn start(mut command: Command) -> Result<Self> {
-        let mut client = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("asking")?;
-        let output = BufReader::new(client.stdout.take().context("missing stdout")?);
+        let mut client = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .context("failed to start the load generator")?;
+        let output =
+            BufReader::new(client.stdout.take().context("the load generator's stdout is not piped")?);
         let mut asking = Self { client, output };
         let mut line = String::new();
         asking.output.read_line(&mut line)?;
-        ensure!(line.trim() == "begun", "a client failed to start: {line:?}");
+        ensure!(line.trim() == "begun", "expected \"begun\" from the load generator, got {line:?}");
         Ok(asking)
     }
 

@@ -66,7 +66,8 @@ impl<'text> Document<'text> {
         Self { lines }
     }
 
-    /// Returns the tested shell blocks as one script, which has the line numbers of the document.
+    /// Returns the tested shell blocks as one script. All other lines are left empty, so that line
+    /// numbers match the document.
     pub fn script(&self) -> String {
         self.only(Kind::Shell)
     }
@@ -98,7 +99,7 @@ impl<'text> Document<'text> {
         anchors
     }
 
-    /// Returns the text with the lines of all other kinds left empty.
+    /// Returns the document with every line that is not of kind `wanted` replaced by an empty line.
     fn only(&self, wanted: Kind) -> String {
         self.lines.iter().flat_map(|(kind, line)| [if *kind == wanted { line } else { "" }, "\n"]).collect()
     }

@@ -20,7 +20,7 @@ const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(2);
 /// How long and how far a service exceeded its expected container count.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Excess {
-    /// Longest continuous period above the count.
+    /// Longest continuous period with more containers than expected.
     pub longest: Duration,
     /// Highest number of excess containers at any time.
     pub most: usize,
@@ -62,12 +62,13 @@ impl Observer {
         locked(&self.shared).expect(service, count, Instant::now());
     }
 
-    /// Ignores a host's containers, for use while the cluster cannot reach the host to stop them.
+    /// Stops counting a host's containers. Use this while the host is partitioned, because the
+    /// cluster cannot stop them then.
     pub fn mute(&self, host: usize) {
         locked(&self.shared).muted.insert(host);
     }
 
-    /// Counts a host's containers again.
+    /// Resumes counting a host's containers after [`Self::mute`].
     pub fn unmute(&self, host: usize) {
         locked(&self.shared).muted.remove(&host);
     }

@@ -42,7 +42,10 @@ pub fn check(from: &mut impl Read) -> Result<u64> {
             return Ok(got);
         }
         fill(&mut expected[..count], got);
-        ensure!(chunk[..count] == expected[..count], "unexpected data after offset {got}");
+        ensure!(
+            chunk[..count] == expected[..count],
+            "the received data differs from the test pattern after byte {got}"
+        );
         got += count as u64;
     }
 }

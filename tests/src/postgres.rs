@@ -74,7 +74,7 @@ struct Shared {
 impl Writers {
     pub fn start(client: &Namespace, servers: &[SocketAddr]) -> Result<Self> {
         let shared = Arc::new(Shared::default());
-        *shared.latest.lock() = vec![Err("no attempt has finished".to_owned()); servers.len()];
+        *shared.latest.lock() = vec![Err("no write has finished yet".to_owned()); servers.len()];
         let spawn = |(index, &server): (usize, &SocketAddr)| {
             let shared = Arc::clone(&shared);
             thread::spawn(move || {
@@ -121,7 +121,7 @@ impl Drop for Writers {
 impl Shared {
     fn write(&self, index: usize, server: SocketAddr) -> Result<()> {
         let mut connection = Connection::open(server)?;
-        // Like an application that migrates at startup, the client accepts an empty database.
+        // Create the table on every connection, so that writes continue even on an empty database.
         connection.query("CREATE TABLE IF NOT EXISTS writes (id bigint PRIMARY KEY)")?;
         for _ in 0..ROWS_PER_CONNECTION {
             let id = self.next_id.fetch_add(1, Ordering::Relaxed);
@@ -164,8 +164,10 @@ impl Connection {
             self.0.read_exact(&mut body)?;
             match kind {
                 // DataRow: the column count and the value's length precede the value.
-                b'D' => rows.push(String::from_utf8(body.get(6..).context("invalid row")?.to_vec())?),
-                b'E' => bail!("{}", String::from_utf8_lossy(&body).replace('\0', " ")),
+                b'D' => rows.push(String::from_utf8(
+                    body.get(6..).context("truncated PostgreSQL DataRow message")?.to_vec(),
+                )?),
+                b'E' => bail!("PostgreSQL error: {}", String::from_utf8_lossy(&body).replace('\0', " ")),
                 // ReadyForQuery follows the commit.
                 b'Z' => return Ok(rows),
                 _ => {}

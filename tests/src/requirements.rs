@@ -33,18 +33,19 @@ pub fn absent(what: &str, package: &str) -> Missing {
 /// Path of the busybox binary from which the test image is built.
 pub const BUSYBOX: &str = "/bin/busybox";
 
-/// Returns the missing requirement, worded to follow "this needs", or `None` if a lab can run.
+/// Returns the first missing requirement, such as `nft (install nftables)`, or `None` if a lab can
+/// run.
 pub fn missing() -> Option<String> {
     // SAFETY: geteuid has no preconditions and cannot fail.
     if unsafe { libc::geteuid() } != 0 {
-        return Some("root and dockerd (not running as root)".to_owned());
+        return Some("root privileges".to_owned());
     }
     for (command, package) in COMMANDS {
         if find(command).is_none() {
-            return Some(format!("root and dockerd (no {command}: install {package})"));
+            return Some(format!("{command} (install {package})"));
         }
     }
-    (!Path::new(BUSYBOX).exists()).then(|| format!("root and dockerd (no {BUSYBOX}: install busybox-static)"))
+    (!Path::new(BUSYBOX).exists()).then(|| format!("{BUSYBOX} (install busybox-static)"))
 }
 
 /// Searches for a command in `PATH`, `/usr/sbin` and `/sbin`.

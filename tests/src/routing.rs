@@ -40,7 +40,8 @@ pub struct WebClient {
 }
 
 impl WebClient {
-    /// Deploys the service on the hosts before `host` and the client on `host`, the last node.
+    /// Deploys the client on `host`, which must be the last node, and a `web` task on each other
+    /// node.
     pub fn deploy(cluster: &Cluster<'_>, host: usize) -> Result<Self> {
         let balances = cluster.peer() == Peer::Shoal || std::fs::exists("/proc/net/ip_vs")?;
         let docker = |line: &str| cluster.docker(1, &line.split_whitespace().collect::<Vec<_>>());
@@ -58,19 +59,20 @@ impl WebClient {
         cluster.await_running("client", 1, &[], START_MAX)?;
 
         let api = cluster.lab.host(host).engine();
-        let container = engine::running(&api)?.pop().context("client is not running")?;
+        let container = engine::running(&api)?.pop().context("the client container is not running")?;
         let pid = api.get(&format!("/containers/{}/json", container.id))?["State"]["Pid"].as_u64();
         let mut accesses = vec![Access::Dns];
         if balances {
-            // Swarm lists the address in the ingress network first.
+            // Use the last virtual IP, because Swarm lists the one in the ingress network first.
             let service = cluster.api(1).get("/services/web")?;
             let vip =
                 service["Endpoint"]["VirtualIPs"].as_array().and_then(|all| all.last()?["Addr"].as_str());
-            let (vip, _) = vip.and_then(|vip| vip.split_once('/')).context("service has no virtual IP")?;
+            let (vip, _) =
+                vip.and_then(|vip| vip.split_once('/')).context("the web service has no virtual IP")?;
             accesses.push(Access::VirtualIp(SocketAddr::new(vip.parse()?, 80)));
             accesses.push(Access::PublishedPort(cluster.lab.host(host).address_with(8080).parse()?));
         }
-        let client = Self { host, pid: pid.context("client has no process ID")?, accesses };
+        let client = Self { host, pid: pid.context("the client container has no process ID")?, accesses };
         client.await_backends(cluster.lab, host - 1)?;
         Ok(client)
     }
@@ -94,7 +96,10 @@ impl WebClient {
         let (report, failures) = std::sync::mpsc::channel();
         thread::scope(|scope| {
             while times.iter().any(|time| started.elapsed() < *time + QUIET) {
-                ensure!(started.elapsed() < limit, "requests still fail after {limit:?}: {times:?}");
+                ensure!(
+                    started.elapsed() < limit,
+                    "requests still fail after {limit:?}; times of the last failures: {times:?}"
+                );
                 for (index, access) in self.accesses.iter().enumerate() {
                     let (report, sent) = (&report, started.elapsed());
                     scope.spawn(move || {
@@ -119,7 +124,7 @@ impl WebClient {
             Access::VirtualIp(addr) => host.in_network_of(self.pid, || get(addr)),
             Access::PublishedPort(addr) => host.in_network(|| get(addr)),
         }
-        .with_context(|| format!("{access:?}"))
+        .with_context(|| format!("failed to reach the service through {access:?}"))
     }
 }
 
@@ -130,7 +135,7 @@ fn resolve(expected: usize) -> Result<()> {
     let mut response = [0; 512];
     socket.recv(&mut response)?;
     let records = usize::from(u16::from_be_bytes([response[6], response[7]]));
-    ensure!(records == expected, "tasks.web has {records} addresses");
+    ensure!(records == expected, "tasks.web resolved to {records} addresses, expected {expected}");
     Ok(())
 }
 
@@ -138,6 +143,6 @@ fn get(addr: SocketAddr) -> Result<()> {
     let stream = TcpStream::connect_timeout(&addr, REQUEST_TIMEOUT)?;
     let arm = |stream: &TcpStream, left| stream.set_read_timeout(Some(left));
     let status = http::exchange(stream, arm, REQUEST_TIMEOUT, "GET", "/", None)?.status;
-    ensure!(status == 200, "status {status}");
+    ensure!(status == 200, "expected HTTP 200 from {addr}, got {status}");
     Ok(())
 }

@@ -61,7 +61,7 @@ pub fn run(command: &mut Command, limit: Duration) -> Result<Output> {
     if status.is_none() {
         child.kill().ok();
         child.wait().ok();
-        bail!("still running after {limit:?}: {name}");
+        bail!("command timed out after {limit:?}: {name}");
     }
     Ok(Output {
         code: status.and_then(|status| status.code()),

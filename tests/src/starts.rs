@@ -64,7 +64,7 @@ impl Starts {
     /// # Errors
     /// Returns an error if they do not arrive within `limit`.
     pub fn await_created(&self, count: usize, limit: Duration) -> Result<Instant> {
-        await_count(&self.made, count, limit, "made")
+        await_count(&self.made, count, limit, "created")
     }
 
     /// Waits for `count` start events and returns the time of the last one.
@@ -81,8 +81,9 @@ fn await_count(seen: &Receiver<Instant>, count: usize, limit: Duration, what: &s
     let mut last = Instant::now();
     for number in 0..count {
         let left = deadline.saturating_duration_since(Instant::now());
-        last =
-            seen.recv_timeout(left).with_context(|| format!("{number} of {count} containers were {what}"))?;
+        last = seen
+            .recv_timeout(left)
+            .with_context(|| format!("only {number} of {count} containers were {what} within {limit:?}"))?;
     }
     Ok(last)
 }

@@ -11,7 +11,7 @@ use crate::wait;
 /// Returns the path of the `traffic` binary, which must be next to the current executable.
 pub fn program() -> Result<String> {
     let program = std::env::current_exe()?.with_file_name("traffic");
-    ensure!(program.exists(), "{} is missing: build shoal-tests", program.display());
+    ensure!(program.exists(), "{} is missing: run `cargo build -p shoal-tests`", program.display());
     Ok(program.display().to_string())
 }
 

@@ -38,7 +38,7 @@ impl UiProxy {
         let ui_proxy =
             Self::start(cluster, host, |command| _ = command.env("PATH", &directory).env("DISPLAY", ":0"))?;
         let read = || std::fs::read_to_string(&argument).unwrap_or_default();
-        wait::until("xdg-open", RESPONSE_TIMEOUT, Duration::from_millis(20), || {
+        wait::until("`shoal ui` to run xdg-open", RESPONSE_TIMEOUT, Duration::from_millis(20), || {
             wait::seen(read().ends_with('\n'), read)
         })?;
         Ok((ui_proxy, read().trim_end().to_owned()))
@@ -50,7 +50,7 @@ impl UiProxy {
         configure(command.arg("ui").stdin(Stdio::null()).stdout(Stdio::piped()));
         let inside = cluster.lab.host(host).inside();
         let mut program = inside.in_network(|| command.spawn().context("failed to start shoal ui"))?;
-        let output = BufReader::new(program.stdout.take().context("missing stdout")?);
+        let output = BufReader::new(program.stdout.take().context("the stdout of `shoal ui` is not piped")?);
         let mut ui_proxy = Self { program, output, link: String::new() };
         ui_proxy.output.read_line(&mut ui_proxy.link)?;
         ui_proxy.link.truncate(ui_proxy.link.trim_end().len());

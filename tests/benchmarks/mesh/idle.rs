@@ -12,7 +12,8 @@ use shoal_tests::{traffic, wait};
 
 use super::{PUBLISHED, START_MAX};
 
-/// Idle period. It is long enough for an inactive connection between nodes to time out.
+/// How long the connections stay idle. It is long enough that an inactive connection between nodes
+/// would time out.
 const IDLE_TIME: Duration = Duration::from_secs(30);
 /// Timeout for connecting and for each response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -28,7 +29,9 @@ pub(super) fn run(count: usize) -> Result<()> {
     let flags = ["--publish", &publish, "--constraint", "node.hostname==h2"];
     traffic::create(&cluster, &traffic::program()?, "hold", ("web", 1), &flags)?;
     cluster.await_running("web", 1, &[], START_MAX)?;
-    wait::until("a response", START_MAX, Duration::from_millis(100), || open(&cluster, 1).map(drop))?;
+    wait::until("the echo service to respond", START_MAX, Duration::from_millis(100), || {
+        open(&cluster, 1).map(drop)
+    })?;
     let warm = open(&cluster, WARM_UP)?;
     let before = memory(&cluster)?;
     let started = Instant::now();
@@ -48,7 +51,7 @@ pub(super) fn run(count: usize) -> Result<()> {
     let started = Instant::now();
     for (number, stream) in warm.iter().chain(&streams).enumerate() {
         echoes(stream, number as u64)
-            .with_context(|| format!("connection {number} after the idle period"))?;
+            .with_context(|| format!("connection {number} failed after the idle period"))?;
     }
     println!(
         "all {} connections were served after {} s of idle time, within {:.1} s",
@@ -77,7 +80,8 @@ fn open(cluster: &Cluster<'_>, count: usize) -> Result<Vec<TcpStream>> {
                     .context("failed to connect (try raising `ulimit -n`)")?;
                 stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
                 stream.set_nodelay(true)?;
-                echoes(&stream, number as u64).with_context(|| format!("connection {number}"))?;
+                echoes(&stream, number as u64)
+                    .with_context(|| format!("echo failed on new connection {number}"))?;
                 Ok(stream)
             })
             .collect()

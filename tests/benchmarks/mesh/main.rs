@@ -1,6 +1,6 @@
 //! Benchmarks published ports against HAProxy and nginx, using the same hosts and task.
 //!
-//! Run `bench_mesh [--rounds N] [--seconds N] [--only WORDS] [--soak UPDATES] [--idle CONNECTIONS]`
+//! Run `bench_mesh [--rounds N] [--seconds N] [--only TEXT] [--soak UPDATES] [--idle CONNECTIONS]`
 //! as root, with wrk, haproxy, nginx (with its stream module) and openssl installed. Build with the
 //! release settings: `cargo build --profile dist -p shoal -p shoal-tests`.
 //!
@@ -36,7 +36,7 @@ use shoal_tests::stats::median;
 use shoal_tests::{requirements, sh, traffic};
 
 const USAGE: &str =
-    "bench_mesh [--rounds N] [--seconds N] [--only WORDS] [--soak UPDATES] [--idle CONNECTIONS]";
+    "bench_mesh [--rounds N] [--seconds N] [--only TEXT] [--soak UPDATES] [--idle CONNECTIONS]";
 const PUBLISHED: u16 = 8080;
 const HAPROXY: u16 = 9080;
 const NGINX: u16 = 9081;
@@ -46,7 +46,8 @@ const MTLS: u16 = 9443;
 const IDLE_MAX: usize = 16_000;
 const START_MAX: Duration = Duration::from_secs(30);
 
-/// Measurements as (name, URL path, wrk flags). Those without flags use `bulk` instead of wrk.
+/// Measurements as (name, URL path, wrk flags). Entries without flags measure throughput with
+/// [`bulk`] instead of wrk.
 const BENCHMARKS: [(&str, &str, &[&str]); 3] = [
     ("requests/s, 32 keep-alive connections", "", &["-c", "32"]),
     ("new connections/s, 32 concurrent", "", &["-c", "32", "-H", "Connection: close"]),
@@ -103,7 +104,7 @@ fn bench() -> Result<()> {
         ("Shoal", format!("{}:{PUBLISHED}", address(1))),
         ("HAProxy with mTLS", format!("{}:{HAPROXY}", address(1))),
     ];
-    // The task is directly reachable only from its own host, so local clients run on h2.
+    // The container's IP address is reachable only from h2, so the "local" clients run there.
     let mut table = Table::default();
     for round in 1..=rounds {
         for (location, from, ways) in [("local", 2, &local[..]), ("remote", 3, &remote[..])] {
@@ -128,7 +129,7 @@ fn bench() -> Result<()> {
     Ok(())
 }
 
-/// Creates the `web` service and waits until it is running.
+/// Creates the `web` service with a published port and waits until its tasks are running.
 fn create(cluster: &Cluster<'_>, replicas: usize, flags: &[&str]) -> Result<()> {
     let publish = format!("{PUBLISHED}:80");
     let flags = [&["--publish", &publish], flags].concat();
@@ -149,8 +150,8 @@ fn soak(updates: u32) -> Result<()> {
     let url = format!("http://{}:{PUBLISHED}/", address(1));
     // Each client sends requests until its stdin closes.
     let kinds: [(&str, String, &[&str]); 3] = [
-        ("kept", url.clone(), &["clients=10", "keep", "pause=5"]),
-        ("new", url.clone(), &["clients=10", "pause=5"]),
+        ("keep-alive connections", url.clone(), &["clients=10", "keep", "pause=5"]),
+        ("new connections", url.clone(), &["clients=10", "pause=5"]),
         ("30-second requests", format!("{url}slow/30000"), &["clients=4"]),
     ];
     let program = traffic::program()?;
@@ -185,7 +186,7 @@ fn soak(updates: u32) -> Result<()> {
     for (name, asking) in asking {
         let stats = asking.end()?;
         println!("{name}: {stats}");
-        lost += stats["lost"].as_u64().context("missing result")?;
+        lost += stats["lost"].as_u64().context("the load generator output has no `lost` count")?;
     }
     ensure!(lost == 0, "{lost} requests were lost");
     Ok(())
@@ -198,7 +199,7 @@ fn start_task(cluster: &Cluster<'_>) -> Result<String> {
     let containers = engine.get("/containers/json")?;
     let found =
         containers[0]["NetworkSettings"]["Networks"]["bridge"]["IPAddress"].as_str().map(str::to_owned);
-    let found = found.filter(|ip| !ip.is_empty()).context("the task has no address")?;
+    let found = found.filter(|ip| !ip.is_empty()).context("the task's container has no bridge IP address")?;
     for host in [1, 2] {
         await_response(cluster, host, &format!("{}:{PUBLISHED}", address(host)))?;
     }
@@ -265,7 +266,7 @@ fn write(dir: &Path, name: &str, text: &str) -> Result<String> {
     Ok(file.display().to_string())
 }
 
-/// Generates a CA and one certificate that both proxies use.
+/// Generates a CA and one certificate for the mutual TLS between the two HAProxy instances.
 fn certificates(dir: &Path) -> Result<()> {
     let script = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout ca.key -out ca.pem -days 2 -subj /CN=bench-ca && \
                   openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout node.key -out node.csr -subj /CN=bench-node && \
@@ -281,9 +282,10 @@ fn bulk(cluster: &Cluster<'_>, from: usize, url: &str, seconds: u64) -> Result<f
         cluster.lab.host(from).inside().command([&program, "load", url, "clients=8", "keep", &duration]);
     let output = sh::run_checked(&mut command, Duration::from_secs(seconds + 30))?;
     let stats: serde_json::Value = serde_json::from_str(&output)?;
-    ensure!(stats["lost"] == 0, "{output}");
+    ensure!(stats["lost"] == 0, "requests were lost while measuring throughput: {output}");
     let size: f64 = url.rsplit('/').next().unwrap_or_default().parse()?;
-    Ok(stats["per_second"].as_f64().context("missing result")? * size * 8.0 / 1e9)
+    Ok(stats["per_second"].as_f64().context("the load generator output has no request rate")? * size * 8.0
+        / 1e9)
 }
 
 /// Measures requests per second with wrk.
@@ -292,9 +294,9 @@ fn request(cluster: &Cluster<'_>, from: usize, url: &str, flags: &[&str], second
     let mut command = cluster.lab.host(from).inside().command(["wrk", "-t", "1", "-d", &duration]);
     command.args(flags).arg(url);
     let output = sh::run_checked(&mut command, Duration::from_secs(seconds + 30))?;
-    // wrk has no built-in JSON output.
+    // Parse the text report, because wrk has no JSON output.
     let line = output.lines().find_map(|line| line.trim().strip_prefix("Requests/sec:"));
-    Ok(line.with_context(|| output.clone())?.trim().parse()?)
+    Ok(line.with_context(|| format!("no request rate in the wrk output: {output}"))?.trim().parse()?)
 }
 
 /// Name of each proxy, with its results from all rounds.

@@ -1,4 +1,4 @@
-//! Pretend workers: real Shoal nodes with a fake engine, whose containers exist only in memory.
+//! Fake workers: real Shoal nodes with a fake engine, whose containers exist only in memory.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -23,17 +23,20 @@ use tokio::sync::{oneshot, watch};
 
 use crate::watch::now;
 
-/// Subcommand that runs the pretend workers. Also used as their engine label.
+/// Subcommand that runs the fake workers. It is also the engine label that placement constraints
+/// use to select them.
 pub(crate) const SUBCOMMAND: &str = "pretend";
-/// Listen port of the first pretend worker. The others use consecutive ports.
+/// Listen port of the first fake worker. The others use consecutive ports.
 const FIRST_PORT: u16 = 7000;
-/// Number in the first pretend worker's hostname, above those of all lab hosts.
+/// The first fake worker is named `h100`, so that its hostname cannot collide with a lab host's.
 const FIRST_HOST: u16 = 100;
 
 /// Joins the workers to a cluster, then stops the container of each task ID read from stdin. `args`
-/// is `FOLDER ADDRESS COUNT MANAGER TOKEN`.
+/// is `DATA_DIR LISTEN_IP WORKER_COUNT MANAGER_ADDR JOIN_TOKEN`.
 pub(crate) fn run(args: &[String]) -> Result<()> {
-    let [dir, address, count, manager, token] = args else { bail!("expected five fields") };
+    let [dir, address, count, manager, token] = args else {
+        bail!("expected the arguments DATA_DIR LISTEN_IP WORKER_COUNT MANAGER_ADDR JOIN_TOKEN")
+    };
     let (address, count) = (address.parse()?, count.parse()?);
     actix_rt::System::new().block_on(async {
         let (mut engines, mut nodes) = (Vec::new(), Vec::new());
@@ -48,14 +51,16 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
                 advertise: None,
                 availability: Availability::Active,
             };
-            node.join(join).await.with_context(|| format!("stub worker {number}"))?;
+            node.join(join)
+                .await
+                .with_context(|| format!("fake worker {number} failed to join the cluster"))?;
             engines.push(engine);
             nodes.push(node);
         }
         println!("ready");
         let (sender, receiver) = oneshot::channel();
         std::thread::spawn(move || sender.send(stop_tasks_from_stdin(&engines)));
-        receiver.await.context("the command thread exited")?
+        receiver.await.context("the thread that reads task IDs from stdin panicked")?
     })
 }
 
@@ -99,7 +104,7 @@ fn stop_tasks_from_stdin(engines: &[Engine]) -> Result<()> {
         let at = now();
         let exit = ExitStatus { code: 1, ..ExitStatus::default() };
         let ended = engines.iter().any(|engine| engine.set(task, RunState::Exited(exit.clone())).is_ok());
-        ensure!(ended, "task {task} has no container");
+        ensure!(ended, "no fake worker has a container for task {task}");
         println!("{}", at.as_nanos());
         std::io::stdout().flush()?;
     }

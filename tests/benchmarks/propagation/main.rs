@@ -5,7 +5,7 @@
 //! `cargo build --profile dist -p shoal -p shoal-tests`.
 //!
 //! A manager runs on h1 and a worker on h2, both the real `node` binary with its full data plane.
-//! Ten thousand containers do not fit on one machine, so tasks run on *pretend workers* on h3.
+//! Ten thousand containers do not fit on one machine, so tasks run on *fake workers* on h3.
 //! These are full nodes inside this program, except that they carry no traffic and their fake
 //! containers start instantly and exit on request. The public API offers no such engine, so this
 //! program uses internal types. It is in this package because it needs the lab.
@@ -35,7 +35,7 @@ const USAGE: &str = "bench_propagation [--services N] [--changes N]";
 /// Number of services in the small cluster.
 const FEW: usize = 10;
 const TASKS: usize = 10;
-/// The hosts that are observed.
+/// Hosts on which the propagation delay is measured.
 const WATCHED: [usize; 2] = [1, 2];
 const FAKE_WORKERS_HOST: usize = 3;
 const WORKERS: usize = 10;
@@ -105,7 +105,7 @@ fn bench(mut args: impl Iterator<Item = String>) -> Result<()> {
         await_all(&cluster, total)?;
         eprintln!("all tasks running and known to all hosts after {:?}", started.elapsed());
         std::thread::sleep(SETTLE);
-        // Each service must keep at least one task.
+        // Limit the number of stopped tasks, so that each service keeps at least one.
         let changes = changes.min(services.len() * (TASKS - 1));
         let mut times = vec![Vec::new(); KINDS.len()];
         for number in 0..changes {
@@ -174,9 +174,9 @@ fn create(cluster: &Cluster<'_>, services: std::ops::Range<usize>) -> Result<()>
 /// Waits until the proxies of the observed hosts have the expected backends for all services.
 fn await_all(cluster: &Cluster<'_>, total: usize) -> Result<()> {
     for host in WATCHED {
-        wait::until(&format!("h{host} to know all tasks"), START_MAX, Duration::from_millis(250), || {
+        wait::until(&format!("all backends on h{host}"), START_MAX, Duration::from_millis(250), || {
             let found = cluster.api(host).get("/shoal/v1/ports")?;
-            let ports = found["Ports"].as_array().context("no ports")?;
+            let ports = found["Ports"].as_array().context("the response has no `Ports` list")?;
             // The first services lost some tasks during the small-cluster measurement.
             let full = |port: &&Value| {
                 let few = port["Service"].as_str().is_some_and(|service| service < name(FEW).as_str());
@@ -184,22 +184,22 @@ fn await_all(cluster: &Cluster<'_>, total: usize) -> Result<()> {
                 port["Backends"].as_u64().is_some_and(|count| count >= least) && port["Error"] == ""
             };
             let ready = ports.iter().filter(full).count();
-            wait::seen(ready == total, || format!("{ready} of {total} services are complete"))
+            wait::seen(ready == total, || format!("{ready} of {total} services have all their backends"))
         })?;
     }
     Ok(())
 }
 
-/// Selects the service's task at index `position` in slot order, and returns the change that
-/// stopping it will cause.
+/// Selects the service's task at index `position` in slot order, and returns the details needed to
+/// observe its removal.
 fn one_of(cluster: &Cluster<'_>, service: &str, position: usize) -> Result<Change> {
     let mut tasks = cluster.tasks(1, service)?;
     tasks.sort_by_key(|task| task["Slot"].as_u64());
     let backends = tasks.iter().filter(|task| task["Status"]["State"] == "running").count();
-    let task = tasks.get(position).context("no such task")?;
+    let task = tasks.get(position).context("the service has too few tasks")?;
     let address = match bare(&task["NetworksAttachments"][0]["Addresses"][0])?.parse()? {
         IpAddr::V4(address) => address,
-        IpAddr::V6(address) => bail!("invalid IPv4 address {address}"),
+        IpAddr::V6(address) => bail!("expected an IPv4 task address, got {address}"),
     };
     Ok(Change {
         task: task["ID"].as_str().context("a task has no ID")?.to_owned(),
@@ -210,7 +210,7 @@ fn one_of(cluster: &Cluster<'_>, service: &str, position: usize) -> Result<Chang
     })
 }
 
-/// The child process that runs the pretend workers. It is killed on drop.
+/// The child process that runs the fake workers. It is killed on drop.
 struct FakeWorkers {
     process: Child,
     commands: ChildStdin,
@@ -227,10 +227,11 @@ impl FakeWorkers {
         let args = [&program, fake_workers::SUBCOMMAND, &dir, &at, &WORKERS.to_string(), &manager, &token];
         let mut command = cluster.lab.host(FAKE_WORKERS_HOST).inside().command(args);
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let commands = process.stdin.take().context("missing stdin")?;
-        let responses = BufReader::new(process.stdout.take().context("missing stdout")?);
+        let commands = process.stdin.take().context("the fake workers' stdin is not piped")?;
+        let responses =
+            BufReader::new(process.stdout.take().context("the fake workers' stdout is not piped")?);
         let mut started = Self { process, commands, responses };
-        ensure!(started.response()? == "ready", "the stub workers did not start");
+        ensure!(started.response()? == "ready", "the fake workers failed to start");
         Ok(started)
     }
 
@@ -240,19 +241,23 @@ impl FakeWorkers {
         Ok(line.trim().to_owned())
     }
 
-    /// Stops a task's container. Returns, for each of `KINDS`, the time until the last host
-    /// reflected it.
+    /// Stops a task's container. Returns, for each component in `KINDS`, the time until all
+    /// observed hosts had removed the task.
     fn change(&mut self, change: &Change, watches: &[Watch]) -> Result<[Duration; KINDS.len()]> {
         std::thread::scope(|scope| {
             let started = watches.iter().map(|watch| watch.begin(change)).collect::<Result<Vec<_>>>()?;
             let seen: Vec<_> =
                 started.into_iter().map(|looks| looks.map(|observer| scope.spawn(observer))).collect();
             writeln!(self.commands, "{}", change.task)?;
-            let ended = Duration::from_nanos(self.response()?.parse().context("no such container")?);
+            let ended = Duration::from_nanos(
+                self.response()?
+                    .parse()
+                    .context("the fake workers did not report the container's exit time")?,
+            );
             let mut took = [Duration::ZERO; KINDS.len()];
             for host in seen {
                 for (observer, took) in host.into_iter().zip(&mut took) {
-                    let at = observer.join().map_err(|_| anyhow::anyhow!("a watcher panicked"))??;
+                    let at = observer.join().map_err(|_| anyhow::anyhow!("a watcher thread panicked"))??;
                     *took = (*took).max(at.saturating_sub(ended));
                 }
             }

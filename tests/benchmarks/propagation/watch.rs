@@ -41,7 +41,8 @@ pub(crate) struct Watch {
     api: Api,
 }
 
-/// Blocks until a component reflects the change, and returns the monotonic time of that moment.
+/// A closure that blocks until one component has removed the task, and returns the monotonic clock
+/// reading at that moment.
 type Waiter<'a> = Box<dyn FnOnce() -> Result<Duration> + Send + 'a>;
 
 impl Watch {
@@ -82,7 +83,7 @@ impl Watch {
             if let Ok(length) = self.names.recv(&mut response) {
                 let response = &response[..length];
                 let known = usize::from(u16::from_be_bytes([response[6], response[7]]));
-                ensure!(known > 0, "no DNS records for {}", change.service);
+                ensure!(known > 0, "the DNS response for tasks.{} has no records", change.service);
                 if !holds(response, &address) {
                     return Ok(now());
                 }
@@ -104,7 +105,10 @@ impl Watch {
             }
             std::thread::sleep(PROXY_POLL_INTERVAL);
         }
-        bail!("the task was not removed from the port of {} within {PROPAGATION_TIMEOUT:?}", change.service)
+        bail!(
+            "the proxy did not remove the stopped task of {} within {PROPAGATION_TIMEOUT:?}",
+            change.service
+        )
     }
 
     fn await_rules(&self, change: &Change) -> Result<Duration> {
@@ -119,7 +123,7 @@ impl Watch {
                 Err(error) => return Err(error.into()),
             }
         }
-        bail!("no rule of {} changed within {PROPAGATION_TIMEOUT:?}", change.service)
+        bail!("the nftables rules of {} did not change within {PROPAGATION_TIMEOUT:?}", change.service)
     }
 }
 

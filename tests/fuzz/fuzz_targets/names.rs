@@ -13,10 +13,13 @@ use shoal_core::model::{
 };
 
 static TABLE: LazyLock<NameTable> = LazyLock::new(|| {
-    let address = |text: &str| text.parse::<IpAddr>().expect("an address");
+    let address = |text: &str| text.parse::<IpAddr>().expect("the IP address literal is valid");
     let (id, owner) = (NetworkId::from_u128(1), RouteOwner::Service(ServiceId::from_u128(1)));
-    let pool =
-        Pool { subnet: "10.0.0.0/24".parse().expect("a range"), gateway: address("10.0.0.1"), range: None };
+    let pool = Pool {
+        subnet: "10.0.0.0/24".parse().expect("the subnet literal is valid"),
+        gateway: address("10.0.0.1"),
+        range: None,
+    };
     let (internal, attachable) = (false, false);
     let network = NetworkInfo { id, name: "net".into(), internal, attachable, pools: vec![pool] };
     let backend = Backend {

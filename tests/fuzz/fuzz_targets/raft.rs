@@ -1,4 +1,4 @@
-//! Fuzzes Raft messages and on-disk Raft records. The first byte selects which.
+//! Fuzzes Raft messages (if the first byte is even) and on-disk Raft records (if it is odd).
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,5 @@
 //! Fuzzes the decoding of snapshots and log commands. After a decoded command is applied to a
-//! decoded state, the state must still survive a round trip.
+//! decoded state, the state must still encode and decode to the same value.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -13,7 +13,7 @@ fuzz_target!(|data: &[u8]| {
     let mut state = codec::decode::<State>(state).unwrap_or_default();
     if let Ok(command) = codec::decode::<Command>(command) {
         let _ = state.apply(state.applied().saturating_add(1), 1, command);
-        let bytes = codec::encode(&state).expect("encodes");
-        assert_eq!(codec::decode::<State>(&bytes).expect("reads back"), state);
+        let bytes = codec::encode(&state).expect("failed to encode the state");
+        assert_eq!(codec::decode::<State>(&bytes).expect("failed to decode the encoded state"), state);
     }
 });

@@ -11,7 +11,7 @@ static DIRECTORY: LazyLock<PathBuf> = LazyLock::new(|| {
     let memory = PathBuf::from("/dev/shm");
     let parent = if memory.is_dir() { memory } else { std::env::temp_dir() };
     let directory = parent.join(format!("shoal-fuzz-{}", std::process::id()));
-    std::fs::create_dir_all(&directory).expect("a writable directory");
+    std::fs::create_dir_all(&directory).expect("failed to create the scratch directory");
     directory
 });
 

@@ -1,5 +1,5 @@
-//! Fuzzes container output in the dashboard's shell. The first byte selects the screen and chunk
-//! size. Run with `-malloc_limit_mb=20`.
+//! Fuzzes the dashboard's terminal emulator with container output. The first byte selects the
+//! terminal size and the size of the output chunks. Run with `-malloc_limit_mb=20`.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -11,7 +11,10 @@ fuzz_target!(|text: &str| {
         assert_eq!(id.to_string(), text);
     }
     if let Ok(constraint) = text.parse::<Constraint>() {
-        assert_eq!(constraint.to_string().parse::<Constraint>().expect("reads back"), constraint);
+        assert_eq!(
+            constraint.to_string().parse::<Constraint>().expect("failed to parse the formatted constraint"),
+            constraint
+        );
     }
     let _ = text.parse::<JoinToken>();
     shoal_api::fuzzing::query(text);

@@ -8,8 +8,8 @@ use shoal_wire::{codec, v1};
 fn read<T: DeserializeOwned + serde::Serialize>(bytes: &[u8]) {
     if let Ok(value) = codec::decode::<T>(bytes) {
         // A decoded value must encode and decode again.
-        let again = codec::encode(&value).expect("encodes");
-        codec::decode::<T>(&again).expect("reads back");
+        let again = codec::encode(&value).expect("failed to encode a decoded message");
+        codec::decode::<T>(&again).expect("failed to decode a re-encoded message");
     }
 }
 

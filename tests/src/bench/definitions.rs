@@ -14,13 +14,13 @@ use crate::measure::{self, Failover};
 use crate::starts::Starts;
 use crate::wait;
 
-/// Timeout for each step, long enough for Swarm.
+/// Timeout for each wait in a benchmark. It is sized for Swarm, the slower of the two systems.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay that lets a cluster settle between runs.
 pub(super) const SETTLE: Duration = Duration::from_secs(2);
 pub(super) const SERVICE: &str = "bench";
-/// Number of failovers after which the baseline without an orchestrator is measured again, because
-/// the machine's speed may have changed.
+/// Number of failover runs between measurements of the baseline (containers started directly on the
+/// engines). The baseline is repeated because the machine's speed varies over time.
 const CUTS_BETWEEN_BARE: usize = 5;
 
 #[derive(Debug, Clone, Copy)]
@@ -79,7 +79,7 @@ pub(super) fn times(
 ) -> Result<Row> {
     let mut row = Row::new(metric, target);
     for peer in settings.peers() {
-        let taken = take(lab, peer).with_context(|| format!("{metric}, {peer:?}"))?;
+        let taken = take(lab, peer).with_context(|| format!("failed to measure {metric:?} on {peer:?}"))?;
         eprintln!("{metric}, {peer:?}: {}", spread(&taken));
         *row.of(peer) = Some(spread(&taken));
         lab.reset()?;
@@ -104,8 +104,8 @@ fn spec(replicas: usize, constraint: Option<&str>) -> Value {
     })
 }
 
-/// Measures the time from service creation to running tasks. Each round measures the engines
-/// without an orchestrator and then every orchestrator, so a temporary slowdown affects all alike.
+/// Measures the time from service creation to running tasks. Each round measures plain Docker
+/// engines, Shoal and Swarm in turn, so that a temporary slowdown affects all of them.
 fn create(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
     const TASKS: usize = 60;
     const ENGINES: usize = 3;
@@ -117,7 +117,7 @@ fn create(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
         lab.reset()?;
         for (peer, taken) in &mut taken {
             let took = create_once(lab, *peer, ENGINES, TASKS);
-            taken.push(took.with_context(|| format!("{metric}, {peer:?}"))?);
+            taken.push(took.with_context(|| format!("failed to measure {metric:?} on {peer:?}"))?);
             lab.reset()?;
         }
     }
@@ -148,7 +148,8 @@ fn create_once(lab: &mut Lab, peer: Peer, engines: usize, tasks: usize) -> Resul
     Ok(last.duration_since(started))
 }
 
-/// Measures starting `tasks` containers directly on the engines, with one concurrent client each.
+/// Measures starting `tasks` containers directly on the engines, with one client thread per
+/// container.
 fn start_bare(lab: &Lab, tasks: usize, engines: &[usize]) -> Result<Duration> {
     thread::sleep(SETTLE);
     let starts = Starts::listen(engines.iter().map(|&engine| lab.host(engine)), SERVICE)?;
@@ -166,16 +167,17 @@ fn start_bare(lab: &Lab, tasks: usize, engines: &[usize]) -> Result<Duration> {
                     });
                     let body = json!({"Image": "busybox:latest", "Cmd": ["sleep", "1d"], "Labels": labels});
                     let made = api.post("/containers/create", &body)?;
-                    let id = made["Id"].as_str().context("missing container ID")?.to_owned();
+                    let id =
+                        made["Id"].as_str().context("the container create response has no ID")?.to_owned();
                     api.post(&format!("/containers/{id}/start"), &Value::Null).map(drop)
                 })
             })
             .collect();
-        starts
-            .into_iter()
-            .try_for_each(|start| start.join().map_err(|_| anyhow!("a container start panicked"))?)
+        starts.into_iter().try_for_each(|start| {
+            start.join().map_err(|_| anyhow!("a thread that starts a container panicked"))?
+        })
     })?;
-    // Detect completion the same way as for the orchestrators.
+    // Use the engines' start events as the end time, as the Shoal and Swarm measurements do.
     Ok(starts.await_count(tasks, WAIT_TIMEOUT)?.duration_since(started))
 }
 
@@ -194,13 +196,14 @@ fn worker_cut(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
     for peer in settings.peers() {
         let mut taken = Vec::new();
         for _ in 0..settings.runs.div_ceil(CUTS_BETWEEN_BARE) {
-            // Baseline: start as many containers on the surviving engines, without detection or
-            // scheduling.
+            // Baseline: start the same number of containers directly on the surviving engines,
+            // without failure detection or scheduling.
             bare.push(start_bare(lab, TASKS, &[1, 2, 3, 5])?);
             lab.reset()?;
             let runs = CUTS_BETWEEN_BARE.min(settings.runs - taken.len());
             taken.extend(
-                repeat_failover(lab, peer, TASKS, runs).with_context(|| format!("{metric}, {peer:?}"))?,
+                repeat_failover(lab, peer, TASKS, runs)
+                    .with_context(|| format!("failed to measure {metric:?} on {peer:?}"))?,
             );
             lab.reset()?;
         }
@@ -309,24 +312,25 @@ fn memory(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
         "≤ 40 MB",
     );
     for peer in settings.peers() {
-        // Restart the engines, because heap left from earlier benchmarks would hide their growth.
+        // Restart the engines, because heap memory left from earlier benchmarks would hide Swarm's
+        // memory usage.
         for host in 1..=4 {
             lab.kill_engine(host)?;
             lab.start_engine(host)?;
         }
         let before = [lab.host(1).engine_memory()?, lab.host(4).engine_memory()?];
         let cluster = Cluster::form(lab, peer, 3, 1)?;
-        // Most tasks stay pending, because one machine cannot run 1,000 containers. The manager
-        // stores them either way.
+        // Most tasks stay pending, because one machine cannot run 1,000 containers. A manager
+        // stores pending tasks just like running ones.
         cluster.api(1).post("/services/create", &spec(40, None))?;
         cluster.await_running(SERVICE, 40, &[], WAIT_TIMEOUT)?;
         let mut waiting = spec(TASKS - 40, Some("node.labels.none==such"));
         waiting["Name"] = json!("waiting");
         cluster.api(1).post("/services/create", &waiting)?;
-        wait::until("a thousand tasks", WAIT_TIMEOUT, POLL * 4, || {
+        wait::until("the unschedulable tasks to be pending", WAIT_TIMEOUT, POLL * 4, || {
             let tasks = cluster.tasks(1, "waiting")?;
             let pending = tasks.iter().filter(|task| task["Status"]["State"] == "pending").count();
-            wait::seen(pending == TASKS - 40, || format!("{pending} pending"))
+            wait::seen(pending == TASKS - 40, || format!("{pending} tasks are pending"))
         })?;
         thread::sleep(SETTLE * 2);
         let hosts = [cluster.lab.host(1), cluster.lab.host(4)];
@@ -354,7 +358,7 @@ impl Settings {
     /// Returns an error if there is nothing to measure or the `node` binary is not built.
     pub fn validate(self) -> Result<Self> {
         ensure!(self.runs > 0, "--runs must be at least 1");
-        ensure!(self.shoal || self.swarm, "no orchestrator is selected");
+        ensure!(self.shoal || self.swarm, "neither Shoal nor Swarm is selected");
         if self.shoal {
             binary("node")?;
         }

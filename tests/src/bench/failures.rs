@@ -28,7 +28,8 @@ pub(super) fn reroute(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
         },
     );
     for peer in settings.peers() {
-        let samples = sample_rerouting(lab, peer, settings.runs).with_context(|| format!("{peer:?}"))?;
+        let samples = sample_rerouting(lab, peer, settings.runs)
+            .with_context(|| format!("failed to measure rerouting on {peer:?}"))?;
         eprintln!("rerouting, {peer:?}: {samples:?}");
         for (rows, runs) in rows.iter_mut().zip(samples) {
             for (access, row) in rows.iter_mut().enumerate() {
@@ -52,7 +53,8 @@ fn sample_rerouting(lab: &mut Lab, peer: Peer, runs: usize) -> Result<[Vec<Vec<D
         thread::sleep(SETTLE);
         let victims = victims(cluster.leader(1)?);
         let survivors: Vec<_> = (1..=HOSTS).filter(|host| !victims.contains(host)).collect();
-        // Isolate each victim separately, because two connected managers would still have a quorum.
+        // Put each failed host in its own partition, because two managers that can reach each other
+        // would still have a quorum.
         cluster.lab.split(&victims.chunks(1).chain([&survivors[..]]).collect::<Vec<_>>())?;
         client.reroute_times(cluster.lab, survivors.len() - 1, TIMEOUT)
     };
@@ -88,7 +90,9 @@ pub(super) fn engine(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
                         *time = Some(started.elapsed());
                     }
                 }
-                reported[0].zip(reported[1]).with_context(|| format!("{peer:?}: dead, hung: {reported:?}"))
+                reported[0].zip(reported[1]).with_context(|| {
+                    format!("{peer:?} detection times for [killed, hung] engine: {reported:?}")
+                })
             });
             cluster.lab.host(HUNG).hang_engine(false)?;
             cluster.lab.start_engine(DEAD)?;
@@ -120,7 +124,10 @@ pub(super) fn engine_busy(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>>
                 not_ready += usize::from(cluster.node(1, 2)?.state != "ready");
                 thread::sleep(POLL);
             }
-            clients.into_iter().map(|client| client.join().map_err(|_| anyhow!("client panicked"))?).sum()
+            clients
+                .into_iter()
+                .map(|client| client.join().map_err(|_| anyhow!("a client thread panicked"))?)
+                .sum()
         })?;
         *row.of(peer) = Some(format!("{not_ready} of {polls} polls ({containers} containers started)"));
         lab.reset()?;
@@ -133,7 +140,7 @@ fn churn(api: &Api, end: Instant) -> Result<usize> {
     let mut count = 0;
     while Instant::now() < end {
         let created = api.post("/containers/create", &json!({"Image": "bb:1", "Cmd": ["sleep", "1d"]}))?;
-        let id = created["Id"].as_str().context("container has no ID")?;
+        let id = created["Id"].as_str().context("the container create response has no ID")?;
         api.post(&format!("/containers/{id}/start"), &Value::Null)?;
         api.delete(&format!("/containers/{id}?force=1"))?;
         count += 1;

@@ -1,4 +1,4 @@
-//! Benchmarks that compare Shoal with Docker Swarm in the same lab and the same run.
+//! Benchmarks that compare Shoal with Docker Swarm on the same test hosts.
 
 mod definitions;
 mod failures;

@@ -68,7 +68,8 @@ pub fn spread(times: &[Duration]) -> String {
     }
 }
 
-/// Returns the median of the per-round ratios, which is unaffected by a slowdown of a whole round.
+/// Returns the median of `times[i] / others[i]`. Comparing within each round cancels out changes in
+/// the machine's speed between rounds.
 pub(super) fn ratio(times: &[Duration], others: &[Duration]) -> Option<f64> {
     let mut ratios: Vec<f64> =
         times.iter().zip(others).map(|(time, other)| time.as_secs_f64() / other.as_secs_f64()).collect();

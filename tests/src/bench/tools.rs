@@ -92,7 +92,8 @@ pub(super) fn exec(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
             cluster.create(1, SERVICE, 1, &["--constraint", &there])?;
             cluster.await_running(SERVICE, 1, &[], WAIT_TIMEOUT)?;
             let container = cluster.docker(2, &["ps", "--quiet", "--no-trunc"])?;
-            let container = container.lines().next().context("no container")?.to_owned();
+            let container =
+                container.lines().next().context("`docker ps` on h2 lists no container")?.to_owned();
             let run = |_| {
                 let started = Instant::now();
                 cluster.docker(asked, &["exec", &container, "true"]).map(|_| started.elapsed())
@@ -134,7 +135,7 @@ pub(super) fn logs(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
                 // Swarm may never finish sending the logs. If no run succeeds, the row
                 // reports a timeout.
                 Err(error) => {
-                    eprintln!("{peer:?}: {error:#}");
+                    eprintln!("failed to read the service logs from {peer:?}: {error:#}");
                     break;
                 }
             }
@@ -160,8 +161,9 @@ fn read_bare(lab: &Lab, hosts: usize) -> Result<f64> {
             scope.spawn(move || anyhow::Ok(lab.host(host).engine().call("GET", &path, None)?.body.len()))
         };
         let reading: Vec<_> = logs.into_iter().map(read).collect();
-        let read =
-            reading.into_iter().map(|one| one.join().map_err(|_| anyhow::anyhow!("a reader panicked"))?);
+        let read = reading
+            .into_iter()
+            .map(|one| one.join().map_err(|_| anyhow::anyhow!("a log reader thread panicked"))?);
         read.sum::<Result<usize>>()
     })?;
     Ok(bytes as f64 / 1e6 / started.elapsed().as_secs_f64())
@@ -183,7 +185,7 @@ pub(super) fn events(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
             let mut line = String::new();
             while !line.contains(wanted) {
                 line.clear();
-                ensure!(lines.read_line(&mut line)? > 0, "the event stream ended");
+                ensure!(lines.read_line(&mut line)? > 0, "the event stream ended before {wanted:?} arrived");
             }
             Ok(())
         };

@@ -11,9 +11,9 @@ use crate::wait;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Only runs tasks.
+    /// Runs tasks.
     Worker,
-    /// Also stores the cluster state.
+    /// Runs tasks and stores the cluster state.
     Manager,
 }
 
@@ -30,7 +30,7 @@ impl Role {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
     pub id: String,
-    /// Number of its host.
+    /// Number of the lab host that runs the node, such as 2 for `h2`.
     pub host: usize,
     /// `ready`, `down` or `unknown`.
     pub state: String,
@@ -58,7 +58,7 @@ impl Cluster<'_> {
     pub fn token(&self, at: usize, role: Role) -> Result<String> {
         let swarm = self.api(at).get("/swarm")?;
         let key = if role == Role::Manager { "Manager" } else { "Worker" };
-        swarm["JoinTokens"][key].as_str().map(str::to_owned).context("no join token")
+        swarm["JoinTokens"][key].as_str().map(str::to_owned).context("the /swarm response has no join token")
     }
 
     /// Joins `host` to the cluster through the manager `via`. Returns the duration of the request.
@@ -80,15 +80,15 @@ impl Cluster<'_> {
         list.as_array().context("expected a list of nodes")?.iter().map(node).collect()
     }
 
-    /// Returns the node of `host` as listed by manager `at`. If several have its hostname, prefers
-    /// one that is not down.
+    /// Returns the node on `host`, as listed by the manager on host `at`. If several nodes have
+    /// that hostname, as after a rejoin, prefers one that is not down.
     ///
     /// # Errors
     /// Returns an error if the node is not listed.
     pub fn node(&self, at: usize, host: usize) -> Result<Node> {
         let mut nodes: Vec<_> = self.nodes(at)?.into_iter().filter(|node| node.host == host).collect();
         nodes.sort_by_key(|node| node.state == "down");
-        nodes.into_iter().next().with_context(|| format!("h{host} is not listed"))
+        nodes.into_iter().next().with_context(|| format!("h{host} is not in the node list of h{at}"))
     }
 
     /// Waits until manager `at` lists exactly `count` ready nodes.
@@ -115,7 +115,8 @@ impl Cluster<'_> {
     /// Sets a node's availability to `active`, `pause` or `drain`.
     pub fn set_availability(&self, host: usize, availability: &str) -> Result<()> {
         let args = ["node", "update", "--availability", availability, &format!("h{host}")];
-        // Docker's client fails if the node changes between its read and its write.
+        // Retry, because `docker node update` fails if the node changes between its read and its
+        // write.
         wait::until(&format!("h{host} to be set to {availability}"), DOCKER_TIMEOUT, POLL, || {
             self.docker(1, &args)
         })
@@ -143,7 +144,7 @@ fn node(value: &Value) -> Result<Node> {
     let text = |value: &Value| value.as_str().map(str::to_lowercase);
     let name = value["Description"]["Hostname"].as_str().unwrap_or_default();
     let Some(host) = name.strip_prefix('h').and_then(|number| number.parse().ok()) else {
-        bail!("the node's hostname is not a lab host: {value}");
+        bail!("expected a node with a hostname such as h1, got {value}");
     };
     let manager = &value["ManagerStatus"];
     Ok(Node {

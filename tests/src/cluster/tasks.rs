@@ -14,7 +14,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Strips the prefix length from a task or service address returned by the API.
 pub fn bare(address: &Value) -> Result<&str> {
-    let address = address.as_str().context("missing IP address")?;
+    let address = address.as_str().context("expected an IP address string in the API response")?;
     Ok(address.split('/').next().unwrap_or_default())
 }
 
@@ -50,19 +50,22 @@ impl Cluster<'_> {
     /// Returns an error if the command fails or the wait times out. A timeout includes the
     /// service's status.
     pub fn change(&self, at: usize, service: &str, args: &[&str]) -> Result<()> {
-        let (subcommand, rest) = args.split_at_checked(2).context("empty command")?;
+        let (subcommand, rest) =
+            args.split_at_checked(2).context("expected a command such as `service update`")?;
         self.docker(at, &[subcommand, &["--detach"], rest].concat())?;
         let filter = crate::http::encode(&json!({"name": [service]}).to_string());
         let path = format!("/services?status=true&filters={filter}");
         let result = wait::until(&format!("{service} to converge"), CHANGE_TIMEOUT, POLL, || {
             let list = self.api(at).get(&path)?;
             let named = |found: &&Value| found["Spec"]["Name"] == service;
-            let found =
-                list.as_array().and_then(|list| list.iter().find(named)).context("no such service")?;
+            let found = list
+                .as_array()
+                .and_then(|list| list.iter().find(named))
+                .context("the service is not in the service list")?;
             let (update, count) = (&found["UpdateStatus"]["State"], &found["ServiceStatus"]);
             let is_under_way = ["updating", "rollback_started"].iter().any(|state| update == state);
             let is_done = !is_under_way && count["RunningTasks"] == count["DesiredTasks"];
-            wait::seen(is_done, || format!("update {update}, {count}"))
+            wait::seen(is_done, || format!("update state {update}, task counts {count}"))
         });
         result.map(drop).with_context(|| self.why(service))
     }
@@ -95,7 +98,9 @@ impl Cluster<'_> {
         let result = wait::until(&what, limit, POLL, || {
             let mut running = self.running(service)?;
             running.retain(|host, _| !not_on.contains(host));
-            wait::seen(running.values().sum::<usize>() == count, || format!("{running:?}"))
+            wait::seen(running.values().sum::<usize>() == count, || {
+                format!("containers per host: {running:?}")
+            })
         });
         let ((), took) = result.with_context(|| self.why(service))?;
         Ok(took)
@@ -108,7 +113,7 @@ impl Cluster<'_> {
     pub fn await_none_on(&self, service: &str, host: usize, limit: Duration) -> Result<Duration> {
         let result = wait::until(&format!("{service} to stop on h{host}"), limit, POLL, || {
             let running = self.running(service)?;
-            wait::seen(!running.contains_key(&host), || format!("{running:?}"))
+            wait::seen(!running.contains_key(&host), || format!("containers per host: {running:?}"))
         });
         let ((), took) = result.with_context(|| self.why(service))?;
         Ok(took)
@@ -134,8 +139,8 @@ impl Cluster<'_> {
         self.await_running_tasks(service, |tasks| tasks.len() == count)
     }
 
-    /// Waits until h1 lists exactly `count` running tasks, none of them on `host`. If the failed
-    /// node returns before that, its original task is kept.
+    /// Waits until h1 lists exactly `count` running tasks, none of them on `host`. Call this before
+    /// restoring a failed host, because a node that returns earlier keeps its original task.
     pub fn await_replaced(&self, service: &str, count: usize, host: usize) -> Result<()> {
         let node = self.node(1, host)?.id;
         self.await_running_tasks(service, |tasks| {
@@ -164,7 +169,7 @@ impl Cluster<'_> {
         let result =
             wait::until(&format!("the running tasks of {service}"), CHANGE_TIMEOUT, POLL * 2, || {
                 let tasks = self.running_tasks(service)?;
-                wait::seen(is_expected(&tasks), || format!("{} tasks", tasks.len()))
+                wait::seen(is_expected(&tasks), || format!("{} running tasks", tasks.len()))
             });
         result.map(drop).with_context(|| self.why(service))
     }
@@ -172,7 +177,7 @@ impl Cluster<'_> {
     /// Formats the status of a service's tasks for a failure message.
     pub fn why(&self, service: &str) -> String {
         let Some(at) = (1..=self.lab.size()).find(|&host| self.nodes(host).is_ok()) else {
-            return "no manager responds".to_owned();
+            return "failed to list the tasks: no manager responds".to_owned();
         };
         let args = [
             "service",

@@ -34,8 +34,8 @@ impl Host {
     pub(super) fn start(lab: &Path, group: &str, number: usize, engine_setup: Engine) -> Result<Self> {
         let dir = lab.join(format!("h{number}"));
         std::fs::create_dir_all(&dir)?;
-        // A private /run/docker keeps the engines apart. The resolv.conf makes DNS lookups fail
-        // immediately instead of timing out.
+        // Each host gets its own /run/docker, so that the engines do not share runtime state. The
+        // lab's resolv.conf makes DNS lookups fail immediately instead of timing out.
         let script = format!(
             "for dir in /run/docker /run/containerd; do mkdir -p $dir; mount -t tmpfs none $dir; done
              mount --bind {} /etc/resolv.conf",
@@ -180,7 +180,10 @@ impl Host {
     pub(super) fn kill_engine(&mut self) -> Result<()> {
         self.inside.signal("KILL", &self.dir.join("engine.pid"))?;
         if let Some(mut child) = self.engine.take() {
-            ensure!(sh::wait(&mut child, Duration::from_secs(10)).is_some(), "the engine survived SIGKILL");
+            ensure!(
+                sh::wait(&mut child, Duration::from_secs(10)).is_some(),
+                "dockerd is still running 10 s after SIGKILL"
+            );
         }
         Ok(())
     }
@@ -194,7 +197,7 @@ impl Host {
     pub fn upgrade_engine(&mut self, engine: Engine) -> Result<()> {
         self.inside.signal("TERM", &self.dir.join("engine.pid"))?;
         let mut child = self.engine.take().context("the engine is not running")?;
-        sh::wait(&mut child, ENGINE_START_TIMEOUT).context("the engine did not stop")?;
+        sh::wait(&mut child, ENGINE_START_TIMEOUT).context("dockerd did not exit after SIGTERM")?;
         self.engine_setup = engine;
         self.start_engine()
     }

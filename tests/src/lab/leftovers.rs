@@ -1,4 +1,4 @@
-//! Cleans up processes, cgroups and directories left by labs.
+//! Cleans up processes, cgroups and directories left by earlier test runs.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -34,10 +34,10 @@ impl Lock {
         // SAFETY: the descriptor is open for as long as `file` lives.
         while unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
             if started.elapsed() > LOCK_TIMEOUT {
-                bail!("another lab has been running for {LOCK_TIMEOUT:?} (lock {PATH})");
+                bail!("timed out after {LOCK_TIMEOUT:?} waiting for another test run to release {PATH}");
             }
             if !std::mem::replace(&mut announced, true) {
-                eprintln!("waiting for another lab on this machine to finish");
+                eprintln!("waiting for another test run on this machine to release {PATH}");
             }
             thread::sleep(POLL);
         }

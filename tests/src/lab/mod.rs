@@ -54,7 +54,7 @@ impl Machine {
     /// Returns an error if a requirement is missing or the wait for the lock times out.
     pub fn take() -> Result<Self> {
         if let Some(missing) = requirements::missing() {
-            return Err(anyhow!("needs {missing}"));
+            return Err(anyhow!("starting the test hosts needs {missing}"));
         }
         let lock = Arc::new(lock::Lock::take()?);
         let base = std::env::var_os("SHOAL_LAB_DIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
@@ -230,7 +230,7 @@ impl Lab {
         self.switch.lossy(percent)
     }
 
-    /// Removes partitions and packet loss.
+    /// Removes partitions and packet loss. Does not reconnect hosts disconnected by `cut`.
     pub fn heal_all(&self) -> Result<()> {
         self.switch.heal_all()
     }
@@ -257,7 +257,9 @@ impl Lab {
         }
         thread::scope(|scope| {
             let resets: Vec<_> = self.hosts.iter_mut().map(|host| scope.spawn(|| host.reset())).collect();
-            resets.into_iter().try_for_each(|reset| reset.join().map_err(|_| anyhow!("a reset panicked"))?)
+            resets.into_iter().try_for_each(|reset| {
+                reset.join().map_err(|_| anyhow!("a thread that resets a host panicked"))?
+            })
         })
     }
 

@@ -28,7 +28,7 @@ pub struct Namespace {
 impl Namespace {
     /// Creates the namespaces and runs the bash `script` in them before returning.
     pub fn start(hostname: &str, script: &str, log: &Path) -> Result<Self> {
-        // Read the keeper's outside PID before /proc is remounted for the new namespace.
+        // Read the keeper's PID in the parent namespace first, because remounting /proc hides it.
         let program = format!(
             "set -e; read -r outside _ </proc/self/stat; mount -t proc proc /proc; hostname {hostname}; \
              ip link set lo up; {script}\necho \"$outside\"; while read -r _; do :; done"
@@ -117,12 +117,12 @@ impl Namespace {
         })
     }
 
-    /// Runs a command inside, which must succeed, and returns its output.
+    /// Runs a command in the namespaces and returns its stdout. Fails on a non-zero exit code.
     pub fn run(&self, program: &[&str]) -> Result<String> {
         sh::run_checked(&mut self.command(program), COMMAND_TIMEOUT)
     }
 
-    /// Runs a bash script inside, which must succeed, and returns its output.
+    /// Runs a bash script in the namespaces and returns its stdout. Fails on a non-zero exit code.
     pub fn script(&self, script: &str) -> Result<String> {
         self.run(&["bash", "-ec", script])
     }
@@ -130,7 +130,7 @@ impl Namespace {
     /// Starts a background program. Appends its output to `log` and writes its in-namespace PID to
     /// `pid_file`.
     pub fn spawn(&self, program: &[String], log: &Path, pid_file: &Path) -> Result<Child> {
-        ensure!(!program.is_empty(), "empty command");
+        ensure!(!program.is_empty(), "cannot spawn an empty command line");
         std::fs::remove_file(pid_file).ok();
         let output = std::fs::OpenOptions::new().create(true).append(true).open(log)?;
         let mut command = self.command(["bash", "-c", "echo $$ >\"$0\"; exec \"$@\""]);
@@ -153,7 +153,8 @@ impl Namespace {
     /// Suspends or resumes a program started by [`Self::spawn`].
     pub(super) fn suspend(&self, suspend: bool, pid_file: &Path, child: Option<&Child>) -> Result<()> {
         self.signal(if suspend { "STOP" } else { "CONT" }, pid_file)?;
-        // nsenter stops together with the program, and cannot reap it until it is resumed too.
+        // The parent `nsenter` process stops when the program does. Resume it too, so that it can
+        // reap the program later.
         if let Some(child) = child.filter(|_| !suspend) {
             // SAFETY: kill has no memory safety requirements.
             unsafe { libc::kill(child.id().cast_signed(), libc::SIGCONT) };
@@ -161,16 +162,16 @@ impl Namespace {
         Ok(())
     }
 
-    /// Kills every process inside, without waiting.
+    /// Kills every process in the namespaces by closing the keeper's stdin. Does not wait.
     pub(super) fn kill(&mut self) {
         drop(self.input.take());
     }
 
-    /// Waits until every process inside has exited.
+    /// Waits until every process in the namespaces has exited.
     pub(super) fn await_exit(&mut self) -> Result<()> {
         sh::wait(&mut self.keeper, COMMAND_TIMEOUT)
             .map(drop)
-            .context("the host's processes are still running")
+            .context("timed out waiting for the host's processes to exit")
     }
 }
 

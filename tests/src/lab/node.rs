@@ -103,7 +103,7 @@ impl Host {
                     return Ok(Err(status));
                 }
                 let response = api.call("GET", "/_ping", None)?;
-                ensure!(response.status == 200, "_ping returned {}", response.status);
+                ensure!(response.status == 200, "GET /_ping returned status {}", response.status);
                 Ok(Ok(()))
             })
             .with_context(|| format!("see {}", log.display()))?;
@@ -133,7 +133,7 @@ impl Host {
         let Some(mut node) = self.node.take() else { return Ok(()) };
         self.inside().signal("KILL", &self.node_pid_file()).ok();
         let ended = sh::wait(&mut node, Duration::from_secs(10)).is_some();
-        ensure!(ended, "the node of h{} survived SIGKILL", self.number());
+        ensure!(ended, "the node of h{} is still running 10 s after SIGKILL", self.number());
         Ok(())
     }
 
@@ -187,10 +187,14 @@ impl Host {
     pub fn node_cpu_time(&self) -> Result<Duration> {
         let pid = std::fs::read_to_string(self.node_pid_file())?;
         let stat = self.inside().run(&["cat", &format!("/proc/{}/stat", pid.trim())])?;
-        // utime and stime, in 1/100 s, are fields 12 and 13 after the name, which may contain
-        // spaces.
+        // Skip the process name, which may contain spaces. utime and stime are the 12th and 13th
+        // fields after it, in units of 10 ms.
         let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-        let ticks = fields.get(11..13).context("missing CPU time")?.iter().map(|ticks| ticks.parse::<u64>());
+        let ticks = fields
+            .get(11..13)
+            .context("/proc/PID/stat has no utime and stime fields")?
+            .iter()
+            .map(|ticks| ticks.parse::<u64>());
         Ok(Duration::from_millis(ticks.sum::<Result<u64, _>>()? * 10))
     }
 
@@ -212,7 +216,11 @@ impl Host {
 
     /// Mounts a tmpfs of `bytes` on the node's data directory. The node must not be running.
     pub fn limit_node_data(&self, bytes: u64) -> Result<()> {
-        ensure!(self.node.is_none(), "the node of h{} must be stopped first", self.number());
+        ensure!(
+            self.node.is_none(),
+            "the node of h{} must be stopped before limiting its disk",
+            self.number()
+        );
         let dir = self.node_data().display().to_string();
         self.inside().script(&format!("mkdir -p {dir}; mount -t tmpfs -o size={bytes} none {dir}")).map(drop)
     }

@@ -26,12 +26,13 @@ impl Host {
         self.remove_containers()?;
         self.remove_volumes()?;
         self.remove_networks()?;
-        ensure!(self.is_alone()?, "h{} is in a swarm", self.number());
+        ensure!(self.is_alone()?, "the engine of h{} is still in a swarm after the reset", self.number());
         Ok(())
     }
 
-    /// Returns a script that kills process-runtime tasks, which outlive the node, and undoes
-    /// changes made outside the engine. Most scenarios need only a few of its steps.
+    /// Returns a script that kills tasks run as plain processes, which outlive the node, deletes
+    /// the node's data and restores the host's network settings. Steps with nothing to undo fail
+    /// silently.
     fn cleanup_script(&self) -> String {
         let data = self.node_data();
         let data = data.display();
@@ -43,7 +44,7 @@ impl Host {
             sysctl -qw net.bridge.bridge-nf-call-iptables=1
             nft delete table inet shoal
             for family in -4 -6; do ip $family rule del pref 5300; ip $family route flush table 5300; done
-            [ ! -e {data} ] || {{ echo '{data} is left'; exit 1; }}"
+            [ ! -e {data} ] || {{ echo 'failed to remove {data}'; exit 1; }}"
         )
     }
 

@@ -19,7 +19,8 @@ const START_MAX: Duration = Duration::from_secs(60);
 
 /// Starts systemd as PID 1 of nested namespaces, in a lab cgroup, on a temporary overlay of the
 /// machine's root filesystem. It loads the node's unit but none of the machine's. The start limit
-/// interval is an hour instead of ten seconds, so that a busy machine does not affect it.
+/// interval is an hour instead of ten seconds, so that slow restarts on a busy machine still count
+/// toward the limit.
 ///
 /// The arguments are the host's directory, the cgroup and an optional Debian package to install
 /// first. Output goes to `systemd.log`.
@@ -75,7 +76,7 @@ impl<'host> Systemd<'host> {
         let units = stub_units(host)?;
         let more = units.join(format!("{NAME}.d"));
         std::fs::create_dir_all(&more)?;
-        std::fs::copy(UNIT, units.join(NAME)).context(UNIT)?;
+        std::fs::copy(UNIT, units.join(NAME)).with_context(|| format!("failed to copy {UNIT}"))?;
         let (program, log) = (host.node_program(&[])?.join(" "), host.node_log());
         let lines = format!(
             "[Service]\nExecStart=\nExecStart={program}\nStandardOutput=append:{0}\nStandardError=append:{0}\n",
@@ -134,8 +135,11 @@ impl<'host> Systemd<'host> {
     pub fn node(&self) -> Result<Result<u32, String>> {
         let show = ["systemctl", "show", NAME, "--property=MainPID,ActiveState,SubState,Result"];
         let text = self.run(&show)?;
-        let pid =
-            text.lines().find_map(|line| line.strip_prefix("MainPID=")).context("no MainPID")?.parse()?;
+        let pid = text
+            .lines()
+            .find_map(|line| line.strip_prefix("MainPID="))
+            .context("`systemctl show` printed no MainPID")?
+            .parse()?;
         Ok(if pid == 0 { Err(text.replace('\n', " ")) } else { Ok(pid) })
     }
 

@@ -1,5 +1,5 @@
-//! Runs scenarios on parallel labs, resetting a lab after each. The output mimics Rust's test
-//! runner.
+//! Runs end-to-end tests (scenarios) in parallel on several labs, and resets a lab after each
+//! scenario. The output mimics Rust's test runner.
 //!
 //! libtest-mimic does not fit here: its thread pool cannot reserve a lab for light scenarios or run
 //! a scenario alone, and it neither reports durations nor accepts several filters.

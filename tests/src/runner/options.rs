@@ -2,8 +2,8 @@
 
 use clap::{ArgAction, Parser};
 
-/// Default number of parallel labs. Scenarios mostly wait, but on two cores more labs make nodes
-/// miss heartbeats.
+/// Default number of parallel labs. With more labs, nodes miss heartbeats on a machine with two
+/// cores.
 const LABS: usize = 2;
 
 /// Runs end-to-end scenarios on lab clusters.

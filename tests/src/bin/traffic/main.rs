@@ -1,6 +1,6 @@
-//! Test server and client for traffic through published ports. Both are strict: the server aborts
-//! its requests when stopped, and the client counts every request without a complete response as
-//! lost.
+//! Test server and client for traffic through published ports. Neither hides failures: the server
+//! does not shut down gracefully, and the client counts every request without a complete response
+//! as lost.
 //!
 //! - `serve PORT` responds to `GET /…` with its hostname, the peer address and the address from the
 //!   PROXY header, if any. `/slow/MS` delays the response and `/big/BYTES` sets its size. See
@@ -175,7 +175,10 @@ fn head(first: &str, reader: &mut BufReader<&TcpStream>) -> Result<bool> {
     let mut close = first.trim_end().ends_with("HTTP/1.0");
     loop {
         let mut line = String::new();
-        ensure!(reader.read_line(&mut line)? > 0, "unterminated request headers");
+        ensure!(
+            reader.read_line(&mut line)? > 0,
+            "the connection closed before the end of the request headers"
+        );
         close |= line.to_ascii_lowercase().starts_with("connection: close");
         if line.trim().is_empty() {
             return Ok(close);
@@ -320,7 +323,7 @@ fn stream(addr: &str, should_continue: impl Fn() -> bool) -> Result<()> {
         last_reply = Instant::now();
         responded += 1;
         let reply = String::from_utf8_lossy(&buffer[..count]).into_owned();
-        let (server, client, _) = echoed(&reply).context("invalid response")?;
+        let (server, client, _) = echoed(&reply).context("invalid reply from the UDP echo server")?;
         last = server.to_owned();
         *seen.entry(client.to_owned()).or_default() += 1;
         *servers.entry(last.clone()).or_default() += 1;
@@ -349,7 +352,8 @@ fn proxied(reader: &mut BufReader<&TcpStream>) -> Result<Option<SocketAddr>> {
     Ok(Some(found.into()))
 }
 
-/// Prints `started` for the parent process and returns a flag that is set when stdin closes.
+/// Prints `begun` to signal readiness to the parent process, and returns a flag that is set when
+/// stdin closes.
 fn input_ended() -> Result<Arc<AtomicBool>> {
     print_line("begun");
     let ended = Arc::new(AtomicBool::new(false));
@@ -372,7 +376,7 @@ struct Load {
     keep: bool,
     /// Delay between a client's requests.
     pause: Duration,
-    /// Whether to count responses per server.
+    /// Whether to count responses per distinct body, which identifies the server.
     each: bool,
 }
 
@@ -382,7 +386,8 @@ struct Tally {
     lost: BTreeMap<String, u64>,
     servers: BTreeMap<String, u64>,
     slowest: Duration,
-    /// Unix times in seconds of the first lost requests, for correlation with logs.
+    /// Unix timestamps (in seconds) of the first few lost requests, for finding them in the node
+    /// logs.
     lost_at: Vec<f64>,
 }
 
@@ -410,7 +415,7 @@ impl Load {
                 Some(("requests", number)) => load.requests = number.parse()?,
                 Some(("seconds", number)) => {
                     let end = Instant::now().checked_add(Duration::from_secs(number.parse()?));
-                    load.until = Some(end.context("seconds is too large")?);
+                    load.until = Some(end.context("the value of seconds=N is too large")?);
                 }
                 Some(("until", "eof")) => load.eof = Some(input_ended()?),
                 Some(("pause", ms)) => load.pause = Duration::from_millis(ms.parse()?),
@@ -437,7 +442,7 @@ impl Load {
             })
             .collect();
         for client in clients {
-            client.join().map_err(|_| anyhow!("a client panicked"))?;
+            client.join().map_err(|_| anyhow!("a client thread panicked"))?;
         }
         let tally = tally.lock();
         let seconds = started.elapsed().as_secs_f64();

@@ -12,10 +12,10 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use shoal_tests::pattern;
 
-/// Maximum number of recorded keys. Further connections are served but not recorded.
+/// Maximum number of connections whose outcome is recorded. Further connections are still served.
 const KEYS_MAX: usize = 4096;
 
-/// Progress or outcome of each connection, by its key.
+/// Progress or outcome of each connection, indexed by the `KEY` in its first line.
 #[derive(Default)]
 pub(crate) struct Reports(Mutex<BTreeMap<String, String>>);
 
@@ -48,7 +48,7 @@ pub(crate) fn serve(line: &str, reader: BufReader<&TcpStream>, reports: &Reports
         }
         ["raw", key, "deaf"] => (key, read_nothing(reader.into_inner())),
         ["raw", key, "echo"] => (key, echo(reader)),
-        _ => bail!("invalid line: {line}"),
+        _ => bail!("invalid command {line:?}: expected `raw KEY COMMAND`"),
     };
     reports.record(key, result.unwrap_or_else(|error| format!("failed: {error}")));
     Ok(())

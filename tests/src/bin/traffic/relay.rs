@@ -1,5 +1,5 @@
-//! A minimal `splice` proxy without load balancing, inspection or timeouts. It is the upper bound
-//! for the throughput of proxies that let the kernel copy their data.
+//! A minimal `splice` proxy without load balancing, inspection or timeouts. Benchmarks use it as
+//! the upper bound for the throughput of a `splice`-based proxy.
 
 use std::net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
