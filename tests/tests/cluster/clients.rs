@@ -132,6 +132,7 @@ fn cli_versions(lab: &mut Lab, peer: Peer) -> Result<()> {
         let (stack, service) = (format!("app{number}"), format!("app{number}_web"));
         run(&["stack", "deploy", "--compose-file", &file, &stack])?;
         cluster.await_running(&service, 2, &[], START_MAX)?;
+        cluster.await_tasks(&service, 2)?;
         ensure_contains(&run(&["stack", "ps", &stack])?, &format!("{service}.2"))?;
         ensure_contains(&run(&["service", "ls"])?, "2/2")?;
         ensure_contains(&run(&["node", "ls"])?, "Leader")?;
