@@ -33,7 +33,7 @@ pub use label::{Entry, Label, LabelError, Labels, Scope};
 pub use reference::{reference_page, reference_text};
 pub use registry::*;
 pub(crate) use rollout::Strategy;
-pub use rollout::{RolloutSettings, StepSize, StrategyKind};
+pub use rollout::{RolloutSettings, StepSize, StrategyKind, rollout_label_warning};
 pub(crate) use scale::is_published;
 pub use scale::{ExternalMetric, ScaleOptions};
 pub use service::ServiceSettings;

@@ -141,6 +141,18 @@ impl RolloutSettings {
     }
 }
 
+/// Returns a warning if a service with rolling updates has a label that only affects canary and
+/// blue-green updates.
+#[must_use]
+pub fn rollout_label_warning(spec: &ServiceSpec) -> Option<String> {
+    let keys = [UPDATE_PROMOTION.key, UPDATE_WATCH.key, UPDATE_KEEP.key];
+    let key = keys.into_iter().find(|key| spec.labels.contains_key(*key))?;
+    let is_rolling = spec.settings().rollout().strategy == Strategy::Rolling;
+    let strategy = UPDATE_STRATEGY.key;
+    is_rolling
+        .then(|| format!("{key} has no effect on rolling updates: set {strategy} to canary or blue-green"))
+}
+
 /// Parses canary steps such as `1,25%,50%`.
 pub(super) fn parse_steps(text: &str) -> Result<Vec<StepSize>, String> {
     let mut steps: Vec<StepSize> = Vec::new();
@@ -189,6 +201,16 @@ mod tests {
 
     fn read(labels: &[(&str, &str)]) -> Result<RolloutSettings, LabelError> {
         RolloutSettings::of(&spec(labels, ServiceMode::Replicated { replicas: 3 }, Vec::new()))
+    }
+
+    #[test]
+    fn promotion_label_without_a_strategy_gets_a_warning() {
+        let warning =
+            |labels: &[(&str, &str)]| rollout_label_warning(&spec(labels, ServiceMode::Global, Vec::new()));
+        let manual = (UPDATE_PROMOTION.key, "manual");
+        assert!(warning(&[manual]).unwrap().starts_with("shoal.update.promotion has no effect"));
+        assert_eq!(warning(&[manual, (UPDATE_CANARY.key, "1")]), None);
+        assert_eq!(warning(&[]), None);
     }
 
     #[test]

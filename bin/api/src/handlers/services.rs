@@ -8,6 +8,7 @@ use shoal_core::failure_policy::start_first_warning;
 use shoal_core::image::{self, Refresh};
 use shoal_core::labels::{
     LABEL_PREFIX, SCALE, ScaleOptions, UPDATE_PROMOTE, URL_LABELS, container_label_warning,
+    rollout_label_warning,
 };
 use shoal_core::model::{
     RegistryAuth, RollbackCause, Secret, Service, ServiceId, ServiceMode, ServiceSpec, Task, TaskState,
@@ -152,6 +153,7 @@ pub(crate) async fn create(
         image_warning,
         start_first_warning(&service.spec),
         container_label_warning(&service.spec),
+        rollout_label_warning(&service.spec),
     ]);
     let mut expects = granted(&service.spec);
     expects.push(Expect::Absent(ObjectId::Service(id)));
@@ -296,6 +298,7 @@ pub(crate) async fn update(
         image_warning,
         start_first_warning(&spec),
         container_label_warning(&spec),
+        rollout_label_warning(&spec),
     ]);
     let mut writes = vec![Write::ServiceSpec(service.id, spec)];
     if rollback {
