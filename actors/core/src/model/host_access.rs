@@ -81,7 +81,10 @@ impl HostAccess {
 
 /// A service needs a permission that the cluster does not grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the cluster does not allow {0}: add it to the list with `shoal swarm update --allow {0}`")]
+#[error(
+    "the cluster does not allow {0}: run `shoal swarm update --allow {0}`, and \
+     repeat the current permissions because the flag replaces them"
+)]
 pub struct NotAllowed(pub &'static str);
 
 /// The permissions that a cluster grants to services. The default grants none.
