@@ -31,14 +31,20 @@ use tower::{Service as _, service_fn};
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) fn query() -> FetchMetric {
+    static FAILURES: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);
     Arc::new(|url, destinations| {
         Box::pin(async move {
             let response = send(Request::builder(), &url, String::new(), destinations).await;
-            if let Err(error) = &response {
+            let value = response.and_then(|body| {
+                number(&body).ok_or_else(|| "expected a number or a Prometheus query result".to_owned())
+            });
+            if let Err(error) = &value
+                && let Some(times) = FAILURES.should_log()
+            {
                 let uri = url.parse::<Uri>().unwrap_or_default();
-                tracing::debug!(host = uri.host(), error, "failed to fetch scaling metric");
+                tracing::warn!(host = uri.host(), error, times, "failed to fetch an autoscaling metric");
             }
-            number(&response.ok()?)
+            value.ok()
         })
     })
 }
