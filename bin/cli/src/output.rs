@@ -41,6 +41,11 @@ pub(crate) fn strip_controls(text: &str) -> String {
     text.chars().filter(|c| !c.is_control() || matches!(c, '\n' | '\t')).collect()
 }
 
+/// Formats a count with its noun, such as `1 task` or `2 tasks`.
+pub(crate) fn counted<T: std::fmt::Display + PartialEq + From<u8>>(count: T, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == T::from(1) { "" } else { "s" })
+}
+
 /// Number of spaces between columns.
 const GAP: usize = 3;
 /// Minimum width to which a column is truncated.

@@ -9,7 +9,7 @@ use shoal_api_types::{
     Mount, Network, NetworkTarget, Port, Service, ServiceCreated, ServiceSpec, ServiceUpdated, Task,
 };
 use shoal_core::labels::{
-    FAILURE_DELAY, JOB_DEADLINE, PRIORITY, SCALE, SCHEDULE, UPDATE_PROMOTE, UPDATE_STRATEGY,
+    FAILURE_DELAY, HEAL_WEBHOOK, JOB_DEADLINE, PRIORITY, SCALE, SCHEDULE, UPDATE_PROMOTE, UPDATE_STRATEGY,
 };
 use tokio::time::{Instant, sleep};
 
@@ -18,7 +18,7 @@ use crate::client::{Client, ClientError, encode, filters};
 use crate::commands::{explain, logs, network};
 use crate::error::{CliError, Outcome};
 use crate::objects::{WithJson, decode, get_list, get_tasks, without_json};
-use crate::output::{self, Format, text};
+use crate::output::{self, Format, counted, text};
 use crate::progress::{Goal, Watch, is_scheduled};
 use crate::spec::json::{edit_list, put};
 use crate::versions;
@@ -303,12 +303,21 @@ fn settings(spec: &ServiceSpec, key: &str) -> String {
     settings.collect::<Vec<_>>().join(", ")
 }
 
+/// Formats the self-healing settings. The webhook's URL is omitted because it may contain a token.
+fn self_healing(spec: &ServiceSpec) -> String {
+    let settings = spec.labels().iter().filter_map(|(label, value)| {
+        let name = label.strip_prefix(HEAL_WEBHOOK.group())?.strip_prefix('.')?;
+        Some(if label == HEAL_WEBHOOK.key { name.to_owned() } else { format!("{name}={value}") })
+    });
+    settings.collect::<Vec<_>>().join(", ")
+}
+
 fn describe(service: &Service, networks: &[Network], tasks: &[Task]) -> String {
     let spec = service.spec();
     let mode = match (spec.replicas(), spec.total_completions()) {
-        (_, Some(completions)) => format!("replicated job, {completions} completions"),
+        (_, Some(completions)) => format!("replicated job, {}", counted(completions, "completion")),
         _ if spec.is_job() => "global job, one completion per node".to_owned(),
-        (Some(replicas), _) => format!("replicated, {replicas} tasks"),
+        (Some(replicas), _) => format!("replicated, {}", counted(replicas, "task")),
         _ if spec.is_global() => "global, one task per node".to_owned(),
         _ => String::new(),
     };
@@ -318,10 +327,6 @@ fn describe(service: &Service, networks: &[Network], tasks: &[Task]) -> String {
     };
     let attachments =
         spec.networks().iter().map(|attachment| format_attachment(service, attachment, networks));
-    // While a rollout awaits promotion, the API reports `completed` for Docker clients, which would
-    // be misleading here.
-    let state = if service.awaits_promotion() { "waiting" } else { service.update_state() };
-    let update = format!("{state} {}", service.update_message());
     let lines = [
         ("ID", service.id().to_owned()),
         ("Name", service.name().to_owned()),
@@ -339,10 +344,11 @@ fn describe(service: &Service, networks: &[Network], tasks: &[Task]) -> String {
         ("Schedule", settings(spec, SCHEDULE.key)),
         ("Job", settings(spec, JOB_DEADLINE.group())),
         ("Rollout", settings(spec, UPDATE_STRATEGY.group())),
+        ("Self-healing", self_healing(spec)),
         ("Priority", settings(spec, PRIORITY.key)),
         ("Node failure", settings(spec, FAILURE_DELAY.group())),
-        ("Update", update.trim().to_owned()),
-        ("Revisions", revisions(tasks)),
+        ("Update", service.update_message().to_owned()),
+        ("Slots", revisions(tasks)),
         ("Created", service.created_at().to_owned()),
         ("Changed", service.updated_at().to_owned()),
     ];
@@ -416,6 +422,9 @@ async fn update(client: &Client, flags: &UpdateArgs) -> Outcome {
     let env = spec::environment(&[], &flags.env_add, &here)?;
     let flags = &with_network_ids(client, flags).await?;
     spec::update(&mut spec, flags, &env)?;
+    if service.awaits_promotion() {
+        spec::check_strategy_removal(service.name(), &spec["Labels"])?;
+    }
     grants(client, &mut spec, "secrets", &flags.secret_add, &flags.secret_rm).await?;
     grants(client, &mut spec, "configs", &flags.config_add, &flags.config_rm).await?;
     let changed = spec != *service.spec_json();
@@ -568,7 +577,7 @@ mod tests {
         let tasks = [task(10, "stable"), task(9, "stable"), task(9, "canary"), json!({"Slot": 3})];
         let text =
             describe(&fixture(service), &[fixture(json!({"Id": "n1", "Name": "back"}))], &tasks.map(fixture));
-        assert!(text.contains("Revisions     canary 9; stable 9, 10\n"), "{text}");
+        assert!(text.contains("Slots         canary 9; stable 9, 10\n"), "{text}");
         assert!(
             text.contains("Networks      back 10.128.0.2/20 as www and w, n2\nEndpoint      vip\n"),
             "{text}"
@@ -583,12 +592,14 @@ mod tests {
             "shoal.schedule": "30 2 * * *", "shoal.schedule.zone": "Europe/Berlin",
             "shoal.job.deadline": "30m", "shoal.update.canary": "1,50%", "shoal.priority": "10",
             "shoal.failure.delay": "30s", "shoal.failure.at-most-one": "true",
+            "shoal.heal.memory": "90%", "shoal.heal.webhook": "https://example.com/token",
         }}}));
         let expected = [
             "Autoscaling   2..10, cpu=70%",
             "Schedule      30 2 * * *, zone=Europe/Berlin",
             "Job           deadline=30m",
             "Rollout       canary=1,50%",
+            "Self-healing  memory=90%, webhook",
             "Priority      10",
             "Node failure  at-most-one=true, delay=30s",
         ];

@@ -36,12 +36,25 @@ pub(super) fn check_conflicts<'a>(
 }
 
 /// Requires `--force` to remove a job's schedule, because a job without one runs immediately.
-pub(super) fn check_schedule_removal(spec: &Value, flags: &SettingsArgs, is_forced: bool) -> Outcome {
-    let removes = flags.changes.iter().any(|change| change.key == SCHEDULE.key && change.value.is_none());
-    if removes && !is_forced && spec["Labels"].get(SCHEDULE.key).is_some() {
+/// `before` and `after` are the service's labels.
+pub(super) fn check_schedule_removal(before: &Value, after: &Value, is_forced: bool) -> Outcome {
+    if before.get(SCHEDULE.key).is_some() && after.get(SCHEDULE.key).is_none() && !is_forced {
         return Err(CliError::Usage(
             "a job without a schedule runs immediately: add --force to run it now, or remove the service to stop its runs".into(),
         ));
+    }
+    Ok(())
+}
+
+/// Rejects a switch to rolling updates for a service whose update awaits promotion, because the
+/// rolling update would deploy the revision that was not promoted.
+pub(crate) fn check_strategy_removal(name: &str, labels: &Value) -> Outcome {
+    let strategy = labels[UPDATE_STRATEGY.key].as_str().and_then(|text| UPDATE_STRATEGY.parse(text).ok());
+    if matches!(strategy, None | Some(StrategyKind::Rolling)) && labels.get(UPDATE_CANARY.key).is_none() {
+        return Err(CliError::Usage(format!(
+            "{name} has an update awaiting promotion, which a rolling update would deploy to all tasks: \
+             first run `shoal service promote --all {name}` or `shoal service rollback {name}`"
+        )));
     }
     Ok(())
 }
@@ -92,8 +105,25 @@ mod tests {
         let labels = json!({"shoal.schedule": "@daily"});
         let error = run("update --schedule default backup", &labels).unwrap_err();
         assert!(error.contains("runs immediately"), "{error}");
+        let error = run("update --label-rm shoal.schedule backup", &labels).unwrap_err();
+        assert!(error.contains("runs immediately"), "{error}");
         let left = run("update --schedule default --force backup", &labels).unwrap();
         assert!(left.get("shoal.schedule").is_none(), "{left}");
+    }
+
+    #[test]
+    fn strategy_cannot_be_removed_while_an_update_awaits_promotion() {
+        let canary = json!({"shoal.update.canary": "1"});
+        for (flags, is_allowed) in [
+            ("--update-canary default", false),
+            ("--update-strategy rolling", false),
+            ("--label-rm shoal.update.canary", false),
+            ("--update-canary 2", true),
+            ("--update-strategy blue-green", true),
+        ] {
+            let labels = run(&format!("update {flags} web"), &canary).unwrap();
+            assert_eq!(check_strategy_removal("web", &labels).is_ok(), is_allowed, "{flags}");
+        }
     }
 
     #[test]

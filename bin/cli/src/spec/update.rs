@@ -22,9 +22,10 @@ pub(crate) fn update(spec: &mut Value, flags: &UpdateArgs, env_add: &[String]) -
     }
     settings::check_conflicts(&flags.settings, "--label-add", flags.label_add.iter().map(|(key, _)| key))?;
     settings::check_conflicts(&flags.settings, "--label-rm", &flags.label_rm)?;
-    settings::check_schedule_removal(spec, &flags.settings, flags.force)?;
+    let labels_before = spec["Labels"].clone();
     settings::apply(spec, &flags.settings);
     edit_map(spec, "Labels", &flags.label_add, &flags.label_rm);
+    settings::check_schedule_removal(&labels_before, &spec["Labels"], flags.force)?;
     edit_map(
         spec,
         "TaskTemplate/ContainerSpec/Labels",
