@@ -218,7 +218,7 @@ pub struct HistoryArgs {
     /// Start time, relative (such as 24h) or absolute (such as 2026-01-31T12:00:00Z).
     #[arg(long, default_value = "1h", value_name = "TIME")]
     pub since: String,
-    /// Maximum number of rows.
+    /// Maximum number of metric rows.
     #[arg(long, default_value_t = 20, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub points: u32,
     /// Output format.

@@ -7,6 +7,7 @@ use shoal_core::metrics::format;
 use super::nodes;
 use super::tasks::Tasks;
 use super::text::{BAD, BOLD, GOOD, PLAIN, WARNING, column_width, fit, service_style, span, wrap};
+use crate::output::counted;
 
 /// Maximum number of rows per problem.
 const PROBLEM_ROWS_MAX: usize = 3;
@@ -29,10 +30,6 @@ pub(super) fn plain_text(overview: &Overview, columns: usize) -> String {
     lines(overview, columns).iter().map(plain).collect()
 }
 
-fn counted(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}
-
 fn summary(overview: &Overview) -> Line<'static> {
     let Overview { nodes, services, .. } = overview;
     let ready = nodes.iter().filter(|node| node.state == "ready").count();
@@ -46,7 +43,8 @@ fn summary(overview: &Overview) -> Line<'static> {
         span(style(running == all), format!("{running} of {} running", counted(all, "task"))),
         span(PLAIN, format!(" · {}", counted(services.len(), "service"))),
     ]);
-    let cpu: f64 = services.iter().filter_map(|service| service.cpu).sum();
+    // `sum` would return -0 if no service has a value yet.
+    let cpu = services.iter().filter_map(|service| service.cpu).fold(0.0, |sum, cpu| sum + cpu);
     let memory: f64 = services.iter().filter_map(|service| service.memory).sum();
     if memory > 0.0 {
         let (cpu, memory) = (format::text("cpu", cpu), format::text("memory", memory));
