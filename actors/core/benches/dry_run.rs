@@ -90,7 +90,7 @@ fn stack(state: &State, first: u64, replicas: u64) -> Vec<Write> {
 
 fn plans(criterion: &mut Criterion) {
     let busy = cluster(1_000, 10);
-    let first = busy.nodes().next().expect("a node").id;
+    let first = busy.nodes().next().expect("the cluster has nodes").id;
     let drain = NodeSpec { availability: Availability::Drain, ..NodeSpec::default() };
     let empty = cluster(0, 0);
     let cases = [
@@ -102,7 +102,8 @@ fn plans(criterion: &mut Criterion) {
     ];
     for (name, state, writes) in cases {
         let plan = || {
-            prediction(state, writes.clone(), NOW, &mut ChaCha8Rng::seed_from_u64(1)).expect("valid writes")
+            prediction(state, writes.clone(), NOW, &mut ChaCha8Rng::seed_from_u64(1))
+                .expect("the writes are valid")
         };
         let predicted = plan();
         assert!(!predicted.is_empty() && predicted.is_complete, "prediction of {name} is incomplete");

@@ -26,7 +26,7 @@ const ROUNDS: u32 = 15;
 /// Builds a cluster with one service that has a published port, a network and `tasks` running
 /// tasks.
 fn cluster(tasks: u32) -> State {
-    let subnet = "10.0.0.0/16".parse().expect("a valid subnet");
+    let subnet = "10.0.0.0/16".parse().expect("the subnet is valid");
     let pool = Pool { subnet, gateway: [10, 0, 0, 1].into(), range: None };
     let spec = NetworkSpec { name: "net".into(), pools: vec![pool], ..NetworkSpec::default() };
     let network = Network { id: NetworkId::from_u128(1), spec, ..Network::default() };

@@ -48,12 +48,12 @@ fn mixed(number: u64) -> TaskSpec {
     let mut spec = TaskSpec::default();
     let placement = &mut spec.placement;
     match number % 4 {
-        0 => placement.constraints.push("node.labels.disk==ssd".parse().expect("a constraint")),
+        0 => placement.constraints.push("node.labels.disk==ssd".parse().expect("the constraint is valid")),
         1 => {
-            placement
-                .constraints
-                .push(format!("node.labels.zone!=zone-{}", number % 5).parse().expect("a constraint"));
-            placement.constraints.push("node.platform.os==linux".parse().expect("a constraint"));
+            placement.constraints.push(
+                format!("node.labels.zone!=zone-{}", number % 5).parse().expect("the constraint is valid"),
+            );
+            placement.constraints.push("node.platform.os==linux".parse().expect("the constraint is valid"));
         }
         _ => {}
     }
@@ -168,7 +168,11 @@ fn measure(nodes: u64, services: &[(Service, u64)]) -> (Duration, Duration) {
                 })
                 .sum::<u64>()
         });
-        assert_eq!(placed, services.iter().map(|(_, replicas)| replicas).sum::<u64>(), "unplaced tasks");
+        assert_eq!(
+            placed,
+            services.iter().map(|(_, replicas)| replicas).sum::<u64>(),
+            "every task must be placed"
+        );
         place.push(time);
     }
     let state = with_tasks(state, services);
@@ -177,7 +181,7 @@ fn measure(nodes: u64, services: &[(Service, u64)]) -> (Duration, Duration) {
     for _ in 0..ROUNDS {
         let mut scheduler = scheduler.clone();
         let (plan, time) = timed(|| scheduler.decide(&state, NOW));
-        assert!(scheduler.waiting() == 0 && !plan.is_empty(), "unplaced tasks");
+        assert!(scheduler.waiting() == 0 && !plan.is_empty(), "every task must be placed");
         decide.push(time);
     }
     place.sort();
@@ -222,7 +226,12 @@ fn compare_with_exhaustive() {
     for (service, replicas) in &services {
         let demand = Demand::new(service.id, 2, &service.spec.task, &[]);
         let placed = table.place(&demand, *replicas as usize, NOW);
-        ours.extend(placed.slots.iter().map(|slot| (service.id, table.node(*slot).expect("a node").id)));
+        ours.extend(
+            placed
+                .slots
+                .iter()
+                .map(|slot| (service.id, table.node(*slot).expect("the chosen node exists").id)),
+        );
         let wanted = TaskRequirements { service, version: 2, spec: &service.spec.task };
         for _ in 0..*replicas {
             let Some(node) = search.choose(&wanted) else { break };

@@ -1,5 +1,11 @@
-//! Slots of a replicated service. Scaling up uses the lowest free numbers. Scaling down first
-//! removes slots that are not running, then those on the nodes with the most replicas.
+//! Slots of a replicated service.
+//!
+//! Scaling up first reuses slots whose at-most-one task may still be running, then takes the lowest
+//! free numbers.
+//!
+//! Scaling down first removes slots that are not running or whose node is lost, then those on the
+//! nodes with the most replicas. Volumes override this order: a service with per-slot volumes keeps
+//! its lowest slots, and one with a pinned volume removes a slot on that volume's node last.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -45,7 +45,11 @@ fn driver_options_determine_volume_scope() {
         ("local", "tmpfs", "size=1m", None),
     ] {
         let option = |key: &str| Some(if key == "type" { kind } else { flags });
-        assert_eq!(VolumeScope::of(driver, option), expected, "{driver} {kind} {flags}");
+        assert_eq!(
+            VolumeScope::of(driver, option),
+            expected,
+            "wrong scope for driver '{driver}', type '{kind}', flags '{flags}'"
+        );
     }
 }
 

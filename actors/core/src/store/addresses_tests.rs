@@ -137,7 +137,7 @@ fn addresses_are_allocated_only_from_ip_range() {
         (None, "fd00::/64", "is outside subnet"),
     ] {
         let why = pool(gateway, range).unwrap_err();
-        assert!(why.contains(expected), "{range}: {why}");
+        assert!(why.contains(expected), "wrong error for range {range}: {why}");
     }
     small.spec.pools = vec![pool(Some("10.0.9.9"), "10.0.9.8/30").unwrap()];
     let mut state = with(vec![small]);
@@ -269,7 +269,10 @@ fn network_removal_does_not_wait_for_down_node() {
     apply(&mut state, vec![Write::NetworkCreate(Box::new(network(2, "b", &["10.5.0.0/24"])))]).unwrap();
     apply(&mut state, vec![Write::ServiceCreate(Box::new(in_networks(2, &[2])))]).unwrap();
     let given = place(&mut state, 2, 2).unwrap();
-    assert!(!given.iter().any(|address| held.contains(address)), "{given:?} {held:?}");
+    assert!(
+        !given.iter().any(|address| held.contains(address)),
+        "a reserved address was reused: assigned {given:?}, reserved {held:?}"
+    );
 }
 
 #[derive(Debug, Clone)]

@@ -26,8 +26,9 @@ impl State {
         self.needs >= Feature::NodeKeys.since()
     }
 
-    /// Returns a node's recorded keys, or `None` if it has not renewed its certificate since
-    /// recording began.
+    /// Returns a node's recorded keys, or `None` if it has none yet. A key is recorded when the
+    /// node joins or renews its certificate while [`Self::records_node_keys`] is true.
+    /// `Write::NodeKeysReset` clears the keys of all nodes.
     #[must_use]
     pub fn node_keys(&self, node: NodeId) -> Option<&NodeKeys> {
         self.node_keys.get(&node)

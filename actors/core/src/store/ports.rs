@@ -185,7 +185,10 @@ mod tests {
             [(vec![], "s1"), (vec!["10.1.0.0/16"], "s2"), (vec!["::"], "s1"), (vec!["192.0.2.1"], "s3")]
         {
             let error = create(&mut state, with_ports(4, vec![at(Ingress, &bind_addresses)])).unwrap_err();
-            assert!(error.to_string().contains(&format!("'{owner}'")), "{bind_addresses:?}: {error}");
+            assert!(
+                error.to_string().contains(&format!("'{owner}'")),
+                "the error for bind addresses {bind_addresses:?} must name the port's owner: {error}"
+            );
         }
         assert!(update(&mut state, 1, vec![at(Ingress, &[])]).is_err());
         assert!(update(&mut state, 1, vec![at(Ingress, &["127.0.0.0/8"])]).is_ok());

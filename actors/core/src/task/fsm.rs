@@ -246,7 +246,11 @@ const UNHEALTHY: &str = "unhealthy container";
 const LEASE_EXPIRED: &str = "lease expired: the node lost contact with the leader and stopped the task";
 
 pub(super) fn moved(local: &Local, now: Timestamp, state: TaskState) -> TaskStatus {
-    debug_assert!(state > local.status.state, "{state:?} after {:?}", local.status.state);
+    debug_assert!(
+        state > local.status.state,
+        "the task state must advance, but moved to {state:?} from {:?}",
+        local.status.state
+    );
     let message = message(state).to_string();
     TaskStatus { state, at: now, message, error: String::new(), container: local.status.container.clone() }
 }

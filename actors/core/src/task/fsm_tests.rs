@@ -159,7 +159,7 @@ impl Harness {
             }
             self.turn(FakeResult::Succeeds);
         }
-        panic!("never reached {state:?}: {:?}", self.seen);
+        panic!("the task never reached {state:?}; states seen: {:?}", self.seen);
     }
 
     fn settle(&mut self, fake_result: FakeResult) {

@@ -42,7 +42,11 @@ fn drain_follows_update_order_and_parallelism() {
     ] {
         let mut world = on_first_node(replicas, order, parallelism);
         let first = world.live_in(1).id;
-        assert_eq!(drain(&mut world), expected, "{order:?} {parallelism}");
+        assert_eq!(
+            drain(&mut world),
+            expected,
+            "wrong task counts during drain with order {order:?}, parallelism {parallelism}"
+        );
         assert_eq!(world.placement(S), vec![2; replicas as usize]);
         assert_eq!(world.stop_reason(first), "its node h1 is drained");
     }
@@ -107,7 +111,11 @@ fn start_first_update_keeps_tasks_evenly_spread_over_nodes() {
             world.settle();
             for node in 1..=3 {
                 let count = world.placement(S).iter().filter(|on| **on == node).count();
-                assert_eq!(count as u64, replicas / 3, "{replicas} replicas, parallelism {parallelism}");
+                assert_eq!(
+                    count as u64,
+                    replicas / 3,
+                    "expected an even spread of {replicas} replicas with parallelism {parallelism}"
+                );
             }
         }
     }

@@ -108,7 +108,11 @@ fn new_leader_waits_full_task_stop_timeout_despite_clock_skew() {
             world.elect();
             world.act();
             let held = world.live().iter().filter(|task| task.desired == TaskState::Ready).count();
-            assert_eq!((held, world.wake_at), (1, Some(world.now.plus(limit))), "{clock:?} ahead: {ahead}");
+            assert_eq!(
+                (held, world.wake_at),
+                (1, Some(world.now.plus(limit))),
+                "expected one task to wait for the full stop timeout (clock skew: {clock:?}, ahead: {ahead})"
+            );
             world.settle_within(limit * 8);
             assert!(world.live().iter().all(|task| task.status.state == TaskState::Running));
         }

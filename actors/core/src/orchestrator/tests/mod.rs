@@ -114,7 +114,11 @@ impl World {
         }
         let mut violations: Vec<Violation> = check_transition(&before, &self.state);
         violations.extend(check(&self.state));
-        assert!(violations.is_empty(), "{violations:#?}\nreasons:\n{}", self.reasons.join("\n"));
+        assert!(
+            violations.is_empty(),
+            "invariants violated: {violations:#?}\nreasons:\n{}",
+            self.reasons.join("\n")
+        );
         Ok(())
     }
 
@@ -363,6 +367,10 @@ impl World {
 
     fn assert_converged(&self) {
         let missing = converged(&self.state);
-        assert!(missing.is_empty(), "{missing:#?}\nreasons:\n{}", self.reasons.join("\n"));
+        assert!(
+            missing.is_empty(),
+            "the cluster has not converged: {missing:#?}\nreasons:\n{}",
+            self.reasons.join("\n")
+        );
     }
 }

@@ -73,7 +73,10 @@ fn failed_rebalancing_move_is_not_retried_immediately() {
         world.pass(Duration::from_secs(5));
     }
     let moves = world.reasons.iter().filter(|reason| reason.contains("rebalancing: moving a task")).count();
-    assert!(moves == 1 && world.live().len() == 6, "{moves} moves, {before} tasks before");
+    assert!(
+        moves == 1 && world.live().len() == 6,
+        "expected 1 move and 6 live tasks, got {moves} moves (tasks at the start: {before})"
+    );
 }
 
 #[test]

@@ -160,7 +160,8 @@ proptest! {
             let traffic = world.traffic();
             prop_assert!(
                 traffic.values().sum::<usize>() as u64 >= REPLICAS,
-                "{:?} after {:?}\n{}", traffic, act, world.reasons.join("\n")
+                "too few tasks receive traffic: {:?} after operation {:?}\nreasons:\n{}",
+                traffic, act, world.reasons.join("\n")
             );
         }
     }

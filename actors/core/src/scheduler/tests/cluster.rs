@@ -69,7 +69,7 @@ pub(super) fn task(number: u128, service: &Service) -> Task {
             TaskId::from_u128(number),
             service.id,
             service.spec.name.as_str(),
-            Slot::Replica(u64::try_from(number).expect("fits in u64")),
+            Slot::Replica(u64::try_from(number).expect("the slot number fits in u64")),
             Arc::clone(&service.spec.task),
         )
     }
@@ -142,7 +142,7 @@ pub(super) fn any_service(number: u128) -> impl Strategy<Value = Service> {
             let mut spec = TaskSpec::default();
             let placement = &mut spec.placement;
             placement.constraints =
-                constraints.into_iter().map(|text| text.parse().expect("a constraint")).collect();
+                constraints.into_iter().map(|text| text.parse().expect("the constraint is valid")).collect();
             placement.preferences =
                 preferences.into_iter().map(|spread| Preference { spread: spread.to_owned() }).collect();
             placement.platforms = platforms

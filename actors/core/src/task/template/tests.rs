@@ -207,7 +207,7 @@ fn template_errors_do_not_leak_secret_values() {
         let error = expand_files("A=hunter2", files).unwrap_err();
         assert!(
             !format!("{error:?} {:?}", check_template(source)).contains("hunter2"),
-            "{source}: {error:?}"
+            "an error for template {source} leaks the secret; expansion error: {error:?}"
         );
     }
 }
