@@ -24,7 +24,7 @@ use super::mesh::{self, lost};
 use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] =
-    &[ours("root_rotation_keeps_traffic_and_revokes_old_key", rotation)];
+    &[ours("root_ca_rotation_loses_no_requests_and_revokes_old_key", rotation)];
 
 const POLL: Duration = Duration::from_millis(100);
 /// Timeout for a rotation that includes a leader election, on a busy machine.

@@ -80,7 +80,7 @@ fn voting_app(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut responded = 0;
     for client in voting {
         let stats = client.end()?;
-        ensure!(mesh::lost(&stats) == 0, "votes were lost: {stats}");
+        ensure!(mesh::lost(&stats) == 0, "requests to the voting app were lost: {stats}");
         responded += stats["answered"].as_u64().unwrap_or_default();
     }
     ensure!(mesh::lost(&read) == 0, "requests for the results were lost: {read}");

@@ -11,9 +11,9 @@ use super::faults::containers;
 use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("dead_engine_ends_only_exited_tasks", dead_engine),
+    ours("engine_crash_replaces_only_tasks_whose_containers_exited", dead_engine),
     ours("unreachable_node_is_not_ready", unreachable_node),
-    ours("cluster_recovers_after_all_managers_move", managers_move),
+    ours("cluster_recovers_after_all_managers_change_address", managers_move),
     ours("cloned_manager_is_rejected", cloned_manager),
 ];
 

@@ -14,7 +14,7 @@ use super::quorum::fill;
 use super::{START_MAX, STOP_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("process_task_output_cannot_fill_the_disk", output_flood).alone(),
+    ours("task_output_cannot_fill_the_disk_with_process_engine", output_flood).alone(),
     ours("manager_started_on_full_disk_waits_for_space", start_on_full_disk),
 ];
 

@@ -23,8 +23,8 @@ use super::mesh::{await_response, create, create_of, load, lost, send_datagrams}
 use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("hoarding_worker_does_not_starve_clients", worker_exhausts_resources),
-    ours("stalled_udp_task_does_not_block_others", stalled_udp_task),
+    ours("resource_exhaustion_by_worker_does_not_block_clients", worker_exhausts_resources),
+    ours("stalled_udp_task_does_not_block_other_traffic", stalled_udp_task),
 ];
 
 /// Maximum memory growth of an attacked node. It covers the connections, the streams and a few MiB

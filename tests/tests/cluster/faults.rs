@@ -16,11 +16,11 @@ use shoal_tests::wait;
 use super::{START_MAX, STOP_MAX, both, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    both("cut_off_worker_is_replaced_and_cleaned_up", worker_cut),
-    both("cut_off_leader_is_replaced", leader_cut),
+    both("isolated_worker_has_tasks_replaced_and_containers_removed", worker_cut),
+    both("isolated_leader_is_replaced", leader_cut),
     ours("node_stays_up_if_only_its_link_to_leader_is_cut", cut_from_leader_only),
     both("cluster_recovers_from_partition", partition),
-    ours("starved_leader_marks_no_node_down", leader_starved),
+    ours("briefly_frozen_leader_marks_no_node_down", leader_starved),
     ours("tasks_recover_after_engine_is_killed", engine_killed),
     ours("short_engine_hang_keeps_node_and_tasks", engine_hangs),
 ];

@@ -15,8 +15,8 @@ use shoal_tests::{http, requirements, wait};
 use super::{START_MAX, STOP_MAX, ensure_contains, mesh, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("every_bounded_metric_is_documented", metrics_match_reference),
-    ours("traffic_is_counted_on_the_nodes_it_passes", traffic_counters),
+    ours("exported_metrics_match_reference_documentation", metrics_match_reference),
+    ours("traffic_is_counted_on_each_node_along_its_path", traffic_counters),
     ours("prometheus_scrapes_three_nodes", prometheus_scrape),
 ];
 

@@ -25,7 +25,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("invalid_network_requests_are_rejected", rejections),
     ours("prune_removes_only_unused_networks", prune_networks),
     ours("dns_records_follow_task_changes", dns_records),
-    ours("rollouts_lose_no_requests_by_dns_name", rolling_updates),
+    ours("rollouts_lose_no_requests_sent_to_dns_name", rolling_updates),
     ours("running_service_can_add_and_remove_networks", add_and_remove_network),
     ours("network_survives_rule_flush_and_daemon_crash", rule_flush_and_daemon_crash),
     ours("exhausted_subnet_is_reported_on_pending_tasks", exhausted_subnet),

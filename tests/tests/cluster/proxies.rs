@@ -16,7 +16,7 @@ use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("unreachable_proxy_does_not_block_rollout", changes_with_unreachable_proxy),
-    ours("cut_off_node_is_unrouted_but_serves_local_tasks", disconnected_node),
+    ours("isolated_node_is_removed_from_routes_but_serves_local_tasks", disconnected_node),
 ];
 
 /// Timeout for each change. Waiting for an unreachable node's connections would take the 60 s
@@ -62,8 +62,8 @@ fn changes_with_unreachable_proxy(lab: &mut Lab, peer: Peer) -> Result<()> {
     for (what, silence, change) in steps {
         mesh::await_response(&cluster, 1, 5, 8080)?;
         mesh::await_response(&cluster, 1, 4, 8080)?;
-        // The tasks never see these keep-alive and in-flight connections close once h5 is
-        // unreachable.
+        // Open keep-alive and in-flight connections through h5. Once h5 is unreachable, the tasks
+        // receive no FIN or RST for them.
         let kept = mesh::request(&cluster, 1, &at(5, 8080), &["clients=8", "keep", "pause=50"])?;
         let slow = format!("{}slow/10000", at(5, 8080));
         let slow = mesh::request(&cluster, 1, &slow, &["clients=8"])?;

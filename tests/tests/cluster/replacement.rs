@@ -15,12 +15,12 @@ use super::mesh::{self, lost};
 use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("cold_start_gives_nodes_time_to_return", cold_start).light(),
-    ours("only_long_outage_replaces_task_with_reason", short_and_long_outage).light(),
+    ours("full_cluster_restart_waits_for_nodes_before_replacing_tasks", cold_start).light(),
+    ours("task_is_replaced_only_after_long_outage_and_reports_why", short_and_long_outage).light(),
     ours("at_most_one_task_runs_during_partition", at_most_one).light(),
     ours("start_first_drain_is_lossless_and_honors_deadline", start_first_drain),
     ours("drain_moves_one_replica_at_a_time", gradual_drain).light(),
-    ours("start_first_update_keeps_spread", start_first_update).light(),
+    ours("start_first_update_keeps_tasks_spread_across_nodes", start_first_update).light(),
 ];
 
 const START_FIRST: [&str; 2] = ["--update-order", "start-first"];

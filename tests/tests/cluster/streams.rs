@@ -16,7 +16,7 @@ use super::{START_MAX, STOP_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("proxy_forwards_half_close_and_reset", half_close_and_reset),
-    ours("slow_readers_block_no_others_and_lose_no_data", slow_readers),
+    ours("slow_readers_block_no_other_clients_and_lose_no_data", slow_readers),
     ours("idle_connections_stay_usable", idle_connections).light(),
 ];
 
@@ -122,13 +122,14 @@ fn half_close_and_reset(lab: &mut Lab, peer: Peer) -> Result<()> {
         let mut text = String::new();
         stream
             .read_to_string(&mut text)
-            .with_context(|| format!("{route}, after the client's half-close"))?;
+            .with_context(|| format!("{route}: failed to read the reply after the client's half-close"))?;
         ensure!(text == format!("got {SOME}"), "{route}: unexpected reply from the task: {text}");
 
         // The task half-closes and still receives data.
         let mut stream = raw(&cluster, host, &format!("{route} give {SOME}"))?;
-        let got =
-            pattern::check(&mut stream).with_context(|| format!("{route}, after the task's half-close"))?;
+        let got = pattern::check(&mut stream).with_context(|| {
+            format!("{route}: failed to read and verify the task's data up to its half-close")
+        })?;
         ensure!(got == SOME, "{route}, received {got} of {SOME} bytes");
         std::thread::sleep(Duration::from_millis(300));
         pattern::write(&mut stream, SOME, |_| {})?;

@@ -13,7 +13,7 @@ use shoal_tests::wait;
 use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("absurd_values_are_rejected_without_memory_growth", absurd_values),
+    ours("out_of_range_values_are_rejected_without_memory_growth", absurd_values),
     ours("many_tasks_with_large_env_run_and_fail_over", large_environment),
     ours("cli_gives_up_waiting_when_task_keeps_restarting", restart_loop).light(),
 ];
