@@ -196,7 +196,8 @@ bugs! {
     // The routing mesh.
     /// A task is stopped without draining its connections (Swarm loses requests in every update).
     StoppedWithoutDrain = "stopped-without-drain",
-    /// A task receives traffic before it is reported as running (Swarm before health checks).
+    /// A task receives traffic before it is reported as running, while it is still starting (as
+    /// in Swarm before it waited for health checks to pass).
     TrafficTooEarly = "traffic-too-early",
     /// Nodes receive routes when their session opens but no later updates (Swarm's stale DNS
     /// names).

@@ -72,9 +72,12 @@ fn memory_leak_raises_alert_within_four_hours() {
         let started = alerts_over_time(AlertKind::Memory, &points);
         assert_eq!(started.len(), 1, "expected one alert that stays active: {started:?}");
         let found = started[0].evaluated_at.since(at(48.0)).as_secs_f64() / 3600.0;
-        assert!((1.0..=hours_max).contains(&found), "found after {found} h");
+        assert!((1.0..=hours_max).contains(&found), "leak detected too early or too late: after {found} h");
         let left = started[0].limit_at.unwrap().since(started[0].evaluated_at).as_secs_f64() / 3600.0;
-        assert!(((6.0 - found) * 0.8..(6.0 - found) * 1.2).contains(&left), "{left} h after {found} h");
+        assert!(
+            ((6.0 - found) * 0.8..(6.0 - found) * 1.2).contains(&left),
+            "inaccurate forecast: {left} h to the limit when detected after {found} h"
+        );
     }
 }
 
@@ -153,7 +156,7 @@ fn random_noise_raises_no_alert() {
         });
         for hours in [3.0, 8.0, 20.0, 26.0, 31.0, 36.0] {
             let alert = series(AlertKind::Memory, &points).evaluate(None, at(hours));
-            assert_eq!(alert, None, "seed {seed}, after {hours} h");
+            assert_eq!(alert, None, "noise should raise no alert (seed {seed}, after {hours} h)");
         }
     }
 }

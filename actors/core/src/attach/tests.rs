@@ -270,8 +270,14 @@ fn container_name_conflicting_with_service_is_rejected() {
         [("web", ""), ("WEB", ""), ("WWW", "box"), ("box", "www"), ("tasks.web", ""), ("web.open", "")]
     {
         let rejected = submit(&mut state, HERE, &named("", name, alias, "open")).unwrap_err();
-        let AttachError::NameTaken(taken) = &rejected else { panic!("{name} {alias}: {rejected}") };
-        assert_eq!((taken.service.as_str(), taken.network.as_str()), ("Web", "open"), "{name} {alias}");
+        let AttachError::NameTaken(taken) = &rejected else {
+            panic!("expected NameTaken for name {name}, alias {alias}, got: {rejected}")
+        };
+        assert_eq!(
+            (taken.service.as_str(), taken.network.as_str()),
+            ("Web", "open"),
+            "wrong conflict reported for name {name}, alias {alias}"
+        );
         assert!(rejected.to_string().contains("'Web' in network 'open'"), "{rejected}");
     }
     // The names are free in other networks.

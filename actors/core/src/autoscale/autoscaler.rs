@@ -403,7 +403,7 @@ mod tests {
         let mut cluster = Cluster::new(&labels, 0);
         let hold = Duration::from_secs(20);
         let wake = |cluster: &mut Cluster| cluster.autoscaler.wake(&cluster.state, WEB, cluster.now);
-        let WakeOutcome::ScalingUp(held, scaling) = wake(&mut cluster) else { panic!("no scale-up") };
+        let WakeOutcome::ScalingUp(held, scaling) = wake(&mut cluster) else { panic!("expected a scale-up") };
         assert_eq!((held, scaling.log_message.as_str()), (hold, "web: 0 -> 1: a client is waiting"));
         cluster.write(scaling.step.writes);
         assert_eq!(
@@ -425,7 +425,7 @@ mod tests {
         let mut cluster = Cluster::new(&[("shoal.scale", "0..3"), ("shoal.scale.requests", "100")], 0);
         let WakeOutcome::ScalingUp(_, action) = cluster.autoscaler.wake(&cluster.state, WEB, cluster.now)
         else {
-            panic!("no scale-up")
+            panic!("expected a scale-up")
         };
         cluster.write(action.step.writes);
         let mut replicas = Vec::new();

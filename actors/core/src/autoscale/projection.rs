@@ -49,9 +49,16 @@ mod tests {
 
     #[test]
     fn projected_peak_equals_steady_load_and_exceeds_changing_load() {
-        assert_eq!(after(|ago| if ago > 5.0 { 40.0 } else { 2.0 }), 2.0, "level load");
-        assert_eq!(after(|ago| 2.0 + ago), 14.0, "falling load");
-        assert!((after(|ago| (ago - 4.0).powi(2)) - 256.0).abs() < 1e-9, "load that is rising again");
+        assert_eq!(
+            after(|ago| if ago > 5.0 { 40.0 } else { 2.0 }),
+            2.0,
+            "a steady load should be projected unchanged"
+        );
+        assert_eq!(after(|ago| 2.0 + ago), 14.0, "a falling load should be projected at its recent peak");
+        assert!(
+            (after(|ago| (ago - 4.0).powi(2)) - 256.0).abs() < 1e-9,
+            "a load that is rising again should be extrapolated"
+        );
         assert_eq!(highest(std::iter::empty(), Duration::ZERO), f64::INFINITY);
     }
 }

@@ -54,7 +54,8 @@ fn cluster() -> State {
     });
     let mut state = State::default();
     for write in nodes.chain(tasks) {
-        apply(&mut state, Command { writes: vec![write], ..Command::default() }).expect("write is valid");
+        apply(&mut state, Command { writes: vec![write], ..Command::default() })
+            .expect("the write should be valid");
     }
     state.needing(ShoalVersion::CURRENT)
 }
@@ -130,7 +131,10 @@ impl Leader {
             (2..=NODES).any(|other| own.hostname().eq_ignore_ascii_case(&hostname(other)));
         assert!(!belongs_to_other_node, "the worker took another node's hostname: {}", own.hostname());
         for (name, volume) in self.state.volumes() {
-            assert!(volume.pins.is_empty() && volume.copies.keys().eq([&COMPROMISED]), "volume {name}");
+            assert!(
+                volume.pins.is_empty() && volume.copies.keys().eq([&COMPROMISED]),
+                "volume {name} should have no pins and a copy only on the compromised worker"
+            );
         }
         for task in self.state.tasks() {
             let longest = task.status.message.len().max(task.status.error.len());

@@ -157,7 +157,11 @@ fn missing_record_type_gives_empty_answer() {
         ("_http._tcp.web", QueryKind::A),
         ("21.0.2.10.in-addr.arpa", QueryKind::A),
     ] {
-        assert_eq!(query(&[2], name, kind), Answer::Empty, "{name} {kind:?}");
+        assert_eq!(
+            query(&[2], name, kind),
+            Answer::Empty,
+            "expected an empty answer for name {name}, type {kind:?}"
+        );
     }
 }
 
@@ -456,13 +460,19 @@ proptest! {
             match &answer {
                 Answer::Addresses(found) => {
                     prop_assert!(!found.is_empty());
-                    prop_assert!(found.iter().all(|address| visible.contains(address)), "{} {:?}", name, found);
+                    prop_assert!(
+                        found.iter().all(|address| visible.contains(address)),
+                        "{} resolved to an address outside the scope: {:?}", name, found
+                    );
                     let family = |address: &IpAddr| match kind {
                         QueryKind::A => address.is_ipv4(),
                         QueryKind::Aaaa => address.is_ipv6(),
                         _ => kind == QueryKind::Any,
                     };
-                    prop_assert!(found.iter().all(family), "{:?} {:?}", kind, found);
+                    prop_assert!(
+                        found.iter().all(family),
+                        "wrong address family for query type {:?}: {:?}", kind, found
+                    );
                     let set: BTreeSet<_> = found.iter().collect();
                     prop_assert_eq!(set.len(), found.len());
                     let Answer::Addresses(other) = table.answer(&scope, &name, kind, turn ^ 1) else {

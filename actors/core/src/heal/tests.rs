@@ -269,7 +269,10 @@ fn high_error_rate_triggers_one_rollback() {
         ((1e5, 0.0), (1e5, 19.0)),
         ((1e5, 0.0), (1e5, 1.9e3)),
     ] {
-        assert!(cluster.compare(before, since).is_empty(), "{before:?} {since:?}");
+        assert!(
+            cluster.compare(before, since).is_empty(),
+            "expected no rollback for (responses, errors) of {before:?} before and {since:?} since the update"
+        );
     }
     let log_message = cluster.compare((1e5, 1e3), (1e5, 5e3));
     assert_eq!(

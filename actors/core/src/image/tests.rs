@@ -89,7 +89,11 @@ fn digest_in_image_name_is_equivalent_to_same_resolved_digest() {
         ("nginx:latest", Some(ResolvedImage::Unresolved), false),
         ("nginx:latest", None, false),
     ] {
-        assert_eq!(pinned.is_equivalent_to(&container(name, image)), expected, "{name} {image:?}");
+        assert_eq!(
+            pinned.is_equivalent_to(&container(name, image)),
+            expected,
+            "wrong equivalence for name {name}, resolved image {image:?}"
+        );
     }
 }
 
@@ -117,7 +121,11 @@ fn image_is_resolved_again_according_to_refresh_mode() {
         change(&mut new);
         inherit(&old, &mut new);
         let modes = [Refresh::Always, Refresh::OnReplacement, Refresh::OnChange];
-        assert_eq!(modes.map(|mode| needs_resolution(Some(&old), &new, mode)), expected, "case {index}");
+        assert_eq!(
+            modes.map(|mode| needs_resolution(Some(&old), &new, mode)),
+            expected,
+            "wrong `needs_resolution` results for case {index}"
+        );
     }
 }
 

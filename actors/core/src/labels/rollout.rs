@@ -250,7 +250,7 @@ mod tests {
         ] {
             let error = read(&[(label, value)]).unwrap_err();
             assert_eq!(error.label, label);
-            assert!(error.problem.contains(expected), "{label}={value}: {error}");
+            assert!(error.problem.contains(expected), "wrong error for {label}={value}: {error}");
         }
         let both = read(&[(UPDATE_STRATEGY.key, "blue-green"), (UPDATE_CANARY.key, "1")]).unwrap_err();
         assert!(both.problem.contains("only the canary strategy"), "{both}");
@@ -275,8 +275,15 @@ mod tests {
         ] {
             let read = RolloutSettings::of(&spec(&[(UPDATE_STRATEGY.key, strategy)], mode.clone(), ports));
             let problem = read.err().map(|error| error.problem);
-            assert_eq!(problem.is_some(), expected.is_some(), "{strategy} {mode:?}: {problem:?}");
-            assert!(expected.is_none_or(|text| problem.unwrap().contains(text)), "{strategy} {mode:?}");
+            assert_eq!(
+                problem.is_some(),
+                expected.is_some(),
+                "wrong validation result for strategy {strategy}, mode {mode:?}: error {problem:?}"
+            );
+            assert!(
+                expected.is_none_or(|text| problem.unwrap().contains(text)),
+                "wrong error for strategy {strategy}, mode {mode:?}"
+            );
         }
     }
 }

@@ -136,7 +136,11 @@ fn label_syntax_unknown_to_version_0_1_requires_newer_version() {
         ("shoal.update.canary", "25 %", Some(Feature::UnitSyntax)),
         ("shoal.failure.delay", "500ms", Some(Feature::FailurePolicy)),
     ] {
-        assert_eq!(Feature::of_service(&spec(&[(key, text)])), feature, "{key}={text}");
+        assert_eq!(
+            Feature::of_service(&spec(&[(key, text)])),
+            feature,
+            "wrong required feature for {key}={text}"
+        );
     }
     for (text, bytes, is_gated) in
         [("64MB", 64 << 20, false), ("+1kbb", 1024, false), ("1.5g", 3 << 29, true), ("1MiB", 1 << 20, true)]

@@ -62,7 +62,7 @@ fn node_that_announces_shutdown_is_down_only_after_ten_seconds() {
     detector.peer_report(NODE, probe_round(1, 0));
     for (ms, wanted) in [(800, Verdict::Up), (1_000, Verdict::Unreachable), (9_999, Verdict::Unreachable)] {
         heartbeat_others(&mut detector, ms);
-        assert_eq!(verdict(&mut detector, ms), Some(wanted), "after {ms} ms");
+        assert_eq!(verdict(&mut detector, ms), Some(wanted), "wrong verdict after {ms} ms");
     }
     assert_eq!(detector.next_deadline(at(9_999)), Some(at(10_000)));
     heartbeat_others(&mut detector, 10_000);
@@ -106,7 +106,7 @@ fn new_leader_marks_unprobed_silent_node_down_after_grace_period() {
     }
     for (ms, expected) in [(1_000, None), (2_000, None), (2_800, Some(Verdict::Down))] {
         heartbeat_others(&mut detector, ms);
-        assert_eq!(verdict(&mut detector, ms), expected, "after {ms} ms");
+        assert_eq!(verdict(&mut detector, ms), expected, "wrong verdict after {ms} ms");
     }
 }
 
@@ -116,7 +116,7 @@ fn unanswered_probes_extend_node_down_timeout_by_half() {
     detector.peer_report(NODE, PeerReport { asked: 3, open: 1, reached_by: 0 });
     for (ms, expected) in [(1_000, None), (1_349, None), (1_350, Some(Verdict::Down))] {
         heartbeat_others(&mut detector, ms);
-        assert_eq!(verdict(&mut detector, ms), expected, "after {ms} ms");
+        assert_eq!(verdict(&mut detector, ms), expected, "wrong verdict after {ms} ms");
     }
 }
 
@@ -152,7 +152,7 @@ fn quorum_loss_pauses_failure_detection_and_restarts_timeouts() {
     ] {
         detector.set_majority(majority);
         heartbeat_others(&mut detector, ms);
-        assert_eq!(verdict(&mut detector, ms), expected, "after {ms} ms");
+        assert_eq!(verdict(&mut detector, ms), expected, "wrong verdict after {ms} ms");
     }
 }
 

@@ -194,7 +194,7 @@ mod tests {
         ] {
             let error = read(&[(label, value)], &mut [port(80, Protocol::Tcp)]).unwrap_err();
             assert_eq!(error.label, label);
-            assert!(error.problem.contains(expected), "{label}={value}: {error}");
+            assert!(error.problem.contains(expected), "wrong error for {label}={value}: {error}");
         }
     }
 
@@ -211,7 +211,11 @@ mod tests {
             (vec!["0.0.0.0"], vec!["::"], false),
             (vec!["::"], vec!["::1"], true),
         ] {
-            assert_eq!(bind_addresses_overlap(&nets(&a), &nets(&b)), expected, "{a:?} {b:?}");
+            assert_eq!(
+                bind_addresses_overlap(&nets(&a), &nets(&b)),
+                expected,
+                "wrong overlap result for {a:?} and {b:?}"
+            );
         }
     }
 

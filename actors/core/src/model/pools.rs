@@ -156,7 +156,7 @@ mod tests {
         ] {
             assert!(
                 matches!(new(pools, size), Err(PoolsError::Size(why)) if why.contains(expected)),
-                "{pools:?} {size:?}"
+                "expected a size error for pools {pools:?}, subnet size {size:?}"
             );
         }
     }

@@ -65,7 +65,11 @@ mod tests {
             (Some(&old), false, true, None),
         ] {
             let next = UnlockKey::after_update(current, autolock, rotates, || new.clone());
-            assert_eq!(next.as_ref(), expected, "{current:?} {autolock} {rotates}");
+            assert_eq!(
+                next.as_ref(),
+                expected,
+                "wrong key for current={current:?}, autolock={autolock}, rotates={rotates}"
+            );
         }
     }
 

@@ -24,7 +24,11 @@ fn replicas_match_kubernetes_hpa_examples() {
     ] {
         let mut web = Simulated::new(replicas, &BY_CONNECTIONS);
         web.minutes(6, connections);
-        assert_eq!(web.replicas(), expected, "{replicas} with {connections}");
+        assert_eq!(
+            web.replicas(),
+            expected,
+            "wrong replica count starting from {replicas} replicas with {connections} connections"
+        );
     }
 }
 

@@ -38,7 +38,10 @@ fn invalid_scale_labels_are_rejected() {
         (vec![("shoal.scale", "3"), cpu], "shoal.scale", "such as 2..10"),
     ] {
         let error = read(&labels).unwrap_err();
-        assert!(error.label == label && error.problem.contains(expected), "{labels:?}: {error}");
+        assert!(
+            error.label == label && error.problem.contains(expected),
+            "wrong error for labels {labels:?}: {error}"
+        );
     }
     for (label, text, expected) in [
         ("shoal.scale.cpu", "0.7", "such as 70%"),
@@ -56,7 +59,10 @@ fn invalid_scale_labels_are_rejected() {
         ("shoal.scale.value", "10", "requires shoal.scale.url"),
     ] {
         let error = read(&[("shoal.scale", "1..3"), (label, text)]).unwrap_err();
-        assert!(error.label == label && error.problem.contains(expected), "{label}={text}: {error}");
+        assert!(
+            error.label == label && error.problem.contains(expected),
+            "wrong error for {label}={text}: {error}"
+        );
     }
     let without_value = read(&[("shoal.scale", "1..3"), ("shoal.scale.url", "http://a")]).unwrap_err();
     assert_eq!(without_value.label, "shoal.scale.value");

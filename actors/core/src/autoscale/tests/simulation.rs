@@ -75,8 +75,10 @@ fn scaling_on_periodic_load_changes_direction_at_most_every_ten_minutes() {
                 let load = level * (1.0 + height * wave(seconds, minutes));
                 web.pass(load * (1.0 + rng.random_range(-noise..=noise)))
             });
-            let name = format!("{minutes} min, {level} ± {height}, noise {noise}: {turns:?}");
-            assert!(turns.iter().all(|seconds| *seconds >= 600), "{name}");
+            let name = format!(
+                "period {minutes} min, load {level}, amplitude {height}, noise {noise}: gaps {turns:?}"
+            );
+            assert!(turns.iter().all(|seconds| *seconds >= 600), "scaling reversed within 600 s: {name}");
             assert!(minutes < 60.0 || turns.len() >= 4, "scaling failed to follow a slow cycle: {name}");
         }
     }
@@ -92,7 +94,10 @@ fn scaling_on_latency_changes_direction_at_most_every_ten_minutes() {
                 Sample::default().with(Metric::Requests, share).with(Metric::Latency, latency(share)),
             )
         });
-        assert!(turns.iter().all(|seconds| *seconds >= 600), "{minutes} min, {level} ± {height}: {turns:?}");
+        assert!(
+            turns.iter().all(|seconds| *seconds >= 600),
+            "reversed within 600 s (period {minutes} min, load {level}, amplitude {height}): gaps {turns:?}"
+        );
     }
 }
 
@@ -105,7 +110,11 @@ fn service_scales_down_after_load_drop_despite_noise() {
         for _ in 0..20 * 4 {
             web.pass(rng.random_range(80.0..120.0));
         }
-        assert!(web.replicas() <= 13, "seed {seed}: {}", web.replicas());
+        assert!(
+            web.replicas() <= 13,
+            "expected at most 13 replicas with seed {seed}, got {}",
+            web.replicas()
+        );
     }
 }
 
@@ -141,13 +150,16 @@ fn scaling_on_latency_settles_at_replica_count_that_meets_target() {
                     changes.extend(decision.replicas.map(|_| (sample / 240, decision.to_string())));
                 }
                 let name = format!("{requests} requests, {target}, {replicas} replicas");
-                assert!(changes.last().is_none_or(|(hour, _)| *hour < 6), "{name}: {changes:?}");
+                assert!(
+                    changes.last().is_none_or(|(hour, _)| *hour < 6),
+                    "scaling should settle within 6 h ({name}), changes: {changes:?}"
+                );
                 let is_met = requests < 1.0
                     || f64::from(latency(web.share(requests)))
                         <= 1.11 * web.options.targets[&Metric::Latency];
-                assert!(is_met, "{name}: {changes:?}");
+                assert!(is_met, "latency should meet the target ({name}), changes: {changes:?}");
                 let enough = 2 + (requests / 25.0) as u64;
-                assert!(web.replicas() <= enough, "{name}: {changes:?}");
+                assert!(web.replicas() <= enough, "too many replicas ({name}), changes: {changes:?}");
             }
         }
     }
@@ -190,9 +202,12 @@ proptest! {
             };
             let Decision { from, replicas, reason } = web.decide(&samples);
             if let Some(replicas) = replicas {
-                prop_assert!((min..=max).contains(&replicas), "{from} -> {replicas}: {reason}");
+                prop_assert!((min..=max).contains(&replicas), "out of range: {from} -> {replicas}: {reason}");
                 let is_limited = matches!(reason, Reason::Limits { .. });
-                prop_assert!(is_limited || replicas <= from + from.max(4), "{from} -> {replicas}: {reason}");
+                prop_assert!(
+                    is_limited || replicas <= from + from.max(4),
+                    "step too large: {from} -> {replicas}: {reason}"
+                );
             }
         }
         prop_assert!(web.scaler.history_len() <= 181);

@@ -204,7 +204,7 @@ fn live_nodes_stay_up_under_twenty_percent_packet_loss() {
     for seed in 0..30 {
         let mut network = Network::new(seed, 0.2);
         network.run(120_000);
-        assert_eq!(network.downs(), [], "seed {seed}");
+        assert_eq!(network.downs(), [], "no node should be marked down (seed {seed})");
     }
 }
 
@@ -216,7 +216,10 @@ fn dead_node_is_marked_down_within_two_seconds_despite_packet_loss() {
         let died = network.kill(3);
         network.run(3_000);
         let downs = network.downs();
-        assert!(downs.len() == 1 && downs[0].1 == 3, "seed {seed}: {downs:?}");
+        assert!(
+            downs.len() == 1 && downs[0].1 == 3,
+            "only node 3 should be marked down (seed {seed}), got (ms, node): {downs:?}"
+        );
         let bound = if loss == 0.0 { 1_800 } else { 2_000 };
         assert!(downs[0].0 - died <= bound, "seed {seed}: down after {} ms", downs[0].0 - died);
     }
@@ -232,8 +235,15 @@ fn simultaneous_failures_are_detected_within_two_seconds() {
         network.run(3_000);
         let mut downs = network.downs();
         downs.sort_by_key(|(_, node)| *node);
-        assert_eq!(downs.iter().map(|(_, node)| *node).collect::<Vec<_>>(), [3, 4], "seed {seed}");
-        assert!(downs.iter().all(|(at, _)| at - died <= 2_000), "seed {seed}: {downs:?} after {died}");
+        assert_eq!(
+            downs.iter().map(|(_, node)| *node).collect::<Vec<_>>(),
+            [3, 4],
+            "nodes 3 and 4 should be marked down (seed {seed})"
+        );
+        assert!(
+            downs.iter().all(|(at, _)| at - died <= 2_000),
+            "detection took over 2 s (seed {seed}): killed at {died} ms, down at (ms, node) {downs:?}"
+        );
     }
 }
 
@@ -244,9 +254,9 @@ fn node_cut_off_only_from_leader_is_unreachable() {
         network.run(5_000);
         (network.cut[0][3], network.cut[3][0]) = (true, true);
         network.run(60_000);
-        assert_eq!(network.downs(), [], "seed {seed}");
+        assert_eq!(network.downs(), [], "no node should be marked down (seed {seed})");
         let last = network.history.iter().rev().find(|(_, node, _)| *node == 3).map(|(_, _, v)| *v);
-        assert_eq!(last, Some(Verdict::Unreachable), "seed {seed}");
+        assert_eq!(last, Some(Verdict::Unreachable), "node 3 should be unreachable (seed {seed})");
     }
 }
 
@@ -257,7 +267,7 @@ fn one_way_partition_does_not_mark_node_down() {
         network.run(5_000);
         network.cut[3][0] = true;
         network.run(30_000);
-        assert_eq!(network.downs(), [], "seed {seed}");
+        assert_eq!(network.downs(), [], "no node should be marked down (seed {seed})");
     }
 }
 
@@ -268,10 +278,10 @@ fn briefly_isolated_leader_marks_no_node_down() {
         network.run(5_000 + seed * STEP_MS);
         network.cut_off(0, true);
         network.run(9_000);
-        assert_eq!(network.downs(), [], "seed {seed}");
+        assert_eq!(network.downs(), [], "no node should be marked down during the partition (seed {seed})");
         network.cut_off(0, false);
         network.run(20_000);
-        assert_eq!(network.downs(), [], "seed {seed}, after the partition ended");
+        assert_eq!(network.downs(), [], "no node should be marked down after the partition (seed {seed})");
     }
 }
 
@@ -282,7 +292,7 @@ fn leader_marks_no_node_down_after_resuming_from_cpu_starvation() {
         network.run(5_000 + seed * STEP_MS);
         network.starved_until = network.now + 1_000 + seed * 100;
         network.run(20_000);
-        assert_eq!(network.downs(), [], "seed {seed}");
+        assert_eq!(network.downs(), [], "no node should be marked down (seed {seed})");
     }
 }
 
