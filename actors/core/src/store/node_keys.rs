@@ -27,8 +27,8 @@ impl State {
     }
 
     /// Returns a node's recorded keys, or `None` if it has none yet. A key is recorded when the
-    /// node joins or renews its certificate while [`Self::records_node_keys`] is true.
-    /// `Write::NodeKeysReset` clears the keys of all nodes.
+    /// node joins, if the versions involved support it, and on each certificate renewal once
+    /// [`Self::records_node_keys`] is true. `Write::NodeKeysReset` clears the keys of all nodes.
     #[must_use]
     pub fn node_keys(&self, node: NodeId) -> Option<&NodeKeys> {
         self.node_keys.get(&node)
