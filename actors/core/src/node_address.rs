@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn address_change_is_confirmed_by_leader_or_by_peers_without_leader() {
+    fn address_change_needs_leader_approval_or_a_peer_response_if_leaderless() {
         let isolated = MoveEvidence { peers: 2, ..MoveEvidence::default() };
         assert!(!isolated.confirms_move());
         assert!(!MoveEvidence { is_leader: true, ..isolated }.confirms_move());

@@ -330,7 +330,7 @@ mod tests {
             "scheduled jobs need all managers to run version 0.1 or later: node h2 runs a build \
              from before the first release, upgrade it first"
         );
-        assert_eq!(known(Feature::Schedules, &old(3)), Ok(()), "workers do not read the log");
+        assert_eq!(known(Feature::Schedules, &old(3)), Ok(()), "an old worker must not block the feature");
         assert!(known(Feature::CaRotation, &old(3)).is_err());
         assert_eq!(known(Feature::CaRotation, &|_| None), Ok(()));
     }

@@ -16,7 +16,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     both("docker_cli_forms_and_changes_cluster", through_docker),
     ours("shoal_cli_forms_and_changes_cluster", through_shoal),
     both("old_join_token_is_rejected_after_rotation", rotated_token),
-    ours("daemon_flags_init_and_join_cluster", daemon_flags),
+    ours("init_and_join_flags_form_a_cluster", daemon_flags),
     ours("cluster_forms_over_ipv6", over_ipv6),
     both("demoting_last_manager_is_rejected", last_manager),
     ours("demotion_that_loses_quorum_is_rejected", demotion_without_quorum),

@@ -17,7 +17,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("conflicting_published_port_is_rejected", port_conflicts),
     ours("published_port_binds_only_labeled_addresses", bind_addresses),
     ours("rollouts_lose_no_requests", rolling_updates),
-    ours("udp_traffic_passes_published_ports", udp_traffic),
+    ours("published_ports_forward_udp_traffic", udp_traffic),
     ours("udp_flows_move_off_a_drained_task", udp_flows_during_drain),
     ours("task_sees_tcp_client_address", tcp_client_address),
     ours("task_sees_udp_client_address", udp_client_address),

@@ -214,7 +214,11 @@ fn sustained_restarts_are_reported() {
     assert_eq!(evaluate(&every_ten, 185.0), "web has been restarting every 10 min for 2 h");
     assert_eq!(evaluate(&every_ten, 215.0), "", "the streak has ended");
     assert_eq!(evaluate(&restarts((0..=300).step_by(25)), 300.0), "", "fewer than three restarts per hour");
-    assert_eq!(evaluate(&restarts(100..110), 115.0), "", "a brief crash loop at startup");
+    assert_eq!(
+        evaluate(&restarts(100..110), 115.0),
+        "",
+        "a brief crash loop at startup should raise no alert"
+    );
 }
 
 #[test]

@@ -227,7 +227,10 @@ fn large_volume_reports_are_written_less_often_than_small_ones() {
         }
         leader.now = leader.now.plus(Duration::from_secs(10));
         leader.commit();
-        assert!(leader.volumes().iter().all(|(name, _)| name.starts_with("199-")), "the last report is kept");
+        assert!(
+            leader.volumes().iter().all(|(name, _)| name.starts_with("199-")),
+            "only volumes from the last report should remain"
+        );
         writes
     };
     assert!((90..=110).contains(&writes_in_ten_seconds(1)));

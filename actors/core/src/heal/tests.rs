@@ -175,7 +175,7 @@ fn task_with_memory_leak_is_stopped_once_its_replacement_runs() {
         }
         cluster.state.task(TASK).unwrap().desired
     };
-    assert_eq!(decide(&mut cluster), TaskState::Running, "the replacement is not running yet");
+    assert_eq!(decide(&mut cluster), TaskState::Running, "the old task must run until its replacement does");
     let status = |state| TaskStatus { state, ..TaskStatus::default() };
     let mut other = cluster.state.clone();
     cluster.write(vec![Write::TaskStatus(replacement_task, status(TaskState::Running))]);

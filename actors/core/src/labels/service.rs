@@ -1,4 +1,4 @@
-//! The settings of a service.
+//! Service settings parsed from `shoal.*` labels.
 
 use std::time::Duration;
 
