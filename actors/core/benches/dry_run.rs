@@ -44,7 +44,7 @@ fn service(number: u64, replicas: u64, image: &str) -> Service {
 
 fn apply(state: &mut State, writes: Vec<Write>) {
     let command = Command { writes, at: NOW, ..Command::default() };
-    state.apply(state.applied() + 1, 0, command).expect("command is valid");
+    state.apply(state.applied() + 1, 0, command).expect("the command should be valid");
 }
 
 /// Builds a cluster with `services` services of `replicas` running tasks each.
@@ -90,7 +90,7 @@ fn stack(state: &State, first: u64, replicas: u64) -> Vec<Write> {
 
 fn plans(criterion: &mut Criterion) {
     let busy = cluster(1_000, 10);
-    let first = busy.nodes().next().expect("the cluster has nodes").id;
+    let first = busy.nodes().next().expect("the cluster should have nodes").id;
     let drain = NodeSpec { availability: Availability::Drain, ..NodeSpec::default() };
     let empty = cluster(0, 0);
     let cases = [
@@ -103,10 +103,13 @@ fn plans(criterion: &mut Criterion) {
     for (name, state, writes) in cases {
         let plan = || {
             prediction(state, writes.clone(), NOW, &mut ChaCha8Rng::seed_from_u64(1))
-                .expect("the writes are valid")
+                .expect("the writes should be valid")
         };
         let predicted = plan();
-        assert!(!predicted.is_empty() && predicted.is_complete, "prediction of {name} is incomplete");
+        assert!(
+            !predicted.is_empty() && predicted.is_complete,
+            "expected a complete, non-empty prediction for {name}"
+        );
         criterion.bench_function(name, |bencher| bencher.iter(|| black_box(plan())));
     }
 }

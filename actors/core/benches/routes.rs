@@ -26,7 +26,7 @@ const ROUNDS: u32 = 15;
 /// Builds a cluster with one service that has a published port, a network and `tasks` running
 /// tasks.
 fn cluster(tasks: u32) -> State {
-    let subnet = "10.0.0.0/16".parse().expect("the subnet is valid");
+    let subnet = "10.0.0.0/16".parse().expect("the subnet should be valid");
     let pool = Pool { subnet, gateway: [10, 0, 0, 1].into(), range: None };
     let spec = NetworkSpec { name: "net".into(), pools: vec![pool], ..NetworkSpec::default() };
     let network = Network { id: NetworkId::from_u128(1), spec, ..Network::default() };
@@ -87,7 +87,7 @@ type Touch<'a> = &'a mut dyn FnMut(&State, shoal_core::store::ObjectId, shoal_co
 
 fn apply(state: &mut State, writes: Vec<Write>, touch: Touch<'_>) {
     let applied = state.apply(state.applied() + 1, 1, Command { writes, ..Command::default() });
-    for event in &applied.expect("command is valid").events {
+    for event in &applied.expect("the command should be valid").events {
         touch(state, event.object, event.kind);
     }
 }
@@ -130,7 +130,7 @@ fn main() {
             });
             let (changes, time) = timed(|| table.renew(&state, &touched));
             leader = leader.min(time);
-            assert!(!changes.is_empty(), "the change must affect the routes");
+            assert!(!changes.is_empty(), "expected the change to affect the routes");
             let ((), time) = timed(|| changes.into_iter().for_each(|routes| node.take(routes)));
             each = each.min(time);
         }

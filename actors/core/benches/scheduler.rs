@@ -38,7 +38,7 @@ const SWARM_HUGE: &str = "53.7 s";
 fn cluster(nodes: u64) -> State {
     let mut state = State::default();
     let writes = (0..nodes).map(|number| Write::NodeCreate(Box::new(node(number)))).collect();
-    state.apply(1, 0, Command { writes, ..Command::default() }).expect("nodes are valid");
+    state.apply(1, 0, Command { writes, ..Command::default() }).expect("the nodes should be valid");
     state
 }
 
@@ -48,12 +48,18 @@ fn mixed(number: u64) -> TaskSpec {
     let mut spec = TaskSpec::default();
     let placement = &mut spec.placement;
     match number % 4 {
-        0 => placement.constraints.push("node.labels.disk==ssd".parse().expect("the constraint is valid")),
+        0 => placement
+            .constraints
+            .push("node.labels.disk==ssd".parse().expect("the constraint should be valid")),
         1 => {
             placement.constraints.push(
-                format!("node.labels.zone!=zone-{}", number % 5).parse().expect("the constraint is valid"),
+                format!("node.labels.zone!=zone-{}", number % 5)
+                    .parse()
+                    .expect("the constraint should be valid"),
             );
-            placement.constraints.push("node.platform.os==linux".parse().expect("the constraint is valid"));
+            placement
+                .constraints
+                .push("node.platform.os==linux".parse().expect("the constraint should be valid"));
         }
         _ => {}
     }
@@ -112,7 +118,7 @@ fn with_tasks(mut state: State, services: &[(Service, u64)]) -> State {
             writes.push(Write::TaskCreate(Arc::new(new_task(next, service, slot))));
         }
     }
-    state.apply(2, 0, Command { writes, ..Command::default() }).expect("tasks are valid");
+    state.apply(2, 0, Command { writes, ..Command::default() }).expect("the tasks should be valid");
     state
 }
 
@@ -171,7 +177,7 @@ fn measure(nodes: u64, services: &[(Service, u64)]) -> (Duration, Duration) {
         assert_eq!(
             placed,
             services.iter().map(|(_, replicas)| replicas).sum::<u64>(),
-            "every task must be placed"
+            "expected every task to be placed"
         );
         place.push(time);
     }
@@ -181,7 +187,7 @@ fn measure(nodes: u64, services: &[(Service, u64)]) -> (Duration, Duration) {
     for _ in 0..ROUNDS {
         let mut scheduler = scheduler.clone();
         let (plan, time) = timed(|| scheduler.decide(&state, NOW));
-        assert!(scheduler.waiting() == 0 && !plan.is_empty(), "every task must be placed");
+        assert!(scheduler.waiting() == 0 && !plan.is_empty(), "expected every task to be placed");
         decide.push(time);
     }
     place.sort();
@@ -230,7 +236,7 @@ fn compare_with_exhaustive() {
             placed
                 .slots
                 .iter()
-                .map(|slot| (service.id, table.node(*slot).expect("the chosen node exists").id)),
+                .map(|slot| (service.id, table.node(*slot).expect("the chosen node should exist").id)),
         );
         let wanted = TaskRequirements { service, version: 2, spec: &service.spec.task };
         for _ in 0..*replicas {

@@ -118,7 +118,11 @@ pub(crate) mod tests {
         assert_eq!((next_step(&state), awaited(&state).count()), (None, 2));
         let early = state.clone();
         apply(&mut state, Write::RootReplace([2; 32]));
-        assert_eq!(state.cluster(), early.cluster(), "the root is not replaced while nodes lag behind");
+        assert_eq!(
+            state.cluster(),
+            early.cluster(),
+            "expected the root CA to stay unchanged while nodes lag behind"
+        );
         for stage in [RotationStage::Reissuing, RotationStage::DroppingOldRoots] {
             let wanted = state.root_rotation().unwrap().wanted();
             assert_eq!(state.root_rotation().unwrap().stage(), stage);
@@ -154,7 +158,7 @@ pub(crate) mod tests {
         apply_at(&mut state, change(1, Some(2)), minute(110));
         assert_eq!(state.root_key_exposed(), None);
         apply_at(&mut state, Write::RootKeyExposed, minute(111));
-        assert!(!is_due(&state, minute(300)), "the first rotation is still in progress");
+        assert!(!is_due(&state, minute(300)), "expected no second rotation while the first is in progress");
         for _ in 0..2 {
             let wanted = state.root_rotation().unwrap().wanted();
             for node in state.nodes_behind().collect::<Vec<_>>() {
@@ -255,7 +259,10 @@ pub(crate) mod tests {
                     }
                 }
                 for (one, other) in has.values().flat_map(|one| has.values().map(move |other| (one, other))) {
-                    prop_assert!(verifies(one, other), "{one:?} does not trust {other:?}");
+                    prop_assert!(
+                        verifies(one, other),
+                        "expected all nodes to trust each other, but {one:?} rejects {other:?}"
+                    );
                 }
             }
             // Renew the certificates of the lagging nodes and advance the rotation until it

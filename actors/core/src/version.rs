@@ -360,7 +360,7 @@ mod tests {
         );
         assert!(
             check(&state, &labelled("9.0"), |_| Some(ShoalVersion::CURRENT)).is_err(),
-            "no node runs this version yet"
+            "expected a label that requires a future version to be rejected"
         );
         state.apply(9, 1, labelled("0.1")).unwrap();
         state.apply(10, 1, labelled("0.0")).unwrap();

@@ -72,11 +72,14 @@ fn memory_leak_raises_alert_within_four_hours() {
         let started = alerts_over_time(AlertKind::Memory, &points);
         assert_eq!(started.len(), 1, "expected one alert that stays active: {started:?}");
         let found = started[0].evaluated_at.since(at(48.0)).as_secs_f64() / 3600.0;
-        assert!((1.0..=hours_max).contains(&found), "leak detected too early or too late: after {found} h");
+        assert!(
+            (1.0..=hours_max).contains(&found),
+            "expected the leak alert after 1 to {hours_max} h, got it after {found} h"
+        );
         let left = started[0].limit_at.unwrap().since(started[0].evaluated_at).as_secs_f64() / 3600.0;
         assert!(
             ((6.0 - found) * 0.8..(6.0 - found) * 1.2).contains(&left),
-            "inaccurate forecast: {left} h to the limit when detected after {found} h"
+            "the forecast of {left} h until the limit, made after {found} h, is off by over 20%"
         );
     }
 }
@@ -210,10 +213,14 @@ fn sustained_restarts_are_reported() {
         text(series(AlertKind::Restarts, points).evaluate(None, at(minute / 60.0)))
     };
     let every_ten = restarts((60..=180).step_by(10));
-    assert_eq!(evaluate(&every_ten, 75.0), "", "the streak is still too short");
+    assert_eq!(evaluate(&every_ten, 75.0), "", "expected no alert after only two restarts");
     assert_eq!(evaluate(&every_ten, 185.0), "web has been restarting every 10 min for 2 h");
-    assert_eq!(evaluate(&every_ten, 215.0), "", "the streak has ended");
-    assert_eq!(evaluate(&restarts((0..=300).step_by(25)), 300.0), "", "fewer than three restarts per hour");
+    assert_eq!(evaluate(&every_ten, 215.0), "", "expected the alert to clear once the restarts have stopped");
+    assert_eq!(
+        evaluate(&restarts((0..=300).step_by(25)), 300.0),
+        "",
+        "expected no alert for fewer than three restarts per hour"
+    );
     assert_eq!(
         evaluate(&restarts(100..110), 115.0),
         "",
@@ -236,8 +243,16 @@ fn sustained_refused_connections_are_reported() {
         "web has been refusing 12 connections per second for 20 min"
     );
     assert_eq!(refused(0.5, 60.0, 180.0)(80.0), "web has been refusing 30 connections per minute for 20 min");
-    assert_eq!(refused(12.0, 60.0, 80.0)(95.0), "", "the streak has ended");
-    assert_eq!(refused(0.01, 60.0, 180.0)(80.0), "", "a low rate, as from a port scan");
+    assert_eq!(
+        refused(12.0, 60.0, 80.0)(95.0),
+        "",
+        "expected the alert to clear once connections are no longer refused"
+    );
+    assert_eq!(
+        refused(0.01, 60.0, 180.0)(80.0),
+        "",
+        "expected no alert for a low rate of refused connections"
+    );
 }
 
 proptest! {

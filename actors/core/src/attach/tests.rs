@@ -306,7 +306,11 @@ fn service_name_conflicting_with_container_is_rejected() {
     assert!(message.contains("container 'web' on node") && message.contains("network 'open'"), "{message}");
     assert_eq!(hidden(&state, None, &spec("alias", 1)).map(|hidden| hidden.name), Some("alias".into()));
     assert_eq!(hidden(&state, None, &spec("api", 1)), None);
-    assert_eq!(hidden(&state, None, &spec("web", 2)), None, "the container is not in that network");
+    assert_eq!(
+        hidden(&state, None, &spec("web", 2)),
+        None,
+        "expected no name conflict with a container in another network"
+    );
     // An existing conflict does not block an update.
     assert_eq!(hidden(&state, Some(&spec("web", 1)), &spec("web", 1)), None);
     assert!(hidden(&state, Some(&spec("web", 2)), &spec("web", 1)).is_some());

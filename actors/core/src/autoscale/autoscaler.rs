@@ -353,7 +353,7 @@ mod tests {
         cluster.run(200, &[(NODE, honest), (OTHER, lie)]);
         assert_eq!(cluster.log_message, [""; 0]);
         cluster.run(1, &[(NODE, requests(200.0)), (OTHER, requests(400.0))]);
-        assert_eq!(cluster.replicas(), 6, "a load that both nodes measure counts in full");
+        assert_eq!(cluster.replicas(), 6, "expected a scale-up for the combined load of both nodes");
     }
 
     #[test]
@@ -361,7 +361,7 @@ mod tests {
         let (mut cluster, idle) = (Cluster::new(&SCALE_TO_ZERO, 1), [(NODE, requests(0.0))]);
         cluster.run(28, &idle);
         cluster.run(10, &[]);
-        assert_eq!(cluster.replicas(), 1, "the current traffic is unknown");
+        assert_eq!(cluster.replicas(), 1, "expected no scale-down to zero while metrics are missing");
         cluster.run(4, &idle);
         assert_eq!(cluster.replicas(), 0);
     }
@@ -409,12 +409,12 @@ mod tests {
         assert_eq!(
             (cluster.replicas(), wake(&mut cluster)),
             (1, WakeOutcome::Held(hold)),
-            "a task is already starting"
+            "expected no second scale-up while a task is starting"
         );
         // An open connection prevents scaling to zero even without requests.
         cluster.serve(0.0, 20);
         cluster.write(vec![Write::TaskRemove(TaskId::from_u128(1))]);
-        assert_eq!(cluster.replicas(), 1, "one connection is open");
+        assert_eq!(cluster.replicas(), 1, "expected the service to keep one replica");
         // After a manual scale to zero, a client still scales the service up.
         cluster.change(|spec| spec.mode = ServiceMode::Replicated { replicas: 0 });
         assert!(matches!(wake(&mut cluster), WakeOutcome::ScalingUp(..)));

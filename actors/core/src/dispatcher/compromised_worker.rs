@@ -97,7 +97,7 @@ impl Leader {
             (SessionId(self.sessions), Hello { incarnation: self.sessions, description, ..Hello::default() });
         self.dispatcher
             .open(&self.state, COMPROMISED, session, hello, self.now)
-            .expect("members may always open a session");
+            .expect("a cluster member should be able to open a session");
         self.dispatcher.begin(&self.state, COMPROMISED);
         self.commit();
     }
@@ -126,7 +126,7 @@ impl Leader {
     /// the size limit.
     pub fn assert_others_unchanged(&self) {
         assert_eq!(others(&self.state), others(&self.before));
-        let own = self.state.node(COMPROMISED).expect("the worker is still a member");
+        let own = self.state.node(COMPROMISED).expect("the worker should still be a member");
         let belongs_to_other_node =
             (2..=NODES).any(|other| own.hostname().eq_ignore_ascii_case(&hostname(other)));
         assert!(!belongs_to_other_node, "the worker took another node's hostname: {}", own.hostname());
@@ -138,7 +138,10 @@ impl Leader {
         }
         for task in self.state.tasks() {
             let longest = task.status.message.len().max(task.status.error.len());
-            assert!(longest <= TEXT_BYTES_MAX, "status text is too long: {longest} bytes");
+            assert!(
+                longest <= TEXT_BYTES_MAX,
+                "expected at most {TEXT_BYTES_MAX} bytes of status text, got {longest}"
+            );
         }
     }
 }

@@ -90,7 +90,7 @@ mod tests {
         assert_eq!(stuck.len(), CONCURRENCY_MAX);
         assert!(
             renewals.due(&state, |_| true, Timestamp(1_000)).is_empty(),
-            "the concurrency limit is reached"
+            "expected no further renewals at the concurrency limit"
         );
         let mut now = Timestamp(6_000);
         let mut rounds = 0;
@@ -104,7 +104,11 @@ mod tests {
             apply(&mut state, writes);
             now = now.plus(RETRY_AFTER);
             rounds += 1;
-            assert!(rounds < 5, "{} nodes have not renewed", state.nodes_behind().len());
+            assert!(
+                rounds < 5,
+                "expected all nodes to renew within 5 rounds, but {} have not",
+                state.nodes_behind().len()
+            );
         }
         assert!(state.nodes_behind().eq(stuck.iter().copied()));
         // One stuck node never returns and is removed.

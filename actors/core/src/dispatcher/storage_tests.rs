@@ -185,7 +185,7 @@ fn stored_volumes_match_latest_report_despite_failed_or_late_commits() {
     let mut leader = Leader::recording();
     leader.report(&[("a", Local)]);
     let late = leader.fail();
-    assert_eq!(leader.commit(), [], "the retry is delayed");
+    assert_eq!(leader.commit(), [], "expected no immediate retry after a failed commit");
     leader.now = leader.now.plus(Duration::from_secs(5));
     leader.commit();
     assert_eq!(leader.volumes(), [("a", Local)]);
@@ -248,7 +248,10 @@ fn lease_is_granted_only_after_leader_reconfirms_its_leadership() {
     assert_eq!(leader.grants(), []);
     leader.dispatcher.end_lease_check(&leader.state, true);
     assert_eq!(leader.grants(), [2]);
-    assert!(!leader.dispatcher.begin_lease_check(leader.now), "checks are rate-limited");
+    assert!(
+        !leader.dispatcher.begin_lease_check(leader.now),
+        "expected the rate limit to prevent another lease check"
+    );
     leader.tick(1);
     assert!(leader.dispatcher.begin_lease_check(leader.now));
     leader.dispatcher.end_lease_check(&leader.state, true);

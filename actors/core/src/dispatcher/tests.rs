@@ -297,7 +297,7 @@ mod sessions {
         place(&mut state, 1, NODE);
         let mut dispatcher = dispatcher(&state);
         dispatcher.open(&state, NODE, FIRST, hello(1), Timestamp(0)).unwrap();
-        assert_eq!(dispatcher.outputs(), [], "nothing is sent before `begin`");
+        assert_eq!(dispatcher.outputs(), [], "expected no output before `begin` is called");
         dispatcher.begin(&state, NODE);
         let outputs = dispatcher.outputs();
         let [Output::Send(_, cluster), Output::SendRoutes(_, routes), Output::Send(_, tasks)] = &outputs[..]
@@ -317,7 +317,10 @@ mod sessions {
         let batch = dispatcher.next_batch(&state, Timestamp(2)).unwrap();
         assert_eq!(batch.commands[0].writes, [Write::TaskStatus(id(1), status(TaskState::Running))]);
         dispatcher.receive(&state, NODE, report(8, 1, TaskState::Failed), Timestamp(3)).unwrap();
-        assert!(dispatcher.next_batch(&state, Timestamp(3)).is_none(), "one batch at a time");
+        assert!(
+            dispatcher.next_batch(&state, Timestamp(3)).is_none(),
+            "expected no second batch while one is in flight"
+        );
         assert_eq!(dispatcher.outputs(), []);
         dispatcher.committed(&state, &batch, true);
         assert_eq!(dispatcher.outputs(), [Output::Send(NODE, Message::Acknowledged(7))]);
@@ -465,7 +468,7 @@ mod reports {
         assert!(reports.is_empty());
         apply(&mut state, Write::TaskStatus(id(1), status(TaskState::Complete)));
         reports.take(&state, NODE, id(1), status(TaskState::Failed)).unwrap();
-        assert!(reports.is_empty(), "a terminal state is final");
+        assert!(reports.is_empty(), "expected the report for an already completed task to be ignored");
     }
 
     #[test]

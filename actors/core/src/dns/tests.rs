@@ -248,7 +248,11 @@ fn srv_query_by_port_name_or_number_returns_healthy_tasks() {
         addresses: both(2, 30 + slot),
     };
     assert_eq!(srv(&[2], "_5432._tcp.db"), Answer::SrvTargets(vec![db(1), db(2)]));
-    assert_eq!(srv(&[1], "_80._tcp.idle"), Answer::Empty, "the service has no healthy tasks");
+    assert_eq!(
+        srv(&[1], "_80._tcp.idle"),
+        Answer::Empty,
+        "expected an empty answer for a service without healthy tasks"
+    );
     for name in
         ["_http._udp.web", "_._tcp.web", "_0._tcp.web", "_080._tcp.web", "_+80._tcp.web", "_65536._tcp.web"]
     {
@@ -488,7 +492,12 @@ proptest! {
                         // The SRV target also resolves, though a name collision may change its
                         // addresses.
                         let found = table.answer(&scope, &entry.target, QueryKind::Any, 0);
-                        prop_assert!(found != Answer::NotClusterName, "{}: unknown SRV target {}", name, entry.target);
+                        prop_assert!(
+                            found != Answer::NotClusterName,
+                            "the SRV answer for {} names a target that does not resolve: {}",
+                            name,
+                            entry.target
+                        );
                     }
                 }
                 Answer::Names(names) => {
@@ -525,7 +534,11 @@ proptest! {
                 for name in std::iter::once(&route.name).chain(&entry.aliases) {
                     let full_name = format!("tasks.{name}.{}", entry.network.name);
                     for name in [name, &format!("tasks.{name}"), &format!("{name}.{}", entry.network.name), &full_name] {
-                        prop_assert!(table.answer(&scope, name, QueryKind::A, 0) != Answer::NotClusterName, "{}", name);
+                        prop_assert!(
+                            table.answer(&scope, name, QueryKind::A, 0) != Answer::NotClusterName,
+                            "{}",
+                            name
+                        );
                     }
                 }
                 let takes = |task: &&Arc<Backend>| task.addresses.iter().any(|(id, _)| *id == entry.network.id);

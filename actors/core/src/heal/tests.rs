@@ -197,7 +197,11 @@ fn task_with_high_but_steady_memory_usage_is_not_replaced() {
         [] as [String; 0],
         "a new leader must not replace the task either"
     );
-    assert_eq!(cluster.run(HOUR, 0.0, |_| 960.0).len(), 1, "growing usage counts as a leak");
+    assert_eq!(
+        cluster.run(HOUR, 0.0, |_| 960.0).len(),
+        1,
+        "expected the task to be replaced once its memory grows again"
+    );
 }
 
 #[test]
@@ -237,7 +241,7 @@ fn revision_with_errors_is_rolled_back_even_after_scaling_or_redeploy() {
     assert_eq!(cluster.compare((1e5, 0.0), (1e5, 1e4)).len(), 1);
     assert_eq!(cluster.state.service(WEB).unwrap().spec, scaled("web:1", 4));
     cluster.write(vec![Write::ServiceSpec(WEB, scaled("web:1", 5)), Write::ServiceUpdate(WEB, None)]);
-    assert!(cluster.compare((1e5, 0.0), (1e5, 1e5)).is_empty(), "must not roll back to the bad revision");
+    assert!(cluster.compare((1e5, 0.0), (1e5, 1e5)).is_empty(), "expected no rollback to the bad revision");
 }
 
 #[test]
@@ -258,7 +262,7 @@ fn high_error_rate_triggers_one_rollback() {
     let mut cluster = Cluster::new(&labels);
     assert!(
         cluster.compare((1e5, 0.0), (1e5, 1e5)).is_empty(),
-        "the first revision has nothing to roll back to"
+        "expected no rollback for a service without a previous revision"
     );
     cluster.deploy_revision(&labels, "web:2");
     for (before, since) in [
@@ -299,7 +303,7 @@ fn errors_reported_by_only_one_worker_trigger_no_rollback() {
     assert_eq!(
         cluster.compare((1e5, 0.0), (1e3, 1e3)),
         [""; 0],
-        "the first task of a rolling update needs confirmation too"
+        "expected no rollback for errors from a single node, even during an update"
     );
     assert_eq!(cluster.compare_nodes((1e5, 0.0), &[(1e3, 100.0), (1e3, 50.0)]).len(), 1);
 }
@@ -345,14 +349,17 @@ fn full_disk_pauses_node_unless_user_overrides() {
     label(&mut cluster, None, Some("90%"));
     assert_eq!(cluster.run(minute, 0.95, |_| 0.0), [" accepts no new tasks: its disk is 95% full"]);
     assert_eq!(availability(&cluster), Availability::Pause);
-    assert!(cluster.run(minute, 0.87, |_| 0.0).is_empty(), "usage is still within the hysteresis range");
+    assert!(
+        cluster.run(minute, 0.87, |_| 0.0).is_empty(),
+        "expected no action while disk usage is within the hysteresis range"
+    );
     assert_eq!(cluster.run(minute, 0.8, |_| 0.0).len(), 1);
     assert_eq!(availability(&cluster), Availability::Active);
     cluster.run(minute, 0.95, |_| 0.0);
     label(&mut cluster, Some(Availability::Active), Some("90%"));
     assert!(
         cluster.run(minute, 0.99, |_| 0.0).is_empty(),
-        "a node that a user reactivated is not paused again"
+        "expected a node that a user reactivated not to be paused again"
     );
     label(&mut cluster, Some(Availability::Drain), None);
     assert_eq!(cluster.run(minute, 0.99, |_| 0.0).len(), 1);

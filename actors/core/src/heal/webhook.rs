@@ -138,6 +138,10 @@ mod tests {
         }
         assert!(texts(&state, &[], 200).len() <= NOTIFICATIONS_PER_HOUR_MAX - 2);
         write(&mut state, 201, vec![audit_entry(Author::Cluster, "and again")]);
-        assert_eq!(texts(&state, &[], 202), [] as [&str; 0], "the hourly limit is reached");
+        assert_eq!(
+            texts(&state, &[], 202),
+            [] as [&str; 0],
+            "expected no webhook calls beyond the hourly limit"
+        );
     }
 }

@@ -129,7 +129,7 @@ mod tests {
         assert_eq!((first.len(), ask(1_999)), (PROBERS_MAX, None));
         let both: BTreeSet<_> = first.into_iter().chain(second).collect();
         assert_eq!(both, peers([1, 3, 4, 5, 6, 7, 8, 9]));
-        assert!(ask(10).is_some(), "a round starts after the clock is set back");
+        assert!(ask(10).is_some(), "expected a probe round to start after the clock is set back");
         let unknown = Probes::default().ask(NODE, &peers([2]), EVERY, Timestamp(0)).unwrap();
         assert_eq!(unknown.ask, []);
     }

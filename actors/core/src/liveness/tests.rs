@@ -51,7 +51,7 @@ fn silent_node_with_failed_probes_is_down() {
     detector.peer_report(NODE, probe_round(1, 0));
     assert_eq!(verdict(&mut detector, 800), Some(Verdict::Up));
     assert_eq!(verdict(&mut detector, 1_000), Some(Verdict::Down));
-    assert_eq!(detector.suspected(at(1_500)).count(), 0, "a down node is no longer probed");
+    assert_eq!(detector.suspected(at(1_500)).count(), 0, "expected a down node to no longer be suspected");
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn node_that_announces_shutdown_is_down_only_after_ten_seconds() {
     assert_eq!(
         verdict(&mut detector, 11_100),
         Some(Verdict::Down),
-        "the new session ended the shutdown grace period"
+        "expected the node to be down, because a new session ends the shutdown grace period"
     );
 }
 
@@ -162,7 +162,10 @@ fn node_is_responsive_until_its_heartbeat_is_overdue() {
     let newcomer = NodeId::from_u128(9);
     assert!(detector.is_responsive(NODE, at(449)) && !detector.is_responsive(NODE, at(450)));
     detector.expect(newcomer, at(0));
-    assert!(!detector.is_responsive(newcomer, at(0)), "the node has not opened a session yet");
+    assert!(
+        !detector.is_responsive(newcomer, at(0)),
+        "a node without a session should not count as responsive"
+    );
     detector.record_message(newcomer, at(500));
     assert!(detector.is_responsive(newcomer, at(600)));
 }
@@ -191,7 +194,10 @@ fn new_leader_gives_nodes_grace_period_to_connect() {
         Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::DEFAULT));
     detector.record_message(ME, at(2_000));
     assert!(detector.expect(NODE, at(0)));
-    assert!(!detector.expect(NODE, at(1_000)), "the node is already monitored");
+    assert!(
+        !detector.expect(NODE, at(1_000)),
+        "`expect` should return false for a node that is already monitored"
+    );
     assert_eq!(verdict(&mut detector, 1_500), None);
     assert_eq!(verdict(&mut detector, 2_800), Some(Verdict::Down));
     detector.record_message(NODE, at(2_900));

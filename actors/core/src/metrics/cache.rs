@@ -391,7 +391,11 @@ mod tests {
         spec.labels.insert(SILENCE.key.into(), "restarts, memory".into());
         let writes = vec![Write::ServiceSpec(WEB, spec)];
         state.apply(2, 1, Command { writes, ..Command::default() }).unwrap();
-        assert_eq!(cache.alerts(&state, Some(node(1))).len(), 1, "only the node's alert remains");
+        assert_eq!(
+            cache.alerts(&state, Some(node(1))).len(),
+            1,
+            "expected only the node's own alert to remain"
+        );
     }
 
     #[test]
@@ -411,13 +415,25 @@ mod tests {
         let requests =
             |cache: &MetricsCache, state: &State| cache.services(state, now)[&WEB].get(Metric::Requests);
         cache.take(node(2), metrics(2, 1.0, 40.0, 0.1), now);
-        assert_eq!(requests(&cache, &state), None, "a partial sum is not shown");
+        assert_eq!(
+            requests(&cache, &state),
+            None,
+            "expected no request rate while a node's report is missing"
+        );
         cache.take(node(1), metrics(1, 0.5, 20.0, 0.1), Timestamp(0));
-        assert_eq!(requests(&cache, &state), Some(60.0), "the previous report is used");
+        assert_eq!(
+            requests(&cache, &state),
+            Some(60.0),
+            "expected the request rate to use the node's previous report"
+        );
         let down = NodeStatus { state: NodeState::Down, ..NodeStatus::default() };
         let writes = vec![Write::NodeStatus(node(1), down)];
         state.apply(2, 1, Command { writes, ..Command::default() }).unwrap();
-        assert_eq!(requests(&cache, &state), Some(40.0), "traffic of a down node is not counted");
+        assert_eq!(
+            requests(&cache, &state),
+            Some(40.0),
+            "expected the request rate to exclude the down node"
+        );
     }
 
     #[test]

@@ -287,7 +287,10 @@ mod tests {
         let mut both = table(&[Arc::clone(&one), Arc::clone(&two)]);
         both.advance_to(Duration::from_secs(1_000));
         both.follow(&RouteChange { before: Some(two), after: None });
-        assert!(both.endpoints().all(|(address, _)| address == ip("10.1.0.1")), "stale endpoint remains");
+        assert!(
+            both.endpoints().all(|(address, _)| address == ip("10.1.0.1")),
+            "expected the stale endpoint to be removed"
+        );
         let passes = |table: &OverlayTable| {
             (
                 table.egress(HERE, ip("10.1.0.1"), ip("10.1.0.2")).map(|endpoint| endpoint.node),

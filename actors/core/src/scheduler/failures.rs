@@ -81,7 +81,7 @@ mod tests {
         for number in 0..5 {
             assert!(failures.failing(service, 3, Timestamp(60_000)).is_empty());
             for _ in 0..2 {
-                let at = Timestamp(u64::try_from(number).expect("the number fits in u64") * 10_000);
+                let at = Timestamp(u64::try_from(number).expect("the number should fit in u64") * 10_000);
                 failures.record(service, 3, 7, TaskId::from_u128(number), at);
             }
         }

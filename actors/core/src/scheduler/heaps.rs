@@ -100,7 +100,7 @@ mod tests {
     proptest! {
         #[test]
         fn heap_yields_smallest_entries_in_order(mut keys: Vec<u64>, count in 1usize..20) {
-            let capacity = u32::try_from(keys.len()).expect("the key count fits in u32");
+            let capacity = u32::try_from(keys.len()).expect("the key count should fit in u32");
             let mut heaps = Heaps::with_capacities(vec![3, capacity], 0);
             keys.iter().for_each(|key| heaps.push(1, *key));
             heaps.cut(1, count);

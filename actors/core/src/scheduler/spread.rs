@@ -20,7 +20,8 @@ const BRANCHES_SPARE: usize = 4096;
 #[derive(Debug, Clone)]
 pub(super) struct Tree {
     levels: Vec<Attribute>,
-    /// The leaf of each node by dense index; `u32::MAX` where there is no node.
+    /// The leaf branch that contains each node, indexed by the node's slot in the node table.
+    /// Unused slots hold `NONE`.
     pub(super) leaf_of: Vec<u32>,
     /// The parent of each branch; the root (0) is its own. A parent precedes its children.
     pub(super) parents: Vec<u32>,

@@ -119,8 +119,8 @@ impl Scheduler {
             if self.place_on_one_of(state, pass, task.id, BTreeSet::from([node]), outcome) {
                 return true;
             }
-            // Wait for the previous node if it only lacks ports or resources, because the slot's
-            // previous task frees its own when it has stopped.
+            // If the previous task is still stopping and its node lacks only ports or resources,
+            // keep waiting for that node. The previous task releases them once it has stopped.
             let is_stopping = previous.occupies_node() && !previous.is_live();
             let rejections = self.rejections_of(node, pass).unwrap_or_default();
             let lacks_capacity = !rejections.is_empty()

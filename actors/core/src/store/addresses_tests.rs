@@ -182,7 +182,10 @@ fn network_creation_fails_while_pools_are_exhausted() {
     }
     let before = state.clone();
     assert_eq!(create(&mut state, 4, &[]), Err(ApplyError::NoSubnetLeft));
-    assert!(state.networks().eq(before.networks()), "a rejected command changed the networks");
+    assert!(
+        state.networks().eq(before.networks()),
+        "expected a rejected command to leave the networks unchanged"
+    );
     assert!(ApplyError::NoSubnetLeft.to_string().contains("specify a subnet"));
     // An explicit subnet needs no free pool space and may lie outside all pools.
     assert_eq!(create(&mut state, 5, &["10.70.0.0/24"]).as_deref(), Ok("10.70.0.0/24"));
@@ -423,7 +426,7 @@ fn subnet_of_removed_network_is_reserved_until_nodes_clean_it_up() {
     assert_ne!(chosen(&mut state, 2), range);
     apply(&mut state, vec![cleared(1), remove(2)]).unwrap();
     assert_eq!(state.retired_networks().len(), 0);
-    assert_eq!(chosen(&mut state, 3), range, "the subnet is reused once the node has cleaned up");
+    assert_eq!(chosen(&mut state, 3), range, "expected the subnet to be reused once the node has cleaned up");
 }
 
 #[test]

@@ -54,7 +54,10 @@ impl Harness {
     fn turn(&mut self, fake_result: FakeResult) -> bool {
         match step(&self.task, &self.local, self.now) {
             Next::Report(status) => {
-                assert!(status.state >= self.local.status.state, "the task state moved backwards");
+                assert!(
+                    status.state >= self.local.status.state,
+                    "expected the task state never to move backwards"
+                );
                 if status.state != self.local.status.state {
                     self.seen.push(status.state);
                 }
@@ -64,7 +67,7 @@ impl Harness {
             Next::RetryAt(at) => {
                 assert!(
                     at > self.now && at <= self.now.plus(RETRY_DELAY_MAX),
-                    "the retry time is in the past or exceeds the maximum delay"
+                    "expected a retry time in the future, within the maximum delay"
                 );
                 self.now = at;
             }
@@ -370,7 +373,7 @@ fn unrecorded_container_is_adopted_instead_of_recreated() {
     assert_ne!(
         harness.local.status.state,
         TaskState::Rejected,
-        "the container would keep running alongside the task's replacement"
+        "a task whose container is still running must not be rejected"
     );
     harness.until(TaskState::Running);
     assert_eq!((harness.made, harness.container), (0, running));
@@ -458,7 +461,11 @@ proptest! {
             prop_assert!(harness.local.status.state >= before);
             let ended = harness.local.status.state.is_terminal();
             let unseen = harness.local.container == Container::Absent && harness.container.is_some();
-            prop_assert!(!(ended && unseen), "ended with an untracked container: {:?}", harness.container);
+            prop_assert!(
+                !(ended && unseen),
+                "the task ended but left an untracked container: {:?}",
+                harness.container
+            );
         }
         prop_assert!(harness.seen.windows(2).all(|pair| pair[0] < pair[1]), "{:?}", harness.seen);
         // Once the runtime recovers, the task settles and leaves no container running.

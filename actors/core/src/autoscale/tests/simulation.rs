@@ -78,8 +78,14 @@ fn scaling_on_periodic_load_changes_direction_at_most_every_ten_minutes() {
             let name = format!(
                 "period {minutes} min, load {level}, amplitude {height}, noise {noise}: gaps {turns:?}"
             );
-            assert!(turns.iter().all(|seconds| *seconds >= 600), "scaling reversed within 600 s: {name}");
-            assert!(minutes < 60.0 || turns.len() >= 4, "scaling failed to follow a slow cycle: {name}");
+            assert!(
+                turns.iter().all(|seconds| *seconds >= 600),
+                "expected at least 600 s between scaling reversals ({name})"
+            );
+            assert!(
+                minutes < 60.0 || turns.len() >= 4,
+                "expected scaling to follow a slow load cycle ({name})"
+            );
         }
     }
 }
@@ -96,7 +102,7 @@ fn scaling_on_latency_changes_direction_at_most_every_ten_minutes() {
         });
         assert!(
             turns.iter().all(|seconds| *seconds >= 600),
-            "reversed within 600 s (period {minutes} min, load {level}, amplitude {height}): gaps {turns:?}"
+            "scaling reversed within 600 s (period {minutes} min, load {level} ± {height}): {turns:?}"
         );
     }
 }
@@ -202,11 +208,14 @@ proptest! {
             };
             let Decision { from, replicas, reason } = web.decide(&samples);
             if let Some(replicas) = replicas {
-                prop_assert!((min..=max).contains(&replicas), "out of range: {from} -> {replicas}: {reason}");
+                prop_assert!(
+                    (min..=max).contains(&replicas),
+                    "scaled from {from} to {replicas} replicas, outside {min}..={max}: {reason}"
+                );
                 let is_limited = matches!(reason, Reason::Limits { .. });
                 prop_assert!(
                     is_limited || replicas <= from + from.max(4),
-                    "step too large: {from} -> {replicas}: {reason}"
+                    "scaled from {from} to {replicas} replicas, exceeding the step limit: {reason}"
                 );
             }
         }

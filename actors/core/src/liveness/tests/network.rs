@@ -24,7 +24,7 @@ fn id(at: usize) -> NodeId {
 }
 
 fn index(node: NodeId) -> usize {
-    usize::try_from(node.as_u128() - 1).expect("test values are small")
+    usize::try_from(node.as_u128() - 1).expect("the node index should fit in usize")
 }
 
 /// A probe result in flight: (arrival time, prober, probe number, target, success).
@@ -115,7 +115,7 @@ impl Network {
         self.probes.keep(&suspected);
         let peers = (0..NODES).map(id).filter(|node| self.detector.is_responsive(*node, now)).collect();
         let (silence, probe_timeout) = (self.detector.config().silence, self.detector.config().probe_timeout);
-        let probe_timeout = u64::try_from(probe_timeout.as_millis()).expect("test values are small");
+        let probe_timeout = u64::try_from(probe_timeout.as_millis()).expect("the timeout should fit in u64");
         for node in suspected {
             let asked = self.probes.ask(node, &peers, silence, now);
             let Some(Probe { number, ask, .. }) = asked else { continue };
@@ -221,7 +221,11 @@ fn dead_node_is_marked_down_within_two_seconds_despite_packet_loss() {
             "only node 3 should be marked down (seed {seed}), got (ms, node): {downs:?}"
         );
         let bound = if loss == 0.0 { 1_800 } else { 2_000 };
-        assert!(downs[0].0 - died <= bound, "seed {seed}: down after {} ms", downs[0].0 - died);
+        assert!(
+            downs[0].0 - died <= bound,
+            "expected detection within {bound} ms (seed {seed}), took {} ms",
+            downs[0].0 - died
+        );
     }
 }
 

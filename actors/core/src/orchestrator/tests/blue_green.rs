@@ -39,7 +39,11 @@ fn traffic_switches_atomically_once_all_new_tasks_run() {
     world.deploy_revision("b");
     let mut whole = 0;
     world.act_observed(&mut |world| {
-        assert_eq!(world.traffic(), count(&[("a", 4)]), "new tasks are monitored before the switch");
+        assert_eq!(
+            world.traffic(),
+            count(&[("a", 4)]),
+            "expected traffic to stay on the old tasks while the new ones are monitored"
+        );
         whole = whole.max(world.images().len());
     });
     assert_eq!((whole, world.images()), (2, count(&[("a", 4), ("b", 4)])));
@@ -47,7 +51,11 @@ fn traffic_switches_atomically_once_all_new_tasks_run() {
     world.pass(Duration::from_secs(5));
     world.act_observed(&mut |world| assert_eq!(world.traffic().len(), 1, "{:?}", world.traffic()));
     assert_eq!(world.traffic(), count(&[("b", 4)]));
-    assert_eq!(world.images(), count(&[("a", 4), ("b", 4)]), "old tasks are kept after the switch");
+    assert_eq!(
+        world.images(),
+        count(&[("a", 4), ("b", 4)]),
+        "expected the old tasks to be kept after the traffic switch"
+    );
     world.pass(Duration::from_secs(5));
     world.act();
     assert_eq!(world.update_state(), Some(UpdateState::Completed));
@@ -70,7 +78,11 @@ fn traffic_switch_waits_for_manual_promotion() {
     assert_eq!((world.traffic(), world.images()), (count(&[("a", 4)]), count(&[("a", 4), ("b", 4)])));
     world.promote(Promote::Next).unwrap();
     world.orchestrate();
-    assert_eq!(world.traffic(), count(&[("b", 4)]), "traffic switches immediately");
+    assert_eq!(
+        world.traffic(),
+        count(&[("b", 4)]),
+        "expected traffic to switch to the new tasks immediately"
+    );
 }
 
 #[test]
@@ -106,7 +118,7 @@ fn rollback_recreates_missing_old_tasks_before_switching() {
     assert_eq!(
         world.images(),
         count(&[("a", 2), ("b", 3)]),
-        "a failed old task is not replaced after the switch"
+        "expected a failed old task not to be replaced after the traffic switch"
     );
     world.roll_back();
     world.settle_on_one_revision(3);

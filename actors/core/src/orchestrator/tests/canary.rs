@@ -103,9 +103,13 @@ fn canary_steps_wait_for_manual_promotion() {
     assert_eq!((world.images(), world.update_state()), (count(&[("a", 4), ("b", 1)]), awaits(1, 2)));
     world.assert_converged();
     world.elect();
-    assert!(world.decide().is_empty(), "a new leader also waits for promotion");
+    assert!(world.decide().is_empty(), "expected a new leader to keep waiting for promotion");
     world.promote(Promote::Next).unwrap();
-    assert_eq!(world.update_state(), Some(UpdateState::Updating), "promotion updates the status immediately");
+    assert_eq!(
+        world.update_state(),
+        Some(UpdateState::Updating),
+        "expected promotion to resume the update immediately"
+    );
     world.settle_observed(enough);
     assert_eq!((world.images(), world.update_state()), (count(&[("a", 4), ("b", 2)]), awaits(2, 2)));
     world.promote(Promote::Next).unwrap();
@@ -124,7 +128,10 @@ fn automatic_canary_promotion_waits_for_watch_period_at_each_step() {
     let mut seen = BTreeSet::new();
     world.settle_observed(&mut |world| seen.extend([world.images().get("b").copied().unwrap_or_default()]));
     assert!(seen.is_superset(&BTreeSet::from([0, 1, 2, 4])), "{seen:?}");
-    assert!(world.now.since(started) >= Duration::from_secs(120), "each step is monitored for 60 s");
+    assert!(
+        world.now.since(started) >= Duration::from_secs(120),
+        "expected each canary step to be monitored for 60 s"
+    );
     assert_eq!((world.images(), world.update_state()), (count(&[("b", 4)]), Some(UpdateState::Completed)));
     world.assert_converged();
 }
@@ -151,7 +158,7 @@ fn canary_rollback_stops_only_canary_tasks() {
     assert_eq!(world.images(), count(&[("a", 5), ("b", 1)]));
     world.roll_back();
     world.orchestrate();
-    assert_eq!(world.images(), count(&[("a", 5)]), "the canary is stopped immediately");
+    assert_eq!(world.images(), count(&[("a", 5)]), "expected the canary to be stopped immediately");
     assert!(before.is_subset(&world.live().iter().map(|task| task.id).collect()));
     world.settle();
     assert_eq!(world.update_state(), Some(UpdateState::RollbackCompleted(RollbackCause::User)));
@@ -199,7 +206,7 @@ fn failing_canary_pauses_or_rolls_back() {
                 assert_eq!(
                     world.images(),
                     count(&[("a", 4), ("c", 1)]),
-                    "a fixed revision starts a new canary"
+                    "expected the corrected revision to start a new canary"
                 );
             }
             (FailureAction::Rollback, Some(UpdateState::RollbackCompleted(RollbackCause::Failure(_)))) => {}
@@ -295,7 +302,7 @@ fn global_service_runs_canaries_on_subset_of_nodes() {
     assert_eq!(
         world.images(),
         count(&[("a", 4), ("b", 1)]),
-        "a new node gets the old revision until promotion"
+        "expected a new node to run the old revision until promotion"
     );
     world.promote(Promote::Next).unwrap();
     world.settle();

@@ -203,9 +203,16 @@ fn at_most_one_task_is_replaced_only_after_its_lease_expires() {
         let (mut world, task) = at_most_one();
         path(&mut world, task.node_id.unwrap());
         world.wait(fence_time(&task).unwrap() - seconds(1));
-        assert_eq!(world.containers.keys().collect::<Vec<_>>(), [&task.id], "path {number}");
+        assert_eq!(
+            world.containers.keys().collect::<Vec<_>>(),
+            [&task.id],
+            "expected only the old task to run until its fence time (case {number})"
+        );
         world.settle();
-        assert!(world.live_in(1).is_running_healthy() && world.live_in(1).id != task.id, "path {number}");
+        assert!(
+            world.live_in(1).is_running_healthy() && world.live_in(1).id != task.id,
+            "expected a healthy replacement task after the fence time (case {number})"
+        );
     }
 }
 

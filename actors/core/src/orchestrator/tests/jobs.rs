@@ -44,7 +44,7 @@ fn job_runs_each_slot_once_within_concurrency_limit() {
     }
     world.elect();
     world.settle();
-    assert_eq!((world.tasks().len(), done(&world)), (5, 5), "completed slots must not run again");
+    assert_eq!((world.tasks().len(), done(&world)), (5, 5), "expected completed slots not to run again");
 }
 
 #[test]
@@ -71,7 +71,11 @@ fn job_reruns_on_forced_update_but_not_label_change() {
     assert_eq!((world.live().len(), done(&world)), (0, 2));
     world.change_task(S, |task| task.force_update += 1);
     world.settle();
-    assert_eq!((running(&world).len(), done(&world)), (2, 0), "tasks of the previous run are deleted");
+    assert_eq!(
+        (running(&world).len(), done(&world)),
+        (2, 0),
+        "expected the previous run's tasks to be deleted"
+    );
     world.change(S, |spec| spec.mode = ServiceMode::ReplicatedJob { completions: 1, concurrent: 1 });
     world.settle();
     assert_eq!(running(&world).len(), 1);
@@ -150,7 +154,7 @@ fn job_task_completing_during_shutdown_is_not_rerun() {
     let rejected = late.steps.into_iter().all(|step| other.try_commit(step.expects, step.writes).is_err());
     assert!(rejected);
     world.orchestrate();
-    assert_eq!(world.live().len(), 1, "a replacement waits for the first task to stop");
+    assert_eq!(world.live().len(), 1, "expected the replacement to wait for the first task to stop");
     world.set_history(0);
     world.report(first.id, TaskState::Complete);
     world.settle();

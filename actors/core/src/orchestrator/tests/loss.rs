@@ -19,7 +19,7 @@ fn replaced_tasks_are_stopped_when_their_node_returns() {
     world.cut_off.insert(n(1));
     world.node_state(n(1), NodeState::Down);
     world.settle();
-    assert_eq!(world.containers.len(), 6, "containers on the partitioned node keep running");
+    assert_eq!(world.containers.len(), 6, "expected the partitioned node's containers to keep running");
     world.cut_off.clear();
     world.node_state(n(1), NodeState::Ready);
     world.settle();
@@ -75,7 +75,11 @@ fn drain_stops_each_task_before_starting_its_replacement() {
     assert_eq!(held, 1);
     let at = world.now;
     world.act();
-    assert_eq!((world.now, count_on(&world, n(2))), (at, 4), "no restart delay");
+    assert_eq!(
+        (world.now, count_on(&world, n(2))),
+        (at, 4),
+        "expected the drained tasks to move without a restart delay"
+    );
     world.assert_converged();
 }
 

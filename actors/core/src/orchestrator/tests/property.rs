@@ -408,7 +408,7 @@ proptest! {
         }
         world.elect();
         let plan = world.decide();
-        prop_assert!(plan.is_empty(), "a new leader finds nothing to do: {:#?}", plan);
+        prop_assert!(plan.is_empty(), "expected a new leader to have nothing to do, got {:#?}", plan);
     }
 
     #[test]

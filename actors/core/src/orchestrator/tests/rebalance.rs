@@ -28,14 +28,17 @@ fn after_node_loss(label: Option<&str>) -> World {
 fn rebalancing_moves_tasks_to_returned_node_one_at_a_time() {
     let mut world = after_node_loss(Some("on"));
     world.act();
-    assert_eq!(spread(&world), [3, 3, 0], "no task moves during the cooldown");
+    assert_eq!(spread(&world), [3, 3, 0], "expected no task to move during the cooldown");
     let mut seen = vec![spread(&world)];
     for _ in 0..200 {
         world.pass(Duration::from_secs(10));
         for _ in 0..20 {
             world.orchestrate();
             let running = world.live().iter().filter(|task| task.status.state == TaskState::Running).count();
-            assert!(running >= 6 && world.live().len() <= 7, "{running} tasks are running");
+            assert!(
+                running >= 6 && world.live().len() <= 7,
+                "expected at least 6 running tasks (got {running}) and at most 7 live tasks"
+            );
             world.schedule();
             world.run_nodes();
         }

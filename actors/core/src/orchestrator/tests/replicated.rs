@@ -72,7 +72,7 @@ fn scale_down_removes_non_running_tasks_first() {
     assert_eq!(world.live_in(1).status.state, TaskState::Pending);
     world.scale(S, 2);
     world.settle();
-    assert!(world.in_slot(1).is_empty(), "a removed slot's history is deleted too");
+    assert!(world.in_slot(1).is_empty(), "expected the removed slot's task history to be deleted");
     world.assert_converged();
 }
 
@@ -83,7 +83,7 @@ fn tasks_of_removed_service_are_stopped_and_deleted() {
     world.settle();
     world.write(Write::ServiceRemove(S));
     world.orchestrate();
-    assert_eq!(world.tasks().len(), 3, "tasks are kept until their nodes have stopped them");
+    assert_eq!(world.tasks().len(), 3, "expected tasks to be kept until their nodes have stopped them");
     assert!(world.tasks().iter().all(|task| task.desired == TaskState::Remove));
     world.settle();
     assert!(world.tasks().is_empty());
@@ -110,7 +110,7 @@ fn task_history_is_kept_up_to_the_limit() {
         world.report(task.id, TaskState::Failed);
         world.settle();
     }
-    assert_eq!(world.tasks().len(), 6, "five terminated tasks and one running task");
+    assert_eq!(world.tasks().len(), 6, "expected five terminated tasks and one running task");
     world.assert_converged();
 }
 
@@ -172,7 +172,10 @@ fn scaling_queues_only_that_service_for_reconciliation() {
     let message =
         TaskStatus { state: TaskState::Running, message: "healthy".into(), ..TaskStatus::default() };
     world.write(Write::TaskStatus(waits, message));
-    assert!(world.orchestrator.services.is_empty(), "a new status message does not mark the service dirty");
+    assert!(
+        world.orchestrator.services.is_empty(),
+        "expected a new status message not to mark the service dirty"
+    );
 }
 
 #[test]
@@ -221,7 +224,7 @@ fn new_tasks_share_service_spec_instead_of_copying_it() {
     let service = world.state.service(S).unwrap();
     assert!(
         world.live().iter().all(|task| Arc::ptr_eq(&task.spec, &service.spec.task)),
-        "all tasks share the service's spec"
+        "expected all tasks to share the service's spec instead of copying it"
     );
 }
 

@@ -42,7 +42,7 @@ fn failed_task_is_replaced_after_restart_delay() {
     assert_eq!(
         world.live_in(1).status.state,
         TaskState::Pending,
-        "the task is not scheduled during its restart delay"
+        "expected the task to stay pending during its restart delay"
     );
     assert_eq!(world.wake_at, new.start_after);
     world.pass(Duration::from_secs(5));
@@ -60,7 +60,7 @@ fn maximum_restart_delay_and_stop_grace_period_do_not_overflow() {
     world.orchestrate();
     world.orchestrate();
     let held = world.tasks().into_iter().find(|task| task.desired == TaskState::Ready);
-    assert!(held.is_some(), "the new task waits for the old one to stop");
+    assert!(held.is_some(), "expected the new task to wait for the old one to stop");
     world.settle();
     end(&mut world, TaskState::Failed);
     world.pass(Duration::from_secs(1_000_000));
@@ -100,7 +100,7 @@ fn restart_condition_on_failure_does_not_restart_completed_task() {
     world.assert_converged();
     world.elect();
     world.settle();
-    assert!(world.live().is_empty(), "a new leader does not restart the completed task");
+    assert!(world.live().is_empty(), "expected a new leader not to restart the completed task");
 }
 
 #[test]
@@ -126,13 +126,13 @@ fn max_restart_attempts_is_enforced_across_leader_changes() {
         }
         runs += 1;
     }
-    assert_eq!(runs, 8, "the first run and seven restarts");
+    assert_eq!(runs, 8, "expected the first run plus seven restarts");
     world.pass(Duration::from_secs(100_000));
     world.settle();
     assert!(world.live().is_empty());
     world.change_task(S, |task| task.container.image = "b".into());
     world.settle();
-    assert_eq!(world.live().len(), 1, "a spec change resets the attempt count");
+    assert_eq!(world.live().len(), 1, "expected a spec change to reset the restart attempt count");
     world.assert_converged();
 }
 
@@ -147,10 +147,10 @@ fn restart_attempts_outside_window_are_not_counted() {
     }
     end(&mut world, TaskState::Failed);
     world.act();
-    assert!(world.live().is_empty(), "two restarts within the 10 s window reach the limit");
+    assert!(world.live().is_empty(), "expected no further restart after two restarts within the 10 s window");
     world.pass(Duration::from_secs(1000));
     world.settle();
-    assert!(world.live().is_empty(), "the task is not restarted after the window has passed");
+    assert!(world.live().is_empty(), "expected the task to stay stopped after the restart window has passed");
 }
 
 /// Returns the number of task replacements so far.
@@ -169,7 +169,7 @@ fn crash_loop_backs_off_exponentially() {
         let passed = world.now.since(begin);
         world.settle_within(Duration::from_secs(until) - passed);
         world.now = begin.plus(Duration::from_secs(until));
-        assert_eq!(replaced(&world), made, "after {until} s");
+        assert_eq!(replaced(&world), made, "expected {made} replacements after {until} s");
     }
     assert!(world.tasks().len() <= 7);
     let waits = &world.live_in(1).status.message;
@@ -213,7 +213,7 @@ fn rejected_task_is_replaced_after_restart_delay() {
     assert_eq!(
         (waiting.status.state, waiting.node_id),
         (TaskState::Pending, None),
-        "the task is not scheduled during its restart delay"
+        "expected the task to stay pending during its restart delay"
     );
     assert!(
         waiting.status.message.ends_with("5 s after the previous task exited: no such image"),

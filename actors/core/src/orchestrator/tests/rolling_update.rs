@@ -98,7 +98,7 @@ fn update_after_failed_update_replaces_failed_slot_first() {
     update_to(&mut world, "c");
     world.orchestrate();
     let old_count = world.live().iter().filter(|task| task.spec.container.image == "a").count();
-    assert_eq!(old_count, 2, "only the failed slot is updated");
+    assert_eq!(old_count, 2, "expected only the failed slot to be updated");
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn update_delay_separates_batches() {
     assert_eq!(images(&world), (2, 1));
     world.elect();
     world.act();
-    assert_eq!(images(&world), (2, 1), "a new leader honors the update delay");
+    assert_eq!(images(&world), (2, 1), "expected a new leader to honor the update delay");
     assert_eq!(world.wake_at, Some(world.now.plus(delay)));
     world.pass(delay);
     world.act();
@@ -198,7 +198,7 @@ fn update_pauses_after_first_failed_task() {
     assert!(matches!(status(&world).state, UpdateState::Paused(UpdateFailure::TaskFailed(_))));
     world.elect();
     world.settle_within(Duration::from_secs(60));
-    assert_eq!(images(&world), (3, 1), "a new leader does not resume the paused update");
+    assert_eq!(images(&world), (3, 1), "expected a new leader not to resume the paused update");
 }
 
 #[test]
@@ -228,7 +228,11 @@ fn two_failing_updates_in_a_row_take_down_only_one_replica() {
         world.orchestrate();
         update_to(&mut world, "c");
         world.settle_within(Duration::from_secs(60));
-        assert_eq!(images(&world).0, 3, "after {rounds} rounds");
+        assert_eq!(
+            images(&world).0,
+            3,
+            "expected 3 tasks on the original image (first update interrupted after {rounds} rounds)"
+        );
     }
 }
 
@@ -294,7 +298,7 @@ fn manual_rollback_uses_rollback_config() {
         .try_commit(vec![], vec![Write::ServiceSpec(S, back), Write::ServiceUpdate(S, Some(started))])
         .unwrap();
     world.orchestrate();
-    assert_eq!(images(&world), (3, 1), "three tasks are rolled back at once");
+    assert_eq!(images(&world), (3, 1), "expected three tasks to be rolled back at once");
     world.settle();
     assert_eq!(images(&world), (4, 0));
     assert_eq!(status(&world).state, UpdateState::RollbackCompleted(RollbackCause::User));
@@ -354,7 +358,7 @@ fn update_with_stuck_task_continues_or_rolls_back_per_failure_action() {
     let mut world = hanging(of(FailureAction::Continue));
     world.pass(Duration::from_secs(100));
     world.orchestrate();
-    assert_eq!(images(&world), (1, 2), "the update continues with the next slot");
+    assert_eq!(images(&world), (1, 2), "expected the update to continue with the next slot");
     let mut world = hanging(of(FailureAction::Rollback));
     world.pass(Duration::from_secs(100));
     world.settle();
@@ -373,7 +377,7 @@ fn constraint_change_keeps_tasks_on_matching_nodes() {
     });
     world.settle();
     let after: BTreeSet<_> = world.live().iter().map(|task| task.id).collect();
-    assert_eq!(before.intersection(&after).count(), 2, "only the task on h3 moved");
+    assert_eq!(before.intersection(&after).count(), 2, "expected only the task on h3 to move");
     assert!(world.live().iter().all(|task| task.node_id != Some(n(3))));
     world.assert_converged();
 }
@@ -448,7 +452,7 @@ fn update_with_unschedulable_task_continues_or_rolls_back_per_failure_action() {
     let of = |failure_action| UpdateConfig { failure_action, ..UpdateConfig::default() };
     let mut world = unplaceable(of(FailureAction::Continue));
     world.orchestrate();
-    assert_eq!(images(&world), (0, 2), "the update continues with the next slot");
+    assert_eq!(images(&world), (0, 2), "expected the update to continue with the next slot");
     let mut world = unplaceable(of(FailureAction::Rollback));
     world.settle();
     assert_eq!(images(&world), (2, 0));

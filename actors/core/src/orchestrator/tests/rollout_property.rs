@@ -190,6 +190,6 @@ proptest! {
             prop_assert!(images.len() <= 1, "{:?}", images);
         }
         world.elect();
-        prop_assert!(world.decide().is_empty(), "a new leader finds nothing to do");
+        prop_assert!(world.decide().is_empty(), "expected a new leader to have nothing to do");
     }
 }

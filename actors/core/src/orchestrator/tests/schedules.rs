@@ -60,7 +60,11 @@ fn scheduled_run_starts_once_across_leader_changes() {
     world.act();
     assert_eq!((running(&world).len(), world.tasks().len()), (0, 2));
     next_hour(&mut world);
-    assert_eq!((running(&world).len(), world.tasks().len()), (2, 4), "the previous run is kept as history");
+    assert_eq!(
+        (running(&world).len(), world.tasks().len()),
+        (2, 4),
+        "expected the previous run's tasks to be kept as history"
+    );
     end(&mut world, TaskState::Complete);
     world.assert_converged();
 }
@@ -110,7 +114,7 @@ fn run_replaced_before_placement_is_recorded_as_skipped() {
     assert_eq!(
         skipped(&world),
         [(SkipReason::Replaced, 2)],
-        "the third run was placed, so it does not count as skipped"
+        "expected two skipped runs, because the third run was placed"
     );
 }
 
@@ -169,7 +173,7 @@ fn schedule_can_be_added_changed_and_removed() {
     assert_eq!(running(&world).len(), 1);
     world.change(S, |spec| drop(spec.labels.insert("shoal.schedule".into(), "0 * * * *".into())));
     world.act();
-    assert_eq!((running(&world).len(), runs(&world)), (1, 1), "the run in progress continues");
+    assert_eq!((running(&world).len(), runs(&world)), (1, 1), "expected the run in progress to continue");
     end(&mut world, TaskState::Complete);
     // The new schedule does not catch up on times before it was set.
     world.pass(HOUR * 24);
@@ -182,7 +186,7 @@ fn schedule_can_be_added_changed_and_removed() {
     assert_eq!(
         (running(&world).len(), world.state.schedule(S)),
         (0, None),
-        "a finished job does not run again when its schedule is removed"
+        "expected a finished job not to run again when its schedule is removed"
     );
 }
 
@@ -297,7 +301,7 @@ fn timed_out_run_ends_once_its_tasks_stop() {
     next_hour(&mut world);
     world.pass(Duration::from_secs(60));
     world.orchestrate();
-    assert_eq!(runs(&world), 1, "the run is active while its tasks are stopping");
+    assert_eq!(runs(&world), 1, "expected the run to stay active while its tasks are stopping");
     world.act();
     assert_eq!(runs(&world), 0);
 }

@@ -21,7 +21,7 @@ pub(super) const CPU: u64 = 1_000_000_000;
 pub(super) fn apply(state: &mut State, writes: Vec<Write>) -> Applied {
     let index = state.applied() + 1;
     let command = Command { writes, at: NOW, ..Command::default() };
-    state.apply(index, 0, command).expect("the command is applied")
+    state.apply(index, 0, command).expect("the command should be valid")
 }
 
 /// Returns a ready node with 4 CPUs and 4 GiB of memory.
@@ -69,7 +69,7 @@ pub(super) fn task(number: u128, service: &Service) -> Task {
             TaskId::from_u128(number),
             service.id,
             service.spec.name.as_str(),
-            Slot::Replica(u64::try_from(number).expect("the slot number fits in u64")),
+            Slot::Replica(u64::try_from(number).expect("the slot number should fit in u64")),
             Arc::clone(&service.spec.task),
         )
     }
@@ -141,8 +141,10 @@ pub(super) fn any_service(number: u128) -> impl Strategy<Value = Service> {
         move |(constraints, preferences, platforms, (cpus, memory, gpus), most, port)| {
             let mut spec = TaskSpec::default();
             let placement = &mut spec.placement;
-            placement.constraints =
-                constraints.into_iter().map(|text| text.parse().expect("the constraint is valid")).collect();
+            placement.constraints = constraints
+                .into_iter()
+                .map(|text| text.parse().expect("the constraint should be valid"))
+                .collect();
             placement.preferences =
                 preferences.into_iter().map(|spread| Preference { spread: spread.to_owned() }).collect();
             placement.platforms = platforms

@@ -121,7 +121,7 @@ struct Ledger {
 
 fn ledger(scheduler: &Scheduler) -> Ledger {
     let table = &scheduler.table;
-    let id = |slot: u32| table.node(slot).expect("only known nodes are counted").id;
+    let id = |slot: u32| table.node(slot).expect("the counted node should exist").id;
     let by_id = |nodes: &BTreeMap<u32, u32>| -> BTreeMap<NodeId, u32> {
         nodes.iter().map(|(slot, count)| (id(*slot), *count)).collect()
     };
@@ -183,7 +183,10 @@ proptest! {
             Write::TaskAssign { node, .. } => state.node(*node).is_some(),
             _ => true,
         };
-        prop_assert!(plan.steps.iter().flat_map(|step| &step.writes).all(there), "a removed node was chosen");
+        prop_assert!(
+            plan.steps.iter().flat_map(|step| &step.writes).all(there),
+            "expected no task to be assigned to a removed node"
+        );
     }
 
     #[test]

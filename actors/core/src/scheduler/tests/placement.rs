@@ -34,10 +34,10 @@ fn after(state: &State, plan: &Plan) -> State {
 }
 
 fn assigned(state: &State, id: TaskId, node: NodeId) -> Task {
-    let mut task = Task::clone(state.task(id).expect("the task exists"));
+    let mut task = Task::clone(state.task(id).expect("the task should exist"));
     task.node_id = Some(node);
     task.ports =
-        state.service(task.service_id).expect("the task's service exists").spec.endpoint.ports.clone();
+        state.service(task.service_id).expect("the task's service should exist").spec.endpoint.ports.clone();
     task.status = TaskStatus { state: TaskState::Assigned, ..TaskStatus::default() };
     task
 }
@@ -52,7 +52,7 @@ fn exhaustive(state: &State) -> BTreeMap<TaskId, NodeId> {
     waiting.sort_by_key(|task| (Reverse((task.service_id, task.spec_version)), task.id));
     let mut choice = BTreeMap::new();
     for task in waiting {
-        let service = state.service(task.service_id).expect("the task's service exists");
+        let service = state.service(task.service_id).expect("the task's service should exist");
         let wanted = TaskRequirements { service, version: task.spec_version, spec: &task.spec };
         if let Some(node) = reference.choose(&wanted) {
             reference.add(assigned(state, task.id, node));
@@ -71,10 +71,14 @@ proptest! {
         let mut reference = Reference::new(state.nodes(), state.tasks(), NOW);
         for (id, node) in assignments(&plan) {
             let task = assigned(&state, id, node);
-            let service = state.service(task.service_id).expect("the task's service exists");
+            let service = state.service(task.service_id).expect("the task's service should exist");
             let wanted = TaskRequirements { service, version: task.spec_version, spec: &task.spec };
-            let found = reference.nodes.iter().find(|found| found.id == node).expect("the node exists");
-            prop_assert!(reference.fits(found, &wanted), "{id} does not fit on {}", found.name());
+            let found = reference.nodes.iter().find(|found| found.id == node).expect("the node should exist");
+            prop_assert!(
+                reference.fits(found, &wanted),
+                "task {id} was assigned to node {}, where it does not fit",
+                found.name()
+            );
             reference.add(task);
         }
     }
@@ -94,7 +98,7 @@ proptest! {
         let plan = scheduler.decide(&state, NOW);
         let next = after(&state, &plan);
         for (id, node) in assignments(&plan) {
-            let task = next.task(id).expect("the task exists");
+            let task = next.task(id).expect("the task should exist");
             prop_assert_eq!((task.node_id, task.status.state), (Some(node), TaskState::Assigned));
         }
         prop_assert!(plan.steps.iter().all(|step| step.writes.len() <= 256));
@@ -124,7 +128,7 @@ proptest! {
                 prop_assert_eq!(rejections.count(filter) as usize, count, "{:?}", filter);
             }
             for verdict in verdicts {
-                let slot = scheduler.table.slot(verdict.node).expect("the node exists");
+                let slot = scheduler.table.slot(verdict.node).expect("the node should exist");
                 prop_assert_eq!(fitting.get(slot), verdict.fits());
             }
         }
@@ -216,7 +220,7 @@ fn nodes_are_ranked_by_spread_preference_failures_and_task_count() {
     tasks.push(placed(task(2, &other), &other, 3, TaskState::Running));
     tasks.extend((3..=7).map(|number| placed(task(number, &web), &web, 2, TaskState::Failed)));
     let state = state_of(nodes, &[web, other], tasks);
-    let web = state.service_named("s1").expect("the service exists");
+    let web = state.service_named("s1").expect("the service should exist");
     let verdicts = Scheduler::new(&state).explain(&state, web, NOW);
     let scores: Vec<_> = verdicts.into_iter().filter_map(|verdict| verdict.score).collect();
     // The emptier zone ranks first, and within it the node with fewer tasks. The failing node is
@@ -247,7 +251,7 @@ fn global_task_is_assigned_or_reports_why_it_is_pending() {
     let plan = Scheduler::new(&state).decide(&state, NOW);
     assert_eq!(per_node(&plan), BTreeMap::from([(2, 1)]));
     let next = after(&state, &plan);
-    let waiting = next.task(TaskId::from_u128(3)).expect("the task exists");
+    let waiting = next.task(TaskId::from_u128(3)).expect("the task should exist");
     assert_eq!(waiting.status.state, TaskState::Pending);
     assert_eq!(
         waiting.status.message,

@@ -84,7 +84,7 @@ fn preemption_stops_lowest_priority_tasks_and_reserves_their_resources() {
     assert_eq!(
         state.task(id(1)).unwrap().status.error,
         why,
-        "the preemption reason survives a status report without an error"
+        "expected the preemption reason to survive a status report without an error"
     );
     create(&mut state, task(21, &low));
     decide(&mut state);

@@ -12,7 +12,7 @@ use crate::store::{State, Write};
 fn explain_reports_rejection_details_per_node() {
     let mut spec = TaskSpec::default();
     spec.resources.reservations.nano_cpus = 2 * CPU;
-    spec.placement.constraints.push("node.labels.zone==a".parse().expect("the constraint is valid"));
+    spec.placement.constraints.push("node.labels.zone==a".parse().expect("the constraint should be valid"));
     spec.placement.max_replicas = 1;
     let web = service(1, spec, Some(80));
     let mut heavy = TaskSpec::default();
