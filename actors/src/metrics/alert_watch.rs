@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn memory_leak_is_reported_before_limit_is_reached() {
-        let [message] = &check(1e7)[..] else { panic!("nothing is said") };
+        let [message] = &check(1e7)[..] else { panic!("expected exactly one alert") };
         assert!(
             message.starts_with("db.1's memory is growing by 9.5 MB per hour and will reach its limit in"),
             "{message}"
