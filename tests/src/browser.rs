@@ -179,7 +179,7 @@ impl Browser {
         let script = json!({"expression": script, "awaitPromise": true, "returnByValue": true});
         let mut response = self.call("Runtime.evaluate", script)?;
         let thrown = &response["exceptionDetails"];
-        ensure!(thrown.is_null(), "a script threw {}", thrown["exception"]["description"]);
+        ensure!(thrown.is_null(), "a page script threw an exception: {}", thrown["exception"]["description"]);
         Ok(response["result"]["value"].take())
     }
 

@@ -217,7 +217,7 @@ fn unchunk(mut rest: &[u8]) -> Result<Vec<u8>> {
             .split_at_checked(size.try_into()?)
             .context("truncated chunk in the response body")?;
         body.extend_from_slice(chunk);
-        rest = after.strip_prefix(b"\r\n").context("truncated chunk in the response body")?;
+        rest = after.strip_prefix(b"\r\n").context("a chunk in the response body does not end with CRLF")?;
     }
 }
 

@@ -34,7 +34,7 @@ enum Kind {
     Prose,
     /// A line of a shell block that is tested.
     Shell,
-    /// A fence, or a line of any other code block.
+    /// A code fence line, or a line of a code block that is not tested.
     Code,
 }
 

@@ -15,7 +15,7 @@ const START_MAX: Duration = Duration::from_secs(60);
 /// dead backend fails.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(800);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(25);
-/// Rerouting is complete after this long without a failure.
+/// Time without a failed request after which rerouting counts as complete.
 const QUIET: Duration = Duration::from_secs(2);
 const ENGINE_DNS: &str = "127.0.0.11:53";
 /// A query for the A records of `tasks.web`.

@@ -20,7 +20,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("shoal-api-types", &[]),
     ("shoal-config", &["shoal-core"]),
     ("shoal-cli", &["shoal-api-types", "shoal-config", "shoal-core"]),
-    // Only the API's tests use the CLI.
+    // The API package depends on the CLI only in its tests.
     (
         "shoal-api",
         &[
@@ -168,7 +168,10 @@ fn workspace_has_only_allowed_dependencies() {
 fn all_listed_packages_exist() {
     let workspace = workspace(&metadata());
     for &(package, _) in ALLOWED_DEPENDENCIES {
-        assert!(workspace.contains_key(package), "{package} is listed but does not exist");
+        assert!(
+            workspace.contains_key(package),
+            "{package} is in ALLOWED_DEPENDENCIES but not in the workspace"
+        );
     }
 }
 
@@ -179,7 +182,7 @@ fn core_has_no_io_or_clock_dependencies() {
         .workspace_packages()
         .into_iter()
         .find(|p| p.name == "shoal-core")
-        .expect("shoal-core is not in the workspace");
+        .expect("shoal-core should be in the workspace");
     for dependency in core.dependencies.iter().filter(|d| d.kind != DependencyKind::Development) {
         let name = dependency.name.as_str();
         assert!(CORE_MAY_USE.contains(&name), "shoal-core depends on {name}, which is not in CORE_MAY_USE");
@@ -233,7 +236,7 @@ fn modules(directory: &Path, module: &str) -> BTreeMap<String, String> {
     for entry in std::fs::read_dir(directory).expect("failed to list the source directory") {
         let path = entry.expect("failed to read a directory entry").path();
         let read = || std::fs::read_to_string(&path).expect("failed to read a source file");
-        match path.file_stem().and_then(|stem| stem.to_str()).expect("the file name is not UTF-8") {
+        match path.file_stem().and_then(|stem| stem.to_str()).expect("the file name should be UTF-8") {
             "tests" => {}
             "mod" | "lib" => found.extend([(module.to_owned(), read())]),
             name if path.is_dir() => found.extend(modules(&path, &format!("{module}::{name}"))),

@@ -15,10 +15,13 @@ fn check_link(page: &Path, link: &str) -> Result<()> {
     }
     let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
     let target = if path.is_empty() { page.to_owned() } else { page.with_file_name(path) };
-    ensure!(target.exists(), "no such file");
+    ensure!(target.exists(), "the link target does not exist");
     if !anchor.is_empty() {
         let text = read_to_string(&target).context("failed to read the target")?;
-        ensure!(Document::parse(&text).anchors().contains(anchor), "no such heading");
+        ensure!(
+            Document::parse(&text).anchors().contains(anchor),
+            "the link target has no heading #{anchor}"
+        );
     }
     Ok(())
 }
@@ -30,7 +33,7 @@ fn is_missing_path(page: &Path, span: &str) -> bool {
         return false;
     };
     let root = repository();
-    // ARCHITECTURE.md defines this abbreviation.
+    // ARCHITECTURE.md defines `core/` as an abbreviation for the core's source directory.
     if let Some(rest) = span.strip_prefix("core/") {
         return !root.join("actors/core/src").join(rest).exists();
     }

@@ -13,10 +13,10 @@ use shoal_core::model::{
 };
 
 static TABLE: LazyLock<NameTable> = LazyLock::new(|| {
-    let address = |text: &str| text.parse::<IpAddr>().expect("the IP address literal is valid");
+    let address = |text: &str| text.parse::<IpAddr>().expect("the IP address should be valid");
     let (id, owner) = (NetworkId::from_u128(1), RouteOwner::Service(ServiceId::from_u128(1)));
     let pool = Pool {
-        subnet: "10.0.0.0/24".parse().expect("the subnet literal is valid"),
+        subnet: "10.0.0.0/24".parse().expect("the subnet should be valid"),
         gateway: address("10.0.0.1"),
         range: None,
     };

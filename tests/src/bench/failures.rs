@@ -79,7 +79,7 @@ pub(super) fn engine(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
         for _ in 0..settings.runs {
             cluster.await_ready(1, 3)?;
             thread::sleep(SETTLE);
-            // Both faults overlap, on different workers, to keep the run short.
+            // Inject both faults at once, on different workers, to keep the run short.
             let started = Instant::now();
             cluster.lab.kill_engine(DEAD)?;
             cluster.lab.host(HUNG).hang_engine(true)?;
@@ -91,7 +91,7 @@ pub(super) fn engine(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
                     }
                 }
                 reported[0].zip(reported[1]).with_context(|| {
-                    format!("{peer:?} detection times for [killed, hung] engine: {reported:?}")
+                    format!("{peer:?} did not report both engine failures (killed, hung): {reported:?}")
                 })
             });
             cluster.lab.host(HUNG).hang_engine(false)?;

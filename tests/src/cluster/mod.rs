@@ -109,7 +109,7 @@ impl<'lab> Cluster<'lab> {
         sh::run(lab::docker(&self.socket(host)).args(args), DOCKER_TIMEOUT)
     }
 
-    /// Runs `docker`, which must succeed, and returns its trimmed stdout.
+    /// Runs `docker` and returns its trimmed stdout. Fails on a non-zero exit code.
     pub fn docker(&self, host: usize, args: &[&str]) -> Result<String> {
         let output = self.try_docker(host, args)?;
         ensure!(
@@ -122,7 +122,7 @@ impl<'lab> Cluster<'lab> {
         Ok(output.stdout.trim().to_owned())
     }
 
-    /// Runs `docker`, which must fail, and returns its output.
+    /// Runs a `docker` command that is expected to fail and returns its output.
     pub fn docker_fails(&self, host: usize, args: &[&str]) -> Result<String> {
         let output = self.try_docker(host, args)?;
         ensure!(
@@ -144,7 +144,7 @@ impl<'lab> Cluster<'lab> {
         sh::run(command.args(["--host", &socket]).args(args), DOCKER_TIMEOUT)
     }
 
-    /// Runs `shoal`, which must succeed, and returns its trimmed stdout.
+    /// Runs `shoal` and returns its trimmed stdout. Fails on a non-zero exit code.
     pub fn shoal(&self, host: usize, args: &[&str]) -> Result<String> {
         let output = self.try_shoal(host, args)?;
         ensure!(

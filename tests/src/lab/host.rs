@@ -170,7 +170,7 @@ impl Host {
                 api.get("/version").map(|_| Ok(()))
             },
         )
-        .with_context(|| format!("see {}", log.display()))
+        .with_context(|| format!("the engine failed to start; see {}", log.display()))
         .and_then(|(response, _)| {
             response.or_else(|status| bail!("dockerd exited ({status}); see {}", log.display()))
         })

@@ -106,7 +106,7 @@ impl Host {
                 ensure!(response.status == 200, "GET /_ping returned status {}", response.status);
                 Ok(Ok(()))
             })
-            .with_context(|| format!("see {}", log.display()))?;
+            .with_context(|| format!("the node failed to start; see {}", log.display()))?;
         if let Err(status) = response {
             self.node = None;
             bail!("the node of h{number} exited ({status}); see {}", log.display());

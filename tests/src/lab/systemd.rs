@@ -126,8 +126,9 @@ impl<'host> Systemd<'host> {
     }
 
     fn until_up(self, is_responding: impl Fn(&Self) -> Result<()>) -> Result<Self> {
-        wait::until("systemd", START_MAX, Duration::from_millis(50), || is_responding(&self))
-            .with_context(|| format!("see {}", self.host.dir().join("systemd.log").display()))?;
+        wait::until("systemd", START_MAX, Duration::from_millis(50), || is_responding(&self)).with_context(
+            || format!("systemd failed to start; see {}", self.host.dir().join("systemd.log").display()),
+        )?;
         Ok(self)
     }
 
@@ -148,7 +149,8 @@ impl<'host> Systemd<'host> {
         self.run(&["kill", "-KILL", &pid.to_string()]).map(drop)
     }
 
-    /// Runs a command in systemd's namespaces, which must succeed, and returns its output.
+    /// Runs a command in systemd's namespaces and returns its stdout. Fails on a non-zero exit
+    /// code.
     pub fn run(&self, program: &[&str]) -> Result<String> {
         let pid = std::fs::read_to_string(&self.pid_file).context("systemd has not started")?;
         let enter = ["nsenter", "--target", pid.trim(), "--mount", "--pid", "--root", "--wd=/", "--"];

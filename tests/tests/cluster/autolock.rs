@@ -74,7 +74,7 @@ fn unlock_after_restart(lab: &mut Lab, peer: Peer) -> Result<()> {
         await_key_files(&cluster.lab.host(host).node_data(), true)?;
     }
     let worker_key = std::fs::read(cluster.lab.host(4).node_data().join("identity/node.key"))?;
-    ensure!(!worker_key.starts_with(SEALED), "a worker's key file is encrypted");
+    ensure!(!worker_key.starts_with(SEALED), "expected a worker's key file to stay unencrypted");
 
     // With one of three managers locked, the cluster and that node's containers keep running.
     let leader = cluster.leader(1)?;

@@ -84,7 +84,7 @@ fn voting_app(lab: &mut Lab, peer: Peer) -> Result<()> {
         responded += stats["answered"].as_u64().unwrap_or_default();
     }
     ensure!(mesh::lost(&read) == 0, "requests for the results were lost: {read}");
-    ensure!(responded > 100, "only {responded} votes were accepted");
+    ensure!(responded > 100, "expected more than 100 accepted votes, got {responded}");
     println!("{responded} votes, {} results", read["answered"]);
     counted(responded).map(drop)
 }
@@ -233,7 +233,7 @@ fn compose(lab: &mut Lab, peer: Peer) -> Result<()> {
         let mut command = Command::new(&program);
         command.env("DOCKER_HOST", format!("unix://{}", cluster.socket(1).display()));
         sh::run(command.current_dir(&dir).args(args), COMMAND_TIMEOUT).and_then(|output| {
-            ensure!(output.ok(), "docker-compose {args:?}: {}", output.text());
+            ensure!(output.ok(), "docker-compose {args:?} failed: {}", output.text());
             Ok(output.text())
         })
     };

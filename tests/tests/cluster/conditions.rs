@@ -52,7 +52,10 @@ fn dead_engine(lab: &mut Lab, peer: Peer) -> Result<()> {
         let is = |task: &Value, state: &str| {
             tasks.iter().any(|it| it["ID"] == task["ID"] && it["Status"]["State"] == state)
         };
-        ensure!(is(&victim, "failed") && is(&survivor, "running"), "unexpected task states: {tasks:?}");
+        ensure!(
+            is(&victim, "failed") && is(&survivor, "running"),
+            "expected one failed and one running task on h2: {tasks:?}"
+        );
         Ok(())
     })?;
 
@@ -130,7 +133,7 @@ fn cloned_manager(lab: &mut Lab, peer: Peer) -> Result<()> {
         })?;
         cluster.docker(3, &["swarm", "leave", "--force"])?;
         cluster.lab.host_mut(3).stop_node()?;
-        // With two managers, a write needs the original's acknowledgement.
+        // With two managers, this write succeeds only if the original h2 still acknowledges it.
         cluster.docker(1, &["node", "update", "--label-add", &format!("direct={reaches_original}"), "h2"])?;
         let node = cluster.api(1).get("/nodes/h2")?;
         ensure!(

@@ -31,7 +31,7 @@ enum Damage {
     Emptied,
     Truncated,
     Overwritten,
-    /// Keeps the header intact, which makes redb panic.
+    /// Damages the file but keeps its header intact. redb panics on such a file.
     BodyOverwritten,
 }
 

@@ -50,7 +50,8 @@ fn restart_under_load(lab: &mut Lab, peer: Peer) -> Result<()> {
         for one in asking {
             let stats = one.end()?;
             println!("through h{host}: {stats}");
-            let reasons = stats["reasons"].as_object().context("missing failure reasons")?;
+            let reasons =
+                stats["reasons"].as_object().context("the client statistics have no `reasons` object")?;
             ensure!(
                 reasons.keys().all(|reason| is_connection_refused(reason)),
                 "accepted requests were lost: {stats}"
@@ -82,7 +83,7 @@ fn traffic_outlives_daemon(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     for host in [2, 3] {
         check_restart_keeps_connections(&mut cluster, host)
-            .with_context(|| format!("while restarting the node of h{host}"))?;
+            .with_context(|| format!("the restart check failed for the node on h{host}"))?;
     }
     check_kernel_keeps_routing(&mut cluster)
 }
@@ -147,7 +148,10 @@ fn check_kernel_keeps_routing(cluster: &mut Cluster<'_>) -> Result<()> {
     let output = sh::run(command.args(["exec", &requester, "sh", "-c", &script]), mesh::LOAD_TIMEOUT)?;
     println!("via the virtual IP to a task on another host, after {:?}: {}", output.took, output.text());
     let here = mesh::load(cluster, 1, &at(2, 8080), &["requests=3"])?;
-    ensure!(lost(&here) == 3, "the published port responds while the daemon is down: {here}");
+    ensure!(
+        lost(&here) == 3,
+        "expected the published port to be unreachable while the daemon is down: {here}"
+    );
     mesh::await_response(cluster, 1, 3, 8080)?;
     cluster.restart(2)?;
     cluster.await_ready(1, 3)?;

@@ -283,9 +283,15 @@ fn link_authentication(lab: &mut Lab, peer: Peer) -> Result<()> {
     for origin in ["http://shoal.example", "http://127.0.0.1:1", "null"] {
         expect("another origin", "403", pause, &format!("{known}Origin: {origin}\r\n"), "do=pause")?;
     }
-    ensure!(cluster.node(1, 1)?.availability == "active", "a cross-site form was executed");
+    ensure!(
+        cluster.node(1, 1)?.availability == "active",
+        "expected the cross-site form submission to be rejected"
+    );
     expect("a same-origin form", "303", pause, &format!("{known}Origin: http://{address}\r\n"), "do=pause")?;
-    ensure!(cluster.node(1, 1)?.availability == "pause", "a same-origin form was not executed");
+    ensure!(
+        cluster.node(1, 1)?.availability == "pause",
+        "expected the same-origin form submission to pause the node"
+    );
     // The dashboard port must not be reachable from other hosts.
     let port = address.rsplit(':').next().unwrap_or_default();
     let outside = cluster.lab.host(1).address_with(port.parse()?);
@@ -393,7 +399,7 @@ const faults = [], root = document.documentElement, all = (what) => [...document
 window.tell = (one) => one.outerHTML.replace(/\s+/g, " ").slice(0, 160);
 all("details").forEach((one) => (one.open = true));
 
-// Colours are [red, green, blue, alpha], with premultiplied alpha.
+// Colors are [red, green, blue, alpha], with premultiplied alpha.
 const colour = (text) => { const [r, g, b, a = 1] = text.match(/[\d.]+/g).map(Number); return [r * a, g * a, b * a, a]; };
 const over = (top, below) => top.map((part, at) => part + below[at] * (1 - top[3]));
 const light = (rgb) => rgb.slice(0, 3).map((part) => part / 255)

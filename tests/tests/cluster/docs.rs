@@ -91,7 +91,7 @@ fn shell(host: &Host, home: &Path, script: &str) -> Result<()> {
 
 fn examples(lab: &mut Lab, _: Peer) -> Result<()> {
     requirements::command("curl", "curl")?;
-    // The examples leave images behind.
+    // Discard the lab afterwards, because the examples leave images behind.
     lab.discard_after_use();
     let mut pages = Vec::new();
     for name in ["README.md", "docs/getting-started/first-cluster.md"] {

@@ -166,12 +166,15 @@ fn removal_via_port(lab: &mut Lab, peer: Peer) -> Result<()> {
     for client in asking {
         let stats = client.end()?;
         println!("during service removal: {stats}");
-        ensure!(stats["answered"] == CLIENTS && lost(&stats) == 0, "lost requests: {stats}");
+        ensure!(
+            stats["answered"] == CLIENTS && lost(&stats) == 0,
+            "expected a response for all {CLIENTS} clients and no lost requests: {stats}"
+        );
     }
     cluster.await_running("web", 0, &[], STOP_MAX)?;
     for host in [1, 2] {
         let none = mesh::load(&cluster, CLIENT, &mesh::at(host, PORT), &["requests=2"])?;
-        ensure!(lost(&none) == 2, "h{host} responds for a removed service: {none}");
+        ensure!(lost(&none) == 2, "expected h{host} to stop serving the removed service: {none}");
     }
     ensure!(reset_count(&cluster)? == 0, "connections were reset instead of drained");
     Ok(())
@@ -219,7 +222,7 @@ fn short_drain_timeout(lab: &mut Lab, peer: Peer) -> Result<()> {
         println!("slow requests that were reset: {stats}");
         ensure!(
             lost(&stats) == 4 && stats["slowest_ms"].as_u64() < Some(20_000),
-            "requests outlasted the drain timeout: {stats}"
+            "expected all 4 requests to be cut off within 20 s: {stats}"
         );
         cluster.await_running("web", 0, &[], STOP_MAX)?;
         if end.contains(&"scale") {

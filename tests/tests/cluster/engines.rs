@@ -137,8 +137,8 @@ fn upgrade(lab: &mut Lab, peer: Peer) -> Result<()> {
     for host in [1, 2] {
         ensure_no_direct_access(&cluster, host, "web")?;
     }
-    // A bridge created by the newer engine needs only the engine's own option.
+    // On a bridge created by the newer engine, an engine option replaces Shoal's firewall rule.
     let raw = cluster.lab.host(1).inside().script("iptables -t raw -S")?;
-    ensure!(!raw.contains("PREROUTING -i shoal0"), "unnecessary firewall rule on h1: {raw}");
+    ensure!(!raw.contains("PREROUTING -i shoal0"), "expected no raw PREROUTING rule for shoal0 on h1: {raw}");
     Ok(())
 }

@@ -130,7 +130,7 @@ async fn hold_resources(
     let (mut parts, mut bytes) = (Vec::new(), 0);
     for (protocol, kind) in [(Protocol::Mesh, Kind::Connect), (Protocol::Overlay, Kind::Packets)] {
         let speaker = Speaker::member(config()?.transport()?, stolen.clone(), protocol, victim.addr).await;
-        let speaker = speaker.context("the worker was rejected")?;
+        let speaker = speaker.context("the node rejected the compromised worker's connection")?;
         let (left, streams) = speaker.hoard(kind, 4 << 10, 2_000).await;
         bytes += left;
         parts.push((speaker, streams));
@@ -142,7 +142,7 @@ async fn hold_resources(
     let (own_count, count) = (own.len(), elsewhere.len());
     let held =
         format!("{bytes} bytes of fragments, {own_count} flows with the host's address and {count} others");
-    taken.send(held).context("the receiver was dropped")?;
+    taken.send(held).context("the test stopped waiting for the attack to acquire resources")?;
     while may_go.try_recv() == Err(TryRecvError::Empty) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

@@ -59,7 +59,7 @@ fn worker_cut(lab: &mut Lab, peer: Peer) -> Result<()> {
     let (elsewhere, down) = (elsewhere?, down?);
     println!("20 tasks rescheduled after {elsewhere:?}, node down after {down:?}");
     if peer == Peer::Shoal {
-        // The benchmark checks the real targets. These limits allow for a busy machine.
+        // These limits allow for a busy machine. The benchmarks check the stricter targets.
         ensure!(down < Duration::from_secs(8), "the node was marked down too late, after {down:?}");
         ensure!(
             elsewhere.running < Duration::from_secs(20),

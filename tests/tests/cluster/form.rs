@@ -95,7 +95,7 @@ fn check_leave_and_rejoin(cluster: &Cluster<'_>, run: Run, via: &str) -> Result<
     run(cluster, 5, &["swarm", "leave"])?;
     cluster.await_state(1, 5, "down", CHANGE_TIMEOUT)?;
     run(cluster, 1, &["node", "rm", "h5"])?;
-    ensure!(cluster.node(1, 5).is_err(), "h5 is still listed");
+    ensure!(cluster.node(1, 5).is_err(), "expected h5 to be gone from the node list");
     let token = run(cluster, 1, &["swarm", "join-token", "--quiet", "worker"])?;
     run(cluster, 5, &["swarm", "join", "--token", &token, "--advertise-addr", &address(5), via])?;
     cluster.await_ready(1, 5).map(drop)
@@ -107,7 +107,7 @@ fn rotated_token(lab: &mut Lab, peer: Peer) -> Result<()> {
     let via = format!("{}:2377", address(1));
     let old = cluster.token(1, Role::Worker)?;
     let new = cluster.docker(1, &["swarm", "join-token", "--quiet", "--rotate", "worker"])?;
-    ensure!(old != new && !new.is_empty(), "the token did not change");
+    ensure!(old != new && !new.is_empty(), "expected rotation to produce a new join token");
     let here = address(2);
     let join = |token: &str| {
         cluster.try_docker(2, &["swarm", "join", "--token", token, "--advertise-addr", &here, &via])
@@ -184,7 +184,10 @@ fn demotion_without_quorum(lab: &mut Lab, peer: Peer) -> Result<()> {
     })?;
     // Demoting h2 would leave h1 and the dead h3, which is not a quorum.
     ensure_contains(&cluster.docker_fails(1, &["node", "demote", "h2"])?, "quorum")?;
-    ensure!(cluster.node(1, 2)?.role == "manager", "h2 was demoted despite the error");
+    ensure!(
+        cluster.node(1, 2)?.role == "manager",
+        "expected h2 to remain a manager after the rejected demotion"
+    );
     cluster.docker(1, &["node", "demote", "h3"])?;
     cluster.docker(1, &["service", "ls"]).map(drop)
 }

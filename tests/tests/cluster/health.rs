@@ -174,7 +174,10 @@ fn becomes_unhealthy(lab: &mut Lab, peer: Peer) -> Result<()> {
         );
     }
     let tasks = cluster.tasks(1, "web")?;
-    let failed = tasks.iter().find(|task| task["Status"]["State"] == "failed").context("no failed task")?;
+    let failed = tasks
+        .iter()
+        .find(|task| task["Status"]["State"] == "failed")
+        .context("expected a failed task of `web`")?;
     ensure_contains(&failed["Status"]["Err"].to_string(), "unhealthy container")?;
     ways.await_exactly(&[2, 3])?;
     ensure!(networks::container(&cluster, 2, "web")? != before, "the container was not replaced");

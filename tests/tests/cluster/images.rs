@@ -1,4 +1,4 @@
-//! Image identity on real engines, with a real registry that requires a password.
+//! Checks that all nodes run the same image, using real engines and a password-protected registry.
 
 use std::path::PathBuf;
 use std::process::Child;
@@ -19,7 +19,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 const REGISTRY: &str = "127.0.0.1:18950";
-/// User `ci` with password `example`.
+/// The registry's htpasswd entry: user `ci` with password `example`.
 const HTPASSWD: &str = "ci:$2y$04$VeR4NHKsCm.91qPrnVyCaudS0soACkMFRecT0Drw4xMsory8Ss2re";
 const GLOBAL: [&str; 9] = [
     "service",

@@ -112,7 +112,7 @@ async fn attack(stolen: &Arc<Credentials>, nodes: &[NodeId]) -> Result<usize> {
         }
         send_malicious_gossip(stolen, at(host)?, nodes)
             .await
-            .with_context(|| format!("the gossip attack on h{host}"))?;
+            .with_context(|| format!("the gossip attack on h{host} could not be completed"))?;
     }
     Ok(responded)
 }
@@ -123,7 +123,7 @@ async fn attack(stolen: &Arc<Credentials>, nodes: &[NodeId]) -> Result<usize> {
 async fn send_malicious_gossip(stolen: &Arc<Credentials>, to: SocketAddr, nodes: &[NodeId]) -> Result<()> {
     let speaker = Speaker::member(config()?.transport()?, stolen.clone(), Protocol::Gossip, to)
         .await
-        .context("the worker was rejected")?;
+        .context("the node rejected the compromised worker's gossip connection")?;
     let cluster = stolen.identity().cluster_id.to_string();
     let member_id = |number| messages::id(&NodeId::from_u128(number).to_string(), 1, 1);
     let listed = |ids: &[Vec<u8>]| {

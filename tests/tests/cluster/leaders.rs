@@ -132,7 +132,7 @@ fn memberships(task: &Value) -> Result<BTreeMap<String, String>> {
 /// Returns the virtual IPs of a service.
 fn virtual_addresses(cluster: &Cluster<'_>, at: usize, service: &str) -> Result<Vec<String>> {
     let found = cluster.api(at).get(&format!("/services/{service}"))?;
-    let all = found["Endpoint"]["VirtualIPs"].as_array().context("missing virtual IPs")?;
+    let all = found["Endpoint"]["VirtualIPs"].as_array().context("the service has no list of virtual IPs")?;
     all.iter().map(|of| Ok(bare(&of["Addr"])?.to_owned())).collect()
 }
 
@@ -286,9 +286,9 @@ fn failover_during_network_creation(lab: &mut Lab, peer: Peer) -> Result<()> {
     let (names, subnets): (Vec<_>, Vec<_>) = found.iter().cloned().unzip();
     ensure!(
         names.iter().collect::<BTreeSet<_>>() == made.iter().collect(),
-        "listed {names:?}, but created {made:?}"
+        "expected the created networks {made:?} to be listed, got {names:?}"
     );
-    ensure!(names.len() == made.len(), "duplicate network: {names:?}");
+    ensure!(names.len() == made.len(), "expected each network to be listed once: {names:?}");
     let unique: BTreeSet<_> = subnets.iter().collect();
     ensure!(unique.len() == subnets.len(), "a subnet was allocated twice: {found:?}");
     Ok(())

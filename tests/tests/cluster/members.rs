@@ -76,13 +76,13 @@ fn forced_removal(lab: &mut Lab, peer: Peer) -> Result<()> {
     })?;
     println!("rejected after {:?}", started.elapsed());
     cluster.await_running("web", 10, &[5], START_MAX)?;
-    // A restart with the old credentials must not bring it back.
+    // The removed node must not rejoin by restarting with its old credentials.
     let mut cluster = cluster;
     cluster.lab.host_mut(5).stop_node()?;
     cluster.restart(5)?;
     thread::sleep(Duration::from_secs(3));
     ensure!(cluster.node(1, 5).is_err(), "the removed node h5 is listed again: {:?}", cluster.nodes(1)?);
-    // It can rejoin after leaving explicitly.
+    // The removed node can rejoin after it explicitly leaves the cluster.
     cluster.docker(5, &["swarm", "leave", "--force"])?;
     cluster.join(5, Role::Worker, 1)?;
     cluster.await_ready(1, 5)?;
@@ -109,7 +109,7 @@ fn address_change(lab: &mut Lab, peer: Peer) -> Result<()> {
         let node = cluster.node(1, 3)?;
         wait::seen(node.reachability.as_deref() == Some("reachable"), || format!("{node:?}"))
     })?;
-    ensure!(super::faults::containers(&cluster)? == before, "tasks were replaced");
+    ensure!(super::faults::containers(&cluster)? == before, "expected no task to be replaced");
     // With h2 down, a quorum requires the manager that moved.
     cluster.kill(2)?;
     cluster.docker(3, &["service", "scale", "--detach", "web=6"])?;
@@ -131,7 +131,7 @@ fn brief_stop(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.restart(host)?;
         cluster.await_state(2, host, "ready", START_MAX)?;
     }
-    ensure!(super::faults::containers(&cluster)? == before, "tasks were replaced");
+    ensure!(super::faults::containers(&cluster)? == before, "expected no task to be replaced");
     Ok(())
 }
 

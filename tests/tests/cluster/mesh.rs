@@ -157,7 +157,10 @@ fn port_conflicts(lab: &mut Lab, peer: Peer) -> Result<()> {
     let port = &inspected[0]["Endpoint"]["Ports"][0]["PublishedPort"];
     ensure!(port == 30_000, "the first dynamic port is {port}, expected 30000");
     ensure!(create("udp", "8080:80/udp")?.ok(), "the same port number was rejected for UDP");
-    ensure!(!create("odd", "published=53,target=53,protocol=sctp")?.ok(), "SCTP was accepted");
+    ensure!(
+        !create("odd", "published=53,target=53,protocol=sctp")?.ok(),
+        "expected a published SCTP port to be rejected"
+    );
     cluster.docker(1, &["service", "rm", "web"])?;
     ensure!(create("other", "8080:81")?.ok(), "free port 8080 was rejected");
     Ok(())
@@ -209,7 +212,10 @@ fn bind_addresses(lab: &mut Lab, peer: Peer) -> Result<()> {
     let change_address = |subcommand: &str| {
         cluster.lab.host(2).inside().run(&["ip", "address", subcommand, "192.0.2.77/32", "dev", "lo"])
     };
-    ensure!(responses(&cluster, 2, "192.0.2.77:8080")? == "{}", "an unassigned address responds");
+    ensure!(
+        responses(&cluster, 2, "192.0.2.77:8080")? == "{}",
+        "expected no response on an address that is not assigned to the host"
+    );
     change_address("add")?;
     await_response_from(&cluster, 2, "192.0.2.77:8080", "outer")?;
     change_address("del")?;
@@ -431,7 +437,10 @@ fn udp_flows_during_drain(lab: &mut Lab, peer: Peer) -> Result<()> {
         let stats = child.end()?;
         println!("{route}: {stats}");
         lasts.insert(stats["last"].as_str().unwrap_or_default().to_owned());
-        ensure!(stats["longest_ms"].as_u64() < Some(2_000), "{route}, traffic was interrupted: {stats}");
+        ensure!(
+            stats["longest_ms"].as_u64() < Some(2_000),
+            "expected traffic to pause for less than 2 s ({route}): {stats}"
+        );
         let servers = stats["servers"].as_object().map_or(0, serde_json::Map::len);
         *moved.entry(route).or_insert(0) += usize::from(servers == 2);
     }
@@ -461,7 +470,7 @@ fn tcp_client_address(lab: &mut Lab, peer: Peer) -> Result<()> {
     for (from, host) in [(3, 1), (3, 2), (2, 1)] {
         await_response(&cluster, from, host, 8081)?;
         let stats = load(&cluster, from, &at(host, 8081), &["requests=20", "clients=4", "each"])?;
-        ensure!(lost(&stats) == 0, "h{from} lost requests at h{host}: {stats}");
+        ensure!(lost(&stats) == 0, "requests from h{from} to h{host} were lost: {stats}");
         ensure_contains(&stats["servers"].to_string(), &address(from))?;
     }
     Ok(())
@@ -519,7 +528,7 @@ fn udp_client_address(lab: &mut Lab, peer: Peer) -> Result<()> {
         })?;
         let stats = send_datagrams(&cluster, from, &at, "20")?;
         println!("from h{from} at h{host}: {stats}");
-        ensure!(lost(&stats) == 0, "h{from} lost datagrams at h{host}: {stats}");
+        ensure!(lost(&stats) == 0, "datagrams from h{from} to h{host} were lost: {stats}");
         ensure!(has_only_source(&stats, &client), "expected source address {client} via h{host}: {stats}");
     }
     // One socket, bound to the published port number, sends through several nodes. Only the first

@@ -60,7 +60,7 @@ fn page(cluster: &Cluster<'_>, host: usize) -> Result<Page> {
     ensure!(page.undescribed().is_empty(), "metrics without help text or type: {:?}", page.undescribed());
     let mut once = BTreeSet::new();
     let twice = page.samples.iter().find(|(name, labels, _)| !once.insert((name, labels)));
-    ensure!(twice.is_none(), "duplicate metrics: {twice:?}");
+    ensure!(twice.is_none(), "expected each metric to appear once, found the duplicate {twice:?}");
     Ok(page)
 }
 
@@ -81,7 +81,7 @@ fn with_traffic(lab: &mut Lab, peer: Peer) -> Result<Cluster<'_>> {
         mesh::load(&cluster, 4, &mesh::at(1, 8080), &flags)?,
         networks::load(&cluster, (1, &requester), "http://web:80/", &flags)?,
     ];
-    ensure!(metrics.iter().all(|metrics| mesh::lost(metrics) == 0), "lost requests: {metrics:?}");
+    ensure!(metrics.iter().all(|metrics| mesh::lost(metrics) == 0), "expected no lost requests: {metrics:?}");
     Ok(cluster)
 }
 
@@ -216,7 +216,9 @@ fn verify(request: &dyn Fn(&str) -> Result<Value>) -> Result<()> {
             Ok(samples)
         })?;
     let metadata = request("/api/v1/metadata")?;
-    let Some(known) = metadata["data"].as_object() else { bail!("no metadata: {metadata}") };
+    let Some(known) = metadata["data"].as_object() else {
+        bail!("the Prometheus metadata response has no `data` object: {metadata}")
+    };
     let undescribed: Vec<_> = known
         .iter()
         .filter(|(name, entries)| {

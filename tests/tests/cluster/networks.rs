@@ -343,7 +343,7 @@ fn internal_network(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 1)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "--internal", "back"])?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "front"])?;
-    // A DNS server that tasks only reach if their node forwards the query.
+    // Act as the upstream DNS server, to detect which queries the node forwards.
     let upstream = cluster.lab.host(1).inside().in_network(|| Ok(UdpSocket::bind("127.0.0.77:53")?))?;
     upstream.set_nonblocking(true)?;
     let flags = ["--network", "back", "--dns", "127.0.0.77", "--constraint", "node.hostname==h1"];
@@ -366,7 +366,10 @@ fn internal_network(lab: &mut Lab, peer: Peer) -> Result<()> {
             "a task in an internal network reached the published port at {host}"
         );
     }
-    ensure!(rejected(&cluster, "leaving")? > 0.0, "dropped packets are not counted");
+    ensure!(
+        rejected(&cluster, "leaving")? > 0.0,
+        "expected the metric to count packets dropped when leaving an internal network"
+    );
 
     for (container, is_forwarded) in [(&inside_only, false), (&both, true)] {
         let lookup = ["sh", "-c", "timeout 1 nslookup leak.example.test"];
@@ -391,9 +394,12 @@ fn network_isolation(lab: &mut Lab, peer: Peer) -> Result<()> {
         ensure_unreachable(&cluster, (1, &a), &address)?;
     }
     let crossed = rejected(&cluster, "crossing")?;
-    ensure!(crossed > 0.0, "packets dropped between networks are not counted");
+    ensure!(crossed > 0.0, "expected the metric to count packets dropped between networks");
     let stats = load(&cluster, (1, &a), "http://b:80/", &["requests=1"]);
-    ensure!(stats.map_or(true, |stats| lost(&stats) == 1), "a name from another network was resolved");
+    ensure!(
+        stats.map_or(true, |stats| lost(&stats) == 1),
+        "expected a name from another network not to resolve"
+    );
     let both = container(&cluster, 1, "both")?;
     for name in ["a", "b", "a.one", "b.two"] {
         await_response(&cluster, (1, &both), &format!("http://{name}:80/"))?;
@@ -416,7 +422,7 @@ fn network_isolation(lab: &mut Lab, peer: Peer) -> Result<()> {
         inspected[0]["NetworkSettings"]["Networks"]["one"]["IPAddress"].as_str(),
     );
     let victim = addresses(&cluster, "a")?.into_iter().find(|address| Some(address.as_str()) != own);
-    let victim = victim.context("service a has only one task")?;
+    let victim = victim.context("expected service `a` to have a second task")?;
     let before = rejected(&cluster, "foreign")?;
     for borrowed in ["10.128.9.9", "198.51.100.9"] {
         let script =
@@ -452,10 +458,10 @@ fn rejections(lab: &mut Lab, peer: Peer) -> Result<()> {
     };
     let rejected = |args: &[&str], expected: &str| -> Result<()> {
         let output = network(args)?;
-        ensure!(!output.ok(), "{args:?} was accepted");
+        ensure!(!output.ok(), "expected the command {args:?} to be rejected");
         ensure_contains(&output.text(), expected)
     };
-    ensure!(network(&["--subnet", "10.9.0.0/16", "one"])?.ok(), "network one was rejected");
+    ensure!(network(&["--subnet", "10.9.0.0/16", "one"])?.ok(), "expected network `one` to be created");
     rejected(&["--subnet", "10.9.8.0/24", "two"], "overlaps with network 'one'")?;
     rejected(&["one"], "network with name one already exists")?;
     rejected(&["--subnet", "10.77.0.0/24", "hosts"], "overlaps with node")?;
@@ -930,7 +936,7 @@ fn address_pools(lab: &mut Lab, peer: Peer) -> Result<()> {
     let number = |address: &String| address.strip_prefix("10.9.8.").and_then(|last| last.parse::<u8>().ok());
     ensure!(
         all.len() == 3 && all.iter().all(|a| number(a).is_some_and(|n| (128..136).contains(&n))),
-        "addresses outside the IP range: {all:?}"
+        "expected three addresses within the configured IP range: {all:?}"
     );
     let web = container(&cluster, 1, "web")?;
     await_response(&cluster, (1, &web), "http://web.part:80/")?;

@@ -111,7 +111,7 @@ fn reservations(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("whole", 3, &[], START_MAX)?;
     waits(&cluster, "whole", "insufficient resources on 3 nodes")?;
     let running = cluster.running("whole")?;
-    ensure!(running.values().all(|&count| count == 1), "two tasks on one host: {running:?}");
+    ensure!(running.values().all(|&count| count == 1), "expected one task per host: {running:?}");
     cluster.docker(1, &["service", "scale", "--detach", "whole=3"])?;
     Ok(())
 }

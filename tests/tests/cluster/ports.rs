@@ -42,17 +42,20 @@ fn task_refuses_connections(lab: &mut Lab, peer: Peer) -> Result<()> {
             let port = port(&cluster, host, "web")?;
             wait::seen(port["Backends"] == 2, || port.to_string())
         })?;
-        let before = port(&cluster, host, "web")?["Retries"].as_u64().context("missing retry count")?;
+        let before = port(&cluster, host, "web")?["Retries"]
+            .as_u64()
+            .context("the port status has no `Retries` count")?;
         // The task that refused a connection is retried after two seconds.
         let stats = load(&cluster, CLIENT, &mesh::at(host, 8080), &["seconds=7", "clients=4", "each"])?;
         ensure!(lost(&stats) == 0, "requests through h{host} were lost: {stats}");
-        let servers = stats["servers"].as_object().context("missing server statistics")?;
+        let servers =
+            stats["servers"].as_object().context("the client statistics have no `servers` object")?;
         ensure!(
             servers.keys().all(|name| name.starts_with("h2 ")),
             "expected only the task on h2 to respond through h{host}: {stats}"
         );
         let port = port(&cluster, host, "web")?;
-        let retries = port["Retries"].as_u64().context("missing retry count")?;
+        let retries = port["Retries"].as_u64().context("the port status has no `Retries` count")?;
         println!("h{host}: {} responses, {} retries", stats["answered"], retries - before);
         ensure!(
             retries >= before + 2,
@@ -86,9 +89,12 @@ fn listens_late(lab: &mut Lab, peer: Peer) -> Result<()> {
     for client in asking {
         let stats = client.end()?;
         println!("{} responses, the slowest after {} ms", stats["answered"], stats["slowest_ms"]);
-        ensure!(lost(&stats) == 0, "lost requests: {stats}");
+        ensure!(lost(&stats) == 0, "expected no lost requests: {stats}");
         // The test is only meaningful if some request had to wait.
-        ensure!(stats["slowest_ms"].as_u64() > Some(300), "no request had to wait: {stats}");
+        ensure!(
+            stats["slowest_ms"].as_u64() > Some(300),
+            "expected the slowest request to wait over 300 ms: {stats}"
+        );
     }
     for host in 1..=3 {
         let port = port(&cluster, host, "web")?;
@@ -161,7 +167,8 @@ fn over_ipv6(lab: &mut Lab, peer: Peer) -> Result<()> {
         );
     }
     let service = cluster.api(1).get("/services/web")?;
-    let vips = service["Endpoint"]["VirtualIPs"].as_array().context("missing virtual IPs")?;
+    let vips =
+        service["Endpoint"]["VirtualIPs"].as_array().context("the service has no list of virtual IPs")?;
     let addresses = vips.iter().map(|one| bare(&one["Addr"])).collect::<Result<Vec<_>>>()?;
     let requester = networks::container(&cluster, 1, "asks")?;
     let by_name = networks::lookup(&cluster, (1, &requester), "web")?;

@@ -124,7 +124,7 @@ fn disconnected_node(lab: &mut Lab, peer: Peer) -> Result<()> {
         await_backends(&cluster, &[1, 2, 3, 4, 5], 5, START_MAX)?;
         mesh::await_response(&cluster, 5, 5, 8080)?;
         cluster.lab.cut(5)?;
-        // The target is two seconds. The timeout allows for a busy machine.
+        // Proxies should drop h5 within two seconds. The longer timeout is for busy machines.
         let took = await_backends(&cluster, &[1, 2, 3, 4], 4, Duration::from_secs(8))?;
         println!("the lost host's task was removed from the last proxy after {took:?}");
         fastest = fastest.min(took);

@@ -106,7 +106,7 @@ fn at_most_one(lab: &mut Lab, peer: Peer) -> Result<()> {
     // Start a second instance, to verify that the watcher can detect an overlap.
     cluster.create(1, "second", 1, &[])?;
     eventually("the watcher to see an overlap", || {
-        ensure!(watcher.ensure_no_overlap().is_err(), "no overlap was detected");
+        ensure!(watcher.ensure_no_overlap().is_err(), "expected the watcher to detect the second instance");
         Ok(())
     })
 }
@@ -134,7 +134,10 @@ fn start_first_drain(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_none_on("web", 2, START_MAX)?;
     for client in clients {
         let result = client.end()?;
-        ensure!(lost(&result) == 0 && result["answered"].as_u64() > Some(0), "requests were lost: {result}");
+        ensure!(
+            lost(&result) == 0 && result["answered"].as_u64() > Some(0),
+            "expected some responses and no lost requests: {result}"
+        );
     }
 
     // No node can run a replacement for `stuck`, so only a drain deadline stops the original task.

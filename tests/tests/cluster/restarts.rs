@@ -102,7 +102,7 @@ fn killed_in_turn(lab: &mut Lab, peer: Peer) -> Result<()> {
             cluster.restart(host)?;
             // Wait for recovery, so that two managers are never down at once.
             cluster.await_ready(if host == 1 { 2 } else { 1 }, 5)?;
-            // Let surplus containers stop, so that those of successive kills do not add up.
+            // Wait for surplus containers to stop, so that they do not accumulate across kills.
             wait::until("replaced containers to stop", STOP_MAX, Duration::from_millis(200), || {
                 let running: usize = containers(&cluster)?.values().map(Vec::len).sum();
                 wait::seen(running <= 10, || format!("{running} containers are running"))
@@ -152,7 +152,7 @@ fn systemd_restarts(lab: &mut Lab, _: Peer) -> Result<()> {
         let (pid, _) =
             wait::until(&what, START_MAX, Duration::from_millis(50), || match systemd.node()? {
                 Ok(pid) if pid != killed => Ok(pid),
-                other => bail!("no new node process: {other:?}"),
+                other => bail!("expected systemd to start a new node process, got {other:?}"),
             })?;
         if ends < 7 {
             systemd.kill_node(pid)?;

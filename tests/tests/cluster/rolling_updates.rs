@@ -67,7 +67,7 @@ fn automatic_rollback(lab: &mut Lab, peer: Peer) -> Result<()> {
     for bad in BAD {
         let output = cluster.try_docker(1, &[&UPDATE[..], bad, &["web"]].concat())?;
         println!("{bad:?}: {:?} {}", output.code, output.text());
-        // The command prints the reason, and the API keeps it.
+        // Both the command's output and the API must report why the update failed.
         ensure_contains(&output.text(), "rollback: ")?;
         ensure_contains(&output.text(), "due to failure or early termination of task")?;
         let message = await_update(&cluster, "rollback_completed")?;
@@ -116,7 +116,7 @@ fn start_times(cluster: &Cluster<'_>) -> Result<Vec<i64>> {
     for host in cluster.lab.hosts().iter().filter(|host| host.has_engine()) {
         for one in engine::running(&host.engine())?.iter().filter(|one| one.service == "web") {
             let seen = host.engine().get(&format!("/containers/{}/json", one.id))?;
-            let at = seen["State"]["StartedAt"].as_str().context("missing start time")?;
+            let at = seen["State"]["StartedAt"].as_str().context("the container has no start time")?;
             let at = sh::run_checked(Command::new("date").args(["-d", at, "+%s%3N"]), STOP_MAX)?;
             let at = at.trim().parse().with_context(|| format!("invalid timestamp: {at}"))?;
             all.push(at);

@@ -36,7 +36,8 @@ fn responding_revisions(cluster: &Cluster<'_>) -> Result<Vec<String>> {
         let stats = load(cluster, 2, &at(host, 8080), &["requests=30", "clients=3", "each"])?;
         ensure!(lost(&stats) == 0, "requests through h{host} were lost: {stats}");
         // Each response starts with the task's hostname.
-        let servers = stats["servers"].as_object().context("missing server statistics")?;
+        let servers =
+            stats["servers"].as_object().context("the client statistics have no `servers` object")?;
         all.extend(servers.keys().filter_map(|server| server.split(' ').next()).map(str::to_owned));
     }
     all.sort_unstable();
@@ -44,7 +45,7 @@ fn responding_revisions(cluster: &Cluster<'_>) -> Result<Vec<String>> {
     Ok(all)
 }
 
-/// Waits until only the revision `revision` responds, then checks that this stays so.
+/// Waits until only `revision` responds, then checks that no other revision responds again.
 fn await_only(cluster: &Cluster<'_>, revision: &str) -> Result<()> {
     wait::until(&format!("responses only from {revision}"), START_MAX, POLL, || {
         let found = responding_revisions(cluster)?;
@@ -132,7 +133,7 @@ fn blue_green(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_status(&cluster, awaits_promotion)?;
     cluster.await_running("web", 6, &[], START_MAX)?;
     let found = responding_revisions(&cluster)?;
-    ensure!(found == ["blue"], "the new tasks already receive traffic: {found:?}");
+    ensure!(found == ["blue"], "expected only the old (blue) tasks to receive traffic: {found:?}");
     let listed = cluster.shoal(1, &["service", "ps", "web"])?;
     ensure!(
         listed.matches("green").count() == 3 && listed.matches("blue").count() == 3,

@@ -62,7 +62,10 @@ fn scale_by_load(lab: &mut Lab, peer: Peer) -> Result<()> {
 /// Returns the history of the metric `metric` from manager `at`. `of` is a query such as `node=h1`.
 fn history_values(cluster: &Cluster<'_>, at: usize, of: &str, metric: &str) -> Result<Vec<Value>> {
     let known = cluster.api(at).get(&format!("/shoal/v1/history?{of}&points=1000"))?;
-    known["Metrics"][metric].as_array().cloned().with_context(|| format!("missing {metric} of {of}: {known}"))
+    known["Metrics"][metric]
+        .as_array()
+        .cloned()
+        .with_context(|| format!("the history for {of} has no {metric} metric: {known}"))
 }
 
 /// Waits until the latest value of a metric is above zero.
@@ -227,7 +230,7 @@ fn history_after_node_loss(lab: &mut Lab, peer: Peer) -> Result<()> {
             cluster.shoal(at, &[&["history"], of, &["--points", "1000", "--format", "json"]].concat())?;
         let known: Value = serde_json::from_str(&known)?;
         let first = known["Metrics"]["memory"][0]["Time"].as_str().map(str::to_owned);
-        first.with_context(|| format!("no history: {known}"))
+        first.with_context(|| format!("the response has no memory history: {known}"))
     };
     let (service, node) = (["web"], ["--node", "h4"]);
     let all = wait::until("metrics of the service and its node", METRICS_TIMEOUT, POLL, || {
@@ -236,7 +239,7 @@ fn history_after_node_loss(lab: &mut Lab, peer: Peer) -> Result<()> {
     let before = all.0;
     cluster.kill(4)?;
     cluster.kill(1)?;
-    // Every manager has the service history. A node's own history is available once it is back.
+    // Every manager stores the service history. A node's history is served once it is up again.
     wait::until("the service's history on another manager", START_MAX, POLL, || {
         let known = oldest(&cluster, 3, &service)?;
         wait::seen(known == before.0, || format!("got {known}, expected {}", before.0))

@@ -27,10 +27,11 @@ const PERIOD: u64 = 3;
 fn run_periods(cluster: &Cluster<'_>, at: usize) -> Result<Vec<u64>> {
     let mut runs: BTreeMap<u64, u64> = BTreeMap::new();
     for task in cluster.tasks(at, "tick")? {
-        let run = task["JobIteration"]["Index"].as_u64().context("missing job iteration")?;
-        let created = task["CreatedAt"].as_str().context("missing creation time")?;
-        let clock =
-            created.get("2026-01-31T".len().."2026-01-31T12:00:00".len()).context("invalid time of day")?;
+        let run = task["JobIteration"]["Index"].as_u64().context("a task has no job iteration")?;
+        let created = task["CreatedAt"].as_str().context("a task has no creation time")?;
+        let clock = created
+            .get("2026-01-31T".len().."2026-01-31T12:00:00".len())
+            .context("a task's creation timestamp has no time of day")?;
         let parts = clock.split(':').map(str::parse).collect::<Result<Vec<u64>, _>>()?;
         let period = parts.iter().fold(0, |sum, part| sum * 60 + part) / PERIOD;
         runs.entry(run).and_modify(|first| *first = period.min(*first)).or_insert(period);
@@ -70,7 +71,7 @@ fn schedule_across_failover(lab: &mut Lab, peer: Peer) -> Result<()> {
     let (runs, _) = runs(&cluster, other, before + 3)?;
     let distinct: BTreeSet<u64> = runs.iter().copied().collect();
     ensure!(distinct.len() == runs.len(), "the job ran twice for one scheduled time: {runs:?}");
-    // Every due time without a run must be reported as skipped.
+    // Every scheduled run that did not start must be reported as skipped.
     let status = schedule(&cluster, other)?;
     let skipped = status["Skipped"]
         .as_array()

@@ -78,12 +78,18 @@ fn check_lifecycle(lab: &mut Lab, peer: Peer, run: Run) -> Result<()> {
     cluster.await_running("web", 6, &[], START_MAX)?;
     run(&cluster, 1, &["service", "scale", "--detach", "web=2"])?;
     cluster.await_running("web", 2, &[], STOP_MAX)?;
-    let again = run(&cluster, 1, &create).err().context("a duplicate name was accepted")?;
+    let again =
+        run(&cluster, 1, &create).err().context("expected a duplicate service name to be rejected")?;
     ensure_contains(&format!("{again:#}"), "name conflicts with an existing object")?;
     run(&cluster, 1, &["service", "rm", "web"])?;
     cluster.await_running("web", 0, &[], STOP_MAX)?;
-    ensure!(!run(&cluster, 1, &["service", "ls"])?.contains("web"), "web is still listed");
-    let gone = run(&cluster, 1, &["service", "inspect", "web"]).err().context("web still exists")?;
+    ensure!(
+        !run(&cluster, 1, &["service", "ls"])?.contains("web"),
+        "expected the removed service `web` not to be listed"
+    );
+    let gone = run(&cluster, 1, &["service", "inspect", "web"])
+        .err()
+        .context("expected inspecting the removed service to fail")?;
     ensure_contains(&format!("{gone:#}"), "web")
 }
 
@@ -127,7 +133,8 @@ fn restart_on_failure(lab: &mut Lab, peer: Peer) -> Result<()> {
         Ok(tasks)
     })?;
     println!("three failures and restarts took {took:?}");
-    let failed = tasks.iter().find(|task| task["Status"]["State"] == "failed").context("no failed task")?;
+    let failed =
+        tasks.iter().find(|task| task["Status"]["State"] == "failed").context("expected a failed task")?;
     ensure!(
         failed["Status"]["ContainerStatus"]["ExitCode"] == 7,
         "expected exit code 7 in the task status: {}",
@@ -165,7 +172,7 @@ fn restart_limits(lab: &mut Lab, peer: Peer) -> Result<()> {
     std::thread::sleep(Duration::from_secs(7));
     for name in ["once", "done"] {
         let tasks = cluster.tasks(1, name)?;
-        ensure!(tasks.len() == 1, "{name} was restarted: {} tasks", tasks.len());
+        ensure!(tasks.len() == 1, "expected {name} not to be restarted, found {} tasks", tasks.len());
     }
     let args = [
         "service",

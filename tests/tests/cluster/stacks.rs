@@ -264,7 +264,10 @@ fn mounted_socket(lab: &mut Lab, peer: Peer) -> Result<()> {
             if is_denied { "deny" } else { "allow" }
         );
     }
-    ensure!(viewer.get("/containers/tool.1/export").is_err(), "the read-only socket exports containers");
+    ensure!(
+        viewer.get("/containers/tool.1/export").is_err(),
+        "expected the read-only socket to deny container exports"
+    );
     cluster.docker(1, &["service", "rm", "tool", "viewer"])?;
     cluster.await_running("tool", 0, &[], STOP_MAX).map(drop)
 }

@@ -23,7 +23,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 const POLL: Duration = Duration::from_millis(100);
 /// The client's host, which is not in the cluster.
 const CLIENT: usize = 3;
-/// Ingress hosts for the task on h2: h2 itself and another node.
+/// Hosts through which the client reaches the task on h2: h2 itself and another node.
 const INGRESS_HOSTS: [(&str, usize); 2] = [("local", 2), ("remote", 1)];
 const PORT: u16 = 8080;
 /// A transfer size that exceeds all buffers on the path.
@@ -84,7 +84,7 @@ fn report(cluster: &Cluster<'_>, host: usize, key: &str) -> Result<String> {
     let stats = load(cluster, CLIENT, &url, &["requests=1", "each"])?;
     ensure!(lost(&stats) == 0, "the request for the task's report failed: {stats}");
     let text = stats["servers"].as_object().and_then(|servers| servers.keys().next());
-    text.cloned().with_context(|| format!("missing report: {stats}"))
+    text.cloned().with_context(|| format!("the task returned no report on the connection: {stats}"))
 }
 
 fn await_report(cluster: &Cluster<'_>, host: usize, key: &str, expected: &str) -> Result<()> {
@@ -130,7 +130,7 @@ fn half_close_and_reset(lab: &mut Lab, peer: Peer) -> Result<()> {
         let got = pattern::check(&mut stream).with_context(|| {
             format!("{route}: failed to read and verify the task's data up to its half-close")
         })?;
-        ensure!(got == SOME, "{route}, received {got} of {SOME} bytes");
+        ensure!(got == SOME, "{route}: expected {SOME} bytes, received {got}");
         std::thread::sleep(Duration::from_millis(300));
         pattern::write(&mut stream, SOME, |_| {})?;
         drop(stream);
@@ -229,7 +229,7 @@ fn slow_readers(lab: &mut Lab, peer: Peer) -> Result<()> {
         });
         for reader in reading.collect::<Vec<_>>() {
             let got = reader.join().ok().context("a reader panicked")??;
-            ensure!(got == LARGE, "{route}: received {got} of {LARGE} bytes");
+            ensure!(got == LARGE, "{route}: expected {LARGE} bytes, received {got}");
         }
     }
     await_none_open(&cluster)
@@ -250,7 +250,7 @@ fn idle_connections(lab: &mut Lab, peer: Peer) -> Result<()> {
                     .with_context(|| format!("{route}: no echo on connection {number}"))?;
             }
             let open = open(&cluster, host)?;
-            ensure!(open >= COUNT as u64, "{route}: {open} of {COUNT} connections are open");
+            ensure!(open >= COUNT as u64, "{route}: expected {COUNT} open connections, found {open}");
         }
         drop(streams);
         await_none_open(&cluster)?;

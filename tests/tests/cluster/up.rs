@@ -41,7 +41,7 @@ fn up_and_down(lab: &mut Lab, _: Peer) -> Result<()> {
     for expected in ["The cluster is ready with 3 managers.", "4/4", " 8080->8080/tcp", "Stop "] {
         ensure_contains(&output, expected)?;
     }
-    // The output shows each node's response next to its address, and any client gets a similar one.
+    // `shoal up` must print a demo response for each address, and each address must serve one.
     for address in ADDRESSES {
         let line = output.lines().find(|line| line.contains(&format!("http://{address}:8080 ")));
         ensure!(line.is_some_and(|line| line.contains(" demo.")), "no response from {address}: {output}");

@@ -42,7 +42,10 @@ fn absurd_values(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(3, &["service", "scale", "--detach", "web=3"])?;
     cluster.await_running("web", 3, &[], START_MAX)?;
     let after = cluster.lab.host(1).node_memory()?;
-    ensure!(after < before + GROWTH_MAX, "the leader's memory grew from {before} to {after} bytes");
+    ensure!(
+        after < before + GROWTH_MAX,
+        "expected the leader's memory to stay bounded, but it grew from {before} to {after} bytes"
+    );
     Ok(())
 }
 

@@ -100,7 +100,7 @@ fn scaling_and_redeploy(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["service", "scale", "--detach", "app_db=0"])?;
     eventually("the removal of all tasks", || {
         let tasks = cluster.tasks(1, "app_db")?;
-        ensure!(tasks.is_empty(), "tasks remain: {tasks:?}");
+        ensure!(tasks.is_empty(), "expected no tasks to remain: {tasks:?}");
         Ok(())
     })?;
     cluster.docker(1, &["service", "scale", "--detach", "app_db=1"])?;
@@ -112,7 +112,10 @@ fn scaling_and_redeploy(lab: &mut Lab, peer: Peer) -> Result<()> {
         .try_for_each(|it| cluster.await_none_on(it, home, START_MAX).map(drop))?;
     let job = ["service", "create", "--name", "backup", "--mode", "replicated-job"];
     cluster.shoal(1, &[&job[..], &DATA, &["busybox:latest", "touch", "/data/backup"]].concat())?;
-    ensure!(cluster.lab.host(home).volume_dir("data").join("backup").exists(), "the job ran on another host");
+    ensure!(
+        cluster.lab.host(home).volume_dir("data").join("backup").exists(),
+        "expected the job to write its backup on h{home}, which has the volume"
+    );
     cluster.shoal(1, &deploy)?;
     await_stack()?;
     let hosts = hosts_with_volume(cluster.lab, "data");
@@ -134,7 +137,10 @@ fn pinned_task(lab: &mut Lab, peer: Peer) -> Result<()> {
         let expected = ["volume data", "h2", reason, "shoal volume pin data"];
         await_output(&cluster, &["service", "ps", "--no-trunc", "db"], &expected)?;
         let tasks = cluster.tasks(1, "db")?;
-        ensure!(tasks.len() == 1 && tasks[0]["DesiredState"] == "running", "db was replaced: {tasks:?}");
+        ensure!(
+            tasks.len() == 1 && tasks[0]["DesiredState"] == "running",
+            "expected the `db` task not to be replaced: {tasks:?}"
+        );
         ensure!(containers(&cluster)?[&2].contains(&db[0]), "the container of db has stopped");
         Ok(())
     };
@@ -159,6 +165,6 @@ fn pinned_task(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_replaced("db", 1, 2)?;
     cluster.lab.heal(2)?;
     await_only_on(&cluster, "db", 1, 1)?;
-    ensure!(cluster.lab.host(2).volume_dir("data").exists(), "the old data was deleted");
+    ensure!(cluster.lab.host(2).volume_dir("data").exists(), "expected the old volume on h2 to be kept");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The seeded sequence of faults.
+//! Generates a reproducible sequence of faults from a seed.
 
 use std::time::Duration;
 

@@ -47,7 +47,11 @@ fn random_faults(lab: &mut Lab, peer: Peer) -> Result<()> {
         database.inject(fault).with_context(context)?;
         let injected = started.elapsed();
         let previous = std::mem::replace(&mut container, database.verify().with_context(context)?);
-        ensure!(container == previous || !fault.keeps_container(), "the database restarted: {}", context());
+        ensure!(
+            container == previous || !fault.keeps_container(),
+            "expected the database container to keep running: {}",
+            context()
+        );
         println!("{}: took {injected:.1?}, recovered in {:.1?}", context(), started.elapsed() - injected);
     }
     println!("{} acknowledged rows, none missing", database.writers.acknowledged().len());
@@ -67,7 +71,7 @@ fn server(host: usize) -> Result<SocketAddr> {
 
 struct Database<'lab> {
     cluster: Cluster<'lab>,
-    /// The host that has the data.
+    /// Number of the host that stores the database's volume.
     home: usize,
     /// The value of `REVISION` that the running task must have.
     revision: u32,
