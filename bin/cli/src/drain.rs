@@ -12,6 +12,7 @@ use crate::client::Client;
 use crate::commands::node;
 use crate::error::{CliError, Outcome};
 use crate::objects::{WithJson, get_list, get_tasks};
+use crate::output::counted;
 use crate::progress::{BLOCKED_TIMEOUT, POLL_MAX, ProgressOutput, UNAVAILABLE_TIMEOUT, is_transient};
 use crate::tasks::{Services, services_by_id, task_name};
 
@@ -62,8 +63,7 @@ impl Progress {
             (self.held.len(), "not moved"),
         ];
         let counts = counts.into_iter().filter(|(count, _)| *count > 0);
-        let counts =
-            counts.map(|(count, what)| format!(", {count} task{} {what}", if count == 1 { "" } else { "s" }));
+        let counts = counts.map(|(count, what)| format!(", {} {what}", counted(count, "task")));
         format!("{}{}", if self.is_done() { "drained" } else { "draining" }, counts.collect::<String>())
     }
 }
