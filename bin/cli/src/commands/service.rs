@@ -294,20 +294,12 @@ fn revisions(tasks: &[Task]) -> String {
 }
 
 /// Formats the label `key` and its sub-labels (`key.*`), such as `2..10, cpu=70%` for
-/// `shoal.scale`.
+/// `shoal.scale`. The webhook's URL is omitted because it may contain a token.
 fn settings(spec: &ServiceSpec, key: &str) -> String {
     let settings = spec.labels().iter().filter_map(|(label, value)| match label.strip_prefix(key)? {
         "" => Some(value.clone()),
+        rest if label == HEAL_WEBHOOK.key => rest.strip_prefix('.').map(str::to_owned),
         rest => Some(format!("{}={value}", rest.strip_prefix('.')?)),
-    });
-    settings.collect::<Vec<_>>().join(", ")
-}
-
-/// Formats the self-healing settings. The webhook's URL is omitted because it may contain a token.
-fn self_healing(spec: &ServiceSpec) -> String {
-    let settings = spec.labels().iter().filter_map(|(label, value)| {
-        let name = label.strip_prefix(HEAL_WEBHOOK.group())?.strip_prefix('.')?;
-        Some(if label == HEAL_WEBHOOK.key { name.to_owned() } else { format!("{name}={value}") })
     });
     settings.collect::<Vec<_>>().join(", ")
 }
@@ -344,7 +336,7 @@ fn describe(service: &Service, networks: &[Network], tasks: &[Task]) -> String {
         ("Schedule", settings(spec, SCHEDULE.key)),
         ("Job", settings(spec, JOB_DEADLINE.group())),
         ("Rollout", settings(spec, UPDATE_STRATEGY.group())),
-        ("Self-healing", self_healing(spec)),
+        ("Self-healing", settings(spec, HEAL_WEBHOOK.group())),
         ("Priority", settings(spec, PRIORITY.key)),
         ("Node failure", settings(spec, FAILURE_DELAY.group())),
         ("Update", service.update_message().to_owned()),
