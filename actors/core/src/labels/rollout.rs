@@ -92,6 +92,12 @@ impl RolloutSettings {
         Ok(settings)
     }
 
+    /// Returns whether updates are rolling, as opposed to canary or blue-green.
+    #[must_use]
+    pub fn is_rolling(&self) -> bool {
+        self.strategy == Strategy::Rolling
+    }
+
     /// Rejects specs for which two revisions cannot run side by side.
     fn fits(&self, spec: &ServiceSpec) -> Result<(), LabelError> {
         let label = match (&self.strategy, spec.labels.contains_key(UPDATE_STRATEGY.key)) {
@@ -147,7 +153,7 @@ impl RolloutSettings {
 pub fn rollout_label_warning(spec: &ServiceSpec) -> Option<String> {
     let keys = [UPDATE_PROMOTION.key, UPDATE_WATCH.key, UPDATE_KEEP.key];
     let key = keys.into_iter().find(|key| spec.labels.contains_key(*key))?;
-    let is_rolling = spec.settings().rollout().strategy == Strategy::Rolling;
+    let is_rolling = spec.settings().rollout().is_rolling();
     let strategy = UPDATE_STRATEGY.key;
     is_rolling
         .then(|| format!("{key} has no effect on rolling updates: set {strategy} to canary or blue-green"))

@@ -276,6 +276,9 @@ pub(crate) async fn update(
     let base = origin(&service, query)?.unwrap_or(&service.spec);
     let image_warning =
         if rollback { None } else { images::resolve(context, Some(base), &mut spec, refresh).await? };
+    if !rollback {
+        check_strategy_removal(&service, &spec)?;
+    }
     let is_rewritten = is_enabled(&snapshot.state, Feature::Notation)
         && spec.task.notation().overrides != service.spec.task.notation().overrides;
     let mut expects = granted(&spec);
@@ -424,6 +427,22 @@ fn check_constraint_conflict(old: &ServiceSpec, new: &ServiceSpec) -> Result<(),
         "Spec.TaskTemplate.Placement.Constraints",
         format!("the new constraint contradicts {missed}: remove that one with --constraint-rm '{missed}'"),
     ))
+}
+
+/// Rejects a switch to rolling updates while an update awaits promotion, because the rolling update
+/// would deploy the revision that was not promoted. Restoring the previous task spec is allowed.
+fn check_strategy_removal(service: &Service, new: &ServiceSpec) -> Result<(), HttpError> {
+    let awaits_promotion = service.update.as_ref().is_some_and(|update| update.state.awaits_promotion());
+    let restores_previous = new.task != service.spec.task
+        && service.previous_spec.as_ref().is_some_and(|previous| previous.task == new.task);
+    if !awaits_promotion || restores_previous || !new.settings().rollout().is_rolling() {
+        return Ok(());
+    }
+    let name = &service.spec.name;
+    Err(HttpError::conflict(format!(
+        "service {name} has an update awaiting promotion, which a rolling update would deploy to all \
+         tasks: first run `shoal service promote --all {name}` or `shoal service rollback {name}`"
+    )))
 }
 
 fn check_same_kind(old: &ServiceSpec, new: &ServiceSpec) -> Result<(), HttpError> {

@@ -7,6 +7,7 @@ use shoal_core::model::{Promotion, Rollout, RolloutStage, Timestamp, UpdateState
 use shoal_core::store::Write;
 
 use super::docker_client::{docker_missing, run};
+use super::failures;
 use super::fake::Fake;
 use super::harness::{Reply, Server};
 
@@ -86,6 +87,51 @@ async fn promote_label_advances_rollout_and_is_not_stored() {
     let now = server.call("GET", "/services/web", "").await.json();
     assert_eq!((&now["UpdateStatus"]["State"], now.get("PreviousSpec")), (&json!("updating"), None));
     assert!(now["Spec"]["Labels"].get("shoal.update.promote").is_none(), "{now}");
+}
+
+/// Creates `web` with `busybox:1`, then adds a canary of `busybox:2` that awaits promotion.
+async fn with_waiting_canary() -> Server {
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    assert_eq!(server.call("POST", "/services/create", &web(&json!({}))).await.status, 201);
+    let updated = failures::update(&server, "/services/web", |spec| {
+        spec["Labels"] = json!({"shoal.update.canary": "1"});
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("busybox:2");
+    })
+    .await;
+    assert_eq!(updated.status, 200, "{updated:?}");
+    await_promotion(&fake);
+    server
+}
+
+#[tokio::test]
+async fn strategy_cannot_be_removed_while_an_update_awaits_promotion() {
+    for (labels, image, status) in [
+        (json!({}), "busybox:2", 409),
+        (json!({}), "busybox:3", 409),
+        (json!({"shoal.update.strategy": "rolling"}), "busybox:2", 409),
+        (json!({"shoal.update.canary": "2"}), "busybox:2", 200),
+        (json!({"shoal.update.strategy": "blue-green"}), "busybox:2", 200),
+        (json!({}), "busybox:1", 200),
+    ] {
+        let server = with_waiting_canary().await;
+        let reply = failures::update(&server, "/services/web", |spec| {
+            spec["Labels"] = labels.clone();
+            spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image);
+        })
+        .await;
+        assert_eq!(reply.status, status, "{labels} {image}: {reply:?}");
+        assert!(status == 200 || reply.message().contains("awaiting promotion"), "{reply:?}");
+    }
+}
+
+#[tokio::test]
+async fn rollback_may_remove_the_strategy_while_an_update_awaits_promotion() {
+    let server = with_waiting_canary().await;
+    let now = server.call("GET", "/services/web", "").await.json();
+    let path = format!("/services/web/update?version={}&rollback=previous", now["Version"]["Index"]);
+    let reply = server.call("POST", &path, "{}").await;
+    assert_eq!(reply.status, 200, "{reply:?}");
 }
 
 #[tokio::test]

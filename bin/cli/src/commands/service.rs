@@ -414,9 +414,6 @@ async fn update(client: &Client, flags: &UpdateArgs) -> Outcome {
     let env = spec::environment(&[], &flags.env_add, &here)?;
     let flags = &with_network_ids(client, flags).await?;
     spec::update(&mut spec, flags, &env)?;
-    if service.awaits_promotion() {
-        spec::check_strategy_removal(service.name(), &spec["Labels"])?;
-    }
     grants(client, &mut spec, "secrets", &flags.secret_add, &flags.secret_rm).await?;
     grants(client, &mut spec, "configs", &flags.config_add, &flags.config_rm).await?;
     let changed = spec != *service.spec_json();

@@ -9,7 +9,6 @@ mod update;
 pub(crate) mod values;
 
 pub(crate) use create::create;
-pub(crate) use settings::check_strategy_removal;
 pub(crate) use shared::environment;
 pub(crate) use update::{replace, update};
 

@@ -46,19 +46,6 @@ pub(super) fn check_schedule_removal(before: &Value, after: &Value, is_forced: b
     Ok(())
 }
 
-/// Rejects a switch to rolling updates for a service whose update awaits promotion, because the
-/// rolling update would deploy the revision that was not promoted.
-pub(crate) fn check_strategy_removal(name: &str, labels: &Value) -> Outcome {
-    let strategy = labels[UPDATE_STRATEGY.key].as_str().and_then(|text| UPDATE_STRATEGY.parse(text).ok());
-    if matches!(strategy, None | Some(StrategyKind::Rolling)) && labels.get(UPDATE_CANARY.key).is_none() {
-        return Err(CliError::Usage(format!(
-            "{name} has an update awaiting promotion, which a rolling update would deploy to all tasks: \
-             first run `shoal service promote --all {name}` or `shoal service rollback {name}`"
-        )));
-    }
-    Ok(())
-}
-
 /// Returns the labels that a change removes, including those that would be invalid afterwards.
 fn removed_labels(change: &SettingChange) -> Vec<&'static str> {
     let mut keys = Vec::new();
@@ -109,21 +96,6 @@ mod tests {
         assert!(error.contains("runs immediately"), "{error}");
         let left = run("update --schedule default --force backup", &labels).unwrap();
         assert!(left.get("shoal.schedule").is_none(), "{left}");
-    }
-
-    #[test]
-    fn strategy_cannot_be_removed_while_an_update_awaits_promotion() {
-        let canary = json!({"shoal.update.canary": "1"});
-        for (flags, is_allowed) in [
-            ("--update-canary default", false),
-            ("--update-strategy rolling", false),
-            ("--label-rm shoal.update.canary", false),
-            ("--update-canary 2", true),
-            ("--update-strategy blue-green", true),
-        ] {
-            let labels = run(&format!("update {flags} web"), &canary).unwrap();
-            assert_eq!(check_strategy_removal("web", &labels).is_ok(), is_allowed, "{flags}");
-        }
     }
 
     #[test]
