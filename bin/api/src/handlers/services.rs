@@ -283,6 +283,13 @@ pub(crate) async fn update(
         && spec.task.notation().overrides != service.spec.task.notation().overrides;
     let mut expects = granted(&spec);
     expects.push(Expect::SpecVersion(ObjectId::Service(service.id), version));
+    let warnings = warnings([
+        autoscale_range_warning(&spec),
+        image_warning,
+        start_first_warning(&spec),
+        container_label_warning(&spec),
+        rollout_label_warning(&spec),
+    ]);
     if !rollback && spec == service.spec && !is_rewritten {
         // Rewriting an identical spec would make it the rollback target. Instead, only resume a
         // paused update and clear any rollback status, which clients would report as their own
@@ -293,16 +300,8 @@ pub(crate) async fn update(
             let writes = clears_status.then_some(Write::ServiceUpdate(service.id, None));
             context.propose(expects, writes.into_iter().collect()).await?;
         }
-        let warnings = warnings([image_warning, start_first_warning(&spec), container_label_warning(&spec)]);
         return Ok(body::json(StatusCode::OK, &ServiceUpdated { warnings }));
     }
-    let warnings = warnings([
-        autoscale_range_warning(&spec),
-        image_warning,
-        start_first_warning(&spec),
-        container_label_warning(&spec),
-        rollout_label_warning(&spec),
-    ]);
     let mut writes = vec![Write::ServiceSpec(service.id, spec)];
     if rollback {
         // This status selects the service's rollback config and marks the update as a rollback.

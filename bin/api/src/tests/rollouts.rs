@@ -135,6 +135,16 @@ async fn rollback_may_remove_the_strategy_while_an_update_awaits_promotion() {
 }
 
 #[tokio::test]
+async fn unchanged_spec_gets_the_rollout_label_warning() {
+    let server = Server::start(&Fake::manager(), None).await;
+    let spec = web(&json!({"shoal.update.promotion": "auto"}));
+    assert_eq!(server.call("POST", "/services/create", &spec).await.status, 201);
+    let reply = failures::update(&server, "/services/web", |_| {}).await;
+    let warnings = reply.json()["Warnings"].to_string();
+    assert!(warnings.contains("shoal.update.promotion has no effect"), "{reply:?}");
+}
+
+#[tokio::test]
 async fn blue_green_standby_tasks_are_labeled_as_receiving_no_traffic() {
     let fake = Fake::manager();
     let server = Server::start(&fake, None).await;
