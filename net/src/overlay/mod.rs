@@ -381,8 +381,16 @@ fn keep(inner: &Arc<OverlayState>) {
         let mut desired = inner.desired();
         if desired.number == followed && !desired.stop {
             let pause = if failed { RETRY_AFTER } else { POLL_INTERVAL.saturating_sub(last_check.elapsed()) };
-            let pause = if flows.handshakes.is_empty() { pause } else { pause.min(HANDSHAKE_GRACE) };
-            recheck |= inner.kick.wait_for(&mut desired, pause).timed_out();
+            let scan_after = handshake_scan_delay(!flows.handshakes.is_empty(), pause);
+            let timed_out = inner.kick.wait_for(&mut desired, scan_after.unwrap_or(pause)).timed_out();
+            if timed_out && scan_after.is_some() {
+                // Only the conntrack scan is due. The next iteration handles any concurrent change.
+                drop(desired);
+                let table = Arc::clone(&flows.known);
+                flows.follow(&table);
+                continue;
+            }
+            recheck |= timed_out;
         }
         // A steady stream of changes must not postpone the periodic check.
         recheck |= last_check.elapsed() >= POLL_INTERVAL;
@@ -465,6 +473,12 @@ fn keep(inner: &Arc<OverlayState>) {
             std::thread::sleep(took.min(UPDATE_PAUSE_MAX));
         }
     }
+}
+
+/// Returns the delay until a separate conntrack scan for pending handshakes. Returns `None` if
+/// there are none, or if the full check after `next_check` scans them soon enough.
+fn handshake_scan_delay(has_handshakes: bool, next_check: Duration) -> Option<Duration> {
+    (has_handshakes && HANDSHAKE_GRACE < next_check).then_some(HANDSHAKE_GRACE)
 }
 
 /// Moves UDP flows and TCP connection attempts away from tasks that no longer accept traffic.
@@ -655,5 +669,13 @@ mod tests {
             others: Backends::default(),
         };
         RouteChange { before: None, after: Some(Arc::new(after)) }
+    }
+
+    #[test]
+    fn handshake_scan_does_not_replace_a_check_or_retry_that_is_due() {
+        assert_eq!(handshake_scan_delay(true, POLL_INTERVAL), Some(HANDSHAKE_GRACE));
+        assert_eq!(handshake_scan_delay(false, POLL_INTERVAL), None);
+        assert_eq!(handshake_scan_delay(true, RETRY_AFTER), None);
+        assert_eq!(handshake_scan_delay(true, Duration::ZERO), None);
     }
 }
