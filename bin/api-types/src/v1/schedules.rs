@@ -30,6 +30,8 @@ responses! {
         /// Whether the run has finished.
         #[serde(rename = "IsOver")]
         pub finished: bool,
+        /// `complete` or `failed`. Null while the run is active, or if its tasks were deleted.
+        pub result: Option<String>,
     }
 
     /// Consecutive runs that were skipped for the same reason.

@@ -381,12 +381,13 @@ fn scheduled(schedules: &[Schedule]) -> String {
             schedule.schedule.clone(),
             schedule.next.clone().unwrap_or_default(),
             schedule.runs.last().map(|run| run.started.clone()).unwrap_or_default(),
+            schedule.runs.last().and_then(|run| run.result.clone()).unwrap_or_default(),
             active.to_string(),
             skipped.unwrap_or_default(),
         ]
     };
     let rows: Vec<Vec<String>> = schedules.iter().map(row).collect();
-    output::table(&["NAME", "SCHEDULE", "NEXT RUN", "LAST RUN", "RUNNING", "SKIPPED"], &rows)
+    output::table(&["NAME", "SCHEDULE", "NEXT RUN", "LAST RUN", "RESULT", "RUNNING", "SKIPPED"], &rows)
 }
 
 async fn scale(client: &Client, targets: &[(String, u64)], flags: &ConvergeArgs) -> Outcome {
@@ -593,6 +594,14 @@ mod tests {
             "Node failure  at-most-one=true, delay=30s",
         ];
         assert_eq!(describe(&service, &[], &[]).lines().collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn schedules_show_the_result_of_the_last_run() {
+        let run = json!({"Began": "02:30", "IsOver": true, "Result": "failed"});
+        let text = scheduled(&[fixture(json!({"Name": "backup", "Runs": [run]}))]);
+        let column = |line: usize, word: &str| text.lines().nth(line).unwrap().find(word).unwrap();
+        assert_eq!(column(0, "RESULT"), column(1, "failed"), "{text}");
     }
 
     #[test]
