@@ -304,6 +304,13 @@ fn settings(spec: &ServiceSpec, key: &str) -> String {
     settings.collect::<Vec<_>>().join(", ")
 }
 
+/// Formats the autoscaler's last change of the replica count, with its reason.
+fn last_scaling(service: &Service) -> Option<String> {
+    let status = service.scale_status.as_ref()?;
+    let (at, reason) = (status.at.as_ref()?, status.reason.as_ref()?);
+    Some(format!("{} -> {} at {at}: {reason}", status.from?, status.to?))
+}
+
 fn describe(service: &Service, networks: &[Network], tasks: &[Task]) -> String {
     let spec = service.spec();
     let mode = match (spec.replicas(), spec.total_completions()) {
@@ -333,6 +340,7 @@ fn describe(service: &Service, networks: &[Network], tasks: &[Task]) -> String {
         ("Networks", attachments.collect::<Vec<_>>().join(", ")),
         ("Endpoint", service.endpoint_mode().to_owned()),
         ("Autoscaling", settings(spec, SCALE.key)),
+        ("Last scaling", last_scaling(service).unwrap_or_default()),
         ("Schedule", settings(spec, SCHEDULE.key)),
         ("Job", settings(spec, JOB_DEADLINE.group())),
         ("Rollout", settings(spec, UPDATE_STRATEGY.group())),
@@ -594,6 +602,14 @@ mod tests {
             "Node failure  at-most-one=true, delay=30s",
         ];
         assert_eq!(describe(&service, &[], &[]).lines().collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn pretty_inspect_shows_the_last_scaling_decision() {
+        let status =
+            json!({"At": "2026-01-01T00:00:00Z", "From": 0, "To": 1, "Reason": "a client is waiting"});
+        let text = describe(&fixture(json!({"ScaleStatus": status})), &[], &[]);
+        assert_eq!(text, "Last scaling  0 -> 1 at 2026-01-01T00:00:00Z: a client is waiting\n");
     }
 
     #[test]
