@@ -90,6 +90,11 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
         let history = v1::History { changes, ..v1::History::default() };
         return Ok(snapshot.mark(body::json(StatusCode::OK, &history)));
     }
+    if let Some(history) =
+        query.get("service").and_then(|name| removed_service(&snapshot.state, name, from, to))
+    {
+        return Ok(snapshot.mark(body::json(StatusCode::OK, &history)));
+    }
     let (subject, name) = subject(context, &snapshot.state, query)?;
     let mut metrics = BTreeMap::new();
     // Report a metrics error as a field, since the changes are available even if the node is
@@ -120,6 +125,30 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
     let changes = changes.into_iter().map(change).collect();
     let found = v1::History { name: Some(name), metrics, metrics_error, changes };
     Ok(snapshot.mark(body::json(StatusCode::OK, &found)))
+}
+
+/// Returns the history of a removed service, or `None` if the name is in use or the audit log has
+/// no record of the removal.
+///
+/// Removal moves a service's entries to the cluster's log and prefixes them with its name.
+fn removed_service(state: &State, name: &str, from: Timestamp, to: Timestamp) -> Option<v1::History> {
+    let log = state.changes(ObjectId::Cluster);
+    let (prefix, removal) = (format!("{name}: "), format!("removed service {name}"));
+    let is_removal = |entry: &Change| entry.audit_entry.description == removal;
+    if state.service_named(name).is_some() || !log.iter().any(is_removal) {
+        return None;
+    }
+    let changes = log.iter().filter(|entry| (from..=to).contains(&entry.at)).filter_map(|entry| {
+        let text = entry.audit_entry.description.as_str();
+        let description = if is_removal(entry) { text } else { text.strip_prefix(prefix.as_str())? };
+        Some(v1::Change { description: description.to_owned(), ..change(entry) })
+    });
+    Some(v1::History {
+        name: Some(name.to_owned()),
+        metrics: BTreeMap::new(),
+        metrics_error: Some("the service was removed".to_owned()),
+        changes: changes.collect(),
+    })
 }
 
 /// Converts the stop records of `tasks` to history entries, each paired with its task. Stops are

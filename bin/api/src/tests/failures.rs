@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use shoal_core::model::{NodeId, NodeState, NodeStatus, Role, StopRecord, TaskId, TaskState, TaskStatus};
-use shoal_core::store::Write;
+use shoal_core::model::{
+    AuditEntry, NodeId, NodeState, NodeStatus, Role, StopRecord, TaskId, TaskState, TaskStatus,
+};
+use shoal_core::store::{ObjectId, Write};
 use shoal_core::version::Feature;
 
 use super::fake::{Fake, OWN};
@@ -159,6 +161,27 @@ async fn stop_reasons_appear_in_tasks_and_history() {
         );
         assert_eq!(history.contains("stopped web.2"), query != "?task=web.1", "{query}: {history}");
     }
+}
+
+#[tokio::test]
+async fn history_finds_a_removed_service_by_name() {
+    let (fake, server) = cluster().await;
+    // The first entry enables the audit log.
+    fake.apply(vec![Write::AuditEntry(ObjectId::Cluster, Box::new(AuditEntry::by_cluster("upgraded")))]);
+    for name in ["web", "web2"] {
+        assert_eq!(create(&server, &spec(name, &json!({}))).await.status, 201);
+        assert_eq!(server.call("DELETE", &format!("/services/{name}"), "").await.status, 200);
+    }
+    let descriptions = async || {
+        let history = server.call("GET", "/shoal/v1/history?service=web", "").await.json();
+        let changes = history["Changes"].as_array().unwrap();
+        changes.iter().map(|change| change["Description"].clone()).collect::<Vec<_>>()
+    };
+    assert_eq!(descriptions().await, [json!("created service web"), json!("removed service web")]);
+    assert_eq!(server.call("GET", "/shoal/v1/history?service=other", "").await.status, 404);
+
+    assert_eq!(create(&server, &spec("web", &json!({}))).await.status, 201);
+    assert_eq!(descriptions().await, [json!("created service web")]);
 }
 
 #[tokio::test]
