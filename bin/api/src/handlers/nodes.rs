@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use shoal_core::model::{Node, NodeId, NodeState, Role};
+use shoal_core::model::{Node, NodeId, NodeSpec, NodeState, Role};
 use shoal_core::store::{Expect, ObjectId, State, Write};
 use shoal_core::voters;
 
@@ -17,6 +17,8 @@ use crate::query::Query;
 use shoal_api_types as types;
 
 const FILTERS: [&str; 6] = ["id", "label", "node.label", "membership", "name", "role"];
+/// Maximum number of attempts to commit a node update.
+const UPDATE_ATTEMPTS_MAX: usize = 5;
 
 /// Cluster-wide context needed to serialize nodes.
 struct Views {
@@ -123,6 +125,23 @@ pub(crate) async fn update(
 ) -> Result<HttpResponse, HttpError> {
     let version = query.version("node")?;
     let spec = node_spec(decode(bytes, "Spec")?)?;
+    for _ in 1..UPDATE_ATTEMPTS_MAX {
+        match try_update(context, id, version, spec.clone()).await {
+            // A demotion also conflicts with changes to other managers, which the client cannot
+            // know about. The next attempt repeats the quorum check.
+            Err(error) if error == HttpError::out_of_sequence() => {}
+            result => return result,
+        }
+    }
+    try_update(context, id, version, spec).await
+}
+
+async fn try_update(
+    context: &Context,
+    id: &str,
+    version: u64,
+    spec: NodeSpec,
+) -> Result<HttpResponse, HttpError> {
     let snapshot = context.read().await?;
     let node = resolve(context, &snapshot.state, id)?;
     if node.meta.spec_version != version {

@@ -35,6 +35,8 @@ pub(super) struct Faults {
     pub(super) stale: bool,
     /// Managers that are reported as unreachable.
     pub(super) unreachable: Vec<NodeId>,
+    /// A write of another client, which commits just before the next proposal.
+    pub(super) concurrent_write: Option<Write>,
 }
 
 struct Inner {
@@ -345,6 +347,10 @@ impl NodeApi for Fake {
         }
         if faults.no_leader {
             return Err(ApiError::NoLeader("2 of 3 managers are unreachable".into()));
+        }
+        if let Some(write) = faults.concurrent_write {
+            self.faults(|faults| faults.concurrent_write = None);
+            self.apply(vec![write]);
         }
         self.commit(command)
     }

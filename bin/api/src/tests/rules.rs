@@ -383,6 +383,21 @@ async fn demotion_that_would_lose_quorum_is_rejected() {
 }
 
 #[tokio::test]
+async fn concurrent_demotions_succeed_until_one_manager_is_left() {
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    for (id, name) in [(2, "host2"), (3, "host3"), (4, "host4")] {
+        fake.add_node(NodeId::from_u128(id), name, Role::Manager, NodeState::Ready);
+    }
+    let demote = |id| Some(Write::NodeSpec(NodeId::from_u128(id), shoal_core::model::NodeSpec::default()));
+    fake.faults(|faults| faults.concurrent_write = demote(4));
+    assert_eq!(set_role(&server, "host3", "worker").await.status, 200);
+    fake.faults(|faults| faults.concurrent_write = demote(2));
+    let last = set_role(&server, "host1", "worker").await;
+    assert!(last.status == 400 && last.message().contains("last manager"), "{last:?}");
+}
+
+#[tokio::test]
 async fn removing_ready_worker_requires_force_and_manager_requires_demotion() {
     let fake = Fake::manager();
     let two = NodeId::from_u128(2);
