@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use shoal_core::attach::AttachRequest;
 use shoal_core::metrics::{MetricsCache, Plot, Point};
 use shoal_core::model::{
-    Attachment, Availability, ClusterId, ClusterSpec, EngineImage, NodeDescription, NodeId, ServiceId,
-    UnlockKey,
+    Attachment, Availability, ClusterContainer, ClusterId, ClusterSpec, ClusterVolume, CreateRequest,
+    EngineImage, NodeDescription, NodeId, ServiceId, UnlockKey,
 };
 use shoal_core::store::{ApplyError, Command, Event, State};
 use shoal_net::mesh::MeshStats;
@@ -137,6 +137,28 @@ pub enum ApiError {
     Internal(String),
 }
 
+/// A cluster container that an engine has created.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CreatedContainer {
+    /// The committed record, with its node, engine ID and allocated ports.
+    pub container: Arc<ClusterContainer>,
+    /// The engine's warnings.
+    pub warnings: Vec<String>,
+}
+
+/// Error returned by [`NodeApi::create_container`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CreateError {
+    #[error(transparent)]
+    Api(#[from] ApiError),
+    /// No node passes the filters. The message has the number of nodes that each filter rejected.
+    #[error("{0}")]
+    Unplaceable(String),
+    /// The chosen node rejected the request. `status` is an HTTP status from 400 to 599.
+    #[error("{message}")]
+    Engine { status: u16, message: String },
+}
+
 /// A stream of committed state changes.
 pub type EventStream = broadcast::Receiver<Arc<[Event]>>;
 
@@ -165,6 +187,32 @@ pub trait NodeApi: Send + Sync + 'static {
     /// workers. On return, host networking is set up for granted attachments and removed for ended
     /// ones.
     async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError>;
+    /// Like [`Self::attach`], for the containers of any node. Only managers can reach other nodes.
+    async fn attach_on(
+        &self,
+        _node: NodeId,
+        _request: AttachRequest,
+    ) -> Result<Vec<Arc<Attachment>>, ApiError> {
+        Err(ApiError::NotManager)
+    }
+    /// Reserves the name and ports of a pending `container`, waits for the scheduler to choose a
+    /// node, and creates the container there. `volumes` are recorded with it unless they exist.
+    ///
+    /// The operation continues if the returned future is dropped. After an error, the record is
+    /// removed at once, or else by the leader after a timeout.
+    async fn create_container(
+        &self,
+        _container: ClusterContainer,
+        _volumes: Vec<ClusterVolume>,
+        _request: CreateRequest,
+    ) -> Result<CreatedContainer, CreateError> {
+        Err(ApiError::NotManager.into())
+    }
+    /// Makes `node` report the state of its containers now. On return, the local state includes the
+    /// report.
+    async fn sync_containers(&self, _node: NodeId) -> Result<(), ApiError> {
+        Err(ApiError::NotManager)
+    }
     /// Subscribes to future state changes. A receiver that lags gets a channel error and must read
     /// the state again.
     fn events(&self) -> Result<EventStream, ApiError>;

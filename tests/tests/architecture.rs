@@ -57,7 +57,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 const UNRESTRICTED_PACKAGE: &str = "shoal-tests";
 
 /// Allowed external dependencies of the core. Additions must not do IO, read clocks or run threads.
-const CORE_MAY_USE: [&str; 8] = ["croner", "imbl", "ipnet", "jiff", "rand", "serde", "strsim", "thiserror"];
+const CORE_MAY_USE: [&str; 9] =
+    ["croner", "imbl", "ipnet", "jiff", "rand", "regex-lite", "serde", "strsim", "thiserror"];
 
 /// Crates that the core must not depend on, even transitively.
 const CORE_MUST_NOT_REACH: [&str; 12] = [

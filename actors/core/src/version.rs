@@ -115,6 +115,7 @@ pub enum Feature {
     /// A label that version 0.1 supports, with a value in a syntax that it cannot parse, such as
     /// `500ms`.
     UnitSyntax,
+    Containers,
 }
 
 /// The nodes that must support a feature before it is used.
@@ -148,6 +149,7 @@ impl Feature {
             Self::UnitSyntax => {
                 ("label values such as 1.5m, 500ms or 1GiB", ShoalVersion::new(0, 2), Readers::Nodes)
             }
+            Self::Containers => ("cluster containers", ShoalVersion::new(0, 2), Readers::Nodes),
             Self::NodeConditions => ("node conditions", ShoalVersion::new(0, 2), Readers::Nodes),
             Self::CaRotation => ("CA rotations", ShoalVersion::new(0, 1), Readers::Nodes),
         }
@@ -234,10 +236,13 @@ pub fn check(
     Ok(())
 }
 
-/// Returns whether `write` updates a service that already uses a feature requiring all nodes. Such
-/// writes skip the version check. Otherwise a worker could block all updates of the service by
-/// reporting an old version.
+/// Returns whether `write` changes objects that already use a feature requiring all nodes. Such
+/// writes skip the version check. Otherwise a worker could block them by reporting an old version.
 fn is_in_use(state: &State, write: &Write, feature: Feature) -> bool {
+    if feature == Feature::Containers {
+        return state.containers().len() + state.obsolete_containers().len() + state.cluster_volumes().len()
+            > 0;
+    }
     let Write::ServiceSpec(id, _) = write else { return false };
     let mut specs = state.service(*id).into_iter().flat_map(|it| it.previous_spec.iter().chain([&it.spec]));
     feature.row().2 == Readers::Nodes && specs.any(|spec| Feature::of_service(spec) == Some(feature))

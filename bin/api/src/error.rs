@@ -116,6 +116,7 @@ fn object_name(object: ObjectId) -> String {
         ObjectId::Task(id) => format!("task {id}"),
         ObjectId::Network(id) => format!("network {id}"),
         ObjectId::Attachment(id) => format!("network attachment {id}"),
+        ObjectId::Container(id) => format!("container {id}"),
         ObjectId::Content(id) => format!("secret or config {id}"),
     }
 }
@@ -139,11 +140,15 @@ impl From<ApplyError> for HttpError {
                 Self::unavailable(format!("the leader changed during the request, try again: {error}"))
             }
             ApplyError::NoSuchNetwork(_) => Self::not_found(error.to_string()),
-            ApplyError::NetworkNameTaken(_) => Self::conflict(error.to_string()),
+            ApplyError::InvalidContainerId => Self::bad_gateway(error.to_string()),
+            ApplyError::NetworkNameTaken(_)
+            | ApplyError::ContainerNameTaken { .. }
+            | ApplyError::VolumeInUse { .. } => Self::conflict(error.to_string()),
             ApplyError::NetworkInUse { .. } | ApplyError::NotAttachable(_) => {
                 Self::forbidden(error.to_string())
             }
             ApplyError::PortTaken { .. }
+            | ApplyError::ContainerPortTaken { .. }
             | ApplyError::NoPortLeft
             | ApplyError::SubnetTaken { .. }
             | ApplyError::NoSubnetLeft

@@ -75,7 +75,10 @@ impl Changes {
                 ObjectId::Node(id) => changes.node(id, event.kind),
                 ObjectId::Cluster => changes.settings = true,
                 ObjectId::Network(_) => changes.networks |= event.kind == EventKind::Removed,
-                ObjectId::Service(_) | ObjectId::Attachment(_) | ObjectId::Content(_) => {}
+                ObjectId::Service(_)
+                | ObjectId::Attachment(_)
+                | ObjectId::Content(_)
+                | ObjectId::Container(_) => {}
             }
         }
         changes

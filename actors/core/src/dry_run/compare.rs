@@ -42,6 +42,9 @@ pub(super) fn objects(
         ObjectId::Attachment(id) => {
             object_change(before.attachment(id), planned.attachment(id), |a, b| a.networks == b.networks)
         }
+        ObjectId::Container(id) => object_change(before.container(id), planned.container(id), |a, b| {
+            a.node == b.node && a.spec == b.spec
+        }),
         ObjectId::Content(id) => {
             object_change(before.content(id), planned.content(id), |a, b| a.spec == b.spec)
         }

@@ -68,6 +68,9 @@ impl RouteTable {
                     dirty.extend(named.map(|task| (RouteOwner::Hostname(task.id), DirtySet::All)));
                 }
             }
+            ObjectId::Container(id) => {
+                drop(dirty.insert(RouteOwner::Container(id.as_attachment()), DirtySet::All))
+            }
             ObjectId::Attachment(id) => drop(dirty.insert(RouteOwner::Container(id), DirtySet::All)),
             ObjectId::Task(id) => {
                 let service = state.task(id).map(|task| RouteOwner::Service(task.service_id));

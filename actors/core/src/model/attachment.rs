@@ -2,10 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{AttachmentId, Meta, NodeId, TaskId, TaskNetwork};
-
-/// Length of the short container ID, which engines also accept as a name.
-const SHORT_ID_LEN: usize = 12;
+use super::{AttachmentId, Meta, NodeId, SHORT_ID_LEN, TaskId, TaskNetwork};
 
 /// A user-created container and its memberships in overlay networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -103,6 +103,8 @@ id! {
     AttachmentId,
     /// Identifies a secret or config.
     ContentId,
+    /// Identifies a cluster container. The engine gives each of its copies another ID.
+    ContainerId,
 }
 
 /// Converts a small number to a node ID, for storage test suites that number their nodes.

@@ -4,7 +4,9 @@ mod attachment;
 mod bundle;
 mod change;
 mod cluster;
+mod cluster_container;
 mod content;
+mod expression;
 mod host_access;
 mod ids;
 mod image;
@@ -39,11 +41,17 @@ pub use change::{
     AUDIT_ENTRY_BYTES_MAX, AuditEntry, Author, CHANGES_MAX, CLUSTER_CHANGES_MAX, Change, ChangeLog, Rule,
 };
 pub use cluster::{CaSpec, Cluster, ClusterSpec, DispatcherSpec, JoinTokens, RaftSpec, RootCa, Secret};
+pub use cluster_container::{
+    ClusterContainer, ClusterContainerSpec, ClusterVolume, ContainerHealth, ContainerState, CreateRequest,
+    NodeRestriction, Restore, RestrictionCause, SHORT_ID_LEN, is_engine_id,
+};
 pub use condition::NodeCondition;
 pub use content::{Content, ContentKind, ContentSpec};
+pub use expression::{Expression, ExpressionError, ExpressionKind, Pattern};
 pub use host_access::{Device, Gpus, HostAccess, LOCAL_URLS, NotAllowed, PERMISSIONS, Permissions};
 pub use ids::{
-    AttachmentId, ClusterId, ContentId, ID_LEN, NetworkId, NodeId, ParseIdError, ServiceId, TaskId,
+    AttachmentId, ClusterId, ContainerId, ContentId, ID_LEN, NetworkId, NodeId, ParseIdError, ServiceId,
+    TaskId,
 };
 pub use image::{Digest, EngineImage, ParseDigestError, ResolvedImage};
 pub use local_address::{is_local, is_local_host};

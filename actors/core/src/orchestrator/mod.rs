@@ -124,7 +124,10 @@ impl Orchestrator {
                     self.services.extend(state.services_with_tasks());
                 }
             }
-            ObjectId::Network(_) | ObjectId::Attachment(_) | ObjectId::Content(_) => {}
+            ObjectId::Network(_)
+            | ObjectId::Attachment(_)
+            | ObjectId::Content(_)
+            | ObjectId::Container(_) => {}
             ObjectId::Node(id) => self.observe_node(state, id),
             ObjectId::Service(id) => {
                 self.services.insert(id);

@@ -82,6 +82,7 @@ impl Scheduler {
             | ObjectId::Cluster
             | ObjectId::Network(_)
             | ObjectId::Attachment(_)
+            | ObjectId::Container(_)
             | ObjectId::Content(_) => {}
         }
     }

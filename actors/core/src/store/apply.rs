@@ -1,5 +1,6 @@
 //! `apply`, the only way to change the state. It gives the same result on every manager.
 
+mod containers;
 mod networks;
 mod services;
 mod tasks;
@@ -73,6 +74,18 @@ pub enum ApplyError {
     /// A node's version is too old to read the command, so it was not proposed.
     #[error(transparent)]
     TooOld(#[from] TooOld),
+    /// The text is Docker's, which clients recognize.
+    #[error(
+        "Conflict. The container name \"/{name}\" is already in use by container \"{owner}\". You have to \
+         remove (or rename) that container to be able to reuse that name."
+    )]
+    ContainerNameTaken { name: String, owner: String },
+    #[error("port {published} is already published by container {owner}")]
+    ContainerPortTaken { published: u16, owner: String },
+    #[error("the node reported a malformed or duplicate container ID")]
+    InvalidContainerId,
+    #[error("remove {volume}: volume is in use - [{user}]")]
+    VolumeInUse { volume: String, user: String },
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -382,6 +395,12 @@ impl Applying<'_> {
                 self.state.record_node_key(node, proven, issued)?;
                 self.node_change(node, EventKind::StatusChanged, |_| ())
             }
+            Write::Container(write) => self.container(write),
+            Write::ClusterVolumeCreate(volume) => {
+                self.cluster_volume_create(*volume);
+                Ok(())
+            }
+            Write::ClusterVolumeRemove(name) => self.cluster_volume_remove(name),
             Write::NodeKeysReset => {
                 self.state.node_keys.clear();
                 Ok(())

@@ -6,13 +6,14 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::ContainerWrite;
 use crate::labels::MIN_VERSION;
 use crate::model::{
-    AttachmentId, AuditEntry, Cluster, Content, ContentId, KeyDigest, ManagerStatus, Network,
-    NetworkAttachment, NetworkId, NextRoot, Node, NodeDescription, NodeId, NodeSpec, NodeStatus, NodeTrust,
-    PinChange, PortConfig, Role, Rollout, RootDigest, ScaleStatus, ScheduleStatus, Service, ServiceId,
-    ServiceSpec, Slot, StopRecord, Task, TaskId, TaskState, TaskStatus, Timestamp, UnlockKey, UpdateFailure,
-    UpdateStatus, VolumeCopy,
+    AttachmentId, AuditEntry, Cluster, ClusterVolume, ContainerId, Content, ContentId, KeyDigest,
+    ManagerStatus, Network, NetworkAttachment, NetworkId, NextRoot, Node, NodeDescription, NodeId, NodeSpec,
+    NodeStatus, NodeTrust, PinChange, PortConfig, Role, Rollout, RootDigest, ScaleStatus, ScheduleStatus,
+    Service, ServiceId, ServiceSpec, Slot, StopRecord, Task, TaskId, TaskState, TaskStatus, Timestamp,
+    UnlockKey, UpdateFailure, UpdateStatus, VolumeCopy,
 };
 use crate::version::{Feature, ShoalVersion};
 
@@ -26,6 +27,7 @@ pub enum ObjectId {
     Network(NetworkId),
     Attachment(AttachmentId),
     Content(ContentId),
+    Container(ContainerId),
 }
 
 /// A precondition of a command. If any fails, the whole command is rejected.
@@ -195,6 +197,12 @@ pub enum Write {
     },
     /// Discards all node keys, which may be outdated in a state that is recovered from a backup.
     NodeKeysReset,
+    /// Changes a cluster container.
+    Container(ContainerWrite),
+    /// Records a volume of the cluster endpoint. Ignored if the name exists, as in Docker.
+    ClusterVolumeCreate(Box<ClusterVolume>),
+    /// Removes the record of a volume. Rejected while a cluster container mounts it.
+    ClusterVolumeRemove(String),
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -244,6 +252,9 @@ impl Write {
             Self::Scale(..) => Some(Feature::Autoscaling),
             Self::TaskReplace(..) => Some(Feature::Healing),
             Self::NodeKey { .. } | Self::NodeKeysReset => Some(Feature::NodeKeys),
+            Self::Container(_) | Self::ClusterVolumeCreate(_) | Self::ClusterVolumeRemove(_) => {
+                Some(Feature::Containers)
+            }
             Self::AuditEntry(..) | Self::TaskStopped(..) => Some(Feature::Changes),
             Self::NodeVolumes { .. } | Self::VolumePin(_) => Some(Feature::Volumes),
             Self::Rollout(..) | Self::TaskLike(..) | Self::TaskOfPrevious(_) => Some(Feature::Canaries),
@@ -345,7 +356,10 @@ impl Write {
             Self::NodeManager(_, manager) => FIXED + manager.as_ref().map_or(0, |manager| manager.addr.len()),
             Self::ServiceUpdate(_, update) => FIXED + update.as_ref().map_or(0, UpdateStatus::text_bytes),
             Self::AttachmentContainer { container, name, .. } => FIXED + container.len() + name.len(),
+            Self::Container(write) => FIXED + write.change.bytes()?,
+            Self::ClusterVolumeRemove(name) => FIXED + name.len(),
             Self::Cluster(_)
+            | Self::ClusterVolumeCreate(_)
             | Self::NodeCreate(_)
             | Self::NodeSpec(..)
             | Self::NodeDescription(..)

@@ -5,14 +5,13 @@
 //! so it is stable and the same on every manager.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use ipnet::IpNet;
 
 use super::{ApplyError, State};
 use crate::injected_bugs::{Bug, is_injected};
 use crate::mesh::bind_addresses_overlap;
-use crate::model::{PortConfig, PortMode, Protocol, Service, ServiceId, ServiceSpec};
+use crate::model::{PortConfig, PortMode, Protocol, Service, ServiceId};
 
 /// Range from which unspecified published ports are allocated.
 pub const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
@@ -59,33 +58,42 @@ impl State {
         self.services().map(AsRef::as_ref).find(has)
     }
 
-    /// Rejects ports that conflict with other services, and allocates unspecified ingress ports.
-    pub(super) fn allocate_ports(&self, id: ServiceId, spec: &mut ServiceSpec) -> Result<(), ApplyError> {
-        if spec.endpoint.ports.iter().all(|port| port.published_port == 0 && !is_open(port)) {
+    /// Rejects ports that conflict with other services or containers, and allocates unspecified
+    /// ingress ports. `id` is the service that publishes `ports`, or `None` for a new container.
+    pub(super) fn allocate_ports(
+        &self,
+        id: Option<ServiceId>,
+        ports: &mut [PortConfig],
+    ) -> Result<(), ApplyError> {
+        if ports.iter().all(|port| port.published_port == 0 && !is_open(port)) {
             return Ok(());
         }
-        let others = || self.services().filter(|service| service.id != id);
+        let others = || self.services().filter(|service| Some(service.id) != id);
         let mut numbers = Numbers::default();
-        for port in others().flat_map(|service| &service.spec.endpoint.ports) {
+        let of_containers = self.containers().chain(self.obsolete_containers()).flat_map(|it| &it.ports);
+        for port in others().flat_map(|service| &service.spec.endpoint.ports).chain(of_containers) {
             numbers.take(port.published_port, port);
         }
-        let published = || spec.endpoint.ports.iter().filter(|port| port.published_port != 0);
+        let published = || ports.iter().filter(|port| port.published_port != 0);
         if let Some(port) = published().find(|port| !numbers.is_free(port.published_port, port)) {
-            let has =
-                |service: &&Arc<Service>| service.spec.endpoint.ports.iter().any(|other| clash(port, other));
-            let owner = others().find(has).map(|owner| format!("'{}' ({})", owner.spec.name, owner.id));
-            return Err(ApplyError::PortTaken {
-                published: port.published_port,
-                protocol: port.protocol,
-                owner: owner.unwrap_or_default(),
-            });
+            let has = |ports: &[PortConfig]| ports.iter().any(|other| clash(port, other));
+            let published = port.published_port;
+            if let Some(owner) = self.containers().chain(self.obsolete_containers()).find(|it| has(&it.ports))
+            {
+                return Err(ApplyError::ContainerPortTaken { published, owner: owner.name.clone() });
+            }
+            let owner = others().find(|service| has(&service.spec.endpoint.ports));
+            let owner =
+                owner.map(|owner| format!("'{}' ({})", owner.spec.name, owner.id)).unwrap_or_default();
+            return Err(ApplyError::PortTaken { published, protocol: port.protocol, owner });
         }
         published().for_each(|port| numbers.take(port.published_port, port));
-        let before = self.service(id).map_or(&[][..], |service| &service.spec.endpoint.ports);
+        let before =
+            id.and_then(|id| self.service(id)).map_or(&[][..], |service| &service.spec.endpoint.ports);
         // Resume each search where the last one for the same protocol and bind addresses ended.
         let mut from: BTreeMap<(Protocol, &[IpNet]), u16> = BTreeMap::new();
         let mut chosen = Vec::new();
-        for (at, port) in spec.endpoint.ports.iter().enumerate().filter(|(_, port)| is_open(port)) {
+        for (at, port) in ports.iter().enumerate().filter(|(_, port)| is_open(port)) {
             let had = before.iter().find(|old| {
                 let same = old.mode == port.mode && old.protocol == port.protocol;
                 same && old.target_port == port.target_port
@@ -105,7 +113,7 @@ impl State {
             chosen.push((at, number));
         }
         for (at, number) in chosen {
-            spec.endpoint.ports[at].published_port = number;
+            ports[at].published_port = number;
         }
         Ok(())
     }

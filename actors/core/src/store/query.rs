@@ -316,6 +316,7 @@ impl State {
             ObjectId::Task(id) => self.tasks.get(&id).map(|t| t.meta),
             ObjectId::Network(id) => self.networks.get(&id).map(|n| n.meta),
             ObjectId::Attachment(id) => self.attachments.get(&id).map(|a| a.meta),
+            ObjectId::Container(id) => self.container(id).map(|c| c.meta),
             ObjectId::Content(id) => self.contents.get(&id).map(|c| c.meta),
         }
     }

@@ -11,9 +11,10 @@ use super::addresses::{attachment_addresses, vips_of};
 use super::{ObjectId, State};
 use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{
-    Attachment, BundleError, ChangeLog, Cluster, Content, Network, NetworkId, NetworkInfo, Node, NodeId,
-    NodeKeys, NodeTrust, Preemption, Rollout, RootRotation, ScaleStatus, ScheduleStatus, Service, ServiceId,
-    Slot, StopRecord, Task, TaskBundle, TaskId, TaskSpec, Timestamp, UnlockKey, Volume,
+    Attachment, BundleError, ChangeLog, Cluster, ClusterContainer, ClusterVolume, Content, Network,
+    NetworkId, NetworkInfo, Node, NodeId, NodeKeys, NodeTrust, Preemption, Rollout, RootRotation,
+    ScaleStatus, ScheduleStatus, Service, ServiceId, Slot, StopRecord, Task, TaskBundle, TaskId, TaskSpec,
+    Timestamp, UnlockKey, Volume,
 };
 
 #[derive(Serialize, Deserialize)]
@@ -130,6 +131,9 @@ pub enum Extra {
     StopRecord(TaskId, Arc<StopRecord>),
     Drain(NodeId, Timestamp),
     NodeKeys(NodeId, NodeKeys),
+    Container(Arc<ClusterContainer>),
+    ObsoleteContainer(Arc<ClusterContainer>),
+    ClusterVolume(Arc<ClusterVolume>),
 }
 
 impl State {
@@ -166,7 +170,11 @@ impl State {
         let stops = self.stop_records.iter().map(|(id, record)| Extra::StopRecord(*id, Arc::clone(record)));
         let drains = self.drains.iter().map(|(node, at)| Extra::Drain(*node, *at));
         let of_tasks = replacements.chain(volumes).chain(reported).chain(stops).chain(drains);
-        contents.chain(of_services).chain(unlock_key).chain(root).chain(changes).chain(of_tasks).collect()
+        let containers = (self.containers().cloned().map(Extra::Container))
+            .chain(self.obsolete_containers().cloned().map(Extra::ObsoleteContainer))
+            .chain(self.cluster_volumes().cloned().map(Extra::ClusterVolume));
+        let of_cluster = unlock_key.into_iter().chain(root).chain(changes);
+        contents.chain(of_services).chain(of_cluster).chain(of_tasks).chain(containers).collect()
     }
 
     /// Restores the data returned by `extras`.
@@ -202,6 +210,13 @@ impl State {
                 Extra::StopRecord(task, record) => drop(self.stop_records.insert(task, record)),
                 Extra::Drain(node, at) => drop(self.drains.insert(node, at)),
                 Extra::NodeKeys(node, keys) => drop(self.node_keys.insert(node, keys)),
+                Extra::Container(container) => self.containers.put(container),
+                Extra::ObsoleteContainer(copy) => {
+                    drop(self.containers.obsolete.insert((copy.id, copy.generation), copy))
+                }
+                Extra::ClusterVolume(volume) => {
+                    drop(self.containers.volumes.insert(volume.name.clone(), volume))
+                }
                 Extra::RootKeyExposed(at) => self.root_key_exposed = Some(at),
             }
         }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ObjectId;
 use super::addresses::{addresses_of, holds};
+use super::containers::Containers;
 use crate::model::{
     Attachment, AttachmentId, ChangeLog, Cluster, Content, ContentId, ContentKind, Network, NetworkId,
     NetworkInfo, Node, NodeId, NodeKeys, NodeTrust, Preemption, Rollout, RootRotation, ScaleStatus,
@@ -63,6 +64,7 @@ pub struct State {
     /// When the drain of each drained node began.
     pub(super) drains: OrdMap<NodeId, Timestamp>,
     pub(super) node_keys: OrdMap<NodeId, NodeKeys>,
+    pub(super) containers: Containers,
     // This field and the following ones are derived indexes, which are rebuilt on load.
     pub(super) contents_by_name: OrdMap<(ContentKind, String), ContentId>,
     pub(super) services_by_name: OrdMap<String, ServiceId>,

@@ -106,7 +106,7 @@ impl Applying<'_> {
             return Err(ApplyError::NameTaken(name));
         }
         set_lease(&mut service.spec);
-        self.state.allocate_ports(id, &mut service.spec)?;
+        self.state.allocate_ports(Some(id), &mut service.spec.endpoint.ports)?;
         service.networks = self.state.allocate_vips(&[], &service.spec)?;
         service.meta = self.fresh();
         service.task_spec_version = self.index;
@@ -124,7 +124,7 @@ impl Applying<'_> {
             return Err(ApplyError::NotFound(ObjectId::Content(gone.content)));
         }
         set_lease(&mut spec);
-        self.state.allocate_ports(id, &mut spec)?;
+        self.state.allocate_ports(Some(id), &mut spec.endpoint.ports)?;
         let networks = self.state.allocate_vips(&service.networks, &spec)?;
         if service.spec.name != spec.name {
             if self.state.services_by_name.contains_key(&spec.name) {
