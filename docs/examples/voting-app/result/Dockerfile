@@ -1,0 +1,5 @@
+ARG BASE=busybox
+FROM ${BASE}
+COPY cgi-bin /www/cgi-bin
+EXPOSE 80
+CMD ["httpd", "-f", "-v", "-p", "80", "-h", "/www"]
