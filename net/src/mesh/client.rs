@@ -1,7 +1,7 @@
 //! Handles a client connection to a published port: selects a task and retries until one accepts.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -258,7 +258,8 @@ struct RetryState {
     /// Whether the connection is waiting for the first task of a service that has none, such as one
     /// scaled to zero.
     held: bool,
-    /// Whether a task was draining, in which case a replacement should appear in the routes soon.
+    /// Whether a task was draining or a container has exited, in which case a backend may appear in
+    /// the routes soon.
     draining: bool,
     /// Tasks that failed but started so recently that they may not be listening yet.
     young: Vec<TaskId>,
@@ -333,6 +334,11 @@ pub(super) async fn find<L: Local>(
             let should_continue = match route.owner {
                 RouteOwner::Service(service) if route.backends.is_empty() => {
                     retry.wait_for_first_backend(&mut changed, &shared.wake_requests, service).await
+                }
+                // A container's node reports a restart only after it has happened.
+                RouteOwner::Container(_) if route.backends.is_empty() => {
+                    retry.draining = true;
+                    false
                 }
                 _ => false,
             };
@@ -417,6 +423,22 @@ async fn connect<L: Local>(
     Ok((timeout(within, open).await.map_err(late)??, counted))
 }
 
+/// Returns the address of a task on this node. A cluster container is reached through the port that
+/// its engine publishes, because its own address can change with every start.
+async fn local_address(
+    shared: &Shared,
+    route: &Route,
+    request: &ConnectRequest,
+) -> Result<SocketAddr, String> {
+    if !route.is_container() {
+        return Ok(SocketAddr::new(shared.address(request.task).await?, request.port));
+    }
+    let mut ports = route.ports.iter();
+    let port = ports.find(|port| (port.protocol, port.target_port) == (request.protocol, request.port));
+    let port = port.ok_or("the container does not publish this port")?;
+    Ok((Ipv4Addr::LOCALHOST, port.published_port).into())
+}
+
 /// Connects to a task on this node.
 pub(super) async fn connect_local<L: Local>(
     shared: &Shared,
@@ -425,12 +447,11 @@ pub(super) async fn connect_local<L: Local>(
     within: Duration,
 ) -> Result<L, ConnectFailure> {
     let open = async {
-        let ip = shared.address(request.task).await?;
-        let addr = SocketAddr::new(ip, request.port);
+        let addr = local_address(shared, route, request).await?;
         if shared.open_ports.would_loop(L::PROTOCOL, addr) {
             return Err(format!(
                 "port {} on this host is the published port, not a task's port",
-                request.port
+                addr.port()
             ));
         }
         L::connect(shared, addr, route, request).await.map_err(|error| error.to_string())

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::mesh::{RouteChange, RouteOwner, addresses_to_bind};
+use shoal_core::mesh::{Route, RouteChange, RouteOwner, addresses_to_bind};
 use shoal_core::model::Protocol;
 use socket2::SockFilter;
 use tokio::net::{TcpListener, TcpSocket};
@@ -197,11 +197,12 @@ impl Listeners {
     }
 }
 
-/// Returns whether a change keeps the service's name and ports, so that its listeners are
-/// unaffected.
+/// Returns whether a change keeps the route's name and ports, and a container's node, so that its
+/// listeners are unaffected.
 pub(super) fn affects_only_tasks(change: &RouteChange) -> bool {
     let (Some(before), Some(after)) = (&change.before, &change.after) else { return false };
-    before.name == after.name && before.ports == after.ports
+    let node = |route: &Route| route.container().map(|backend| backend.node);
+    before.name == after.name && before.ports == after.ports && node(before) == node(after)
 }
 
 /// Returns the published ports in `table` with their local bind addresses.

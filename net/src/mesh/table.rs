@@ -77,7 +77,9 @@ impl Table {
                 table.withdraw(known);
             }
             if let Some(route) = change.after {
-                table.publish(&route);
+                if !route.is_bound_by_engine(here) {
+                    table.publish(&route);
+                }
                 table.routes.insert(route.owner, route);
             }
         }
@@ -153,7 +155,7 @@ impl Table {
 #[cfg(test)]
 mod tests {
     use shoal_core::mesh::{Backend, Backends};
-    use shoal_core::model::{PortConfig, ServiceId, Slot};
+    use shoal_core::model::{AttachmentId, PortConfig, ServiceId, Slot};
 
     use super::*;
 
@@ -184,6 +186,25 @@ mod tests {
             networks: Vec::new(),
             others: Backends::default(),
         })
+    }
+
+    #[test]
+    fn container_port_is_published_only_on_other_hosts() {
+        for (node, addr, expected) in [
+            (1, "192.0.2.1:1", (false, true)),
+            (2, "192.0.2.2:1", (true, false)),
+            (2, "127.0.0.2:1", (false, false)),
+        ] {
+            let (mut route, id) = (Route::clone(&route(1, &[30_000])), AttachmentId::from_u128(7));
+            let (task, node) = (id.as_task(), NodeId::from_u128(node));
+            let backend =
+                Backend { task, node, addr: addr.into(), slot: Slot::Replica(1), addresses: Vec::new() };
+            (route.owner, route.backends) = (RouteOwner::Container(id), vec![backend].into());
+            let (table, ..) =
+                Table::default().with(&[RouteChange { before: None, after: Some(Arc::new(route)) }], HERE);
+            let is_served = table.serving(task, Protocol::Tcp, 80).is_some();
+            assert_eq!((table.published().next().is_some(), is_served), expected, "{addr}");
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@
 mod backends;
 mod bind_addresses;
 mod choose;
+mod container_routes;
 mod local_routes;
 mod peer_monitor;
 mod route_changes;

@@ -33,7 +33,9 @@ impl RouteTable {
     #[must_use]
     pub fn all(&self, state: &State) -> DirtyRoutes {
         let services = state.services().map(|service| RouteOwner::Service(service.id));
-        let containers = state.attachments().map(|attachment| RouteOwner::Container(attachment.id));
+        let records = state.containers().map(|container| container.id.as_attachment());
+        let containers =
+            state.attachments().map(|attachment| attachment.id).chain(records).map(RouteOwner::Container);
         let hostnames =
             state.tasks().filter(|task| has_hostname(task)).map(|task| RouteOwner::Hostname(task.id));
         let owners = services.chain(containers).chain(hostnames).chain(self.routes.keys().copied());
@@ -96,6 +98,9 @@ impl RouteTable {
                 }
                 for attachment in state.attachments_of_node(id) {
                     touch_task(RouteOwner::Container(attachment.id), attachment.id.as_task());
+                }
+                for container in state.containers_of_node(id) {
+                    touch_task(RouteOwner::Container(container.id.as_attachment()), container.id.as_task());
                 }
                 let named = state.tasks_of_node(id).filter(|task| has_hostname(task));
                 dirty.extend(named.map(|task| (RouteOwner::Hostname(task.id), DirtySet::All)));

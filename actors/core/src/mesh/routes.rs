@@ -13,8 +13,8 @@ use crate::attach::allows_domain_aliases;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::labels::DRAIN;
 use crate::model::{
-    Attachment, AttachmentId, NetworkInfo, Node, NodeState, PortConfig, PortMode, RolloutStage, Service,
-    ServiceId, ServiceNetwork, Slot, Task, TaskId, TaskNetwork, TaskState,
+    AttachmentId, NetworkInfo, Node, NodeState, PortConfig, PortMode, RolloutStage, Service, ServiceId,
+    ServiceNetwork, Slot, Task, TaskId, TaskNetwork, TaskState,
 };
 use crate::store::State;
 use crate::task::{Expansion, NodeAttributes};
@@ -128,7 +128,8 @@ impl Options {
 pub enum RouteOwner {
     /// A service with ingress ports or network attachments.
     Service(ServiceId),
-    /// A standalone container. Its route has one backend, no ports and no per-task DNS names.
+    /// A standalone container or cluster container. Its route has one backend and no per-task DNS
+    /// names. Only a cluster container has ports.
     Container(AttachmentId),
     /// A task's hostname. The route only adds a DNS name, and the service's route handles the
     /// task's traffic and addresses.
@@ -220,34 +221,6 @@ impl Route {
         }
     }
 
-    /// Builds a standalone container's route. Returns `None` until the container is created.
-    #[must_use]
-    pub fn from_attachment(state: &State, attachment: &Attachment) -> Option<Self> {
-        let node = state.node(attachment.node).filter(|_| !attachment.container.is_empty())?;
-        // The node reports the container ID and is untrusted. An ID with a dot could spoof
-        // `tasks.db` or a public domain.
-        let short_id = Some(attachment.short_id()).filter(|id| !id.contains('.'));
-        let network = |membership: &TaskNetwork| RouteNetwork {
-            network: Arc::clone(&membership.network),
-            aliases: membership.aliases.iter().cloned().chain(short_id.map(str::to_owned)).collect(),
-            addresses: Vec::new(),
-        };
-        let it = backend(attachment.id.as_task(), node, Slot::Replica(1), &attachment.networks);
-        let is_listed = node.status.state != NodeState::Down;
-        let (backends, others) = if is_listed { (vec![it], Vec::new()) } else { (Vec::new(), vec![it]) };
-        let (backends, others) = (backends.into(), others.into());
-        Some(Self {
-            owner: RouteOwner::Container(attachment.id),
-            // A name with a dot would let any user who can run containers spoof a public domain.
-            name: if attachment.name.contains('.') { String::new() } else { attachment.name.clone() },
-            ports: Vec::new(),
-            options: Options::default(),
-            backends,
-            networks: attachment.networks.iter().map(network).collect(),
-            others,
-        })
-    }
-
     /// Builds the route for a task's hostname. Returns `None` if the task has no hostname yet or no
     /// network.
     #[must_use]
@@ -302,7 +275,7 @@ impl Route {
     pub(super) fn for_owner(state: &State, owner: RouteOwner) -> Option<Self> {
         match owner {
             RouteOwner::Service(id) => Self::of(state, state.service(id)?),
-            RouteOwner::Container(id) => Self::from_attachment(state, state.attachment(id)?),
+            RouteOwner::Container(id) => Self::for_container(state, id),
             RouteOwner::Hostname(id) => Self::for_hostname(state, id),
         }
     }
@@ -354,7 +327,7 @@ pub(super) fn has_hostname(task: &Task) -> bool {
         && (!task.spec.container.hostname.is_empty() || default_hostname(task).is_some())
 }
 
-fn backend(task: TaskId, node: &Node, slot: Slot, memberships: &[TaskNetwork]) -> Backend {
+pub(super) fn backend(task: TaskId, node: &Node, slot: Slot, memberships: &[TaskNetwork]) -> Backend {
     Backend {
         task,
         node: node.id,

@@ -247,6 +247,38 @@ fn traffic_labels_are_parsed_and_validated() {
 }
 
 #[test]
+fn cluster_container_route_follows_its_current_copy() {
+    use crate::store::{ContainerChange as Change, ContainerWrite};
+    let mut followed = Followed::new();
+    let (id, [one, two]) = (ContainerId::from_u128(77), [1, 2].map(NodeId::from_u128));
+    let change = |generation, change| Write::Container(ContainerWrite { id, generation, change });
+    // Returns the numbers of ports, networks and backends, and whether nodes 1 and 2 listen.
+    let mut after = |write| {
+        followed.write(vec![write]);
+        assert!(followed.table.routes().eq(RouteTable::new(&followed.state).routes()));
+        let route = followed.table.routes().next()?;
+        let listens = [one, two].map(|node| !route.ports.is_empty() && !route.is_bound_by_engine(node));
+        Some((route.ports.len(), route.networks.len(), route.backends.len(), listens))
+    };
+    let fixed = PortConfig { published_port: 81, mode: PortMode::Host, ..PortConfig::default() };
+    let ports = vec![PortConfig { target_port: 80, ..PortConfig::default() }, fixed];
+    let container = ClusterContainer { id, name: "box".into(), ports, ..ClusterContainer::default() };
+    assert_eq!(after(change(0, Change::Create(Box::new(container)))), None);
+    assert_eq!(after(change(0, Change::Assign(one))), None);
+    assert_eq!(after(change(0, Change::Created("a".repeat(64)))), Some((1, 0, 1, [false, true])));
+    let status = |state| Write::NodeStatus(one, NodeStatus { state, ..NodeStatus::default() });
+    assert_eq!(after(status(NodeState::Down)), Some((1, 0, 0, [false, true])));
+    assert_eq!(after(status(NodeState::Ready)), Some((1, 0, 1, [false, true])));
+    assert_eq!(after(enter(77, 1)), Some((1, 1, 1, [false, true])));
+    let exited = Change::Report(ContainerState::Exited, ContainerHealth::None);
+    assert_eq!(after(change(0, exited)), Some((1, 1, 0, [false, true])));
+    assert_eq!(after(change(0, Change::Reschedule(String::new()))), None);
+    assert_eq!(after(change(1, Change::Assign(two))), None);
+    assert_eq!(after(enter(77, 1)), None, "the previous node must not get a route");
+    assert_eq!(after(change(1, Change::Created("b".repeat(64)))), Some((1, 0, 1, [true, false])));
+}
+
+#[test]
 fn standalone_container_is_routable_only_while_created_and_its_node_is_up() {
     let mut followed = Followed::new();
     let (id, node) = (AttachmentId::from_u128(77), NodeId::from_u128(1));
