@@ -3,24 +3,37 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
 
 use hickory_server::proto::op::ResponseCode;
+use socket2::Type;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout};
 
+use super::container::Namespace;
 use super::message::{self, Question};
+use super::redirect::ENGINE;
 use super::stats::count;
 use super::{Shared, Transport};
 
 /// Number of attempts for each upstream server that does not respond.
 const TRIES: usize = 2;
+/// Timeout for the engine's resolver, which tries up to three servers for 4 s each.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(13);
 /// Minimum receive buffer size for a UDP response. The query may advertise a larger size.
 const UDP_RESPONSE_BYTES: usize = 4096;
 
-/// Returns the upstream response to `question`, or SERVFAIL if there is none.
-pub(super) async fn forward(shared: &Shared, question: &Question) -> Vec<u8> {
-    if let Some(answer) = query_upstreams(shared, question).await {
+/// Returns the upstream response to `question`, or SERVFAIL if there is none. Inside a container's
+/// `namespace`, the upstream server is the engine's resolver.
+pub(super) async fn forward(shared: &Shared, namespace: Option<&Namespace>, question: &Question) -> Vec<u8> {
+    let answer = match namespace {
+        Some(namespace) => {
+            timeout(ENGINE_TIMEOUT, query_engine(namespace, question)).await.ok().and_then(Result::ok)
+        }
+        None => query_upstreams(shared, question).await,
+    };
+    if let Some(answer) = answer {
         return answer;
     }
     count(&shared.stats.failures);
@@ -63,20 +76,32 @@ async fn query_upstreams(shared: &Shared, question: &Question) -> Option<Vec<u8>
     error_response
 }
 
-async fn query(server: SocketAddr, question: &Question) -> io::Result<Vec<u8>> {
+async fn query_engine(namespace: &Namespace, question: &Question) -> io::Result<Vec<u8>> {
     match question.transport() {
-        Transport::Udp => query_udp(server, question).await,
-        Transport::Tcp => query_tcp(server, question).await,
+        Transport::Udp => {
+            let socket = UdpSocket::from_std(namespace.socket(Type::DGRAM)?.into())?;
+            query_udp(socket, ENGINE.into(), question).await
+        }
+        Transport::Tcp => {
+            let socket = TcpSocket::from_std_stream(namespace.socket(Type::STREAM)?.into());
+            query_tcp(socket.connect(ENGINE.into()).await?, question).await
+        }
     }
 }
 
-async fn query_udp(server: SocketAddr, question: &Question) -> io::Result<Vec<u8>> {
+async fn query(server: SocketAddr, question: &Question) -> io::Result<Vec<u8>> {
+    if question.transport() == Transport::Tcp {
+        return query_tcp(TcpStream::connect(server).await?, question).await;
+    }
     // Use a fresh source port for each query, so that off-path attackers cannot spoof a response.
     let any = match server {
         SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
     };
-    let socket = UdpSocket::bind((any, 0)).await?;
+    query_udp(UdpSocket::bind((any, 0)).await?, server, question).await
+}
+
+async fn query_udp(socket: UdpSocket, server: SocketAddr, question: &Question) -> io::Result<Vec<u8>> {
     socket.connect(server).await?;
     socket.send(question.bytes()).await?;
     let mut answer = vec![0; UDP_RESPONSE_BYTES.max(question.response_bytes_max())];
@@ -89,8 +114,7 @@ async fn query_udp(server: SocketAddr, question: &Question) -> io::Result<Vec<u8
     }
 }
 
-async fn query_tcp(server: SocketAddr, question: &Question) -> io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect(server).await?;
+async fn query_tcp(mut stream: TcpStream, question: &Question) -> io::Result<Vec<u8>> {
     write_message(&mut stream, question.bytes()).await?;
     let answer = read_message(&mut stream).await?;
     if question.is_answered_by(&answer) {

@@ -71,7 +71,8 @@ impl Listeners {
                     (None, Some((_, port))) => port,
                     _ => self.gateway_port,
                 };
-                let (listen_address, error) = (ListenAddress { address, network }, Arc::default());
+                let (listen_address, error) =
+                    (ListenAddress { address, network, namespace: None }, Arc::default());
                 let serve = serve(Arc::clone(shared), listen_address.clone(), port, Arc::clone(&error));
                 ActiveListener { listen_address, task: handle.spawn(serve).abort_handle(), error }
             });
@@ -101,6 +102,15 @@ impl Listeners {
 async fn serve(shared: Arc<Shared>, listen_address: ListenAddress, port: u16, error: Arc<Mutex<String>>) {
     let at = SocketAddr::new(listen_address.address, port);
     let (datagrams, connections) = bind_with_retry(at, &error).await;
+    serve_sockets(shared, listen_address, datagrams, connections).await;
+}
+
+pub(super) async fn serve_sockets(
+    shared: Arc<Shared>,
+    listen_address: ListenAddress,
+    datagrams: UdpSocket,
+    connections: TcpListener,
+) {
     tokio::join!(
         serve_datagrams(&shared, &listen_address, datagrams),
         serve_connections(&shared, &listen_address, connections)
@@ -130,13 +140,13 @@ fn socket(at: SocketAddr, kind: Type) -> io::Result<Socket> {
     Ok(socket)
 }
 
-fn bind_udp(at: SocketAddr) -> io::Result<UdpSocket> {
+pub(super) fn bind_udp(at: SocketAddr) -> io::Result<UdpSocket> {
     let socket = socket(at, Type::DGRAM)?;
     socket.bind(&at.into())?;
     UdpSocket::from_std(socket.into())
 }
 
-fn bind_tcp(at: SocketAddr) -> io::Result<TcpListener> {
+pub(super) fn bind_tcp(at: SocketAddr) -> io::Result<TcpListener> {
     let socket = socket(at, Type::STREAM)?;
     socket.set_reuse_address(true)?;
     socket.bind(&at.into())?;
@@ -165,8 +175,9 @@ async fn serve_datagrams(shared: &Arc<Shared>, listen_address: &ListenAddress, s
             // The permit `taken` bounds the number of these tasks.
             Step::Forward(question, taken) => {
                 let (shared, socket) = (Arc::clone(shared), Arc::clone(&socket));
+                let namespace = listen_address.namespace.clone();
                 scope.spawn(async move {
-                    let answer = forward(&shared, &question).await;
+                    let answer = forward(&shared, namespace.as_deref(), &question).await;
                     let _ = socket.try_send_to(&answer, from);
                     drop(taken);
                 });
@@ -187,7 +198,7 @@ async fn serve_connections(shared: &Arc<Shared>, listen_address: &ListenAddress,
                 continue;
             }
         };
-        let Some(taken) = shared.connections.take(from.ip()) else {
+        let Some(taken) = shared.connections.take(listen_address.client(from.ip())) else {
             count(&shared.stats.connections_rejected);
             continue;
         };
@@ -214,7 +225,9 @@ async fn serve_connection(
         let answer = match shared.take(listen_address, &question, from, Transport::Tcp) {
             Step::Drop => return Ok(()),
             Step::Send(reply) => reply,
-            Step::Forward(question, _taken) => forward(shared, &question).await,
+            Step::Forward(question, _taken) => {
+                forward(shared, listen_address.namespace.as_deref(), &question).await
+            }
         };
         timeout(idle, write_message(&mut stream, &answer)).await??;
     }

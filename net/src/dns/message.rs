@@ -10,6 +10,7 @@ use hickory_server::proto::serialize::binary::BinEncoder;
 use hickory_server::server::Request;
 use hickory_server::zone_handler::MessageResponseBuilder;
 use shoal_core::dns::{Answer, NameTable, QueryKind, Scope};
+use shoal_core::model::AttachmentId;
 
 /// Size of a DNS message header.
 pub(super) const HEAD_BYTES: usize = 12;
@@ -105,7 +106,14 @@ impl Question {
         self.request.max_payload().into()
     }
 
-    pub(super) fn answer(&self, table: &NameTable, scope: &Scope, turn: u64) -> Reply {
+    /// Resolves the query. The links of `container`, which sent it, apply.
+    pub(super) fn answer(
+        &self,
+        table: &NameTable,
+        scope: &Scope,
+        container: Option<AttachmentId>,
+        turn: u64,
+    ) -> Reply {
         let kind = match self.kind {
             RecordType::A => QueryKind::A,
             RecordType::AAAA => QueryKind::Aaaa,
@@ -116,7 +124,9 @@ impl Question {
         };
         let (mut answers, mut more) = (Vec::new(), Vec::new());
         let mut code = ResponseCode::NoError;
-        match table.answer(scope, &self.name.to_ascii(), kind, turn) {
+        let name = self.name.to_ascii();
+        let target = container.and_then(|container| table.link_target(container, scope, &name));
+        match table.answer(scope, target.unwrap_or(&name), kind, turn) {
             Answer::NotClusterName => return Reply::Forward,
             Answer::NoSuchName => code = ResponseCode::NXDomain,
             Answer::Empty => {}
@@ -225,8 +235,10 @@ pub(crate) fn fuzz(bytes: &[u8], table: &NameTable) {
     for transport in [Transport::Udp, Transport::Tcp] {
         let Read::Question(question) = read(bytes, from, transport) else { continue };
         assert!(!question.is_answered_by(bytes), "a query was accepted as its own response");
-        let replies =
-            [question.answer(table, &Scope::All, 1), Reply::Known(question.failure(ResponseCode::ServFail))];
+        let replies = [
+            question.answer(table, &Scope::All, None, 1),
+            Reply::Known(question.failure(ResponseCode::ServFail)),
+        ];
         for reply in replies {
             let Reply::Known(reply) = reply else { continue };
             assert!(question.is_answered_by(&reply), "the response does not match the query");

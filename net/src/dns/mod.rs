@@ -1,13 +1,15 @@
 //! The node's DNS server.
 //!
 //! Containers query it at the gateway of each of their networks, and programs on the host can use a
-//! configured address. `shoal_core` resolves cluster names, and this module handles the protocol.
-//! Other queries are forwarded unchanged to the host's DNS servers. The server has its own thread,
-//! so DNS and other work do not delay each other.
+//! configured address. It also listens inside standalone containers. `shoal_core` resolves cluster
+//! names, and this module handles the protocol. Other queries are forwarded unchanged. The server
+//! has its own thread, so DNS and other work do not delay each other.
 
+mod container;
 mod forward;
 mod listen;
 mod message;
+mod redirect;
 mod resolv;
 mod stats;
 #[cfg(test)]
@@ -18,15 +20,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use hickory_server::proto::op::ResponseCode;
 use shoal_core::dns::{NameTable, Scope};
-use shoal_core::model::NetworkInfo;
+use shoal_core::model::{AttachmentId, NetworkInfo};
 
+use container::{Interception, Namespace};
 use listen::Listeners;
 use message::{Question, Read, Reply, Transport};
 use resolv::Upstreams;
@@ -76,9 +79,9 @@ impl Default for Config {
 /// Limits that keep one client from monopolizing the server.
 #[derive(Debug, Clone, Copy)]
 struct Limits {
-    /// Maximum number of concurrent forwarded queries, in total and per source address.
+    /// Maximum number of concurrent forwarded queries, in total and per client.
     forwards: (usize, usize),
-    /// Maximum number of TCP connections, in total and per source address.
+    /// Maximum number of TCP connections, in total and per client.
     connections: (usize, usize),
     /// Idle timeout for TCP connections.
     idle: Duration,
@@ -106,27 +109,47 @@ struct Shared {
     preferred: RwLock<BTreeMap<IpAddr, Arc<[SocketAddr]>>>,
     upstream_port: u16,
     bounds: Limits,
-    forwards: Arc<ConcurrencyLimit<IpAddr>>,
-    connections: Arc<ConcurrencyLimit<IpAddr>>,
+    forwards: Arc<ConcurrencyLimit<Client>>,
+    connections: Arc<ConcurrencyLimit<Client>>,
     turn: AtomicU64,
     stats: stats::Counters,
 }
 
-/// A listen address and the network that it serves.
-#[derive(Debug, Clone, PartialEq)]
+/// The sender of a query, for limits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Client {
+    Address(IpAddr),
+    Container(AttachmentId),
+}
+
+/// A listen address and the network or container that it serves.
+#[derive(Debug, Clone)]
 struct ListenAddress {
     address: IpAddr,
-    /// The network whose gateway this is, or `None` for the outside address.
+    /// The network whose gateway this is.
     network: Option<Arc<NetworkInfo>>,
+    /// The container that the address is in. The outside address has neither this nor a network.
+    namespace: Option<Arc<Namespace>>,
 }
 
 impl ListenAddress {
+    fn client(&self, source: IpAddr) -> Client {
+        self.namespace.as_ref().map_or(Client::Address(source), |inside| Client::Container(inside.container))
+    }
+
+    /// Returns the standalone container that has sent a query from `source`.
+    fn container(&self, table: &NameTable, source: IpAddr) -> Option<AttachmentId> {
+        let inside = self.namespace.as_ref().map(|inside| inside.container);
+        inside.or_else(|| table.container_at(source, self.network.as_ref()?.id))
+    }
+
     /// Returns the scope of names that `source` may resolve, or `None` if it may not use this
     /// address.
     fn scope(&self, table: &NameTable, source: IpAddr) -> Option<Scope> {
-        match &self.network {
-            Some(network) => network.contains(source).then(|| table.scope(source, network.id)),
-            None => (source == self.address || is_private(source)).then_some(Scope::All),
+        match (&self.namespace, &self.network) {
+            (Some(inside), _) => Some(table.container_scope(inside.container)),
+            (None, Some(network)) => network.contains(source).then(|| table.scope(source, network.id)),
+            (None, None) => (source == self.address || is_private(source)).then_some(Scope::All),
         }
     }
 }
@@ -144,7 +167,7 @@ enum Step {
     Drop,
     Send(Vec<u8>),
     /// Forward the query while holding the permit.
-    Forward(Box<Question>, Permit<IpAddr>),
+    Forward(Box<Question>, Permit<Client>),
 }
 
 impl Shared {
@@ -187,7 +210,8 @@ impl Shared {
         // them would never come first.
         let count_so_far = self.turn.fetch_add(1, Ordering::Relaxed);
         let turn = BuildHasherDefault::<DefaultHasher>::new().hash_one(count_so_far);
-        if let Reply::Known(reply) = question.answer(&table, &scope, turn) {
+        let container = listen_address.container(&table, from.ip());
+        if let Reply::Known(reply) = question.answer(&table, &scope, container, turn) {
             count(&self.stats.answered);
             return Step::Send(reply);
         }
@@ -197,7 +221,7 @@ impl Shared {
             // the engine try the container's next DNS server.
             return Step::Send(question.failure(ResponseCode::ServFail));
         }
-        match self.forwards.take(from.ip()) {
+        match self.forwards.take(listen_address.client(from.ip())) {
             Some(taken) => Step::Forward(question, taken),
             None => {
                 count(&self.stats.failures);
@@ -211,6 +235,7 @@ impl Shared {
 pub struct DnsServer {
     shared: Arc<Shared>,
     listeners: Mutex<Listeners>,
+    containers: Mutex<BTreeMap<AttachmentId, Interception>>,
     thread: Mutex<Option<EventThread>>,
 }
 
@@ -243,7 +268,8 @@ impl DnsServer {
             gateway_port,
             outside.map(|address| (address, outside_port)),
         ));
-        let server = Self { shared, listeners, thread: Mutex::new(Some(thread)) };
+        let server =
+            Self { shared, listeners, containers: Mutex::default(), thread: Mutex::new(Some(thread)) };
         server.set_addresses(BTreeMap::new());
         Ok(server)
     }
@@ -255,6 +281,28 @@ impl DnsServer {
         let mut listeners = self.listeners.lock();
         let own = listeners.follow(&self.shared, gateways);
         *self.shared.own.write() = Arc::new(own);
+    }
+
+    /// Serves a standalone container's queries inside the network namespace at `path`, or stops
+    /// doing so if it is `None`. Blocks while the kernel changes its rules.
+    ///
+    /// # Errors
+    /// Fails if the namespace is gone, `CAP_SYS_ADMIN` is missing, or Linux is older than 5.12.
+    pub fn serve_container(&self, id: AttachmentId, path: Option<&Path>) -> io::Result<()> {
+        let mut containers = self.containers.lock();
+        if containers.get(&id).map(|known| known.path.as_path()) == path {
+            return Ok(());
+        }
+        let previous = containers.remove(&id);
+        // Removing rules is slow, and must not delay a container that has just started.
+        drop(containers);
+        drop(previous);
+        let mut containers = self.containers.lock();
+        let runtime = self.thread.lock().as_ref().map(|thread| thread.runtime().clone());
+        if let (Some(path), Some(runtime)) = (path, runtime) {
+            containers.insert(id, Interception::start(Arc::clone(&self.shared), &runtime, id, path)?);
+        }
+        Ok(())
     }
 
     /// Replaces the name table.
@@ -287,6 +335,7 @@ impl DnsServer {
     pub fn stop(&self) {
         self.listeners.lock().end();
         let thread = self.thread.lock().take();
+        self.containers.lock().clear();
         if thread.is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("DNS server thread panicked");
         }

@@ -210,8 +210,12 @@ fn upstream_response(question: &[u8], upstream: Upstream) -> Vec<u8> {
 }
 
 async fn upstream(at: IpAddr, upstream: Upstream) {
-    let datagrams = UdpSocket::bind((at, PORT)).await.unwrap();
-    let connections = TcpListener::bind((at, PORT)).await.unwrap();
+    upstream_at((at, PORT).into(), upstream).await;
+}
+
+async fn upstream_at(at: SocketAddr, upstream: Upstream) {
+    let datagrams = UdpSocket::bind(at).await.unwrap();
+    let connections = TcpListener::bind(at).await.unwrap();
     tokio::spawn(async move {
         let mut buffer = [0; 4096];
         loop {
@@ -681,4 +685,40 @@ proptest! {
     fn arbitrary_messages_do_not_panic(bytes in any_bytes()) {
         message::fuzz(&bytes, &example(29));
     }
+}
+
+/// The test's thread stands in for the container, in a new network namespace, so it needs root.
+#[tokio::test]
+async fn container_queries_are_intercepted_until_server_stops() {
+    let server = DnsServer::start(Config::default()).unwrap();
+    if let Err(error) = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET) {
+        println!("skipped: container_queries_are_intercepted_until_server_stops needs root ({error})");
+        return;
+    }
+    crate::host::tools::run("ip", &["link", "set", "lo", "up"], "").unwrap();
+    upstream_at(redirect::ENGINE.into(), Upstream::Answers).await;
+    let id = AttachmentId::from_u128(7);
+    let own = Route { owner: RouteOwner::Container(id), ..route(90, "box", None, 1) };
+    server.set_table(table([own, route(91, "hidden", None, 1)]));
+    server.serve_container(id, Some(Path::new("/proc/thread-self/ns/net"))).unwrap();
+
+    let udp = async |name: &str| {
+        let socket = UdpSocket::bind("0.0.0.0:0").await.unwrap();
+        socket.connect(redirect::ENGINE).await.unwrap();
+        Client(socket).query(&question(7, name, RecordType::A)).await.unwrap()
+    };
+    let tcp = async |name: &str| {
+        let mut stream = TcpStream::connect(redirect::ENGINE).await.unwrap();
+        write_message(&mut stream, &question(7, name, RecordType::A)).await.unwrap();
+        read_message(&mut stream).await.unwrap()
+    };
+    let from_engine = |name| upstream_response(&question(7, name, RecordType::A), Upstream::Answers);
+    for answer in [udp("box.").await, tcp("box.").await] {
+        assert_eq!(addresses(&Message::from_vec(&answer).unwrap()), [ip(90, 5)]);
+    }
+    for name in ["hidden.", "example.com."] {
+        assert_eq!([udp(name).await, tcp(name).await], [from_engine(name), from_engine(name)]);
+    }
+    server.stop();
+    assert_eq!(tcp("box.").await, from_engine("box."));
 }

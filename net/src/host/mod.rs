@@ -2,5 +2,6 @@
 
 pub(crate) mod addresses;
 pub(crate) mod bind;
+pub(crate) mod netlink;
 pub(crate) mod rtnetlink;
 pub(crate) mod tools;

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use socket2::Socket;
 
-use super::netlink::{
+use crate::host::netlink::{
     ACKNOWLEDGE, ATTRIBUTES_OFFSET, BUFFER_BYTES, DUMP, ERROR, REQUEST, aligned, attribute, error, message,
     next_attribute, next_message, open, read_dump, receive,
 };
@@ -198,8 +198,8 @@ fn read_flow(body: &[u8]) -> Option<Flow> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::netlink::{DONE, encode_attribute};
     use super::*;
+    use crate::host::netlink::{DONE, encode_attribute};
 
     const NESTED: u16 = 1 << 15;
 

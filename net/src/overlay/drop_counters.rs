@@ -3,11 +3,11 @@
 use parking_lot::Mutex;
 use std::io;
 
-use super::netlink::{
+use super::nft_rules::RULES;
+use crate::host::netlink::{
     ATTRIBUTES_OFFSET, BUFFER_BYTES, DUMP, REQUEST, attribute, encode_attribute, message, open, read_dump,
     receive,
 };
-use super::nft_rules::RULES;
 
 const SUBSYSTEM: u16 = 10 << 8;
 const NEW_OBJECT: u16 = SUBSYSTEM | 18;
@@ -157,8 +157,8 @@ fn read_counter(body: &[u8], counts: &mut Counts) {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::netlink::{DONE, ERROR};
     use super::*;
+    use crate::host::netlink::{DONE, ERROR};
 
     fn counter(table: &str, name: &str, packets: u64) -> Vec<u8> {
         let text = |text: &str| [text.as_bytes(), &[0]].concat();

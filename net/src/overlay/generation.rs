@@ -3,7 +3,7 @@
 
 use std::io;
 
-use super::netlink::{
+use crate::host::netlink::{
     ATTRIBUTES_OFFSET, BUFFER_BYTES, ERROR, REQUEST, attribute, error, message, next_message, open, receive,
 };
 

@@ -11,7 +11,6 @@ mod drop_counters;
 mod firewall;
 mod generation;
 mod host;
-mod netlink;
 mod nft_rules;
 mod packet;
 mod tunnel;

@@ -3,11 +3,13 @@
 //! Names are scoped to networks, and a container sees only the names in its own networks. Queries
 //! for other names are forwarded to upstream DNS servers.
 
+mod local;
 mod parse;
 mod response;
 mod table;
 #[cfg(test)]
 mod tests;
 
+pub use local::ContainerResolver;
 pub use response::{Answer, QueryKind, SrvTarget};
 pub use table::{NameTable, Scope};

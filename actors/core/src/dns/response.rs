@@ -240,6 +240,9 @@ impl NameTable {
             let is_tasks = matches!(name_kind, NameKind::Tasks);
             entries
                 .retain(|(network, route)| !route.is_container() || !is_tasks && !services.contains(network));
+            if entries.iter().any(|(_, route)| !self.has_exited(route)) {
+                entries.retain(|(_, route)| !self.has_exited(route));
+            }
             (!entries.is_empty()).then_some(Found { name_kind, entries, network_suffix: None })
         };
         let task = |name: TaskName<'_>| {

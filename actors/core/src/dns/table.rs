@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
+use super::ContainerResolver;
 use crate::mesh::{Backend, Route, RouteChange, RouteOwner};
-use crate::model::{NetworkId, NetworkInfo, ServiceId, TaskId};
+use crate::model::{AttachmentId, NetworkId, NetworkInfo, ServiceId, TaskId};
 
 /// The networks that a query can see.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,6 +69,8 @@ pub struct NameTable {
     names: OrdMap<Arc<str>, BTreeSet<(NetworkId, RouteOwner)>>,
     addresses: OrdSet<(IpAddr, Owner)>,
     networks: OrdMap<NetworkId, KnownNetwork>,
+    /// The standalone containers on this host.
+    pub(super) resolvers: OrdMap<AttachmentId, Arc<ContainerResolver>>,
 }
 
 /// The table entries of one route.

@@ -618,3 +618,29 @@ fn service_takes_precedence_over_container_with_same_name() {
     assert_eq!(table.answer(&scope(&[1]), "web", QueryKind::A, 0), addresses([(1, 71)]));
     assert_eq!(table.answer(&scope(&[2]), "tasks.web", QueryKind::A, 0), addresses([(2, 21)]));
 }
+
+#[test]
+fn shared_alias_resolves_to_live_containers() {
+    let mut stopped = attached(73, "db-3", &[1], &["db"]);
+    stopped.others = std::mem::take(&mut stopped.backends);
+    let mut table =
+        table([attached(71, "db-1", &[1], &["db"]), attached(72, "db-2", &[1], &["db"]), stopped]);
+    assert_eq!(table.answer(&scope(&[1]), "db", QueryKind::A, 0), addresses([(1, 71), (1, 72)]));
+    let exited = ContainerResolver { has_exited: true, ..ContainerResolver::default() };
+    table.set_resolver(table.container_at(v4(1, 71), network_id(1)).unwrap(), Some(exited));
+    assert_eq!(table.answer(&scope(&[1]), "db", QueryKind::A, 0), addresses([(1, 72)]));
+}
+
+#[test]
+fn link_alias_applies_only_to_its_container_and_its_networks() {
+    let routes = [(71, "web", 1, "www"), (72, "db-1", 1, "db"), (73, "secret", 2, "vault")];
+    let mut table =
+        table(routes.map(|(host, name, network, alias)| attached(host, name, &[network], &[alias])));
+    let [web, db] = [71, 72].map(|host| table.container_at(v4(1, host), network_id(1)).unwrap());
+    let links = [("database", "db-1"), ("db", "db-1"), ("other", "secret")];
+    let links = links.map(|(alias, target)| (alias.to_owned(), target.to_owned())).into();
+    table.set_resolver(web, Some(ContainerResolver { links, ..ContainerResolver::default() }));
+    let target = |client, name| table.link_target(client, &table.container_scope(client), name);
+    assert_eq!(target(web, "Database."), Some("db-1"));
+    assert_eq!([target(db, "database"), target(web, "db"), target(web, "other")], [None; 3]);
+}

@@ -1,0 +1,66 @@
+//! DNS for the standalone containers on this host, which depends on facts that only their engine
+//! has.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::parse;
+use super::table::{NameTable, Scope};
+use crate::mesh::{Route, RouteOwner};
+use crate::model::{AttachmentId, NetworkId};
+
+/// What an engine reports about the name resolution of one container.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ContainerResolver {
+    /// Path of the container's own network namespace. `None` unless it is running.
+    pub namespace: Option<PathBuf>,
+    /// Whether the container has run and is now stopped.
+    pub has_exited: bool,
+    /// The container's legacy links: the name of the target by lowercase alias.
+    pub links: BTreeMap<String, String>,
+}
+
+impl NameTable {
+    /// Records the engine's report about a container on this host, or forgets it.
+    pub fn set_resolver(&mut self, id: AttachmentId, resolver: Option<ContainerResolver>) {
+        match resolver {
+            Some(resolver) => self.resolvers.insert(id, Arc::new(resolver)),
+            None => self.resolvers.remove(&id),
+        };
+    }
+
+    /// Returns the networks of a container. The scope is empty while it has no route.
+    #[must_use]
+    pub fn container_scope(&self, id: AttachmentId) -> Scope {
+        let networks = self.route(RouteOwner::Container(id)).into_iter().flat_map(|route| &route.networks);
+        Scope::Networks(networks.map(|membership| membership.network.id).collect())
+    }
+
+    /// Returns the standalone container that has `address` in `network`.
+    #[must_use]
+    pub fn container_at(&self, address: IpAddr, network: NetworkId) -> Option<AttachmentId> {
+        self.owners(address).find_map(|owner| match owner.route {
+            RouteOwner::Container(id) if owner.network == network => Some(id),
+            _ => None,
+        })
+    }
+
+    /// Returns the name to look up instead of `name`, if that is a link alias of `client`.
+    #[must_use]
+    pub fn link_target(&self, client: AttachmentId, scope: &Scope, name: &str) -> Option<&str> {
+        let alias = parse::normalized(name)?;
+        let target = self.resolvers.get(&client)?.links.get(&alias)?;
+        let owner = self.holder(scope, target)?.owner;
+        // Compose links a service's name to one of its containers. The name must keep all of them.
+        self.named(scope, &alias).all(|(_, route)| route.owner != owner).then_some(target)
+    }
+
+    /// Returns whether the route belongs to a container on this host that has exited. The managers
+    /// know this only about cluster containers.
+    pub(super) fn has_exited(&self, route: &Route) -> bool {
+        let RouteOwner::Container(id) = route.owner else { return false };
+        self.resolvers.get(&id).is_some_and(|resolver| resolver.has_exited)
+    }
+}
