@@ -23,6 +23,15 @@ pub(crate) fn from_info(info: SystemInfo) -> NodeDescription {
         let (key, value) = label.split_once('=').unwrap_or((label, ""));
         (key.to_string(), value.to_string())
     });
+    let version = info.server_version.unwrap_or_default();
+    let mut engine = EngineInfo { version, labels: labels.collect(), plugins: named };
+    for (key, value) in [
+        ("storagedriver", info.driver),
+        ("kernelversion", info.kernel_version),
+        ("operatingsystem", info.operating_system),
+    ] {
+        value.into_iter().for_each(|value| engine.add_property(key, value));
+    }
     NodeDescription {
         platform: Platform {
             os: info.os_type.unwrap_or_default(),
@@ -34,11 +43,7 @@ pub(crate) fn from_info(info: SystemInfo) -> NodeDescription {
             generic: generic::amounts(info.generic_resources.unwrap_or_default()),
             ..Resources::default()
         },
-        engine: EngineInfo {
-            version: info.server_version.unwrap_or_default(),
-            labels: labels.collect(),
-            plugins: named,
-        },
+        engine,
         ..NodeDescription::default()
     }
 }

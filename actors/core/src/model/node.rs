@@ -77,8 +77,30 @@ pub struct EngineInfo {
     pub version: String,
     /// Engine labels, matched by `engine.labels.*` constraints.
     pub labels: BTreeMap<String, String>,
-    /// Plugins as (type, name) pairs.
+    /// Plugins as (type, name) pairs. Also holds the [properties](Self::property), because the
+    /// stored format has no field for them.
     pub plugins: Vec<(String, String)>,
+}
+
+/// Prefix of the type of an entry in [`EngineInfo::plugins`] that is a property.
+const PROPERTY_PREFIX: &str = "property:";
+
+impl EngineInfo {
+    /// Returns a property that constraint expressions can match, such as `storagedriver`.
+    #[must_use]
+    pub fn property(&self, key: &str) -> Option<&str> {
+        let found = self.plugins.iter().find(|(kind, _)| kind.strip_prefix(PROPERTY_PREFIX) == Some(key));
+        found.map(|(_, value)| value.as_str())
+    }
+
+    pub fn add_property(&mut self, key: &str, value: String) {
+        self.plugins.push((format!("{PROPERTY_PREFIX}{key}"), value));
+    }
+
+    /// Returns the plugins without the properties.
+    pub fn real_plugins(&self) -> impl Iterator<Item = &(String, String)> {
+        self.plugins.iter().filter(|(kind, _)| !kind.starts_with(PROPERTY_PREFIX))
+    }
 }
 
 /// The properties that a node reports about itself.
