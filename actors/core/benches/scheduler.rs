@@ -18,14 +18,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::clock::timed;
-use self::hosts::{node, pseudo_random_id};
+use self::hosts::{node, node_id, pseudo_random_id};
 use self::reference::{Reference, TaskRequirements};
 use shoal_core::model::{
-    EndpointSpec, Node, NodeId, Platform, Preference, Service, ServiceId, ServiceMode, ServiceSpec, Slot,
-    Task, TaskId, TaskSpec, TaskState, TaskStatus, Timestamp,
+    ClusterContainer, ClusterContainerSpec, ContainerId, ContainerState, EndpointSpec, Expression,
+    ExpressionKind, Node, NodeId, Platform, Preference, Resources, Service, ServiceId, ServiceMode,
+    ServiceSpec, Slot, Task, TaskId, TaskSpec, TaskState, TaskStatus, Timestamp,
 };
 use shoal_core::scheduler::{Demand, NodeTable, Scheduler};
-use shoal_core::store::{Command, State, Write};
+use shoal_core::store::{Command, ContainerChange, State, Write};
 use shoal_core::{mesh, model};
 
 const NOW: Timestamp = Timestamp(1_000_000);
@@ -272,6 +273,62 @@ fn compare_with_exhaustive() {
     );
 }
 
+/// Returns the write that creates a pending container, or a running one on `node`.
+fn container(number: u64, node: Option<NodeId>, affinity: Option<&str>) -> Write {
+    let parse =
+        |text| Expression::parse(ExpressionKind::Affinity, text).expect("the affinity should be valid");
+    let spec = ClusterContainerSpec {
+        labels: BTreeMap::from([("tier".to_owned(), format!("tier-{}", number % 700))]),
+        resources: Resources { nano_cpus: 100_000_000, memory_bytes: 256 << 20, ..Resources::default() },
+        expressions: affinity.map(parse).into_iter().collect(),
+        ..ClusterContainerSpec::default()
+    };
+    let id = pseudo_random_id(4, number);
+    let container = ClusterContainer {
+        id: ContainerId::from_u128(id),
+        name: format!("app-web-{number}"),
+        spec: Arc::new(spec),
+        node,
+        engine_id: node.map(|_| format!("{id:032x}{id:032x}")).unwrap_or_default(),
+        state: if node.is_some() { ContainerState::Running } else { ContainerState::Pending },
+        ..ClusterContainer::default()
+    };
+    ContainerChange::Create(Box::new(container.clone())).to(&container)
+}
+
+/// Measures the time from the commit of a new container to the plan that assigns it.
+fn place_one_container() {
+    const TARGET: Duration = Duration::from_millis(5);
+    let mut state = cluster(1000);
+    let writes = (0..30_000).map(|number| container(number, Some(node_id(number % 1000)), None)).collect();
+    state.apply(2, 0, Command { writes, ..Command::default() }).expect("the containers should be valid");
+    let scheduler = Scheduler::new(&state);
+    println!("one container onto 1,000 nodes with 30,000 containers");
+    for affinity in
+        [None, Some("container==app-web-77"), Some("container==*-web-2999*"), Some("tier==tier-7")]
+    {
+        let mut state = state.clone();
+        let command = Command { writes: vec![container(30_000, None, affinity)], ..Command::default() };
+        let events = state.apply(3, 0, command).expect("the container should be valid").events;
+        let round = |_| {
+            let mut scheduler = scheduler.clone();
+            let (plan, time) = timed(|| {
+                events.iter().for_each(|event| scheduler.observe(&state, event));
+                scheduler.decide(&state, NOW)
+            });
+            assert!(plan.explain().ends_with("placed"), "expected the container to be placed");
+            time
+        };
+        let time = (0..ROUNDS).map(round).min().unwrap_or_default();
+        println!(
+            "  {:<22}: {:>7.3} ms; target 5 ms ({})",
+            affinity.unwrap_or("no affinity"),
+            time.as_secs_f64() * 1e3,
+            if time <= TARGET { "met" } else { "MISSED" }
+        );
+    }
+}
+
 fn main() {
     println!(
         "best of {ROUNDS} rounds; Swarm's times cover only its scheduler and were measured in a separate run"
@@ -330,4 +387,5 @@ fn main() {
     }
     .print();
     compare_with_exhaustive();
+    place_one_container();
 }

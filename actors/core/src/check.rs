@@ -4,6 +4,7 @@
 //! independently. Violations are returned as values.
 
 mod addresses;
+mod containers;
 mod converged;
 mod placement;
 mod ports;
@@ -17,7 +18,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
-use crate::model::{NodeId, ServiceId, Slot, TaskId};
+use crate::model::{ContainerId, NodeId, ServiceId, Slot, TaskId};
 use crate::store::State;
 
 pub use converged::{Divergence, converged};
@@ -61,6 +62,10 @@ pub enum Violation {
     },
     /// A service refers to a secret or config that does not exist.
     ContentMissing { service: ServiceId, name: String },
+    /// A cluster container shares its name, ID or a port, or its fields are inconsistent.
+    InconsistentContainer { container: ContainerId, why: String },
+    /// A cluster container was assigned to a node that is unavailable or lacks capacity.
+    MisplacedContainer { container: ContainerId, node: NodeId, why: String },
     /// An index is inconsistent with the stored objects, or an attachment is invalid.
     Index(String),
 }
@@ -103,6 +108,10 @@ impl fmt::Display for Violation {
             Self::ContentMissing { service, name } => {
                 write!(f, "service {service} requires {name}, which does not exist")
             }
+            Self::InconsistentContainer { container, why } => write!(f, "container {container}: {why}"),
+            Self::MisplacedContainer { container, node, why } => {
+                write!(f, "container {container} was placed on node {node}: {why}")
+            }
             Self::Index(what) => f.write_str(what),
         }
     }
@@ -117,6 +126,7 @@ pub fn check(state: &State) -> Vec<Violation> {
     slots::check_no_duplicate_slots(state, &mut found);
     ports::check_unique_allocation(state, &mut found);
     addresses::check_unique_allocation(state, &mut found);
+    containers::check_consistency(state, &mut found);
     check_contents_exist(state, &mut found);
     found
 }

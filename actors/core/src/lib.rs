@@ -32,6 +32,7 @@ pub mod attach;
 pub mod autoscale;
 mod batch;
 pub mod check;
+pub mod containers;
 pub mod dirty_set;
 pub mod dispatcher;
 pub mod dns;

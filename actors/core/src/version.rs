@@ -116,6 +116,7 @@ pub enum Feature {
     /// `500ms`.
     UnitSyntax,
     Containers,
+    Placement,
 }
 
 /// The nodes that must support a feature before it is used.
@@ -150,6 +151,9 @@ impl Feature {
                 ("label values such as 1.5m, 500ms or 1GiB", ShoalVersion::new(0, 2), Readers::Nodes)
             }
             Self::Containers => ("cluster containers", ShoalVersion::new(0, 2), Readers::Nodes),
+            Self::Placement => {
+                ("placement strategies and affinities", ShoalVersion::new(0, 2), Readers::Managers)
+            }
             Self::NodeConditions => ("node conditions", ShoalVersion::new(0, 2), Readers::Nodes),
             Self::CaRotation => ("CA rotations", ShoalVersion::new(0, 1), Readers::Nodes),
         }

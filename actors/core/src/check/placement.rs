@@ -1,7 +1,11 @@
-//! Verifies task placements by recomputing each node's usage from scratch.
+//! Verifies placements by recomputing each node's usage from scratch.
 
+use super::containers::was_unassigned;
+use crate::labels::PLACEMENT_OVERCOMMIT;
 use crate::model::constraint::normalize_arch;
-use crate::model::{Availability, Node, NodeState, PortConfig, PortMode, Task};
+use crate::model::{
+    Availability, ClusterContainer, Node, NodeState, PortConfig, PortMode, Resources, Task, TaskId, TaskState,
+};
 use crate::store::State;
 
 /// Returns the reason if the task's constraints or platforms exclude `node`.
@@ -33,51 +37,88 @@ pub(super) fn placement_ineligibility(node: &Node, placement: &crate::model::Pla
 /// Returns the reason if placing `task` on `node` was invalid. `before` and `after` are the states
 /// before and after the assignment.
 pub(super) fn forbidden(before: &State, after: &State, node: &Node, task: &Task) -> Option<String> {
-    if node.status.state != NodeState::Ready {
-        return Some(format!("the node is {:?}", node.status.state));
-    }
-    if node.spec.availability != Availability::Active {
-        return Some(format!("the node's availability is {:?}", node.spec.availability));
-    }
-    ineligibility(node, task)
-        .or_else(|| overcommitted(after, node, task))
-        .or_else(|| ports_taken(after, node, task))
+    unavailability(node)
+        .or_else(|| ineligibility(node, task))
+        .or_else(|| lack_of_capacity(before, after, node, &Occupant::of_task(before, task)))
         .or_else(|| too_many(before, after, node, task))
 }
 
-fn overcommitted(after: &State, node: &Node, placed: &Task) -> Option<String> {
-    let wanted = &placed.spec.resources.reservations;
-    let there =
-        node.description.as_ref().map(|description| description.resources.clone()).unwrap_or_default();
-    let (mut cpus, mut memory) = (0u64, 0u64);
-    for task in after.tasks_of_node(node.id).filter(|task| task.occupies_node()) {
-        cpus = cpus.saturating_add(task.spec.resources.reservations.nano_cpus);
-        memory = memory.saturating_add(task.spec.resources.reservations.memory_bytes);
+pub(super) fn unavailability(node: &Node) -> Option<String> {
+    if node.status.state != NodeState::Ready {
+        return Some(format!("the node is {:?}", node.status.state));
     }
-    if wanted.nano_cpus > 0 && cpus > there.nano_cpus {
-        return Some(format!("{cpus} of {} nano-CPUs are reserved", there.nano_cpus));
-    }
-    if wanted.memory_bytes > 0 && memory > there.memory_bytes {
-        return Some(format!("{memory} of {} bytes are reserved", there.memory_bytes));
-    }
-    wanted.generic.iter().filter(|(_, count)| **count > 0).find_map(|(kind, _)| {
-        let has = there.generic.get(kind).copied().unwrap_or_default();
-        let taken: u64 = after
-            .tasks_of_node(node.id)
-            .filter(|task| task.occupies_node())
-            .filter_map(|task| task.spec.resources.reservations.generic.get(kind))
-            .sum();
-        (taken > has).then(|| format!("{taken} of {has} {kind} are reserved"))
-    })
+    (node.spec.availability != Availability::Active)
+        .then(|| format!("the node's availability is {:?}", node.spec.availability))
 }
 
-fn ports_taken(after: &State, node: &Node, placed: &Task) -> Option<String> {
-    let is_fixed = |port: &&PortConfig| port.mode == PortMode::Host && port.published_port != 0;
-    let others: Vec<_> = after
-        .tasks_of_node(node.id)
-        .filter(|task| task.id != placed.id && task.occupies_node())
-        .flat_map(|task| task.ports.iter().filter(is_fixed))
+/// A task or a copy of a container that reserves capacity on its node.
+pub(super) struct Occupant<'a> {
+    id: TaskId,
+    resources: &'a Resources,
+    ports: &'a [PortConfig],
+    /// The overcommit of its assignment, or `None` if it was assigned before this transition.
+    overcommit: Option<f64>,
+}
+
+impl<'a> Occupant<'a> {
+    fn of_task(before: &State, task: &'a Task) -> Self {
+        let is_new = before.task(task.id).is_none_or(|old| old.status.state < TaskState::Assigned);
+        let overcommit = || before.service(task.service_id).map_or(0.0, |it| it.spec.settings().overcommit());
+        let resources = &task.spec.resources.reservations;
+        Self { id: task.id, resources, ports: &task.ports, overcommit: is_new.then(overcommit) }
+    }
+
+    pub(super) fn of_container(before: &State, container: &'a ClusterContainer) -> Self {
+        let overcommit = || {
+            PLACEMENT_OVERCOMMIT
+                .stored(&container.spec.labels)
+                .or_else(|| PLACEMENT_OVERCOMMIT.stored(&before.cluster()?.spec.labels))
+                .unwrap_or_else(|| PLACEMENT_OVERCOMMIT.default_value())
+        };
+        let overcommit = was_unassigned(before, container).then(overcommit);
+        let (resources, ports) = (&container.spec.resources, &container.ports);
+        Self { id: container.id.as_task(), resources, ports, overcommit }
+    }
+}
+
+/// Returns the reason if `node` lacked the resources or host ports for `placed`.
+pub(super) fn lack_of_capacity(
+    before: &State,
+    after: &State,
+    node: &Node,
+    placed: &Occupant<'_>,
+) -> Option<String> {
+    let tasks = after.tasks_of_node(node.id).filter(|task| task.occupies_node());
+    let obsolete = after.obsolete_containers().filter(|copy| copy.node == Some(node.id));
+    let containers = after.containers_of_node(node.id).chain(obsolete);
+    let occupants: Vec<Occupant<'_>> = (tasks.map(|task| Occupant::of_task(before, task)))
+        .chain(containers.map(|container| Occupant::of_container(before, container)))
         .collect();
+    overcommitted(&occupants, node, placed).or_else(|| ports_taken(&occupants, placed))
+}
+
+fn overcommitted(occupants: &[Occupant<'_>], node: &Node, placed: &Occupant<'_>) -> Option<String> {
+    let there =
+        node.description.as_ref().map(|description| description.resources.clone()).unwrap_or_default();
+    let exceeds = |unit: &str, overcommit: f64, amount: &dyn Fn(&Resources) -> u64| {
+        // An assignment with a higher overcommit may have followed in the same command.
+        let counted = occupants.iter().filter(|other| other.overcommit <= placed.overcommit);
+        let taken: i128 = counted.map(|other| i128::from(amount(other.resources))).sum();
+        let has =
+            i128::from(amount(&there)).saturating_add((amount(&there) as f64 * overcommit).round() as i128);
+        (amount(placed.resources) > 0 && taken > has).then(|| format!("{taken} of {has} {unit} are reserved"))
+    };
+    let overcommit = placed.overcommit.unwrap_or_default();
+    let generic = |kind: &String| exceeds(kind, 0.0, &|it| it.generic.get(kind).copied().unwrap_or_default());
+    exceeds("nano-CPUs", overcommit, &|it| it.nano_cpus)
+        .or_else(|| exceeds("bytes", overcommit, &|it| it.memory_bytes))
+        .or_else(|| placed.resources.generic.keys().find_map(generic))
+}
+
+fn ports_taken(occupants: &[Occupant<'_>], placed: &Occupant<'_>) -> Option<String> {
+    let is_fixed = |port: &&PortConfig| port.mode == PortMode::Host && port.published_port != 0;
+    let others = occupants.iter().filter(|other| other.id != placed.id);
+    let others: Vec<_> = others.flat_map(|other| other.ports.iter().filter(is_fixed)).collect();
     placed
         .ports
         .iter()

@@ -5,8 +5,11 @@
 //! instantly and keep running. Because this is the code that the leader runs, the prediction
 //! matches its behavior except for randomness and host failures.
 //!
+//! Cluster containers keep their reservations, and pending ones are assigned. The containers of a
+//! failed node are not rescheduled.
+//!
 //! Which of several identical tasks goes to which node depends on their random IDs. The number of
-//! tasks per node does not.
+//! tasks per node does not, unless the service uses the random strategy.
 
 mod compare;
 mod effects;

@@ -10,12 +10,13 @@ use rand_chacha::ChaCha8Rng;
 
 use super::*;
 use crate::model::{
-    Availability, Mount, MountKind, Node, NodeDescription, PortConfig, Resources, Service, ServiceMode,
-    ServiceSpec, Slot, Task, TaskSpec, TaskState, TaskStatus, UpdateConfig, UpdateOrder,
+    Availability, ClusterContainer, ClusterContainerSpec, ContainerId, Mount, MountKind, Node,
+    NodeDescription, PortConfig, Resources, Service, ServiceMode, ServiceSpec, Slot, Task, TaskSpec,
+    TaskState, TaskStatus, UpdateConfig, UpdateOrder,
 };
 use crate::orchestrator::Orchestrator;
 use crate::scheduler::Scheduler;
-use crate::store::{Command, Expect, ObjectId};
+use crate::store::{Command, ContainerChange, Expect, ObjectId};
 
 const START: Timestamp = Timestamp(1_000_000);
 const CPU: u64 = 1_000_000_000;
@@ -507,4 +508,26 @@ fn dry_run_of_node_loss_predicts_pending_task_if_no_other_node_fits() {
     let changes: Vec<&TaskChange> = web.tasks.values().collect();
     assert!(matches!(changes[..], [TaskChange::Wait { from, .. }] if *from == Some(n(1))), "{web:?}");
     assert_eq!((web.running.before, web.running.after), (2, 1));
+}
+
+#[test]
+fn prediction_counts_assigned_and_pending_containers() {
+    let mut cluster = Cluster::new(2, Vec::new());
+    let create = |number: u128, cpus: u64| {
+        let resources = Resources { nano_cpus: cpus * CPU, ..Resources::default() };
+        let spec = Arc::new(ClusterContainerSpec { resources, ..ClusterContainerSpec::default() });
+        let (id, name) = (ContainerId::from_u128(number), format!("c{number}"));
+        let container = ClusterContainer { id, name, spec, ..ClusterContainer::default() };
+        ContainerChange::Create(Box::new(container.clone())).to(&container)
+    };
+    cluster.write(vec![create(1, 6)]);
+    cluster.settle();
+    cluster.write((2..30).map(|number| create(number, 99)).collect());
+    let mut web = service(1, 3);
+    Arc::make_mut(&mut web.spec.task).resources.reservations.nano_cpus = 4 * CPU;
+    let prediction = cluster.predict(vec![Write::ServiceCreate(Box::new(web))]).unwrap();
+    let changes = || prediction.services[0].tasks.values();
+    assert_eq!(changes().filter(|change| **change == TaskChange::Start { on: n(2) }).count(), 2);
+    assert_eq!(changes().filter(|change| matches!(change, TaskChange::Wait { .. })).count(), 1);
+    assert!(prediction.is_complete && prediction.duration.is_zero());
 }

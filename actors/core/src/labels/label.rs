@@ -32,6 +32,8 @@ pub enum Scope {
     Service,
     /// The container template of a service.
     Container,
+    /// A container that is created through the cluster endpoint.
+    ClusterContainer,
     Node,
     Cluster,
     Network,
@@ -48,6 +50,7 @@ impl fmt::Display for Scope {
         f.write_str(match self {
             Self::Service => "services",
             Self::Container => "containers",
+            Self::ClusterContainer => "cluster containers",
             Self::Node => "nodes",
             Self::Cluster => "the cluster",
             Self::Network => "networks",

@@ -11,8 +11,9 @@ use super::values::{self, text};
 use super::{Entry, Label, Overlap, Scope, StepSize, StrategyKind};
 use crate::failure_policy::FailurePolicy;
 use crate::mesh::Balance;
-use crate::model::{Device, Gpus};
+use crate::model::{Device, Expression, Gpus};
 use crate::orchestrator::Promote;
+use crate::scheduler::Strategy;
 use crate::version::{Feature, ShoalVersion};
 
 /// Common prefix of all labels.
@@ -25,8 +26,8 @@ pub(super) const SCALE_PREFIX: &str = "shoal.scale.";
 pub(super) const UPDATE_PREFIX: &str = "shoal.update.";
 /// Prefixes under which unknown node and cluster labels are rejected. Other unknown keys are
 /// accepted there, because version 0.1 accepted them.
-pub(super) const RESERVED_PREFIXES: [&str; 4] =
-    ["shoal.drain.", "shoal.failure.", "shoal.heal.", VOLUME_DISPOSABLE.key];
+pub(super) const RESERVED_PREFIXES: [&str; 5] =
+    ["shoal.drain.", "shoal.failure.", "shoal.heal.", "shoal.placement.", VOLUME_DISPOSABLE.key];
 /// Keys that users are likely to guess, and the labels to suggest instead.
 pub(super) const SYNONYMS: [(&str, &str); 4] = [
     ("shoal.autoscale", SCALE.key),
@@ -165,6 +166,19 @@ registry! {
         /// Redistributes the tasks of a replicated service after nodes become available again.
         REBALANCE: bool = "shoal.rebalance",
             Service, values::SWITCH, Version(0, 2), default "off";
+        /// How nodes are ranked. The cluster's value applies to cluster containers without their
+        /// own. A service without this label spreads its tasks by count.
+        PLACEMENT_STRATEGY: Strategy = "shoal.placement.strategy",
+            Service | ClusterContainer | Cluster, values::PLACEMENT, Gate(Feature::Placement), default "spread";
+        /// The fraction by which reservations may exceed a node's CPU and memory. The cluster's
+        /// value applies to cluster containers without their own. For services, the default is 0.
+        PLACEMENT_OVERCOMMIT: f64 = "shoal.placement.overcommit",
+            Service | ClusterContainer | Cluster, values::OVERCOMMIT, Gate(Feature::Placement), default "0.05";
+        /// Places new tasks on nodes that have (`==`) or lack (`!=`) a matching task or cluster
+        /// container. The key is `service`, `container` or a container label. A value that starts
+        /// with `~` is a preference. Running tasks are not moved.
+        PLACEMENT_AFFINITY: Vec<Expression> = "shoal.placement.affinity",
+            Service, values::AFFINITIES, Gate(Feature::Placement);
         /// The node whose Docker Engine has the image. Without it, the image comes from the
         /// registry or a manager.
         IMAGE_SOURCE: String = "shoal.image.source",
@@ -178,7 +192,7 @@ registry! {
         /// precedence over the node's, and the node's over the cluster's. Without it, the delay is
         /// 2 to 15 seconds, depending on replicas and storage.
         FAILURE_DELAY: FailurePolicy = "shoal.failure.delay",
-            Service | Node | Cluster, values::DELAY, Gate(Feature::FailurePolicy);
+            Service | ClusterContainer | Node | Cluster, values::DELAY, Gate(Feature::FailurePolicy);
         /// Ensures that two tasks of one slot never run at the same time.
         AT_MOST_ONE: bool = "shoal.failure.at-most-one",
             Service, values::BOOLEAN, Gate(Feature::Leases), default "false";

@@ -5,11 +5,13 @@ use std::time::Duration;
 use super::registry::UPDATE_PREFIX;
 use super::validate::validate;
 use super::{
-    AT_MOST_ONE, BALANCE, DRAIN, FAILURE_DELAY, HEAL_WEBHOOK, JobOptions, LabelError, PRIORITY,
-    PROGRESS_DEADLINE, PROXY_PROTOCOL, REBALANCE, RolloutSettings, ScaleOptions, Scope, heal,
+    AT_MOST_ONE, BALANCE, DRAIN, FAILURE_DELAY, HEAL_WEBHOOK, JobOptions, LabelError, PLACEMENT_AFFINITY,
+    PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, PRIORITY, PROGRESS_DEADLINE, PROXY_PROTOCOL, REBALANCE,
+    RolloutSettings, ScaleOptions, Scope, heal,
 };
 use crate::failure_policy::starts_first;
-use crate::model::ServiceSpec;
+use crate::model::{Expression, ServiceSpec};
+use crate::scheduler::Strategy;
 use crate::{mesh, storage};
 
 /// Typed access to the `shoal.*` labels of a service.
@@ -55,6 +57,24 @@ impl<'a> ServiceSettings<'a> {
     #[must_use]
     pub fn priority(self) -> i32 {
         PRIORITY.stored_or_default(&self.spec.labels)
+    }
+
+    /// Returns the placement strategy, or `None` if tasks are spread by count.
+    #[must_use]
+    pub fn strategy(self) -> Option<Strategy> {
+        PLACEMENT_STRATEGY.stored(&self.spec.labels)
+    }
+
+    /// Returns the fraction by which a task may overcommit a node's CPU and memory.
+    #[must_use]
+    pub fn overcommit(self) -> f64 {
+        PLACEMENT_OVERCOMMIT.stored(&self.spec.labels).unwrap_or(0.0)
+    }
+
+    /// Returns the affinities to other tasks and to cluster containers.
+    #[must_use]
+    pub fn affinities(self) -> Vec<Expression> {
+        PLACEMENT_AFFINITY.stored(&self.spec.labels).unwrap_or_default()
     }
 
     /// Returns whether tasks are redistributed after nodes become available again.

@@ -24,6 +24,14 @@ pub fn validate_cluster(labels: &Labels, before: &Labels) -> Result<(), LabelErr
     validate(Scope::Cluster, labels.iter().filter(|(key, value)| before.get(*key) != Some(*value)))
 }
 
+/// Validates the labels of a cluster container.
+///
+/// # Errors
+/// Returns an error if a value is invalid, or a key looks like a setting but would have no effect.
+pub fn validate_cluster_container(labels: &Labels) -> Result<(), LabelError> {
+    validate(Scope::ClusterContainer, labels)
+}
+
 /// Returns a warning for a `shoal.*` container label that has no effect. It is not an error,
 /// because Swarm accepts any label and an existing service may already have it.
 #[must_use]

@@ -13,9 +13,10 @@ use super::rollout::{self, StepSize, StrategyKind};
 use crate::alerts::AlertKind;
 use crate::failure_policy::FailurePolicy;
 use crate::mesh::{Balance, bind_address};
-use crate::model::limits::{DURATION_MAX, MEMORY_BYTES_MAX, PLACEMENTS_MAX, REPLICAS_MAX};
-use crate::model::{Device, Gpus, PERMISSIONS};
+use crate::model::limits::{DURATION_MAX, EXPRESSIONS_MAX, MEMORY_BYTES_MAX, PLACEMENTS_MAX, REPLICAS_MAX};
+use crate::model::{Device, Expression, ExpressionKind, Gpus, PERMISSIONS};
 use crate::orchestrator::Promote;
+use crate::scheduler::Strategy;
 use crate::units;
 use crate::version::ShoalVersion;
 
@@ -157,6 +158,11 @@ pub(super) const STRATEGY: ValueType<StrategyKind> =
         use StrategyKind::{BlueGreen, Canary, Rolling};
         choice(text, &[("rolling", Rolling), ("canary", Canary), ("blue-green", BlueGreen)])
     });
+pub(super) const PLACEMENT: ValueType<Strategy> =
+    simple("strategy", "spread, binpack or random", |text| choice(text, &Strategy::NAMES));
+pub(super) const OVERCOMMIT: ValueType<f64> = simple("value", "a number above -1, such as 0.1", |text| {
+    text.parse().ok().filter(|fraction: &f64| fraction.is_finite() && *fraction > -1.0)
+});
 pub(super) const PROMOTE: ValueType<Promote> =
     simple("value", "next or all", |text| choice(text, &[("next", Promote::Next), ("all", Promote::All)]));
 
@@ -183,6 +189,10 @@ pub(super) const ADDRESSES: ValueType<Vec<IpNet>> =
 pub(super) const DEVICES: ValueType<Vec<Device>> =
     detailed("a list such as /dev/fuse,/dev/sda:/dev/xvda:r", |text| {
         list(text, "devices", PLACEMENTS_MAX, device)
+    });
+pub(super) const AFFINITIES: ValueType<Vec<Expression>> =
+    detailed("a list such as service==db,service!=~web*", |text| {
+        list(text, "affinities", EXPRESSIONS_MAX, affinity)
     });
 pub(super) const ALERT_KINDS: ValueType<()> =
     detailed("a list of memory, disk, restarts or refused", |text| {
@@ -234,6 +244,14 @@ fn check_words(text: &str, noun: &str, known: &[&str]) -> Result<(), String> {
         Some(word) => Err(format!("invalid {noun} {word:?}: expected one or more of {}", known.join(", "))),
         None => Ok(()),
     }
+}
+
+fn affinity(text: &str) -> Result<Expression, String> {
+    let expression = Expression::parse(ExpressionKind::Affinity, text).map_err(|error| error.to_string())?;
+    if expression.is_image_affinity() {
+        return Err(format!("invalid affinity {text:?}: expected the key service, container or a label"));
+    }
+    Ok(expression)
 }
 
 /// Parses a device such as `/dev/fuse`, `/dev/sda:/dev/xvda` or `/dev/sda:/dev/xvda:rw`.

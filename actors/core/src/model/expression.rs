@@ -98,6 +98,12 @@ impl Expression {
         })
     }
 
+    /// Returns whether this is an affinity to an image, which only the engines can evaluate.
+    #[must_use]
+    pub fn is_image_affinity(&self) -> bool {
+        self.kind == ExpressionKind::Affinity && self.key == "image"
+    }
+
     /// Returns whether a node passes, given whether any of its candidates matched the pattern.
     #[must_use]
     pub fn passes(&self, has_match: bool) -> bool {

@@ -29,10 +29,12 @@ pub(super) fn replicas(
     slots: &BTreeMap<Slot, SlotTasks<'_>>,
 ) -> u64 {
     let is_settled = service.update.as_ref().is_none_or(|update| update.state.is_completed());
-    // With spread preferences, the scheduler does not balance per-node task counts, so do not
-    // rebalance.
-    let is_desired =
-        service.spec.settings().rebalances() && service.spec.task.placement.preferences.is_empty();
+    // With spread preferences or a strategy, the scheduler does not balance per-node task counts,
+    // so do not rebalance.
+    let settings = service.spec.settings();
+    let is_desired = settings.rebalances()
+        && settings.strategy().is_none()
+        && service.spec.task.placement.preferences.is_empty();
     if !is_desired || !is_settled || !is_movable(service) {
         pass.moved_at = None;
         return replicas;

@@ -27,7 +27,6 @@ impl Bits {
         }
     }
 
-    #[cfg(test)]
     pub(super) fn get(&self, index: u32) -> bool {
         self.words.get(index as usize / 64).is_some_and(|word| word >> (index % 64) & 1 == 1)
     }
@@ -68,6 +67,14 @@ impl Bits {
     }
 }
 
+impl FromIterator<u32> for Bits {
+    fn from_iter<I: IntoIterator<Item = u32>>(indexes: I) -> Self {
+        let mut bits = Self::default();
+        indexes.into_iter().for_each(|index| bits.set(index, true));
+        bits
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -77,9 +84,7 @@ mod tests {
     use super::*;
 
     fn bits(set: &BTreeSet<u32>) -> Bits {
-        let mut bits = Bits::default();
-        set.iter().for_each(|index| bits.set(*index, true));
-        bits
+        set.iter().copied().collect()
     }
 
     proptest! {

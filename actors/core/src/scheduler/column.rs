@@ -51,12 +51,41 @@ impl Column {
         }
     }
 
+    /// Returns the reserved amount, and the capacity multiplied by `1 + overcommit`.
+    fn usage(&self, at: usize, overcommit: f64) -> (u128, u128) {
+        let capacity = self.capacity.get(at).copied().unwrap_or_default();
+        let extra = (capacity as f64 * overcommit).round() as i128;
+        (
+            self.reserved.get(at).copied().unwrap_or_default(),
+            u128::from(capacity).saturating_add_signed(extra),
+        )
+    }
+
     /// Returns by how much reserving `amount` would exceed the node's capacity, or 0 if `amount`
     /// is 0.
-    pub(super) fn shortfall(&self, at: usize, amount: u64) -> u128 {
-        let reserved = self.reserved.get(at).copied().unwrap_or_default() + u128::from(amount);
-        let capacity = self.capacity.get(at).copied().unwrap_or_default();
-        if amount == 0 { 0 } else { reserved.saturating_sub(u128::from(capacity)) }
+    pub(super) fn shortfall(&self, at: usize, amount: u64, overcommit: f64) -> u128 {
+        let (reserved, capacity) = self.usage(at, overcommit);
+        if amount == 0 { 0 } else { (reserved + u128::from(amount)).saturating_sub(capacity) }
+    }
+
+    /// Returns the percentage of the capacity that is used after reserving `amount`, at most 100.
+    /// Returns 100 if `amount` is 0.
+    pub(super) fn percent_after(&self, at: usize, amount: u64, overcommit: f64) -> u32 {
+        if amount == 0 {
+            return 100;
+        }
+        let (reserved, capacity) = self.usage(at, overcommit);
+        ((reserved + u128::from(amount)) * 100).checked_div(capacity).map_or(100, |it| it.min(100) as u32)
+    }
+
+    /// Returns the amount that can still be reserved with the given overcommit.
+    #[inline]
+    pub(super) fn available(&self, at: usize, overcommit: f64) -> u64 {
+        if overcommit == 0.0 {
+            return self.free(at);
+        }
+        let (reserved, capacity) = self.usage(at, overcommit);
+        u64::try_from(capacity.saturating_sub(reserved)).unwrap_or(u64::MAX)
     }
 
     pub(super) fn free(&self, at: usize) -> u64 {

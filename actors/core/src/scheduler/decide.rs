@@ -1,4 +1,4 @@
-//! The scheduling pass, which turns pending tasks into a plan.
+//! The scheduling pass, which turns pending tasks and containers into a plan.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use super::Scheduler;
 use super::demand::Demand;
+use super::expressions::count_placed;
+use super::filter::Rejections;
 use super::node_info::Held;
 use super::priority::priority_of;
 use super::queue::{Group, GroupKey, Waiting};
@@ -14,34 +16,38 @@ use super::wait_reason::WaitReason;
 use crate::batch::{BYTES_PER_STEP, Batch, WRITES_PER_STEP};
 use crate::failure_policy::starts_first;
 use crate::injected_bugs::{Bug, is_injected};
-use crate::model::{NetworkId, PortConfig, Service, TaskId, TaskSpec, TaskState, TaskStatus, Timestamp};
+use crate::labels::PLACEMENT_AFFINITY;
+use crate::model::{
+    Expression, NetworkId, PortConfig, Service, TaskId, TaskSpec, TaskState, TaskStatus, Timestamp,
+};
 use crate::plan::{Plan, Step};
 use crate::store::{Expect, NoAddress, State, Write};
 
 /// Minimum interval between updates of the message that explains why a task is pending. The node
 /// counts in that message change constantly as nodes come and go, and each change costs one write
 /// per pending task.
-const REASON_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const REASON_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const ASSIGNED: &str = "scheduler assigned task to node";
 const CONFIRMED: &str = "scheduler confirmed task can run on preassigned node";
 
 /// Results accumulated over all groups in one scheduling pass.
 #[derive(Default)]
 pub(super) struct Outcome {
-    assigned: Vec<(TaskId, u32, Write)>,
+    pub(super) assigned: Vec<(TaskId, u32, Write)>,
     pub(super) preempting: Vec<Step>,
     /// Number of preemption searches performed.
     pub(super) searches: usize,
     /// Lowest priority of any service, computed on first use. Only tasks above it can preempt.
     pub(super) lowest: Option<i32>,
-    waiting: Vec<Write>,
+    pub(super) waiting: Vec<Write>,
     pub(super) reasons: Vec<String>,
     wake_at: Option<Timestamp>,
     /// Number of addresses claimed by this plan, per network.
     addresses: BTreeMap<NetworkId, usize>,
     /// Volume pins to commit with each task's assignment.
     pub(super) pins: BTreeMap<TaskId, Vec<Write>>,
-    /// A copy of the state with this plan's pins applied, or `None` until there are any.
+    /// A copy of the state with this plan's volume locations applied, or `None` until there are
+    /// any.
     pub(super) with_pins: Option<State>,
 }
 
@@ -56,6 +62,8 @@ pub(super) struct PlacementPass<'a> {
     pub(super) demand: Demand,
     pub(super) group: &'a mut Group,
     ports: Vec<PortConfig>,
+    /// The service's affinities, in the order of the demand's rules.
+    affinities: Vec<Expression>,
     pub(super) now: Timestamp,
     /// The volumes that the next assignment pins, and whether each of them is new.
     pub(super) pins: Vec<(String, bool)>,
@@ -66,7 +74,8 @@ pub(super) struct PlacementPass<'a> {
 }
 
 impl Scheduler {
-    /// Assigns pending tasks to nodes. Tasks of removed services are left to the orchestrator.
+    /// Assigns pending tasks, and then pending cluster containers, to nodes. Tasks of removed
+    /// services are left to the orchestrator.
     ///
     /// An assignment step is rejected if one of its nodes has since gone down or been changed by a
     /// user (availability, labels). Pass such a step to [`Scheduler::rejected`] and schedule again.
@@ -76,10 +85,14 @@ impl Scheduler {
         let level = |key: &GroupKey| state.service(key.0).map_or(0, |service| priority_of(service));
         let mut keys: Vec<(i32, GroupKey)> =
             self.queue.groups.keys().rev().map(|key| (level(key), key.clone())).collect();
-        keys.sort_by_key(|(priority, _)| Reverse(*priority));
+        let has_affinity = |key: &GroupKey| {
+            state.service(key.0).is_some_and(|it| PLACEMENT_AFFINITY.is_set(&it.spec.labels))
+        };
+        keys.sort_by_cached_key(|(priority, key)| (Reverse(*priority), has_affinity(key)));
         // Higher priorities go first. Within a priority, global tasks go first because they can use
-        // only one node. Within a service, the newest revision goes first so that it gets the
-        // resources that an update frees.
+        // only one node, and services with affinities last so that they see the others. Within a
+        // service, the newest revision goes first so that it gets the resources that an update
+        // frees.
         for equals in keys.chunk_by(|(a, _), (b, _)| a == b) {
             for given in [true, false] {
                 for (priority, key) in equals {
@@ -87,6 +100,7 @@ impl Scheduler {
                 }
             }
         }
+        self.decide_containers(state, now, &mut outcome);
         self.plan(outcome)
     }
 
@@ -102,13 +116,14 @@ impl Scheduler {
         let Some(service) = state.service(key.0) else { return };
         let Some(mut group) = self.queue.take(key) else { return };
         let ports = group.ports_of(service);
-        let demand = Demand::new(key.0, key.1, &group.spec, &ports);
+        let demand = self.group_demand(state, service, key, &group);
         let first = outcome.assigned.len();
         let free_addresses = free_addresses(state, &group.spec, &outcome.addresses);
         let mut pass = PlacementPass {
             demand,
             group: &mut group,
             ports,
+            affinities: service.spec.settings().affinities(),
             now,
             pins: Vec::new(),
             priority,
@@ -215,14 +230,23 @@ impl Scheduler {
         if free.is_empty() {
             return;
         }
-        let placed = self.table.place(&pass.demand, free.len(), pass.now);
-        for (id, slot) in free.iter().zip(&placed.slots) {
-            self.assign(state, pass, *id, *slot, ASSIGNED, outcome);
+        let (mut done, all) = (0, free.len());
+        let mut rejections = Rejections::default();
+        let is_bulk = pass.demand.strategy.is_none() && pass.demand.rules.is_empty();
+        for batch in free.chunks(if is_bulk { all } else { 1 }) {
+            let placed = self.table.place(&pass.demand, batch.len(), pass.now);
+            for (id, slot) in batch.iter().zip(&placed.slots) {
+                self.assign(state, pass, *id, *slot, ASSIGNED, outcome);
+            }
+            done += placed.slots.len();
+            if placed.slots.len() < batch.len() {
+                rejections = placed.rejections;
+                break;
+            }
         }
-        let (done, all) = (placed.slots.len(), free.len());
         let name = &pass.group.service_name;
         if done < all {
-            let why = WaitReason::NoNode(placed.rejections);
+            let why = WaitReason::NoNode(rejections);
             outcome.reasons.push(format!("service {name}: {done} of {all} tasks placed, {why}"));
             let left = free[done..].iter().copied();
             let left: Vec<TaskId> =
@@ -248,6 +272,7 @@ impl Scheduler {
         }
         let Some(node) = self.table.node(slot).map(|node| node.id) else { return };
         self.held.insert(id, pass.held(slot, true));
+        pass.count_placed(state, id, slot);
         let (ports, at) = (pass.ports.clone(), pass.now);
         let write = Write::TaskAssign { id, node, ports, message: message.to_owned(), at };
         if !pass.pins.is_empty() {
@@ -320,6 +345,17 @@ impl PlacementPass<'_> {
             ports: self.demand.ports.as_slice().into(),
             live: true,
             proposed,
+        }
+    }
+
+    /// Updates the demand for the next task, after one was placed on the given node.
+    pub(super) fn count_placed(&mut self, state: &State, id: TaskId, slot: u32) {
+        // The complement differs from the first seed, which is the first task's ID.
+        self.demand.seed = !id.as_u128();
+        if !self.affinities.is_empty()
+            && let Some(task) = state.task(id)
+        {
+            count_placed(&mut self.demand.rules, &self.affinities, task, slot);
         }
     }
 

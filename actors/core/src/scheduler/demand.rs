@@ -1,14 +1,18 @@
-//! Node requirements of a task group, extracted from its spec once.
+//! Node requirements of a task group or a cluster container, extracted from its spec once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 use ipnet::IpNet;
 
+use super::bits::Bits;
+use super::filter::Filter;
+use super::ranking::Strategy;
 use crate::mesh::bind_addresses_overlap;
 use crate::model::constraint::{Attribute, Constraint};
-use crate::model::{NodeId, Platform, PortConfig, PortMode, Protocol, ServiceId, TaskSpec};
+use crate::model::{ClusterContainer, NodeId, Platform, PortConfig, PortMode, Protocol, ServiceId, TaskSpec};
 use crate::storage::{Requirement, VolumeConflict};
+use crate::store::State;
 
 /// A port published in host mode.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,8 +61,30 @@ impl VolumeNodes {
     }
 }
 
-/// Node requirements of each task in a group (same service and revision).
+/// A requirement that has been evaluated for all nodes before the filters run.
 #[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Rule {
+    /// The filter that applies the rule.
+    pub(super) filter: Filter,
+    /// The nodes that pass.
+    pub(super) nodes: Bits,
+    /// Soft rules apply only if an eligible node passes all of them.
+    pub(super) is_soft: bool,
+    /// What the summary of the rejections quotes, such as an expression. May be empty.
+    pub(super) subject: String,
+    /// Rejection message for all other nodes.
+    pub(super) rejection: String,
+}
+
+impl Rule {
+    pub(super) fn new(filter: Filter, nodes: Bits, subject: String, rejection: String) -> Self {
+        Self { filter, nodes, is_soft: false, subject, rejection }
+    }
+}
+
+/// Node requirements of a cluster container, or of each task in a group (same service and
+/// revision).
+#[derive(Debug, Clone, PartialEq)]
 pub struct Demand {
     pub(super) service: ServiceId,
     pub(super) version: u64,
@@ -76,6 +102,13 @@ pub struct Demand {
     /// Number of tasks that are being replaced, by node index. They count toward `max_replicas` but
     /// not toward spreading.
     pub(super) replaced: BTreeMap<u32, u32>,
+    pub(super) rules: Vec<Rule>,
+    /// `None` spreads tasks by count.
+    pub(super) strategy: Option<Strategy>,
+    /// The fraction by which reservations may exceed a node's CPU and memory.
+    pub(super) overcommit: f64,
+    /// The ID from which the random strategy derives its order.
+    pub(super) seed: u128,
 }
 
 impl Demand {
@@ -107,7 +140,35 @@ impl Demand {
                 .collect(),
             volume: None,
             replaced: BTreeMap::new(),
+            rules: Vec::new(),
+            strategy: None,
+            overcommit: 0.0,
+            seed: 0,
         }
+    }
+
+    /// Returns the hard rules of one filter.
+    pub(super) fn rules_of(&self, filter: Filter) -> impl Iterator<Item = &Rule> {
+        self.rules.iter().filter(move |rule| rule.filter == filter && !rule.is_soft)
+    }
+
+    /// Returns whether one of `ports` conflicts with the demand's host ports on the same node.
+    pub(super) fn clashes_with(&self, ports: &[PortConfig]) -> bool {
+        taken_ports(ports).iter().any(|taken| self.ports.iter().any(|port| port.clashes(taken)))
+    }
+
+    /// Returns the containers and obsolete copies on a node that hold a conflicting host port.
+    pub(super) fn clashing_containers<'a>(
+        &self,
+        state: &'a State,
+        node: NodeId,
+    ) -> Vec<&'a ClusterContainer> {
+        if self.ports.is_empty() {
+            return Vec::new();
+        }
+        let obsolete = state.obsolete_containers().filter(|copy| copy.node == Some(node));
+        let all = state.containers_of_node(node).chain(obsolete);
+        all.map(AsRef::as_ref).filter(|it: &&ClusterContainer| self.clashes_with(&it.ports)).collect()
     }
 
     /// Returns whether the node at index `slot` has reached `max_replicas`. `tasks` is the number

@@ -1,4 +1,4 @@
-//! Explains why each filter rejects a node for a task.
+//! Explains why each filter rejects a node for a task or a cluster container.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,6 +9,7 @@ use super::node_info::NodeTable;
 use super::score::Score;
 use crate::model::limits::TASKS_PER_NODE_MAX;
 use crate::model::{Availability, Node, NodeId, NodeState, TaskId, Timestamp};
+use crate::store::State;
 use crate::units::format_size_floor;
 
 /// The reason one filter rejects one node.
@@ -31,7 +32,7 @@ pub struct NodeVerdict {
     pub score: Option<Score>,
     /// Number of the service's live tasks on the node.
     pub service_tasks: u32,
-    /// Total number of live tasks on the node.
+    /// Total number of live tasks and cluster containers on the node.
     pub tasks: u32,
 }
 
@@ -40,6 +41,19 @@ impl NodeVerdict {
     #[must_use]
     pub fn fits(&self) -> bool {
         self.rejections.is_empty()
+    }
+
+    /// Adds the names of the tasks and containers that hold a conflicting host port.
+    pub(super) fn name_port_holders(&mut self, state: &State, demand: &Demand) {
+        for rejection in self.rejections.iter_mut().filter(|it| it.filter == Filter::HostPort) {
+            let tasks = state.tasks_of_node(self.node).filter(|task| task.occupies_node());
+            let tasks = tasks.filter(|task| demand.clashes_with(&task.ports)).map(|task| task.slot_name());
+            let containers = demand.clashing_containers(state, self.node);
+            let holders: Vec<String> = tasks.chain(containers.iter().map(|it| it.name.clone())).collect();
+            if !holders.is_empty() {
+                rejection.why = format!("{} by {}", rejection.why, holders.join(", "));
+            }
+        }
     }
 }
 
@@ -56,11 +70,22 @@ impl NodeTable {
     #[must_use]
     pub fn verdicts(&mut self, demand: &Demand, now: Timestamp) -> Vec<NodeVerdict> {
         let mut scores = self.scores(demand, now);
+        let candidates = self.candidates(demand);
+        let applies_soft_rules = self.preferred(demand, &candidates).is_some();
+        let rejections = |slot, node: &Node| {
+            let mut rejections = self.rejections(slot, node, demand);
+            for rule in
+                demand.rules.iter().filter(|it| applies_soft_rules && it.is_soft && !it.nodes.get(slot))
+            {
+                rejections.push(FilterRejection { filter: rule.filter, why: rule.rejection.clone() });
+            }
+            rejections
+        };
         self.iter()
             .map(|(slot, node)| NodeVerdict {
                 node: node.id,
                 name: node.name().to_owned(),
-                rejections: self.rejections(slot, node, demand),
+                rejections: rejections(slot, node),
                 preempts: Vec::new(),
                 score: scores.remove(&slot),
                 service_tasks: self.tasks_of(demand.service, slot),
@@ -69,11 +94,13 @@ impl NodeTable {
             .collect()
     }
 
-    /// Returns all reasons for rejecting a node, in filter order.
+    /// Returns all reasons for rejecting a node, in filter order. Ignores soft rules.
     pub(super) fn rejections(&self, slot: u32, node: &Node, demand: &Demand) -> Vec<FilterRejection> {
         let mut rejections = Vec::new();
         for filter in Filter::ALL {
             let mut reject = |why| rejections.push(FilterRejection { filter, why });
+            let failed = demand.rules_of(filter).filter(|rule| !rule.nodes.get(slot));
+            failed.for_each(|rule| reject(rule.rejection.clone()));
             match filter {
                 Filter::Ready => not_ready(node).into_iter().for_each(reject),
                 Filter::Resources => {
@@ -114,18 +141,25 @@ impl NodeTable {
                         reject(format!("has reached the limit of {tasks} tasks"));
                     }
                 }
+                Filter::ContainerSlots
+                | Filter::Dependency
+                | Filter::Affinity
+                | Filter::BindMount
+                | Filter::ObsoleteCopy
+                | Filter::HostAccess
+                | Filter::Image => {}
             }
         }
         rejections
     }
 
-    fn missing_resources(&self, at: usize, demand: &Demand) -> Vec<String> {
+    pub(super) fn missing_resources(&self, at: usize, demand: &Demand) -> Vec<String> {
         let mut missing_resources = Vec::new();
-        let free = self.cpus.free(at);
+        let free = self.cpus.available(at, demand.overcommit);
         if free < demand.nano_cpus {
             missing_resources.push(format!("needs {} CPUs, {} free", cpus(demand.nano_cpus), cpus(free)));
         }
-        let free = self.memory.free(at);
+        let free = self.memory.available(at, demand.overcommit);
         if free < demand.memory_bytes {
             missing_resources.push(format!(
                 "needs {} of memory, {} free",

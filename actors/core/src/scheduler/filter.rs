@@ -10,6 +10,9 @@ use super::node_info::NodeTable;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::model::limits::TASKS_PER_NODE_MAX;
 
+/// Maximum number of expressions or names that a message quotes for one filter.
+const SUBJECTS_MAX: usize = 4;
+
 /// A scheduler filter. Filters run in declaration order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Filter {
@@ -29,11 +32,25 @@ pub enum Filter {
     TaskLimit,
     /// The node has the task's volumes.
     Volume,
+    /// The node has fewer containers than its engine label `containerslots`.
+    ContainerSlots,
+    /// The node has the containers whose volumes or namespaces the container shares.
+    Dependency,
+    /// The containers, tasks and images on the node satisfy the affinities.
+    Affinity,
+    /// The node has the files that the container mounts.
+    BindMount,
+    /// The node has no obsolete copy with the container's name or ID.
+    ObsoleteCopy,
+    /// The cluster allows the container's host access.
+    HostAccess,
+    /// The node has the image, which no manager can supply.
+    Image,
 }
 
 impl Filter {
     /// Every filter, in order.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 15] = [
         Self::Ready,
         Self::Resources,
         Self::Constraints,
@@ -42,6 +59,13 @@ impl Filter {
         Self::MaxReplicas,
         Self::TaskLimit,
         Self::Volume,
+        Self::ContainerSlots,
+        Self::Dependency,
+        Self::Affinity,
+        Self::BindMount,
+        Self::ObsoleteCopy,
+        Self::HostAccess,
+        Self::Image,
     ];
 
     /// Returns whether preempting lower-priority tasks can satisfy this filter.
@@ -63,15 +87,24 @@ impl Filter {
             Self::MaxReplicas => format!("max replicas per node limit exceeded on {nodes} node{plural}"),
             Self::Volume => format!("volume not available on {nodes} node{plural}"),
             Self::TaskLimit => format!("{TASKS_PER_NODE_MAX} tasks already on {nodes} node{plural}"),
+            Self::ContainerSlots => format!("no free container slot on {nodes} node{plural}"),
+            Self::Dependency => format!("required container not found on {nodes} node{plural}"),
+            Self::Affinity => format!("affinity not satisfied on {nodes} node{plural}"),
+            Self::BindMount => format!("bind mount source not available on {nodes} node{plural}"),
+            Self::ObsoleteCopy => format!("obsolete copy not removed yet on {nodes} node{plural}"),
+            Self::HostAccess => format!("host access denied on {nodes} node{plural}"),
+            Self::Image => format!("image not available on {nodes} node{plural}"),
         }
     }
 }
 
 /// Number of nodes rejected by each filter. A node counts only for the first filter that rejects
 /// it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rejections {
     counts: [u32; Filter::ALL.len()],
+    /// The expressions and names of the rules that rejected a node.
+    subjects: Vec<(Filter, String)>,
 }
 
 impl Rejections {
@@ -99,6 +132,10 @@ impl fmt::Display for Rejections {
         for (at, filter) in rejected.iter().enumerate() {
             f.write_str(if at == 0 { " (" } else { "; " })?;
             f.write_str(&filter.rejection(self.count(*filter)))?;
+            let subjects = self.subjects.iter().filter(|(of, _)| of == filter).take(SUBJECTS_MAX);
+            for (at, (_, subject)) in subjects.enumerate() {
+                write!(f, "{} {subject}", if at == 0 { ":" } else { "," })?;
+            }
         }
         f.write_str(if rejected.is_empty() { "" } else { ")" })
     }
@@ -111,6 +148,13 @@ impl NodeTable {
         let mut rejections = Rejections::default();
         let mut before = left.count();
         for filter in Filter::ALL {
+            for rule in demand.rules_of(filter).filter(|rule| !rule.subject.is_empty()) {
+                let count = left.count();
+                left.intersect(&rule.nodes);
+                if left.count() < count {
+                    rejections.subjects.push((filter, rule.subject.clone()));
+                }
+            }
             if self.apply_filter(filter, demand, &mut left) {
                 let after = left.count();
                 rejections.counts[filter as usize] = before - after;
@@ -129,15 +173,34 @@ impl NodeTable {
         left
     }
 
+    /// Returns the `candidates` that have the resources and pass all soft rules. Returns `None` if
+    /// there are no such nodes or no soft rules.
+    pub(super) fn preferred(&mut self, demand: &Demand, candidates: &Bits) -> Option<Bits> {
+        let mut soft = demand.rules.iter().filter(|rule| rule.is_soft).peekable();
+        soft.peek()?;
+        let mut left = candidates.clone();
+        soft.for_each(|rule| left.intersect(&rule.nodes));
+        self.apply_filter(Filter::Resources, demand, &mut left);
+        (left.count() > 0).then_some(left)
+    }
+
     /// Removes the nodes that `filter` rejects from `left`. Returns `false` if the filter was
     /// skipped.
     pub(super) fn apply_filter(&mut self, filter: Filter, demand: &Demand, left: &mut Bits) -> bool {
+        let mut has_rules = false;
+        for rule in demand.rules_of(filter) {
+            left.intersect(&rule.nodes);
+            has_rules = true;
+        }
         match filter {
             Filter::Ready => left.intersect(&self.ready),
             Filter::Resources => {
-                let (cpus, memory) = (demand.nano_cpus, demand.memory_bytes);
+                let (cpus, memory, overcommit) = (demand.nano_cpus, demand.memory_bytes, demand.overcommit);
                 if cpus > 0 || memory > 0 {
-                    left.retain(|at| self.cpus.free(at) >= cpus && self.memory.free(at) >= memory);
+                    left.retain(|at| {
+                        self.cpus.available(at, overcommit) >= cpus
+                            && self.memory.available(at, overcommit) >= memory
+                    });
                 }
                 for (kind, count) in &demand.generic {
                     let column = self.generic.get(kind);
@@ -174,9 +237,16 @@ impl NodeTable {
             }
             Filter::TaskLimit => left.intersect(&self.below_task_limit),
             Filter::Volume => {
-                let Some(volume) = &demand.volume else { return false };
+                let Some(volume) = &demand.volume else { return has_rules };
                 left.retain(|at| self.nodes[at].as_ref().is_some_and(|node| volume.nodes.contains(&node.id)));
             }
+            Filter::ContainerSlots
+            | Filter::Dependency
+            | Filter::Affinity
+            | Filter::BindMount
+            | Filter::ObsoleteCopy
+            | Filter::HostAccess
+            | Filter::Image => return has_rules,
         }
         true
     }
@@ -190,7 +260,7 @@ mod tests {
     fn rejection_message_lists_filters_and_node_counts() {
         let mut rejections = Rejections::default();
         assert_eq!(rejections.to_string(), "no suitable node");
-        rejections.counts = [0, 2, 3, 0, 1, 0, 0, 0];
+        rejections.counts[..5].copy_from_slice(&[0, 2, 3, 0, 1]);
         assert_eq!(
             rejections.to_string(),
             "no suitable node (scheduling constraints not satisfied on 3 nodes; \

@@ -1,4 +1,4 @@
-//! The scheduler, which assigns pending tasks to nodes.
+//! The scheduler, which assigns pending tasks and cluster containers to nodes.
 //!
 //! Filters ([`Filter`]) select the eligible nodes, and the strategy picks one of them. Both use the
 //! [`NodeTable`], a set of flat per-node vectors that is updated incrementally from events. In this
@@ -11,9 +11,12 @@
 mod attributes;
 mod bits;
 mod column;
+mod container_rules;
+mod containers;
 mod decide;
 mod demand;
 mod explain;
+mod expressions;
 mod failures;
 mod filter;
 mod heaps;
@@ -21,6 +24,7 @@ mod node_info;
 mod preempt;
 mod priority;
 mod queue;
+mod ranking;
 mod score;
 mod spread;
 mod strategy;
@@ -36,9 +40,11 @@ pub use demand::Demand;
 pub use explain::{Explanation, FilterRejection, NodeVerdict};
 pub use filter::{Filter, Rejections};
 pub use node_info::NodeTable;
+pub use ranking::{Strategy, container_strategy};
 pub use score::{BranchTasks, Score};
 pub use strategy::Placed;
 
+use self::containers::Containers;
 use self::demand::{VolumeNodes, taken_ports};
 use self::node_info::Held;
 use self::priority::priority_of;
@@ -48,22 +54,25 @@ use crate::plan::Step;
 use crate::storage::requirement;
 use crate::store::{Event, ObjectId, State, Write};
 
-/// Places tasks. Built from a state, then kept up to date by [`Scheduler::observe`].
+/// Places tasks and cluster containers. Built from a state, then kept up to date by
+/// [`Scheduler::observe`].
 #[derive(Debug, Clone, Default)]
 pub struct Scheduler {
     table: NodeTable,
     held: BTreeMap<TaskId, Held>,
     queue: Queue,
+    containers: Containers,
 }
 
 impl Scheduler {
     #[must_use]
     pub fn new(state: &State) -> Self {
-        let mut scheduler =
-            Self { table: NodeTable::new(state), held: BTreeMap::new(), queue: Queue::default() };
+        let mut scheduler = Self { table: NodeTable::new(state), ..Self::default() };
         for task in state.tasks() {
             scheduler.sync_task(state, task.id);
         }
+        state.containers().for_each(|container| scheduler.add_container(container, false));
+        state.obsolete_containers().for_each(|copy| scheduler.add_container(copy, true));
         scheduler
     }
 
@@ -72,6 +81,7 @@ impl Scheduler {
         match event.object {
             ObjectId::Node(id) => self.sync_node(state, id),
             ObjectId::Task(id) => self.sync_task(state, id),
+            ObjectId::Container(id) => self.sync_container(state, id),
             // The removed service's pending tasks may have reserved capacity by preempting other
             // tasks. Release it.
             ObjectId::Service(id) if state.service(id).is_none() => {
@@ -82,12 +92,11 @@ impl Scheduler {
             | ObjectId::Cluster
             | ObjectId::Network(_)
             | ObjectId::Attachment(_)
-            | ObjectId::Container(_)
             | ObjectId::Content(_) => {}
         }
     }
 
-    /// Reverts a step that failed to commit by reloading its tasks from the state.
+    /// Reverts a step that failed to commit by reloading its tasks and containers from the state.
     pub fn rejected(&mut self, state: &State, step: &Step) {
         for write in &step.writes {
             if let Write::TaskAssign { id, .. } | Write::TaskStatus(id, _) | Write::Preempt { task: id, .. } =
@@ -95,6 +104,9 @@ impl Scheduler {
             {
                 self.release(*id);
                 self.sync_task(state, *id);
+            } else if let Write::Container(write) = write {
+                self.release_container(write.id);
+                self.sync_container(state, write.id);
             }
         }
     }
@@ -111,6 +123,7 @@ impl Scheduler {
     pub fn explain(&mut self, state: &State, service: &Service, now: Timestamp) -> Vec<NodeVerdict> {
         let ports = service.spec.endpoint.host_ports();
         let mut demand = Demand::new(service.id, service.meta.spec_version, &service.spec.task, &ports);
+        self.apply_settings(state, service, &mut demand, |_| false);
         let spec = Arc::clone(&service.spec.task);
         let slot = Slot::Replica(service.spec.mode.slots().unwrap_or_default().saturating_add(1));
         let task = Task::new(TaskId::default(), service.id, &service.spec.name, slot, spec);
@@ -122,7 +135,7 @@ impl Scheduler {
     #[must_use]
     pub fn explain_waiting(&mut self, state: &State, service: &Service, now: Timestamp) -> Vec<Explanation> {
         let of_service = |(key, group): (&GroupKey, &Group)| {
-            let demand = Demand::new(key.0, key.1, &group.spec, &group.ports_of(service));
+            let demand = self.group_demand(state, service, key, group);
             let mut alike: BTreeMap<(Option<VolumeNodes>, Option<NodeId>), Vec<TaskId>> = BTreeMap::new();
             for (id, waiting) in &group.tasks {
                 let volume =
@@ -149,6 +162,28 @@ impl Scheduler {
         explained
     }
 
+    fn group_demand(&self, state: &State, service: &Service, key: &GroupKey, group: &Group) -> Demand {
+        let mut demand = Demand::new(key.0, key.1, &group.spec, &group.ports_of(service));
+        // Capacity that a task has claimed by preemption must not repel the task itself.
+        self.apply_settings(state, service, &mut demand, |id| group.tasks.contains_key(&id));
+        demand.seed = group.tasks.keys().next().map_or(0, |id| id.as_u128());
+        demand
+    }
+
+    /// Adds a service's strategy, overcommit and affinities to the demand of its tasks.
+    fn apply_settings(
+        &self,
+        state: &State,
+        service: &Service,
+        demand: &mut Demand,
+        is_ignored: impl Fn(TaskId) -> bool,
+    ) {
+        let settings = service.spec.settings();
+        (demand.strategy, demand.overcommit) = (settings.strategy(), settings.overcommit());
+        demand.rules =
+            settings.affinities().iter().map(|it| self.affinity_rule(state, it, &is_ignored)).collect();
+    }
+
     fn verdicts(&mut self, state: &State, demand: &Demand, now: Timestamp) -> Vec<NodeVerdict> {
         let mut verdicts = self.table.verdicts(demand, now);
         let priority = state.service(demand.service).map_or(0, |service| priority_of(service));
@@ -164,20 +199,7 @@ impl Scheduler {
                 let tasks = victims.iter().filter_map(|id| state.task(*id));
                 verdict.preempts = tasks.map(|task| task.slot_name()).collect();
             }
-            for rejection in verdict.rejections.iter_mut().filter(|r| r.filter == Filter::HostPort) {
-                let holders: Vec<String> = state
-                    .tasks_of_node(node)
-                    .filter(|task| task.occupies_node())
-                    .filter(|task| {
-                        let taken = taken_ports(&task.ports);
-                        taken.iter().any(|taken| demand.ports.iter().any(|port| port.clashes(taken)))
-                    })
-                    .map(|task| task.slot_name())
-                    .collect();
-                if !holders.is_empty() {
-                    rejection.why = format!("{} by {}", rejection.why, holders.join(", "));
-                }
-            }
+            verdict.name_port_holders(state, demand);
         }
         verdicts
     }
@@ -188,6 +210,10 @@ impl Scheduler {
                 for task in state.tasks_of_node(id) {
                     self.sync_task(state, task.id);
                 }
+                let obsolete = state.obsolete_containers().filter(|copy| copy.node == Some(id));
+                for container in state.containers_of_node(id).chain(obsolete) {
+                    self.sync_container(state, container.id);
+                }
             }
             return;
         }
@@ -196,7 +222,9 @@ impl Scheduler {
         let lost: Vec<TaskId> =
             self.held.iter().filter(|(_, held)| held.slot == slot).map(|(id, _)| *id).collect();
         lost.iter().for_each(|task| self.release(*task));
+        let containers = self.release_containers_on(slot);
         self.table.remove(id);
+        containers.iter().for_each(|container| self.sync_container(state, *container));
         lost.iter().for_each(|task| self.sync_task(state, *task));
     }
 

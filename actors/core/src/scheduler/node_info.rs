@@ -6,12 +6,14 @@ use std::sync::Arc;
 use super::attributes::Masks;
 use super::bits::Bits;
 use super::column::Column;
-use super::demand::HostPort;
+use super::demand::{HostPort, taken_ports};
 use super::failures::Failures;
 use super::spread::Trees;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::model::limits::TASKS_PER_NODE_MAX;
-use crate::model::{Node, NodeId, NodeState, Resources, ServiceId, TaskId, TaskSpec, TaskState, Timestamp};
+use crate::model::{
+    ClusterContainer, Node, NodeId, NodeState, Resources, ServiceId, TaskId, TaskSpec, TaskState, Timestamp,
+};
 use crate::store::State;
 
 /// The amount that one live task adds to a node's entry in [`NodeTable::order`].
@@ -31,7 +33,8 @@ pub(super) struct Held {
     pub(super) proposed: bool,
 }
 
-/// All nodes and their free resources. Placements take effect immediately.
+/// All nodes and their free resources, shared by tasks and cluster containers. Placements take
+/// effect immediately. Each copy of a container counts as a live task, whatever its state.
 ///
 /// Each node has an index into the vectors (`slot` in the code), which is reused after the node is
 /// removed. Ties are broken by node ID, never by index, so tables for the same state make the same
@@ -99,6 +102,15 @@ impl NodeTable {
         self.index.values().filter_map(|slot| Some((*slot, self.node(*slot)?)))
     }
 
+    /// Returns the nodes for which `passes` returns `true`, given their index.
+    pub(super) fn select(&self, passes: impl Fn(u32, &Node) -> bool) -> Bits {
+        let nodes = (0u32..).zip(&self.nodes);
+        nodes
+            .filter(|(slot, node)| node.as_ref().is_some_and(|it| passes(*slot, it)))
+            .map(|it| it.0)
+            .collect()
+    }
+
     /// Inserts or updates a node. Returns whether it is new.
     pub(super) fn put(&mut self, node: &Arc<Node>) -> bool {
         let known = self.slot(node.id);
@@ -162,23 +174,43 @@ impl NodeTable {
 
     /// Adds a task's reservation to its node.
     pub(super) fn hold(&mut self, held: &Held) {
-        let (slot, reserved) = (held.slot, &held.spec.resources.reservations);
+        self.reserve(held.slot, &held.spec.resources.reservations, &held.ports);
+        if held.live {
+            self.count_task(held.slot);
+            *self.services.entry(held.service).or_default().entry(held.slot).or_default() += 1;
+        }
+    }
+
+    pub(super) fn release(&mut self, held: &Held) {
+        self.unreserve(held.slot, &held.spec.resources.reservations, &held.ports);
+        if held.live {
+            self.uncount_task(held.slot);
+            decrease(&mut self.services, &held.service, held.slot);
+        }
+    }
+
+    pub(super) fn hold_container(&mut self, slot: u32, container: &ClusterContainer) {
+        self.reserve(slot, &container.spec.resources, &taken_ports(&container.ports));
+        self.count_task(slot);
+    }
+
+    pub(super) fn release_container(&mut self, slot: u32, container: &ClusterContainer) {
+        self.unreserve(slot, &container.spec.resources, &taken_ports(&container.ports));
+        self.uncount_task(slot);
+    }
+
+    fn reserve(&mut self, slot: u32, reserved: &Resources, ports: &[HostPort]) {
         self.cpus.reserve(slot, reserved.nano_cpus);
         self.memory.reserve(slot, reserved.memory_bytes);
         for (kind, count) in &reserved.generic {
             self.generic.entry(kind.clone()).or_default().reserve(slot, *count);
         }
-        for port in held.ports.iter() {
+        for port in ports {
             *self.ports.entry(port.clone()).or_default().entry(slot).or_default() += 1;
-        }
-        if held.live {
-            self.count_task(slot);
-            *self.services.entry(held.service).or_default().entry(slot).or_default() += 1;
         }
     }
 
-    pub(super) fn release(&mut self, held: &Held) {
-        let (slot, reserved) = (held.slot, &held.spec.resources.reservations);
+    fn unreserve(&mut self, slot: u32, reserved: &Resources, ports: &[HostPort]) {
         self.cpus.release(slot, reserved.nano_cpus);
         self.memory.release(slot, reserved.memory_bytes);
         for (kind, count) in &reserved.generic {
@@ -186,14 +218,8 @@ impl NodeTable {
                 column.release(slot, *count);
             }
         }
-        for port in held.ports.iter() {
+        for port in ports {
             decrease(&mut self.ports, port, slot);
-        }
-        if held.live {
-            let order = &mut self.order[slot as usize];
-            *order = order.checked_sub(ONE_TASK).unwrap_or(*order);
-            self.below_task_limit.set(slot, self.tasks_on(slot) < TASKS_PER_NODE_MAX);
-            decrease(&mut self.services, &held.service, slot);
         }
     }
 
@@ -217,6 +243,12 @@ impl NodeTable {
         if self.tasks_on(slot) >= TASKS_PER_NODE_MAX {
             self.below_task_limit.set(slot, false);
         }
+    }
+
+    fn uncount_task(&mut self, slot: u32) {
+        let order = &mut self.order[slot as usize];
+        *order = order.checked_sub(ONE_TASK).unwrap_or(*order);
+        self.below_task_limit.set(slot, self.tasks_on(slot) < TASKS_PER_NODE_MAX);
     }
 
     /// Returns the number of live tasks on a node.

@@ -46,6 +46,7 @@ impl Scheduler {
             {
                 self.table.hold(&held);
                 self.held.insert(id, held);
+                pass.count_placed(state, id, slot);
                 pass.wait(&[id], &WaitReason::PreemptionTarget { node: node.name().to_owned() }, outcome);
             } else {
                 lapsed.push((id, held));
@@ -146,6 +147,7 @@ impl Scheduler {
         }
         step.writes.push(Write::Preempt { task: id, node: node.id, victims });
         outcome.preempting.push(step);
+        pass.count_placed(state, id, slot);
         let held = pass.held(slot, false);
         self.table.hold(&held);
         self.held.insert(id, held);

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::demand::{Demand, taken_ports};
+use super::demand::Demand;
 use super::filter::Filter;
 use super::node_info::NodeTable;
 use crate::model::{Resources, Service, ServiceId, TaskId, Timestamp};
@@ -166,24 +166,24 @@ impl NodeTable {
     }
 
     fn shortfall(&self, state: &State, demand: &Demand, slot: u32) -> Shortfall {
-        let clashes = |ports: &[crate::model::PortConfig]| {
-            taken_ports(ports).iter().any(|taken| demand.ports.iter().any(|port| port.clashes(taken)))
-        };
         let node = self.node(slot).map(|node| node.id).unwrap_or_default();
-        let holders = state.tasks_of_node(node).filter(|task| task.occupies_node() && clashes(&task.ports));
+        let tasks =
+            state.tasks_of_node(node).filter(|it| it.occupies_node() && demand.clashes_with(&it.ports));
+        // Containers are never preempted, so their ports remain in the shortfall.
+        let containers = demand.clashing_containers(state, node).into_iter().map(|it| it.id.as_task());
         let generic = |kind: &String, count: u64| match self.generic.get(kind) {
-            Some(column) => column.shortfall(slot as usize, count),
+            Some(column) => column.shortfall(slot as usize, count, 0.0),
             None => u128::from(count),
         };
         Shortfall {
-            nano_cpus: self.cpus.shortfall(slot as usize, demand.nano_cpus),
-            memory_bytes: self.memory.shortfall(slot as usize, demand.memory_bytes),
+            nano_cpus: self.cpus.shortfall(slot as usize, demand.nano_cpus, demand.overcommit),
+            memory_bytes: self.memory.shortfall(slot as usize, demand.memory_bytes, demand.overcommit),
             generic: demand
                 .generic
                 .iter()
                 .map(|(kind, count)| (kind.clone(), generic(kind, *count)))
                 .collect(),
-            ports: holders.map(|task| task.id).collect(),
+            ports: tasks.map(|task| task.id).chain(containers).collect(),
         }
     }
 }

@@ -21,7 +21,8 @@ pub struct BranchTasks {
 }
 
 /// The ranking of an eligible node. Nodes are compared by `branches` in order, then by
-/// `is_failing`, `service_tasks` and `tasks`. Lower values rank first.
+/// `is_failing`, `service_tasks` and `tasks`. Lower values rank first. A
+/// [`Strategy`](super::Strategy) replaces the last two with its own order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Score {
     /// 1 for the node that gets the next task, 2 for the next best, and so on.
@@ -32,7 +33,7 @@ pub struct Score {
     pub is_failing: bool,
     /// Number of the service's live tasks on the node.
     pub service_tasks: u32,
-    /// Total number of live tasks on the node.
+    /// Total number of live tasks and cluster containers on the node.
     pub tasks: u32,
 }
 
@@ -58,13 +59,13 @@ impl NodeTable {
                 let value = node.and_then(|node| value_of(attribute, node));
                 BranchTasks { attribute: attribute.to_string(), value, tasks }
             });
-            let of_service = (key >> 64) as u32;
+            let of_service = of_service[slot as usize];
             let score = Score {
                 rank,
                 branches: branches.collect(),
                 is_failing: of_service & FAILING != 0,
                 service_tasks: of_service & !FAILING,
-                tasks: (key >> 32) as u32,
+                tasks: (self.order[slot as usize] >> 32) as u32,
             };
             scores.insert(slot, score);
         }

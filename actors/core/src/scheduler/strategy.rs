@@ -1,7 +1,8 @@
 //! Chooses among the eligible nodes. For each spread preference, it groups the nodes into branches
 //! by attribute value (such as zone) and picks the branch with the fewest of the service's tasks.
 //! Within that branch it prefers nodes without repeated failures, then the fewest tasks of the
-//! service, then the fewest tasks overall, then the lowest ID.
+//! service, then the fewest tasks overall, then the lowest ID. A [`Strategy`](super::Strategy)
+//! replaces the two task counts with its own order.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ use crate::injected_bugs::{Bug, is_injected};
 use crate::model::Timestamp;
 use crate::model::limits::TASKS_PER_NODE_MAX;
 
-/// Node sort key: failing (1 bit) | service tasks (31) | total tasks (32) | rank by ID (32).
+/// Node sort key: failing (1 bit) | service tasks (31) | total tasks (32) | rank by ID (32). The
+/// keys of a strategy also end with the rank.
 pub(super) type Key = u128;
 /// Branch sort key: the service's task count, the best node's key, and the branch index.
 type SpreadBranch = (u32, Key, u32);
@@ -121,7 +123,8 @@ pub struct Placed {
 }
 
 impl NodeTable {
-    /// Places up to `count` tasks and immediately counts them on their nodes.
+    /// Places up to `count` tasks and immediately counts them on their nodes. A demand with a
+    /// strategy or rules must be placed one task at a time, because each changes the next choice.
     pub fn place(&mut self, demand: &Demand, count: usize, now: Timestamp) -> Placed {
         if count == 0 {
             return Placed::default();
@@ -147,6 +150,13 @@ impl NodeTable {
         Placed { slots, rejections }
     }
 
+    /// Returns the best node for a cluster container, without reserving anything.
+    pub(super) fn best(&mut self, demand: &Demand) -> Option<u32> {
+        self.refresh_ranks();
+        let key = self.arrange(demand, 1, &vec![0; self.nodes.len()]).pop(0)?;
+        Some(self.by_rank[key as u32 as usize])
+    }
+
     /// Returns the service's task count per node index, with `FAILING` set where it keeps failing.
     pub(super) fn tasks_by_slot(&self, demand: &Demand, now: Timestamp) -> Vec<u32> {
         let mut of_service = vec![0u32; self.nodes.len()];
@@ -164,13 +174,16 @@ impl NodeTable {
     /// runs.
     pub(super) fn arrange(&mut self, demand: &Demand, count: usize, of_service: &[u32]) -> Choice {
         let candidates = self.candidates(demand);
+        let candidates = self.preferred(demand, &candidates).unwrap_or(candidates);
+        let strategy_keys = self.strategy_keys(demand, of_service);
         let tree = self.trees.tree(&self.nodes, &demand.spread);
         let (cpus, memory, generic) = (&self.cpus, &self.memory, &self.generic);
-        let (nano_cpus, memory_bytes) = (demand.nano_cpus, demand.memory_bytes);
+        let (nano_cpus, memory_bytes, overcommit) =
+            (demand.nano_cpus, demand.memory_bytes, demand.overcommit);
         let enough = |at: usize| {
             is_injected(Bug::ResourcesIgnored)
-                || (nano_cpus == 0 || cpus.free(at) >= nano_cpus)
-                    && (memory_bytes == 0 || memory.free(at) >= memory_bytes)
+                || (nano_cpus == 0 || cpus.available(at, overcommit) >= nano_cpus)
+                    && (memory_bytes == 0 || memory.available(at, overcommit) >= memory_bytes)
                     && demand.generic.iter().all(|(kind, count)| {
                         generic.get(kind).is_some_and(|column| column.free(at) >= *count)
                     })
@@ -180,7 +193,8 @@ impl NodeTable {
         let mut worst = vec![Key::MAX; tree.parents.len()];
         let (leaf_of, order) = (&tree.leaf_of[..], &self.order[..]);
         candidates.each(|at| {
-            let (leaf, key) = (leaf_of[at] as usize, key(of_service[at], order[at]));
+            let key = strategy_keys.get(at).copied().unwrap_or_else(|| key(of_service[at], order[at]));
+            let leaf = leaf_of[at] as usize;
             if key < worst[leaf] && enough(at) {
                 leaves.push(leaf, key);
                 if let Some(greatest) = leaves.cut(leaf, count) {
@@ -202,11 +216,11 @@ impl NodeTable {
             && !demand.is_at_max_replicas(slot, *of_service & !FAILING);
         if demand.nano_cpus > 0 {
             self.cpus.reserve(slot, demand.nano_cpus);
-            fits &= self.cpus.free(at) >= demand.nano_cpus;
+            fits &= self.cpus.available(at, demand.overcommit) >= demand.nano_cpus;
         }
         if demand.memory_bytes > 0 {
             self.memory.reserve(slot, demand.memory_bytes);
-            fits &= self.memory.free(at) >= demand.memory_bytes;
+            fits &= self.memory.available(at, demand.overcommit) >= demand.memory_bytes;
         }
         for (kind, count) in &demand.generic {
             if let Some(column) = self.generic.get_mut(kind) {

@@ -139,7 +139,7 @@ pub(crate) fn unavailable_message(state: &State, volume: &str, node: NodeId, pro
     )
 }
 
-pub(super) fn node_names(state: &State, nodes: &Nodes) -> String {
+pub(crate) fn node_names(state: &State, nodes: &Nodes) -> String {
     let name = |id: &NodeId| state.node(*id).map_or_else(|| id.to_string(), |node| node.name().to_owned());
     let mut names: Vec<String> = nodes.iter().map(name).collect();
     names.sort();
@@ -250,6 +250,9 @@ fn locate(state: &State, service: &Service, task: &Task, mount: &VolumeMount) ->
         volume.copies.iter().filter(|(_, copy)| copy.scope == scope).map(|(node, _)| *node).collect()
     };
     let (mut local, shared) = (copies(VolumeScope::Local), copies(VolumeScope::Shared));
+    // A cluster container's volume has a node before that node reports it.
+    let of_container = state.cluster_volume(&mount.name).and_then(|volume| volume.node);
+    local.extend(of_container.filter(|node| !shared.contains(node)));
     match previous_node(state, service, task, mount) {
         Some(node) if shared.contains(&node) => return Location::Shared(shared),
         Some(node) => return Location::Node(node),

@@ -14,7 +14,7 @@ mod summary;
 mod tests;
 
 pub use location::{Requirement, VolumeConflict, pinned_volumes, requirement};
-pub(crate) use location::{pin_change, unavailable_message};
+pub(crate) use location::{node_names, pin_change, unavailable_message};
 pub use mounts::{Storage, VolumeMount, written_volumes};
 pub(crate) use mounts::{exclusive_volume, has_one_writer, validate};
 pub use pin::{PinError, PinRequest, creators, pin, unpin, users};

@@ -8,12 +8,14 @@ use proptest::option::weighted;
 use proptest::prelude::*;
 use proptest::sample::select;
 
+use crate::labels::{PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY};
 use crate::model::{
-    Availability, EndpointSpec, Node, NodeDescription, NodeId, NodeState, Platform, PortConfig, PortMode,
-    Preference, Resources, Service, ServiceId, ServiceMode, ServiceSpec, Slot, Task, TaskId, TaskSpec,
-    TaskState, TaskStatus, Timestamp,
+    Availability, ClusterContainer, ClusterContainerSpec, ContainerId, EndpointSpec, Expression,
+    ExpressionKind, Node, NodeDescription, NodeId, NodeState, Platform, PortConfig, PortMode, Preference,
+    Resources, Service, ServiceId, ServiceMode, ServiceSpec, Slot, Task, TaskId, TaskSpec, TaskState,
+    TaskStatus, Timestamp,
 };
-use crate::store::{Applied, Command, State, Write};
+use crate::store::{Applied, Command, ContainerChange, State, Write};
 
 pub(super) const NOW: Timestamp = Timestamp(1_000_000);
 pub(super) const CPU: u64 = 1_000_000_000;
@@ -37,16 +39,57 @@ pub(super) fn node(number: u128) -> Node {
     node
 }
 
-pub(super) fn service(number: u128, spec: TaskSpec, host_port: Option<u16>) -> Service {
-    let ports = host_port
-        .map(|port| PortConfig {
-            target_port: 80,
-            published_port: port,
-            mode: PortMode::Host,
-            ..PortConfig::default()
-        })
-        .into_iter()
-        .collect();
+pub(super) fn host_port(number: u16) -> PortConfig {
+    PortConfig { target_port: 80, published_port: number, mode: PortMode::Host, ..PortConfig::default() }
+}
+
+/// Returns the pending container `cN`.
+pub(super) fn container(number: u128, spec: ClusterContainerSpec) -> ClusterContainer {
+    numbered(number, ClusterContainer { spec: Arc::new(spec), ..ClusterContainer::default() })
+}
+
+pub(super) fn numbered(number: u128, container: ClusterContainer) -> ClusterContainer {
+    ClusterContainer { id: ContainerId::from_u128(number), name: format!("c{number}"), ..container }
+}
+
+pub(super) fn create(container: ClusterContainer) -> Write {
+    ContainerChange::Create(Box::new(container.clone())).to(&container)
+}
+
+/// Generates a pending container, which must be [`numbered`] before it is created.
+pub(super) fn any_container() -> impl Strategy<Value = ClusterContainer> {
+    use ExpressionKind::{Affinity, Constraint};
+    let expressions = select(vec![
+        (Constraint, "zone==a"),
+        (Constraint, "rack!=~x"),
+        (Affinity, "container!=~c1*"),
+        (Affinity, "container==c2"),
+        (Affinity, "service!=s1"),
+    ]);
+    let settings = (select(vec!["spread", "binpack", "random"]), select(vec!["-0.5", "0", "0.5"]));
+    let storage = weighted(0.3, select(vec!["a", "b"]));
+    (vec(expressions, 0..3), settings, 0..3u64, 0..3u64, weighted(0.3, 80..82u16), storage).prop_map(
+        |(expressions, (strategy, overcommit), cpus, memory, port, volume)| {
+            let labels = [(PLACEMENT_STRATEGY.key, strategy), (PLACEMENT_OVERCOMMIT.key, overcommit)];
+            let parse = |(kind, text)| Expression::parse(kind, text).expect("the expression should be valid");
+            let spec = ClusterContainerSpec {
+                labels: labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+                resources: Resources {
+                    nano_cpus: cpus * CPU,
+                    memory_bytes: memory << 30,
+                    ..Resources::default()
+                },
+                expressions: expressions.into_iter().map(parse).collect(),
+                volumes: volume.map(str::to_owned).into_iter().collect(),
+                ..ClusterContainerSpec::default()
+            };
+            ClusterContainer { ports: port.map(host_port).into_iter().collect(), ..container(0, spec) }
+        },
+    )
+}
+
+pub(super) fn service(number: u128, spec: TaskSpec, port: Option<u16>) -> Service {
+    let ports = port.map(host_port).into_iter().collect();
     Service::new(
         ServiceId::from_u128(number),
         ServiceSpec {

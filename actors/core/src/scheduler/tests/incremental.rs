@@ -7,10 +7,13 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::cluster::{NOW, any_cluster, any_node, any_task_params, apply, build_task};
-use crate::model::{Node, NodeId, Service, ServiceId, TaskId, TaskState, TaskStatus};
+use super::cluster::{
+    NOW, any_cluster, any_container, any_node, any_task_params, apply, build_task, create, numbered,
+};
+use crate::model::{ClusterContainer, Node, NodeId, Service, ServiceId, TaskId, TaskState, TaskStatus};
 use crate::scheduler::Scheduler;
-use crate::store::{Command, Event, State, Write};
+use crate::scheduler::decide::REASON_INTERVAL;
+use crate::store::{Command, ContainerChange, Event, State, Write};
 
 /// An external state change or a scheduler action.
 #[derive(Debug, Clone)]
@@ -22,6 +25,9 @@ enum Change {
     TaskEnd(u128),
     TaskRemove(u128),
     ServiceRemove(u128),
+    ContainerCreate(Box<ClusterContainer>),
+    /// Changes the container at this position or, to clear it, the obsolete copy.
+    Container(usize, ContainerChange),
     /// Runs the scheduler and commits its plan, except for the step at this index, which is
     /// rejected.
     Decide(usize),
@@ -32,7 +38,16 @@ enum Change {
 fn any_change() -> impl Strategy<Value = Change> {
     let states =
         select(vec![TaskState::Running, TaskState::Shutdown, TaskState::Failed, TaskState::Orphaned]);
+    let changes = select(vec![
+        ContainerChange::Renew,
+        ContainerChange::Remove,
+        ContainerChange::Abandon,
+        ContainerChange::Reschedule(String::new()),
+        ContainerChange::Cleared,
+    ]);
     prop_oneof![
+        4 => any_container().prop_map(|container| Change::ContainerCreate(Box::new(container))),
+        3 => (0..3usize, changes).prop_map(|(at, change)| Change::Container(at, change)),
         3 => (1..9u128).prop_flat_map(any_node).prop_map(|node| Change::NodePut(Box::new(node))),
         1 => (1..9u128).prop_map(Change::NodeRemove),
         4 => any_task_params().prop_map(Change::TaskCreate),
@@ -77,6 +92,17 @@ fn writes(state: &State, services: &[Arc<Service>], fresh: &mut u128, change: &C
         Change::TaskRemove(id) if !failed(state, *id) => vec![Write::TaskRemove(TaskId::from_u128(*id))],
         Change::ServiceRemove(id) if state.service(ServiceId::from_u128(*id)).is_some() => {
             vec![Write::ServiceRemove(ServiceId::from_u128(*id))]
+        }
+        Change::ContainerCreate(container) => {
+            *fresh += 1;
+            vec![create(numbered(*fresh, ClusterContainer::clone(container)))]
+        }
+        Change::Container(at, change) => {
+            let target = match change {
+                ContainerChange::Cleared => state.obsolete_containers().nth(*at),
+                _ => state.containers().nth(*at),
+            };
+            target.map(|container| change.clone().to(container)).into_iter().collect()
         }
         _ => Vec::new(),
     }
@@ -177,7 +203,9 @@ proptest! {
         let mut rebuilt = Scheduler::new(&state);
         prop_assert_eq!(ledger(&scheduler), ledger(&rebuilt));
         prop_assert_eq!(scheduler.waiting(), rebuilt.waiting());
-        let (plan, wanted) = (scheduler.decide(&state, NOW), rebuilt.decide(&state, NOW));
+        // A rebuilt scheduler does not know when the reasons of containers were written.
+        let later = NOW.plus(REASON_INTERVAL);
+        let (plan, wanted) = (scheduler.decide(&state, later), rebuilt.decide(&state, later));
         prop_assert_eq!(&plan, &wanted);
         let there = |write: &Write| match write {
             Write::TaskAssign { node, .. } => state.node(*node).is_some(),

@@ -1,6 +1,7 @@
 //! Property and scenario tests for the scheduler.
 
 mod cluster;
+mod containers;
 mod incremental;
 mod permissions;
 mod placement;

@@ -1,0 +1,83 @@
+//! The spread, binpack and random strategies of classic Docker Swarm, and overcommit.
+
+use std::fmt;
+
+use super::column::Column;
+use super::demand::Demand;
+use super::node_info::NodeTable;
+use super::strategy::{FAILING, Key};
+use crate::labels::{Labels, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY};
+use crate::store::State;
+
+/// The weight of a node whose CPU and memory are fully reserved.
+const WEIGHT_MAX: u32 = 200;
+
+/// How the eligible nodes are ranked. A node's weight is the sum of the reserved percentages of its
+/// CPU and memory after the placement. A resource that is not requested counts as 100.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Strategy {
+    /// The lowest weight, then the fewest containers.
+    #[default]
+    Spread,
+    /// The highest weight, then the most containers.
+    Binpack,
+    /// An order that is derived from the IDs of the nodes and of the container or task.
+    Random,
+}
+
+impl Strategy {
+    /// The label value of each strategy, in declaration order.
+    pub const NAMES: [(&str, Self); 3] =
+        [("spread", Self::Spread), ("binpack", Self::Binpack), ("random", Self::Random)];
+}
+
+impl fmt::Display for Strategy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(Self::NAMES[*self as usize].0)
+    }
+}
+
+/// Returns the strategy and overcommit for cluster containers that do not set their own.
+#[must_use]
+pub fn container_strategy(state: &State) -> (Strategy, f64) {
+    let none = Labels::new();
+    let labels = state.cluster().map_or(&none, |cluster| &cluster.spec.labels);
+    (PLACEMENT_STRATEGY.stored_or_default(labels), PLACEMENT_OVERCOMMIT.stored_or_default(labels))
+}
+
+impl NodeTable {
+    /// Returns the sort key of each node under the demand's strategy, or nothing if it has none.
+    /// `of_service` holds the service's task count per node index.
+    pub(super) fn strategy_keys(&self, demand: &Demand, of_service: &[u32]) -> Vec<Key> {
+        let Some(strategy) = demand.strategy else { return Vec::new() };
+        let key = |(at, of_service): (usize, &u32)| {
+            let percent = |column: &Column, amount| column.percent_after(at, amount, demand.overcommit);
+            let weight =
+                || percent(&self.cpus, demand.nano_cpus) + percent(&self.memory, demand.memory_bytes);
+            let order = self.order[at];
+            let (first, second, order) = match strategy {
+                Strategy::Spread => (weight(), of_service & !FAILING, order),
+                // Inverting the task count puts the fullest node first.
+                Strategy::Binpack => (WEIGHT_MAX - weight(), 0, order ^ u64::from(u32::MAX) << 32),
+                Strategy::Random => {
+                    let node = self.nodes[at].as_ref().map_or(0, |node| node.id.as_u128());
+                    (0, shuffle(demand.seed, node), order)
+                }
+            };
+            u128::from(of_service & FAILING | first) << 96 | u128::from(second) << 64 | u128::from(order)
+        };
+        of_service.iter().enumerate().map(key).collect()
+    }
+}
+
+/// Hashes two IDs with the SplitMix64 finalizer.
+fn shuffle(seed: u128, node: u128) -> u32 {
+    let words = [seed >> 64, seed, node >> 64, node];
+    let hash = words.into_iter().fold(0u64, |hash, word| {
+        let z = (hash ^ word as u64).wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let z = (z ^ z >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let z = (z ^ z >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+        z ^ z >> 31
+    });
+    (hash >> 32) as u32
+}

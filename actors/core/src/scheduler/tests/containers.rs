@@ -1,0 +1,485 @@
+//! Tests for cluster containers, and for services with strategies and affinities.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::cluster::{
+    CPU, NOW, any_cluster, any_container, apply, container, create, host_port, node, numbered, service, task,
+};
+use crate::check::{Violation, check, check_transition};
+use crate::labels::{Labels, PLACEMENT_AFFINITY, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, PRIORITY};
+use crate::model::{
+    Cluster, ClusterContainer, ClusterContainerSpec, ClusterId, ClusterSpec, ClusterVolume, ContainerId,
+    Digest, EngineImage, Expression, ExpressionKind, JoinTokens, Meta, Node, NodeDescription, NodeId,
+    NodeRestriction, ResolvedImage, Resources, RestrictionCause, RootCa, ServiceId, TaskSpec, Timestamp,
+    VolumeCopy, VolumeScope,
+};
+use crate::scheduler::Scheduler;
+use crate::store::{Command, ContainerChange, State, Write};
+
+const MIB: u64 = 1 << 20;
+
+/// A state with a scheduler that follows it.
+struct Lab {
+    state: State,
+    scheduler: Scheduler,
+    now: Timestamp,
+    last_id: u128,
+}
+
+impl Lab {
+    /// Creates `count` nodes with 2 GiB of memory. `edit` gets each node's number.
+    fn with(count: u128, edit: impl Fn(u128, &mut Node)) -> Self {
+        let mut state = State::default();
+        for number in 1..=count {
+            let mut node = node(number);
+            description(&mut node).resources.memory_bytes = 2048 * MIB;
+            edit(number, &mut node);
+            apply(&mut state, vec![Write::NodeCreate(Box::new(node))]);
+        }
+        Self { scheduler: Scheduler::new(&state), state, now: NOW, last_id: 0 }
+    }
+
+    fn new(count: u128) -> Self {
+        Self::with(count, |_, _| {})
+    }
+
+    fn write(&mut self, writes: Vec<Write>) {
+        for event in apply(&mut self.state, writes).events {
+            self.scheduler.observe(&self.state, &event);
+        }
+    }
+
+    /// Commits one plan and checks the invariants. Returns the number of writes.
+    fn decide(&mut self) -> usize {
+        let mut count = 0;
+        for step in self.scheduler.decide(&self.state, self.now).steps {
+            let before = self.state.clone();
+            count += step.writes.len();
+            self.write(step.writes);
+            assert_eq!([check(&self.state), check_transition(&before, &self.state)].concat(), []);
+        }
+        count
+    }
+
+    fn configure(&mut self, pairs: &[(&str, &str)]) {
+        self.write(vec![Write::Cluster(Box::new(Cluster {
+            meta: Meta::default(),
+            id: ClusterId::from_u128(1),
+            spec: ClusterSpec { labels: labels(pairs), ..ClusterSpec::default() },
+            root_ca: RootCa::default(),
+            tokens: JoinTokens::default(),
+        }))]);
+    }
+
+    /// Creates the next container, named `cN`.
+    fn create(&mut self, spec: ClusterContainerSpec, port: Option<u16>) -> u128 {
+        self.last_id += 1;
+        let ports = port.map(host_port).into_iter().collect();
+        self.write(vec![create(ClusterContainer { ports, ..container(self.last_id, spec) })]);
+        self.last_id
+    }
+
+    fn get(&self, number: u128) -> Arc<ClusterContainer> {
+        Arc::clone(self.state.container(ContainerId::from_u128(number)).unwrap())
+    }
+
+    fn change(&mut self, number: u128, change: ContainerChange) {
+        self.write(vec![change.to(&self.get(number))]);
+    }
+
+    /// Returns a container's node number, or its message.
+    fn outcome(&self, number: u128) -> Result<u128, String> {
+        let container = self.get(number);
+        container.node.map(NodeId::as_u128).ok_or_else(|| container.message.clone())
+    }
+
+    /// Creates and schedules a container. Removes it if it does not fit.
+    fn run_on_port(&mut self, spec: ClusterContainerSpec, port: Option<u16>) -> Result<u128, String> {
+        let number = self.create(spec, port);
+        self.decide();
+        self.outcome(number).inspect_err(|_| self.change(number, ContainerChange::Remove))
+    }
+
+    fn run(&mut self, spec: ClusterContainerSpec) -> Result<u128, String> {
+        self.run_on_port(spec, None)
+    }
+
+    /// Returns the numbers of the nodes that would accept a container.
+    fn eligible(&mut self, spec: ClusterContainerSpec) -> Vec<u128> {
+        let verdicts = self.scheduler.explain_container(&self.state, &container(999, spec));
+        verdicts.iter().filter(|verdict| verdict.fits()).map(|verdict| verdict.node.as_u128()).collect()
+    }
+
+    /// Creates the service `sN` with pending tasks that each reserve `mebibytes`.
+    fn deploy(&mut self, number: u128, replicas: u128, mebibytes: u64, pairs: &[(&str, &str)]) {
+        let mut spec = TaskSpec::default();
+        spec.resources.reservations.memory_bytes = mebibytes * MIB;
+        spec.container.labels = labels(&[("tier", "back")]);
+        let mut service = service(number, spec, None);
+        service.spec.labels = labels(pairs);
+        let tasks =
+            (1..=replicas).map(|slot| Write::TaskCreate(Arc::new(task(number * 100 + slot, &service))));
+        self.write([Write::ServiceCreate(Box::new(service.clone()))].into_iter().chain(tasks).collect());
+    }
+
+    /// Returns the sorted node numbers of a service's tasks, with 0 for a pending task.
+    fn nodes_of(&self, service: u128) -> Vec<u128> {
+        let tasks = self.state.tasks_of_service(ServiceId::from_u128(service));
+        let mut nodes: Vec<u128> = tasks.map(|task| task.node_id.map_or(0, NodeId::as_u128)).collect();
+        nodes.sort_unstable();
+        nodes
+    }
+}
+
+fn description(node: &mut Node) -> &mut NodeDescription {
+    node.description.as_mut().unwrap()
+}
+
+fn labels(pairs: &[(&str, &str)]) -> Labels {
+    pairs.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect()
+}
+
+fn plain() -> ClusterContainerSpec {
+    ClusterContainerSpec::default()
+}
+
+fn memory(mebibytes: u64) -> ClusterContainerSpec {
+    let resources = Resources { memory_bytes: mebibytes * MIB, ..Resources::default() };
+    ClusterContainerSpec { resources, ..plain() }
+}
+
+/// Returns a spec with space-separated expressions. Affinities start with `@`.
+fn matching(texts: &str) -> ClusterContainerSpec {
+    let parse = |text: &str| match text.strip_prefix('@') {
+        Some(text) => Expression::parse(ExpressionKind::Affinity, text).unwrap(),
+        None => Expression::parse(ExpressionKind::Constraint, text).unwrap(),
+    };
+    ClusterContainerSpec { expressions: texts.split(' ').map(parse).collect(), ..plain() }
+}
+
+fn restricted(cause: RestrictionCause, nodes: &[u128]) -> ClusterContainerSpec {
+    let nodes = nodes.iter().copied().map(NodeId::from_u128).collect();
+    ClusterContainerSpec { restrictions: vec![NodeRestriction { cause, nodes }], ..plain() }
+}
+
+#[test]
+fn spread_prefers_lowest_weight_then_fewest_containers() {
+    let mut lab = Lab::new(4);
+    assert_eq!([(); 8].map(|()| lab.run(plain()).unwrap()), [1, 2, 3, 4, 1, 2, 3, 4]);
+    let mut lab = Lab::new(2);
+    assert_eq!([1024, 100, 100, 100].map(|size| lab.run(memory(size)).unwrap()), [1, 2, 2, 2]);
+}
+
+#[test]
+fn binpack_fills_a_node_up_to_its_overcommit() {
+    for (mebibytes, overcommit, expected) in [
+        (512, None, [1, 1, 1, 1, 2]),
+        (560, None, [1, 1, 1, 2, 2]),
+        (560, Some("0.10"), [1, 1, 1, 1, 2]),
+        (512, Some("-0.5"), [1, 1, 2, 2, 3]),
+    ] {
+        let mut lab = Lab::new(3);
+        let overcommit = overcommit.map(|value| (PLACEMENT_OVERCOMMIT.key, value));
+        lab.configure(
+            &[(PLACEMENT_STRATEGY.key, "binpack")].into_iter().chain(overcommit).collect::<Vec<_>>(),
+        );
+        assert_eq!([(); 5].map(|()| lab.run(memory(mebibytes)).unwrap()), expected, "{overcommit:?}");
+    }
+}
+
+#[test]
+fn container_labels_override_the_cluster_strategy() {
+    let mut lab = Lab::new(2);
+    let own = labels(&[(PLACEMENT_STRATEGY.key, "binpack"), (PLACEMENT_OVERCOMMIT.key, "1")]);
+    let spec = ClusterContainerSpec { labels: own, ..memory(2048) };
+    assert_eq!([(); 3].map(|()| lab.run(spec.clone()).unwrap()), [1, 1, 2]);
+}
+
+#[test]
+fn random_strategy_varies_and_respects_capacity() {
+    let mut lab = Lab::new(4);
+    lab.configure(&[(PLACEMENT_STRATEGY.key, "random")]);
+    let nodes: Vec<u128> = (0..16).map(|_| lab.run(memory(512)).unwrap()).collect();
+    assert!(!nodes.is_sorted() && !nodes.starts_with(&[1, 2, 3, 4, 1, 2]), "{nodes:?}");
+    assert_eq!(lab.run(memory(512)).unwrap_err(), "no suitable node (insufficient resources on 4 nodes)");
+}
+
+#[test]
+fn constraints_match_names_labels_and_engine_properties() {
+    let mut lab = Lab::with(3, |number, node| match number {
+        1 => description(node).engine.labels = labels(&[("storage", "ssd"), ("zone", "a")]),
+        2 => description(node).engine.add_property("storagedriver", "zfs".into()),
+        _ => {
+            node.spec.labels = labels(&[("zone", "b")]);
+            description(node).engine.labels = labels(&[("zone", "a")]);
+            description(node).hostname = NodeId::from_u128(1).to_string();
+        }
+    });
+    for (texts, expected) in [
+        ("storage==ssd", &[1][..]),
+        ("storage!=ssd storage==*", &[2, 3]),
+        ("zone==a", &[1]),
+        ("node.labels.zone==b", &[3]),
+        ("node==/^h[12]/ node!=h1", &[2]),
+        ("node==0000000000000000000000001", &[1]),
+        ("node==0*", &[3]),
+        ("storagedriver==z* ostype==linux architecture==amd64", &[2]),
+        ("storage==~ssd", &[1]),
+        ("storage==~ssd zone==~b", &[1, 2, 3]),
+    ] {
+        assert_eq!(lab.eligible(matching(texts)), expected, "{texts}");
+    }
+    assert_eq!(
+        lab.run(matching("ostype==linux storage==nvme")).unwrap_err(),
+        "no suitable node (scheduling constraints not satisfied on 3 nodes: storage==nvme)"
+    );
+}
+
+#[test]
+fn soft_expression_is_dropped_when_its_node_lacks_memory() {
+    let mut lab = Lab::new(2);
+    let spec = ClusterContainerSpec { resources: memory(1500).resources, ..matching("node==~h2") };
+    assert_eq!([(); 2].map(|()| lab.run(spec.clone()).unwrap()), [2, 1]);
+}
+
+#[test]
+fn affinities_match_containers_and_tasks() {
+    let mut lab = Lab::new(3);
+    lab.deploy(1, 1, 0, &[]);
+    assert_eq!(lab.run(ClusterContainerSpec { labels: labels(&[("tier", "front")]), ..plain() }), Ok(2));
+    lab.change(1, ContainerChange::Created("db".repeat(32)));
+    for (texts, expected) in [
+        ("@container==c1", &[2][..]),
+        ("@container!=c*", &[1, 3]),
+        ("@container==dbdbdbdbdbdb", &[2]),
+        ("@container==db*", &[]),
+        ("@container==s1.101", &[1]),
+        ("@container==/^s1\\./", &[1]),
+        ("@service==s1", &[1]),
+        ("@tier==front", &[2]),
+        ("@tier!=/front|back/", &[3]),
+        ("@container==~none", &[1, 2, 3]),
+    ] {
+        assert_eq!(lab.eligible(matching(texts)), expected, "{texts}");
+    }
+    let apart = [(); 3].map(|()| lab.create(matching("@container!=c*"), None));
+    lab.decide();
+    let rejected = Err("no suitable node (affinity not satisfied on 3 nodes: container!=c*)".to_owned());
+    assert_eq!(apart.map(|number| lab.outcome(number)), [Ok(3), Ok(1), rejected]);
+}
+
+#[test]
+fn restrictions_dependencies_slots_platform_and_permissions_filter_nodes() {
+    let mut lab = Lab::with(3, |number, node| match number {
+        1 => description(node).engine.labels = labels(&[("containerslots", "1")]),
+        2 => description(node).engine.labels = labels(&[("containerslots", "many")]),
+        _ => description(node).platform.architecture = "aarch64".into(),
+    });
+    let image = |text| RestrictionCause::ImageAffinity(matching(text).expressions.remove(0));
+    assert_eq!(lab.eligible(restricted(image("@image==~redis"), &[2])), [2]);
+    assert_eq!(lab.eligible(restricted(image("@image==~redis"), &[])), [1, 2, 3]);
+    assert!(lab.run(restricted(image("@image==redis"), &[])).unwrap_err().contains("3 nodes: image==redis"));
+    assert_eq!(lab.eligible(restricted(RestrictionCause::BindMount("/srv".into()), &[3])), [3]);
+    let source = EngineImage { node: NodeId::from_u128(1), id: Digest([0; 32]), digest: None, size: 0 };
+    let resolved_image = Some(ResolvedImage::Engine(source));
+    assert_eq!(lab.eligible(ClusterContainerSpec { resolved_image, ..plain() }), [1, 2]);
+    assert_eq!(lab.run(plain()), Ok(1));
+    let dependencies = vec![ContainerId::from_u128(lab.last_id)];
+    assert_eq!(
+        lab.run(ClusterContainerSpec { dependencies, ..plain() }).unwrap_err(),
+        "no suitable node (required container not found on 2 nodes: c2; no free container slot on 1 node)"
+    );
+    let privileged = ClusterContainerSpec { permissions: vec!["privileged".into()], ..plain() };
+    assert!(lab.run(privileged.clone()).unwrap_err().contains("--allow privileged"));
+    lab.configure(&[("shoal.allow", "privileged")]);
+    assert_eq!(lab.run(privileged), Ok(2));
+}
+
+#[test]
+fn local_volume_keeps_its_containers_on_one_node() {
+    let mut lab = Lab::new(3);
+    let mounting = |name: &str| ClusterContainerSpec { volumes: vec![name.into()], ..plain() };
+    let together = [(); 2].map(|()| lab.create(mounting("new"), None));
+    lab.decide();
+    assert_eq!(together.map(|number| lab.outcome(number)), [Ok(1), Ok(1)]);
+    let added = vec![("old".to_owned(), VolumeCopy { scope: VolumeScope::Local, created_by: None })];
+    let shared = ClusterVolume { name: "nfs".into(), driver: "plugin".into(), ..ClusterVolume::default() };
+    lab.write(vec![
+        Write::NodeVolumes { node: NodeId::from_u128(3), added, removed: Vec::new() },
+        Write::ClusterVolumeCreate(Box::new(shared)),
+    ]);
+    assert_eq!((lab.eligible(mounting("old")), lab.eligible(mounting("nfs"))), (vec![3], vec![1, 2, 3]));
+    let both =
+        lab.create(ClusterContainerSpec { volumes: vec!["new".into(), "old".into()], ..plain() }, None);
+    assert_eq!(lab.decide(), 0, "expected a delay for the report of a removal");
+    lab.now = NOW.plus(Duration::from_secs(1));
+    lab.decide();
+    assert!(lab.outcome(both).unwrap_err().contains("3 nodes: new is on h1, old is on h3"));
+}
+
+#[test]
+fn obsolete_copy_keeps_its_name_port_and_memory_until_cleared() {
+    let mut lab = Lab::new(1);
+    assert_eq!(lab.run_on_port(memory(1024), Some(80)), Ok(1));
+    let old = lab.get(1);
+    lab.change(1, ContainerChange::Abandon);
+    assert!(lab.run_on_port(plain(), Some(80)).unwrap_err().contains("port already in use on 1 node"));
+    assert!(lab.run(memory(1500)).unwrap_err().contains("insufficient resources"));
+    lab.write(vec![create(ClusterContainer { name: old.name.clone(), ..container(9, plain()) })]);
+    assert_eq!([lab.decide(), lab.decide()], [1, 0]);
+    assert_eq!(lab.outcome(9).unwrap_err(), "no suitable node (obsolete copy not removed yet on 1 node)");
+    lab.write(vec![ContainerChange::Cleared.to(&old)]);
+    assert_eq!((lab.run_on_port(memory(1500), Some(80)), lab.outcome(9)), (Ok(1), Ok(1)));
+}
+
+#[test]
+fn reason_of_rescheduled_container_is_rate_limited() {
+    let mut lab = Lab::new(2);
+    assert_eq!([(); 2].map(|()| lab.run(memory(1500))), [Ok(1), Ok(2)]);
+    let old = lab.get(1);
+    lab.change(1, ContainerChange::Reschedule("node h1 is down".into()));
+    lab.decide();
+    assert_eq!(lab.outcome(1).unwrap_err(), "no suitable node (insufficient resources on 2 nodes)");
+    lab.write(vec![Write::NodeRemove(old.node.unwrap())]);
+    let due = lab.scheduler.decide(&lab.state, NOW).wake_at;
+    assert_eq!((lab.decide(), due), (0, Some(NOW.plus(Duration::from_secs(5)))));
+    lab.change(2, ContainerChange::Remove);
+    lab.decide();
+    assert_eq!(lab.outcome(1), Ok(2));
+}
+
+#[test]
+fn many_waiting_containers_are_retried_at_intervals() {
+    let mut lab = Lab::new(1);
+    let first = (0..20).map(|_| lab.create(memory(1500), None)).min().unwrap();
+    lab.decide();
+    lab.change(first, ContainerChange::Remove);
+    assert_eq!(lab.run(plain()), Ok(1), "expected a new container to be placed at once");
+    lab.now = lab.scheduler.decide(&lab.state, NOW).wake_at.unwrap();
+    assert_eq!((lab.decide(), lab.outcome(first + 1)), (1, Ok(1)));
+}
+
+#[test]
+fn containers_and_tasks_share_one_ledger_and_containers_are_not_preempted() {
+    let mut lab = Lab::new(2);
+    assert_eq!(lab.run_on_port(memory(1024), Some(80)), Ok(1));
+    lab.deploy(1, 2, 1500, &[]);
+    assert!(lab.run(memory(1500)).unwrap_err().contains("insufficient resources on 2 nodes"));
+    assert_eq!(lab.nodes_of(1), [0, 2]);
+    let mut urgent = service(2, TaskSpec::default(), Some(80));
+    urgent.spec.labels = labels(&[(PRIORITY.key, "9")]);
+    lab.write(vec![Write::ServiceCreate(Box::new(urgent.clone()))]);
+    let verdict = lab.scheduler.explain(&lab.state, &urgent, NOW).remove(0);
+    assert_eq!(verdict.rejections[0].why, "port 80/tcp is in use by c1");
+    lab.write([1, 2].map(|number| Write::TaskCreate(Arc::new(task(number, &urgent)))).into());
+    lab.decide();
+    assert_eq!(lab.nodes_of(2), [0, 2]);
+    assert!(lab.state.tasks().all(|task| lab.state.preemption(task).is_none()));
+}
+
+#[test]
+fn resize_and_explain_ignore_own_reservation() {
+    let mut lab = Lab::new(1);
+    assert_eq!([lab.run(memory(1500)), lab.run(memory(500))], [Ok(1), Ok(1)]);
+    let first = lab.get(1);
+    assert_eq!(lab.scheduler.choose_node(&lab.state, &first), Ok(NodeId::from_u128(1)));
+    let mut resize = |resources| lab.scheduler.check_resize(&lab.state, first.id, &resources);
+    assert_eq!(resize(memory(1650).resources), Ok(()));
+    assert!(resize(memory(1700).resources).unwrap_err().starts_with("insufficient resources on node h1"));
+    assert!(resize(Resources { nano_cpus: 5 * CPU, ..Resources::default() }).is_err());
+    assert!(lab.eligible(memory(500)).is_empty());
+}
+
+#[test]
+fn services_opt_in_to_strategy_and_overcommit() {
+    let (binpack, more) = ((PLACEMENT_STRATEGY.key, "binpack"), (PLACEMENT_OVERCOMMIT.key, "0.1"));
+    for (pairs, expected) in [(&[][..], [1, 1, 2, 2]), (&[binpack], [1, 1, 1, 2]), (&[binpack, more], [1; 4])]
+    {
+        let mut lab = Lab::new(2);
+        lab.deploy(1, 4, 560, pairs);
+        lab.decide();
+        assert_eq!(lab.nodes_of(1), expected, "{pairs:?}");
+    }
+    let mut lab = Lab::new(4);
+    lab.deploy(1, 40, 0, &[(PLACEMENT_STRATEGY.key, "random")]);
+    lab.decide();
+    assert_eq!(BTreeSet::from_iter(lab.nodes_of(1)), BTreeSet::from([1, 2, 3, 4]));
+}
+
+#[test]
+fn service_affinities_apply_within_one_pass() {
+    for (affinity, expected) in [
+        ("service==s1", [1, 1, 1, 1]),
+        ("service!=s1", [2, 2, 3, 3]),
+        ("service!=s2", [0, 1, 2, 3]),
+        ("service!=~s2", [1, 2, 2, 3]),
+        ("service!=s1, service!=s2", [0, 0, 2, 3]),
+    ] {
+        let mut lab = Lab::new(3);
+        lab.deploy(1, 1, 0, &[]);
+        lab.deploy(2, 4, 0, &[(PLACEMENT_AFFINITY.key, affinity)]);
+        lab.decide();
+        assert_eq!(lab.nodes_of(2), expected, "{affinity}");
+    }
+    assert!(PLACEMENT_AFFINITY.parse("image==redis").is_err());
+}
+
+#[test]
+fn task_waits_for_the_container_of_its_affinity() {
+    let mut lab = Lab::new(2);
+    lab.deploy(1, 1, 0, &[(PLACEMENT_AFFINITY.key, "container==c1")]);
+    lab.decide();
+    let message = &lab.state.tasks().next().unwrap().status.message;
+    assert_eq!(message, "no suitable node (affinity not satisfied on 2 nodes: container==c1)");
+    assert_eq!(lab.run(matching("node==h2")), Ok(2));
+    lab.decide();
+    assert_eq!(lab.nodes_of(1), [2]);
+}
+
+#[test]
+fn checker_reports_assignment_beyond_capacity_or_to_a_taken_port() {
+    for (spec, port, count) in [(memory(1200), None, 1), (plain(), Some(80), 2), (memory(1100), Some(81), 0)]
+    {
+        let mut lab = Lab::new(1);
+        assert_eq!(lab.run_on_port(memory(1024), Some(80)), Ok(1));
+        let number = lab.create(spec, port);
+        let before = lab.state.clone();
+        lab.change(number, ContainerChange::Assign(NodeId::from_u128(1)));
+        let found = [check_transition(&before, &lab.state), check(&lab.state)].concat();
+        assert_eq!(found.len(), count, "{found:?}");
+        assert!(found.first().is_none_or(|it| matches!(it, Violation::MisplacedContainer { .. })));
+    }
+}
+
+proptest! {
+    #[test]
+    fn container_assignments_match_verdicts_and_satisfy_the_checker(
+        mut state in any_cluster(),
+        containers in vec(any_container(), 1..20),
+    ) {
+        for (number, container) in (1..).zip(containers) {
+            apply(&mut state, vec![create(numbered(number, container))]);
+        }
+        let mut scheduler = Scheduler::new(&state);
+        for container in state.containers() {
+            let verdicts = scheduler.explain_container(&state, container);
+            prop_assert!(verdicts.iter().all(|it| it.fits() == it.score.is_some()));
+            let best = verdicts.iter().find(|it| it.score.as_ref().is_some_and(|score| score.rank == 1));
+            prop_assert_eq!(scheduler.choose_node(&state, container).ok(), best.map(|it| it.node));
+        }
+        for step in scheduler.decide(&state, NOW).steps {
+            let before = state.clone();
+            let command = Command { expects: step.expects, writes: step.writes, ..Command::default() };
+            prop_assert!(state.apply(before.applied() + 1, 0, command).is_ok());
+            prop_assert_eq!(check_transition(&before, &state), []);
+        }
+        prop_assert!(state.containers().all(|it| it.node.is_some() == it.message.is_empty()));
+        let is_about_container = |it: &Violation| matches!(it, Violation::InconsistentContainer { .. });
+        prop_assert!(!check(&state).iter().any(is_about_container));
+    }
+}
