@@ -9,11 +9,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::dns::NameTable;
+use shoal_core::dns::{ContainerResolver, NameTable};
 use shoal_core::image::ImageSource;
 use shoal_core::mesh::{Route, RouteChange, RouteOwner, Routes};
 use shoal_core::model::{
-    ContainerStatus, NetworkId, NodeDescription, NodeId, ServiceId, Task, TaskId, TaskNetwork, VolumeScope,
+    AttachmentId, ContainerStatus, NetworkId, NodeDescription, NodeId, ServiceId, Task, TaskId, TaskNetwork,
+    VolumeScope,
 };
 use shoal_core::task::{
     BoxFuture, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
@@ -56,6 +57,15 @@ pub trait Mesh: Send + Sync + 'static {
     /// Configures DNS for a task. If it specifies its own DNS servers, non-cluster names are
     /// forwarded to them.
     fn resolve(&self, _task: &Task) {}
+    /// Configures DNS for a standalone container, or removes its configuration. Calls for one
+    /// container must not overlap.
+    fn set_resolver(
+        &self,
+        _id: AttachmentId,
+        _resolver: Option<ContainerResolver>,
+    ) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
     /// Called after an attempt to start the task's container.
     fn started(&self, _task: &Task) {}
     /// Called after the task's container has been removed.
@@ -237,6 +247,28 @@ impl Mesh for RealMesh {
         // Always set this, because the addresses may have belonged to a task with other DNS
         // servers.
         self.names.prefer(addresses, &servers);
+    }
+
+    fn set_resolver(
+        &self,
+        id: AttachmentId,
+        resolver: Option<ContainerResolver>,
+    ) -> BoxFuture<'_, Result<(), String>> {
+        let namespace = resolver.as_ref().and_then(|resolver| resolver.namespace.clone());
+        let mut known = self.known.lock();
+        known.1.set_resolver(id, resolver);
+        self.names.set_table(Arc::new(known.1.clone()));
+        let names = Arc::clone(&self.names);
+        Box::pin(async move {
+            let serve = move || names.serve_container(id, namespace.as_deref());
+            match tokio::task::spawn_blocking(serve).await.map_err(|error| error.to_string())? {
+                // A missing namespace means that the container has exited since it was inspected.
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                    Err(format!("{error}: Linux 5.12 and CAP_SYS_ADMIN are required"))
+                }
+                _ => Ok(()),
+            }
+        })
     }
 
     fn started(&self, task: &Task) {

@@ -31,6 +31,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("exhausted_subnet_is_reported_on_pending_tasks", exhausted_subnet),
     ours("dual_stack_network_carries_ipv6", dual_stack),
     ours("standalone_containers_share_network_with_tasks", standalone_containers),
+    ours("container_connected_later_resolves_cluster_names", connected_later).light(),
     ours("removed_containers_release_their_addresses", address_released),
     ours("subnets_come_from_default_address_pools", address_pools),
 ];
@@ -835,6 +836,43 @@ fn standalone_containers(lab: &mut Lab, peer: Peer) -> Result<()> {
         wait::seen(output.ok(), || output.text())
     })?;
     Ok(())
+}
+
+/// Checks DNS in a container that was created without an overlay network.
+fn connected_later(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut cluster = form(lab, peer, 1, 1)?;
+    for network in ["front", "back"] {
+        cluster.docker(1, &["network", "create", "--driver", "overlay", "--attachable", network])?;
+    }
+    cluster.docker(1, &["network", "create", "--driver", "bridge", "local"])?;
+    mesh::run(&cluster, 1, "proxy", &["--network", "local"])?;
+    mesh::run(&cluster, 1, "neighbor", &["--network", "local"])?;
+    mesh::run(&cluster, 1, "near", &["--network", "front", "--network-alias", "web"])?;
+    mesh::run(&cluster, 2, "far", &["--network", "front", "--network-alias", "web"])?;
+    mesh::run(&cluster, 2, "db", &["--network", "back"])?;
+    let resolves = |cluster: &Cluster<'_>, expected: &[(&str, usize)]| {
+        expected.iter().try_for_each(|(name, count)| {
+            wait::until(&format!("{count} addresses for {name}"), PROPAGATION_TIMEOUT, POLL, || {
+                let found = lookup(cluster, (1, "proxy"), name)?;
+                wait::seen(found.len() == *count, || format!("{found:?}"))
+            })
+            .map(drop)
+        })
+    };
+    cluster.docker(1, &["network", "connect", "front", "proxy"])?;
+    resolves(&cluster, &[("far", 1), ("web", 2), ("neighbor", 1), ("db", 0)])?;
+    cluster.docker(1, &["network", "connect", "--link", "db:database", "back", "proxy"])?;
+    await_response(&cluster, (1, "proxy"), "http://database:80/")?;
+    cluster.docker(1, &["network", "disconnect", "front", "proxy"])?;
+    cluster.docker(1, &["restart", "-t", "0", "proxy"])?;
+    resolves(&cluster, &[("db", 1), ("far", 0)])?;
+
+    // The engine's resolver takes over while the daemon is down.
+    cluster.kill(1)?;
+    resolves(&cluster, &[("neighbor", 1)])?;
+    cluster.restart(1)?;
+    cluster.await_ready(1, 2)?;
+    resolves(&cluster, &[("database", 1)])
 }
 
 /// Checks that a container's address is released however the container is removed.

@@ -1,0 +1,83 @@
+//! Keeps the node's DNS server informed about the attached containers on this host, so that it can
+//! serve them while they run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use shoal_core::model::AttachmentId;
+use shoal_core::task::Controller;
+use tokio::sync::Notify;
+
+use crate::mesh::Mesh;
+
+/// Maximum number of containers that are updated concurrently.
+const UPDATES_MAX: usize = 16;
+/// Initial and maximum delay before inspecting a container again.
+const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+
+/// The attachments whose container may have changed, each with its engine ID, or `None` if it was
+/// released.
+#[derive(Default)]
+pub(crate) struct ResolverQueue {
+    changed: Mutex<BTreeMap<AttachmentId, Option<String>>>,
+    wake: Notify,
+}
+
+impl ResolverQueue {
+    /// Schedules an update, replacing one that has not begun.
+    pub(crate) fn push(&self, id: AttachmentId, engine_id: Option<&str>) {
+        self.changed.lock().insert(id, engine_id.map(str::to_owned));
+        self.wake.notify_one();
+    }
+
+    /// Processes the queue forever. The updates of one container run in order.
+    pub(super) async fn run(self: Arc<Self>, controller: Arc<dyn Controller>, mesh: Option<Arc<dyn Mesh>>) {
+        let (mut active, mut updates) = (BTreeSet::new(), FuturesUnordered::new());
+        loop {
+            self.changed.lock().retain(|id, engine_id| {
+                let begins = active.len() < UPDATES_MAX && active.insert(*id);
+                if begins {
+                    updates.push(self.update(&*controller, mesh.as_deref(), *id, engine_id.take()));
+                }
+                !begins
+            });
+            tokio::select! {
+                biased;
+                Some(id) = updates.next() => drop(active.remove(&id)),
+                () = self.wake.notified() => {}
+            }
+        }
+    }
+
+    /// Retries until the engine responds or a newer update is queued. Returns `id`.
+    async fn update(
+        &self,
+        controller: &dyn Controller,
+        mesh: Option<&dyn Mesh>,
+        id: AttachmentId,
+        engine_id: Option<String>,
+    ) -> AttachmentId {
+        let (Some(runtime), Some(mesh)) = (controller.standalone(), mesh) else { return id };
+        let mut delay = RETRY.0;
+        let resolver = loop {
+            let Some(engine_id) = &engine_id else { break None };
+            match runtime.resolver(engine_id).await {
+                Ok(resolver) => break Some(resolver),
+                Err(error) => tracing::debug!(container = engine_id, %error, "failed to inspect container"),
+            }
+            tokio::time::sleep(delay).await;
+            delay = RETRY.1.min(delay * 2);
+            if self.changed.lock().contains_key(&id) {
+                return id;
+            }
+        };
+        if let Err(error) = mesh.set_resolver(id, resolver).await {
+            tracing::warn!(container = engine_id, error, "failed to serve DNS inside container");
+        }
+        id
+    }
+}
