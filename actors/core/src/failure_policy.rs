@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::injected_bugs::{Bug, is_injected};
 use crate::labels::{AT_MOST_ONE, DRAIN_DEADLINE, FAILURE_DELAY, Labels, VOLUME_DISPOSABLE};
-use crate::model::{Node, Service, ServiceMode, ServiceSpec, Task, UpdateOrder};
+use crate::model::{ClusterContainer, Node, Service, ServiceMode, ServiceSpec, Task, UpdateOrder};
 use crate::storage::{Storage, exclusive_volume, pinned_volumes};
 use crate::store::State;
 
@@ -44,18 +44,30 @@ impl FailurePolicy {
         if let Some(volume) = pinned_volumes(state, service, task).into_iter().next() {
             return Self::Pinned(volume);
         }
-        if is_injected(Bug::FailureDelayIgnored) {
-            return Self::ReplaceAfter(Duration::ZERO);
-        }
-        let cluster = state.cluster().map(|cluster| &cluster.spec.labels);
-        let mut scopes = [Some(&service.spec.labels), Some(&node.spec.labels), cluster].into_iter().flatten();
-        scopes.find_map(|labels| FAILURE_DELAY.stored(labels)).unwrap_or_else(|| {
+        Self::configured(state, &service.spec.labels, node).unwrap_or_else(|| {
             Self::ReplaceAfter(match service.spec.mode {
                 _ if Storage::of(task, &service.spec.labels).is_writable => WRITER_DELAY,
                 ServiceMode::Replicated { replicas } if replicas > 1 => REPLICATED_DELAY,
                 _ => SINGLE_DELAY,
             })
         })
+    }
+
+    /// Returns the policy of a cluster container that can run on another node.
+    #[must_use]
+    pub fn of_container(state: &State, container: &ClusterContainer, node: &Node) -> Self {
+        let default = if container.spec.has_writable_mount { WRITER_DELAY } else { SINGLE_DELAY };
+        Self::configured(state, &container.spec.labels, node).unwrap_or(Self::ReplaceAfter(default))
+    }
+
+    /// Returns the policy that is set in `labels`, or else on the node or the cluster.
+    fn configured(state: &State, labels: &Labels, node: &Node) -> Option<Self> {
+        if is_injected(Bug::FailureDelayIgnored) {
+            return Some(Self::ReplaceAfter(Duration::ZERO));
+        }
+        let cluster = state.cluster().map(|cluster| &cluster.spec.labels);
+        let mut scopes = [Some(labels), Some(&node.spec.labels), cluster].into_iter().flatten();
+        scopes.find_map(|labels| FAILURE_DELAY.stored(labels))
     }
 }
 

@@ -213,6 +213,15 @@ bugs! {
     UnresponsiveEngineTreatedAsEmpty = "unresponsive-engine-treated-as-empty",
     /// A restarted node does not set up host networking for its existing attached containers.
     AttachmentsNotRestored = "attachments-not-restored",
+    // Cluster containers.
+    /// A container is created although another one has its name (classic Swarm with parallel
+    /// requests).
+    ContainerNameNotReserved = "container-name-not-reserved",
+    /// A local volume is not tied to the node of its first container, so one name has several
+    /// contents (classic Swarm).
+    ContainerVolumeNotPinned = "container-volume-not-pinned",
+    /// The previous copy of a rescheduled or abandoned container is never removed.
+    ObsoleteCopyForgotten = "obsolete-copy-forgotten",
     // Input from workers.
     /// Metrics that a worker reports for the tasks of other nodes are accepted.
     ForeignMetricsAccepted = "foreign-metrics-accepted",

@@ -8,7 +8,7 @@ use super::names::{NameTaken, taken};
 use crate::labels::DOMAIN_ALIASES;
 use crate::model::limits::ALIASES_BYTES_MAX;
 use crate::model::{
-    Attachment, AttachmentId, Network, NetworkAttachment, NetworkId, NetworkSpec, NodeId, Pool,
+    Attachment, AttachmentId, ContainerId, Network, NetworkAttachment, NetworkId, NetworkSpec, NodeId, Pool,
 };
 use crate::store::{ApplyError, ObjectId, State, Write};
 
@@ -155,6 +155,15 @@ pub fn plan(state: &State, node: NodeId, request: &AttachRequest) -> Result<Plan
     }
 }
 
+/// Returns whether the ID is that of a cluster container whose current copy is not on `node`.
+fn is_reserved(state: &State, node: NodeId, id: AttachmentId) -> bool {
+    let id = ContainerId::of_attachment(id);
+    match state.container(id) {
+        Some(container) => container.node != Some(node),
+        None => state.obsolete_copies_of(id).next().is_some(),
+    }
+}
+
 /// Looks up an attachment. Returns a not-found error if it belongs to another node.
 fn own(state: &State, node: NodeId, id: AttachmentId) -> Result<Option<&Arc<Attachment>>, AttachError> {
     match state.attachment(id) {
@@ -209,6 +218,9 @@ fn attach(
     }
     if networks.is_empty() {
         return Ok(Plan { writes: Vec::new(), response_ids: Vec::new() });
+    }
+    if is_reserved(state, node, id) {
+        return Err(ApplyError::NotFound(ObjectId::Attachment(id)).into());
     }
     let known = match own(state, node, id)? {
         None if !container.0.is_empty() => {

@@ -185,6 +185,7 @@ fn container(container: &str, name: &str, label: Option<u128>, networks: &[&str]
         name: name.into(),
         attachment: label.map(id),
         networks: networks.iter().map(|name| (*name).to_owned()).collect(),
+        ..StandaloneContainer::default()
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::{Attachment, AttachmentId, NetworkId};
+use crate::model::{Attachment, AttachmentId, ContainerHealth, ContainerId, ContainerState, NetworkId};
 
 /// Time allowed for a container to be created or to join a network after its attachment is
 /// committed.
@@ -20,6 +20,12 @@ pub struct StandaloneContainer {
     pub attachment: Option<AttachmentId>,
     /// Names of the networks the container is connected to.
     pub networks: BTreeSet<String>,
+    /// ID and generation of the cluster container, from the labels. They do not prove ownership,
+    /// because `docker commit` copies labels into images.
+    pub owner: Option<(ContainerId, u32)>,
+    /// `Created`, `Running` or `Exited`.
+    pub state: ContainerState,
+    pub health: ContainerHealth,
 }
 
 /// A container change to report to the managers.

@@ -44,7 +44,7 @@ pub fn steps(container: &ContainerSpec) -> Vec<Step> {
     }
 }
 
-/// A node's request for the image of one of its tasks.
+/// A node's request for the image of one of its tasks or cluster containers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRequest {
     pub task: TaskId,
@@ -86,11 +86,17 @@ pub fn offer(
     let users = state
         .tasks()
         .filter(|task| has_started(task.status.state) && super::is_same(&task.spec.container, container));
+    let containers = state.containers().filter(|user| {
+        let is_same =
+            matches!(user.spec.resolved_image, Some(ResolvedImage::Engine(image)) if image.id == id);
+        is_same && user.state.exists()
+    });
     let mut holders = trusted
         .map(|image| image.node)
         .into_iter()
         .chain(managers)
-        .chain(users.filter_map(|task| task.node_id));
+        .chain(users.filter_map(|task| task.node_id))
+        .chain(containers.filter_map(|user| user.node));
     let is_ready = |id| state.node(id).is_some_and(|node| node.status.state == NodeState::Ready);
     let holder = holders.find(|id| *id != receiver && !skip.contains(id) && is_ready(*id))?;
     Some(ImageOffer { id, size: trusted.map(|image| image.size), holder })

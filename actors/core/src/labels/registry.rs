@@ -285,6 +285,15 @@ registry! {
         /// The network attachment of a standalone container.
         CONTAINER_ATTACHMENT: String = "shoal.attachment",
             Engine, text("an attachment ID"), Version(0, 1);
+        /// The ID of a cluster container, which stays the same when it is rescheduled.
+        CLUSTER_CONTAINER_ID: String = "shoal.container.id",
+            Engine, text("a container ID"), Version(0, 2);
+        /// The number of times that a cluster container was rescheduled.
+        CLUSTER_CONTAINER_GENERATION: String = "shoal.container.generation",
+            Engine, text("a number"), Version(0, 2);
+        /// The node that has created a cluster container.
+        CLUSTER_CONTAINER_NODE: String = "shoal.container.node",
+            Engine, text("a node ID"), Version(0, 2);
         /// The overlay network that a bridge network belongs to.
         BRIDGE_NETWORK: String = "shoal.network.id",
             Engine, text("a network ID"), Version(0, 1);

@@ -104,11 +104,16 @@ impl Rule {
     }
 }
 
+/// Returns a function that checks whether a node satisfies a constraint.
+pub(crate) fn constraint_filter(expression: &Expression) -> impl Fn(&Node) -> bool {
+    let (matcher, attribute) = (Matcher::new(expression), expression.key.parse::<Attribute>().ok());
+    move |node| expression.passes(matcher.matches_node(node, attribute.as_ref()))
+}
+
 impl NodeTable {
     pub(super) fn constraint_rule(&self, expression: &Expression) -> Rule {
-        let (matcher, attribute) = (Matcher::new(expression), expression.key.parse::<Attribute>().ok());
-        let passes = |_, node: &Node| expression.passes(matcher.matches_node(node, attribute.as_ref()));
-        Rule::of_expression(expression, self.select(passes))
+        let passes = constraint_filter(expression);
+        Rule::of_expression(expression, self.select(|_, node: &Node| passes(node)))
     }
 }
 

@@ -38,6 +38,7 @@ use std::sync::Arc;
 
 pub use demand::Demand;
 pub use explain::{Explanation, FilterRejection, NodeVerdict};
+pub(crate) use expressions::constraint_filter;
 pub use filter::{Filter, Rejections};
 pub use node_info::NodeTable;
 pub use ranking::{Strategy, container_strategy};

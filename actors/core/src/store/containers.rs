@@ -85,6 +85,8 @@ pub(super) struct Containers {
     /// Copies that their nodes must remove, by ID and generation.
     pub(super) obsolete: OrdMap<(ContainerId, u32), Arc<ClusterContainer>>,
     pub(super) volumes: OrdMap<String, Arc<ClusterVolume>>,
+    /// The containers that no engine has created yet.
+    unfinished: OrdSet<ContainerId>,
     by_name: OrdMap<String, ContainerId>,
     by_engine_id: OrdMap<String, ContainerId>,
     by_node: OrdMap<NodeId, OrdSet<ContainerId>>,
@@ -98,6 +100,9 @@ impl Containers {
         if !container.engine_id.is_empty() {
             self.by_engine_id.insert(container.engine_id.clone(), container.id);
         }
+        if !container.state.exists() {
+            self.unfinished.insert(container.id);
+        }
         if let Some(node) = container.node {
             self.by_node.entry(node).or_default().insert(container.id);
         }
@@ -106,6 +111,7 @@ impl Containers {
 
     pub(super) fn remove(&mut self, id: ContainerId) {
         let Some(container) = self.current.remove(&id) else { return };
+        self.unfinished.remove(&id);
         self.by_name.remove(&container.name);
         self.by_engine_id.remove(&container.engine_id);
         if let Some(node) = container.node
@@ -125,9 +131,29 @@ impl State {
         self.containers.current.get(&id)
     }
 
+    /// Returns a container's state in lowercase, or `unreachable` if its node is down.
+    #[must_use]
+    pub fn container_status(&self, container: &ClusterContainer) -> &'static str {
+        let is_down =
+            |id| self.node(id).is_none_or(|node| node.status.state == crate::model::NodeState::Down);
+        match container.state {
+            _ if container.node.is_some_and(is_down) => "unreachable",
+            ContainerState::Pending => "pending",
+            ContainerState::Creating => "creating",
+            ContainerState::Created => "created",
+            ContainerState::Running => "running",
+            ContainerState::Exited => "exited",
+        }
+    }
+
     /// Returns all cluster containers, ordered by ID.
     pub fn containers(&self) -> impl ExactSizeIterator<Item = &Arc<ClusterContainer>> {
         self.containers.current.values()
+    }
+
+    /// Returns the containers that are pending or being created.
+    pub fn unfinished_containers(&self) -> impl Iterator<Item = &Arc<ClusterContainer>> {
+        self.containers.unfinished.iter().filter_map(|id| self.container(*id))
     }
 
     #[must_use]

@@ -21,7 +21,7 @@ pub use inputs::{Input, InputError, InputRequest, input};
 pub use lease::Lease;
 pub use local::{Container, Health, Local, Outcome, RETRY_DELAY_MAX, retry_delay};
 pub use outage::end_without_engine;
-pub use standalone::StandaloneContainers;
+pub use standalone::{CreateFailure, EngineCreated, NewContainer, StandaloneContainers};
 pub use template::{
     Expansion, NodeAttributes, TEMPLATE_BYTES_MAX, TaskFile, TemplateError, check_template, templates,
 };

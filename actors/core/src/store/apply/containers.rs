@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{ApplyError, Applying};
 use crate::attach::NetworkRequest;
+use crate::injected_bugs::{Bug, is_injected};
 use crate::model::{
     ClusterContainer, ClusterVolume, ContainerHealth, ContainerState, NodeId, Restore, SHORT_ID_LEN,
     is_engine_id,
@@ -72,7 +73,7 @@ impl Applying<'_> {
     }
 
     fn check_container_name(&self, name: &str) -> Result<(), ApplyError> {
-        match self.state.container_named(name) {
+        match self.state.container_named(name).filter(|_| !is_injected(Bug::ContainerNameNotReserved)) {
             Some(owner) => {
                 Err(ApplyError::ContainerNameTaken { name: name.to_owned(), owner: owner.public_id() })
             }
@@ -101,6 +102,7 @@ impl Applying<'_> {
         }
         for name in &container.spec.volumes {
             let volume = self.state.containers.volumes.get_mut(name).filter(|volume| volume.is_local());
+            let volume = volume.filter(|_| !is_injected(Bug::ContainerVolumeNotPinned));
             if volume.is_some_and(|volume| *Arc::make_mut(volume).node.get_or_insert(node) != node) {
                 return Err(ApplyError::OutOfSequence(ObjectId::Container(container.id)));
             }
@@ -132,6 +134,11 @@ impl Applying<'_> {
             if let Some(volume) = self.state.containers.volumes.get_mut(name) {
                 Arc::make_mut(volume).is_created = true;
             }
+        }
+        if let Ok(mut attachment) = self.attachment(container.id.as_attachment()) {
+            let object = Arc::make_mut(&mut attachment);
+            (object.container, object.name) = (engine_id.clone(), container.name.clone());
+            self.put_attachment(attachment, EventKind::StatusChanged);
         }
         // The node starts a rescheduled container before it confirms the creation.
         let is_started = container.restore.as_ref().is_some_and(|restore| restore.start);
@@ -175,7 +182,7 @@ impl Applying<'_> {
     }
 
     fn keep_obsolete(&mut self, mut copy: ClusterContainer) {
-        if copy.node.is_some() {
+        if copy.node.is_some() && !is_injected(Bug::ObsoleteCopyForgotten) {
             self.touch(&mut copy.meta, false);
             self.state.containers.obsolete.insert((copy.id, copy.generation), Arc::new(copy));
         }

@@ -1,0 +1,32 @@
+//! Limits for a node's response to a create request. The node is untrusted.
+
+use crate::task::{CreateFailure, EngineCreated};
+
+const TEXT_CHARS_MAX: usize = 1024;
+const WARNINGS_MAX: usize = 16;
+
+/// Truncates a node's message and replaces control characters, which could control a terminal.
+#[must_use]
+pub fn sanitize_text(text: &str) -> String {
+    text.chars().take(TEXT_CHARS_MAX).map(|it| if it.is_control() { ' ' } else { it }).collect()
+}
+
+/// Bounds the texts and the status of a response. The store validates the engine ID.
+///
+/// # Errors
+/// Returns the bounded form of a failure.
+pub fn sanitize_response(
+    response: Result<EngineCreated, CreateFailure>,
+) -> Result<EngineCreated, CreateFailure> {
+    match response {
+        Ok(EngineCreated { engine_id, warnings }) => Ok(EngineCreated {
+            engine_id: sanitize_text(&engine_id),
+            warnings: warnings.iter().take(WARNINGS_MAX).map(|text| sanitize_text(text)).collect(),
+        }),
+        Err(CreateFailure::Rejected { status, message }) => Err(CreateFailure::Rejected {
+            status: if (400..600).contains(&status) { status } else { 500 },
+            message: sanitize_text(&message),
+        }),
+        Err(CreateFailure::Unknown(message)) => Err(CreateFailure::Unknown(sanitize_text(&message))),
+    }
+}
