@@ -30,6 +30,7 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         Kind::Renew
         | Kind::Session
         | Kind::Attach
+        | Kind::ContainerRecords
         | Kind::Input
         | Kind::Image
         | Kind::ImageContent
@@ -49,6 +50,7 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::AddVoter
         | Kind::RemoveVoter
         | Kind::Engine
+        | Kind::ContainerCall
         | Kind::History => matches!(role, Some(Role::Manager)),
         // These are frames within a session and cannot start an exchange.
         Kind::ToNode | Kind::FromNode | Kind::Routes => false,
@@ -88,6 +90,8 @@ pub const fn calls_max(kind: Kind) -> Option<usize> {
         // Sent once per connection, and the number of connections is limited too.
         Kind::Reauthenticate => Some(500),
         Kind::Session | Kind::Attach | Kind::Image | Kind::ImageContent => Some(200),
+        // A report takes two calls, and managers limit the resulting writes separately.
+        Kind::ContainerRecords => Some(1_000),
         // Sent once per second for each service that is scaled to zero and has waiting clients.
         Kind::Wake => Some(2_000),
         // Enough for a node's maximum number of tasks, each with a few secrets.

@@ -176,6 +176,11 @@ impl FrameReceiver {
         self.decoder.most = self.decoder.most.max(most);
     }
 
+    /// Sets the maximum size of the following frames, in bytes.
+    pub fn set_limit(&mut self, most: usize) {
+        self.decoder.most = most;
+    }
+
     /// Creates a receiver for a stream from which `first` has already been read.
     pub(crate) fn with(stream: Box<dyn Rx>, first: &[u8]) -> Self {
         let mut receiver = Self::new(stream);

@@ -126,7 +126,13 @@ pub(crate) struct Rejected {
 pub(crate) const fn is_stream(kind: Kind) -> bool {
     matches!(
         kind,
-        Kind::Session | Kind::Connect | Kind::Packets | Kind::Engine | Kind::Image | Kind::ImageContent
+        Kind::Session
+            | Kind::Connect
+            | Kind::Packets
+            | Kind::Engine
+            | Kind::Image
+            | Kind::ImageContent
+            | Kind::ContainerCall
     )
 }
 

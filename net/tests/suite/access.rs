@@ -20,7 +20,13 @@ use crate::support::*;
 async fn send(endpoint: &Endpoint, to: &Peer, kind: Kind) -> Result<(), CallError> {
     if matches!(
         kind,
-        Kind::Session | Kind::Connect | Kind::Packets | Kind::Engine | Kind::Image | Kind::ImageContent
+        Kind::Session
+            | Kind::Connect
+            | Kind::Packets
+            | Kind::Engine
+            | Kind::Image
+            | Kind::ImageContent
+            | Kind::ContainerCall
     ) {
         let (mut tx, mut rx) = endpoint.open(to, kind, vec![1], WAIT).await?;
         tx.send(Kind::FromNode, vec![7]).await.map_err(|e| CallError::Lost(e.to_string()))?;
@@ -48,6 +54,7 @@ fn may(role: Role, kind: Kind) -> bool {
         | Kind::Renew
         | Kind::Session
         | Kind::Attach
+        | Kind::ContainerRecords
         | Kind::Input
         | Kind::Image
         | Kind::ImageContent
@@ -164,6 +171,7 @@ pub async fn worker_cannot_serve_requests_meant_for_managers(test_net: Arc<dyn T
                         | Kind::Packets
                         | Kind::Engine
                         | Kind::History
+                        | Kind::ContainerCall
                 );
                 let is_fine = between_nodes && (to.node_id.is_some() || kind.protocol() == Protocol::Gossip);
                 assert_eq!(result.is_ok(), is_fine, "{role} sends {kind:?} to a worker: {result:?}");

@@ -130,6 +130,9 @@ kinds! {
     /// and receives an optional `ImageOffer`. If it accepts by sending one byte, the image archive
     /// follows.
     ImageContent = 60 in Dispatch,
+    /// `v1::RecordsRequest` → `v1::RecordsResponse`. Lists the caller's cluster containers, or
+    /// reports their state. Served by any manager.
+    ContainerRecords = 61 in Dispatch,
     /// A stream or datagram that carries a message of the `chitchat` gossip library.
     Gossip = 64 in Gossip,
     /// `v1::LivenessChallenge` → `v1::NodeSignature`. Checks that a node is alive. Since version
@@ -146,6 +149,9 @@ kinds! {
     Engine = 81 in Mesh,
     /// `v1::Plot` → `Vec<Point>`. Queries a node's metrics history. Only managers may send it.
     History = 82 in Mesh,
+    /// A stream on which the caller sends one `v1::ContainerCall` after the empty first frame, and
+    /// receives `v1::ContainerReply` frames. Only managers may open it.
+    ContainerCall = 83 in Mesh,
     /// A one-way stream of overlay packets. Each has a `u32` length prefix, followed by its virtio
     /// header and the IP packet.
     Packets = 96 in Overlay,

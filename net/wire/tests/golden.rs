@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use shoal_core::alerts::{Alert, AlertId, AlertKind};
 use shoal_core::attach::NetworkRequest;
+use shoal_core::containers::ContainerReport;
 use shoal_core::image::{ImageOffer, ImageRequest};
 use shoal_core::mesh::{Backend, Balance, Options, Route, RouteNetwork, RouteOwner, Routes};
 use shoal_core::metrics::{Metric, Sample, Subject};
@@ -20,7 +21,7 @@ use shoal_core::model::*;
 use shoal_core::store::{
     ApplyError, Command, Expect, Extra, NewTask, ObjectId, RootChange, State, StateV1, Write,
 };
-use shoal_core::task::Input;
+use shoal_core::task::{CreateFailure, EngineCreated, Input};
 use shoal_core::version::{self, ShoalVersion, TooOld};
 use shoal_wire::codec;
 use shoal_wire::v1::*;
@@ -690,7 +691,93 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("propose node keys", bytes(&ProposeRequest { id: 17, command: node_key_writes() })),
         ("node keys in a snapshot", bytes(&Extra::NodeKeys(node(2), node_keys()))),
         ("manager keys", bytes(&ToNode::ManagerKeys(vec![(node(2), node_keys())]))),
+        ("propose container writes", bytes(&container_writes())),
+        ("container calls", bytes(&container_calls())),
+        ("container replies", bytes(&container_replies())),
+        ("container records", bytes(&(RecordsRequest::List, container_report()))),
     ]
+}
+
+fn container() -> ClusterContainer {
+    let expression = Expression::parse(ExpressionKind::Constraint, "disk!=~hdd").unwrap();
+    let cause = RestrictionCause::Volume("data".into());
+    let spec = ClusterContainerSpec {
+        image: "web".into(),
+        labels: labels(),
+        resources: resources(1),
+        expressions: vec![expression],
+        restrictions: vec![NodeRestriction { cause, nodes: [node(2)].into() }],
+        dependencies: vec![ContainerId::from_u128(12)],
+        volumes: vec!["data".into()],
+        has_writable_mount: true,
+        permissions: vec!["privileged".into()],
+        reschedule_request: Some(create_request()),
+        ..ClusterContainerSpec::default()
+    };
+    ClusterContainer {
+        id: ContainerId::from_u128(11),
+        name: "box".into(),
+        spec: Arc::new(spec),
+        ports: vec![port()],
+        generation: 3,
+        node: Some(node(2)),
+        engine_id: "c0ffee".into(),
+        state: ContainerState::Running,
+        health: ContainerHealth::Healthy,
+        restore: Some(Restore { start: true, networks: Vec::new() }),
+        ..ClusterContainer::default()
+    }
+}
+
+fn create_request() -> CreateRequest {
+    CreateRequest { api_version: "1.44".into(), platform: "linux".into(), body: Secret(b"{}".into()) }
+}
+
+fn container_writes() -> Vec<Write> {
+    use shoal_core::store::ContainerChange as Change;
+    let changes = [
+        Change::Create(Box::new(container())),
+        Change::Assign(node(2)),
+        Change::Wait("why".into()),
+        Change::Renew,
+        Change::Created("c0ffee".into()),
+        Change::Report(ContainerState::Exited, ContainerHealth::None),
+        Change::Rename("new".into()),
+        Change::Spec(Arc::default()),
+        Change::Remove,
+        Change::Abandon,
+        Change::Reschedule("why".into()),
+        Change::Cleared,
+    ];
+    changes.map(|change| change.to(&container())).into()
+}
+
+fn container_calls() -> [ContainerCall; 4] {
+    let volume =
+        ClusterVolume { name: "data".into(), labels: labels(), node: Some(node(2)), ..Default::default() };
+    let (request, volumes) = (create_request(), vec![volume]);
+    let create = CreateCall { container: Arc::default(), request, volumes, obsolete: Vec::new() };
+    [
+        ContainerCall::Create(Box::new(create)),
+        ContainerCall::Remove((&container()).into()),
+        ContainerCall::Attach(AttachRequest::List),
+        ContainerCall::Sync,
+    ]
+}
+
+fn container_replies() -> [ContainerReply; 5] {
+    [
+        ContainerReply::Working,
+        ContainerReply::Created(Ok(EngineCreated { engine_id: "c0ffee".into(), warnings: vec!["w".into()] })),
+        ContainerReply::Created(Err(CreateFailure::Rejected { status: 409, message: "taken".into() })),
+        ContainerReply::Created(Err(CreateFailure::Unknown("lost".into()))),
+        ContainerReply::Finished(Outcome::Done(vec![AttachmentId::from_u128(10)])),
+    ]
+}
+
+fn container_report() -> RecordsRequest {
+    let status = Some((ContainerState::Running, ContainerHealth::Unhealthy));
+    RecordsRequest::Report(vec![ContainerReport { id: ContainerId::from_u128(11), generation: 3, status }])
 }
 
 fn node_keys() -> NodeKeys {

@@ -1,6 +1,7 @@
 //! Version 1 of every message. Enum variants are only ever appended.
 
 mod attach;
+mod containers;
 mod control;
 mod dispatch;
 mod input;
@@ -9,6 +10,7 @@ mod mesh;
 mod metrics;
 
 pub use attach::{AttachRequest, AttachResponse};
+pub use containers::{ContainerCall, ContainerReply, CreateCall, RecordsRequest, RecordsResponse};
 pub use control::{
     MembershipRequest, MembershipResponse, Outcome, ProposeRequest, ProposeResponse, ReadIndexResponse,
 };

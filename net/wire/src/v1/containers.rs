@@ -1,0 +1,53 @@
+//! Messages for cluster containers.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use shoal_core::containers::{ContainerCopy, ContainerReport};
+use shoal_core::model::{AttachmentId, ClusterContainer, ClusterVolume, CreateRequest};
+use shoal_core::task::{CreateFailure, EngineCreated};
+
+use super::{AttachRequest, Outcome};
+
+/// A node's request about its own containers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RecordsRequest {
+    List,
+    Report(Vec<ContainerReport>),
+}
+
+/// The caller's records. Empty in response to a report.
+pub type RecordsResponse = Outcome<Vec<ContainerCopy>>;
+
+/// A manager's request to a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ContainerCall {
+    Create(Box<CreateCall>),
+    /// Removes an obsolete copy, and prevents a delayed request from creating it.
+    Remove(ContainerCopy),
+    /// Makes the node submit an attachment request and update its host networking.
+    Attach(AttachRequest),
+    /// Makes the node report the state of its containers.
+    Sync,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreateCall {
+    pub container: Arc<ClusterContainer>,
+    pub request: CreateRequest,
+    pub volumes: Vec<ClusterVolume>,
+    /// The container's obsolete copies. They occupy its name if their nodes share the callee's
+    /// engine.
+    pub obsolete: Vec<ContainerCopy>,
+}
+
+/// A node's response to a [`ContainerCall`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ContainerReply {
+    /// Sent every second until the result is ready.
+    Working,
+    /// The result of `Create`.
+    Created(Result<EngineCreated, CreateFailure>),
+    /// The result of any other call. Only `Attach` returns attachments.
+    Finished(Outcome<Vec<AttachmentId>>),
+}
