@@ -63,14 +63,14 @@ struct Known {
 
 /// Manages one node's containers on a Docker engine.
 pub struct DockerController {
-    socket: String,
-    node: NodeId,
+    pub(crate) socket: String,
+    pub(crate) node: NodeId,
     docker: OnceLock<Docker>,
     known: Mutex<BTreeMap<TaskId, Known>>,
     pub(crate) bridges: Arc<Bridges>,
     /// Per-task locks, held while the container is created or removed.
     creating: Mutex<BTreeMap<TaskId, Arc<tokio::sync::Mutex<()>>>>,
-    images: Images,
+    pub(crate) images: Images,
     pub(crate) promised: Reservations,
     files: Files,
     /// Unfinished tasks whose secret and config files were written by this daemon process. Their

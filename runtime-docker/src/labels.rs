@@ -1,11 +1,12 @@
 //! Labels of task containers. The standard ones use Docker Swarm's names.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use shoal_core::labels::{
-    BRIDGE_NETWORK, CONTAINER_ATTACHMENT, CONTAINER_LEASE, CONTAINER_NETWORKS, CONTAINER_RESOURCES,
+    BRIDGE_NETWORK, CLUSTER_CONTAINER_GENERATION, CLUSTER_CONTAINER_ID, CLUSTER_CONTAINER_NODE,
+    CONTAINER_ATTACHMENT, CONTAINER_LEASE, CONTAINER_NETWORKS, CONTAINER_RESOURCES,
 };
-use shoal_core::model::{NodeId, Task};
+use shoal_core::model::{ContainerId, NodeId, Task};
 
 /// Marks every task container. The value is empty, as in Docker.
 pub(crate) const TASK: &str = "com.docker.swarm.task";
@@ -27,6 +28,15 @@ pub(crate) const RESOURCES: &str = CONTAINER_RESOURCES.key;
 pub(crate) const LEASE: &str = CONTAINER_LEASE.key;
 /// Label of a standalone container with the ID of its network attachment.
 pub(crate) const ATTACHMENT: &str = CONTAINER_ATTACHMENT.key;
+
+pub(crate) const CLUSTER_ID: &str = CLUSTER_CONTAINER_ID.key;
+pub(crate) const CLUSTER_GENERATION: &str = CLUSTER_CONTAINER_GENERATION.key;
+pub(crate) const CLUSTER_NODE: &str = CLUSTER_CONTAINER_NODE.key;
+
+/// Returns the ID and generation in the labels of a cluster container.
+pub(crate) fn owner(labels: &HashMap<String, String>) -> Option<(ContainerId, u32)> {
+    Some((labels.get(CLUSTER_ID)?.parse().ok()?, labels.get(CLUSTER_GENERATION)?.parse().ok()?))
+}
 
 /// Returns the labels of a task's container. System labels override the user's, so a service cannot
 /// forge ownership.

@@ -27,6 +27,7 @@
 
 mod bridges;
 mod call;
+mod cluster;
 mod config;
 mod controller;
 mod describe;
@@ -37,6 +38,7 @@ mod labels;
 mod networks;
 mod probe;
 mod processes;
+mod resolver;
 mod standalone;
 mod state;
 mod volumes;

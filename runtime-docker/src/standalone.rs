@@ -2,13 +2,20 @@
 
 use std::collections::HashMap;
 
-use bollard::models::{ContainerSummary, EventMessage, EventMessageTypeEnum};
+use bollard::models::{
+    ContainerSummary, ContainerSummaryStateEnum as SummaryState, EventMessage, EventMessageTypeEnum,
+};
 use bollard::query_parameters::{EventsOptionsBuilder, ListContainersOptionsBuilder};
 use futures_util::StreamExt;
 use serde_json::{Map, Value, json};
 use shoal_core::attach::{NetworkRequest, StandaloneContainer};
-use shoal_core::model::{Attachment, AttachmentId, TaskNetwork};
-use shoal_core::task::{BoxFuture, ControllerError, StandaloneContainers};
+use shoal_core::dns::ContainerResolver;
+use shoal_core::model::{
+    Attachment, AttachmentId, ClusterContainer, ContainerHealth, ContainerState, CreateRequest, TaskNetwork,
+};
+use shoal_core::task::{
+    BoxFuture, ControllerError, CreateFailure, EngineCreated, NewContainer, StandaloneContainers,
+};
 
 use crate::call::{Failure, INSPECT_TIMEOUT, within};
 use crate::controller::DockerController;
@@ -21,18 +28,18 @@ const BUILTIN_NETWORKS: [&str; 5] = ["", "default", "bridge", "host", "none"];
 const CONTAINER_MODE_PREFIX: &str = "container:";
 
 /// Returns the object's own spelling of the key `name`. The engine matches keys case-insensitively.
-fn key(object: &Map<String, Value>, name: &str) -> String {
+pub(crate) fn key(object: &Map<String, Value>, name: &str) -> String {
     let known = object.keys().find(|key| key.eq_ignore_ascii_case(name));
     known.cloned().unwrap_or_else(|| name.to_owned())
 }
 
-fn field<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
+pub(crate) fn field<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
     value.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
 /// Removes an object-valued field and returns its key and value. A missing or non-object field
 /// yields an empty map.
-fn take(object: &mut Map<String, Value>, name: &str) -> (String, Map<String, Value>) {
+pub(crate) fn take(object: &mut Map<String, Value>, name: &str) -> (String, Map<String, Value>) {
     let key = key(object, name);
     let taken = match object.remove(&key) {
         Some(Value::Object(fields)) => fields,
@@ -174,9 +181,25 @@ pub fn is_task(container: &Value) -> bool {
 
 fn from_summary(found: ContainerSummary) -> Option<StandaloneContainer> {
     let labels = found.labels.unwrap_or_default();
-    if labels.contains_key(labels::TASK_ID) {
+    let owner = labels::owner(&labels);
+    // A cluster container can inherit a task's labels from its image.
+    if labels.contains_key(labels::TASK_ID) && owner.is_none() {
         return None;
     }
+    let state = match found.state {
+        Some(SummaryState::CREATED) => ContainerState::Created,
+        Some(SummaryState::RUNNING | SummaryState::PAUSED | SummaryState::RESTARTING) => {
+            ContainerState::Running
+        }
+        _ => ContainerState::Exited,
+    };
+    // Before API 1.52, a listing shows the health only in its status text.
+    let health = match found.status.as_deref().and_then(|status| status.rsplit_once('(')) {
+        Some((_, "healthy)")) => ContainerHealth::Healthy,
+        Some((_, "unhealthy)")) => ContainerHealth::Unhealthy,
+        Some((_, "health: starting)")) => ContainerHealth::Starting,
+        _ => ContainerHealth::None,
+    };
     let name = found.names.unwrap_or_default().into_iter().find_map(|name| {
         // Skip the extra names that legacy links add, such as `/other/alias`.
         name.strip_prefix('/').filter(|name| !name.contains('/')).map(ToOwned::to_owned)
@@ -186,6 +209,9 @@ fn from_summary(found: ContainerSummary) -> Option<StandaloneContainer> {
         name: name.unwrap_or_default(),
         attachment: labels.get(labels::ATTACHMENT).and_then(|id| id.parse().ok()),
         networks: found.network_settings.and_then(|s| s.networks).unwrap_or_default().into_keys().collect(),
+        owner,
+        state,
+        health,
     })
 }
 
@@ -224,14 +250,47 @@ impl StandaloneContainers for DockerController {
         })
     }
 
+    fn resolver<'a>(
+        &'a self,
+        engine_id: &'a str,
+    ) -> BoxFuture<'a, Result<ContainerResolver, ControllerError>> {
+        Box::pin(async move { crate::resolver::inspect(self.docker()?, engine_id).await })
+    }
+
+    fn requested_networks(&self, request: &CreateRequest) -> Vec<NetworkRequest> {
+        wanted(&serde_json::from_slice(&request.body.0).unwrap_or_default())
+    }
+
+    fn fetch_image<'a>(
+        &'a self,
+        container: &'a ClusterContainer,
+    ) -> BoxFuture<'a, Result<String, CreateFailure>> {
+        Box::pin(self.cluster_image(container))
+    }
+
+    fn create_container<'a>(
+        &'a self,
+        new: NewContainer<'a>,
+    ) -> BoxFuture<'a, Result<EngineCreated, CreateFailure>> {
+        Box::pin(self.create_cluster_container(new))
+    }
+
+    fn start_container<'a>(&'a self, engine_id: &'a str) -> BoxFuture<'a, Result<(), ControllerError>> {
+        Box::pin(self.start_by_id(engine_id))
+    }
+
+    fn remove_container<'a>(&'a self, engine_id: &'a str) -> BoxFuture<'a, Result<(), ControllerError>> {
+        Box::pin(self.remove_by_id(engine_id))
+    }
+
     fn watch<'a>(&'a self, notify: &'a (dyn Fn(&str) + Send + Sync)) -> BoxFuture<'a, ControllerError> {
         Box::pin(async move {
             let docker = match self.docker() {
                 Ok(docker) => docker,
                 Err(error) => return error,
             };
-            let filters =
-                [("type", vec!["container", "network"]), ("event", vec!["destroy", "rename", "disconnect"])];
+            let actions = vec!["start", "die", "health_status", "destroy", "rename", "disconnect"];
+            let filters = [("type", vec!["container", "network"]), ("event", actions)];
             let text = |values: Vec<&str>| values.into_iter().map(ToOwned::to_owned).collect::<Vec<_>>();
             let filters: HashMap<String, Vec<String>> =
                 filters.map(|(name, values)| (name.to_owned(), text(values))).into();

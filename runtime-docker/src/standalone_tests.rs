@@ -102,12 +102,16 @@ fn container_summary_is_parsed_and_tasks_are_skipped() {
     let own = AttachmentId::from_u128(7);
     let summary = |text: Value| from_summary(serde_json::from_value(text).unwrap());
     let found = summary(json!({"Id": "c0ffee", "Names": ["/other/box", "/box"],
+        "State": "running", "Status": "Up 3 seconds (health: starting)",
         "Labels": {"shoal.attachment": own.to_string()}, "NetworkSettings": {"Networks": {"back": {}}}}));
     let expected = StandaloneContainer {
         id: "c0ffee".into(),
         name: "box".into(),
         attachment: Some(own),
         networks: BTreeSet::from(["back".to_owned()]),
+        owner: None,
+        state: ContainerState::Running,
+        health: ContainerHealth::Starting,
     };
     assert_eq!(found, Some(expected));
     assert_eq!(summary(json!({"Id": "c", "Labels": {"com.docker.swarm.task.id": "t"}})), None);

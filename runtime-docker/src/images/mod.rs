@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use bollard::Docker;
 use parking_lot::Mutex;
 use shoal_core::image::{self, HOLDERS_MAX, ImageRequest, ImageSource, Reference, Step};
-use shoal_core::model::{ResolvedImage, Task};
+use shoal_core::model::{ContainerSpec, ResolvedImage, Task, TaskId};
 use shoal_core::task::{ControllerError, Progress};
 use tokio::sync::Semaphore;
 
@@ -73,7 +73,27 @@ impl Images {
         progress: &Progress,
     ) -> Result<LocalImage, ControllerError> {
         let container = &task.spec.container;
-        let reference = self.fetch(docker, task, progress).await?;
+        match (self.get_for(docker, task.id, container, progress).await, container.options.image) {
+            (Err(ControllerError::Task(why)), Some(ResolvedImage::Engine(image))) => {
+                let separator = if why.ends_with(' ') { "" } else { "; " };
+                Err(ControllerError::Task(format!(
+                    "{why}{separator}this revision runs {}: if that image was deleted, run `shoal service update --force`",
+                    image.id
+                )))
+            }
+            (result, _) => result,
+        }
+    }
+
+    /// Like [`Self::get`], for the task or cluster container with the ID `task`.
+    pub(crate) async fn get_for(
+        &self,
+        docker: &Docker,
+        task: TaskId,
+        container: &ContainerSpec,
+        progress: &Progress,
+    ) -> Result<LocalImage, ControllerError> {
+        let reference = self.fetch(docker, task, container, progress).await?;
         // `docker ps` shows the reference, so prefer the name while it still points to this image.
         let name = Reference::parse(&container.image).exact();
         if Reference::parse(&reference).is_id() && id_of(docker, &name).await?.as_ref() == Some(&reference) {
@@ -85,10 +105,10 @@ impl Images {
     async fn fetch(
         &self,
         docker: &Docker,
-        task: &Task,
+        task: TaskId,
+        container: &ContainerSpec,
         progress: &Progress,
     ) -> Result<String, ControllerError> {
-        let container = &task.spec.container;
         let (mut reasons, mut transient) = (Vec::new(), None);
         for step in image::steps(container) {
             match step {
@@ -105,19 +125,13 @@ impl Images {
                         Err(PullError::Unavailable(error)) => transient = Some(error),
                     }
                 }
-                Step::Transfer => match self.receive(docker, task, progress).await {
+                Step::Transfer => match self.receive(docker, task, container, progress).await {
                     Ok(Some(id)) => return Ok(id),
                     Ok(None) => {}
                     Err(TransferError::Unavailable(error)) => transient = Some(error),
                     Err(error) => reasons.push(format!("failed to transfer it from another node: {error}")),
                 },
             }
-        }
-        if let Some(ResolvedImage::Engine(image)) = container.options.image {
-            reasons.push(format!(
-                "this revision runs {}: if that image was deleted, run `shoal service update --force`",
-                image.id
-            ));
         }
         let message = format!("No such image: {}: {}", container.image, reasons.join("; "));
         Err(transient.unwrap_or(ControllerError::Task(message)))
@@ -138,11 +152,11 @@ impl Images {
     async fn receive(
         &self,
         docker: &Docker,
-        task: &Task,
+        task: TaskId,
+        container: &ContainerSpec,
         progress: &Progress,
     ) -> Result<Option<String>, TransferError> {
         let Some(source) = self.source.get() else { return Ok(None) };
-        let container = &task.spec.container;
         progress(format!("looking for {} on other nodes", container.image));
         let wanted = match image::resolved(container) {
             Some(ResolvedImage::Registry(digest)) => Some(Reference::parse(&container.image).pinned(digest)),
@@ -156,7 +170,7 @@ impl Images {
             return Ok(Some(found));
         }
         let _permit = self.transfers.acquire().await;
-        let mut request = ImageRequest { task: task.id, skip: Vec::new() };
+        let mut request = ImageRequest { task, skip: Vec::new() };
         let (mut first_error, mut interrupted) = (None, Vec::new());
         // If the spec has no resolved image, the managers may run version 0.1 and would never
         // respond, so do not retry.
@@ -219,7 +233,7 @@ impl Images {
 }
 
 /// Returns the ID of a local image, or `None` if the engine does not have it.
-async fn id_of(docker: &Docker, reference: &str) -> Result<Option<String>, ControllerError> {
+pub(crate) async fn id_of(docker: &Docker, reference: &str) -> Result<Option<String>, ControllerError> {
     match within(INSPECT_TIMEOUT, docker.inspect_image(reference)).await {
         Ok(image) => Ok(image.id),
         // The containerd image store omits required fields if it lacks a compressed layer.

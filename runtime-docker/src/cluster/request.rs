@@ -1,0 +1,127 @@
+//! Adapts a client's create request to this node. Fields that need no change are left as they are.
+
+use std::net::IpAddr;
+
+use serde_json::{Map, Value, json};
+use shoal_core::model::{NodeId, PortConfig, PortMode};
+use shoal_core::task::NewContainer;
+
+use crate::config::port_key;
+use crate::labels;
+use crate::standalone::{attach_on_create, field, key, take};
+
+type Object = Map<String, Value>;
+
+/// The request for the engine, and the networks to connect afterwards with their endpoint settings.
+#[derive(Debug)]
+pub(super) struct EngineRequest {
+    pub(super) body: Value,
+    pub(super) connect: Object,
+}
+
+/// What the node adds to the request, besides the [`NewContainer`].
+pub(super) struct Host<'a> {
+    pub(super) node: NodeId,
+    /// Networks in the request that a rescheduled container has left, or that this node lacks.
+    pub(super) missing_networks: &'a [String],
+}
+
+/// Fails if the request specifies its own addresses in an overlay network.
+pub(super) fn adapt(
+    mut body: Object,
+    new: &NewContainer<'_>,
+    host: &Host<'_>,
+) -> Result<EngineRequest, String> {
+    let container = new.container;
+    body.insert(key(&body, "Image"), json!(new.image));
+    let (labels_key, mut own) = take(&mut body, "Labels");
+    own.insert(labels::CLUSTER_ID.into(), json!(container.id.to_string()));
+    own.insert(labels::CLUSTER_GENERATION.into(), json!(container.generation.to_string()));
+    own.insert(labels::CLUSTER_NODE.into(), json!(host.node.to_string()));
+    body.insert(labels_key, own.into());
+    if let Some(attachment) = new.attachment {
+        attach_on_create(&mut body, attachment)?;
+    }
+    let mut mode = String::new();
+    for config in fields(&mut body, "HostConfig").filter_map(Value::as_object_mut) {
+        for bindings in fields(config, "PortBindings").filter_map(Value::as_object_mut) {
+            publish_ports(bindings, &container.ports);
+        }
+        replace_sockets(config, new);
+        for value in fields(config, "NetworkMode") {
+            if host.missing_networks.iter().any(|name| value == name) {
+                let first = new.attachment.and_then(|attachment| attachment.networks.first());
+                *value = json!(first.map_or("none", |membership| &*membership.network.name));
+            }
+            value.as_str().unwrap_or_default().clone_into(&mut mode);
+        }
+    }
+    let mut connect = Object::new();
+    for config in fields(&mut body, "NetworkingConfig").filter_map(Value::as_object_mut) {
+        for endpoints in fields(config, "EndpointsConfig").filter_map(Value::as_object_mut) {
+            endpoints.retain(|name, _| !host.missing_networks.contains(name));
+            // Engines before API 1.44 accept only one endpoint. If a rescheduled container has none
+            // for its network mode, all were connected later and must not replace that network.
+            let fallback = endpoints.keys().next().filter(|_| container.restore.is_none());
+            let first = endpoints.keys().find(|name| **name == mode).or(fallback).cloned();
+            connect.append(endpoints);
+            endpoints.extend(first.and_then(|name| connect.remove_entry(&name)));
+        }
+    }
+    Ok(EngineRequest { body: body.into(), connect })
+}
+
+/// Returns the values of a field in every spelling, because the engine ignores the case of keys.
+fn fields<'a>(object: &'a mut Object, name: &'a str) -> impl Iterator<Item = &'a mut Value> {
+    object.iter_mut().filter(move |(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+}
+
+/// Fills in the allocated port numbers.
+fn publish_ports(bindings: &mut Object, ports: &[PortConfig]) {
+    let text =
+        |binding: &Value, name| field(binding, name).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let mut allocated: Vec<&PortConfig> =
+        ports.iter().filter(|port| port.mode == PortMode::Ingress).collect();
+    for (target, list) in bindings {
+        let target = if target.contains('/') { target.to_lowercase() } else { format!("{target}/tcp") };
+        // The engine treats an empty list as one binding with an unspecified port.
+        if list.as_array().is_none_or(Vec::is_empty) && allocated.iter().any(|port| port_key(port) == target)
+        {
+            *list = json!([{}]);
+        }
+        for binding in list.as_array_mut().into_iter().flatten() {
+            let address = text(binding, "HostIp");
+            let is_wildcard =
+                address.is_empty() || address.parse().is_ok_and(|it: IpAddr| it.is_unspecified());
+            if is_wildcard
+                && matches!(&*text(binding, "HostPort"), "" | "0")
+                && let Some(index) = allocated.iter().position(|port| port_key(port) == target)
+            {
+                *binding = json!({"HostIp": address, "HostPort": allocated.remove(index).published_port.to_string()});
+            }
+        }
+    }
+}
+
+fn replace_sockets(config: &mut Object, new: &NewContainer<'_>) {
+    for bind in fields(config, "Binds").filter_map(Value::as_array_mut).flatten() {
+        let Some((source, rest)) = bind.as_str().and_then(|bind| bind.split_once(':')) else { continue };
+        let is_read_only =
+            rest.split_once(':').is_some_and(|(_, mode)| mode.split(',').any(|option| option == "ro"));
+        if source.starts_with('/')
+            && let Some(socket) = (new.socket_for)(source, is_read_only)
+        {
+            *bind = json!(format!("{socket}:{rest}"));
+        }
+    }
+    for mount in fields(config, "Mounts").filter_map(Value::as_array_mut).flatten() {
+        let is_bind = field(mount, "Type").is_some_and(|kind| kind == "bind");
+        let is_read_only = field(mount, "ReadOnly").is_some_and(|flag| *flag == true);
+        let Some(mount) = mount.as_object_mut().filter(|_| is_bind) else { continue };
+        for source in fields(mount, "Source") {
+            if let Some(socket) = source.as_str().and_then(|source| (new.socket_for)(source, is_read_only)) {
+                *source = json!(socket);
+            }
+        }
+    }
+}
