@@ -1,5 +1,6 @@
-//! Replaces the engine's socket in the mounts of a task with a socket of this node's API.
+//! Replaces the engine's socket in the mounts of a container with a socket of this node's API.
 
+use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
 use shoal_core::model::{ContainerSpec, HostAccess, MountKind};
@@ -12,6 +13,8 @@ const WELL_KNOWN: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 pub struct ApiSockets {
     /// Sockets with the full API. Writable mounts get the first one.
     pub full: Vec<PathBuf>,
+    /// Sockets of the cluster endpoint. Writable mounts of cluster containers get the first one.
+    pub cluster: Vec<PathBuf>,
     /// The socket that read-only mounts get.
     pub read_only: PathBuf,
     /// The socket of the container engine.
@@ -30,15 +33,39 @@ impl ApiSockets {
         }
     }
 
+    /// Returns the socket that replaces the source of a cluster container's bind mount.
+    pub(crate) fn for_cluster_container(
+        &self,
+        labels: &BTreeMap<String, String>,
+        source: &str,
+        is_read_only: bool,
+    ) -> Option<String> {
+        let wants_engine = HostAccess::from_labels(labels).is_ok_and(|access| access.engine_socket);
+        let source = Path::new(source);
+        let socket = if is_read_only {
+            self.replacement(source, true, wants_engine)
+        } else {
+            let is_cluster = self.cluster.iter().any(|socket| is_same_file(source, socket));
+            // Without a cluster socket, the node endpoint is still safer than the engine.
+            let own = self.cluster.first().or_else(|| self.full.first());
+            own.filter(|_| is_cluster || is_well_known(source) && !wants_engine)
+        };
+        socket.map(|socket| socket.to_string_lossy().into_owned())
+    }
+
     fn replacement(&self, source: &Path, is_read_only: bool, wants_engine: bool) -> Option<&PathBuf> {
-        let is_well_known = WELL_KNOWN.iter().any(|socket| is_same_file(source, Path::new(socket)));
+        let is_well_known = is_well_known(source);
         if !is_read_only {
             return self.full.first().filter(|_| is_well_known && !wants_engine);
         }
         // The kernel ignores the read-only flag for sockets, so no full socket may be mounted.
-        let mut others = self.full.iter().chain([&self.engine]);
+        let mut others = self.full.iter().chain(&self.cluster).chain([&self.engine]);
         (is_well_known || others.any(|socket| is_same_file(source, socket))).then_some(&self.read_only)
     }
+}
+
+fn is_well_known(source: &Path) -> bool {
+    WELL_KNOWN.iter().any(|socket| is_same_file(source, Path::new(socket)))
 }
 
 /// Returns whether both paths name the same file. Compares the paths first, because the socket may
@@ -67,7 +94,12 @@ mod tests {
     use super::*;
 
     fn sockets(engine: &Path) -> ApiSockets {
-        ApiSockets { full: vec!["/s/api.sock".into()], read_only: "/s/ro.sock".into(), engine: engine.into() }
+        ApiSockets {
+            full: vec!["/s/api.sock".into()],
+            cluster: vec!["/s/cluster.sock".into()],
+            read_only: "/s/ro.sock".into(),
+            engine: engine.into(),
+        }
     }
 
     #[test]
@@ -83,6 +115,7 @@ mod tests {
             "//var/run/./docker.sock/",
             "/missing/../run//docker.sock",
             "/s/api.sock",
+            "/s/cluster.sock",
         ];
         let indirect = directory.path().join("missing/../link");
         for source in spellings.map(Path::new).into_iter().chain([&*engine, &*link, &*indirect]) {
@@ -92,6 +125,18 @@ mod tests {
             }
         }
         assert_eq!(sockets.replacement(Path::new("/srv/docker.sock"), true, false), None);
+    }
+
+    #[test]
+    fn cluster_container_gets_the_cluster_socket_unless_the_mount_is_read_only() {
+        let sockets = sockets(Path::new("/e/engine.sock"));
+        let socket =
+            |source, is_read_only| sockets.for_cluster_container(&BTreeMap::new(), source, is_read_only);
+        for source in ["/var/run/docker.sock", "/s/../s/cluster.sock"] {
+            assert_eq!(socket(source, false).as_deref(), Some("/s/cluster.sock"));
+            assert_eq!(socket(source, true).as_deref(), Some("/s/ro.sock"));
+        }
+        assert_eq!(socket("/srv/data", false), None);
     }
 
     #[test]

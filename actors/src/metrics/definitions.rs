@@ -5,10 +5,13 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 use shoal_core::plan::Plan;
+
+use crate::api::{ApiError, CreateError, CreatedContainer};
 
 /// Prometheus metrics of one leader reconciler.
 #[derive(Clone)]
@@ -117,12 +120,64 @@ impl DispatcherMetrics {
     }
 }
 
+type Outcomes = Family<[(&'static str, &'static str); 1], Counter<u64, AtomicU64>>;
+
+/// Prometheus metrics of the operations on cluster containers.
+#[derive(Clone)]
+pub struct ContainerMetrics {
+    creates: Outcomes,
+    reschedules: Outcomes,
+}
+
+impl ContainerMetrics {
+    fn register(registry: &mut Registry) -> Self {
+        let mut register = |name, help, outcomes: &[&'static str]| {
+            let family = Outcomes::default();
+            for outcome in outcomes {
+                family.get_or_create(&[("outcome", outcome)]).inc_by(0);
+            }
+            registry.register(name, help, family.clone());
+            family
+        };
+        Self {
+            creates: register(
+                "shoal_container_creates",
+                "Number of requests to this manager to create a cluster container",
+                &["created", "unplaceable", "rejected", "failed"],
+            ),
+            reschedules: register(
+                "shoal_container_reschedules",
+                "Number of attempts by this leader to create a rescheduled container",
+                &["created", "failed"],
+            ),
+        }
+    }
+
+    pub(crate) fn created(&self, result: &Result<CreatedContainer, CreateError>) {
+        let outcome = match result {
+            Ok(_) => "created",
+            Err(CreateError::Unplaceable(_)) => "unplaceable",
+            Err(CreateError::Engine { status: ..500, .. } | CreateError::Api(ApiError::Rejected(_))) => {
+                "rejected"
+            }
+            Err(_) => "failed",
+        };
+        self.creates.get_or_create(&[("outcome", outcome)]).inc();
+    }
+
+    pub(crate) fn restored(&self, is_created: bool) {
+        self.reschedules.get_or_create(&[("outcome", if is_created { "created" } else { "failed" })]).inc();
+    }
+}
+
 /// The actors' Prometheus metrics and their registry.
 pub struct ActorMetrics {
     registry: Arc<parking_lot::Mutex<Registry>>,
     pub scheduler: LeaderMetrics,
     pub orchestrator: LeaderMetrics,
+    pub container_reconciler: LeaderMetrics,
     pub dispatcher: DispatcherMetrics,
+    pub containers: ContainerMetrics,
 }
 
 impl Default for ActorMetrics {
@@ -131,7 +186,10 @@ impl Default for ActorMetrics {
         let scheduler = LeaderMetrics::register(&mut registry, "scheduler");
         let orchestrator = LeaderMetrics::register(&mut registry, "orchestrator");
         let dispatcher = DispatcherMetrics::register(&mut registry);
-        Self { registry: Arc::new(parking_lot::Mutex::new(registry)), scheduler, orchestrator, dispatcher }
+        let container_reconciler = LeaderMetrics::register(&mut registry, "container_reconciler");
+        let containers = ContainerMetrics::register(&mut registry);
+        let registry = Arc::new(parking_lot::Mutex::new(registry));
+        Self { registry, scheduler, orchestrator, container_reconciler, dispatcher, containers }
     }
 }
 

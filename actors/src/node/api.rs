@@ -8,14 +8,18 @@ use std::time::Duration;
 use async_trait::async_trait;
 use shoal_core::attach::AttachRequest;
 use shoal_core::metrics::{MetricsCache, Plot, Point};
-use shoal_core::model::{Attachment, EngineImage, NodeId, ServiceId, UnlockKey};
+use shoal_core::model::{
+    Attachment, ClusterContainer, ClusterVolume, CreateRequest, EngineImage, NodeId, ServiceId, UnlockKey,
+};
 use shoal_core::store::{Command, State};
 use shoal_net::mesh::MeshStats;
 use shoal_net::transport::Window;
 
 use super::relocation::resolve_all;
 use super::{Node, propose_error};
-use crate::api::{ApiError, EventStream, Freshness, InitOptions, JoinOptions, Local, NodeApi};
+use crate::api::{
+    ApiError, CreateError, CreatedContainer, EventStream, Freshness, InitOptions, JoinOptions, Local, NodeApi,
+};
 use crate::autoscaler::{self, Destinations};
 use crate::engine::EngineConnection;
 
@@ -96,6 +100,27 @@ impl NodeApi for Node {
 
     async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
         self.require_member()?.attach(request).await
+    }
+
+    async fn attach_on(
+        &self,
+        node: NodeId,
+        request: AttachRequest,
+    ) -> Result<Vec<Arc<Attachment>>, ApiError> {
+        self.require_member()?.attach_on(node, request).await
+    }
+
+    async fn create_container(
+        &self,
+        container: ClusterContainer,
+        volumes: Vec<ClusterVolume>,
+        request: CreateRequest,
+    ) -> Result<CreatedContainer, CreateError> {
+        self.require_member()?.create_container(container, volumes, request).await
+    }
+
+    async fn sync_containers(&self, node: NodeId) -> Result<(), ApiError> {
+        self.require_member()?.sync_containers(node).await
     }
 
     fn events(&self) -> Result<EventStream, ApiError> {

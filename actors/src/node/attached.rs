@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use shoal_core::attach::{AttachRequest, AttachmentTracker, Step};
 use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::model::{Attachment, AttachmentId};
 use shoal_core::task::Controller;
-use shoal_wire::v1::{AttachResponse, Outcome};
+use shoal_net::Peer;
+use shoal_wire::v1::Outcome;
 use shoal_wire::{Kind, codec};
 use tokio::time::Instant;
 
@@ -32,6 +34,16 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 
 fn leave(id: AttachmentId) -> AttachRequest {
     AttachRequest::Detach { id, network: None }
+}
+
+pub(super) fn outcome_result<T>(response: Outcome<T>) -> Result<T, ApiError> {
+    match response {
+        Outcome::Done(value) => Ok(value),
+        Outcome::Rejected(rejected) => Err(ApiError::Rejected(rejected)),
+        Outcome::Conflict(why) => Err(ApiError::Conflict(why)),
+        Outcome::Unavailable(why) => Err(ApiError::NoLeader(why)),
+        Outcome::NotLeader(_) => Err(ApiError::NoLeader("no manager reported a leader".into())),
+    }
 }
 
 impl Member {
@@ -58,7 +70,7 @@ impl Member {
                 }
             }
             AttachRequest::Created { id, container } => {
-                self.attached.held().entry(*id).or_default().container.clone_from(&container.0);
+                self.attached.set_container(*id, &container.0);
             }
             AttachRequest::Detach { id, .. } => match updated.first() {
                 Some(attachment) => self.hold(attachment).await.map_err(ApiError::NotReady)?,
@@ -71,18 +83,26 @@ impl Member {
     async fn request(&self, request: &AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
         if let Some(manager) = self.manager() {
             let response = tokio::time::timeout(TOTAL_TIMEOUT, manager.attach(self.node_id(), request)).await;
-            return self.parse_response(
+            return outcome_result(
                 response.unwrap_or_else(|_| Outcome::Unavailable("request timed out".into())),
             );
         }
-        let body = codec::encode(request).map_err(internal)?;
+        self.call_managers(self.peers(), Kind::Attach, codec::encode(request).map_err(internal)?).await
+    }
+
+    /// Sends a request to one manager after the other, until one of them can handle it.
+    pub(super) async fn call_managers<T: DeserializeOwned>(
+        &self,
+        peers: Vec<Peer>,
+        kind: Kind,
+        body: Vec<u8>,
+    ) -> Result<T, ApiError> {
         let asking = async {
             let mut last = Outcome::Unavailable("no known manager".into());
-            for peer in self.peers() {
-                let call =
-                    self.node.0.endpoint.call(&peer, Kind::Attach, body.clone(), RESPONSE_TIMEOUT).await;
+            for peer in peers {
+                let call = self.node.0.endpoint.call(&peer, kind, body.clone(), RESPONSE_TIMEOUT).await;
                 let response = call.map_err(|error| error.to_string()).and_then(|response| {
-                    codec::decode::<AttachResponse>(&response).map_err(|error| error.to_string())
+                    codec::decode::<Outcome<T>>(&response).map_err(|error| error.to_string())
                 });
                 match response {
                     // Another manager may be able to reach a leader.
@@ -94,19 +114,9 @@ impl Member {
             last
         };
         let response = tokio::time::timeout(TOTAL_TIMEOUT, asking).await;
-        self.parse_response(
+        outcome_result(
             response.unwrap_or_else(|_| Outcome::Unavailable("timed out waiting for a manager".into())),
         )
-    }
-
-    fn parse_response(&self, response: AttachResponse) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        match response {
-            Outcome::Done(updated) => Ok(updated),
-            Outcome::Rejected(rejected) => Err(ApiError::Rejected(rejected)),
-            Outcome::Conflict(why) => Err(ApiError::Conflict(why)),
-            Outcome::Unavailable(why) => Err(ApiError::NoLeader(why)),
-            Outcome::NotLeader(_) => Err(ApiError::NoLeader("no manager reported a leader".into())),
-        }
     }
 
     /// Sets up host networking for an attachment.
@@ -114,6 +124,7 @@ impl Member {
         let plain = self.attached.controller.standalone().ok_or("this node has no container engine")?;
         let (id, container) = (attachment.id, attachment.container.clone());
         self.attached.held().insert(id, Held { container, ready: false });
+        self.attached.update_resolver(&attachment.container);
         plain.hold(id, &attachment.networks).await.map_err(|error| error.to_string())?;
         if let Some(mesh) = &self.mesh {
             mesh.attach(id.as_task(), &attachment.networks).await?;
@@ -125,8 +136,9 @@ impl Member {
     }
 
     /// Tears down host networking for an attachment.
-    async fn release_attachment(&self, id: AttachmentId) {
+    pub(super) async fn release_attachment(&self, id: AttachmentId) {
         self.attached.held().remove(&id);
+        self.attached.resolvers.push(id, None);
         if let Some(plain) = self.attached.controller.standalone() {
             plain.release_attachment(id).await;
         }
@@ -142,7 +154,9 @@ impl Member {
         loop {
             let notify = |container: &str| {
                 if let Some(member) = member.upgrade() {
+                    member.attached.update_resolver(container);
                     member.attached.changed(container);
+                    member.containers.changed(container);
                 }
             };
             let started = Instant::now();
@@ -156,6 +170,10 @@ impl Member {
             // Events may have been missed while disconnected.
             let Some(member) = member.upgrade() else { return };
             member.attached.kick.notify_one();
+            member.containers.kick.notify_one();
+            for (id, held) in member.attached.held().iter().filter(|(_, held)| !held.container.is_empty()) {
+                member.attached.resolvers.push(*id, Some(&held.container));
+            }
         }
     }
 

@@ -1,12 +1,12 @@
 //! The manager's side of image distribution. It looks up image names in trusted engines, and relays
 //! archives from a node that has the image to one that needs it.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use shoal_core::image::{self, HOLDERS_MAX, ImageOffer, ImageRequest, Reference, TransferLimits};
-use shoal_core::model::{EngineImage, NodeId, NodeState, ResolvedImage, Task, TaskId};
+use shoal_core::model::{ContainerId, ContainerSpec, EngineImage, NodeId, NodeState, ResolvedImage, TaskId};
+use shoal_core::store::State;
 use shoal_net::transport::Tx;
 use shoal_net::{FrameReceiver, FrameSender};
 use shoal_wire::{Kind, codec};
@@ -59,8 +59,7 @@ impl Member {
     ) -> Option<()> {
         let request = codec::decode::<ImageRequest>(body).ok().filter(|it| it.skip.len() <= HOLDERS_MAX)?;
         let _permit = self.image_permits.acquire(from).await?;
-        let task = self.task_on(from, request.task).await?;
-        let container = &task.spec.container;
+        let container = &self.container_on(from, request.task).await?;
         let reference = Reference::parse(&container.image);
         let on_manager = match image::resolved(container) {
             Some(ResolvedImage::Engine(_)) => None,
@@ -88,8 +87,7 @@ impl Member {
     /// it is taken only from a manager's engine.
     pub(super) async fn serve_legacy_image(&self, from: NodeId, body: &[u8], tx: FrameSender) -> Option<()> {
         let _permit = self.image_permits.acquire(from).await?;
-        let task = self.task_on(from, codec::decode(body).ok()?).await?;
-        let name = &task.spec.container.image;
+        let name = &self.container_on(from, codec::decode(body).ok()?).await?.image;
         let found = self.find_on_managers(name).await?;
         let mut tx = tx.into_raw().1;
         tx.write(Bytes::from_static(&[LEGACY_FOUND])).await.ok()?;
@@ -97,19 +95,25 @@ impl Member {
         Some(())
     }
 
-    /// Returns the task if it is assigned to `node` and still active.
-    async fn task_on(&self, node: NodeId, id: TaskId) -> Option<Arc<Task>> {
+    /// Returns the container spec of an active task on `node`, or of a cluster container that it is
+    /// creating.
+    async fn container_on(&self, node: NodeId, id: TaskId) -> Option<ContainerSpec> {
         let manager = self.manager()?;
-        // This manager may not have applied the assignment yet.
-        if manager.raft.state().task(id).is_none_or(|task| task.node_id != Some(node)) {
-            manager.raft.read_index().await.ok()?;
+        let find = |state: State| {
+            if let Some(container) = state.container(ContainerId::from_u128(id.as_u128())) {
+                let is_creating = container.node == Some(node) && !container.state.exists();
+                return (is_creating && container.spec.resolved_image.is_some())
+                    .then(|| container.spec.image_spec());
+            }
+            let task = state.task(id).filter(|task| task.node_id == Some(node) && task.occupies_node())?;
+            Some(task.spec.container.clone())
+        };
+        if let Some(found) = find(manager.raft.state()) {
+            return Some(found);
         }
-        manager
-            .raft
-            .state()
-            .task(id)
-            .filter(|task| task.node_id == Some(node) && task.occupies_node())
-            .cloned()
+        // This manager may not have applied the assignment yet.
+        manager.raft.read_index().await.ok()?;
+        find(manager.raft.state())
     }
 
     /// Copies an archive to `tx`. The stream is reset unless the holder has sent all of it.

@@ -7,9 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use actix::prelude::*;
+use parking_lot::Mutex;
 use rand::{RngCore as _, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 use shoal_core::attach::{self, AttachError};
+use shoal_core::containers::{ContainerCopy, ContainerReconciler, accept_reports};
 use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::model::{Cluster, JoinTokens, Node, NodeId, Timestamp};
 use shoal_core::root_rotation;
@@ -17,12 +19,16 @@ use shoal_core::store::{ApplyError, Command, Expect, ObjectId, Write};
 use shoal_core::task;
 use shoal_core::time_scale::TimeScale;
 use shoal_core::voters::{self, VoterChange};
+use shoal_net::limits::RateLimiter;
 use shoal_net::pki::ca::JoinToken;
 use shoal_net::pki::next_root::next_root;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::runtime::timer_slots;
 use shoal_net::{Endpoint, FrameReceiver, FrameSender};
-use shoal_wire::v1::{AttachRequest, AttachResponse, InputRequest, InputResponse, Outcome};
+use shoal_wire::v1::{
+    AttachRequest, AttachResponse, InputRequest, InputResponse, Outcome, RecordsRequest, RecordsResponse,
+};
+use tokio::sync::Semaphore;
 
 use super::peer_check::PeerCheck;
 use crate::autoscaler::Waker;
@@ -39,6 +45,13 @@ use shoal_raft::{ProposeError, RaftActor, RaftHandle, Stop};
 /// Minimum and maximum interval between reconciliations of the Raft voters with the node roles.
 const VOTER_SYNC_INTERVAL: Duration = Duration::from_millis(100);
 const VOTER_SYNC_IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of cluster containers that one manager creates at once.
+const CREATES_MAX: usize = 1024;
+/// Limits the writes that one node's container reports cause. A commit counts as `COMMIT_COST`
+/// additional writes.
+const REPORT_WINDOW: Duration = Duration::from_secs(10);
+const REPORT_WRITES_MAX: usize = 1000;
+const COMMIT_COST: usize = 4;
 
 /// Dependencies for starting a manager.
 pub(super) struct ManagerParts {
@@ -62,11 +75,15 @@ pub(super) struct Manager {
     pub(super) peers: Arc<PeerCheck>,
     /// Wakes services that are scaled to zero.
     pub(super) waker: Waker,
+    /// Permits for creating cluster containers.
+    pub(super) creates: Arc<Semaphore>,
+    report_writes: Mutex<RateLimiter<NodeId>>,
     clock: Clock,
     consensus: Addr<RaftActor>,
     dispatcher: Addr<DispatcherActor>,
     scheduler: Addr<SchedulerActor>,
     orchestrator: Addr<OrchestratorActor>,
+    containers: Addr<LeaderActor<ContainerReconciler>>,
     scope: Scope,
 }
 
@@ -96,6 +113,13 @@ impl Manager {
         let orchestrator =
             LeaderActor::new(raft.clone(), leader_clock.reading(), rng(2), metrics.orchestrator.clone())
                 .start();
+        let containers = LeaderActor::new(
+            raft.clone(),
+            leader_clock.reading(),
+            rng(4),
+            metrics.container_reconciler.clone(),
+        )
+        .start();
         let dispatcher = DispatcherActor::new(DispatcherParts {
             raft: raft.clone(),
             clock: leader_clock.reading(),
@@ -110,6 +134,7 @@ impl Manager {
         .start();
         scope.spawn(feed(raft.events(), scheduler.clone()));
         scope.spawn(feed(raft.events(), orchestrator.clone()));
+        scope.spawn(feed(raft.events(), containers.clone()));
         scope.spawn(feed(raft.events(), dispatcher.clone()));
         scope.spawn(reconcile_voters(raft.clone(), leader_clock.reading(), addresses.clone(), time_scale));
         scope.spawn(watch_leadership(
@@ -117,8 +142,7 @@ impl Manager {
             has_known_leader,
             leader_clock,
             addresses,
-            scheduler.clone(),
-            orchestrator.clone(),
+            [orchestrator.clone().recipient(), scheduler.clone().recipient(), containers.clone().recipient()],
             dispatcher.clone(),
         ));
         scope.spawn(watch_members(raft.clone(), endpoint));
@@ -130,11 +154,14 @@ impl Manager {
             ca,
             peers,
             waker,
+            creates: Arc::new(Semaphore::new(CREATES_MAX)),
+            report_writes: Mutex::new(RateLimiter::new(REPORT_WINDOW, (usize::MAX, REPORT_WRITES_MAX))),
             clock,
             consensus,
             dispatcher,
             scheduler,
             orchestrator,
+            containers,
             scope,
         })
     }
@@ -192,6 +219,30 @@ impl Manager {
         Outcome::Done(plan.response(&self.raft.state()))
     }
 
+    /// Handles a node's request about its cluster containers.
+    pub(super) async fn container_records(&self, node: NodeId, request: &RecordsRequest) -> RecordsResponse {
+        if let Err(error) = self.raft.read_index().await {
+            return Outcome::Unavailable(error.to_string());
+        }
+        let RecordsRequest::Report(reports) = request else {
+            return Outcome::Done(
+                self.raft.state().containers_of_node(node).map(|it| ContainerCopy::from(&**it)).collect(),
+            );
+        };
+        let writes = accept_reports(&self.raft.state(), node, reports);
+        if writes.is_empty() {
+            return Outcome::Done(Vec::new());
+        }
+        let now = tokio::time::Instant::now();
+        if !(0..writes.len() + COMMIT_COST).all(|_| self.report_writes.lock().allows(node, now)) {
+            return Outcome::Conflict("too many container reports: try again later".into());
+        }
+        match self.raft.propose(Command { at: (self.clock)(), writes, ..Command::default() }).await {
+            Ok(_) => Outcome::Done(Vec::new()),
+            Err(error) => Outcome::Unavailable(error.to_string()),
+        }
+    }
+
     /// Handles a node's request for a task's inputs.
     pub(super) async fn input(&self, node: NodeId, request: InputRequest) -> InputResponse {
         // Secrets and configs are immutable, so only a failed lookup can be caused by stale state.
@@ -212,6 +263,7 @@ impl Manager {
         let _ = futures_util::join!(
             self.scheduler.send(StopActor),
             self.orchestrator.send(StopActor),
+            self.containers.send(StopActor),
             self.dispatcher.send(StopActor)
         );
         let _ = self.consensus.send(Stop).await;
@@ -224,8 +276,7 @@ async fn watch_leadership(
     has_known_leader: Arc<AtomicBool>,
     leader_clock: LeaderClock,
     addresses: PeerAddresses,
-    scheduler: Addr<SchedulerActor>,
-    orchestrator: Addr<OrchestratorActor>,
+    reconcilers: [Recipient<SetLeading>; 3],
     dispatcher: Addr<DispatcherActor>,
 ) {
     let mut leadership = raft.leadership();
@@ -246,8 +297,9 @@ async fn watch_leadership(
             if term.is_none() && is_injected(Bug::DeposedLeaderKeepsRunning) {
                 continue;
             }
-            orchestrator.do_send(SetLeading(term));
-            scheduler.do_send(SetLeading(term));
+            for reconciler in &reconcilers {
+                reconciler.do_send(SetLeading(term));
+            }
         }
         if leadership.changed().await.is_err() {
             return;

@@ -19,7 +19,7 @@ use super::config::{MetricsConfig, MetricsSource};
 use super::engine_watch::{describe, watch_description, watch_health};
 use super::files::Saved;
 use super::relocation::Location;
-use super::state::{Attached, DataDirLock, ImagePermits, Installed};
+use super::state::{Attached, DataDirLock, ImagePermits, Installed, LocalContainers};
 use super::volume_watch::watch_volumes;
 use super::{Member, Node, internal};
 use crate::api::{ApiError, LocalState};
@@ -205,6 +205,7 @@ impl Member {
             mesh,
             routing,
             attached: Attached::new(controller.clone()),
+            containers: LocalContainers::default(),
             image_permits: ImagePermits::default(),
             image_transfers,
             node_metrics: inner.measures.as_ref().map(open_metrics),
@@ -237,8 +238,12 @@ impl Member {
             member.scope.spawn(routing.clone().run_cache_writer(inner.time_scale));
         }
         if controller.standalone().is_some() {
+            member
+                .scope
+                .spawn(Arc::clone(&member.attached.resolvers).run(controller.clone(), member.mesh.clone()));
             member.scope.spawn(Self::watch_attached(Arc::downgrade(&member), controller.clone()));
             member.scope.spawn(Self::run_attachment_loop(Arc::downgrade(&member)));
+            member.scope.spawn(Self::run_report_loop(Arc::downgrade(&member)));
         }
         if let (Some(node_metrics), Some(measures)) = (&member.node_metrics, &inner.measures) {
             let manager = Arc::downgrade(&member);

@@ -11,6 +11,7 @@ mod attached;
 mod autolock;
 mod certificate;
 mod config;
+mod containers;
 mod duplicate;
 mod engine_relay;
 mod engine_watch;
@@ -29,6 +30,7 @@ mod persistence;
 mod prometheus;
 mod promotion;
 mod relocation;
+mod resolvers;
 mod resume;
 mod router;
 mod start;
@@ -66,7 +68,9 @@ use tokio::sync::{Notify, watch};
 use self::actor_thread::ActorThread;
 use self::files::{Files, Saved};
 use self::manager::Manager;
-use self::state::{Attached, DataDirLock, ImagePermits, Installed, LifecycleInputs, LockedStart, Resumption};
+use self::state::{
+    Attached, DataDirLock, ImagePermits, Installed, LifecycleInputs, LocalContainers, LockedStart, Resumption,
+};
 use crate::api::{ApiError, LocalState};
 use crate::clock::Clock;
 use crate::dispatcher::AgentHandle;
@@ -236,6 +240,7 @@ struct Member {
     mesh: Option<Arc<dyn Mesh>>,
     routing: Option<Arc<Routing>>,
     attached: Attached,
+    containers: LocalContainers,
     image_permits: ImagePermits,
     image_transfers: Arc<TransferStats>,
     /// `None` if metrics are disabled.

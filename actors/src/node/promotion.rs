@@ -78,6 +78,7 @@ impl Node {
             has_known_leader: Arc::clone(&self.0.has_known_leader),
         });
         manager.spawn(locking);
+        manager.spawn(Member::run_container_jobs(Arc::downgrade(member), manager.raft.clone()));
         if let Some((scaling, healing)) = loops {
             manager.spawn(scaling);
             manager.spawn(healing);

@@ -18,7 +18,7 @@ use shoal_net::{
 use shoal_raft::{RaftTransport, TransportError};
 use shoal_wire::v1::{
     AttachRequest, InputRequest, JoinRejection, JoinRequest, JoinResponse, LivenessChallenge,
-    MembershipRequest, NodeMetrics, Outcome, Plot, RenewRequest, WakeRequest, WakeResponse,
+    MembershipRequest, NodeMetrics, Outcome, Plot, RecordsRequest, RenewRequest, WakeRequest, WakeResponse,
 };
 use shoal_wire::{Kind, Protocol, codec};
 use tokio::time::Instant;
@@ -81,7 +81,9 @@ async fn authorize(member: &Member, from: &Caller, kind: Kind, body: &[u8]) -> R
     let role = match (kind, kind.protocol()) {
         // A demoted manager may still remove itself from the voters.
         (Kind::RemoveVoter, _) if from.identity.is_some_and(|caller| leaves(caller.node_id)) => Role::Worker,
-        (Kind::Engine | Kind::History, _) | (_, Protocol::Raft | Protocol::Control) => Role::Manager,
+        (Kind::Engine | Kind::History | Kind::ContainerCall, _) | (_, Protocol::Raft | Protocol::Control) => {
+            Role::Manager
+        }
         (_, Protocol::Dispatch) => Role::Worker,
         // The CA checks joins and renewals. The data plane must work without a current state.
         (_, Protocol::Join | Protocol::Gossip | Protocol::Mesh | Protocol::Overlay) => return Ok(()),
@@ -234,6 +236,13 @@ impl Handler for Router {
                     };
                     codec::encode(&response).map_err(|error| reject(error.to_string()))
                 }
+                (Kind::ContainerRecords, _) => {
+                    let (manager, identity) = require_manager_caller(manager, &from)?;
+                    let request =
+                        codec::decode::<RecordsRequest>(&body).map_err(|error| reject(error.to_string()))?;
+                    let response = manager.container_records(identity.node_id, &request).await;
+                    codec::encode(&response).map_err(|error| reject(error.to_string()))
+                }
                 (Kind::Input, _) => {
                     let (manager, identity) = require_manager_caller(manager, &from)?;
                     let request =
@@ -288,6 +297,13 @@ impl Handler for Router {
             if kind == Kind::Engine {
                 if let Some(member) = member {
                     member.serve_engine(identity.node_id, tx, rx).await;
+                }
+                return;
+            }
+            if kind == Kind::ContainerCall {
+                if let Some(member) = member {
+                    // Boxed, so that the future of every mesh connection stays small.
+                    Box::pin(member.serve_container_call(identity.node_id, tx, rx)).await;
                 }
                 return;
             }

@@ -10,6 +10,8 @@ use shoal_core::task::Controller;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::node::resolvers::ResolverQueue;
+
 /// Time for which the short interval applies after an attach request, which may still be granted.
 /// `FAST_POLL_AT_START` does the same after a daemon start, for requests from the previous run.
 const FAST_POLL_PERIOD: Duration = Duration::from_secs(600);
@@ -34,12 +36,19 @@ pub(crate) struct Attached {
     start_fast_poll: Mutex<Instant>,
     /// Wakes the reconciliation loop.
     pub(crate) kick: Arc<Notify>,
+    pub(crate) resolvers: Arc<ResolverQueue>,
 }
 
 impl Attached {
     pub(crate) fn new(controller: Arc<dyn Controller>) -> Self {
         let start_fast_poll = Mutex::new(Instant::now() + FAST_POLL_AT_START);
-        Self { controller, held: Mutex::default(), start_fast_poll, kick: Arc::default() }
+        Self {
+            controller,
+            held: Mutex::default(),
+            start_fast_poll,
+            kick: Arc::default(),
+            resolvers: Arc::default(),
+        }
     }
 
     pub(crate) fn is_uncertain(&self) -> bool {
@@ -59,6 +68,23 @@ impl Attached {
 
     pub(crate) fn held(&self) -> MutexGuard<'_, BTreeMap<AttachmentId, Held>> {
         self.held.lock()
+    }
+
+    /// Records the engine ID of an attachment's container, and updates its DNS configuration.
+    pub(crate) fn set_container(&self, id: AttachmentId, container: &str) {
+        let mut held = self.held();
+        container.clone_into(&mut held.entry(id).or_default().container);
+        self.resolvers.push(id, Some(container));
+    }
+
+    /// Updates the DNS configuration of the container with this engine ID, if it has an attachment.
+    pub(crate) fn update_resolver(&self, container: &str) {
+        let held = self.held();
+        if let Some((id, _)) =
+            held.iter().find(|(_, held)| !container.is_empty() && held.container == container)
+        {
+            self.resolvers.push(*id, Some(container));
+        }
     }
 
     /// Triggers a reconciliation if the changed container has an attachment.

@@ -2,12 +2,14 @@
 //! implement the node's behavior can all depend on them.
 
 mod attached;
+mod containers;
 mod image_permits;
 mod keys;
 mod lifecycle_inputs;
 mod startup;
 
 pub(super) use attached::{Attached, Held};
+pub(super) use containers::LocalContainers;
 pub(super) use image_permits::ImagePermits;
 pub(super) use keys::{DataDirLock, Installed};
 pub(super) use lifecycle_inputs::LifecycleInputs;

@@ -1,0 +1,220 @@
+//! Carries a manager's [`ContainerCall`] to a node, and its result back.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_core::attach::AttachRequest;
+use shoal_core::containers::{ContainerCopy, sanitize_response, sanitize_text};
+use shoal_core::image::TransferLimits;
+use shoal_core::model::{
+    Attachment, AttachmentId, ClusterContainer, ContainerState, CreateRequest, NodeId, NodeState,
+    ResolvedImage,
+};
+use shoal_core::store::State;
+use shoal_core::task::{CreateFailure, EngineCreated};
+use shoal_net::{FrameReceiver, FrameSender, Peer};
+use shoal_raft::RaftHandle;
+use shoal_wire::v1::{ContainerCall, ContainerReply, CreateCall, Outcome};
+use shoal_wire::{Kind, codec};
+use tokio::time::timeout;
+
+use super::unavailable;
+use crate::api::ApiError;
+use crate::node::{Member, propose_error};
+
+const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval of [`ContainerReply::Working`].
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time without a frame after which the other node counts as unreachable.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a create or remove call, not counting an image transfer.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+/// A call holds the create request twice if the container can be rescheduled.
+const CALL_BYTES_MAX: usize = 8 << 20;
+const REPLY_BYTES_MAX: usize = 128 << 10;
+
+/// Waits until `condition` returns a value for the local state. Never returns if Raft stops.
+pub(super) async fn wait_for<T>(raft: &RaftHandle, condition: impl Fn(&State) -> Option<T>) -> T {
+    let mut applied = raft.applied();
+    loop {
+        applied.borrow_and_update();
+        if let Some(value) = condition(&raft.state()) {
+            return value;
+        }
+        if applied.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+impl Member {
+    /// Makes the node of an assigned container create it.
+    pub(super) async fn create_on_node(
+        self: &Arc<Self>,
+        raft: &RaftHandle,
+        container: &Arc<ClusterContainer>,
+        request: CreateRequest,
+    ) -> Result<EngineCreated, CreateFailure> {
+        let node = container.node.ok_or_else(|| unavailable("the container has no node"))?;
+        let call = {
+            let state = raft.state();
+            let volumes = container.spec.volumes.iter().filter_map(|name| state.cluster_volume(name));
+            CreateCall {
+                container: Arc::clone(container),
+                request,
+                volumes: volumes.map(|volume| (**volume).clone()).collect(),
+                obsolete: state
+                    .obsolete_copies_of(container.id)
+                    .map(|copy| ContainerCopy::from(&**copy))
+                    .collect(),
+            }
+        };
+        let size = match container.spec.resolved_image {
+            Some(ResolvedImage::Engine(image)) => Some(image.size),
+            _ => None,
+        };
+        let within = TransferLimits::for_size(size).total + CHANGE_TIMEOUT;
+        let interruption = wait_for(raft, |state| {
+            let current = state.container(container.id).filter(|it| it.generation == container.generation);
+            if current.is_none_or(|current| current.state != ContainerState::Creating) {
+                return Some("the container was removed while it was being created".to_owned());
+            }
+            let down = state.node(node).filter(|node| node.status.state == NodeState::Down)?;
+            Some(format!("node {} failed while it was creating the container", down.name()))
+        });
+        let reply = tokio::select! {
+            biased;
+            why = interruption => Err(CreateFailure::Unknown(why)),
+            reply = self.call_node(node, ContainerCall::Create(Box::new(call)), within) => reply,
+        };
+        match reply? {
+            ContainerReply::Created(response) => sanitize_response(response),
+            _ => Err(CreateFailure::Unknown("unexpected response type from the node".into())),
+        }
+    }
+
+    /// Makes a copy's node remove it.
+    pub(super) async fn remove_on_node(self: &Arc<Self>, copy: &ClusterContainer) -> Result<(), ApiError> {
+        let Some(node) = copy.node else { return Ok(()) };
+        self.finish_on_node(node, ContainerCall::Remove(copy.into()), CHANGE_TIMEOUT).await.map(drop)
+    }
+
+    pub(in crate::node) async fn attach_on(
+        self: &Arc<Self>,
+        node: NodeId,
+        request: AttachRequest,
+    ) -> Result<Vec<Arc<Attachment>>, ApiError> {
+        if node == self.node_id() {
+            return self.attach(request).await;
+        }
+        let manager = self.manager().ok_or(ApiError::NotManager)?;
+        let ids = self.finish_on_node(node, ContainerCall::Attach(request), ATTACH_TIMEOUT).await?;
+        manager.raft.read_index().await.map_err(propose_error)?;
+        // The node is untrusted, so its response only selects among its own attachments.
+        let state = manager.raft.state();
+        Ok(ids.iter().filter_map(|id| state.attachment(*id)).filter(|it| it.node == node).cloned().collect())
+    }
+
+    pub(in crate::node) async fn sync_containers(self: &Arc<Self>, node: NodeId) -> Result<(), ApiError> {
+        let manager = self.manager().ok_or(ApiError::NotManager)?;
+        self.finish_on_node(node, ContainerCall::Sync, SYNC_TIMEOUT).await?;
+        manager.raft.read_index().await.map(drop).map_err(propose_error)
+    }
+
+    async fn finish_on_node(
+        self: &Arc<Self>,
+        node: NodeId,
+        call: ContainerCall,
+        within: Duration,
+    ) -> Result<Vec<AttachmentId>, ApiError> {
+        match self.call_node(node, call, within).await {
+            Ok(ContainerReply::Finished(Outcome::Done(ids))) => Ok(ids),
+            Ok(ContainerReply::Finished(Outcome::Rejected(rejected))) => Err(rejected.into()),
+            Ok(ContainerReply::Finished(Outcome::Conflict(why))) => {
+                Err(ApiError::Conflict(sanitize_text(&why)))
+            }
+            Ok(ContainerReply::Finished(Outcome::Unavailable(why))) => {
+                Err(ApiError::NotReady(sanitize_text(&why)))
+            }
+            Ok(_) => Err(ApiError::Internal("unexpected response type from the node".into())),
+            Err(failure) => Err(ApiError::NotReady(failure.to_string())),
+        }
+    }
+
+    /// Fails with [`CreateFailure::Rejected`] only if the node has not received the call.
+    async fn call_node(
+        self: &Arc<Self>,
+        node: NodeId,
+        call: ContainerCall,
+        within: Duration,
+    ) -> Result<ContainerReply, CreateFailure> {
+        let known = self.manager().and_then(|manager| manager.raft.state().node(node).cloned());
+        let known = known.ok_or_else(|| unavailable(format!("node {node} not found")))?;
+        let away = |why: &str| sanitize_text(&format!("node {} is unreachable: {why}", known.name()));
+        let reply = if node == self.node_id() {
+            timeout(within, Box::pin(self.handle_call(call))).await.map(Ok)
+        } else {
+            let described = || known.description.as_ref()?.addr.parse().ok();
+            let addr = self.addresses.addr_of(node).or_else(described);
+            let addr = addr.ok_or_else(|| unavailable(away("its address is unknown")))?;
+            let (peer, body) =
+                (Peer { node_id: Some(node), addr }, codec::encode(&call).map_err(unavailable)?);
+            // The first frame of a stream is limited to a few kilobytes, so the call follows it.
+            let opened =
+                self.node.0.endpoint.open(&peer, Kind::ContainerCall, Vec::new(), OPEN_TIMEOUT).await;
+            let stream = opened.map_err(|error| unavailable(away(&error.to_string())))?;
+            timeout(within, exchange(stream, body, within)).await
+        };
+        let late = || format!("no result within {} s", within.as_secs());
+        reply.map_err(|_| late()).flatten().map_err(|why| CreateFailure::Unknown(away(&why)))
+    }
+
+    /// Serves [`Kind::ContainerCall`].
+    pub(in crate::node) async fn serve_container_call(
+        self: &Arc<Self>,
+        from: NodeId,
+        mut tx: FrameSender,
+        mut rx: FrameReceiver,
+    ) -> Option<()> {
+        // A certificate stays valid after a demotion, so check the current list of managers.
+        if !self.addresses.managers().iter().any(|manager| manager.node_id == from) {
+            tracing::warn!(node = %from, "rejected container request from a node that is not a manager");
+            return None;
+        }
+        rx.set_limit(CALL_BYTES_MAX);
+        let frame = timeout(IDLE_TIMEOUT, rx.recv()).await.ok()?.ok()??;
+        let mut work = Box::pin(self.handle_call(codec::decode(&frame.body).ok()?));
+        loop {
+            let reply = timeout(KEEPALIVE_INTERVAL, &mut work).await.unwrap_or(ContainerReply::Working);
+            timeout(IDLE_TIMEOUT, tx.send(Kind::ContainerCall, codec::encode(&reply).ok()?))
+                .await
+                .ok()?
+                .ok()?;
+            if reply != ContainerReply::Working {
+                return tx.finish().await.ok();
+            }
+        }
+    }
+}
+
+async fn exchange(
+    (mut tx, mut rx): (FrameSender, FrameReceiver),
+    call: Vec<u8>,
+    within: Duration,
+) -> Result<ContainerReply, String> {
+    let silent = |_| format!("no response within {} s", IDLE_TIMEOUT.as_secs());
+    let sent = timeout(IDLE_TIMEOUT, tx.send(Kind::ContainerCall, call)).await.map_err(silent)?;
+    sent.map_err(|error| error.to_string())?;
+    rx.set_limit(REPLY_BYTES_MAX);
+    for _ in 0..=within.as_millis() / KEEPALIVE_INTERVAL.as_millis() {
+        let frame = timeout(IDLE_TIMEOUT, rx.recv()).await.map_err(silent)?;
+        let frame = frame.map_err(|error| error.to_string())?.ok_or("it closed the stream")?;
+        match codec::decode(&frame.body).map_err(|error| error.to_string())? {
+            ContainerReply::Working => {}
+            reply => return Ok(reply),
+        }
+    }
+    Err("it sent too many keep-alive messages".into())
+}

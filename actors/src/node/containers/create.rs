@@ -1,0 +1,191 @@
+//! Takes a new cluster container from its reservation to its node's confirmation.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_core::containers::RENEW_INTERVAL;
+use shoal_core::model::{ClusterContainer, ClusterVolume, ContainerState, CreateRequest};
+use shoal_core::store::{ApplyError, Command, ContainerChange, ObjectId, Write};
+use shoal_core::task::CreateFailure;
+use shoal_raft::{ProposeError, RaftHandle};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::calls::wait_for;
+use crate::api::{ApiError, CreateError, CreatedContainer};
+use crate::node::{Member, propose_error};
+
+/// Time for which a proposal is repeated, which covers the election of a new leader.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(12);
+const RETRY_MIN: Duration = Duration::from_millis(50);
+const RETRY_MAX: Duration = Duration::from_secs(1);
+/// Timeout for the scheduler's decision.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum time for which an error is held back, so that the name is free when the client gets it.
+const CLEANUP_WAIT: Duration = Duration::from_secs(2);
+
+/// An error, and the change that ends the record.
+type Failed = (CreateError, ContainerChange);
+
+impl Member {
+    pub(in crate::node) async fn create_container(
+        self: Arc<Self>,
+        container: ClusterContainer,
+        volumes: Vec<ClusterVolume>,
+        request: CreateRequest,
+    ) -> Result<CreatedContainer, CreateError> {
+        let manager = self.manager().ok_or(ApiError::NotManager)?;
+        let permit = Arc::clone(&manager.creates).try_acquire_owned();
+        let permit = permit.map_err(|_| {
+            ApiError::NotReady("too many containers are being created: try again later".into())
+        })?;
+        let (raft, (tx, rx)) = (manager.raft.clone(), oneshot::channel());
+        manager.spawn(async move {
+            let reply = |result: Result<CreatedContainer, CreateError>| {
+                self.node.0.metrics.containers.created(&result);
+                let _ = tx.send(result);
+            };
+            if let Err(error) = self.reserve(&raft, &container, volumes).await {
+                return reply(Err(error.into()));
+            }
+            let created = tokio::select! {
+                biased;
+                created = Box::pin(self.place_and_create(&raft, &container, request)) => created,
+                never = self.renew_record(&raft, &container) => match never {},
+            };
+            let (error, change) = match created {
+                Ok(created) => return reply(Ok(created)),
+                Err(failed) => failed,
+            };
+            // If this fails too, the leader abandons the record.
+            let mut cleanup = pin!(self.commit(&raft, None, vec![change.to(&container)]));
+            let is_finished = timeout(CLEANUP_WAIT, &mut cleanup).await.is_ok();
+            reply(Err(error));
+            if !is_finished {
+                let _ = cleanup.await;
+            }
+            drop(permit);
+        });
+        rx.await.map_err(|_| {
+            ApiError::NotReady("this manager stopped while it was creating the container".into())
+        })?
+    }
+
+    /// Commits the pending record. On return, the local state includes it.
+    async fn reserve(
+        &self,
+        raft: &RaftHandle,
+        container: &ClusterContainer,
+        volumes: Vec<ClusterVolume>,
+    ) -> Result<(), ApiError> {
+        let volumes = volumes.into_iter().map(|volume| Write::ClusterVolumeCreate(Box::new(volume)));
+        let create = ContainerChange::Create(Box::new(container.clone())).to(container);
+        match self.commit(raft, None, volumes.chain([create]).collect()).await {
+            // The ID is random, so an earlier attempt was committed.
+            Err(ApiError::Rejected(ApplyError::Exists(ObjectId::Container(_)))) => {
+                self.commit(raft, None, vec![ContainerChange::Renew.to(container)]).await
+            }
+            result => result,
+        }
+    }
+
+    async fn renew_record(
+        &self,
+        raft: &RaftHandle,
+        container: &ClusterContainer,
+    ) -> std::convert::Infallible {
+        loop {
+            sleep(RENEW_INTERVAL).await;
+            let _ = self.commit(raft, None, vec![ContainerChange::Renew.to(container)]).await;
+        }
+    }
+
+    async fn place_and_create(
+        self: &Arc<Self>,
+        raft: &RaftHandle,
+        pending: &ClusterContainer,
+        request: CreateRequest,
+    ) -> Result<CreatedContainer, Failed> {
+        let placement = wait_for(raft, |state| match state.container(pending.id) {
+            Some(assigned) if assigned.node.is_some() => Some(Ok(Arc::clone(assigned))),
+            Some(waiting) => {
+                (!waiting.message.is_empty()).then(|| Err(CreateError::Unplaceable(waiting.message.clone())))
+            }
+            None => {
+                Some(Err(ApiError::Conflict("the container was removed before it was created".into()).into()))
+            }
+        });
+        let late = |_| {
+            ApiError::NoLeader("timed out waiting for the scheduler to place the container".into()).into()
+        };
+        let placed = timeout(PLACEMENT_TIMEOUT, placement).await.map_err(late).flatten();
+        let assigned = placed.map_err(|error| (error, ContainerChange::Remove))?;
+        let created =
+            self.create_on_node(raft, &assigned, request).await.map_err(|failure| match failure {
+                CreateFailure::Rejected { status, message } => {
+                    (CreateError::Engine { status, message }, ContainerChange::Remove)
+                }
+                CreateFailure::Unknown(why) => (ApiError::NotReady(why).into(), ContainerChange::Abandon),
+            })?;
+        let confirmed = self.confirm(raft, None, &assigned, created.engine_id).await;
+        let container = confirmed.map_err(|error| (error.into(), ContainerChange::Abandon))?;
+        Ok(CreatedContainer { container, warnings: created.warnings })
+    }
+
+    /// Commits the engine ID of a created container, and returns its record.
+    pub(super) async fn confirm(
+        self: &Arc<Self>,
+        raft: &RaftHandle,
+        term: Option<u64>,
+        assigned: &ClusterContainer,
+        engine_id: String,
+    ) -> Result<Arc<ClusterContainer>, ApiError> {
+        let created = ClusterContainer { engine_id, state: ContainerState::Created, ..assigned.clone() };
+        match self
+            .commit(raft, term, vec![ContainerChange::Created(created.engine_id.clone()).to(assigned)])
+            .await
+        {
+            Ok(()) => {
+                let current = raft
+                    .state()
+                    .container(created.id)
+                    .filter(|it| it.engine_id == created.engine_id)
+                    .cloned();
+                Ok(current.unwrap_or_else(|| Arc::new(created)))
+            }
+            Err(ApiError::Rejected(ApplyError::NotFound(_))) => {
+                // The record has ended, and its obsolete copy may already be forgotten.
+                if let Err(error) = self.remove_on_node(&created).await {
+                    tracing::warn!(container = created.name, %error, "failed to remove a container without a record");
+                }
+                Err(ApiError::Conflict("the container was removed while it was being created".into()))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Proposes writes until they are applied or rejected. They must be safe to commit twice.
+    pub(super) async fn commit(
+        &self,
+        raft: &RaftHandle,
+        term: Option<u64>,
+        writes: Vec<Write>,
+    ) -> Result<(), ApiError> {
+        let (deadline, mut delay) = (Instant::now() + COMMIT_TIMEOUT, RETRY_MIN);
+        loop {
+            let command =
+                Command { term, at: (self.node.0.clock)(), expects: Vec::new(), writes: writes.clone() };
+            match raft.propose(command).await {
+                Err(
+                    ProposeError::NoLeader(_)
+                    | ProposeError::Unavailable(_)
+                    | ProposeError::NotAppliedLocally { .. }
+                    | ProposeError::Overloaded(_),
+                ) if Instant::now() < deadline => sleep(delay).await,
+                result => return result.map(drop).map_err(propose_error),
+            }
+            delay = (delay * 2).min(RETRY_MAX);
+        }
+    }
+}

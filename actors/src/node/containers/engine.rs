@@ -1,0 +1,208 @@
+//! Carries out a manager's [`ContainerCall`] on this node's engine.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_core::attach::{AttachRequest, NetworkRequest};
+use shoal_core::containers::ContainerCopy;
+use shoal_core::model::{Attachment, AttachmentId};
+use shoal_core::store::ApplyError;
+use shoal_core::task::{CreateFailure, EngineCreated, NewContainer, StandaloneContainers};
+use shoal_wire::v1::{ContainerCall, ContainerReply, CreateCall, Outcome};
+use tokio::time::{Instant, sleep};
+
+use super::unavailable;
+use crate::api::ApiError;
+use crate::node::{Member, internal};
+
+/// Delays between the attempts of a step that needs a manager. They cover the election of a leader.
+const RETRY_DELAYS: [Duration; 3] =
+    [Duration::from_millis(500), Duration::from_secs(2), Duration::from_secs(8)];
+/// An engine finishes a create even if its client has gone, for example because the daemon has
+/// restarted. An unconfirmed copy is therefore looked for this many times, a second apart.
+const SETTLE_CHECKS: u32 = 8;
+const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
+/// A listing that takes longer shows that the engine has stalled, which also delays a create.
+const STALL_TIME: Duration = Duration::from_secs(3);
+const BUSY: &str = "the node has too many container requests: try again later";
+
+async fn with_retries<T, E, F: Future<Output = Result<T, E>>>(
+    attempt: impl Fn() -> F,
+    is_transient: impl Fn(&E) -> bool,
+) -> Result<T, E> {
+    for delay in RETRY_DELAYS {
+        match attempt().await {
+            Err(error) if is_transient(&error) => {}
+            result => return result,
+        }
+        sleep(delay).await;
+    }
+    attempt().await
+}
+
+impl Member {
+    pub(super) fn standalone(&self) -> Result<&dyn StandaloneContainers, ApiError> {
+        self.controller
+            .standalone()
+            .ok_or_else(|| ApiError::NotReady("this node has no container engine".into()))
+    }
+
+    pub(super) async fn handle_call(self: &Arc<Self>, call: ContainerCall) -> ContainerReply {
+        let permit = self.containers.calls.try_acquire();
+        let result = match call {
+            ContainerCall::Create(_) if permit.is_err() => {
+                return ContainerReply::Created(Err(unavailable(BUSY)));
+            }
+            _ if permit.is_err() => Err(ApiError::NotReady(BUSY.into())),
+            ContainerCall::Create(call) => return ContainerReply::Created(self.create_copy(*call).await),
+            ContainerCall::Remove(copy) => self.remove_copy(&copy).await.map(|()| Vec::new()),
+            ContainerCall::Attach(request) => self.attach(request).await,
+            ContainerCall::Sync => self.report_containers().await.map(|_| Vec::new()),
+        };
+        ContainerReply::Finished(match result {
+            Ok(attachments) => Outcome::Done(attachments.iter().map(|attachment| attachment.id).collect()),
+            Err(ApiError::Rejected(rejected)) => Outcome::Rejected(rejected),
+            Err(ApiError::Conflict(why)) => Outcome::Conflict(why),
+            Err(error) => Outcome::Unavailable(error.to_string()),
+        })
+    }
+
+    async fn create_copy(self: &Arc<Self>, call: CreateCall) -> Result<EngineCreated, CreateFailure> {
+        let runtime = self.standalone().map_err(unavailable)?;
+        let is_transient = |failure: &_| matches!(failure, CreateFailure::Rejected { status: 503, .. });
+        let image = with_retries(|| runtime.fetch_image(&call.container), is_transient).await?;
+        let permit = Arc::clone(&self.containers.creations).acquire_owned().await.map_err(unavailable)?;
+        // From here on, the work continues if the manager disconnects, so that a removal can wait
+        // for its end.
+        let member = Arc::clone(self);
+        let task = self.scope.spawn(async move {
+            let copy = (call.container.id, call.container.generation);
+            let _guards = (permit, member.containers.lock_of(copy).lock_owned().await);
+            if member.containers.is_removed(copy) {
+                return Err(unavailable("the container was removed before it was created"));
+            }
+            member.attach_and_create(&call, &image).await
+        });
+        let task = task.ok_or_else(|| unavailable("the node is stopping"))?;
+        task.await.map_err(|_| {
+            CreateFailure::Unknown("the node stopped while it was creating the container".into())
+        })?
+    }
+
+    async fn attach_and_create(
+        &self,
+        call: &CreateCall,
+        image: &str,
+    ) -> Result<EngineCreated, CreateFailure> {
+        let runtime = self.standalone().map_err(unavailable)?;
+        let CreateCall { container, request, volumes, obsolete } = call;
+        if !obsolete.is_empty() {
+            self.remove_listed(obsolete).await.map_err(unavailable)?;
+        }
+        let restore = container.restore.as_ref();
+        let networks = restore.map_or_else(|| runtime.requested_networks(request), |it| it.networks.clone());
+        let id = container.id.as_attachment();
+        let attachment = self.join_networks(id, &container.name, networks).await?;
+        let socket_for = |source: &str, is_read_only| {
+            self.node.0.api_sockets.as_ref()?.for_cluster_container(
+                &container.spec.labels,
+                source,
+                is_read_only,
+            )
+        };
+        let new = NewContainer {
+            container,
+            request,
+            image,
+            volumes,
+            attachment: attachment.as_deref(),
+            socket_for: &socket_for,
+        };
+        let result = async {
+            let created = runtime.create_container(new).await?;
+            self.containers.watched.lock().insert(created.engine_id.clone());
+            if attachment.is_some() {
+                self.attached.set_container(id, &created.engine_id);
+            }
+            if restore.is_some_and(|restore| restore.start)
+                && let Err(error) = runtime.start_container(&created.engine_id).await
+            {
+                let message = format!("failed to start it: {error}");
+                return Err(match runtime.remove_container(&created.engine_id).await {
+                    Ok(()) => CreateFailure::Rejected { status: 500, message },
+                    Err(_) => CreateFailure::Unknown(message),
+                });
+            }
+            Ok(created)
+        };
+        let result = result.await;
+        if attachment.is_some() && matches!(result, Err(CreateFailure::Rejected { .. })) {
+            // The managers end the attachment together with the record.
+            self.release_attachment(id).await;
+        }
+        result
+    }
+
+    /// Returns `None` if none of the networks is an overlay.
+    async fn join_networks(
+        &self,
+        id: AttachmentId,
+        name: &str,
+        networks: Vec<NetworkRequest>,
+    ) -> Result<Option<Arc<Attachment>>, CreateFailure> {
+        if networks.is_empty() {
+            return Ok(None);
+        }
+        let request = AttachRequest::Attach { id, container: (String::new(), name.to_owned()), networks };
+        let is_transient = |error: &_| matches!(error, ApiError::NoLeader(_));
+        match with_retries(|| self.attach(request.clone()), is_transient).await {
+            Ok(mut attachments) => Ok(attachments.pop()),
+            Err(error @ (ApiError::Rejected(_) | ApiError::Conflict(_))) => {
+                let is_forbidden = matches!(error, ApiError::Rejected(ApplyError::NotAttachable(_)));
+                Err(CreateFailure::Rejected {
+                    status: if is_forbidden { 403 } else { 409 },
+                    message: error.to_string(),
+                })
+            }
+            Err(error) => Err(unavailable(error)),
+        }
+    }
+
+    async fn remove_copy(&self, copy: &ContainerCopy) -> Result<(), ApiError> {
+        let key = (copy.id, copy.generation);
+        self.containers.mark_removed(key);
+        let _guard = self.containers.lock_of(key).lock_owned().await;
+        let mut checks = if copy.engine_id.is_empty() { SETTLE_CHECKS } else { 1 };
+        loop {
+            let started = Instant::now();
+            checks -= 1;
+            if self.remove_listed(std::slice::from_ref(copy)).await? {
+                break;
+            }
+            if copy.engine_id.is_empty() && started.elapsed() > STALL_TIME {
+                return Err(ApiError::NotReady(
+                    "the container engine may still be creating the container".into(),
+                ));
+            }
+            if checks == 0 {
+                break;
+            }
+            sleep(SETTLE_INTERVAL).await;
+        }
+        // The copy's attachment has ended, but its networks may still be set up.
+        self.attached.kick.notify_one();
+        Ok(())
+    }
+
+    /// Removes those of the obsolete copies that the engine has. Returns whether there were any.
+    async fn remove_listed(&self, copies: &[ContainerCopy]) -> Result<bool, ApiError> {
+        let runtime = self.standalone()?;
+        let mut listed = runtime.containers().await.map_err(internal)?;
+        listed.retain(|found| copies.iter().any(|copy| copy.matches(found)));
+        for found in &listed {
+            tracing::info!(container = found.name, "removing the obsolete copy of a cluster container");
+            runtime.remove_container(&found.id).await.map_err(internal)?;
+        }
+        Ok(!listed.is_empty())
+    }
+}
