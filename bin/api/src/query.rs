@@ -121,6 +121,14 @@ impl Filters {
         self.0.get(name).into_iter().flatten().map(String::as_str)
     }
 
+    /// Returns the filters as JSON for an engine, except those in `names`.
+    pub(super) fn encode_without(&self, names: &[&str]) -> String {
+        let kept = self.0.iter().filter(|(name, _)| !names.contains(&name.as_str()));
+        let set =
+            |values: &BTreeSet<String>| values.iter().map(|value| (value.clone(), true)).collect::<Value>();
+        kept.map(|(name, values)| (name.clone(), set(values))).collect::<Value>().to_string()
+    }
+
     pub(super) fn has(&self, name: &str) -> bool {
         self.0.contains_key(name)
     }

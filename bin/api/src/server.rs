@@ -108,6 +108,7 @@ pub async fn serve(
         rejections: options.rejections,
         execs: Arc::default(),
         lookups: Arc::default(),
+        engine_facts: Arc::default(),
         plan_seed: None,
         is_validating: false,
         journal: Arc::default(),

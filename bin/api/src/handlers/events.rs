@@ -71,7 +71,7 @@ pub(crate) async fn stream(
 }
 
 /// Rebuilds the request URI with Unix timestamps. The engine returns 500 for other time formats.
-fn engine_uri(path: &str, query: &Query, now: Timestamp) -> Result<Uri, HttpError> {
+pub(crate) fn engine_uri(path: &str, query: &Query, now: Timestamp) -> Result<Uri, HttpError> {
     let mut parameters = Vec::new();
     for field in ["since", "until"] {
         let Some(text) = query.get(field) else { continue };
@@ -91,7 +91,7 @@ fn engine_uri(path: &str, query: &Query, now: Timestamp) -> Result<Uri, HttpErro
 }
 
 /// Parses the time in the query parameter `field`.
-fn parse_time(field: &str, text: &str, now: Timestamp) -> Result<Timestamp, HttpError> {
+pub(crate) fn parse_time(field: &str, text: &str, now: Timestamp) -> Result<Timestamp, HttpError> {
     clock::parse_time(text, now).ok_or_else(|| {
         HttpError::invalid(format!(
             "invalid {field} '{text}': expected a Unix timestamp or a time such as \
@@ -161,7 +161,7 @@ impl Merge {
 
 /// Sleeps for `time`, or forever if it is `None`. Takes a duration because computing a deadline
 /// could overflow `Instant`.
-async fn pass(time: Option<Duration>) {
+pub(crate) async fn pass(time: Option<Duration>) {
     match time {
         Some(time) => tokio::time::sleep(time).await,
         None => std::future::pending().await,

@@ -45,7 +45,10 @@ pub(super) async fn read(context: &Context) -> Result<Option<Snapshot>, HttpErro
 }
 
 /// Finds a cluster network. Returns `None` if the engine should resolve the name instead.
-async fn named(context: &Context, wanted: &str) -> Result<Option<(Snapshot, Arc<Network>)>, HttpError> {
+pub(crate) async fn named(
+    context: &Context,
+    wanted: &str,
+) -> Result<Option<(Snapshot, Arc<Network>)>, HttpError> {
     let Some(snapshot) = read(context).await? else { return Ok(None) };
     let network = match resolve(&snapshot.state, wanted) {
         Ok(network) => network,
@@ -82,7 +85,7 @@ pub(super) async fn reject_cluster_bridge(context: &Context, wanted: &str) -> Re
 }
 
 /// Rejects a name for a local network if this node knows of a cluster network with that name.
-async fn check_name_in_cluster(context: &Context, name: &str) -> Result<(), HttpError> {
+pub(crate) async fn check_name_in_cluster(context: &Context, name: &str) -> Result<(), HttpError> {
     let state = context.api.state().ok();
     let known =
         state.as_ref().and_then(|state| state.network_named(name)).map(|network| network.id.to_string());
@@ -197,7 +200,7 @@ fn json(network: types::Network) -> Result<Value, HttpError> {
 }
 
 /// Returns whether the synthetic `ingress` network matches `filters`.
-fn matches_ingress(filters: &Filters) -> bool {
+pub(crate) fn matches_ingress(filters: &Filters) -> bool {
     filters.any("driver", |driver| driver == DRIVER)
         && filters.any("scope", |scope| scope == SCOPE)
         && filters.any("type", |kind| kind == "builtin")
@@ -228,7 +231,7 @@ pub(super) async fn query_engine(
 }
 
 /// Returns whether a cluster network matches `filters`.
-fn fits(filters: &Filters, state: &State, network: &Network) -> bool {
+pub(crate) fn fits(filters: &Filters, state: &State, network: &Network) -> bool {
     filters.any("driver", |driver| driver == DRIVER)
         && filters.any("scope", |scope| scope == SCOPE)
         && filters.any("type", |kind| kind == "custom")
@@ -239,7 +242,7 @@ fn fits(filters: &Filters, state: &State, network: &Network) -> bool {
 }
 
 /// Returns whether `name` contains `part`. Supports the `^` and `$` anchors that clients send.
-fn matches(part: &str, name: &str) -> bool {
+pub(crate) fn matches(part: &str, name: &str) -> bool {
     match (part.strip_prefix('^'), part.strip_suffix('$')) {
         (Some(rest), Some(_)) => rest.trim_end_matches('$') == name,
         (Some(start), None) => name.starts_with(start),

@@ -21,17 +21,20 @@ use crate::query::{Filters, Query, escape};
 
 const FILTERS: [&str; 3] = ["until", "label", "label!"];
 /// Engine filter for user-defined networks without containers.
-const UNUSED: &str = r#"{"type":["custom"],"dangling":["true"]}"#;
+pub(crate) const UNUSED: &str = r#"{"type":["custom"],"dangling":["true"]}"#;
 
-/// Selects the networks to prune.
-struct PruneFilter {
+/// Selects the objects to prune by label and age.
+pub(crate) struct PruneFilter {
     filters: Filters,
     until: Option<Timestamp>,
 }
 
 impl PruneFilter {
-    fn read(query: &Query) -> Result<Self, HttpError> {
-        let filters = query.filters(&FILTERS)?;
+    pub(crate) fn read(query: &Query) -> Result<Self, HttpError> {
+        Self::new(query.filters(&FILTERS)?)
+    }
+
+    pub(crate) fn new(filters: Filters) -> Result<Self, HttpError> {
         let times: Vec<&str> = filters.values("until").collect();
         let until = match times[..] {
             [] => None,
@@ -46,7 +49,7 @@ impl PruneFilter {
         Ok(Self { until, filters })
     }
 
-    fn takes(&self, labels: &BTreeMap<String, String>, created: Option<Timestamp>) -> bool {
+    pub(crate) fn takes(&self, labels: &BTreeMap<String, String>, created: Option<Timestamp>) -> bool {
         let is_old = match (self.until, created) {
             (None, _) => true,
             (Some(until), Some(created)) => created <= until,
@@ -54,6 +57,16 @@ impl PruneFilter {
         };
         let is_excluded = self.filters.has("label!") && self.filters.labels("label!", labels);
         is_old && !is_excluded && self.filters.labels("label", labels)
+    }
+
+    /// Returns the ID and name of an unused engine network if it is to be pruned.
+    pub(crate) fn select_network<'a>(&self, network: &'a Value) -> Option<(&'a str, &'a str)> {
+        let labels = network["Labels"].as_object().into_iter().flatten();
+        let labels: BTreeMap<String, String> =
+            labels.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned())).collect();
+        let created = network["Created"].as_str().and_then(|text| clock::parse_time(text, clock::now()));
+        let is_selected = !labels.contains_key(BRIDGE_LABEL) && self.takes(&labels, created);
+        network["Id"].as_str().zip(network["Name"].as_str()).filter(|_| is_selected)
     }
 }
 
@@ -81,14 +94,7 @@ async fn engine_networks(
 ) -> Result<Vec<String>, HttpError> {
     let mut deleted = Vec::new();
     for network in found {
-        let labels = network["Labels"].as_object().into_iter().flatten();
-        let labels: BTreeMap<String, String> =
-            labels.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned())).collect();
-        let created = network["Created"].as_str().and_then(|text| clock::parse_time(text, clock::now()));
-        if labels.contains_key(BRIDGE_LABEL) || !filter.takes(&labels, created) {
-            continue;
-        }
-        let (Some(id), Some(name)) = (network["Id"].as_str(), network["Name"].as_str()) else { continue };
+        let Some((id, name)) = filter.select_network(&network) else { continue };
         // The engine rejects this if a container has connected in the meantime.
         let (status, _, _) =
             context.engine.send_bodyless(&Method::DELETE, &format!("/networks/{}", escape(id))).await?;
@@ -99,7 +105,7 @@ async fn engine_networks(
     Ok(deleted)
 }
 
-async fn cluster_networks(
+pub(crate) async fn cluster_networks(
     context: &Context,
     filter: &PruneFilter,
     snapshot: &Snapshot,

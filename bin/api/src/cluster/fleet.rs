@@ -1,0 +1,279 @@
+//! The cluster's distinct engines, in order of trust.
+//!
+//! Nodes can share an engine, as they do in `shoal up`. Such an engine must be asked only once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use hyper::{Method, StatusCode};
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+use shoal_core::model::{Node, NodeId, NodeState};
+use shoal_core::store::State;
+use tokio::time::Instant;
+
+use super::engines::{self, LIST_TIMEOUT, Reply};
+use crate::body::ENGINE_BYTES_MAX;
+use crate::context::Context;
+use crate::error::HttpError;
+use crate::query::Filters;
+use crate::route::ApiVersion;
+
+/// Time for which the facts about an engine are reused.
+const FACTS_TTL: Duration = Duration::from_secs(600);
+/// Time until an engine that did not respond is asked again.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Maximum size of all responses to one request. Each engine has an equal share.
+const TOTAL_BYTES_MAX: usize = 256 << 20;
+const MESSAGE_CHARS_MAX: usize = 500;
+/// Number of times that [`settle`] asks nodes for a report, and the first pause between them.
+const SETTLE_ATTEMPTS: u32 = 3;
+const SETTLE_PAUSE: Duration = Duration::from_millis(150);
+
+/// A JSON object.
+pub(super) type Object = Map<String, Value>;
+
+/// The properties of an engine that change only when it restarts.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Facts {
+    /// Digest of the engine's ID, hostname and data directory. Cloned hosts can have the same ID.
+    fingerprint: Option<Vec<u8>>,
+    pub(super) api_max: Option<ApiVersion>,
+    pub(super) api_min: Option<ApiVersion>,
+}
+
+struct Entry {
+    facts: Facts,
+    /// The engine version in the node's description when the facts were requested.
+    version: String,
+    expires_at: Instant,
+}
+
+/// The [`Facts`] of each node's engine.
+#[derive(Default)]
+pub(crate) struct FactsCache(Mutex<BTreeMap<NodeId, Entry>>);
+
+impl FactsCache {
+    pub(super) fn get(&self, node: NodeId) -> Facts {
+        self.0.lock().get(&node).map(|entry| entry.facts.clone()).unwrap_or_default()
+    }
+}
+
+fn engine_version(node: &Node) -> &str {
+    node.description.as_ref().map_or("", |description| &description.engine.version)
+}
+
+async fn refresh(context: &Context, node: &Node) {
+    let version = engine_version(node);
+    let is_current = |entry: &Entry| entry.version == version && entry.expires_at > Instant::now();
+    if is_down(node) || context.engine_facts.0.lock().get(&node.id).is_some_and(is_current) {
+        return;
+    }
+    let get = async |target| parse::<Value>(call(context, node.id, Method::GET, target, LIST_TIMEOUT).await);
+    let (facts, ttl) = match tokio::join!(get("/info"), get("/version")) {
+        (Ok(info), Ok(versions)) => {
+            let identity = format!("{} {} {}", info["ID"], info["Name"], info["DockerRootDir"]);
+            let digest = ring::digest::digest(&ring::digest::SHA256, identity.as_bytes());
+            let api = |field: &str| ApiVersion::parse(versions[field].as_str()?);
+            let fingerprint = info["ID"].is_string().then(|| digest.as_ref().to_vec());
+            (Facts { fingerprint, api_max: api("ApiVersion"), api_min: api("MinAPIVersion") }, FACTS_TTL)
+        }
+        _ => (context.engine_facts.get(node.id), RETRY_DELAY),
+    };
+    let entry = Entry { facts, version: version.to_owned(), expires_at: Instant::now() + ttl };
+    context.engine_facts.0.lock().insert(node.id, entry);
+}
+
+/// Returns whether two nodes are known to use the same engine.
+pub(super) fn shares_engine(context: &Context, a: NodeId, b: NodeId) -> bool {
+    let entries = context.engine_facts.0.lock();
+    let fingerprint = |node| entries.get(&node)?.facts.fingerprint.as_ref();
+    a == b || fingerprint(a).is_some_and(|first| Some(first) == fingerprint(b))
+}
+
+pub(super) fn is_manager(node: &Node) -> bool {
+    node.manager.is_some()
+}
+
+pub(super) fn is_down(node: &Node) -> bool {
+    node.status.state == NodeState::Down
+}
+
+/// One node for each engine: this manager, then the other managers, then the workers.
+pub(super) struct Fleet<'a> {
+    pub(super) context: &'a Context,
+    pub(super) state: State,
+    pub(super) nodes: Vec<Arc<Node>>,
+}
+
+impl<'a> Fleet<'a> {
+    pub(super) async fn of(context: &'a Context, state: &State) -> Self {
+        let own = context.api.local().node_id;
+        let mut nodes: Vec<_> =
+            state.nodes().filter(|node| engine_version(node) != "process").cloned().collect();
+        join_all(nodes.iter().map(|node| refresh(context, node))).await;
+        context.engine_facts.0.lock().retain(|id, _| state.node(*id).is_some());
+        nodes.sort_by_key(|node| (Some(node.id) != own, is_down(node), !is_manager(node)));
+        let mut seen = BTreeSet::new();
+        nodes.retain(|node| context.engine_facts.get(node.id).fingerprint.is_none_or(|it| seen.insert(it)));
+        Self { context, state: state.clone(), nodes }
+    }
+
+    /// Uses the local copy of the state, which is enough for requests that only concern engines.
+    pub(super) async fn current(context: &'a Context) -> Result<Self, HttpError> {
+        Ok(Self::of(context, &context.api.state()?).await)
+    }
+
+    /// Returns the engines of the nodes that satisfy `keep`.
+    pub(super) fn only(&self, keep: impl Fn(&Node) -> bool) -> Self {
+        let nodes = self.nodes.iter().filter(|node| keep(node)).cloned().collect();
+        Self { context: self.context, state: self.state.clone(), nodes }
+    }
+
+    /// Returns all nodes that use the engine of `node`.
+    pub(super) fn users_of(&self, node: NodeId) -> impl Iterator<Item = &Arc<Node>> {
+        self.state.nodes().filter(move |other| shares_engine(self.context, node, other.id))
+    }
+
+    /// Returns whether the engine of `node` passes the `node` filter.
+    pub(super) fn passes(&self, filters: &Filters, node: NodeId) -> bool {
+        filters.any("node", |wanted| self.users_of(node).any(|node| is_named(node, wanted)))
+    }
+
+    /// Sends a request without a body to all engines concurrently.
+    pub(super) async fn ask(
+        &self,
+        method: Method,
+        target: &str,
+        timeout: Duration,
+    ) -> Vec<(Arc<Node>, Reply)> {
+        let bytes_max = (4 * ENGINE_BYTES_MAX).min(TOTAL_BYTES_MAX / self.state.nodes().len().max(1));
+        let calls = self.nodes.iter().map(|node| {
+            let request = engines::request(method.clone(), target, Bytes::new());
+            async move { engines::fetch_within(self.context, node.id, request?, timeout, bytes_max).await }
+        });
+        self.nodes.iter().cloned().zip(join_all(calls.collect::<Vec<_>>()).await).collect()
+    }
+
+    /// Returns the parsed responses of the engines that respond successfully to a `GET` request.
+    pub(super) async fn get<T: DeserializeOwned>(&self, target: &str) -> Vec<(Arc<Node>, T)> {
+        let replies = self.ask(Method::GET, target, LIST_TIMEOUT).await;
+        replies.into_iter().filter_map(|(node, reply)| Some((node, parse(reply).ok()?))).collect()
+    }
+
+    /// Like [`Self::get`], but fails if the local engine rejects the request as invalid.
+    pub(super) async fn list<T: DeserializeOwned>(
+        &self,
+        target: &str,
+    ) -> Result<Vec<(Arc<Node>, T)>, HttpError> {
+        let (own, mut lists) = (self.context.api.local().node_id, Vec::new());
+        for (node, reply) in self.ask(Method::GET, target, LIST_TIMEOUT).await {
+            let is_verdict = Some(node.id) == own && reply.is_ok();
+            match parse(reply) {
+                Ok(list) => lists.push((node, list)),
+                Err(error) if is_verdict => return Err(error),
+                Err(_) => {}
+            }
+        }
+        Ok(lists)
+    }
+}
+
+pub(super) fn is_named(node: &Node, wanted: &str) -> bool {
+    node.name() == wanted || node.hostname() == wanted || node.id.to_string() == wanted
+}
+
+/// Sends a request without a body to one engine.
+pub(super) async fn call(
+    context: &Context,
+    node: NodeId,
+    method: Method,
+    target: &str,
+    timeout: Duration,
+) -> Reply {
+    let request = engines::request(method, target, Bytes::new())?;
+    engines::fetch_within(context, node, request, timeout, ENGINE_BYTES_MAX).await
+}
+
+/// Returns the body of a successful response, or else the engine's error.
+pub(super) fn success(reply: Reply) -> Result<Bytes, HttpError> {
+    let (status, bytes) = reply?;
+    if status.is_success() {
+        return Ok(bytes);
+    }
+    let json: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+    let message = json["message"].as_str().unwrap_or_else(|| status.as_str());
+    let message = message.chars().filter(|it| !it.is_control()).take(MESSAGE_CHARS_MAX).collect();
+    Err(HttpError { status: if status.as_u16() < 400 { StatusCode::BAD_GATEWAY } else { status }, message })
+}
+
+/// Parses the body of a successful response.
+pub(super) fn parse<T: DeserializeOwned>(reply: Reply) -> Result<T, HttpError> {
+    serde_json::from_slice(&success(reply)?)
+        .map_err(|_| HttpError::bad_gateway("failed to parse the engine's response"))
+}
+
+/// Removes other spellings of `fields`. Clients written in Go ignore case, so they could otherwise
+/// read a value that was not checked.
+pub(super) fn remove_respellings(object: &mut Object, fields: &[&str]) {
+    object.retain(|key, _| {
+        key.is_ascii() && !fields.iter().any(|field| key != field && key.eq_ignore_ascii_case(field))
+    });
+}
+
+/// Returns a string field, or an empty string.
+pub(super) fn text<'a>(object: &'a Object, field: &str) -> &'a str {
+    object.get(field).and_then(Value::as_str).unwrap_or_default()
+}
+
+/// Returns a field that maps strings to strings, such as `Labels`.
+pub(super) fn string_map(object: &Object, field: &str) -> BTreeMap<String, String> {
+    let pairs = object.get(field).and_then(Value::as_object).into_iter().flatten();
+    pairs.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
+}
+
+/// The errors of an operation on several engines.
+#[derive(Default)]
+pub(super) struct Failures(Vec<HttpError>);
+
+impl Failures {
+    pub(super) fn add(&mut self, node: &Node, error: HttpError) {
+        self.0.push(HttpError { message: format!("node {}: {}", node.name(), error.message), ..error });
+    }
+
+    /// Fails with the status of the first error, if there is one. `action` completes "failed to".
+    pub(super) fn check(self, action: &str) -> Result<(), HttpError> {
+        let Some(first) = self.0.first() else { return Ok(()) };
+        let causes: Vec<_> = self.0.iter().take(8).map(|error| error.message.as_str()).collect();
+        Err(HttpError { status: first.status, message: format!("failed to {action}: {}", causes.join("; ")) })
+    }
+}
+
+/// Returns the state once `users` names no node, or after about half a second.
+///
+/// A container that was started with `--rm` keeps its record until its node reports the removal,
+/// and must not block the removal of its network, volume or image.
+pub(super) async fn settle(
+    context: &Context,
+    users: impl Fn(&State) -> BTreeSet<NodeId>,
+) -> Result<State, HttpError> {
+    let mut state = context.read().await?.state;
+    for attempt in 0..SETTLE_ATTEMPTS {
+        let nodes = users(&state);
+        if nodes.is_empty() {
+            break;
+        }
+        tokio::time::sleep(SETTLE_PAUSE * attempt).await;
+        let reports = join_all(nodes.into_iter().map(|node| context.api.sync_containers(node)));
+        let is_late = tokio::time::timeout(LIST_TIMEOUT, reports).await.is_err();
+        state = context.api.state()?;
+        if is_late {
+            break;
+        }
+    }
+    Ok(state)
+}

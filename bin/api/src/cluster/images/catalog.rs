@@ -1,0 +1,170 @@
+//! Merges the image lists of all engines, and finds the images that the cluster needs.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde_json::Value;
+use shoal_core::image::Reference;
+use shoal_core::model::{Digest, Node, ResolvedImage};
+use shoal_core::store::State;
+
+use crate::cluster::fleet::{Fleet, Object, is_manager, remove_respellings, text};
+use crate::query::Filters;
+
+/// An entry of an engine's image list.
+pub(in crate::cluster) struct Image {
+    pub(super) id: Digest,
+    pub(super) tags: Vec<String>,
+    digests: Vec<String>,
+    pub(super) json: Object,
+}
+
+impl Image {
+    pub(super) fn parse(mut json: Object) -> Option<Self> {
+        remove_respellings(&mut json, &["Id", "RepoTags", "RepoDigests"]);
+        let names = |field: &str| {
+            let names =
+                json.get(field).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
+            names.filter(|name| !name.starts_with("<none>")).map(str::to_owned).collect()
+        };
+        Some(Self {
+            id: text(&json, "Id").parse().ok()?,
+            tags: names("RepoTags"),
+            digests: names("RepoDigests"),
+            json,
+        })
+    }
+
+    /// Returns whether this is the image that `name` was resolved to.
+    pub(super) fn provides(&self, name: &str, resolved: Option<ResolvedImage>) -> bool {
+        match resolved {
+            Some(ResolvedImage::Engine(image)) if image.id == self.id => true,
+            Some(ResolvedImage::Unresolved) | None => {
+                let wanted = canonical(name);
+                super::is_id_of(name, self.id) || self.names().any(|name| canonical(name) == wanted)
+            }
+            Some(resolved) => resolved.digest().is_some_and(|digest| {
+                digest == self.id
+                    || self.digests.iter().any(|name| Reference::parse(name).sha256() == Some(digest))
+            }),
+        }
+    }
+
+    fn names(&self) -> impl Iterator<Item = &String> {
+        self.tags.iter().chain(&self.digests)
+    }
+}
+
+/// Returns the same text for all spellings of an image name.
+pub(super) fn canonical(name: &str) -> String {
+    let reference = Reference::parse(name);
+    let prefixes = ["index.docker.io/", "docker.io/", "library/"];
+    let repository =
+        prefixes.iter().fold(reference.repository, |rest, it| rest.strip_prefix(it).unwrap_or(rest));
+    format!("{repository}:{}", reference.version())
+}
+
+/// Returns the images of all cluster containers, services and live tasks, each with its name.
+pub(super) fn needed(state: &State) -> Vec<(&str, Option<ResolvedImage>)> {
+    let specs =
+        state.services().flat_map(|service| std::iter::once(&service.spec).chain(&service.previous_spec));
+    let tasks = state.tasks().filter(|task| task.is_live()).map(|task| &task.spec);
+    let tasks = specs.map(|spec| &spec.task).chain(tasks);
+    let tasks = tasks.map(|task| (task.container.image.as_str(), task.container.options.image));
+    let containers = state.containers().map(|it| (it.spec.image.as_str(), it.spec.resolved_image));
+    let key = |resolved: Option<ResolvedImage>| match resolved {
+        Some(ResolvedImage::Engine(image)) => Some(image.id),
+        other => other?.digest(),
+    };
+    let mut seen = BTreeSet::new();
+    tasks.chain(containers).filter(|(name, resolved)| seen.insert((*name, key(*resolved)))).collect()
+}
+
+/// The images of several engines.
+pub(in crate::cluster) struct Catalog {
+    /// Managers come first.
+    pub(super) engines: Vec<(Arc<Node>, Vec<Image>)>,
+    /// The image that each canonical name refers to, according to the first engine that has it.
+    owners: BTreeMap<String, Digest>,
+    tags: BTreeMap<Digest, Vec<String>>,
+    on_managers: BTreeSet<Digest>,
+}
+
+impl Catalog {
+    pub(in crate::cluster) fn new(lists: Vec<(Arc<Node>, Vec<Object>)>) -> Self {
+        let parse = |list: Vec<Object>| list.into_iter().filter_map(Image::parse).collect::<Vec<_>>();
+        let mut engines: Vec<_> = lists.into_iter().map(|(node, list)| (node, parse(list))).collect();
+        engines.sort_by_key(|(node, _)| !is_manager(node));
+        let (mut owners, mut on_managers) = (BTreeMap::new(), BTreeSet::new());
+        let mut tags = BTreeMap::<_, Vec<_>>::new();
+        for (node, images) in &engines {
+            for image in images {
+                on_managers.extend(is_manager(node).then_some(image.id));
+                for name in image.names() {
+                    owners.entry(canonical(name)).or_insert_with(|| {
+                        if !name.contains('@') {
+                            tags.entry(image.id).or_default().push(name.clone());
+                        }
+                        image.id
+                    });
+                }
+            }
+        }
+        Self { engines, owners, tags, on_managers }
+    }
+
+    pub(super) async fn read(fleet: &Fleet<'_>, target: &str) -> Self {
+        Self::new(fleet.get(target).await)
+    }
+
+    /// Returns the tags that refer to an image in the cluster.
+    pub(super) fn tags_of(&self, id: Digest) -> &[String] {
+        self.tags.get(&id).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns one entry per image of `matching`, newest first. `matching` has the engines'
+    /// responses to `filters`, and `self` their complete lists.
+    pub(in crate::cluster) fn merge(&self, matching: &Self, filters: &Filters) -> Vec<Object> {
+        let wants_dangling = filters.values("dangling").any(|value| matches!(value, "true" | "1"));
+        // Labels and times are part of an image's content, so the managers' verdict is final.
+        let is_by_content =
+            ["label", "before", "since", "until", "dangling"].iter().any(|it| filters.has(it));
+        let is_overruled = |id| self.on_managers.contains(id) && !matching.on_managers.contains(id);
+        let mut entries = BTreeMap::new();
+        for (node, image) in
+            matching.engines.iter().flat_map(|(node, it)| it.iter().map(move |it| (node, it)))
+        {
+            let owned = |names: &[String]| -> Vec<String> {
+                let is_owner =
+                    |name: &&String| self.owners.get(&canonical(name)).is_none_or(|id| *id == image.id);
+                names.iter().filter(is_owner).cloned().collect()
+            };
+            let is_shadowed = !image.tags.is_empty() && owned(&image.tags).is_empty();
+            if is_shadowed
+                || wants_dangling && !self.tags_of(image.id).is_empty()
+                || is_by_content && !filters.has("node") && is_overruled(&image.id)
+            {
+                continue;
+            }
+            entries.entry(image.id).or_insert_with(|| {
+                let mut json = image.json.clone();
+                // The engine omits the tags that do not match a `reference` filter.
+                let tags = match filters.has("reference") {
+                    true => owned(matching.tags_of(image.id)),
+                    false => self.tags_of(image.id).to_vec(),
+                };
+                if !tags.is_empty() {
+                    json.insert("RepoTags".into(), tags.into());
+                }
+                if !is_manager(node) && !image.digests.is_empty() {
+                    json.insert("RepoDigests".into(), owned(&image.digests).into());
+                }
+                json
+            });
+        }
+        let mut entries: Vec<_> = entries.into_values().collect();
+        entries.sort_by_key(|json| Reverse(json.get("Created").and_then(Value::as_i64)));
+        entries
+    }
+}

@@ -1,0 +1,221 @@
+//! `/images` on the cluster endpoint.
+//!
+//! Managers decide what a name means. A worker's image is used only if no manager has that name or
+//! ID, and it reaches a manager only if the client has selected that worker.
+
+pub(super) mod catalog;
+pub(super) mod removal;
+pub(super) mod tags;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use axum::extract::Request;
+use hyper::{Method, StatusCode};
+use serde::Deserialize;
+use shoal_core::image::Reference;
+use shoal_core::model::{Digest, Expression, Node, NodeId, SHORT_ID_LEN};
+use shoal_core::store::State;
+
+use self::catalog::Catalog;
+pub(super) use self::tags::adopt;
+use super::engines;
+use super::fleet::{self, Fleet, is_manager};
+use super::objects::Target;
+use crate::body::{self, HttpResponse};
+use crate::context::Context;
+use crate::error::HttpError;
+use crate::proxy;
+use crate::query::escape;
+
+/// The fields that are read from the response to an image inspection.
+#[derive(Deserialize)]
+struct Inspected {
+    #[serde(rename = "Id")]
+    id: String,
+}
+
+fn inspect_path(name: &str) -> String {
+    format!("/images/{}/json", escape(name))
+}
+
+/// Returns whether `name` is a prefix of the image ID `id`.
+fn is_id_of(name: &str, id: Digest) -> bool {
+    let digits = name.strip_prefix("sha256:").unwrap_or(name);
+    !digits.is_empty() && id.to_string().starts_with(&format!("sha256:{digits}"))
+}
+
+/// Returns the engines that have an image, with its ID on each.
+async fn copies(fleet: &Fleet<'_>, name: &str) -> Vec<(Arc<Node>, Digest)> {
+    let found = fleet.get::<Inspected>(&inspect_path(name)).await.into_iter();
+    let found = found.filter_map(|(node, image)| Some((node, image.id.parse().ok()?)));
+    let is_id = Reference::parse(name).is_id();
+    found.filter(|(node, id)| is_manager(node) || !is_id || is_id_of(name, *id)).collect()
+}
+
+/// Returns the most trusted engine that has an image.
+async fn source(fleet: &Fleet<'_>, name: &str) -> Option<(Arc<Node>, Digest)> {
+    let own = fleet.context.api.local().node_id;
+    for rank in 0..3 {
+        let group = fleet.only(|node| u8::from(Some(node.id) != own) + u8::from(!is_manager(node)) == rank);
+        if let Some(found) = copies(&group, name).await.into_iter().next() {
+            return Some(found);
+        }
+    }
+    None
+}
+
+/// Returns the nodes that have an image whose ID, name or repository matches `expression`.
+pub(super) async fn holders(context: &Context, state: &State, expression: &Expression) -> BTreeSet<NodeId> {
+    let fleet = Fleet::of(context, state).await;
+    let catalog = Catalog::read(&fleet, "/images/json").await;
+    let pattern = expression.pattern();
+    let matches = |image: &catalog::Image| {
+        let id = image.id.to_string();
+        let digits = id.trim_start_matches("sha256:");
+        // A transferred copy has no tags, so it goes by the names that the cluster has for its ID.
+        let names = image.tags.iter().chain(catalog.tags_of(image.id));
+        let mut names = names.flat_map(|tag| [tag.as_str(), Reference::parse(tag).repository]);
+        names.any(|name| pattern.matches(name))
+            || [&id, digits, &digits[..SHORT_ID_LEN]].into_iter().any(|id| pattern.matches(id))
+    };
+    let engines = catalog.engines.iter().filter(|(_, images)| images.iter().any(matches));
+    engines.flat_map(|(node, _)| fleet.users_of(node.id)).map(|node| node.id).collect()
+}
+
+/// `GET /images/json`
+pub(super) async fn list(context: &Context, target: &Target) -> Result<HttpResponse, HttpError> {
+    let (fleet, filters) = (Fleet::current(context).await?, target.filters()?);
+    let selected = fleet.only(|node| fleet.passes(&filters, node.id));
+    let path = target.with(&[("filters", &filters.encode_without(&["node"]))]);
+    let matching = Catalog::new(selected.list(&path).await?);
+    // Names and IDs belong to the managers even if the filters exclude their images.
+    let is_filtered = target.query()?.get("filter").is_some() || filters != Default::default();
+    let all = if is_filtered { Some(Catalog::read(&fleet, "/images/json").await) } else { None };
+    Ok(body::json(StatusCode::OK, &all.as_ref().unwrap_or(&matching).merge(&matching, &filters)))
+}
+
+/// `GET /images/{name}/json` and `GET /images/{name}/history`
+pub(super) async fn show(
+    context: &Arc<Context>,
+    name: &str,
+    request: Request,
+) -> Result<HttpResponse, HttpError> {
+    match source(&Fleet::current(context).await?, name).await {
+        Some((node, _)) => proxy::forward_to(context, engines::engine_of(context, node.id)?, request).await,
+        None => proxy::forward(context, request).await,
+    }
+}
+
+/// `GET /images/get` and `GET /images/{name}/get`
+pub(super) async fn save(
+    context: &Arc<Context>,
+    names: Vec<String>,
+    request: Request,
+) -> Result<HttpResponse, HttpError> {
+    let (fleet, mut sources) = (Fleet::current(context).await?, Vec::new());
+    for name in &names {
+        // The local engine reports a missing image, and expands a repository to all of its tags.
+        let Some(found) = source(&fleet, name).await else { return proxy::forward(context, request).await };
+        sources.push(found);
+    }
+    if let Some((first, _)) = sources.first()
+        && sources.iter().all(|(node, _)| node.id == first.id)
+    {
+        return proxy::forward_to(context, engines::engine_of(context, first.id)?, request).await;
+    }
+    for (name, (node, id)) in names.iter().zip(sources) {
+        fetch_from_manager(context, name, &node, id).await?;
+    }
+    proxy::forward(context, request).await
+}
+
+/// Copies an image to this manager under the same name.
+///
+/// # Errors
+/// 409 if `node` is a worker.
+async fn fetch_from_manager(context: &Context, name: &str, node: &Node, id: Digest) -> Result<(), HttpError> {
+    if !is_manager(node) {
+        return Err(only_on_worker(name, node));
+    }
+    if context.api.local().node_id != Some(node.id) {
+        let is_tag = !is_id_of(name, id) && Reference::parse(name).digest.is_none();
+        adopt(context, node.id, &id.to_string(), is_tag.then(|| name.to_owned()).as_slice()).await?;
+    }
+    Ok(())
+}
+
+fn only_on_worker(name: &str, node: &Node) -> HttpError {
+    HttpError::conflict(format!(
+        "image {name} exists only on worker {}: pull or build it through this endpoint, or accept \
+         the worker's copy with `docker tag {}/{name} NAME`",
+        node.name(),
+        node.id
+    ))
+}
+
+/// `POST /images/{name}/push`. Only the local engine receives the registry credentials.
+pub(super) async fn push(
+    context: &Arc<Context>,
+    name: &str,
+    target: &Target,
+    request: Request,
+) -> Result<HttpResponse, HttpError> {
+    let name = tags::join(name, target.query()?.get("tag"));
+    if let Some((node, id)) = source(&Fleet::current(context).await?, &name).await {
+        fetch_from_manager(context, &name, &node, id).await?;
+    }
+    proxy::forward(context, request).await
+}
+
+/// `POST /images/create` and `POST /images/load`
+pub(super) async fn receive(
+    context: &Arc<Context>,
+    target: &Target,
+    request: Request,
+) -> Result<HttpResponse, HttpError> {
+    let query = target.query()?;
+    let name = query.get("fromImage").or_else(|| query.get("repo"));
+    let names = name.map(|name| tags::join(name, query.get("tag")));
+    tags::forward(context, names.into_iter().collect(), request).await
+}
+
+/// `POST /images/{name}/tag`
+pub(super) async fn tag(
+    context: &Arc<Context>,
+    name: &str,
+    target: &Target,
+    request: Request,
+) -> Result<HttpResponse, HttpError> {
+    let (fleet, query) = (Fleet::current(context).await?, target.query()?);
+    let Some(repository) = query.get("repo") else { return proxy::forward(context, request).await };
+    let new = tags::join(repository, query.get("tag"));
+    // A worker chooses its own hostname, so only its ID proves that the client means this node.
+    let selected =
+        name.split_once('/').and_then(|(node, name)| Some((fleet.state.node(node.parse().ok()?)?, name)));
+    if let Some((node, name)) = selected {
+        adopt(context, node.id, name, &[new]).await?;
+        return Ok(body::empty(StatusCode::CREATED));
+    }
+    let Some((node, id)) = source(&fleet, name).await else { return proxy::forward(context, request).await };
+    if is_manager(&node) {
+        tags::apply(context, node.id, &id.to_string(), &new).await?;
+        tags::supersede(&fleet, node.id, &[new]).await;
+    } else if copies(&fleet.only(is_manager), &new).await.is_empty() {
+        let mut failures = fleet::Failures::default();
+        for (node, reply) in
+            fleet.only(|node| !is_manager(node)).ask(Method::POST, target.as_str(), tags::TIMEOUT).await
+        {
+            match fleet::success(reply) {
+                Err(error) if error.status != StatusCode::NOT_FOUND && !fleet::is_down(&node) => {
+                    failures.add(&node, error);
+                }
+                _ => {}
+            }
+        }
+        failures.check(&format!("tag image {name}"))?;
+    } else {
+        return Err(only_on_worker(name, &node));
+    }
+    Ok(body::empty(StatusCode::CREATED))
+}

@@ -1,0 +1,206 @@
+//! `/_ping`, `/version`, `/info` and `/system/df` on the cluster endpoint.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use hyper::header::HeaderValue;
+use hyper::{Method, StatusCode};
+use serde_json::{Value, json};
+use shoal_core::model::{ContainerState, Node, NodeState};
+use shoal_core::scheduler::container_strategy;
+use shoal_core::store::State;
+
+use super::events::owner::{self, Owner};
+use super::fleet::{self, Fleet, Object, is_down, is_manager, remove_respellings, text};
+use super::images::catalog::Catalog;
+use super::objects::Target;
+use super::volumes;
+use crate::body::{self, ENGINE_BYTES_MAX, HttpResponse};
+use crate::context::Context;
+use crate::convert::docker_names::node_state;
+use crate::error::HttpError;
+use crate::handlers::system as node_endpoint;
+use crate::query::Filters;
+use crate::route::ApiVersion;
+
+/// The lowest API version that another engine can make this endpoint advertise.
+const API_FLOOR: ApiVersion = ApiVersion::of(1, 41);
+/// Time that an engine has for measuring its disk usage.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(60);
+const COUNTS: [&str; 5] =
+    ["Containers", "ContainersRunning", "ContainersPaused", "ContainersStopped", "Images"];
+
+/// Returns the highest API version that all engines support, given that of this node.
+async fn api_version(context: &Context, own: Option<&str>) -> Result<Option<ApiVersion>, HttpError> {
+    let Some(own) = own.and_then(ApiVersion::parse) else { return Ok(None) };
+    let fleet = Fleet::current(context).await?;
+    let facts = || fleet.nodes.iter().map(|node| (node, context.engine_facts.get(node.id)));
+    let lowest = facts().filter_map(|(_, facts)| facts.api_max).min().unwrap_or(own);
+    // Engine 29 rejects old versions, so a worker could otherwise lock clients out of a manager.
+    let floor = facts().filter_map(|(node, facts)| facts.api_min.filter(|_| is_manager(node))).max();
+    Ok(Some(lowest.max(floor.unwrap_or(API_FLOOR)).max(API_FLOOR).min(own)))
+}
+
+/// `GET|HEAD /_ping`
+pub(super) async fn ping(context: &Context, method: &Method) -> Result<HttpResponse, HttpError> {
+    let mut response = node_endpoint::ping(context, method).await;
+    let own = response.headers().get("api-version").and_then(|value| value.to_str().ok()).map(str::to_owned);
+    let version = api_version(context, own.as_deref()).await?;
+    if let Some(value) = version.and_then(|version| HeaderValue::from_str(&version.to_string()).ok()) {
+        response.headers_mut().insert("api-version", value);
+    }
+    Ok(response)
+}
+
+async fn object_of(response: HttpResponse) -> Result<Object, HttpError> {
+    fleet::parse(Ok((response.status(), body::collect(response.into_body(), ENGINE_BYTES_MAX).await?)))
+}
+
+/// `GET /version`
+pub(super) async fn version(context: &Context, target: &Target) -> Result<HttpResponse, HttpError> {
+    let mut json = object_of(node_endpoint::version(context, target.as_str()).await).await?;
+    if let Some(version) = api_version(context, Some(text(&json, "ApiVersion"))).await? {
+        json.insert("ApiVersion".into(), version.to_string().into());
+    }
+    Ok(body::json(StatusCode::OK, &json))
+}
+
+/// `GET /info`
+pub(super) async fn info(context: &Context, target: &Target) -> Result<HttpResponse, HttpError> {
+    let fleet = Fleet::current(context).await?;
+    let (own, infos) =
+        tokio::join!(node_endpoint::info(context, target.as_str()), fleet.get::<Value>("/info"));
+    let (mut json, state) = (object_of(own?).await?, &fleet.state);
+    let silent = fleet.nodes.iter().filter(|node| infos.iter().all(|info| info.0.id != node.id));
+    let recorded: Vec<_> = silent.flat_map(|node| state.containers_of_node(node.id)).collect();
+    let running = recorded.iter().filter(|it| it.state == ContainerState::Running).count();
+    for (field, recorded) in COUNTS.into_iter().zip([recorded.len(), running, 0, recorded.len() - running, 0])
+    {
+        let counts = infos.iter().filter_map(|(_, info)| u32::try_from(info[field].as_u64()?).ok());
+        json.insert(field.into(), (counts.map(u64::from).sum::<u64>() + recorded as u64).into());
+    }
+    let hosts = state.nodes().filter(|node| !is_down(node)).filter_map(|node| node.description.as_ref());
+    let (cpus, memory) = hosts.fold((0i128, 0i128), |(cpus, memory), host| {
+        (cpus + i128::from(host.resources.nano_cpus), memory + i128::from(host.resources.memory_bytes))
+    });
+    json.insert("NCPU".into(), i32::try_from(cpus / 1_000_000_000).unwrap_or(i32::MAX).into());
+    json.insert("MemTotal".into(), i64::try_from(memory).unwrap_or(i64::MAX).into());
+    json.insert("SystemStatus".into(), json!(system_status(state)));
+    Ok(body::json(StatusCode::OK, &json))
+}
+
+/// Describes the strategy and the nodes in the format of classic Docker Swarm.
+fn system_status(state: &State) -> Vec<(String, String)> {
+    let (strategy, overcommit) = container_strategy(state);
+    let mut pairs = vec![
+        ("Strategy".to_owned(), strategy.to_string()),
+        ("Overcommit".to_owned(), overcommit.to_string()),
+        ("Filters".to_owned(), "health, port, containerslots, dependency, affinity, constraint".to_owned()),
+        ("Nodes".to_owned(), state.nodes().len().to_string()),
+    ];
+    let mut nodes: Vec<_> = state.nodes().collect();
+    nodes.sort_by_key(|node| node.name());
+    pairs.extend(nodes.into_iter().flat_map(|node| node_status(state, node)));
+    pairs
+}
+
+fn node_status(state: &State, node: &Node) -> Vec<(String, String)> {
+    let host = node.description.clone().unwrap_or_default();
+    let tasks = state.tasks_of_node(node.id).filter(|task| task.occupies_node());
+    let tasks = tasks.map(|task| &task.spec.resources.reservations);
+    let reserved: Vec<_> =
+        state.containers_of_node(node.id).map(|it| &it.spec.resources).chain(tasks).collect();
+    let cpus = reserved.iter().fold(0.0, |sum, it| sum + it.nano_cpus as f64);
+    let memory = reserved.iter().fold(0.0, |sum, it| sum + it.memory_bytes as f64);
+    let gibibytes = |bytes: f64| format!("{:.2} GiB", bytes / f64::from(1 << 30));
+    let labels: Vec<_> =
+        host.engine.labels.iter().chain(&node.spec.labels).map(|(k, v)| format!("{k}={v}")).collect();
+    let status =
+        if node.status.state == NodeState::Ready { "Healthy" } else { node_state(node.status.state) };
+    let details = [
+        ("ID", node.id.to_string()),
+        ("Status", status.to_owned()),
+        ("Containers", reserved.len().to_string()),
+        ("Reserved CPUs", format!("{} / {}", cpus / 1e9, host.resources.nano_cpus as f64 / 1e9)),
+        (
+            "Reserved Memory",
+            format!("{} / {}", gibibytes(memory), gibibytes(host.resources.memory_bytes as f64)),
+        ),
+        ("Labels", labels.join(", ")),
+        ("ServerVersion", host.engine.version),
+    ];
+    // Clients print these values, which come from the node, without escaping them.
+    let printable = |text: &str| text.replace(char::is_control, " ");
+    let details = details.into_iter().map(|(name, value)| (format!("  └ {name}"), printable(&value)));
+    std::iter::once((format!(" {}", printable(node.name())), printable(&host.addr))).chain(details).collect()
+}
+
+/// `GET /system/df`
+pub(super) async fn disk_usage(context: &Context, target: &Target) -> Result<HttpResponse, HttpError> {
+    let fleet = Fleet::current(context).await?;
+    let (mut total, mut images, mut volumes) = (Value::Null, Vec::new(), Vec::new());
+    let (mut containers, mut ids, mut failures) = (Vec::new(), BTreeSet::new(), fleet::Failures::default());
+    for (node, reply) in
+        fleet.only(|node| !is_down(node)).ask(Method::GET, target.as_str(), USAGE_TIMEOUT).await
+    {
+        let mut usage: Object = match fleet::parse(reply) {
+            Ok(usage) => usage,
+            Err(error) => {
+                failures.add(&node, error);
+                continue;
+            }
+        };
+        remove_respellings(&mut usage, &["Images", "Volumes", "Containers"]);
+        let mut take = |field: &str| -> Vec<Object> {
+            usage.remove(field).and_then(|list| serde_json::from_value(list).ok()).unwrap_or_default()
+        };
+        images.push((node.clone(), take("Images")));
+        volumes.push((node.clone(), take("Volumes")));
+        for mut container in take("Containers") {
+            remove_respellings(&mut container, &["Id", "Names", "Image"]);
+            let name = container.get("Names").and_then(|names| names[0].as_str()).unwrap_or_default();
+            match owner::of(
+                context,
+                &fleet.state,
+                &node,
+                text(&container, "Id"),
+                name.trim_start_matches('/'),
+            ) {
+                Owner::Foreign => continue,
+                Owner::Record(record) => {
+                    drop(container.insert("Image".into(), record.spec.image.clone().into()))
+                }
+                Owner::Other => {}
+            }
+            containers.extend(ids.insert(text(&container, "Id").to_owned()).then_some(container));
+        }
+        add(&mut total, usage.into());
+    }
+    failures.check("measure the disk usage of some nodes")?;
+    let catalog = Catalog::new(images);
+    let volumes = volumes::merge(&fleet, volumes).into_values().map(|(_, mut volume)| {
+        // Clients expect this field.
+        volume.entry("UsageData").or_insert_with(|| json!({ "Size": 0, "RefCount": 0 }));
+        volume
+    });
+    total["Volumes"] = volumes.collect();
+    total["Images"] = catalog.merge(&catalog, &Filters::default()).into();
+    total["Containers"] = containers.into();
+    Ok(body::json(StatusCode::OK, &total))
+}
+
+/// Adds the numbers and appends the lists in `part` to those in `total`.
+fn add(total: &mut Value, part: Value) {
+    match (total, part) {
+        (total @ Value::Null, part) => *total = part,
+        (Value::Number(total), Value::Number(part)) => {
+            *total =
+                total.as_i64().unwrap_or_default().saturating_add(part.as_i64().unwrap_or_default()).into();
+        }
+        (Value::Array(total), Value::Array(part)) => total.extend(part),
+        (Value::Object(total), Value::Object(part)) => {
+            part.into_iter().for_each(|(field, part)| add(total.entry(field).or_insert(Value::Null), part));
+        }
+        _ => {}
+    }
+}
