@@ -176,16 +176,16 @@ async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
 /// Returns the sockets that tasks may mount, or `None` if tasks are plain processes.
 fn api_sockets(config: &NodeConfig) -> anyhow::Result<Option<ApiSockets>> {
     let Some(engine) = engine_socket(config) else { return Ok(None) };
-    let unix = config.api.iter().filter_map(|listen| match listen {
-        ApiListen::Unix(path) => Some(std::path::absolute(path)),
-        ApiListen::Tcp(_) => None,
-    });
-    let full: Vec<_> = unix.collect::<Result<_, _>>()?;
+    let unix = |listeners: &[ApiListen]| -> Vec<PathBuf> {
+        listeners.iter().filter_map(ApiListen::path).map(Path::to_owned).collect()
+    };
+    let (full, mut cluster) = (unix(&config.api), unix(&config.cluster_api));
+    cluster.extend(config.default_cluster_socket().map(std::path::absolute).transpose()?);
     let read_only = match full.first() {
         Some(path) => path.with_added_extension("ro"),
         None => std::path::absolute(config.data_dir.join(READ_ONLY_SOCKET))?,
     };
-    Ok(Some(ApiSockets { full, read_only, engine }))
+    Ok(Some(ApiSockets { full, read_only, engine, cluster }))
 }
 
 fn engine_connector(config: &NodeConfig) -> Arc<dyn EngineConnector> {
@@ -256,17 +256,20 @@ async fn listeners(config: &NodeConfig) -> anyhow::Result<Vec<ApiListener>> {
     });
     let mut listeners = Vec::new();
     for listen in &config.api {
-        listeners.push(match listen {
-            ApiListen::Unix(path) => {
-                let dir = path.parent().unwrap_or(path);
-                create_private_dir(dir)
-                    .await
-                    .with_context(|| format!("failed to create directory {} for --api", dir.display()))?;
-                let addr = ListenAddr::Unix(path.clone());
-                retry_while_disk_full(dir, |_| {}, || ApiListener::bind(&addr, None)).await?
-            }
-            ApiListen::Tcp(addr) => ApiListener::bind(&ListenAddr::Tcp(*addr), tls.as_ref()).await?,
-        });
+        listeners.push(bind(listen, "--api", tls.as_ref()).await?);
+    }
+    for listen in &config.cluster_api {
+        listeners.push(bind(listen, "--cluster-api", tls.as_ref()).await?.cluster());
+    }
+    if let Some(path) = config.default_cluster_socket() {
+        // The user did not ask for this socket, so the node must be able to run without it.
+        match bind(&ApiListen::Unix(path), "--cluster-api", None).await {
+            Ok(listener) => listeners.push(listener.cluster()),
+            Err(error) => tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to listen on the default cluster socket; specify another one with --cluster-api"
+            ),
+        }
     }
     if let Some(ApiSockets { read_only, .. }) = api_sockets(config)? {
         let addr = ListenAddr::Unix(read_only.clone());
@@ -280,6 +283,20 @@ async fn listeners(config: &NodeConfig) -> anyhow::Result<Vec<ApiListener>> {
         listeners.push(listener.dashboard_only());
     }
     Ok(listeners)
+}
+
+async fn bind(listen: &ApiListen, flag: &str, tls: Option<&TlsFiles>) -> anyhow::Result<ApiListener> {
+    match listen {
+        ApiListen::Unix(path) => {
+            let dir = path.parent().unwrap_or(path);
+            create_private_dir(dir)
+                .await
+                .with_context(|| format!("failed to create directory {} for {flag}", dir.display()))?;
+            let addr = ListenAddr::Unix(path.clone());
+            Ok(retry_while_disk_full(dir, |_| {}, || ApiListener::bind(&addr, None)).await?)
+        }
+        ApiListen::Tcp(addr) => Ok(ApiListener::bind(&ListenAddr::Tcp(*addr), tls).await?),
+    }
 }
 
 async fn start_metrics(

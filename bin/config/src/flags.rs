@@ -30,6 +30,11 @@ pub(super) struct Flags {
     /// unix:///run/shoal/shoal.sock].
     #[arg(long, value_name = "URL")]
     pub(super) api: Vec<String>,
+    /// Listen address of the cluster endpoint, which presents the whole cluster as one Docker host:
+    /// unix://PATH or tcp://ADDR:PORT (repeatable) [default: cluster.sock next to shoal.sock, or the
+    /// path of another --api socket followed by .cluster].
+    #[arg(long, value_name = "URL")]
+    pub(super) cluster_api: Vec<String>,
     /// CA certificate (PEM) for verifying clients of a tcp:// API.
     #[arg(long, value_name = "FILE")]
     pub(super) api_ca: Option<String>,
@@ -101,6 +106,7 @@ impl Flags {
             "listen" => one(&self.listen),
             "advertise" => one(&self.advertise),
             "api" => self.api.clone(),
+            "cluster-api" => self.cluster_api.clone(),
             "api-ca" => one(&self.api_ca),
             "api-cert" => one(&self.api_cert),
             "api-key" => one(&self.api_key),

@@ -25,11 +25,12 @@ const fn key(name: &'static str, shape: Shape) -> Key {
 }
 
 /// All settings. Each can be set by a flag, a variable or the file.
-pub(super) const KEYS: [Key; 22] = [
+pub(super) const KEYS: [Key; 23] = [
     key("data-dir", Shape::Text),
     key("listen", Shape::Text),
     key("advertise", Shape::Text),
     key("api", Shape::List),
+    key("cluster-api", Shape::List),
     key("api-ca", Shape::Text),
     key("api-cert", Shape::Text),
     key("api-key", Shape::Text),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use shoal_core::model::{AddressPools, Availability, PoolsError};
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -14,6 +14,13 @@ use super::error::Source;
 use super::keys;
 use super::layers::{self, Entry, Layer};
 use super::values::{self, ApiListen, Engine, InvalidValue, JoinTarget, invalid};
+
+/// File name of the default API socket.
+const API_SOCKET: &str = "shoal.sock";
+/// File name of the cluster endpoint's default socket.
+const CLUSTER_SOCKET: &str = "cluster.sock";
+/// Maximum length of the `.PID` suffix that a socket's path has while the daemon creates it.
+const DRAFT_SUFFIX_BYTES_MAX: usize = 8;
 
 /// Log output format.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -60,7 +67,10 @@ pub struct NodeConfig {
     pub advertise: Option<SocketAddr>,
     /// Listen addresses of the HTTP API. Never empty.
     pub api: Vec<ApiListen>,
-    /// TLS files. Set if and only if a TCP API or the dashboard is enabled.
+    /// Configured listen addresses of the cluster endpoint. See also
+    /// [`Self::default_cluster_socket`].
+    pub cluster_api: Vec<ApiListen>,
+    /// TLS files. Set if and only if a TCP listener or the dashboard is enabled.
     pub api_tls: Option<ApiTls>,
     /// TCP listen address of the dashboard.
     pub ui: Option<SocketAddr>,
@@ -93,7 +103,8 @@ impl Default for NodeConfig {
             data_dir: PathBuf::from("/var/lib/shoal"),
             listen: SocketAddr::from(([0, 0, 0, 0], values::PORT_DEFAULT)),
             advertise: None,
-            api: vec![ApiListen::Unix(PathBuf::from("/run/shoal/shoal.sock"))],
+            api: vec![ApiListen::Unix(Path::new("/run/shoal").join(API_SOCKET))],
+            cluster_api: Vec::new(),
             api_tls: None,
             ui: None,
             engine: Engine::Docker(PathBuf::from("/var/run/docker.sock")),
@@ -120,16 +131,45 @@ impl NodeConfig {
         Self::from_layer(&layers::read(args, environment)?)
     }
 
+    /// Returns the Unix socket that the cluster endpoint listens on if `cluster_api` has none. The
+    /// endpoint always needs one, for containers that mount the Docker socket.
+    ///
+    /// Without any `cluster_api`, the path is derived from the first API socket, so daemons that
+    /// share a directory get different paths. Otherwise, or if the derived path is too long or in
+    /// `api`, the socket is in the data directory.
+    #[must_use]
+    pub fn default_cluster_socket(&self) -> Option<PathBuf> {
+        if self.cluster_api.iter().any(|listen| listen.path().is_some()) {
+            return None;
+        }
+        let api = self.api.iter().find_map(ApiListen::path).filter(|_| self.cluster_api.is_empty());
+        let derived = api.map(|api| {
+            if api.ends_with(API_SOCKET) {
+                api.with_file_name(CLUSTER_SOCKET)
+            } else {
+                api.with_added_extension("cluster")
+            }
+        });
+        let is_usable = |path: &PathBuf| {
+            path.as_os_str().len() + DRAFT_SUFFIX_BYTES_MAX <= values::SOCKET_PATH_BYTES_MAX
+                && !self.api.contains(&ApiListen::Unix(path.clone()))
+        };
+        Some(derived.filter(is_usable).unwrap_or_else(|| self.data_dir.join(CLUSTER_SOCKET)))
+    }
+
     pub(super) fn from_layer(layer: &Layer) -> Result<Self, ConfigError> {
         let base = Self::default();
         let listen = one(layer, "listen", values::addr)?.unwrap_or(base.listen);
-        let api = api(layer)?.unwrap_or(base.api);
-        let api_tls = api_tls(layer, &api)?;
+        // An empty list selects the default, because a node without an API would lock the user out.
+        let api = Some(listeners(layer, "api", &[])?).filter(|api| !api.is_empty()).unwrap_or(base.api);
+        let cluster_api = listeners(layer, "cluster-api", &api)?;
+        let api_tls = api_tls(layer)?;
         Ok(Self {
             data_dir: one(layer, "data-dir", path)?.unwrap_or(base.data_dir),
             listen,
             advertise: one(layer, "advertise", |text| values::advertise(text, listen))?,
             api,
+            cluster_api,
             api_tls,
             ui: one(layer, "ui", values::addr)?,
             engine: one(layer, "engine", values::engine)?.unwrap_or(base.engine),
@@ -230,40 +270,33 @@ fn address_pools(layer: &Layer) -> Result<AddressPools, ConfigError> {
     })
 }
 
-/// Parses the API addresses. An empty list yields `None` and thus the default, because a node
-/// without an API would lock the user out.
-fn api(layer: &Layer) -> Result<Option<Vec<ApiListen>>, ConfigError> {
+/// Parses a list of listen addresses, which must differ from each other and from `taken`.
+fn listeners(layer: &Layer, name: &'static str, taken: &[ApiListen]) -> Result<Vec<ApiListen>, ConfigError> {
     let mut found: Vec<ApiListen> = Vec::new();
-    for entry in layer.list("api") {
+    for entry in layer.list(name) {
         let listen = values::api(&entry.value).map_err(|f| reject(entry, f))?;
-        if found.contains(&listen) {
+        if found.contains(&listen) || taken.contains(&listen) {
             let reason = format!("duplicate address {listen}");
             return Err(ConfigError::invalid(&entry.source, reason, "specify it only once"));
         }
         found.push(listen);
     }
-    Ok((!found.is_empty()).then_some(found))
+    Ok(found)
 }
 
-fn api_tls(layer: &Layer, api: &[ApiListen]) -> Result<Option<ApiTls>, ConfigError> {
+fn api_tls(layer: &Layer) -> Result<Option<ApiTls>, ConfigError> {
     let files = ["api-ca", "api-cert", "api-key"];
-    let tls_file = files.iter().find_map(|name| layer.one(name));
-    let tcp = layer.list("api").iter().find(|entry| entry.value.starts_with("tcp://"));
-    let tcp = tcp.or_else(|| layer.one("ui"));
-    let (source, reason): (&Source, _) = match (tcp, tls_file) {
-        (Some(tcp), _) => {
-            (&tcp.source, "a TCP listener requires TLS because it gives clients control of the host")
-        }
-        (None, Some(tls_file)) => (&tls_file.source, "a TLS file is specified without a TCP listener"),
-        (None, None) => return Ok(None),
-    };
-    if layer.one("ui").is_none() && !api.iter().any(|listen| matches!(listen, ApiListen::Tcp(_))) {
+    let mut addresses = layer.list("api").iter().chain(layer.list("cluster-api"));
+    let tcp = addresses.find(|entry| entry.value.starts_with("tcp://")).or_else(|| layer.one("ui"));
+    let Some(Entry { source, .. }) = tcp else {
+        let Some(file) = files.iter().find_map(|name| layer.one(name)) else { return Ok(None) };
         return Err(ConfigError::invalid(
-            source,
-            reason,
-            "add --api tcp://ADDR:PORT or --ui ADDR:PORT, or omit the file",
+            &file.source,
+            "a TLS file is specified without a TCP listener",
+            "add --api tcp://ADDR:PORT, --cluster-api tcp://ADDR:PORT or --ui ADDR:PORT, or omit the file",
         ));
-    }
+    };
+    let reason = "a TCP listener requires TLS because it gives clients control of the host";
     let mut paths = Vec::with_capacity(files.len());
     for name in files {
         match one(layer, name, path)? {

@@ -38,6 +38,23 @@ fn empty_config_gives_documented_defaults() {
 }
 
 #[test]
+fn default_cluster_socket_is_unique_to_the_daemon_and_fits_the_length_limit() {
+    let (tls, private) = ("--api-ca /a --api-cert /b --api-key /c", Some("/var/lib/shoal/cluster.sock"));
+    for (flags, expected) in [
+        (String::new(), Some("/run/shoal/cluster.sock")),
+        ("--api unix:///run/a.sock".into(), Some("/run/a.sock.cluster")),
+        ("--api unix:///run/shoal.sock --api unix:///run/cluster.sock".into(), private),
+        (format!("--api unix:///{}", "x".repeat(95)), private),
+        (format!("--api tcp://0.0.0.0:2376 {tls}"), private),
+        (format!("--cluster-api tcp://0.0.0.0:3376 {tls}"), private),
+        ("--cluster-api unix:///run/all.sock".into(), None),
+    ] {
+        let config = load(&flags.split_whitespace().collect::<Vec<_>>(), &[], None).expect("valid");
+        assert_eq!(config.default_cluster_socket(), expected.map(PathBuf::from), "{flags}");
+    }
+}
+
+#[test]
 fn flags_override_environment_which_overrides_file() {
     let file = "listen = \"10.0.0.1:1\"\nname = \"file\"\nlog-level = \"warn\"\n";
     let env = [("SHOAL_LISTEN", "10.0.0.2:2"), ("SHOAL_NAME", "env")];
@@ -136,6 +153,8 @@ fn invalid_value_error_has_source_and_remedy() {
         (&["--api", "unix:///x", "--api", "unix:///x"], &[], None, "--api: ", "specify it only once"),
         (&["--api", "tcp://0.0.0.0:2376"], &[], None, "--api: ", "--api-ca"),
         (&["--api-ca", "/x"], &[], None, "--api-ca: ", "--api tcp://"),
+        (&["--cluster-api", "tcp://0.0.0.0:3376"], &[], None, "--cluster-api: ", "--api-ca"),
+        (&["--cluster-api", "unix:///run/shoal/shoal.sock"], &[], None, "--cluster-api: ", "only once"),
         (&["--engine", "podman"], &[], None, "--engine: ", "or process"),
         (&["--label", "=x"], &[], None, "--label: ", "K=V"),
         (&["--name", "a b"], &[], None, "--name: ", "letters"),

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Default port for cluster traffic.
 pub(super) const PORT_DEFAULT: u16 = 2377;
@@ -27,6 +27,17 @@ pub enum ApiListen {
     Unix(PathBuf),
     /// A TCP address. Clients must present a certificate.
     Tcp(SocketAddr),
+}
+
+impl ApiListen {
+    /// Returns the path of a Unix socket.
+    #[must_use]
+    pub fn path(&self) -> Option<&Path> {
+        match self {
+            Self::Unix(path) => Some(path),
+            Self::Tcp(_) => None,
+        }
+    }
 }
 
 impl fmt::Display for ApiListen {
@@ -104,7 +115,7 @@ pub(super) fn advertise(text: &str, listen: SocketAddr) -> Result<SocketAddr, In
 }
 
 /// Maximum length of a Unix socket path.
-const SOCKET_PATH_BYTES_MAX: usize = 107;
+pub(super) const SOCKET_PATH_BYTES_MAX: usize = 107;
 
 fn socket_path(path: &str) -> Result<PathBuf, InvalidValue> {
     if !path.starts_with('/') {
