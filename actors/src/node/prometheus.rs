@@ -523,12 +523,35 @@ fn conditions(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     Ok(())
 }
 
+fn containers(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
+    let waiting = state.containers().filter(|container| !container.message.is_empty()).count();
+    out.gauge(
+        "shoal_store_containers_waiting",
+        "Number of cluster containers that are waiting for a node",
+        waiting as u64,
+    )?;
+    out.gauge(
+        "shoal_store_containers_obsolete",
+        "Number of obsolete container copies that their nodes have not removed yet",
+        state.obsolete_containers().len() as u64,
+    )?;
+    let statuses: Vec<_> = state.containers().map(|container| state.container_status(container)).collect();
+    let (name, help) = ("shoal_store_containers", "Number of cluster containers in each state");
+    let mut encoder = out.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    for status in ["pending", "creating", "created", "running", "exited", "unreachable"] {
+        let count = statuses.iter().filter(|found| **found == status).count();
+        ConstGauge::new(count as i64).encode(encoder.encode_family(&[("state", status)])?)?;
+    }
+    Ok(())
+}
+
 fn store(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     let nodes = |wanted| state.nodes().filter(|n| n.status.state == wanted).count() as u64;
     out.gauge("shoal_store_nodes", "Number of nodes in the cluster", state.nodes().len() as u64)?;
     out.gauge("shoal_store_nodes_ready", "Number of nodes that are ready", nodes(NodeState::Ready))?;
     out.gauge("shoal_store_nodes_down", "Number of nodes that are down", nodes(NodeState::Down))?;
     conditions(out, state)?;
+    containers(out, state)?;
     out.gauge("shoal_store_services", "Services", state.services().len() as u64)?;
     out.gauge(
         "shoal_store_tasks",

@@ -18,6 +18,18 @@ responses! {
         pub placements: Vec<Placement>,
     }
 
+    /// The scheduler's evaluation of all nodes for a cluster container.
+    pub struct ContainerExplanation {
+        /// The container's name. Empty for a create request without one.
+        pub name: String,
+        /// Name of the node that has the container, or that would get it. Empty if no node fits.
+        pub node: String,
+        /// Why no node fits, or why the container waits. Otherwise empty.
+        pub message: String,
+        /// The result for each node.
+        pub placement: Placement,
+    }
+
     /// A task that is pinned by a volume, or held on a node that is down or drained.
     pub struct BoundTask {
         /// The task's ID.

@@ -16,6 +16,7 @@
 //! # Ok::<(), serde_json::Error>(())
 //! ```
 
+mod containers;
 mod discovery;
 mod explain;
 mod history;
@@ -28,8 +29,11 @@ mod ports;
 mod schedules;
 mod volume;
 
+pub use containers::{Container, ContainerPort};
 pub use discovery::{NetworkAddresses, ServiceAddresses, TaskAddresses};
-pub use explain::{BoundTask, Explanation, NodeEvaluation, PendingTask, Placement, Score, SpreadGroup};
+pub use explain::{
+    BoundTask, ContainerExplanation, Explanation, NodeEvaluation, PendingTask, Placement, Score, SpreadGroup,
+};
 pub use history::{Change, History, MetricPoint};
 pub use managers::ManagersRequest;
 pub use overview::{Gauge, NodeOverview, Overview, Problem, ServiceOverview, TaskSlots};

@@ -5,8 +5,9 @@ use utoipa::ToSchema;
 use utoipa::openapi::{Components, ComponentsBuilder};
 
 use super::{
-    ApplyResponse, ErrorResponse, Explanation, History, ManagersRequest, Overview, PinRequest, PinResponse,
-    Plan, PlanRequest, PlanResponse, PublishedPorts, Schedule, ServiceAddresses, UnpinResponse, Volume,
+    ApplyResponse, Container, ContainerExplanation, ErrorResponse, Explanation, History, ManagersRequest,
+    Overview, PinRequest, PinResponse, Plan, PlanRequest, PlanResponse, PublishedPorts, Schedule,
+    ServiceAddresses, UnpinResponse, Volume,
 };
 use crate::Peer;
 
@@ -139,11 +140,44 @@ fn operations(schemas: &mut Schemas) -> Vec<Operation> {
             method: "get",
             path: "/explain",
             id: "explainScheduling",
-            summary: "Evaluate every node for a service's pending tasks",
-            parameters: vec![required(query("service", "string", "Name or ID of the service."))],
+            summary: "Evaluate every node for a service's pending tasks, or for a cluster container",
+            parameters: vec![
+                query("service", "string", "Name or ID of a service."),
+                query("container", "string", "Name or ID of a cluster container, instead of `service`."),
+            ],
             request: None,
-            response: schemas.one::<Explanation>(),
-            errors: &[(400, "The `service` parameter is missing."), NO_SERVICE, NOT_A_MANAGER],
+            response: json!({"oneOf": [schemas.one::<Explanation>(), schemas.one::<ContainerExplanation>()]}),
+            errors: &[
+                (400, "Both parameters are missing."),
+                (404, "The object does not exist."),
+                NOT_A_MANAGER,
+            ],
+        },
+        Operation {
+            method: "post",
+            path: "/explain/container",
+            id: "explainContainer",
+            summary: "Evaluate every node for a container without creating it",
+            parameters: vec![query("name", "string", "The container's name.")],
+            request: Some(json!({"type": "object", "description": "The body of `POST /containers/create`."})),
+            response: schemas.one::<ContainerExplanation>(),
+            errors: &[
+                (400, "The request is invalid."),
+                (403, "The cluster does not allow the requested host access."),
+                (404, "A network or container that the request refers to does not exist."),
+                (409, "The name is in use."),
+                NOT_A_MANAGER,
+            ],
+        },
+        Operation {
+            method: "get",
+            path: "/containers",
+            id: "listContainers",
+            summary: "List the containers that were created through the cluster endpoint",
+            parameters: vec![query("node", "string", "Filter by node name or ID.")],
+            request: None,
+            response: schemas.list::<Container>(),
+            errors: &[(404, "The node does not exist."), NOT_A_MANAGER],
         },
         Operation {
             method: "get",

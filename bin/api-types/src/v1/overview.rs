@@ -32,9 +32,9 @@ responses! {
     pub struct Problem {
         /// `critical`, `warning` or `notice`.
         pub severity: String,
-        /// The kind of the affected object: `cluster`, `node` or `service`.
+        /// The kind of the affected object: `cluster`, `node`, `service` or `container`.
         pub kind: String,
-        /// Name of the node or service. Empty for the cluster.
+        /// Name of the object. Empty for the cluster.
         pub name: String,
         /// A description that follows the name, such as `is down`.
         pub message: String,
@@ -52,6 +52,8 @@ responses! {
         pub gauges: Vec<Gauge>,
         /// The tasks on the node.
         pub tasks: TaskSlots,
+        /// Number of cluster containers on the node, by state.
+        pub containers: BTreeMap<String, usize>,
     }
 
     /// Utilization of one of a node's resources.

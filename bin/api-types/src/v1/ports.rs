@@ -1,12 +1,14 @@
 //! Types for `GET /shoal/v1/ports`.
 
-use super::responses;
+use super::{Container, responses};
 
 responses! {
     /// Statistics of the routing mesh on one node.
     pub struct PublishedPorts {
         /// The `ingress` ports.
         pub ports: Vec<PublishedPort>,
+        /// The cluster containers that publish ports, on any node. Empty on a worker.
+        pub containers: Vec<Container>,
         /// Connection requests from other nodes for local tasks.
         #[serde(rename = "ServedForOthers")]
         pub peer_connections: u64,

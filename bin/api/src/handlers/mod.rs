@@ -1,5 +1,6 @@
 //! Endpoint handlers, grouped by resource.
 
+pub(super) mod container_list;
 pub(super) mod containers;
 pub(super) mod contents;
 pub(super) mod events;

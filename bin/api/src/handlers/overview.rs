@@ -68,6 +68,7 @@ fn problem_json(problem: &Problem) -> v1::Problem {
         About::Cluster => ("cluster", ""),
         About::Node(name, _) => ("node", name.as_str()),
         About::Service(name) => ("service", name.as_str()),
+        About::Container(name) => ("container", name.as_str()),
     };
     v1::Problem {
         severity: problem.severity.as_str().to_owned(),
@@ -86,12 +87,17 @@ fn node_json(
 ) -> v1::NodeOverview {
     let gauges = gauges(state, node, cache).into_iter();
     let gauges = gauges.map(|gauge| v1::Gauge { name: gauge.name.to_owned(), percent: gauge.percent });
+    let mut containers = BTreeMap::new();
+    for container in state.containers_of_node(node.id) {
+        *containers.entry(state.container_status(container).to_owned()).or_default() += 1;
+    }
     v1::NodeOverview {
         name: node_name(node),
         state: node_status_label(node).to_owned(),
         role: role_label(node, is_leader).to_owned(),
         gauges: gauges.collect(),
         tasks,
+        containers,
     }
 }
 

@@ -1,4 +1,5 @@
-//! `/shoal/v1/ports`: statistics of the routing mesh ports on this node.
+//! `/shoal/v1/ports`: statistics of the routing mesh ports on this node, and the ports of cluster
+//! containers.
 
 use hyper::StatusCode;
 use shoal_api_types::v1;
@@ -9,13 +10,20 @@ use shoal_net::mesh::PortStats;
 use crate::body::{self, HttpResponse};
 use crate::context::Context;
 use crate::query::Query;
+use crate::status::describe_containers;
 
-/// `GET /shoal/v1/ports?service`: lists the ports of all services, or only of `service`.
+/// `GET /shoal/v1/ports?service`: lists the ports of all services and containers, or only of those
+/// named `service`.
 pub(crate) fn list(context: &Context, query: &Query) -> HttpResponse {
     let stats = context.api.mesh();
     let wanted = query.get("service");
     let of = |port: &&PortStats| wanted.is_none_or(|name| port.service == name);
+    let containers = context.api.state().map(|state| {
+        let publishing = state.containers().filter(|container| !container.ports.is_empty());
+        describe_containers(&state, publishing.filter(|it| wanted.is_none_or(|name| it.name == name)))
+    });
     let found = v1::PublishedPorts {
+        containers: containers.unwrap_or_default(),
         ports: stats.ports.iter().filter(of).map(port).collect(),
         peer_connections: stats.served,
         rejected_peer_connections: stats.served_rejected,

@@ -1,5 +1,7 @@
-//! Summarizes the status of nodes, services and tasks for the dashboard and `/shoal/v1/overview`.
+//! Summarizes the status of nodes, services, tasks and containers for the dashboard and
+//! `/shoal/v1`.
 
+mod containers;
 mod problems;
 
 use shoal_core::metrics::{Metric, MetricsCache};
@@ -7,6 +9,8 @@ use shoal_core::model::{Availability, Node, NodeState, Role, Service, ServiceMod
 use shoal_core::store::State;
 use shoal_core::units;
 
+pub use self::containers::describe_container;
+pub(crate) use self::containers::describe_containers;
 pub use self::problems::{About, PROBLEMS_MAX, Problem, Severity, node_name, problems, task_message};
 use crate::handlers::services::status;
 
@@ -93,8 +97,8 @@ fn cpus_text(nanos: u64) -> String {
     }
 }
 
-/// Returns a node's resource usage, or its tasks' reservations if it has no metrics. Empty for a
-/// node that is down.
+/// Returns a node's resource usage, or the reservations of its tasks and containers if it has no
+/// metrics. Empty for a node that is down.
 pub fn gauges(state: &State, node: &Node, cache: &MetricsCache) -> Vec<Gauge> {
     let known = node.description.as_ref().filter(|_| node.status.state != NodeState::Down);
     let Some(has) = known.map(|description| &description.resources) else {
@@ -109,8 +113,9 @@ pub fn gauges(state: &State, node: &Node, cache: &MetricsCache) -> Vec<Gauge> {
         return cpus.into_iter().chain(memory).chain([disk]).collect();
     }
     let (mut cpus, mut memory) = (0u64, 0u64);
-    for task in state.tasks_of_node(node.id).filter(|task| task.occupies_node()) {
-        let reserved = &task.spec.resources.reservations;
+    let tasks = state.tasks_of_node(node.id).filter(|task| task.occupies_node());
+    let containers = state.containers_of_node(node.id).map(|container| &container.spec.resources);
+    for reserved in tasks.map(|task| &task.spec.resources.reservations).chain(containers) {
         cpus = cpus.saturating_add(reserved.nano_cpus);
         memory = memory.saturating_add(reserved.memory_bytes);
     }

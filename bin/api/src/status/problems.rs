@@ -45,6 +45,8 @@ pub enum About {
     Cluster,
     Node(String, NodeId),
     Service(String),
+    /// A cluster container, by name.
+    Container(String),
 }
 
 /// A condition that needs the operator's attention.
@@ -91,6 +93,11 @@ pub fn problems(
         if let Some((severity, text)) = service_problem(state, service).or_else(|| update_problem(service)) {
             add_problem(severity, About::Service(service.spec.name.clone()), service.id.to_string(), text);
         }
+    }
+    for container in state.containers().filter(|container| !container.message.is_empty()) {
+        let (about, text) =
+            (About::Container(container.name.clone()), format!("is waiting: {}", container.message));
+        add_problem(Severity::Warning, about, container.id.to_string(), text);
     }
     for alert in cache.alerts(state, own) {
         let (subject, about) = match alert.id.subject {

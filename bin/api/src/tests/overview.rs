@@ -2,9 +2,10 @@
 
 use serde_json::json;
 use shoal_core::model::{
-    NodeId, NodeState, Role, TaskState, TaskStatus, Timestamp, UpdateState, UpdateStatus,
+    ClusterContainer, ContainerId, NodeId, NodeState, PortConfig, Role, TaskState, TaskStatus, Timestamp,
+    UpdateState, UpdateStatus,
 };
-use shoal_core::store::Write;
+use shoal_core::store::{ContainerChange, Write};
 
 use super::fake::Fake;
 use super::harness::Server;
@@ -53,4 +54,38 @@ async fn unschedulable_update_is_reported_while_old_tasks_run() {
         let found = server.call("GET", "/shoal/v1/overview", "").await.json();
         assert_eq!(found["Problems"].to_string().contains("web.1"), unplaced.is_some(), "{found}");
     }
+}
+
+#[tokio::test]
+async fn container_on_down_node_is_listed_with_its_ports_and_waiting_reason() {
+    let (fake, node) = (Fake::manager(), NodeId::from_u128(2));
+    fake.disable_reconciling();
+    fake.add_node(node, "host2", Role::Worker, NodeState::Down);
+    let ports = vec![PortConfig { target_port: 80, ..PortConfig::default() }];
+    let db =
+        ClusterContainer { id: ContainerId::from_u128(1), name: "db".into(), ports, ..Default::default() };
+    let changes = [
+        ContainerChange::Create(Box::new(db.clone())),
+        ContainerChange::Assign(node),
+        ContainerChange::Created("a".repeat(64)),
+        ContainerChange::Wait("volume data is on host2".into()),
+    ];
+    fake.apply(changes.map(|change| change.to(&db)).into());
+    let server = Server::start(&fake, None).await;
+    let get = async |path: &str| server.call("GET", &format!("/shoal/v1/{path}"), "").await.json();
+
+    let listed = get("containers").await;
+    for (field, value) in [("Name", "db"), ("Node", "host2"), ("State", "unreachable"), ("Reschedule", "off")]
+    {
+        assert_eq!(listed[0][field], value, "{listed}");
+    }
+    assert!(listed[0]["Ports"][0]["PublishedPort"].as_u64().is_some_and(|port| port > 0), "{listed}");
+    assert_eq!(get("containers?node=host2").await, listed);
+    assert_eq!(get("containers?node=host1").await, json!([]));
+    assert_eq!(get("ports").await["Containers"], listed);
+    let overview = get("overview").await;
+    assert_eq!(overview["Nodes"][0]["Containers"], json!({"unreachable": 1}), "{overview}");
+    let problem = json!({"Severity": "warning", "Kind": "container", "Name": "db",
+        "Message": "is waiting: volume data is on host2"});
+    assert!(overview["Problems"].as_array().unwrap().contains(&problem), "{overview}");
 }
