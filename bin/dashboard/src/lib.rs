@@ -10,6 +10,7 @@
 mod actions;
 mod changes;
 mod charts;
+mod containers;
 mod emulator;
 mod events;
 #[cfg(any(test, fuzzing))]

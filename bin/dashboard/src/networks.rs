@@ -8,8 +8,8 @@ use shoal_core::model::{Network, PortMode};
 use shoal_core::store::State;
 
 use super::parts::{List, Part};
-use super::rows;
 use super::view::{Page, render};
+use super::{containers, rows};
 
 #[derive(Template)]
 #[template(path = "networks.html")]
@@ -50,18 +50,25 @@ fn row(id: String, cells: Vec<Cell>) -> Part {
 pub(super) fn show(context: &Context, state: &State) -> Result<Page, HttpError> {
     let stats = context.api.mesh();
     let mut ports = Vec::new();
-    for service in state.services() {
-        let name = &service.spec.name;
-        for port in &service.spec.endpoint.ports {
+    let services = state.services().map(|service| {
+        let (name, ports) = (&service.spec.name, &service.spec.endpoint.ports);
+        (service.id.to_string(), name, rows::service_link(name), ports, "nodes running a task")
+    });
+    let containers = state.containers().filter(|container| !container.ports.is_empty()).map(|container| {
+        let name = &container.name;
+        (container.id.to_string(), name, containers::link(name), &container.ports, "the container's node")
+    });
+    for (owner, name, link, published, hosts) in services.chain(containers) {
+        for port in published {
             let local = stats
                 .ports
                 .iter()
                 .find(|local| local.service == *name && local.published == port.published_port);
-            let published_on = if port.mode == PortMode::Host { "nodes running a task" } else { "all nodes" };
-            let id = format!("p-{}-{:?}-{}", port.published_port, port.protocol, service.id);
+            let published_on = if port.mode == PortMode::Host { hosts } else { "all nodes" };
+            let id = format!("p-{}-{:?}-{owner}", port.published_port, port.protocol);
             let cells = vec![
                 Cell::text(port.published_port.to_string()),
-                Cell::link(name, rows::service_link(name)),
+                Cell::link(name, link.clone()),
                 Cell::text(port.target_port.to_string()),
                 Cell::text(published_on),
                 Cell::text(local.map_or_else(String::new, |local| {

@@ -1,4 +1,4 @@
-//! Dashboard page for a node: its status, resources and tasks.
+//! Dashboard page for a node: its status, resources, tasks and containers.
 
 use askama::Template;
 use shoal_api::extension::{Context, HttpError, resolve_node};
@@ -6,9 +6,9 @@ use shoal_api::status::{self, Gauge, node_name};
 use shoal_core::model::{Node, NodeState};
 use shoal_core::store::{ObjectId, State};
 
-use super::changes;
 use super::parts::List;
 use super::view::{Page, render, single_item, tasks};
+use super::{changes, containers};
 
 #[derive(Template)]
 #[template(path = "node.html")]
@@ -18,6 +18,7 @@ struct NodePage<'a> {
     name: &'a str,
     head: &'a List,
     tasks: &'a List,
+    containers: &'a List,
     changes: &'a List,
 }
 
@@ -52,6 +53,7 @@ pub(super) fn show(context: &Context, state: &State, name: &str) -> Result<Page,
     };
     let head = single_item("head", "head-now", &head);
     let tasks = tasks(state, state.tasks_of_node(node.id));
+    let containers = containers::list(state, state.containers_of_node(node.id));
     let changes = changes::list(state, ObjectId::Node(node.id));
     let name = node_name(&node);
     let body = render(&NodePage {
@@ -59,7 +61,8 @@ pub(super) fn show(context: &Context, state: &State, name: &str) -> Result<Page,
         name: &name,
         head: &head,
         tasks: &tasks,
+        containers: &containers,
         changes: &changes,
     })?;
-    Ok(Page::new(name, body, vec![head, tasks, changes]))
+    Ok(Page::new(name, body, vec![head, tasks, containers, changes]))
 }

@@ -56,6 +56,7 @@ pub(super) fn problem(problem: &Problem) -> Part {
         About::Cluster => ("/ui/".to_owned(), "The cluster"),
         About::Node(name, id) => (node_link(*id), name.as_str()),
         About::Service(name) => (service_link(name), name.as_str()),
+        About::Container(name) => (super::containers::link(name), name.as_str()),
     };
     let item = ProblemItem { id: &id, problem, severity: problem.severity.as_str(), link, name };
     Part::new(id.clone(), &item)
@@ -86,13 +87,13 @@ pub(super) fn image_name(image: &str) -> String {
     format!("…{}", name.chars().skip(skipped + 1).collect::<String>())
 }
 
-pub(super) fn ports_text(service: &Service) -> String {
+pub(super) fn ports_text(ports: &[PortConfig]) -> String {
     let port = |port: &PortConfig| {
         let protocol = if port.protocol == Protocol::Udp { "/udp" } else { "" };
         let host = if port.mode == PortMode::Host { "host:" } else { "" };
         format!("{host}{}→{}{protocol}", port.published_port, port.target_port)
     };
-    service.spec.endpoint.ports.iter().map(port).collect::<Vec<_>>().join(" ")
+    ports.iter().map(port).collect::<Vec<_>>().join(" ")
 }
 
 pub(super) fn service_row(state: &State, service: &Service, used: Option<&Sample>) -> Part {
@@ -113,7 +114,7 @@ pub(super) fn service_row(state: &State, service: &Service, used: Option<&Sample
         dots,
         usage: used.map(usage_text).unwrap_or_default(),
         image: image_name(&service.spec.task.container.image),
-        ports: ports_text(service),
+        ports: ports_text(&service.spec.endpoint.ports),
         is_degraded,
         update_status: update_status(service).unwrap_or_default(),
     };
@@ -140,6 +141,7 @@ struct NodeCard<'a> {
     status: &'static str,
     role: &'static str,
     tasks: usize,
+    containers: usize,
     gauges: Vec<Gauge>,
 }
 
@@ -155,6 +157,7 @@ pub(super) fn node_card(state: &State, node: &Node, is_leader: bool, cache: &Met
             .tasks_of_node(node.id)
             .filter(|task| task.occupies_node() && !state.is_on_down_node(task))
             .count(),
+        containers: state.containers_of_node(node.id).count(),
         gauges: gauges(state, node, cache),
     };
     Part::new(id.clone(), &card)

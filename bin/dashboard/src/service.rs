@@ -123,7 +123,7 @@ fn service_head<'a>(state: &State, service: &'a Service) -> ServiceHead<'a> {
             ServiceMode::GlobalJob => "Global job".to_owned(),
         },
         image: &service.spec.task.container.image,
-        ports: rows::ports_text(service),
+        ports: rows::ports_text(&service.spec.endpoint.ports),
         stack: stack.map(|name| (format!("/ui/?stack={}", escape(name)), name.as_str())),
         update: update.map(ToString::to_string),
         scaled: state.scale(service.id).map(|scale| {

@@ -11,7 +11,7 @@ use shoal_core::model::{NodeId, NodeState, Task, TaskState};
 use shoal_core::store::State;
 
 use super::parts::{List, Part};
-use super::{events, map, networks, node, overview, rows, service, task};
+use super::{containers, events, map, networks, node, overview, rows, service, task};
 
 /// Service label that holds the name of the service's stack.
 pub(super) const STACK_LABEL: &str = "com.docker.stack.namespace";
@@ -31,6 +31,8 @@ pub(super) enum View {
     Node(String),
     /// A task, by ID.
     Task(String),
+    /// The cluster containers whose name contains this text.
+    Containers(String),
     Networks,
     Events,
 }
@@ -78,6 +80,7 @@ impl View {
             ["services", name] => Some(Self::Service((*name).to_owned())),
             ["nodes", name] => Some(Self::Node((*name).to_owned())),
             ["tasks", id] => Some(Self::Task((*id).to_owned())),
+            ["containers"] => Some(Self::Containers(text("q"))),
             ["networks"] => Some(Self::Networks),
             ["events"] => Some(Self::Events),
             _ => None,
@@ -105,6 +108,7 @@ impl View {
             Self::Service(name) => service::show(context, state, name),
             Self::Node(name) => node::show(context, state, name),
             Self::Task(id) => task::show(state, id),
+            Self::Containers(search) => containers::show(state, search),
             Self::Networks => networks::show(context, state),
             Self::Events => events::show(context, state),
         }?;

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use shoal_core::model::{
-    ContainerStatus, NodeCondition, NodeId, NodeState, NodeStatus, PortConfig, PortMode, Role, ScaleStatus,
-    Slot, StopRecord, Task, TaskId, TaskState, TaskStatus, Timestamp, UpdateState, UpdateStatus,
+    ClusterContainer, ClusterContainerSpec, ContainerId, ContainerStatus, NodeCondition, NodeId, NodeState,
+    NodeStatus, PortConfig, PortMode, Role, ScaleStatus, Slot, StopRecord, Task, TaskId, TaskState,
+    TaskStatus, Timestamp, UpdateState, UpdateStatus,
 };
-use shoal_core::store::Write;
+use shoal_core::store::{ContainerChange, Write};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 
@@ -68,8 +69,28 @@ async fn untrusted_text_is_escaped_on_every_page() {
     let task = state.tasks().next().unwrap();
     let status = TaskStatus { state: TaskState::Failed, error: HOSTILE.into(), ..TaskStatus::default() };
     fake.apply(vec![Write::TaskStatus(task.id, status)]);
+    fake.disable_reconciling();
+    let container = ClusterContainer {
+        id: ContainerId::from_u128(1),
+        name: HOSTILE.into(),
+        spec: Arc::new(ClusterContainerSpec { image: HOSTILE.into(), ..ClusterContainerSpec::default() }),
+        ports: vec![PortConfig { target_port: 80, ..PortConfig::default() }],
+        ..ClusterContainer::default()
+    };
+    let changes = [
+        ContainerChange::Create(Box::new(container.clone())),
+        ContainerChange::Assign(OWN),
+        ContainerChange::Wait(HOSTILE.into()),
+    ];
+    fake.apply(changes.map(|change| change.to(&container)).into());
+    for path in ["containers", "nodes/host1"] {
+        let html = text(&server.call("GET", &format!("/ui/{path}"), "").await);
+        assert!(html.contains(&format!("c-{}", container.id)), "{path} should list the container: {html}");
+    }
     for path in [
         "",
+        "containers",
+        "containers?q=%22%3E%3Cscript%3E",
         "map",
         "services/web",
         "nodes/host1",
