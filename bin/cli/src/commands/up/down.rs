@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::Value;
+use shoal_core::labels::CLUSTER_CONTAINER_NODE;
 
 use super::cluster::wait_for_api;
 use super::layout::{ClusterRecord, Layout, NODES, ProcessId};
@@ -38,7 +39,12 @@ pub(crate) async fn down(flags: &DownArgs) -> Outcome {
         return layout.remove();
     };
     restart_exited(&layout, &mut record).await;
-    let volumes = remove_services(&layout).await;
+    let mut volumes = remove_services(&layout).await;
+    // A node cannot remove its networks while containers use them.
+    match remove_cluster_containers(&record).await {
+        Ok(mounted) => volumes.extend(mounted),
+        Err(error) => print_status!("failed to remove cluster containers: {error}"),
+    }
     let all_left = leave(&layout, &record).await;
     stop_nodes(&record).await;
     remove_leftovers(&layout, &record, all_left).await?;
@@ -145,6 +151,17 @@ async fn remove_services(layout: &Layout) -> BTreeSet<String> {
     BTreeSet::new()
 }
 
+/// Removes the cluster containers from the engine, and returns their volumes.
+async fn remove_cluster_containers(record: &ClusterRecord) -> Outcome<Vec<String>> {
+    let Some(engine) = engine::client(&record.engine) else { return Ok(Vec::new()) };
+    let removed = engine::remove_containers(&engine, record, CLUSTER_CONTAINER_NODE.key).await?;
+    if !removed.is_empty() {
+        output::print(&format!("Removed {}", output::counted(removed.len(), "cluster container")));
+    }
+    let mounts = removed.iter().flat_map(|container| items(&container["Mounts"]));
+    Ok(mounts.filter_map(|mount| mount["Name"].as_str()).map(str::to_owned).collect())
+}
+
 async fn remove_all(client: &Client, services: &[(String, String)]) -> Outcome {
     for (id, name) in services {
         output::print(&format!("Removing service {name}"));
@@ -178,8 +195,11 @@ async fn remove_leftovers(layout: &Layout, record: &ClusterRecord, all_left: boo
         output::print(&format!("Stopped {processes} leftover processes"));
     }
     let Some(engine) = engine::client(&record.engine) else { return Ok(()) };
-    let nodes: Vec<String> = record.nodes.iter().filter_map(|node| node.node_id.clone()).collect();
-    match engine::remove_containers(&engine, &nodes).await {
+    let removed = async {
+        let tasks = engine::remove_containers(&engine, record, engine::TASK_NODE_LABEL).await?;
+        Ok(tasks.len() + engine::remove_containers(&engine, record, CLUSTER_CONTAINER_NODE.key).await?.len())
+    };
+    match removed.await {
         Ok(0) => {}
         Ok(count) => output::print(&format!("Removed {count} leftover containers")),
         // Fail so that the cluster's state file is kept and the next `down` can find the

@@ -1,6 +1,6 @@
 //! Access to the local Docker engine: detection, import of the demo image, and cleanup.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,6 +9,7 @@ use serde_json::Value;
 use shoal_core::labels::BRIDGE_NETWORK;
 
 use super::image::{DIGEST_LABEL, IMAGE, Image, PROGRAM};
+use super::layout::ClusterRecord;
 use crate::client::{Client, encode, filters};
 use crate::error::{CliError, Outcome};
 use crate::host::Host;
@@ -18,7 +19,8 @@ const SOCKET: &str = "unix:///var/run/docker.sock";
 /// Value of `--engine` that runs tasks as plain processes.
 pub(crate) const PROCESS: &str = "process";
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(300);
-const NODE_LABEL: &str = "com.docker.swarm.node.id";
+/// Label of a task's container that holds its node's ID.
+pub(crate) const TASK_NODE_LABEL: &str = "com.docker.swarm.node.id";
 const NETWORK_LABEL: &str = BRIDGE_NETWORK.key;
 
 /// The selected container runtime.
@@ -30,8 +32,8 @@ pub(crate) struct Choice {
 }
 
 /// Selects the runtime: `--engine` if given, else the local engine if it responds, else plain
-/// processes.
-pub(crate) async fn choose(requested: Option<&str>) -> Outcome<Choice> {
+/// processes. `root` is the cluster's directory.
+pub(crate) async fn choose(requested: Option<&str>, root: &Path) -> Outcome<Choice> {
     match requested {
         Some(PROCESS) => Ok(Choice { engine: PROCESS.into(), no_engine: None }),
         Some(engine) => match ping(engine).await {
@@ -42,7 +44,11 @@ pub(crate) async fn choose(requested: Option<&str>) -> Outcome<Choice> {
             ))),
         },
         None => {
-            let docker_host = std::env::var("DOCKER_HOST").ok().filter(|host| host.starts_with("unix://"));
+            // The variable may still point to the cluster endpoint of an earlier `shoal up`.
+            let is_engine = |host: &String| {
+                host.strip_prefix("unix://").is_some_and(|path| !Path::new(path).starts_with(root))
+            };
+            let docker_host = std::env::var("DOCKER_HOST").ok().filter(is_engine);
             let engine = docker_host.unwrap_or_else(|| SOCKET.to_owned());
             Ok(match ping(&engine).await {
                 Ok(()) => Choice { engine, no_engine: None },
@@ -113,16 +119,21 @@ pub(crate) async fn remove_image(engine: &Client) {
     let _ = engine.delete(&format!("/images/{IMAGE}")).await;
 }
 
-/// Removes all containers of these nodes, with their anonymous volumes. Returns the number removed.
-pub(crate) async fn remove_containers(engine: &Client, nodes: &[String]) -> Outcome<usize> {
-    let mut removed = 0;
-    for node in nodes {
-        let label = format!("{NODE_LABEL}={node}");
+/// Removes the containers whose label `key` is the ID of one of the cluster's nodes, with their
+/// anonymous volumes. Returns their entries in the engine's list.
+pub(crate) async fn remove_containers(
+    engine: &Client,
+    record: &ClusterRecord,
+    key: &str,
+) -> Outcome<Vec<Value>> {
+    let mut removed = Vec::new();
+    for node in record.nodes.iter().filter_map(|node| node.node_id.as_ref()) {
+        let label = format!("{key}={node}");
         let found =
             engine.get(&format!("/containers/json?all=true&{}", filters(&[("label", &[&label])]))).await?;
         for container in items(&found) {
             match engine.delete(&format!("/containers/{}?force=true&v=true", text(container, "/Id"))).await {
-                Ok(()) => removed += 1,
+                Ok(()) => removed.push(container.clone()),
                 Err(error) if error.is_not_found() => {}
                 Err(error) => return Err(error.into()),
             }

@@ -122,6 +122,11 @@ impl Layout {
         root.join(Self::name(index)).join("shoal.sock")
     }
 
+    /// Returns the socket of a node's cluster endpoint, which the daemon creates by default.
+    pub(crate) fn cluster_socket(&self, index: usize) -> PathBuf {
+        self.node_dir(index).join("cluster.sock")
+    }
+
     pub(crate) fn log(&self, index: usize) -> PathBuf {
         self.node_dir(index).join("node.log")
     }

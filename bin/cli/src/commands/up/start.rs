@@ -28,7 +28,7 @@ async fn start_all(flags: &UpArgs) -> Outcome {
     let layout = Layout::open(&Layout::path(flags.dir.dir.as_deref())?)?;
     let mut record = match layout.load()? {
         Some(record) => record,
-        None => new_record(flags).await?,
+        None => new_record(flags, &layout).await?,
     };
     let alive = record.nodes.iter().filter(|n| n.process.is_some_and(daemon::is_running)).count();
     let found = alive == usize::from(NODES);
@@ -42,8 +42,8 @@ async fn start_all(flags: &UpArgs) -> Outcome {
     done.map_err(|error| with_recovery_hints(&layout, error))
 }
 
-async fn new_record(flags: &UpArgs) -> Outcome<ClusterRecord> {
-    let Choice { engine, no_engine } = engine::choose(flags.engine.as_deref()).await?;
+async fn new_record(flags: &UpArgs, layout: &Layout) -> Outcome<ClusterRecord> {
+    let Choice { engine, no_engine } = engine::choose(flags.engine.as_deref(), layout.root()).await?;
     match no_engine {
         Some(why) => output::print(&format!(
             "No Docker engine is reachable ({why}). Tasks run as plain processes on this machine."
@@ -203,6 +203,10 @@ async fn summary(layout: &Layout, record: &ClusterRecord, flags: &UpArgs) -> Out
     match engine::client(&record.engine) {
         Some(_) => {
             lines.push(("Docker", format!("docker -H {host} service ls")));
+            // Nodes that an older version started have no cluster endpoint.
+            if let Some(socket) = Some(layout.cluster_socket(0)).filter(|socket| socket.exists()) {
+                lines.push(("One host", format!("export DOCKER_HOST=unix://{}", socket.display())));
+            }
             lines.push((
                 "Containers",
                 format!("docker -H {} ps --filter label=com.docker.swarm.task", record.engine),
@@ -240,6 +244,7 @@ mod tests {
         assert_eq!(config.listen.to_string(), "127.0.0.3:4000");
         assert_eq!(config.metrics.map(|m| m.port()), Some(9423));
         assert_eq!(config.name.as_deref(), Some("node3"));
+        assert_eq!(config.default_cluster_socket(), Some(layout.cluster_socket(2)));
     }
 
     fn flags(port: u16) -> UpArgs {
