@@ -57,8 +57,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser as _};
 
 use self::commands::{
-    content, exec, history, man, network, node, plan, port, service, stack, swarm, system, top, ui, up,
-    volume,
+    container, content, exec, history, man, network, node, plan, port, service, stack, swarm, system, top,
+    ui, up, volume,
 };
 use args::{Cli, CliCommand, Connection, StackCommand};
 pub use client::{Client, ClientError};
@@ -151,6 +151,7 @@ async fn run_subcommand(cli: Cli) -> Outcome {
         CliCommand::Service(subcommand) => service::run(&connect(&connection)?, subcommand).await,
         CliCommand::Stack(StackCommand::Config { files }) => stack::config(&files),
         CliCommand::Stack(subcommand) => stack::run(&connect(&connection)?, subcommand).await,
+        CliCommand::Container(subcommand) => container::run(&connect(&connection)?, subcommand).await,
         CliCommand::Plan(args) => plan::run(&connect(&connection)?, *args).await,
         CliCommand::Apply(args) => plan::apply(&connect(&connection)?, &args).await,
         CliCommand::Exec(flags) => exec::run(&connect(&connection)?, &flags).await,

@@ -3,6 +3,7 @@
 // Doc comments here are help texts, in which brackets mark optional parts.
 #![allow(rustdoc::broken_intra_doc_links)]
 
+mod container;
 mod content;
 mod local;
 mod network;
@@ -19,6 +20,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
+pub use container::{ContainerCommand, PlanContainerCommand, RunArgs};
 pub use content::{ContentCommand, ContentCreate};
 pub use local::{DemoServerArgs, DownArgs, TopArgs, UiArgs, UpArgs};
 pub use network::{NetworkCommand, NetworkCreate};
@@ -121,6 +123,9 @@ pub enum CliCommand {
     /// Manage stacks of services, networks, secrets and configs defined in Compose files.
     #[command(subcommand)]
     Stack(StackCommand),
+    /// Show the containers that Docker clients created through the cluster endpoint.
+    #[command(subcommand)]
+    Container(ContainerCommand),
     /// Preview a change without applying it (dry run).
     Plan(Box<PlanArgs>),
     /// Apply a saved plan, unless the state it depends on has changed.
@@ -182,9 +187,10 @@ pub enum CliCommand {
 /// Subcommands of `port`.
 #[derive(Debug, Subcommand)]
 pub enum PortCommand {
-    /// List the published ports that this node listens on, with their traffic.
+    /// List the published ports that this node listens on, with their traffic, and the ports of
+    /// cluster containers.
     Ls {
-        /// Only list the ports of this service.
+        /// Only list the ports of this service or container.
         service: Option<String>,
         /// Output options.
         #[command(flatten)]

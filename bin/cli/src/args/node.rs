@@ -20,7 +20,7 @@ pub enum NodeCommand {
         #[command(flatten)]
         list: ListArgs,
     },
-    /// List the tasks on one or more nodes (default: this node).
+    /// List the tasks and cluster containers on one or more nodes (default: this node).
     Ps {
         /// Node IDs or names.
         #[arg(add = ArgValueCandidates::new(completion::nodes))]

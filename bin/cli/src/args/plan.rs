@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 
-use super::{ConvergeArgs, CreateArgs, StackDeploy, UpdateArgs};
+use super::{ConvergeArgs, CreateArgs, PlanContainerCommand, StackDeploy, UpdateArgs};
 use crate::completion;
 use crate::output::Format;
 use crate::spec::values;
@@ -53,6 +53,9 @@ pub enum PlanCommand {
     /// Preview a change to stacks.
     #[command(subcommand)]
     Stack(PlanStackCommand),
+    /// Preview the placement of a cluster container.
+    #[command(subcommand)]
+    Container(PlanContainerCommand),
     /// Preview a change to nodes, or their failure.
     #[command(subcommand)]
     Node(PlanNodeCommand),

@@ -5,15 +5,15 @@ use shoal_core::labels::{self, Entry, Scope};
 
 /// The flag value that removes a setting.
 const DEFAULT: &str = "default";
-const AFTER_HELP: &str = "Autoscaling, schedule, update strategy, priority and failure policy flags are \
-    stored as shoal.* service labels. Pass the value `default` to remove one. Run `shoal labels` to list \
-    all labels, including those without a flag.";
+const AFTER_HELP: &str = "Autoscaling, schedule, update strategy, priority and failure policy flags, and \
+    those under Placement, are stored as shoal.* service labels. Pass the value `default` to remove one. \
+    Run `shoal labels` to list all labels, including those without a flag.";
 
 /// A flag's name, the name of its value, and the key of its label.
 type Flag = (&'static str, &'static str, &'static str);
 
 /// The flags under each help heading. The label registry provides their help and validation.
-const FLAGS: [(&str, &[Flag]); 5] = [
+const FLAGS: [(&str, &[Flag]); 6] = [
     (
         "Autoscaling",
         &[
@@ -46,6 +46,14 @@ const FLAGS: [(&str, &[Flag]); 5] = [
             ("update-promotion", "MODE", labels::UPDATE_PROMOTION.key),
             ("update-watch", "DURATION", labels::UPDATE_WATCH.key),
             ("update-keep", "DURATION", labels::UPDATE_KEEP.key),
+        ],
+    ),
+    (
+        "Placement",
+        &[
+            ("placement-strategy", "STRATEGY", labels::PLACEMENT_STRATEGY.key),
+            ("placement-overcommit", "FRACTION", labels::PLACEMENT_OVERCOMMIT.key),
+            ("placement-affinity", "EXPRESSIONS", labels::PLACEMENT_AFFINITY.key),
         ],
     ),
     ("Priority", &[("priority", "N", labels::PRIORITY.key)]),

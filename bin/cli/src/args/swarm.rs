@@ -121,6 +121,13 @@ pub struct SwarmUpdate {
     /// How long a node must be down before its tasks are replaced: a duration, never, or default.
     #[arg(long, value_name = "DURATION")]
     pub failure_delay: Option<String>,
+    /// How to choose a node for a cluster container: spread, binpack, random, or default.
+    #[arg(long, value_name = "STRATEGY")]
+    pub placement_strategy: Option<String>,
+    /// Fraction by which cluster containers may exceed a node's CPUs and memory, such as 0.05, or
+    /// default.
+    #[arg(long, value_name = "FRACTION", allow_negative_numbers = true)]
+    pub placement_overcommit: Option<String>,
     /// Number of stopped tasks to keep per slot.
     #[arg(long, value_name = "N")]
     pub task_history_limit: Option<i64>,
@@ -130,8 +137,8 @@ pub struct SwarmUpdate {
     /// Number of old Raft snapshots to keep.
     #[arg(long, value_name = "N")]
     pub max_snapshots: Option<u64>,
-    /// Set the host access that services may use: all, none, or a comma-separated list of
-    /// privileged, devices, gpus, ipc, pid and local-urls.
+    /// Set the host access that services and cluster containers may use: all, none, or a
+    /// comma-separated list of privileged, devices, gpus, ipc, pid and local-urls.
     #[arg(long, value_name = "WORDS")]
     pub allow: Option<String>,
     /// Finalize an upgrade to this version, such as 0.1. Older nodes can no longer join or be

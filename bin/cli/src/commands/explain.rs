@@ -42,7 +42,7 @@ fn explanation(service: &str, placement: &Placement, all: bool) -> String {
     let waiting = placement.pending_tasks.as_slice();
     let names: Vec<&str> = waiting.iter().take(5).map(|task| task.name.as_str()).collect();
     let more = if waiting.len() > names.len() { " …" } else { "" };
-    let mut out = match waiting {
+    let headline = match waiting {
         [] => format!("No task of {service} is waiting for a node. Placement of an additional task:\n"),
         [one] => format!("{} is waiting for a node: {}\n", one.name, one.message),
         [first, ..] => {
@@ -50,13 +50,18 @@ fn explanation(service: &str, placement: &Placement, all: bool) -> String {
             format!("{count} tasks are waiting for a node ({names}{more}): {}\n", first.message)
         }
     };
+    headline + &nodes(Some(service), placement, all)
+}
+
+/// Formats the evaluation of all nodes for a task of `service`, or else for a container.
+pub(super) fn nodes(service: Option<&str>, placement: &Placement, all: bool) -> String {
     let rank = |node: &NodeEvaluation| node.score.as_ref().map(|score| score.rank);
     let mut nodes: Vec<&NodeEvaluation> = placement.nodes.iter().collect();
     // Sort eligible nodes by rank, then the others by their number of exclusion reasons.
     nodes.sort_by_key(|node| (rank(node).unwrap_or(u32::MAX), node.reasons.len(), &node.name));
     let mut sums = vec![format!("{} of {} nodes fit", placement.eligible_nodes, nodes.len())];
     sums.extend_from_slice(&placement.rejections);
-    out += &format!("{}\n\n", sums.join("; "));
+    let mut out = format!("{}\n\n", sums.join("; "));
     let listed = if all { nodes.len() } else { nodes.len().min(LISTED_MAX) };
     let row = |node: &&NodeEvaluation| {
         let rank = rank(node).map_or_else(|| "-".to_owned(), |rank| rank.to_string());
@@ -71,7 +76,7 @@ fn explanation(service: &str, placement: &Placement, all: bool) -> String {
 }
 
 /// Formats a node's scoring criteria in priority order, or the reasons why the node is excluded.
-fn why(service: &str, node: &NodeEvaluation) -> String {
+fn why(service: Option<&str>, node: &NodeEvaluation) -> String {
     if !node.reasons.is_empty() {
         let mut why = node.reasons.join("; ");
         if !node.preempted_tasks.is_empty() {
@@ -79,6 +84,7 @@ fn why(service: &str, node: &NodeEvaluation) -> String {
         }
         return why;
     }
+    let Some(service) = service else { return format!("tasks and containers: {}", node.tasks) };
     let mut parts = Vec::new();
     if let Some(score) = &node.score {
         for group in &score.spread {

@@ -1,6 +1,7 @@
 //! One module per subcommand or group of subcommands.
 
 pub(crate) mod ca;
+pub(crate) mod container;
 pub(crate) mod content;
 pub(crate) mod exec;
 pub(crate) mod explain;

@@ -3,6 +3,7 @@
 use serde_json::Value;
 use shoal_api_types::{Node, NodeCondition, SystemInfo};
 
+use super::container;
 use crate::args::{Availability, ListArgs, NodeCommand, NodeUpdate, PsArgs};
 use crate::client::{Client, encode, filters};
 use crate::error::{CliError, Outcome};
@@ -86,12 +87,25 @@ async fn list_tasks(client: &Client, mut nodes: Vec<String>, ps: &PsArgs) -> Out
     if nodes.is_empty() {
         nodes.push("self".into());
     }
-    let mut found = Vec::new();
+    // Filters, IDs and JSON refer to tasks only.
+    let has_containers = ps.filter.is_empty() && !ps.list.quiet && ps.list.format == Format::Table;
+    let (mut found, mut containers) = (Vec::new(), Vec::new());
     for node in nodes {
         let node = find(client, &node).await?;
+        if has_containers {
+            match container::list(client, Some(node.id())).await {
+                // Older managers do not have this endpoint.
+                Err(CliError::Client(error)) if error.is_not_found() => {}
+                listed => containers.extend(without_json(listed?)),
+            }
+        }
         found.extend(get_list(client, &format!("/tasks?{}", filters(&[("node", &[node.id()])]))).await?);
     }
-    tasks::print(client, found, ps).await
+    tasks::print(client, found, ps).await?;
+    if !containers.is_empty() {
+        output::print(&format!("\nContainers:\n{}", container::table(&containers, ps.no_trunc)));
+    }
+    Ok(())
 }
 
 async fn inspect(client: &Client, nodes: &[String], pretty: bool) -> Outcome {

@@ -1,6 +1,8 @@
 //! The `shoal port` commands.
 
-use shoal_api_types::v1::{PublishedPort, PublishedPorts};
+use std::collections::BTreeSet;
+
+use shoal_api_types::v1::{Container, PublishedPort, PublishedPorts};
 
 use crate::args::{ListArgs, PortCommand};
 use crate::client::{Client, encode};
@@ -19,11 +21,18 @@ async fn ls(client: &Client, service: Option<&str>, list: ListArgs) -> Outcome {
         output::print(&output::json(&client.get(&path).await?));
         return Ok(());
     }
-    let PublishedPorts { ports, .. } = client.get_as(&path).await?;
+    let PublishedPorts { ports, containers, .. } = client.get_as(&path).await?;
     if list.quiet {
-        ports.iter().for_each(|port| output::print(&published(port)));
-    } else {
-        output::print(&table(&ports));
+        let of_containers = containers.iter().flat_map(|container| &container.ports);
+        let of_containers = of_containers.map(|port| format!("{}/{}", port.published_port, port.protocol));
+        let mut seen = BTreeSet::new();
+        let all = ports.iter().map(published).chain(of_containers);
+        all.filter(|port| seen.insert(port.clone())).for_each(|port| output::print(&port));
+        return Ok(());
+    }
+    output::print(&table(&ports));
+    if !containers.is_empty() {
+        output::print(&format!("\n{}", container_table(&containers)));
     }
     Ok(())
 }
@@ -44,8 +53,8 @@ fn published(port: &PublishedPort) -> String {
 }
 
 /// Formats the host addresses that a port is published on, or `*` for all.
-fn at(port: &PublishedPort) -> String {
-    if port.host_addresses.is_empty() { "*".to_owned() } else { port.host_addresses.join(",") }
+fn at(addresses: &[String]) -> String {
+    if addresses.is_empty() { "*".to_owned() } else { addresses.join(",") }
 }
 
 /// Returns the port's status on this host.
@@ -61,7 +70,7 @@ fn table(ports: &[PublishedPort]) -> String {
     let row = |port: &PublishedPort| {
         vec![
             published(port),
-            at(port),
+            at(&port.host_addresses),
             port.service.clone(),
             port.target_port.to_string(),
             port.backends.to_string(),
@@ -76,6 +85,22 @@ fn table(ports: &[PublishedPort]) -> String {
     let headings =
         ["PORT", "AT", "SERVICE", "TARGET", "TASKS", "OPEN", "TOTAL", "REFUSED", "RETRIES", "HERE"];
     output::table(&headings, &rows)
+}
+
+fn container_table(containers: &[Container]) -> String {
+    let rows = containers.iter().flat_map(|container| {
+        container.ports.iter().map(|port| {
+            vec![
+                format!("{}/{}", port.published_port, port.protocol),
+                at(&port.host_addresses),
+                container.name.clone(),
+                port.target_port.to_string(),
+                container.state.clone(),
+                if port.publish_mode == "ingress" { "all".to_owned() } else { container.node.clone() },
+            ]
+        })
+    });
+    output::table(&["PORT", "AT", "CONTAINER", "TARGET", "STATE", "NODES"], &rows.collect::<Vec<_>>())
 }
 
 #[cfg(test)]

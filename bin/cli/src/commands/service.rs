@@ -9,7 +9,8 @@ use shoal_api_types::{
     Mount, Network, NetworkTarget, Port, Service, ServiceCreated, ServiceSpec, ServiceUpdated, Task,
 };
 use shoal_core::labels::{
-    FAILURE_DELAY, HEAL_WEBHOOK, JOB_DEADLINE, PRIORITY, SCALE, SCHEDULE, UPDATE_PROMOTE, UPDATE_STRATEGY,
+    FAILURE_DELAY, HEAL_WEBHOOK, JOB_DEADLINE, PLACEMENT_STRATEGY, PRIORITY, SCALE, SCHEDULE, UPDATE_PROMOTE,
+    UPDATE_STRATEGY,
 };
 use tokio::time::{Instant, sleep};
 
@@ -345,6 +346,7 @@ fn describe(service: &Service, networks: &[Network], tasks: &[Task]) -> String {
         ("Job", settings(spec, JOB_DEADLINE.group())),
         ("Rollout", settings(spec, UPDATE_STRATEGY.group())),
         ("Self-healing", settings(spec, HEAL_WEBHOOK.group())),
+        ("Placement", settings(spec, PLACEMENT_STRATEGY.group())),
         ("Priority", settings(spec, PRIORITY.key)),
         ("Node failure", settings(spec, FAILURE_DELAY.group())),
         ("Update", service.update_message().to_owned()),

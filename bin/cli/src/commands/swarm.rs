@@ -3,7 +3,9 @@
 use serde_json::{Value, json};
 use shoal_api_types::v1::ManagersRequest;
 use shoal_api_types::{InitRequest, JoinRequest, Peer, Swarm, SwarmSpec, SystemInfo};
-use shoal_core::labels::{ALLOW, FAILURE_DELAY, MIN_VERSION, ROTATE_CA};
+use shoal_core::labels::{
+    ALLOW, FAILURE_DELAY, MIN_VERSION, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, ROTATE_CA,
+};
 
 use crate::args::{InitArgs, JoinArgs, SwarmCommand, SwarmUpdate};
 use crate::args::{RotateCa, TokenRole};
@@ -91,10 +93,16 @@ pub(crate) fn settings(spec: &mut Value, flags: &SwarmUpdate) {
         };
         set_label(spec, ROTATE_CA.key, value);
     }
-    match flags.failure_delay.as_deref() {
-        Some("default") => drop(object(spec, "Labels").remove(FAILURE_DELAY.key)),
-        Some(delay) => set_label(spec, FAILURE_DELAY.key, delay),
-        None => {}
+    for (key, value) in [
+        (FAILURE_DELAY.key, &flags.failure_delay),
+        (PLACEMENT_STRATEGY.key, &flags.placement_strategy),
+        (PLACEMENT_OVERCOMMIT.key, &flags.placement_overcommit),
+    ] {
+        match value.as_deref() {
+            Some("default") => drop(object(spec, "Labels").remove(key)),
+            Some(value) => set_label(spec, key, value),
+            None => {}
+        }
     }
     if let Some(version) = &flags.min_version {
         set_label(spec, MIN_VERSION.key, version);

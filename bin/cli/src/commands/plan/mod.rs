@@ -14,10 +14,11 @@ use shoal_api_types::v1::{AppliedService, ApplyResponse, Plan};
 
 use crate::args::{
     ApplyArgs, Availability, ConvergeArgs, NodeCommand, NodeNames, NodeUpdate, PlanArgs, PlanCommand,
-    PlanFlags, PlanNodeCommand, PlanServiceCommand, PlanStackCommand, ServiceCommand, StackCommand,
+    PlanContainerCommand, PlanFlags, PlanNodeCommand, PlanServiceCommand, PlanStackCommand, ServiceCommand,
+    StackCommand,
 };
 use crate::client::Client;
-use crate::commands::{node, service, stack};
+use crate::commands::{container, node, service, stack};
 use crate::drain;
 use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
@@ -47,6 +48,9 @@ async fn run_plan(client: &Client, subcommand: PlanCommand, flags: &PlanFlags) -
         PlanCommand::Show { file } => plan = Some(read(&file)?),
         PlanCommand::Node(PlanNodeCommand::Lost(names)) => lost = names.nodes,
         PlanCommand::Load => {}
+        PlanCommand::Container(PlanContainerCommand::Run(args)) => {
+            return container::plan(client, &args, flags).await.map(|()| true);
+        }
         subcommand => {
             output::mute(true);
             let done = Box::pin(perform(&client.planning(Arc::clone(&planning)), subcommand)).await;
@@ -134,7 +138,7 @@ async fn perform(client: &Client, subcommand: PlanCommand) -> Outcome {
             }
             Ok(())
         }
-        PlanCommand::Show { .. } | PlanCommand::Load => Ok(()),
+        PlanCommand::Show { .. } | PlanCommand::Load | PlanCommand::Container(_) => Ok(()),
     }
 }
 

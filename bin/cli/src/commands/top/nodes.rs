@@ -49,6 +49,11 @@ pub(super) fn lines(overview: &Overview, columns: usize) -> Vec<Line<'static>> {
         line.extend(node.gauges.iter().flat_map(|value| gauge(value, bar)));
         lines.push(line);
         lines.extend(tasks.lines(columns));
+        if !node.containers.is_empty() {
+            let counts = node.containers.iter().map(|(state, count)| span(PLAIN, format!("{count} {state}")));
+            let counts = counts.map(Line::from).collect();
+            lines.extend(wrap(span(FAINT, "    containers: "), counts, 2, columns, usize::MAX));
+        }
     }
     if !cells.is_empty() {
         lines.push(span(FAINT, "CPU usage, memory usage and task count per node:").into());
