@@ -30,6 +30,12 @@ pub fn absent(what: &str, package: &str) -> Missing {
     Missing(format!("{what} (install {package})"))
 }
 
+/// Finds a program that `tests/get-clients` installs, by its path below `target/clients`.
+pub fn client(path: &str) -> Result<PathBuf, Missing> {
+    let file = crate::markdown::repository().join("target/clients").join(path);
+    file.is_file().then_some(file).ok_or_else(|| Missing(format!("{path} (run tests/get-clients)")))
+}
+
 /// Path of the busybox binary from which the test image is built.
 pub const BUSYBOX: &str = "/bin/busybox";
 

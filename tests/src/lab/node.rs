@@ -37,6 +37,11 @@ impl Host {
         self.dir().join("shoal.sock")
     }
 
+    /// Returns the socket of the cluster endpoint, which the node creates beside its own.
+    pub fn cluster_socket(&self) -> PathBuf {
+        self.dir().join("cluster.sock")
+    }
+
     pub fn node_data(&self) -> PathBuf {
         self.dir().join("node")
     }

@@ -34,6 +34,7 @@ mod members;
 mod mesh;
 mod metrics;
 mod networks;
+mod one_host;
 mod package;
 mod placement;
 mod plans;
@@ -77,6 +78,7 @@ fn main() -> ExitCode {
     let scenarios = [
         &upgrades,
         database::SCENARIOS,
+        one_host::SCENARIOS,
         proxies::SCENARIOS,
         rolling_updates::SCENARIOS,
         rollouts::SCENARIOS,
