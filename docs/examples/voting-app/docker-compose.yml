@@ -4,7 +4,7 @@ services:
   vote:
     build:
       context: vote
-      args: [BASE]
+      args: ["BASE=${BASE:-busybox}"]
     init: true
     # A bind mount places the container on the manager that receives the request.
     volumes:
@@ -18,14 +18,14 @@ services:
   queue:
     build:
       context: queue
-      args: [BASE]
+      args: ["BASE=${BASE:-busybox}"]
     init: true
     networks: [votes]
 
   worker:
     build:
       context: worker
-      args: [BASE]
+      args: ["BASE=${BASE:-busybox}"]
     init: true
     environment:
       - reschedule:on-node-failure
@@ -37,7 +37,7 @@ services:
   result:
     build:
       context: result
-      args: [BASE]
+      args: ["BASE=${BASE:-busybox}"]
     init: true
     # A local volume keeps the container on the node that has the data.
     volumes:

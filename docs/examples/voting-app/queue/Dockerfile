@@ -1,6 +1,6 @@
 ARG BASE=busybox
 FROM ${BASE}
 WORKDIR /data
-COPY cgi-bin /www/cgi-bin
+COPY cgi-bin /srv/cgi-bin
 EXPOSE 80
-CMD ["httpd", "-f", "-v", "-p", "80", "-h", "/www"]
+CMD ["httpd", "-f", "-v", "-p", "80", "-h", "/srv"]

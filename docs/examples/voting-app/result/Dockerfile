@@ -1,5 +1,5 @@
 ARG BASE=busybox
 FROM ${BASE}
-COPY cgi-bin /www/cgi-bin
+COPY cgi-bin /srv/cgi-bin
 EXPOSE 80
-CMD ["httpd", "-f", "-v", "-p", "80", "-h", "/www"]
+CMD ["httpd", "-f", "-v", "-p", "80", "-h", "/srv"]
