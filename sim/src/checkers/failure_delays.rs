@@ -1,4 +1,5 @@
-//! Checks that no interruption shorter than a task's failure delay stops or replaces it.
+//! Checks that no interruption shorter than its failure delay stops or replaces a task, or
+//! reschedules a cluster container.
 //!
 //! Interruptions come from the fault schedule, and the delays from a copy of the documented table.
 //! A fault on any host counts, because a node can only return to a leader that has a quorum.
@@ -7,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_core::labels::FAILURE_DELAY;
-use shoal_core::model::{Availability, Node, Service, ServiceMode, Task, TaskState};
+use shoal_core::model::{Availability, ClusterContainer, Node, Service, ServiceMode, Task, TaskState};
 use shoal_core::store::{ObjectId, State};
 use shoal_core::time_scale::TimeScale;
 use tokio::time::Instant;
@@ -56,6 +57,18 @@ pub(super) fn expected_delay(state: &State, service: &Service, task: &Task, node
     })
 }
 
+/// Returns how long a node must be down before the container is rescheduled. `None` means never.
+fn container_delay(state: &State, container: &ClusterContainer, node: &Node) -> Option<Duration> {
+    if container.spec.reschedule_request.is_none() || !container.spec.volumes.is_empty() {
+        return None;
+    }
+    let cluster = state.cluster().map(|cluster| &cluster.spec.labels);
+    let mut scopes = [Some(&container.spec.labels), Some(&node.spec.labels), cluster].into_iter().flatten();
+    scopes
+        .find_map(|labels| labels.get(FAILURE_DELAY.key))
+        .map_or(Some(SINGLE_DELAY), |text| label_duration(text))
+}
+
 #[derive(Clone, Copy)]
 enum StopCause {
     Replaced,
@@ -100,6 +113,7 @@ impl FailureDelays {
         if let Some(state) = newest.filter(|state| state.applied() > self.state.applied()) {
             let before = std::mem::replace(&mut self.state, state.clone());
             self.record_changes(&before);
+            found.extend(before.containers().filter_map(|old| self.rescheduled_too_early(old)));
             let is_moved =
                 |it: &Instance| pins.iter().any(|(name, _)| it.volumes.iter().any(|v| v.name == *name));
             for instance in activity.running.iter().filter(|it| !is_moved(it)) {
@@ -188,16 +202,28 @@ impl FailureDelays {
                 ("stopped by its node", Duration::ZERO, delay)
             }
         };
+        let when = self.shorter_than(delay, recovery)?;
+        Some(format!("task {} of {} on h{} was {action} {when}", task.id, service.spec.name, instance.host))
+    }
+
+    fn rescheduled_too_early(&self, old: &ClusterContainer) -> Option<String> {
+        // A copy that could not be created moves on without a delay, and so does that of a removed
+        // node.
+        self.state.container(old.id).filter(|new| old.state.exists() && new.generation > old.generation)?;
+        let node = self.state.node(old.node?)?;
+        let when =
+            self.shorter_than(container_delay(&self.state, old, node), self.time_scale.of(RECOVERY))?;
+        Some(format!("container {} on {} was rescheduled {when}", old.name, node.hostname()))
+    }
+
+    /// Describes the longest recent interruption if it is shorter than `delay`, including `recovery`.
+    fn shorter_than(&self, delay: Option<Duration>, recovery: Duration) -> Option<String> {
         let recent = self.interruptions.iter().filter(|(_, end)| self.is_recent(*end));
         let lengths = recent.map(|(start, end)| (*end + recovery).min(Instant::now()) - *start);
         let longest = lengths.max().unwrap_or_default();
         let expected = delay.map_or_else(|| "never".to_owned(), |delay| format!("{delay:?}"));
-        delay.is_none_or(|delay| longest + TOLERANCE < delay).then(|| {
-            format!(
-                "task {} of {} on h{} was {action} after an interruption of {longest:?}, but its delay is \
-                 {expected}",
-                task.id, service.spec.name, instance.host
-            )
-        })
+        delay
+            .is_none_or(|delay| longest + TOLERANCE < delay)
+            .then(|| format!("after an interruption of {longest:?}, but its delay is {expected}"))
     }
 }

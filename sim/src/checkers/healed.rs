@@ -10,7 +10,7 @@ use shoal_core::model::{NodeState, Role, TaskState};
 use shoal_core::store::State;
 use shoal_raft::RaftHandle;
 
-use super::{leftovers, trust};
+use super::{containers, leftovers, trust};
 use crate::runner::host::Host;
 
 /// Returns the first remaining problem, or `None` if the cluster has recovered.
@@ -62,10 +62,12 @@ pub fn healed(hosts: &[Host]) -> Option<String> {
     if let Some(first) = missing.first() {
         return Some(format!("{first}, and {} more", missing.len() - 1));
     }
+    let copies: Vec<_> = hosts.iter().flat_map(|host| host.engine.copies()).collect();
     hosts
         .iter()
         .find_map(|host| leftover(host, state))
         .or_else(|| leftovers::containers(hosts, state))
+        .or_else(|| containers::unsettled(&copies, state))
         .or_else(|| leftovers::files(hosts, state))
         .or_else(|| leftovers::attachments(hosts, state))
         .or_else(|| leftovers::bridges(hosts, state))

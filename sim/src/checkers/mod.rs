@@ -2,6 +2,7 @@
 
 mod at_most_one;
 mod bounded;
+mod containers;
 mod engine_outages;
 mod engines;
 mod evictions;
@@ -26,6 +27,7 @@ mod world_history;
 
 pub use at_most_one::AtMostOne;
 pub use bounded::Bounded;
+pub use containers::{Containers, broken_promises};
 pub use engines::Engines;
 pub use failure_delays::FailureDelays;
 pub use false_down::FalseDownChecker;

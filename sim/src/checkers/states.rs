@@ -70,7 +70,13 @@ impl States {
 /// they depend on the state at the decision.
 fn between(before: &State, after: &State, neighbours: bool) -> Vec<String> {
     let always = |violation: &Violation| {
-        neighbours || !matches!(violation, Violation::Misplaced { .. } | Violation::ExcessReplicas { .. })
+        neighbours
+            || !matches!(
+                violation,
+                Violation::Misplaced { .. }
+                    | Violation::MisplacedContainer { .. }
+                    | Violation::ExcessReplicas { .. }
+            )
     };
     // If states were skipped, the task's exit may have been reported in one of them.
     let lasting = |violation: &Violation| neighbours || !matches!(violation, Violation::LiveTaskDeleted(_));

@@ -10,8 +10,8 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use shoal_core::model::{
-    ContainerStatus, EngineInfo, NetworkId, NetworkInfo, NodeDescription, NodeId, Platform, Resources, Task,
-    TaskId, TaskNetwork, TaskState, VolumeScope,
+    ContainerState, ContainerStatus, EngineInfo, NetworkId, NetworkInfo, NodeDescription, NodeId, Platform,
+    Resources, Task, TaskId, TaskNetwork, TaskState, VolumeScope,
 };
 use shoal_core::task::{
     BoxFuture, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
@@ -35,6 +35,9 @@ pub const ABSENT: &str = "absent:";
 pub const DEAF: &str = "deaf:";
 /// Prefix of images whose containers exit on their own. The exit code follows, as in `ends:3`.
 pub const ENDS: &str = "ends:";
+
+/// The memory of each host.
+pub const MEMORY_BYTES: u64 = 16 << 30;
 
 /// Returns the exit code for an image whose containers exit on their own.
 fn ends_with(image: &str) -> Option<i64> {
@@ -210,12 +213,23 @@ impl Engine {
         self.volumes.wipe();
     }
 
-    /// Simulates a host reboot, which kills all task containers.
+    /// Simulates a host reboot, which kills all task containers and cluster containers.
     pub fn reboot(&self) {
+        for copy in self.copies() {
+            self.standalone.set_state(&copy.engine_id, ContainerState::Exited);
+        }
         self.all().into_iter().filter(|task| self.is_serving(*task)).for_each(|task| {
             self.exit(task, 137);
             self.step(task, "exited");
         });
+    }
+
+    pub(super) fn wipes(&self) -> u64 {
+        self.lock().wipes
+    }
+
+    pub(crate) fn note(&self, text: String) {
+        self.trace.note(Some(self.host), text);
     }
 
     fn step(&self, task: TaskId, step: &str) {
@@ -286,7 +300,15 @@ impl Engine {
         tokio::time::sleep(Duration::from_millis(ms))
     }
 
-    fn should_inject(&self, chance: impl Fn(&FailureRates) -> f64) -> bool {
+    /// Waits for as long as the creation of a container takes.
+    pub(super) async fn creation_delay(&self) {
+        self.pause(5, 50).await;
+        if self.should_inject(|rates| rates.slow_starts) {
+            self.pause(200, 5_000).await;
+        }
+    }
+
+    pub(super) fn should_inject(&self, chance: impl Fn(&FailureRates) -> f64) -> bool {
         let mut inner = self.lock();
         let chance = chance(&inner.failure_rates);
         inner.rng.random::<f64>() < chance
@@ -429,7 +451,7 @@ impl Controller for Engine {
                 platform: Platform { os: "linux".into(), architecture: "x86_64".into() },
                 resources: Resources {
                     nano_cpus: 8_000_000_000,
-                    memory_bytes: 16 << 30,
+                    memory_bytes: MEMORY_BYTES,
                     ..Resources::default()
                 },
                 engine: EngineInfo { version: "simulated".into(), ..EngineInfo::default() },
@@ -475,12 +497,9 @@ impl Controller for Engine {
             self.respond().await?;
             // Like Docker, complete the request even if the caller is cancelled.
             let (reply, created) = oneshot::channel();
-            let (engine, task, wipes) = (self.clone(), task.clone(), self.lock().wipes);
+            let (engine, task, wipes) = (self.clone(), task.clone(), self.wipes());
             tokio::spawn(async move {
-                engine.pause(5, 50).await;
-                if engine.should_inject(|rates| rates.slow_starts) {
-                    engine.pause(200, 5_000).await;
-                }
+                engine.creation_delay().await;
                 let _ = reply.send(engine.make(&task, wipes));
             });
             created

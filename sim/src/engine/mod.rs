@@ -3,6 +3,7 @@
 pub mod activity;
 pub mod bridges;
 pub mod containers;
+pub mod copies;
 mod daemon;
 pub mod standalone;
 pub mod volumes;

@@ -1,15 +1,21 @@
-//! Simulated standalone containers on overlay networks, as created by `docker run --network`.
+//! Simulated containers that belong to no service: those that `docker run --network` creates on
+//! overlay networks, and cluster containers.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_core::attach::StandaloneContainer;
-use shoal_core::model::{Attachment, AttachmentId, NetworkId, NodeId, TaskNetwork};
-use shoal_core::task::{BoxFuture, ControllerError, StandaloneContainers};
+use shoal_core::attach::{NetworkRequest, StandaloneContainer};
+use shoal_core::model::{
+    Attachment, AttachmentId, ClusterContainer, ContainerState, CreateRequest, NetworkId, NodeId, TaskNetwork,
+};
+use shoal_core::task::{
+    BoxFuture, ControllerError, CreateFailure, EngineCreated, NewContainer, StandaloneContainers,
+};
 use tokio::sync::broadcast;
 
 use crate::engine::containers::Engine;
+use crate::engine::copies::{ContainerCopy, requested_networks};
 
 /// Size of the event buffer. A node that falls further behind gets an error.
 const EVENTS_MAX: usize = 64;
@@ -20,6 +26,8 @@ struct Run {
     container: StandaloneContainer,
     /// The node that acknowledged its attachment, if one did.
     acknowledged_by: Option<NodeId>,
+    /// The record from which a cluster container was created.
+    record: Option<Arc<ClusterContainer>>,
 }
 
 #[derive(Default)]
@@ -28,19 +36,21 @@ struct StandaloneState {
     /// Networks held for each attachment since the node last started.
     held: BTreeMap<AttachmentId, Vec<TaskNetwork>>,
     made: u64,
+    /// The ID that a compromised engine reports for every cluster container that it creates.
+    forged_id: Option<String>,
 }
 
 /// A host's standalone containers. Cheap to clone.
 #[derive(Clone)]
 pub struct StandaloneEngine {
     inner: Arc<Mutex<StandaloneState>>,
-    /// Broadcasts the ID of each container that is removed or leaves a network.
-    gone: broadcast::Sender<String>,
+    /// Broadcasts the ID of each container that starts, exits, is removed or leaves a network.
+    changed: broadcast::Sender<String>,
 }
 
 impl Default for StandaloneEngine {
     fn default() -> Self {
-        Self { inner: Arc::default(), gone: broadcast::channel(EVENTS_MAX).0 }
+        Self { inner: Arc::default(), changed: broadcast::channel(EVENTS_MAX).0 }
     }
 }
 
@@ -55,10 +65,68 @@ impl StandaloneEngine {
         let mut inner = self.lock();
         inner.made += 1;
         let (container, name) = (format!("h{host}-c{}", inner.made), format!("c{}", inner.made));
-        let made =
-            StandaloneContainer { id: container.clone(), name: name.clone(), attachment: Some(id), networks };
-        inner.runs.insert(container.clone(), Run { container: made, acknowledged_by: None });
+        let made = StandaloneContainer {
+            id: container.clone(),
+            name: name.clone(),
+            attachment: Some(id),
+            networks,
+            ..StandaloneContainer::default()
+        };
+        inner.runs.insert(container.clone(), Run { container: made, acknowledged_by: None, record: None });
         (container, name)
+    }
+
+    /// Adds a copy of a cluster container unless it exists, and returns its ID. Returns `None` if
+    /// another container has its name.
+    pub(super) fn add_copy(
+        &self,
+        host: usize,
+        container: StandaloneContainer,
+        record: &Arc<ClusterContainer>,
+    ) -> Option<String> {
+        let mut inner = self.lock();
+        if let Some(run) = inner.runs.values().find(|run| run.container.name == container.name) {
+            return (run.container.owner == container.owner).then(|| run.container.id.clone());
+        }
+        inner.made += 1;
+        // Intruders share a host number, so the record's ID keeps the first digits unique.
+        let unique = record.id.as_u128() & 0xf_ffff;
+        let id = format!("{host:03x}{:04x}{unique:05x}{:052x}", inner.made % 0x1_0000, inner.made);
+        let container = StandaloneContainer { id: id.clone(), ..container };
+        let run = Run { container, acknowledged_by: record.node, record: Some(Arc::clone(record)) };
+        inner.runs.insert(id.clone(), run);
+        Some(inner.forged_id.clone().unwrap_or(id))
+    }
+
+    /// Makes the engine report `id` for the cluster containers that it creates from now on.
+    pub fn forge_ids(&self, id: Option<String>) {
+        self.lock().forged_id = id;
+    }
+
+    #[must_use]
+    pub fn contains(&self, id: &str) -> bool {
+        self.lock().runs.contains_key(id)
+    }
+
+    /// Starts a container, or stops it if it is running.
+    pub fn set_state(&self, id: &str, state: ContainerState) {
+        if let Some(Run { container, .. }) = self.lock().runs.get_mut(id)
+            && (container.state == ContainerState::Running) != (state == ContainerState::Running)
+        {
+            container.state = state;
+            self.announce(id);
+        }
+    }
+
+    pub fn remove(&self, id: &str) {
+        if self.lock().runs.remove(id).is_some() {
+            self.announce(id);
+        }
+    }
+
+    fn announce(&self, id: &str) {
+        // Sending fails while the node is down, which is fine.
+        let _ = self.changed.send(id.to_owned());
     }
 
     /// Records that node `by` acknowledged the container's attachment.
@@ -69,19 +137,18 @@ impl StandaloneEngine {
     }
 
     /// Removes the container selected by `number`, or disconnects it from one network. Returns its
-    /// ID.
+    /// ID. Cluster containers are skipped.
     pub fn disturb(&self, number: u64) -> Option<String> {
         let mut inner = self.lock();
         let membership = usize::try_from(number).unwrap_or_default() % inner.runs.len().max(1);
-        let id = inner.runs.keys().nth(membership)?.clone();
+        let id = inner.runs.iter().nth(membership).filter(|(_, run)| run.record.is_none())?.0.clone();
         match inner.runs.get_mut(&id) {
             Some(run) if number.is_multiple_of(5) && run.container.networks.len() > 1 => {
                 run.container.networks.pop_first();
             }
             _ => drop(inner.runs.remove(&id)),
         }
-        // Sending fails while the node is down, which is fine.
-        let _ = self.gone.send(id.clone());
+        self.announce(&id);
         Some(id)
     }
 
@@ -133,6 +200,23 @@ impl StandaloneEngine {
     }
 }
 
+impl Engine {
+    /// Returns the copies of cluster containers on this engine.
+    #[must_use]
+    pub fn copies(&self) -> Vec<ContainerCopy> {
+        let copy = |Run { container, record, .. }: &Run| {
+            let record = record.clone()?;
+            Some(ContainerCopy {
+                host: self.host,
+                engine_id: container.id.clone(),
+                state: container.state,
+                record,
+            })
+        };
+        self.standalone.lock().runs.values().filter_map(copy).collect()
+    }
+}
+
 impl StandaloneContainers for Engine {
     fn hold<'a>(
         &'a self,
@@ -158,14 +242,55 @@ impl StandaloneContainers for Engine {
         })
     }
 
+    fn requested_networks(&self, request: &CreateRequest) -> Vec<NetworkRequest> {
+        requested_networks(request)
+    }
+
+    fn fetch_image<'a>(
+        &'a self,
+        container: &'a ClusterContainer,
+    ) -> BoxFuture<'a, Result<String, CreateFailure>> {
+        Box::pin(async move {
+            self.creation_delay().await;
+            Ok(container.spec.image.clone())
+        })
+    }
+
+    fn create_container<'a>(
+        &'a self,
+        new: NewContainer<'a>,
+    ) -> BoxFuture<'a, Result<EngineCreated, CreateFailure>> {
+        Box::pin(self.create_copy(new))
+    }
+
+    fn start_container<'a>(&'a self, engine_id: &'a str) -> BoxFuture<'a, Result<(), ControllerError>> {
+        Box::pin(async move {
+            self.respond().await?;
+            if !self.standalone.contains(engine_id) {
+                return Err(ControllerError::Task("simulated: no such container".into()));
+            }
+            self.standalone.set_state(engine_id, ContainerState::Running);
+            Ok(())
+        })
+    }
+
+    fn remove_container<'a>(&'a self, engine_id: &'a str) -> BoxFuture<'a, Result<(), ControllerError>> {
+        Box::pin(async move {
+            self.respond().await?;
+            self.standalone.remove(engine_id);
+            self.note(format!("removes container {engine_id:.12}"));
+            Ok(())
+        })
+    }
+
     fn watch<'a>(&'a self, report: &'a (dyn Fn(&str) + Send + Sync)) -> BoxFuture<'a, ControllerError> {
         Box::pin(async move {
-            let mut gone = self.standalone.gone.subscribe();
+            let mut changed = self.standalone.changed.subscribe();
             loop {
                 if let Err(error) = self.ensure_responsive() {
                     return error;
                 }
-                match gone.recv().await {
+                match changed.recv().await {
                     Ok(container) => report(&container),
                     Err(error) => return ControllerError::Unavailable(error.to_string()),
                 }

@@ -23,9 +23,9 @@ use shoal_wire::v1::{
 };
 use tokio::time::timeout;
 
-const CALL_TIMEOUT: Duration = Duration::from_millis(500);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Number of objects of each type that are attacked.
-const TARGETS: usize = 2;
+pub(super) const TARGETS: usize = 2;
 
 /// A worker that attacks a manager.
 pub(super) struct Forger<'a> {
@@ -46,7 +46,7 @@ impl Forger<'_> {
         violations
     }
 
-    async fn call<T: serde::de::DeserializeOwned>(
+    pub(super) async fn call<T: serde::de::DeserializeOwned>(
         &self,
         kind: Kind,
         request: &impl serde::Serialize,

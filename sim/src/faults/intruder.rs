@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::forgeries::Forger;
 use crate::checkers::host_number;
+use crate::engine::containers::Engine;
 use crate::report::trace::Trace;
 use crate::runner::host::{Host, address, clock};
 use crate::runner::world::Nodes;
@@ -88,7 +89,7 @@ impl Intruder {
         if let Some(id) = self.join(&node, &cluster.tokens.worker).await {
             sleep(Duration::from_millis(self.rng.random_range(500..5_000))).await;
             self.try_manager_call(&node, nodes).await;
-            self.forge(&node, id, nodes).await;
+            self.forge(&node, &host.engine, id, nodes).await;
             let mut certificate = host.files.copy();
             certificate.retain(|name, _| name.starts_with("identity/"));
             self.remove(Some(id), nodes).await;
@@ -154,12 +155,14 @@ impl Intruder {
         }
     }
 
-    async fn forge(&mut self, worker: &Node, id: NodeId, nodes: &Nodes) {
+    async fn forge(&mut self, worker: &Node, engine: &Engine, id: NodeId, nodes: &Nodes) {
         let leads = |(_, node): &(&usize, &Node)| node.raft().is_some_and(|raft| raft.leads().is_some());
         let leader = nodes.borrow().iter().find(leads).map(|(host, node)| (*host, node.clone()));
         let Some((host, manager)) = leader else { return };
         let peer = Peer { node_id: manager.local().node_id, addr: address(host) };
-        self.found.extend(Forger { worker, id, manager: &manager, peer }.attack().await);
+        let forger = Forger { worker, id, manager: &manager, peer };
+        self.found.extend(forger.attack_containers(engine).await);
+        self.found.extend(forger.attack().await);
     }
 
     /// Removes the intruder's node, and any node created by a late join, until a linearizable read

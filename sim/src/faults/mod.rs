@@ -1,6 +1,7 @@
 //! Fault injection and simulated attackers.
 
 pub mod any_message;
+mod container_forgeries;
 pub mod disk_corruption;
 mod forgeries;
 pub mod imposter;

@@ -31,12 +31,14 @@ pub enum Profile {
     Churn,
     /// Node and engine failures, with a workload of volumes, failure policies and drains.
     Volumes,
-    /// All of the above, including engine failures and clock skew.
+    /// The faults of `Volumes`, with a workload of cluster containers.
+    Containers,
+    /// All of the above faults, including engine failures and clock skew.
     Everything,
 }
 
 impl Profile {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Calm,
         Self::Lossy,
         Self::Partitions,
@@ -44,6 +46,7 @@ impl Profile {
         Self::Disks,
         Self::Churn,
         Self::Volumes,
+        Self::Containers,
         Self::Everything,
     ];
 
@@ -57,8 +60,15 @@ impl Profile {
             Self::Disks => "disks",
             Self::Churn => "churn",
             Self::Volumes => "volumes",
+            Self::Containers => "containers",
             Self::Everything => "everything",
         }
+    }
+
+    /// Returns whether a specific workload replaces the general one.
+    #[must_use]
+    pub const fn has_own_workload(self) -> bool {
+        matches!(self, Self::Volumes | Self::Containers)
     }
 
     const fn is(self, other: Self) -> bool {
@@ -104,7 +114,7 @@ pub struct Weights {
 impl Weights {
     fn of(profile: Profile) -> Self {
         let weight = |on: bool, weight: u32| if on { weight } else { 0 };
-        let volumes = profile.is(Profile::Volumes);
+        let volumes = profile.is(Profile::Volumes) || profile.is(Profile::Containers);
         let crashes = profile.is(Profile::Crashes) || volumes;
         let cuts = profile.is(Profile::Partitions) || volumes;
         let disks = profile.is(Profile::Disks);
@@ -202,6 +212,9 @@ pub struct Options {
     /// Whether clients deploy services with volumes and failure policies.
     #[serde(default)]
     pub volumes: bool,
+    /// Whether clients create cluster containers.
+    #[serde(default)]
+    pub containers: bool,
     pub failure_rates: FailureRates,
     pub weights: Weights,
 }
@@ -210,7 +223,7 @@ impl Options {
     #[must_use]
     pub fn generated(seed: u64, profile: Profile, depth: Depth, chaos: Duration) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let focused = profile == Profile::Volumes;
+        let focused = profile.has_own_workload();
         let hosts = rng.random_range(3..=if focused { 4 } else { 6 });
         let managers = if hosts >= 5 && rng.random_bool(0.3) { 5 } else { 3 };
         let everything = profile == Profile::Everything;
@@ -269,7 +282,9 @@ impl Options {
             records: in_half(0x7ec0),
             files: in_half(0xf11e),
             locks: profile.is(Profile::Churn) && ChaCha8Rng::seed_from_u64(seed ^ 0x10c4).random_bool(0.5),
-            volumes: focused || everything && ChaCha8Rng::seed_from_u64(seed ^ 0x701).random_bool(0.5),
+            volumes: profile == Profile::Volumes
+                || everything && ChaCha8Rng::seed_from_u64(seed ^ 0x701).random_bool(0.5),
+            containers: profile == Profile::Containers,
             outlives: short_lived_certs && rng.random_bool(OUTLIVES),
             weights: Weights {
                 clock_jump: if short_lived_certs { 0 } else { weights.clock_jump },

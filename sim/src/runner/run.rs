@@ -12,8 +12,8 @@ use shoal_core::store::State;
 use tokio::time::{Instant, sleep};
 
 use crate::checkers::{
-    AtMostOne, Bounded, Engines, FailureDelays, FalseDownChecker, Leaders, Logs, States, Trust, VolumeData,
-    Watch, WorldSnapshot, healed,
+    AtMostOne, Bounded, Containers, Engines, FailureDelays, FalseDownChecker, Leaders, Logs, States, Trust,
+    VolumeData, Watch, WorldSnapshot, broken_promises, healed,
 };
 use crate::engine::activity::Activity;
 use crate::engine::containers::Engine;
@@ -64,6 +64,7 @@ struct Checkers {
     volumes: VolumeData,
     delays: FailureDelays,
     at_most_one: AtMostOne,
+    containers: Containers,
     logs: Logs,
     bounded: Bounded,
     disks: Vec<SimDisk>,
@@ -87,6 +88,7 @@ impl Checkers {
             volumes,
             delays: FailureDelays::new(time_scale),
             at_most_one: AtMostOne::default(),
+            containers: Containers::default(),
             logs: Logs::new(time_scale, Rc::clone(&world.unlock_keys)),
             bounded: Bounded::new(world.hosts.len(), world.fabric.clone(), time_scale),
             disks: world.hosts.iter().map(|host| host.disk.clone()).collect(),
@@ -162,6 +164,8 @@ impl Checkers {
         let pins = workload.client.pins();
         report("volumes", self.volumes.observe(&activity, faults, &pins));
         report("at-most-one", self.at_most_one.observe(&snapshot, &activity));
+        let copies: Vec<_> = engines.iter().flat_map(Engine::copies).collect();
+        report("containers", self.containers.observe(&snapshot, &copies, &workload.promises.borrow()));
         report("delays", self.delays.observe(&snapshot, workload.has_malicious_worker(), &activity, &pins));
         report("watch", self.watch.observe(&snapshot, workload.has_malicious_worker(), &running));
         self.trace_leaders(leading);
@@ -213,7 +217,7 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
     let volumes = create_existing_volumes(&world);
     world.form().await.context("the cluster did not form")?;
     let client = Client::new(options, trace.clone());
-    if let Some(node) = any_manager(&world.nodes, 0).filter(|_| options.volumes) {
+    if let Some(node) = any_manager(&world.nodes, 0).filter(|_| options.volumes || options.containers) {
         client.configure_cluster(&node).await;
     }
     let formed = Instant::now();
@@ -242,7 +246,7 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
                 run_operations(plan, &workload, formed, &broken)
             );
             let verdict = match &result {
-                Ok(()) => heal(&client, &mut world, &engines, &broken).await,
+                Ok(()) => heal(&workload, &mut world, &broken).await,
                 Err(_) => Verdict::Passed,
             };
             over.set(true);
@@ -354,7 +358,8 @@ fn all_active(world: &World) -> bool {
 }
 
 /// Waits for the cluster to recover, then checks the guarantees made to clients.
-async fn heal(client: &Client, world: &mut World, engines: &[Engine], broken: &Cell<bool>) -> Verdict {
+async fn heal(workload: &Workload, world: &mut World, broken: &Cell<bool>) -> Verdict {
+    let Workload { client, engines, promises, .. } = workload;
     let mut give_up = Instant::now() + world.options.heal;
     let mut outlives = world.options.outlives;
     let mut active = false;
@@ -392,6 +397,7 @@ async fn heal(client: &Client, world: &mut World, engines: &[Engine], broken: &C
                             .map(|expectation| format!("clients: {expectation}"))
                             .collect();
                         violations.extend(accepted_forgeries(&state));
+                        violations.extend(broken_promises(&promises.borrow(), &state));
                         violations
                     });
                     let violations = violations.unwrap_or_default();

@@ -1,7 +1,8 @@
 //! Simulated parties outside the cluster, each running in its own task: API clients, the operator
 //! who rejoins lost nodes, and an outsider with a revoked join token.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::{LocalState, NodeApi as _};
 use shoal_actors::node::Node;
-use shoal_core::model::{Node as NodeObject, Role};
+use shoal_core::model::{ContainerId, Node as NodeObject, Role};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::engine::containers::Engine;
@@ -22,6 +23,7 @@ use crate::runner::plan::Plan;
 use crate::runner::world::{Newcomers, Nodes, World, joining};
 use crate::transport::fabric::Fabric;
 use crate::workload::client::{Client, host_of, pick};
+use crate::workload::containers::Promises;
 use crate::workload::operations::{Action, Operation};
 use crate::workload::reader::Reader;
 
@@ -71,7 +73,10 @@ pub struct Workload {
     newcomers: Newcomers,
     pub(crate) client: Client,
     pub(crate) trace: Trace,
-    pub(super) broken: Rc<std::cell::RefCell<Vec<String>>>,
+    pub(super) broken: Rc<RefCell<Vec<String>>>,
+    pub(crate) promises: Rc<RefCell<Promises>>,
+    /// The cluster containers of which a client has removed a copy.
+    pub(super) removed_containers: Rc<RefCell<BTreeSet<ContainerId>>>,
     pub(super) options: Rc<Options>,
     pub(super) fabric: Fabric,
     intruder_active: Rc<Cell<bool>>,
@@ -90,6 +95,8 @@ impl Workload {
             client,
             trace,
             broken: Rc::default(),
+            promises: Rc::default(),
+            removed_containers: Rc::default(),
             options: Rc::new(world.options.clone()),
             fabric: world.fabric.clone(),
             intruder_active: Rc::default(),
@@ -126,6 +133,10 @@ impl Workload {
             Action::Intruder { seed } => self.send_intruder(*seed).await,
             Action::RunContainer { pick } => self.run_container(*pick).await,
             Action::RemoveOrDisconnectContainer { pick } => self.remove_or_disconnect_container(*pick),
+            Action::CreateContainer(new) => self.create_container(operation.manager_pick, new).await,
+            Action::ChangeContainer { pick, what } => {
+                self.change_container(operation.manager_pick, *pick, *what).await
+            }
             Action::WriteAndRead { rounds } => {
                 let mut reader = Reader::new(operation.manager_pick);
                 reader.run(&self.nodes, *rounds).await;

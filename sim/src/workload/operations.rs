@@ -11,6 +11,7 @@ use shoal_core::model::{Availability, Role};
 
 use crate::runner::options::{Options, Profile};
 use crate::workload::apps::App;
+use crate::workload::containers::{ContainerAction, NETWORK_PICK, NewContainer};
 
 /// Maximum number of replicas per service.
 pub(crate) const REPLICAS_MAX: u64 = 6;
@@ -33,6 +34,8 @@ const ROOTS_EVERY: u32 = 25;
 const RUNS_EVERY: u32 = 3;
 /// Number of applications deployed at the start, so that they run when the first fault begins.
 const FIRST_APPS: usize = 4;
+/// Maximum number of cluster containers that are created at the same moment.
+const PARALLEL_CREATES_MAX: usize = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Shape {
@@ -201,6 +204,10 @@ pub enum Action {
     Drain { pick: u64, deadline_s: Option<u64> },
     /// Pins a volume to another node without copying its data.
     Pin { pick: u64 },
+    /// Creates a cluster container.
+    CreateContainer(NewContainer),
+    /// Starts, stops or removes a cluster container.
+    ChangeContainer { pick: u64, what: ContainerAction },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -218,9 +225,12 @@ type Pair = [fn(u64) -> Action; 2];
 /// Generates all operations of a run, sorted by time.
 #[must_use]
 pub fn generated(options: &Options) -> Vec<Operation> {
-    let mut all = if options.profile == Profile::Volumes { Vec::new() } else { general(options) };
+    let mut all = if options.profile.has_own_workload() { Vec::new() } else { general(options) };
     if options.volumes {
         all.extend(with_volumes(options));
+    }
+    if options.containers {
+        all.extend(with_containers(options));
     }
     all.sort_by_key(|operation| operation.at);
     all
@@ -263,6 +273,35 @@ fn with_volumes(options: &Options) -> Vec<Operation> {
             },
         };
         all.push(Operation { at, manager_pick: rng.random(), action });
+    });
+    all
+}
+
+fn with_containers(options: &Options) -> Vec<Operation> {
+    use ContainerAction::{Remove, RemoveOnEngine, Start, Stop};
+    let mut rng = ChaCha8Rng::seed_from_u64(options.seed ^ 0x626f);
+    let network = Action::CreateNetwork { pick: NETWORK_PICK };
+    let mut all = vec![Operation { at: Duration::ZERO, manager_pick: 0, action: network }];
+    every(options.change_every / 2, options.chaos, &mut rng, |at, rng| {
+        let pick = rng.random();
+        let actions = match rng.random_range(0..40) {
+            0..=11 => (0..rng.random_range(1..=PARALLEL_CREATES_MAX))
+                .map(|_| Action::CreateContainer(NewContainer::random(rng)))
+                .collect(),
+            12 => vec![Action::MaliciousWorker { pick }],
+            13 => vec![Action::Intruder { seed: pick }],
+            14 => {
+                vec![Action::SetRole { pick, role: if rng.random() { Role::Manager } else { Role::Worker } }]
+            }
+            15 => vec![Action::Drain { pick, deadline_s: None }],
+            16..=17 => vec![Action::SetAvailability { pick, availability: Availability::Active }],
+            18 => vec![Action::Create { replicas: 2, shape: Shape::Plain, rollout: Rollout::Unspecified }],
+            other => {
+                let what = [Start, Stop, Remove, Remove, RemoveOnEngine][other % 5];
+                vec![Action::ChangeContainer { pick, what }]
+            }
+        };
+        all.extend(actions.into_iter().map(|action| Operation { at, manager_pick: rng.random(), action }));
     });
     all
 }

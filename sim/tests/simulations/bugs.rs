@@ -102,6 +102,20 @@ fn at_most_one_checker_detects_injected_bugs() {
 
 #[test]
 #[ignore = "long simulation"]
+fn container_checkers_detect_injected_bugs() {
+    for (bug, violation) in [
+        ("container-name-not-reserved", "have the name contested"),
+        ("container-volume-not-pinned", "but its data is on"),
+        ("obsolete-copy-forgotten", "leaked copy"),
+        ("resources-ignored", "exceed its memory"),
+        ("failure-delay-ignored", "was rescheduled after an interruption"),
+    ] {
+        assert_detected("scheduler-cluster-containers", bug, violation);
+    }
+}
+
+#[test]
+#[ignore = "long simulation"]
 fn load_checkers_detect_trust_in_false_metrics() {
     for (bug, violation) in [
         ("worker-load-uncapped", "quiet is scaled"),

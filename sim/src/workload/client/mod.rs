@@ -189,6 +189,8 @@ impl Client {
             | Action::OldToken
             | Action::Intruder { .. }
             | Action::WriteAndRead { .. }
+            | Action::CreateContainer(_)
+            | Action::ChangeContainer { .. }
             | Action::RunContainer { .. }
             | Action::RemoveOrDisconnectContainer { .. } => {}
         }
