@@ -15,6 +15,7 @@ use shoal_core::version::{Feature, is_enabled};
 use super::audit::{self, Caller};
 use super::body::HttpResponse;
 use super::clock;
+use super::cluster::fleet::FactsCache;
 use super::error::HttpError;
 use super::execs::Execs;
 use super::images::LookupCache;
@@ -39,6 +40,7 @@ pub struct Context {
     /// Exec sessions started in containers on other nodes.
     pub(super) execs: Arc<Execs>,
     pub(super) lookups: Arc<LookupCache>,
+    pub(super) engine_facts: Arc<FactsCache>,
     /// Random seed of the dry run that this request belongs to, if any.
     pub(super) plan_seed: Option<u64>,
     /// Whether a dry run only validates its requests, so that registry lookups can be skipped.
@@ -149,7 +151,21 @@ impl Context {
         Ok(self.commit(expects, plain).await??)
     }
 
-    async fn commit(
+    /// Commits `write` with an audit entry that has the given description.
+    pub(super) async fn propose_described(
+        &self,
+        write: Write,
+        object: ObjectId,
+        description: String,
+    ) -> Result<(), HttpError> {
+        let entry = self.author().await.map(|(_, by)| Box::new(AuditEntry { by, description }.cut()));
+        let writes = [write].into_iter().chain(entry.map(|entry| Write::AuditEntry(object, entry)));
+        self.commit(Vec::new(), writes.collect()).await??;
+        Ok(())
+    }
+
+    /// Commits `writes` without checks or audit entries. The outer error is a timeout.
+    pub(super) async fn commit(
         &self,
         expects: Vec<Expect>,
         writes: Vec<Write>,

@@ -16,6 +16,8 @@ pub(super) struct RemoteExec {
     pub(super) node: NodeId,
     /// The ID in that node's engine.
     pub(super) id: String,
+    /// The ID of its container.
+    pub(super) container: String,
 }
 
 /// Remote exec instances by the ID that clients use.
@@ -47,7 +49,10 @@ mod tests {
 
     #[test]
     fn oldest_exec_is_evicted_at_capacity() {
-        let (execs, exec) = (Execs::default(), RemoteExec { node: NodeId::from_u128(1), id: "e".into() });
+        let (execs, exec) = (
+            Execs::default(),
+            RemoteExec { node: NodeId::from_u128(1), id: "e".into(), container: "c".into() },
+        );
         for number in 0..=ENTRIES_MAX {
             execs.remember(&number.to_string(), exec.clone());
         }

@@ -20,6 +20,7 @@ mod audit;
 mod body;
 mod case_insensitive;
 mod clock;
+mod cluster;
 mod context;
 mod convert;
 mod cross_site;

@@ -82,6 +82,8 @@ pub(super) enum Socket {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
     Full,
+    /// All requests, with the whole cluster in place of the local engine.
+    Cluster,
     /// Only the dashboard.
     Page,
     /// Only the requests listed in [`super::read_only`].
@@ -134,6 +136,12 @@ impl ApiListener {
                 Ok(Self { socket: Socket::Tls { listener, acceptor }, access: Access::Full, addr: bound })
             }
         }
+    }
+
+    /// Makes the listener a cluster endpoint, which presents all nodes as one Docker host.
+    #[must_use]
+    pub fn cluster(self) -> Self {
+        Self { access: Access::Cluster, ..self }
     }
 
     /// Restricts the listener to the dashboard.

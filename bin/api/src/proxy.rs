@@ -59,6 +59,10 @@ impl Engine {
         self.at.socket.is_some()
     }
 
+    pub(super) fn socket(&self) -> Option<&std::path::Path> {
+        self.at.socket.as_deref()
+    }
+
     /// Returns the API version that the engine last reported.
     pub(super) fn api_version(&self) -> Option<String> {
         self.api_version.lock().clone()
@@ -222,14 +226,34 @@ pub(super) async fn forward_to(
 /// 503 if the engine is unavailable.
 pub(super) async fn forward_read(
     context: &Arc<Context>,
+    parts: hyper::http::request::Parts,
+    bytes: Bytes,
+) -> Result<HttpResponse, HttpError> {
+    forward_read_to(context, EngineOf::ThisNode, parts, bytes).await
+}
+
+/// Like [`forward_read`], for the engine of any node.
+pub(super) async fn forward_read_to(
+    context: &Context,
+    engine: EngineOf,
     mut parts: hyper::http::request::Parts,
     bytes: Bytes,
 ) -> Result<HttpResponse, HttpError> {
     strip(&mut parts.headers);
+    Ok(relay_response(send_to(context, engine, strip_origin(with_body(parts, bytes))).await?))
+}
+
+/// Rebuilds a request with another body.
+pub(super) fn with_body(mut parts: hyper::http::request::Parts, bytes: Bytes) -> Request<Body> {
     parts.headers.remove(hyper::header::TRANSFER_ENCODING);
     parts.headers.insert(hyper::header::CONTENT_LENGTH, HeaderValue::from(bytes.len()));
-    let request = Request::from_parts(parts, body::full(bytes));
-    Ok(relay_response(context.engine.send(strip_origin(request)).await?))
+    Request::from_parts(parts, body::full(bytes))
+}
+
+/// A request extension that is dropped when the request's hijacked connection has closed.
+#[derive(Clone)]
+pub(super) struct CloseSignal {
+    pub(super) _sender: tokio::sync::mpsc::Sender<()>,
 }
 
 async fn forward_upgrade(
@@ -239,6 +263,7 @@ async fn forward_upgrade(
 ) -> Result<HttpResponse, HttpError> {
     let client = hyper::upgrade::on(&mut request);
     let permit = request.extensions_mut().remove::<ConnectionPermit>();
+    let signal = request.extensions_mut().remove::<CloseSignal>();
     let (mut parts, incoming) = request.into_parts();
     // Send the whole body first, because only raw bytes follow the engine's 101 response.
     let bytes = body::read(incoming).await?;
@@ -256,7 +281,7 @@ async fn forward_upgrade(
         return Ok(relay_response(response));
     }
     let engine = hyper::upgrade::on(&mut response);
-    tokio::spawn(splice(client, engine, context.stop.clone(), permit));
+    tokio::spawn(splice(client, engine, context.stop.clone(), (permit, signal)));
     let (parts, _) = response.into_parts();
     Ok(Response::from_parts(parts, body::full(Bytes::new())))
 }
@@ -293,7 +318,7 @@ async fn splice(
     client: OnUpgrade,
     engine: OnUpgrade,
     mut stop: tokio::sync::watch::Receiver<bool>,
-    permit: Option<ConnectionPermit>,
+    guards: (Option<ConnectionPermit>, Option<CloseSignal>),
 ) {
     let ends = async { Ok::<(Upgraded, Upgraded), hyper::Error>((client.await?, engine.await?)) };
     match ends.await {
@@ -306,7 +331,7 @@ async fn splice(
         }
         Err(error) => tracing::debug!(%error, "failed to upgrade connection"),
     }
-    drop(permit);
+    drop(guards);
 }
 
 /// Copies data in both directions. A half-close by the client is forwarded while the engine's

@@ -4,6 +4,7 @@
 //! Requests for other networks are passed to the engine.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -17,10 +18,51 @@ use shoal_runtime_docker as runtime;
 
 use super::networks::{inspect_engine_network, reject_cluster_bridge};
 use crate::body::{self, HttpResponse};
+use crate::cluster::engines;
 use crate::context::Context;
 use crate::error::HttpError;
-use crate::proxy;
+use crate::proxy::{self, EngineOf};
 use crate::query::{Query, escape};
+
+/// Timeout for inspecting a container on another node.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The node of a container.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Host {
+    pub(crate) engine: EngineOf,
+    /// The ID that the container's attachment must have. Only cluster containers have one.
+    pub(crate) attachment: Option<AttachmentId>,
+}
+
+impl Host {
+    pub(crate) const LOCAL: Self = Self { engine: EngineOf::ThisNode, attachment: None };
+
+    fn has_engine(self, context: &Context) -> bool {
+        self.engine != EngineOf::ThisNode || context.engine.is_configured()
+    }
+
+    async fn attach(
+        self,
+        context: &Context,
+        request: AttachRequest,
+    ) -> Result<Vec<Arc<Attachment>>, ApiError> {
+        match self.engine {
+            EngineOf::ThisNode => context.api.attach(request).await,
+            EngineOf::Node(node) | EngineOf::LogsOf(node) => context.api.attach_on(node, request).await,
+        }
+    }
+
+    async fn get(self, context: &Context, path: &str) -> Result<(StatusCode, Bytes), HttpError> {
+        match self.engine {
+            EngineOf::ThisNode => context.engine.fetch(path).await.map(|(status, _, bytes)| (status, bytes)),
+            EngineOf::Node(node) | EngineOf::LogsOf(node) => {
+                let request = engines::request(Method::GET, path, Bytes::new())?;
+                engines::fetch_within(context, node, request, INSPECT_TIMEOUT, body::BODY_BYTES_MAX).await
+            }
+        }
+    }
+}
 
 /// The relevant fields of the engine's container inspect response.
 struct Container {
@@ -42,25 +84,27 @@ impl Container {
 /// none, in which case the engine handles the request.
 async fn enter(
     context: &Context,
+    host: Host,
     container: (String, String),
     networks: Vec<NetworkRequest>,
 ) -> Result<Option<Arc<Attachment>>, HttpError> {
-    if networks.is_empty()
-        || !context.engine.is_configured()
-        || context.api.local().state != LocalState::Active
-    {
+    if networks.is_empty() || !host.has_engine(context) || context.api.local().state != LocalState::Active {
         return Ok(None);
     }
-    let id = context.with_rng(|rng| AttachmentId::random(rng));
+    let id = host.attachment.unwrap_or_else(|| context.with_rng(|rng| AttachmentId::random(rng)));
     let names: Vec<String> = networks.iter().map(|wanted| wanted.network.clone()).collect();
-    let error = match context.api.attach(AttachRequest::Attach { id, container, networks }).await {
+    let error = match host.attach(context, AttachRequest::Attach { id, container, networks }).await {
         Ok(attachments) => return Ok(attachments.into_iter().next()),
         Err(error) => error,
     };
     // Without a manager, the names cannot be resolved in the cluster. Networks local to the engine
     // must keep working regardless.
     let unknown = matches!(error, ApiError::NoLeader(_) | ApiError::NotInCluster);
-    if unknown && are_engine_networks(context, &names).await { Ok(None) } else { Err(error.into()) }
+    if unknown && host.engine == EngineOf::ThisNode && are_engine_networks(context, &names).await {
+        Ok(None)
+    } else {
+        Err(error.into())
+    }
 }
 
 /// Returns whether all `names` are engine networks that do not back a cluster network.
@@ -76,9 +120,9 @@ async fn are_engine_networks(context: &Context, names: &[String]) -> bool {
 
 /// Releases an attachment made by [`enter`], or only its entry for `network`. On failure, it is
 /// released when the node next reconciles its containers.
-async fn leave(context: &Context, attachment: &Attachment, network: Option<&TaskNetwork>) {
+async fn leave(context: &Context, host: Host, attachment: &Attachment, network: Option<&TaskNetwork>) {
     let network = network.map(|membership| membership.network.id);
-    if let Err(error) = context.api.attach(AttachRequest::Detach { id: attachment.id, network }).await {
+    if let Err(error) = host.attach(context, AttachRequest::Detach { id: attachment.id, network }).await {
         tracing::info!(%error, container = attachment.title(), "failed to release network attachment, will retry later");
     }
 }
@@ -95,12 +139,12 @@ pub(crate) async fn create(
     let networks = runtime::wanted(&wanted);
     let name = Query::parse(parts.uri.query())?.get("name").unwrap_or_default().to_owned();
     let (Some(attachment), Value::Object(mut wanted)) =
-        (enter(context, (String::new(), name), networks).await?, wanted)
+        (enter(context, Host::LOCAL, (String::new(), name), networks).await?, wanted)
     else {
         return proxy::forward_read(context, parts, bytes).await;
     };
     if let Err(problem) = runtime::attach_on_create(&mut wanted, &attachment) {
-        leave(context, &attachment, None).await;
+        leave(context, Host::LOCAL, &attachment, None).await;
         return Err(HttpError::field("NetworkingConfig.EndpointsConfig", problem));
     }
     make(context, parts, Value::Object(wanted), &attachment).await
@@ -117,7 +161,7 @@ async fn make(
 ) -> Result<HttpResponse, HttpError> {
     let response = proxy::forward_read(context, parts, wanted.to_string().into()).await?;
     if !response.status().is_success() {
-        leave(context, attachment, None).await;
+        leave(context, Host::LOCAL, attachment, None).await;
         return Ok(response);
     }
     let (head, content) = response.into_parts();
@@ -128,7 +172,7 @@ async fn make(
         // Remove the container: the client sees the creation as failed, and the addresses may soon
         // be reassigned.
         if remove(context, id).await {
-            leave(context, attachment, None).await;
+            leave(context, Host::LOCAL, attachment, None).await;
         }
         return Err(error);
     }
@@ -137,7 +181,7 @@ async fn make(
 
 /// Reports the ID and name of the attachment's container to the managers.
 async fn report_created(context: &Context, attachment: &Attachment, id: &str) -> Result<(), HttpError> {
-    let container = inspect(context, id).await?;
+    let container = inspect(context, Host::LOCAL, id).await?;
     let container =
         container.ok_or_else(|| HttpError::conflict("the container was removed during the request"))?;
     context.api.attach(AttachRequest::Created { id: attachment.id, container: container.names() }).await?;
@@ -161,10 +205,9 @@ async fn remove(context: &Context, id: &str) -> bool {
     }
 }
 
-/// Inspects a container on the local engine. Returns `None` if it does not exist.
-async fn inspect(context: &Context, name_or_id: &str) -> Result<Option<Container>, HttpError> {
-    let (status, _, bytes) =
-        context.engine.fetch(&format!("/containers/{}/json", escape(name_or_id))).await?;
+/// Inspects a container. Returns `None` if it does not exist.
+async fn inspect(context: &Context, host: Host, name_or_id: &str) -> Result<Option<Container>, HttpError> {
+    let (status, bytes) = host.get(context, &format!("/containers/{}/json", escape(name_or_id))).await?;
     if status == StatusCode::NOT_FOUND {
         return Ok(None);
     }
@@ -187,11 +230,12 @@ async fn inspect(context: &Context, name_or_id: &str) -> Result<Option<Container
 /// exist.
 async fn container_of(
     context: &Context,
+    host: Host,
     request: &Map<String, Value>,
 ) -> Result<Option<Container>, HttpError> {
     let named = request.iter().filter(|(key, _)| key.eq_ignore_ascii_case("Container"));
     match named.filter_map(|(_, value)| value.as_str()).next() {
-        Some(name_or_id) if context.engine.is_configured() => inspect(context, name_or_id).await,
+        Some(name_or_id) if host.has_engine(context) => inspect(context, host, name_or_id).await,
         _ => Ok(None),
     }
 }
@@ -210,8 +254,8 @@ fn renamed(parts: &mut Parts, network: &str, action: &str) -> Result<(), HttpErr
 ///
 /// Also returns `None` if no manager is reachable. The engine then handles the request alone, and
 /// the addresses of a disconnected container are released later.
-async fn attachment_of(context: &Context, container: &Container) -> Option<Arc<Attachment>> {
-    let all = context.api.attach(AttachRequest::List).await.unwrap_or_default();
+async fn attachment_of(context: &Context, host: Host, container: &Container) -> Option<Arc<Attachment>> {
+    let all = host.attach(context, AttachRequest::List).await.unwrap_or_default();
     all.into_iter().find(|attachment| attachment.container == container.id)
 }
 
@@ -220,45 +264,49 @@ fn attachment_in<'a>(attachment: &'a Attachment, network: &str) -> Option<&'a Ta
 }
 
 /// Forwards a request for a non-cluster network to the engine.
-async fn engines(
+async fn pass_on(
     context: &Arc<Context>,
+    host: Host,
     parts: Parts,
     bytes: Bytes,
     network: &str,
 ) -> Result<HttpResponse, HttpError> {
-    reject_cluster_bridge(context, network).await?;
-    proxy::forward_read(context, parts, bytes).await
+    if host.engine == EngineOf::ThisNode {
+        reject_cluster_bridge(context, network).await?;
+    }
+    proxy::forward_read_to(context, host.engine, parts, bytes).await
 }
 
 /// `POST /networks/{id}/connect`
 pub(crate) async fn connect(
     context: &Arc<Context>,
+    host: Host,
     request: Request<Body>,
     network: &str,
 ) -> Result<HttpResponse, HttpError> {
     let (mut parts, incoming) = request.into_parts();
     let bytes = body::read(incoming).await?;
     let Ok(Value::Object(mut wanted)) = serde_json::from_slice(&bytes) else {
-        return engines(context, parts, bytes, network).await;
+        return pass_on(context, host, parts, bytes, network).await;
     };
     let config = wanted.keys().find(|key| key.eq_ignore_ascii_case("EndpointConfig")).cloned();
     let config = config.unwrap_or_else(|| "EndpointConfig".to_owned());
     let settings = wanted.remove(&config).unwrap_or_default();
     let aliases = runtime::aliases(&settings);
     // Unknown containers and non-cluster networks are left to the engine.
-    let Some(container) = container_of(context, &wanted).await? else {
-        return engines(context, parts, bytes, network).await;
+    let Some(container) = container_of(context, host, &wanted).await? else {
+        return pass_on(context, host, parts, bytes, network).await;
     };
-    let known = attachment_of(context, &container).await;
+    let known = attachment_of(context, host, &container).await;
     if let Some(membership) = known.as_ref().and_then(|known| attachment_in(known, network)) {
         // Already connected. Let the engine return its own error.
         renamed(&mut parts, &membership.network.name, "connect")?;
-        return proxy::forward_read(context, parts, bytes).await;
+        return proxy::forward_read_to(context, host.engine, parts, bytes).await;
     }
     let aliases = aliases.into_iter().chain(container.hostname.clone()).collect();
     let requested = NetworkRequest { network: network.to_owned(), aliases };
-    let Some(attachment) = enter(context, container.names(), vec![requested]).await? else {
-        return engines(context, parts, bytes, network).await;
+    let Some(attachment) = enter(context, host, container.names(), vec![requested]).await? else {
+        return pass_on(context, host, parts, bytes, network).await;
     };
     let membership = attachment_in(&attachment, network);
     let membership = membership.ok_or_else(|| {
@@ -272,7 +320,8 @@ pub(crate) async fn connect(
             Ok(settings) => {
                 wanted.insert(config, settings);
                 renamed(&mut parts, &membership.network.name, "connect")?;
-                proxy::forward_read(context, parts, Value::Object(wanted).to_string().into()).await
+                proxy::forward_read_to(context, host.engine, parts, Value::Object(wanted).to_string().into())
+                    .await
             }
             Err(why) => Err(HttpError::field("EndpointConfig", why)),
         }
@@ -283,7 +332,12 @@ pub(crate) async fn connect(
         .as_ref()
         .map_or_else(|rejected| rejected.status.is_client_error(), |a| !a.status().is_success())
     {
-        leave(context, &attachment, Some(membership)).await;
+        leave(context, host, &attachment, Some(membership)).await;
+    } else if let Err(error) =
+        context.api.attach(AttachRequest::Created { id: attachment.id, container: container.names() }).await
+    {
+        // The report makes the node read the new links. A stopped container causes no engine event.
+        tracing::info!(%error, container = attachment.title(), "failed to report connected container");
     }
     response
 }
@@ -291,24 +345,25 @@ pub(crate) async fn connect(
 /// `POST /networks/{id}/disconnect`
 pub(crate) async fn disconnect(
     context: &Arc<Context>,
+    host: Host,
     request: Request<Body>,
     network: &str,
 ) -> Result<HttpResponse, HttpError> {
     let (mut parts, incoming) = request.into_parts();
     let bytes = body::read(incoming).await?;
     let wanted: Map<String, Value> = serde_json::from_slice(&bytes).unwrap_or_default();
-    let attachment = match container_of(context, &wanted).await? {
-        Some(container) => attachment_of(context, &container).await,
+    let attachment = match container_of(context, host, &wanted).await? {
+        Some(container) => attachment_of(context, host, &container).await,
         None => None,
     };
     let membership = attachment.as_ref().and_then(|attachment| attachment_in(attachment, network));
     let (Some(attachment), Some(membership)) = (&attachment, membership) else {
-        return engines(context, parts, bytes, network).await;
+        return pass_on(context, host, parts, bytes, network).await;
     };
     renamed(&mut parts, &membership.network.name, "disconnect")?;
-    let response = proxy::forward_read(context, parts, bytes).await?;
+    let response = proxy::forward_read_to(context, host.engine, parts, bytes).await?;
     if response.status().is_success() {
-        leave(context, attachment, Some(membership)).await;
+        leave(context, host, attachment, Some(membership)).await;
     }
     Ok(response)
 }
@@ -316,19 +371,20 @@ pub(crate) async fn disconnect(
 /// `POST /containers/{id}/rename?name`
 pub(crate) async fn rename(
     context: &Arc<Context>,
+    host: Host,
     request: Request<Body>,
     name_or_id: &str,
 ) -> Result<HttpResponse, HttpError> {
     let name =
         Query::parse(request.uri().query())?.get("name").map(|name| name.trim_start_matches('/').to_owned());
-    let container = if context.engine.is_configured() { inspect(context, name_or_id).await? } else { None };
+    let container = if host.has_engine(context) { inspect(context, host, name_or_id).await? } else { None };
     let attachment = match &container {
-        Some(container) => attachment_of(context, container).await,
+        Some(container) => attachment_of(context, host, container).await,
         None => None,
     };
     // Skip the managers if no name is given or the container is not attached to a cluster network.
     let (Some(name), Some(container), Some(attachment)) = (name, container, attachment) else {
-        return proxy::forward(context, request).await;
+        return proxy::forward_to(context, host.engine, request).await;
     };
     let wanted = |membership: &TaskNetwork| NetworkRequest {
         network: membership.network.id.to_string(),
@@ -336,12 +392,11 @@ pub(crate) async fn rename(
     };
     // Check with the managers first. They reject a name that would shadow a service.
     let known = (container.id.clone(), name);
-    enter(context, known, attachment.networks.iter().map(wanted).collect()).await?;
-    let response = proxy::forward(context, request).await;
+    enter(context, host, known, attachment.networks.iter().map(wanted).collect()).await?;
+    let response = proxy::forward_to(context, host.engine, request).await;
     if !response.as_ref().is_ok_and(|response| response.status().is_success())
-        && let Err(error) = context
-            .api
-            .attach(AttachRequest::Created { id: attachment.id, container: container.names() })
+        && let Err(error) = host
+            .attach(context, AttachRequest::Created { id: attachment.id, container: container.names() })
             .await
     {
         tracing::info!(%error, container = attachment.title(), "failed to restore container name after failed rename, will retry later");

@@ -60,7 +60,7 @@ fn bound_tasks(state: &State, service: &Service) -> Vec<v1::BoundTask> {
     bound.collect()
 }
 
-fn explanation(state: &State, explained: &Explanation) -> v1::Placement {
+pub(crate) fn explanation(state: &State, explained: &Explanation) -> v1::Placement {
     let task = |id: &TaskId| {
         let task = state.task(*id)?;
         Some(v1::PendingTask {

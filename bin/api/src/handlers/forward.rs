@@ -1,4 +1,4 @@
-//! Forwards requests for a task's container to the engine on the node that runs the task.
+//! Forwards requests for a container to the engine on the node that runs it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use hyper::{Request, Response, StatusCode, Uri};
 use serde_json::{Value, json};
 use shoal_core::model::{AUDIT_ENTRY_BYTES_MAX, NodeId, Task, TaskId};
 use shoal_core::store::{ObjectId, State};
+use tokio::task::JoinHandle;
 
 use crate::body::{self, HttpResponse};
 use crate::context::Context;
@@ -28,8 +29,26 @@ const INSPECT_BYTES_MAX: usize = 2 << 20;
 /// Maximum time that a response waits for its audit entry to be committed.
 const AUDIT_WAIT: Duration = Duration::from_secs(1);
 
+/// A container whose node is known.
+pub(crate) struct Target {
+    pub(crate) engine: EngineOf,
+    /// The engine's ID of the container.
+    pub(crate) id: String,
+    /// How audit entries refer to the container.
+    pub(crate) name: String,
+    /// The object whose history gets the audit entries.
+    pub(crate) audit_log: ObjectId,
+}
+
+impl Target {
+    pub(crate) fn of_task(task: &Task, engine: EngineOf) -> Self {
+        let (id, audit_log) = (container_id(task).to_owned(), ObjectId::Service(task.service_id));
+        Self { engine, id, name: task.slot_name(), audit_log }
+    }
+}
+
 /// Returns the engine's ID of the task's container, or an empty string if none was created.
-pub(super) fn container_id(task: &Task) -> &str {
+pub(crate) fn container_id(task: &Task) -> &str {
     task.status.container.as_ref().map_or("", |container| &container.container_id)
 }
 
@@ -38,7 +57,7 @@ pub(super) fn container_id(task: &Task) -> &str {
 ///
 /// # Errors
 /// 409 if several nodes report a container with this ID.
-pub(super) fn find(state: &State, wanted: &str) -> Result<Option<Arc<Task>>, HttpError> {
+pub(crate) fn find(state: &State, wanted: &str) -> Result<Option<Arc<Task>>, HttpError> {
     let wanted = wanted.trim_start_matches('/');
     if wanted.len() >= ID_CHARS_MIN && is_hex(wanted) {
         let mut claims = state.tasks().filter(|task| container_id(task).starts_with(wanted));
@@ -64,7 +83,8 @@ fn duplicate_id(id: &str, task: &Task, other: &str) -> HttpError {
     ))
 }
 
-fn find_by_name(state: &State, wanted: &str) -> Option<Arc<Task>> {
+/// Finds a task by its ID, its name or the name of its slot.
+pub(crate) fn find_by_name(state: &State, wanted: &str) -> Option<Arc<Task>> {
     let has_any = |task: &&Arc<Task>| !container_id(task).is_empty();
     // A task name ends with the task ID.
     let own = wanted.rsplit('.').next().unwrap_or(wanted).parse().ok().and_then(|id| state.task(id));
@@ -95,20 +115,35 @@ pub(crate) async fn container(
     if is_shadowed(context, &task, is_local, wanted).await? {
         return proxy::forward(context, request).await;
     }
-    let container = container_id(&task);
-    *request.uri_mut() = renamed(request.uri(), container)?;
-    let engine = if is_local { EngineOf::ThisNode } else { EngineOf::Node(node) };
-    let access = describe_access(&request, action, &task);
-    let mut response = proxy::forward_to(context, engine, request).await?;
-    if !is_local && response.status().is_success() {
+    let target = Target::of_task(&task, if is_local { EngineOf::ThisNode } else { EngineOf::Node(node) });
+    *request.uri_mut() = renamed(request.uri(), &target.id)?;
+    relay(context, request, &target, action).await
+}
+
+/// Forwards a request whose path has the container's ID, and audits access to its files.
+pub(crate) async fn relay(
+    context: &Arc<Context>,
+    request: Request<Body>,
+    target: &Target,
+    action: &[&str],
+) -> Result<HttpResponse, HttpError> {
+    let access = describe_access(&request, action, &target.name);
+    let mut response = proxy::forward_to(context, target.engine, request).await?;
+    if let EngineOf::Node(node) = target.engine
+        && response.status().is_success()
+    {
         response = match action {
-            ["exec"] => register_exec(context, node, response).await?,
-            ["json"] => verify_inspect(container, response).await?,
+            ["exec"] => register_exec(context, node, &target.id, response).await?,
+            ["json"] => verify_inspect(&target.id, response).await?,
             _ => response,
         };
     }
     if let Some(access) = access.filter(|_| response.status().as_u16() < 300) {
-        audit(context, &task, access).await;
+        let commit = audit(context, target.audit_log, access);
+        // Every `docker run` attaches, and must not wait for another commit.
+        if !matches!((target.audit_log, action), (ObjectId::Container(_), ["attach"])) {
+            let _ = tokio::time::timeout(AUDIT_WAIT, commit).await;
+        }
     }
     Ok(response)
 }
@@ -142,6 +177,7 @@ async fn is_shadowed(
 async fn register_exec(
     context: &Context,
     node: NodeId,
+    container: &str,
     response: HttpResponse,
 ) -> Result<HttpResponse, HttpError> {
     let remote_id = remote::read_field(response.into_body(), "Id").await?;
@@ -149,7 +185,7 @@ async fn register_exec(
         return Err(remote::invalid("malformed exec ID"));
     }
     let id: String = context.with_rng(|rng| (0..4).map(|_| format!("{:016x}", rng.next_u64())).collect());
-    context.execs.remember(&id, RemoteExec { node, id: remote_id });
+    context.execs.remember(&id, RemoteExec { node, id: remote_id, container: container.to_owned() });
     Ok(body::json(StatusCode::CREATED, &json!({ "Id": id })))
 }
 
@@ -164,11 +200,11 @@ async fn verify_inspect(container: &str, response: HttpResponse) -> Result<HttpR
     Ok(Response::from_parts(head, body::full(bytes)))
 }
 
-/// Describes a request that can read or change the files of a task, including its secrets.
+/// Describes a request that can read or change the files of a container, including its secrets.
 /// Commands are omitted, because they may contain passwords.
-fn describe_access(request: &Request<Body>, action: &[&str], task: &Task) -> Option<String> {
+fn describe_access(request: &Request<Body>, action: &[&str], name: &str) -> Option<String> {
     let query = Query::parse(request.uri().query()).unwrap_or_default();
-    let (name, path) = (task.slot_name(), query.get("path").unwrap_or_default());
+    let path = query.get("path").unwrap_or_default();
     Some(match (request.method().as_str(), action) {
         (_, ["exec"]) => format!("ran a command in {name}"),
         (_, ["attach", ..]) => format!("attached to {name}"),
@@ -179,14 +215,13 @@ fn describe_access(request: &Request<Body>, action: &[&str], task: &Task) -> Opt
     })
 }
 
-/// Logs a container access and adds it to the service's audit log. Waits at most `AUDIT_WAIT` for
-/// the commit, so that containers stay accessible without a leader.
-async fn audit(context: &Arc<Context>, task: &Task, mut access: String) {
+/// Logs a container access and adds it to the audit log of `object`. The entry is committed in the
+/// background, so that containers stay accessible without a leader.
+pub(crate) fn audit(context: &Arc<Context>, object: ObjectId, mut access: String) -> JoinHandle<()> {
     access.truncate(access.floor_char_boundary(AUDIT_ENTRY_BYTES_MAX));
-    tracing::info!(caller = ?context.caller, task = %task.id, access, "container accessed");
-    let (context, service) = (Arc::clone(context), ObjectId::Service(task.service_id));
-    let commit = tokio::spawn(async move { context.record_audit_entry(service, access).await });
-    let _ = tokio::time::timeout(AUDIT_WAIT, commit).await;
+    tracing::info!(caller = ?context.caller, ?object, access, "container accessed");
+    let context = Arc::clone(context);
+    tokio::spawn(async move { context.record_audit_entry(object, access).await })
 }
 
 /// `/exec/{id}/…`

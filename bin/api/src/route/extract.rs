@@ -16,7 +16,7 @@ use crate::error::HttpError;
 use crate::query::Query;
 
 /// Extracts the context of the request's connection.
-pub(super) type Ctx = Extension<Arc<Context>>;
+pub(crate) type Ctx = Extension<Arc<Context>>;
 
 fn extension<T: Clone + Send + Sync + 'static>(extensions: &Extensions) -> Result<T, HttpError> {
     let missing = || HttpError::internal(format!("the request has no {}", std::any::type_name::<T>()));
@@ -40,12 +40,12 @@ impl<S: Sync> FromRequestParts<S> for Query {
 }
 
 /// A request with its query parsed and its body read, within the size limit for its path.
-pub(super) struct Call {
-    pub(super) context: Arc<Context>,
-    pub(super) path: RequestPath,
-    pub(super) query: Query,
-    pub(super) headers: HeaderMap,
-    pub(super) body: Bytes,
+pub(crate) struct Call {
+    pub(crate) context: Arc<Context>,
+    pub(crate) path: RequestPath,
+    pub(crate) query: Query,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Bytes,
 }
 
 impl<S: Sync> FromRequest<S> for Call {

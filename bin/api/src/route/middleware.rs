@@ -51,7 +51,7 @@ pub(super) async fn check_access(
 ) -> Result<HttpResponse, HttpError> {
     let segments = path.segments();
     match context.access {
-        Access::Full => {}
+        Access::Full | Access::Cluster => {}
         Access::ReadOnly => {
             if let Err(error) = read_only::check(&request, &segments) {
                 // Read the body first, or a client that is still sending would see a broken pipe

@@ -5,7 +5,8 @@
 //! 1. [`middleware::count_rejections`] records the outcome.
 //! 2. [`middleware::decode_path`] decodes the path, and checks and removes the API version.
 //! 3. [`middleware::check_access`] decides whether the listener allows the request.
-//! 4. The router selects a route in [`table`] or in the dashboard.
+//! 4. The router selects a route in [`table`] or in the dashboard. On a cluster endpoint, the routes
+//!    in [`cluster::routes`] take precedence.
 //! 5. [`middleware::restore_request`] restores the URI that the client sent.
 //! 6. [`middleware::reject_cross_site`] protects the API. The dashboard has its own checks.
 
@@ -20,16 +21,21 @@ use std::sync::{Arc, LazyLock};
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
-use axum::middleware::from_fn;
+use axum::middleware::{Next, from_fn};
 use bytes::Bytes;
 use hyper::http::request::Parts;
 use tower::util::BoxCloneSyncService;
 use tower::{ServiceBuilder, ServiceExt as _};
 
+pub(crate) use self::extract::{Call, Ctx};
 pub use self::path::RequestPath;
 pub(crate) use self::path::{API_MAX, API_MIN, ApiVersion, version_of};
+pub(crate) use self::table::{Routes, target};
 use crate::body::HttpResponse;
+use crate::cluster;
 use crate::context::Context;
+use crate::error::HttpError;
+use crate::listen::Access;
 
 /// The routes with their middleware. Each request must have an `Arc<Context>` extension.
 pub(crate) type ApiService = BoxCloneSyncService<Request, HttpResponse, Infallible>;
@@ -42,8 +48,40 @@ pub(crate) fn service(dashboard: Router) -> ApiService {
         .layer(from_fn(middleware::count_rejections))
         .layer(from_fn(middleware::decode_path))
         .layer(from_fn(middleware::check_access))
+        .layer(from_fn(select_endpoint))
         .service(finish(routes));
     BoxCloneSyncService::new(service)
+}
+
+/// Passes the engine requests of a cluster endpoint to its own routes.
+async fn select_endpoint(
+    context: Ctx,
+    path: RequestPath,
+    request: Request,
+    next: Next,
+) -> Result<HttpResponse, HttpError> {
+    static ROUTES: LazyLock<Router> =
+        LazyLock::new(|| finish(cluster::routes::all().router.layer(from_fn(middleware::reject_cross_site))));
+    let first = path.segment(0);
+    let is_shared = matches!(first, "swarm" | "shoal" | "ui") || table::OBJECTS.contains(&first);
+    if context.access != Access::Cluster || is_shared {
+        return Ok(next.run(request).await);
+    }
+    if let Err(error) = context.api.state() {
+        crate::body::discard(request.into_body()).await;
+        return Err(error.into());
+    }
+    let Ok(response) = ROUTES.clone().oneshot(request).await;
+    Ok(response)
+}
+
+/// Handles a request of the cluster endpoint as the node endpoint does.
+pub(crate) async fn as_node(path: RequestPath, mut request: Request) -> Result<HttpResponse, HttpError> {
+    static ROUTES: LazyLock<Router> = LazyLock::new(|| finish(table::api()));
+    let original = std::mem::replace(request.uri_mut(), path.routing_uri()?);
+    request.extensions_mut().insert(axum::extract::OriginalUri(original));
+    let Ok(response) = ROUTES.clone().oneshot(request).await;
+    Ok(response)
 }
 
 /// Handles a request as part of a dry run. `context` must be backed by a `PlannedCluster`.

@@ -90,13 +90,17 @@ impl RequestPath {
         self.segments.iter().map(String::as_str).collect()
     }
 
+    pub(crate) fn version(&self) -> Option<ApiVersion> {
+        self.version
+    }
+
     /// Returns the segment at `index`, or an empty string if the path is shorter.
-    pub(super) fn segment(&self, index: usize) -> &str {
+    pub(crate) fn segment(&self, index: usize) -> &str {
         self.segments.get(index).map_or("", String::as_str)
     }
 
     /// Returns the object's ID or name in a path such as `/services/{id}/update`.
-    pub(super) fn id(&self) -> &str {
+    pub(crate) fn id(&self) -> &str {
         self.segment(1)
     }
 

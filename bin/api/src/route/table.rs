@@ -14,32 +14,34 @@ use shoal_core::model::ContentKind;
 use super::RequestPath;
 use super::extract::{Call, Ctx};
 use crate::body::HttpResponse;
+use crate::cluster::containers::{explain_existing, explain_request};
 use crate::error::HttpError;
+use crate::handlers::containers::Host;
 use crate::handlers::{
-    containers, contents, events, explain, forward, history, logs, names, networks, nodes, overview, plans,
-    ports, prune, schedules, services, swarm, system, tasks, volumes,
+    container_list, containers, contents, events, explain, forward, history, logs, names, networks, nodes,
+    overview, plans, ports, prune, schedules, services, swarm, system, tasks, volumes,
 };
 use crate::proxy;
 use crate::query::Query;
 
 /// First path segments of the endpoints in [`object_routes`].
-const OBJECTS: [&str; 5] = ["nodes", "services", "tasks", "secrets", "configs"];
+pub(super) const OBJECTS: [&str; 5] = ["nodes", "services", "tasks", "secrets", "configs"];
 
 /// Builds a [`Router`] that matches methods like Docker. A request with an unlisted method is
 /// treated like one with an unknown path. By default, axum would respond with 405, and would pass
 /// `HEAD` to the `GET` handler.
-struct Routes {
-    router: Router,
+pub(crate) struct Routes {
+    pub(super) router: Router,
     other_methods: MethodRouter,
 }
 
 impl Routes {
-    fn new<T: 'static>(fallback: impl Handler<T, ()>) -> Self {
+    pub(crate) fn new<T: 'static>(fallback: impl Handler<T, ()>) -> Self {
         let other_methods = any(fallback.clone()).head(fallback.clone());
         Self { router: Router::new().fallback(fallback), other_methods }
     }
 
-    fn route(mut self, path: &str, methods: MethodRouter) -> Self {
+    pub(crate) fn route(mut self, path: &str, methods: MethodRouter) -> Self {
         self.router = self.router.route(path, methods.merge(self.other_methods.clone()));
         self
     }
@@ -99,13 +101,13 @@ fn engine_routes(routes: Routes) -> Routes {
         .route(
             "/networks/{id}/connect",
             post(async |context: Ctx, path: RequestPath, request: Request| {
-                containers::connect(&context, request, path.id()).await
+                containers::connect(&context, Host::LOCAL, request, path.id()).await
             }),
         )
         .route(
             "/networks/{id}/disconnect",
             post(async |context: Ctx, path: RequestPath, request: Request| {
-                containers::disconnect(&context, request, path.id()).await
+                containers::disconnect(&context, Host::LOCAL, request, path.id()).await
             }),
         )
         .route(
@@ -115,7 +117,7 @@ fn engine_routes(routes: Routes) -> Routes {
         .route(
             "/containers/{id}/rename",
             post(async |context: Ctx, path: RequestPath, request: Request| {
-                containers::rename(&context, request, path.id()).await
+                containers::rename(&context, Host::LOCAL, request, path.id()).await
             }),
         )
 }
@@ -207,7 +209,15 @@ fn shoal_routes(routes: Routes) -> Routes {
             post(async |context: Ctx, request: Request| plans::apply(&context, request).await),
         )
         .route("/shoal/v1/ports", get(async |c: Call| ports::list(&c.context, &c.query)))
-        .route("/shoal/v1/explain", get(async |c: Call| explain::service(&c.context, &c.query).await))
+        .route(
+            "/shoal/v1/explain",
+            get(async |c: Call| match c.query.get("container") {
+                Some(container) => explain_existing(&c.context, container).await,
+                None => explain::service(&c.context, &c.query).await,
+            }),
+        )
+        .route("/shoal/v1/explain/container", post(explain_request))
+        .route("/shoal/v1/containers", get(async |c: Call| container_list::list(&c.context, &c.query).await))
         .route("/shoal/v1/history", get(async |c: Call| history::list(&c.context, &c.query).await))
         .route("/shoal/v1/overview", get(async |c: Call| overview::show(&c.context)))
         .route("/shoal/v1/names", get(async |c: Call| names::list(&c.context, &c.query).await))
@@ -258,6 +268,6 @@ async fn not_found(request: Request) -> Result<HttpResponse, HttpError> {
 }
 
 /// Returns the path and query, unmodified.
-fn target(uri: &Uri) -> &str {
+pub(crate) fn target(uri: &Uri) -> &str {
     uri.path_and_query().map_or("/", |target| target.as_str())
 }

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use shoal_actors::api::{
-    ApiError, EventStream, Freshness, InitOptions, JoinOptions, Local, LocalState, NodeApi,
+    ApiError, CreateError, CreatedContainer, EventStream, Freshness, InitOptions, JoinOptions, Local,
+    LocalState, NodeApi,
 };
 use shoal_actors::engine::EngineConnection;
 use shoal_core::attach::{self, AttachError, AttachRequest};
@@ -17,7 +18,8 @@ use shoal_core::labels::FOUNDED;
 use shoal_core::metrics::{Metric, MetricsCache, NodeMetrics, Plot, Point, Sample};
 use shoal_core::model::{EngineImage, ServiceId, *};
 use shoal_core::root_rotation::next_step;
-use shoal_core::store::{Command, Event, State, Write};
+use shoal_core::scheduler::Scheduler;
+use shoal_core::store::{Command, ContainerChange, Event, State, Write};
 use shoal_core::version::ShoalVersion;
 use shoal_net::mesh::{MeshStats, PortStats};
 use shoal_net::pki::ca::{CertificateAuthority, ROOT_VALIDITY};
@@ -356,13 +358,46 @@ impl NodeApi for Fake {
     }
 
     async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
+        self.attach_on(OWN, request).await
+    }
+
+    /// Schedules and records the container without contacting an engine.
+    async fn create_container(
+        &self,
+        container: ClusterContainer,
+        volumes: Vec<ClusterVolume>,
+        request: CreateRequest,
+    ) -> Result<CreatedContainer, CreateError> {
+        let state = self.now();
+        let node =
+            Scheduler::new(&state).choose_node(&state, &container).map_err(CreateError::Unplaceable)?;
+        // The request is kept where tests can read it.
+        let spec = ClusterContainerSpec { reschedule_request: Some(request), ..(*container.spec).clone() };
+        let container = ClusterContainer { spec: Arc::new(spec), ..container };
+        let changes = [
+            ContainerChange::Create(Box::new(container.clone())),
+            ContainerChange::Assign(node),
+            ContainerChange::Created(format!("{:064x}", container.id.as_u128()).chars().rev().collect()),
+        ];
+        let volumes = volumes.into_iter().map(|volume| Write::ClusterVolumeCreate(volume.into()));
+        let writes = volumes.chain(changes.map(|change| change.to(&container))).collect();
+        self.commit(Command { writes, at: Timestamp(state.applied()), ..Command::default() })?;
+        let container = Arc::clone(self.now().container(container.id).unwrap());
+        Ok(CreatedContainer { container, warnings: Vec::new() })
+    }
+
+    async fn attach_on(
+        &self,
+        node: NodeId,
+        request: AttachRequest,
+    ) -> Result<Vec<Arc<Attachment>>, ApiError> {
         if NodeApi::local(self).state != LocalState::Active {
             return Err(ApiError::NotInCluster);
         }
         if self.inner.lock().faults.no_leader {
             return Err(ApiError::NoLeader("2 of 3 managers are unreachable".into()));
         }
-        let mut plan = attach::plan(&self.now(), OWN, &request).map_err(|error| match error {
+        let mut plan = attach::plan(&self.now(), node, &request).map_err(|error| match error {
             AttachError::Rejected(rejected) => ApiError::Rejected(rejected),
             error => ApiError::Conflict(error.to_string()),
         })?;

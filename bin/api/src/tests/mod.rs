@@ -1,6 +1,8 @@
 //! Black-box tests of the HTTP API, using real sockets and a fake node.
 
 mod allocator;
+mod cluster_containers;
+mod cluster_objects;
 mod containers;
 mod conversions;
 mod docker_client;

@@ -1,0 +1,284 @@
+//! Turns a create request into a pending cluster container, by resolving the image, networks,
+//! volumes and containers that it refers to.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::{Method, StatusCode};
+use serde_json::{Map, Value, json};
+use shoal_core::image::Reference;
+use shoal_core::model::limits::SERVICE_BYTES_MAX;
+use shoal_core::model::{
+    ClusterContainer, ClusterContainerSpec, ClusterVolume, ContainerId, CreateRequest, ExpressionKind,
+    NodeId, NodeRestriction, PortConfig, ResolvedImage, Resources, RestrictionCause, Secret,
+};
+use shoal_core::store::State;
+
+use super::find::find;
+use super::json::{self, items, text};
+use super::settings::{self, Storage};
+use crate::cluster::engines::{self, LIST_TIMEOUT};
+use crate::cluster::{images, networks, volumes};
+use crate::context::Context;
+use crate::error::HttpError;
+use crate::handlers::networks::resolve as resolve_network;
+use crate::query::{Query, escape};
+use crate::route::ApiVersion;
+
+/// Maximum number of volumes, networks or containers that a request refers to. Each may cost a
+/// request to every node.
+const REFERENCES_MAX: usize = 128;
+/// Maximum number of exposed ports that are taken from a worker's image.
+const WORKER_PORTS_MAX: usize = 64;
+/// Maximum number of JSON values in an image's description.
+const IMAGE_VALUES_MAX: usize = 20_000;
+
+/// A container that is ready to be scheduled.
+pub(super) struct Draft {
+    /// `None` if the client did not choose one.
+    pub(super) name: Option<String>,
+    pub(super) spec: ClusterContainerSpec,
+    pub(super) ports: Vec<PortConfig>,
+    /// The volumes that the cluster does not have yet.
+    pub(super) volumes: Vec<ClusterVolume>,
+    pub(super) request: CreateRequest,
+}
+
+impl Draft {
+    /// Validates a create request and resolves its references. If no node has the image, the
+    /// container is restricted to no nodes.
+    pub(super) async fn new(
+        context: &Context,
+        state: &State,
+        version: Option<ApiVersion>,
+        query: &Query,
+        bytes: &[u8],
+    ) -> Result<Self, HttpError> {
+        let name = query.get("name").map(settings::container_name).transpose()?.map(str::to_owned);
+        let mut body = json::create_request(bytes)?;
+        let image = text(&body["Image"]).to_owned();
+        if image.is_empty() {
+            return Err(HttpError::field("Image", "missing required field: expected an image name"));
+        }
+        let (directives, labels) = settings::directives(&mut body)?;
+        let spec = ClusterContainerSpec {
+            image,
+            labels,
+            expressions: directives.expressions,
+            permissions: settings::permissions(state, &body["HostConfig"])?,
+            resources: settings::resources(state, &mut body["HostConfig"], &Resources::default()),
+            ..ClusterContainerSpec::default()
+        };
+        let mut resolver = Resolver { context, state, spec, body, is_rescheduled: directives.reschedule };
+        let exposed = resolver.image().await?;
+        let ports = settings::ports(&mut resolver.body, &exposed)?;
+        resolver.image_affinities().await;
+        resolver.networks().await?;
+        resolver.dependencies().await?;
+        let volumes = resolver.storage().await?;
+        let Resolver { mut spec, body, .. } = resolver;
+        let request = CreateRequest {
+            api_version: version.map(|version| version.to_string()).unwrap_or_default(),
+            platform: query.get("platform").unwrap_or_default().to_owned(),
+            body: Secret(body.to_string().into_bytes()),
+        };
+        if (directives.reschedule || !volumes.is_empty()) && request.body.0.len() > SERVICE_BYTES_MAX {
+            return Err(HttpError::too_large(SERVICE_BYTES_MAX));
+        }
+        spec.reschedule_request = directives.reschedule.then(|| request.clone());
+        Ok(Self { name, spec, ports, volumes, request })
+    }
+
+    /// Returns a pending record with a new ID.
+    pub(super) fn container(&self, context: &Context, name: String) -> ClusterContainer {
+        let id = context.with_rng(|rng| ContainerId::random(rng));
+        let (spec, ports) = (Arc::new(self.spec.clone()), self.ports.clone());
+        ClusterContainer { id, name, spec, ports, ..ClusterContainer::default() }
+    }
+
+    /// Returns the nodes that have the image, if no manager has it.
+    pub(super) fn image_holders(&self) -> Option<&BTreeSet<NodeId>> {
+        self.spec.restrictions.iter().find(|it| it.cause == RestrictionCause::Image).map(|it| &it.nodes)
+    }
+
+    /// Changes the draft as if the client had pulled the image.
+    pub(super) fn assume_pulled(&mut self) {
+        self.spec.restrictions.retain(|restriction| restriction.cause != RestrictionCause::Image);
+    }
+}
+
+struct Resolver<'a> {
+    context: &'a Context,
+    state: &'a State,
+    spec: ClusterContainerSpec,
+    body: Value,
+    is_rescheduled: bool,
+}
+
+fn check_count(count: usize, kind: &str) -> Result<(), HttpError> {
+    if count > REFERENCES_MAX {
+        return Err(HttpError::invalid(format!("too many {kind}: expected at most {REFERENCES_MAX}")));
+    }
+    Ok(())
+}
+
+fn exposed_ports(image: &[u8]) -> Result<Vec<String>, HttpError> {
+    let image: Value = json::response(image, IMAGE_VALUES_MAX)?;
+    Ok(image["Config"]["ExposedPorts"].as_object().into_iter().flat_map(Map::keys).cloned().collect())
+}
+
+/// Splits a link into the container and its alias. Inspect shows links as `/db:/web/alias`.
+fn split_link(link: &str) -> (&str, &str) {
+    let (container, alias) = link.split_once(':').unwrap_or((link, link));
+    (container.trim_start_matches('/'), alias.rsplit('/').next().unwrap_or(alias))
+}
+
+impl Resolver<'_> {
+    fn restrict(&mut self, cause: RestrictionCause, nodes: impl IntoIterator<Item = NodeId>) {
+        self.spec.restrictions.push(NodeRestriction { cause, nodes: nodes.into_iter().collect() });
+    }
+
+    /// Resolves the image. Returns its exposed ports if the request needs them.
+    async fn image(&mut self) -> Result<Vec<String>, HttpError> {
+        let needs_ports = settings::uses_exposed_ports(&self.body);
+        if let Some(image) = self.context.api.find_image(&self.spec.image, None).await? {
+            self.spec.resolved_image = Some(ResolvedImage::Engine(image));
+            if !needs_ports {
+                return Ok(Vec::new());
+            }
+            let target = format!("/images/{}/json", image.id);
+            return match engines::fetch(self.context, image.node, Method::GET, &target, Bytes::new()).await? {
+                (StatusCode::OK, bytes) => exposed_ports(&bytes),
+                _ => Err(no_such_image(&self.spec.image)),
+            };
+        }
+        let target = format!("/images/{}/json", escape(&Reference::parse(&self.spec.image).exact()));
+        let replies = engines::gather(self.context, self.state, Method::GET, &target, LIST_TIMEOUT).await;
+        let (mut holders, mut exposed) = (Vec::new(), BTreeSet::new());
+        for (node, reply) in replies {
+            let Ok((StatusCode::OK, bytes)) = reply else { continue };
+            let Ok(ports) = exposed_ports(&bytes) else { continue };
+            holders.push(node.id);
+            exposed.extend(ports.into_iter().filter(|_| needs_ports).take(WORKER_PORTS_MAX));
+        }
+        self.restrict(RestrictionCause::Image, holders);
+        Ok(exposed.into_iter().collect())
+    }
+
+    async fn image_affinities(&mut self) {
+        for expression in self.spec.expressions.clone().into_iter().filter(|it| it.is_image_affinity()) {
+            let holders = images::holders(self.context, self.state, &expression).await;
+            let nodes = self.state.nodes().map(|node| node.id);
+            let passing: Vec<_> = nodes.filter(|node| expression.passes(holders.contains(node))).collect();
+            self.restrict(RestrictionCause::ImageAffinity(expression), passing);
+        }
+    }
+
+    /// Checks that the networks exist, and pins the container to the node of a local network.
+    async fn networks(&mut self) -> Result<(), HttpError> {
+        let wanted = shoal_runtime_docker::wanted(&self.body);
+        check_count(wanted.len(), "networks")?;
+        for network in wanted.into_iter().map(|wanted| wanted.network) {
+            let overlay = resolve_network(self.state, &network).ok();
+            let is_exact =
+                overlay.as_ref().is_some_and(|it| it.spec.name == network || it.id.to_string() == network);
+            let local =
+                if is_exact { None } else { networks::locate(self.context, self.state, &network).await? };
+            let name = match (local, overlay) {
+                (Some((node, _)), _) => {
+                    self.restrict(RestrictionCause::Dependency(format!("network {network}")), [node]);
+                    network.rsplit('/').next().unwrap_or(&network).to_owned()
+                }
+                (None, Some(overlay)) => overlay.spec.name.clone(),
+                (None, None) => return Err(HttpError::not_found(format!("network {network} not found"))),
+            };
+            if self.body["HostConfig"]["NetworkMode"] == network {
+                self.body["HostConfig"]["NetworkMode"] = json!(name);
+            }
+            if let Some(Value::Object(endpoints)) = self.body.pointer_mut("/NetworkingConfig/EndpointsConfig")
+                && let Some(mut endpoint) = endpoints.remove(&network)
+            {
+                // The engine prefers the ID, but knows an overlay under the ID of its own bridge.
+                endpoint.as_object_mut().and_then(|endpoint| endpoint.remove("NetworkID"));
+                endpoints.insert(name, endpoint);
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps the container on the node of those whose namespaces, volumes or legacy links it uses.
+    async fn dependencies(&mut self) -> Result<(), HttpError> {
+        let mut host = self.body["HostConfig"].take();
+        check_count(items(&host["VolumesFrom"]).chain(items(&host["Links"])).count(), "linked containers")?;
+        for field in ["NetworkMode", "PidMode", "IpcMode"] {
+            if let Some(other) = text(&host[field]).strip_prefix("container:") {
+                host[field] = json!(format!("container:{}", self.depend_on(other).await?));
+            }
+        }
+        for from in json::items_mut(&mut host, "VolumesFrom") {
+            let (other, mode) = text(from).split_at(text(from).find(':').unwrap_or_else(|| text(from).len()));
+            *from = json!(format!("{}{mode}", self.depend_on(other).await?));
+        }
+        // In other networks, a link is only a DNS alias.
+        if matches!(text(&host["NetworkMode"]), "" | "default" | "bridge") {
+            for link in json::items_mut(&mut host, "Links") {
+                let (other, alias) = split_link(text(link));
+                // A 404 would make the client pull the image.
+                let other = self.depend_on(other).await.map_err(|error| match error.status {
+                    StatusCode::NOT_FOUND => {
+                        HttpError::invalid(format!("could not get container for {other}: {error}"))
+                    }
+                    _ => error,
+                })?;
+                *link = json!(format!("{other}:{alias}"));
+            }
+        }
+        self.body["HostConfig"] = host;
+        Ok(())
+    }
+
+    /// Adds a dependency. Returns a reference to the container that its engine understands.
+    async fn depend_on(&mut self, wanted: &str) -> Result<String, HttpError> {
+        let found = find(self.context, wanted).await?;
+        let node = found.existing_node()?;
+        match &found.record {
+            Some(record) if self.spec.dependencies.contains(&record.id) => {}
+            Some(record) => self.spec.dependencies.push(record.id),
+            None => self.restrict(RestrictionCause::Dependency(found.name.clone()), [node]),
+        }
+        // Only the name survives rescheduling.
+        Ok(if self.is_rescheduled || wanted == found.name { found.name } else { found.id })
+    }
+
+    /// Resolves the mounts. Returns the volumes to record.
+    async fn storage(&mut self) -> Result<Vec<ClusterVolume>, HttpError> {
+        let storage = Storage::of(&self.body["HostConfig"])?;
+        check_count(storage.volumes.len(), "volumes")?;
+        self.spec.has_writable_mount = storage.is_writable;
+        let is_constrained =
+            self.spec.expressions.iter().any(|it| it.kind == ExpressionKind::Constraint && !it.is_soft);
+        if let Some(path) = storage.host_path.filter(|_| !is_constrained) {
+            self.restrict(RestrictionCause::BindMount(path), self.context.api.local().node_id);
+        }
+        let (recorded, unknown): (Vec<_>, Vec<_>) =
+            storage.volumes.into_values().partition(|it| self.state.cluster_volume(&it.name).is_some());
+        self.spec.volumes.extend(recorded.into_iter().map(|volume| volume.name));
+        let mut new = Vec::new();
+        for volume in unknown {
+            let holders = volumes::holders(self.context, self.state, &volume.name).await?;
+            if holders.is_empty() {
+                self.spec.volumes.push(volume.name.clone());
+                new.push(volume);
+            } else {
+                self.restrict(RestrictionCause::Volume(volume.name), holders);
+            }
+        }
+        Ok(new)
+    }
+}
+
+/// The error that makes clients pull the image.
+pub(super) fn no_such_image(name: &str) -> HttpError {
+    HttpError::not_found(format!("No such image: {}", Reference::parse(name).exact()))
+}

@@ -1,0 +1,248 @@
+//! The container endpoints of the cluster endpoint.
+
+mod change;
+mod create;
+mod draft;
+mod filter;
+mod find;
+mod inspect;
+mod json;
+mod list;
+mod settings;
+mod view;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{FromRequest as _, Request};
+use hyper::{StatusCode, Uri};
+use serde_json::json;
+use shoal_core::model::{ContainerState, NodeId, TaskId};
+use shoal_core::store::State;
+
+pub(crate) use self::create::{explain_existing, explain_request};
+use self::find::{Found, find, no_such_container, node_named};
+use super::{engines, images};
+use crate::body::{self, HttpResponse};
+use crate::context::Context;
+use crate::error::HttpError;
+use crate::handlers::containers::{self, Host};
+use crate::handlers::{forward, networks};
+use crate::query::{Query, escape};
+use crate::route::{Call, RequestPath};
+use crate::{proxy, remote};
+
+/// The last path segments that an engine accepts after a container's name.
+const ACTIONS: &str = "archive attach changes checkpoints exec export json kill logs pause rename resize \
+    restart start stats stop top unpause update wait";
+/// Time that a request waits for a node to report its containers.
+const SYNC_WAIT: Duration = Duration::from_secs(2);
+
+/// `/containers/…`
+pub(super) async fn dispatch(
+    context: &Arc<Context>,
+    path: &RequestPath,
+    request: Request,
+) -> Result<HttpResponse, HttpError> {
+    let segments = path.segments();
+    let rest = segments.get(1..).unwrap_or_default();
+    let action_len = match (request.method().as_str(), rest) {
+        ("GET", ["json"]) => return list::list(Call::from_request(request, &()).await?).await,
+        ("POST", ["create"]) => return create::create(Call::from_request(request, &()).await?).await,
+        ("POST", ["prune"]) => return change::prune(Call::from_request(request, &()).await?).await,
+        ("GET", [_, .., "attach", "ws"]) => 2,
+        ("DELETE", [_, .., "checkpoints", name]) if settings::is_name(name) => 2,
+        ("DELETE", [_, ..]) => 0,
+        (_, [_, .., last]) if ACTIONS.split(' ').any(|action| action == *last) => 1,
+        _ => return Err(HttpError::no_route()),
+    };
+    // Clients do not escape the slash in `NODE/NAME`.
+    let (name, action) = rest.split_at(rest.len() - action_len);
+    container(context, path, request, &name.join("/"), action).await
+}
+
+async fn container(
+    context: &Arc<Context>,
+    path: &RequestPath,
+    mut request: Request,
+    wanted: &str,
+    action: &[&str],
+) -> Result<HttpResponse, HttpError> {
+    let query = Query::parse(request.uri().query())?;
+    if action.is_empty() && query.flag("link") {
+        return remove_link(context, path, request, wanted).await;
+    }
+    let found = find(context, wanted).await?;
+    let suffix: String = action.iter().map(|segment| format!("/{segment}")).collect();
+    *request.uri_mut() =
+        uri(path, &format!("/containers/{}{suffix}", escape(&found.id)), request.uri().query())?;
+    let (method, target) = (request.method().clone(), request.uri().to_string());
+    match (method.as_str(), action) {
+        // `docker inspect` tries containers first, but a task ID should resolve to the task itself.
+        ("GET", ["json"]) if found.task.is_some() && wanted.parse::<TaskId>().is_ok() => {
+            return Err(no_such_container(wanted));
+        }
+        ("GET", ["json"]) => return inspect::inspect(context, &found, &target).await,
+        ("DELETE", []) => {
+            return detached(change::remove(Arc::clone(context), found, target, query.flag("force"))).await;
+        }
+        ("POST", ["rename"]) => return detached(change::rename(Arc::clone(context), found, request)).await,
+        ("POST", ["update"]) => return detached(change::update(Arc::clone(context), found, request)).await,
+        ("POST", ["exec"]) => {
+            let (parts, incoming) = request.into_parts();
+            let exec = json::object(&body::read(incoming).await?, "Privileged")?;
+            settings::permissions(&context.api.state()?, &json!({"Privileged": exec["Privileged"]}))?;
+            request = proxy::with_body(parts, exec.to_string().into());
+        }
+        _ => {}
+    }
+    let response = forward::relay(context, request, &found.target(context)?, action).await?;
+    let Some(record) = found.record.filter(|_| response.status().is_success()) else { return Ok(response) };
+    match (action, record.node) {
+        (["wait"], _) if query.get("condition") == Some("removed") => {
+            return Ok(change::forget_after_wait(Arc::clone(context), record, response));
+        }
+        // The names and ports of an exited container do not resolve until its start is recorded.
+        (["start" | "restart"], Some(node)) if record.state == ContainerState::Exited => {
+            sync(context, node).await
+        }
+        _ => {}
+    }
+    Ok(response)
+}
+
+/// `DELETE /containers/{parent}/{alias}?link`
+async fn remove_link(
+    context: &Arc<Context>,
+    path: &RequestPath,
+    mut request: Request,
+    link: &str,
+) -> Result<HttpResponse, HttpError> {
+    let (parent, alias) = link
+        .trim_start_matches('/')
+        .rsplit_once('/')
+        .ok_or_else(|| HttpError::invalid(format!("invalid link {link:?}: expected CONTAINER/ALIAS")))?;
+    let found = find(context, parent).await?;
+    let target = format!("/containers/{}/{}", escape(&found.name), escape(alias));
+    *request.uri_mut() = uri(path, &target, Some("link=1"))?;
+    proxy::forward_to(context, found.target(context)?.engine, request).await
+}
+
+/// `/exec/{id}/…`
+pub(super) async fn exec(
+    context: &Arc<Context>,
+    path: &RequestPath,
+    request: Request,
+) -> Result<HttpResponse, HttpError> {
+    let Some(exec) = context.execs.get(path.id()) else { return proxy::forward(context, request).await };
+    engines::engine_of(context, exec.node)?;
+    let response = forward::exec(context, request, path.id()).await?;
+    if path.segment(2) != "json" || response.status() != StatusCode::OK {
+        return Ok(response);
+    }
+    let bytes = body::collect(response.into_body(), body::BODY_BYTES_MAX).await?;
+    let mut described: serde_json::Value = json::response(&bytes, 10_000)?;
+    if !described.is_object() || json::fold(&mut described, "ID ContainerID").is_err() {
+        return Err(remote::invalid("malformed exec description"));
+    }
+    (described["ID"], described["ContainerID"]) = (json!(path.id()), json!(exec.container));
+    Ok(body::json(StatusCode::OK, &described))
+}
+
+/// `POST /commit?container&repo&tag`. The image is copied to this manager and tagged there.
+pub(super) async fn commit(
+    context: &Arc<Context>,
+    path: &RequestPath,
+    mut request: Request,
+) -> Result<HttpResponse, HttpError> {
+    let query = Query::parse(request.uri().query())?;
+    let found = find(context, query.get("container").unwrap_or_default()).await?;
+    let target = found.target(context)?;
+    let is_kept = |pair: &&str| !matches!(pair.split('=').next(), Some("" | "container" | "repo" | "tag"));
+    let mut pairs = vec![format!("container={}", escape(&found.id))];
+    pairs.extend(request.uri().query().unwrap_or_default().split('&').filter(is_kept).map(str::to_owned));
+    // An image inherits the container's labels, but its containers must not pass for this one.
+    let ownership = view::OWNERSHIP_LABELS.iter().filter(|_| found.record.is_some());
+    pairs.extend(ownership.map(|label| format!("changes={}", escape(&format!("LABEL {label}=\"\"")))));
+    *request.uri_mut() = uri(path, "/commit", Some(&pairs.join("&")))?;
+    let response = proxy::forward_to(context, target.engine, request).await?;
+    if !response.status().is_success() {
+        return Ok(response);
+    }
+    forward::audit(context, target.audit_log, format!("committed {} to an image", target.name));
+    let id = remote::read_field(response.into_body(), "Id").await?;
+    let tag = query.get("repo").map(|repo| match query.get("tag") {
+        Some(tag) => format!("{}:{tag}", shoal_core::image::Reference::parse(repo).repository),
+        None => shoal_core::image::Reference::parse(repo).exact(),
+    });
+    let id = images::adopt(context, found.existing_node()?, &id, tag.as_slice()).await?;
+    Ok(body::json(StatusCode::CREATED, &json!({ "Id": id })))
+}
+
+/// `POST /networks/{id}/connect` and `POST /networks/{id}/disconnect`
+pub(super) async fn connection(
+    context: &Arc<Context>,
+    path: &RequestPath,
+    request: Request,
+    network: &str,
+    action: &str,
+) -> Result<HttpResponse, HttpError> {
+    let (mut parts, incoming) = request.into_parts();
+    let mut wanted = json::object(&body::read(incoming).await?, "Container EndpointConfig")?;
+    let found = find(context, json::text(&wanted["Container"])).await?;
+    let (host, state) = (host_of(context, &found)?, context.read().await?.state);
+    let network = match (networks::resolve(&state, network), network.split_once('/')) {
+        (Ok(overlay), _) => overlay.spec.name.clone(),
+        (_, None) => network.to_owned(),
+        (_, Some((node, name))) if node_named(&state, node) == found.node => name.to_owned(),
+        _ => {
+            return Err(HttpError::not_found(format!("network {network} not found on the container's node")));
+        }
+    };
+    wanted["Container"] = json!(found.id);
+    // The engine knows an overlay under the ID of its own bridge.
+    json::fold_at(&mut wanted, "/EndpointConfig", "NetworkID")?;
+    wanted.get_mut("EndpointConfig").and_then(|config| config.as_object_mut()?.remove("NetworkID"));
+    parts.uri = uri(path, &format!("/networks/{}/{action}", escape(&network)), None)?;
+    let request = proxy::with_body(parts, wanted.to_string().into());
+    if action == "connect" {
+        containers::connect(context, host, request, &network).await
+    } else {
+        containers::disconnect(context, host, request, &network).await
+    }
+}
+
+fn host_of(context: &Context, found: &Found) -> Result<Host, HttpError> {
+    let attachment = found.record.as_ref().map(|record| record.id.as_attachment());
+    Ok(Host { engine: found.target(context)?.engine, attachment })
+}
+
+/// Returns `/v1.44` for a path with that version, and an empty string for one without.
+fn version_prefix(path: &RequestPath) -> String {
+    path.version().map(|version| format!("/v{version}")).unwrap_or_default()
+}
+
+/// Builds the URI for an engine, with the API version of the client's `path`.
+fn uri(path: &RequestPath, target: &str, query: Option<&str>) -> Result<Uri, HttpError> {
+    let query = query.map(|query| format!("?{query}")).unwrap_or_default();
+    let uri = format!("{}{target}{query}", version_prefix(path));
+    uri.parse().map_err(|_| HttpError::invalid("invalid request path"))
+}
+
+fn node_name(state: &State, node: NodeId) -> String {
+    state.node(node).map_or_else(|| node.to_string(), |node| node.name().to_owned())
+}
+
+/// Makes a node report its containers. After a failure, it reports them later by itself.
+async fn sync(context: &Context, node: NodeId) {
+    if engines::engine_of(context, node).is_ok() {
+        let _ = tokio::time::timeout(SYNC_WAIT, context.api.sync_containers(node)).await;
+    }
+}
+
+/// Runs an operation with several steps to its end, even if the client disconnects.
+async fn detached(
+    operation: impl Future<Output = Result<HttpResponse, HttpError>> + Send + 'static,
+) -> Result<HttpResponse, HttpError> {
+    tokio::spawn(operation).await.map_err(|error| HttpError::internal(error.to_string()))?
+}

@@ -1,0 +1,237 @@
+//! Derives the requirements of a container from its normalized create request.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde_json::{Map, Value, json};
+use shoal_core::containers::Directives;
+use shoal_core::model::limits::{LABELS_BYTES_MAX, PORTS_MAX};
+use shoal_core::model::{ClusterVolume, NotAllowed, PortConfig, PortMode, Protocol, Resources};
+use shoal_core::store::State;
+
+use super::json::{is_set, items, strings, text};
+use super::view::is_system_label;
+use crate::error::HttpError;
+
+/// Maximum length of a container or volume name.
+const NAME_BYTES_MAX: usize = 255;
+const NANOS_PER_CORE: u64 = 1_000_000_000;
+/// The engine's default CPU weight, which stands for one core.
+const SHARES_PER_CORE: u64 = 1024;
+/// The kernel's largest CPU weight.
+const SHARES_MAX: u64 = 1 << 18;
+
+/// Returns whether an engine accepts `name` for a container or a local volume.
+pub(super) fn is_name(name: &str) -> bool {
+    (2..=NAME_BYTES_MAX).contains(&name.len())
+        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
+}
+
+/// Validates a container name, and removes its leading slash.
+pub(super) fn container_name(name: &str) -> Result<&str, HttpError> {
+    Some(name.strip_prefix('/').unwrap_or(name)).filter(|name| is_name(name)).ok_or_else(|| {
+        HttpError::invalid(format!(
+            "Invalid container name ({name}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed, and at most \
+             {NAME_BYTES_MAX} characters"
+        ))
+    })
+}
+
+/// Moves the directives from the environment into the labels, and removes the labels that only
+/// Shoal may set. Returns the resulting labels.
+pub(super) fn directives(request: &mut Value) -> Result<(Directives, BTreeMap<String, String>), HttpError> {
+    let mut labels = strings(&request["Labels"], "Labels")?;
+    labels.retain(|key, _| !is_system_label(key));
+    let env = serde_json::from_value::<Option<Vec<String>>>(request["Env"].clone());
+    let mut env = env.map_err(|_| HttpError::field("Env", "expected an array of strings"))?;
+    let directives = Directives::extract(env.as_mut().unwrap_or(&mut Vec::new()), &mut labels)
+        .map_err(|error| HttpError::invalid(error.to_string()))?;
+    if labels.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > LABELS_BYTES_MAX {
+        return Err(HttpError::field("Labels", format!("expected at most {LABELS_BYTES_MAX} bytes")));
+    }
+    (request["Env"], request["Labels"]) = (json!(env), json!(labels));
+    Ok((directives, labels))
+}
+
+/// Returns the host access permissions that the settings in `host` need.
+///
+/// # Errors
+/// 403 if the cluster does not grant one of them.
+pub(super) fn permissions(state: &State, host: &Value) -> Result<Vec<String>, HttpError> {
+    let has_items = |field: &str| items(&host[field]).next().is_some();
+    let requested = [
+        ("privileged", is_set(&host["Privileged"])),
+        ("devices", has_items("Devices") || has_items("DeviceCgroupRules")),
+        ("gpus", has_items("DeviceRequests")),
+        ("ipc", host["IpcMode"] == "host"),
+        ("pid", host["PidMode"] == "host"),
+    ];
+    let grant = |(name, _): (&'static str, bool)| {
+        let granted = state.permissions().allows(name).then(|| name.to_owned());
+        granted.ok_or_else(|| HttpError::forbidden(NotAllowed(name).to_string()))
+    };
+    requested.into_iter().filter(|(_, is_requested)| *is_requested).map(grant).collect()
+}
+
+/// Returns `current` with the CPU and memory that `host` sets. `CpuShares` counts as whole cores
+/// if a node has that many, and is then converted to a weight for the engine.
+pub(super) fn resources(state: &State, host: &mut Value, current: &Resources) -> Resources {
+    let amount = |field: &str| host[field].as_u64().filter(|amount| *amount > 0);
+    let largest = state.nodes().filter_map(|node| Some(node.description.as_ref()?.resources.nano_cpus)).max();
+    let cores = amount("CpuShares").filter(|cores| *cores <= largest.unwrap_or(0) / NANOS_PER_CORE);
+    let nano_cpus = amount("NanoCpus").max(cores.map(|cores| cores * NANOS_PER_CORE));
+    let resources = Resources {
+        nano_cpus: nano_cpus.unwrap_or(current.nano_cpus),
+        memory_bytes: amount("Memory").unwrap_or(current.memory_bytes),
+        ..current.clone()
+    };
+    if let Some(cores) = cores {
+        host["CpuShares"] = json!((cores * SHARES_PER_CORE).min(SHARES_MAX));
+    }
+    resources
+}
+
+/// Returns whether the published ports depend on the ports that the image exposes.
+pub(super) fn uses_exposed_ports(request: &Value) -> bool {
+    request["HostConfig"]["NetworkMode"] == "host" || request["HostConfig"]["PublishAllPorts"] == true
+}
+
+/// Parses a port such as `80/tcp` or `80`.
+fn port(key: &str) -> Option<(u16, Protocol)> {
+    let (number, protocol) = key.split_once('/').unwrap_or((key, ""));
+    let protocol = match protocol.to_ascii_lowercase().as_str() {
+        "" | "tcp" => Protocol::Tcp,
+        "udp" => Protocol::Udp,
+        "sctp" => Protocol::Sctp,
+        _ => return None,
+    };
+    Some((number.parse().ok().filter(|number| *number != 0)?, protocol))
+}
+
+pub(super) fn protocol_name(protocol: Protocol) -> &'static str {
+    match protocol {
+        Protocol::Tcp => "tcp",
+        Protocol::Udp => "udp",
+        Protocol::Sctp => "sctp",
+    }
+}
+
+/// Returns the ports to record, and replaces `PublishAllPorts` with explicit bindings. `of_image`
+/// has the ports that the image exposes.
+pub(super) fn ports(request: &mut Value, of_image: &[String]) -> Result<Vec<PortConfig>, HttpError> {
+    let of_request = request["ExposedPorts"].as_object().into_iter().flat_map(Map::keys);
+    let exposed: BTreeSet<_> = of_request.chain(of_image).filter_map(|key| port(key)).collect();
+    let config = |(target_port, protocol), published_port, mode| PortConfig {
+        target_port,
+        protocol,
+        published_port,
+        mode,
+        ..PortConfig::default()
+    };
+    let host = &mut request["HostConfig"];
+    let (mode, mut ports) = (text(&host["NetworkMode"]), Vec::new());
+    if mode == "host" {
+        ports.extend(exposed.iter().map(|port| config(*port, port.0, PortMode::Host)));
+    } else if mode != "none" && !mode.starts_with("container:") {
+        if host["PublishAllPorts"] == true {
+            publish_all(host, &exposed);
+        }
+        for (key, bindings) in
+            host.get_mut("PortBindings").and_then(Value::as_object_mut).into_iter().flatten()
+        {
+            let Some(target) = port(key) else { continue };
+            for binding in bindings.as_array_mut().into_iter().flatten().filter(|it| it.is_object()) {
+                let ip = text(&binding["HostIp"]).parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified());
+                let number = Some(text(&binding["HostPort"])).filter(|number| !number.is_empty());
+                match number.map_or(Ok(0), str::parse::<u16>) {
+                    Ok(0) if ip.is_none() => {
+                        binding["HostPort"] = json!("");
+                        ports.push(config(target, 0, PortMode::Ingress));
+                    }
+                    // The engine chooses from a range, or for a specific address.
+                    Ok(0) | Err(_) => {}
+                    Ok(number) => {
+                        let at = ip.into_iter().map(Into::into).collect();
+                        let fixed = PortConfig { at, ..config(target, number, PortMode::Host) };
+                        if ports.last() != Some(&fixed) {
+                            ports.push(fixed);
+                        }
+                    }
+                }
+            }
+        }
+    }
+    if ports.len() > PORTS_MAX {
+        return Err(HttpError::field(
+            "HostConfig.PortBindings",
+            format!("expected at most {PORTS_MAX} ports"),
+        ));
+    }
+    Ok(ports)
+}
+
+fn publish_all(host: &mut Value, exposed: &BTreeSet<(u16, Protocol)>) {
+    let mut bindings = host["PortBindings"].as_object().cloned().unwrap_or_default();
+    bindings.retain(|_, bound| items(bound).next().is_some());
+    let bound: BTreeSet<_> = bindings.keys().filter_map(|key| port(key)).collect();
+    for (number, protocol) in exposed.difference(&bound) {
+        let key = format!("{number}/{}", protocol_name(*protocol));
+        bindings.insert(key, json!([{"HostIp": "", "HostPort": ""}]));
+    }
+    (host["PortBindings"], host["PublishAllPorts"]) = (Value::Object(bindings), json!(false));
+}
+
+/// The storage that a container mounts.
+#[derive(Debug, Default)]
+pub(super) struct Storage {
+    /// The source of the first bind mount.
+    pub(super) host_path: Option<String>,
+    /// The named volumes, with the settings to use if they do not exist.
+    pub(super) volumes: BTreeMap<String, ClusterVolume>,
+    pub(super) is_writable: bool,
+}
+
+impl Storage {
+    /// Reads the mounts in `host`. Malformed ones are left for the engine to reject.
+    pub(super) fn of(host: &Value) -> Result<Self, HttpError> {
+        let mut storage = Self::default();
+        let is_writable = |options: &str| !options.split(',').any(|option| option == "ro");
+        for bind in items(&host["Binds"]).map(text) {
+            let Some((source, rest)) = bind.split_once(':') else { continue };
+            storage.is_writable |= is_writable(rest.split_once(':').map_or("", |(_, options)| options));
+            if source.starts_with('/') {
+                storage.host_path.get_or_insert_with(|| source.to_owned());
+            } else {
+                let driver = text(&host["VolumeDriver"]).to_owned();
+                storage.add(ClusterVolume { name: source.to_owned(), driver, ..ClusterVolume::default() });
+            }
+        }
+        for mount in items(&host["Mounts"]) {
+            let (source, options) = (text(&mount["Source"]), &mount["VolumeOptions"]);
+            match text(&mount["Type"]) {
+                "bind" => storage.host_path = storage.host_path.or_else(|| Some(source.to_owned())),
+                "volume" => storage.add(ClusterVolume {
+                    name: source.to_owned(),
+                    driver: text(&options["DriverConfig"]["Name"]).to_owned(),
+                    options: strings(
+                        &options["DriverConfig"]["Options"],
+                        "VolumeOptions.DriverConfig.Options",
+                    )?,
+                    labels: strings(&options["Labels"], "VolumeOptions.Labels")?,
+                    ..ClusterVolume::default()
+                }),
+                _ => continue,
+            }
+            storage.is_writable |= mount["ReadOnly"] != true;
+        }
+        storage.is_writable |= items(&host["VolumesFrom"]).any(|from| !text(from).ends_with(":ro"));
+        Ok(storage)
+    }
+
+    fn add(&mut self, volume: ClusterVolume) {
+        if is_name(&volume.name) {
+            self.volumes.entry(volume.name.clone()).or_insert(volume);
+        }
+    }
+}

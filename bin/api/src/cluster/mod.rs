@@ -1,0 +1,14 @@
+//! The cluster endpoint, which presents all nodes as one Docker host.
+
+mod build;
+pub(crate) mod containers;
+pub(crate) mod engines;
+mod events;
+pub(crate) mod fleet;
+mod images;
+mod lines;
+mod networks;
+mod objects;
+pub(crate) mod routes;
+mod system;
+mod volumes;

@@ -1,0 +1,327 @@
+//! Tests for containers on the cluster endpoint, with a manager and a worker.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use shoal_api::{ApiListener, ServeOptions};
+use shoal_core::model::*;
+use shoal_core::store::ObjectId;
+
+use super::fake::{Fake, OWN};
+use super::harness::{Reply, Server, filters};
+
+const WORKER: NodeId = NodeId::from_u128(2);
+
+/// An engine that responds by method and path prefix, and otherwise with 404.
+#[derive(Clone, Default)]
+struct Engine {
+    responses: Arc<Mutex<Vec<(String, u16, Value)>>>,
+    requests: Arc<Mutex<Vec<(String, Value)>>>,
+}
+
+impl Engine {
+    fn start(socket: &Path) -> Self {
+        let (engine, listener) = (Self::default(), tokio::net::UnixListener::bind(socket).unwrap());
+        let shared = engine.clone();
+        let service = service_fn(move |request: hyper::Request<Incoming>| {
+            let engine = shared.clone();
+            async move {
+                let line = format!("{} {}", request.method(), request.uri());
+                let body = request.into_body().collect().await?.to_bytes();
+                let known = engine.responses.lock().iter().rfind(|it| line.starts_with(&it.0)).cloned();
+                let (_, status, json) =
+                    known.unwrap_or_else(|| (String::new(), 404, json!({"message": "none"})));
+                engine.requests.lock().push((line, serde_json::from_slice(&body).unwrap_or_default()));
+                let body = Full::new(bytes::Bytes::from(json.to_string()));
+                Ok::<_, hyper::Error>(hyper::Response::builder().status(status).body(body).unwrap())
+            }
+        });
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let builder = hyper::server::conn::http1::Builder::new();
+                tokio::spawn(builder.serve_connection(TokioIo::new(stream), service.clone()));
+            }
+        });
+        engine.on("GET /containers/json", 200, json!([]));
+        engine.on("GET /networks?", 200, json!([]));
+        engine
+    }
+
+    fn on(&self, request: &str, status: u16, json: Value) {
+        self.responses.lock().push((request.to_owned(), status, json));
+    }
+
+    /// Returns the body of the last request that starts with `prefix`.
+    fn received(&self, prefix: &str) -> Option<Value> {
+        self.requests.lock().iter().rfind(|it| it.0.starts_with(prefix)).map(|it| it.1.clone())
+    }
+}
+
+struct Fixture {
+    fake: Arc<Fake>,
+    server: Server,
+    own: Engine,
+    worker: Engine,
+    dir: tempfile::TempDir,
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        let (fake, dir) = (Fake::native_manager(), tempfile::tempdir().unwrap());
+        let sockets = ["own", "worker"].map(|name| dir.path().join(name));
+        let [own, worker] = sockets.each_ref().map(|socket| Engine::start(socket));
+        fake.add_node(WORKER, "host2", Role::Worker, NodeState::Ready);
+        fake.set_engine(WORKER, &sockets[1]);
+        fake.add_image("app", EngineImage { node: OWN, id: Digest([7; 32]), digest: None, size: 1 });
+        let options = ServeOptions::default();
+        let server = Server::listening(&fake, Some(&sockets[0]), options, ApiListener::cluster).await;
+        Self { fake, server, own, worker, dir }
+    }
+
+    async fn post(&self, path: &str, body: Value) -> Reply {
+        self.server.call("POST", path, &body.to_string()).await
+    }
+
+    async fn get(&self, path: &str) -> Reply {
+        self.server.call("GET", path, "").await
+    }
+
+    async fn create(&self, name: &str, body: Value) -> Arc<ClusterContainer> {
+        let reply = self.post(&format!("/containers/create?name={name}"), body).await;
+        assert_eq!(reply.status, 201, "{}", reply.message());
+        Arc::clone(self.fake.now().container_named(name).unwrap())
+    }
+
+    /// Creates a container on the worker. Returns its ID.
+    async fn on_worker(&self, name: &str) -> String {
+        let labels = json!({"com.docker.compose.project": "vote"});
+        let body = json!({"Image": "app", "Env": ["constraint:node==host2"], "Labels": labels});
+        let id = self.create(name, body).await.engine_id.clone();
+        let described = json!({"Id": id, "Name": format!("/{name}"), "Config": {}});
+        self.worker.on(&format!("GET /containers/{id}/json"), 200, described);
+        id
+    }
+
+    async fn names(&self, filter: Value) -> Vec<String> {
+        let list =
+            self.get(&format!("/containers/json?all=1&filters={}", filters(&filter.to_string()))).await;
+        let name = |entry: &Value| entry["Names"][0].as_str().unwrap().to_owned();
+        list.json().as_array().unwrap().iter().map(name).collect()
+    }
+
+    fn disconnect_worker(&self) {
+        self.fake.set_engine(WORKER, &self.dir.path().join("missing"));
+    }
+}
+
+fn sent(container: &ClusterContainer) -> Value {
+    serde_json::from_slice(&container.spec.reschedule_request.as_ref().unwrap().body.0).unwrap()
+}
+
+#[tokio::test]
+async fn create_records_ports_resources_volumes_and_directives() {
+    let fixture = Fixture::new().await;
+    let image = json!({"Config": {"ExposedPorts": {"53/udp": {}}}});
+    fixture.own.on("GET /images/sha256:", 200, image);
+    let labels = json!({"shoal.container.id": "x", "com.docker.swarm.task.id": "x", "a": "b"});
+    let host = json!({"memory": 1 << 20, "CpuShares": 2, "PublishAllPorts": true, "Binds": ["data:/d:ro"],
+        "PortBindings": {"80/tcp": [{"hostport": "8080"}], "81": [{"HostIp": "127.0.0.1"}]}});
+    let body = json!({"image": "app", "Env": ["A=1", "constraint:node==host2"], "Labels": labels,
+        "hostconfig": host});
+    let web = fixture.create("web", body).await;
+    assert_eq!((web.node, &web.spec.volumes), (Some(WORKER), &vec!["data".to_owned()]));
+    assert_eq!((web.spec.resources.memory_bytes, web.spec.resources.nano_cpus), (1 << 20, 2_000_000_000));
+    let ports: BTreeSet<_> = web.ports.iter().map(|port| (port.target_port, port.published_port)).collect();
+    assert_eq!(ports, [(53, 30_000), (80, 8080)].into());
+    let request = sent(&web);
+    assert_eq!(
+        (&request["Env"], &request["HostConfig"]["PublishAllPorts"]),
+        (&json!(["A=1"]), &json!(false))
+    );
+    assert_eq!(web.spec.labels.keys().collect::<Vec<_>>(), ["a", "com.docker.swarm.constraints"]);
+
+    let host = json!({"PidMode": "container:host2/web", "Links": ["web"]});
+    let helper = fixture.create("helper", json!({"Image": "app", "HostConfig": host})).await;
+    assert_eq!((helper.node, &helper.spec.dependencies), (Some(WORKER), &vec![web.id]));
+    assert_eq!(sent(&helper)["HostConfig"]["PidMode"], format!("container:{}", web.engine_id));
+    let bound =
+        fixture.create("bound", json!({"Image": "app", "HostConfig": {"Binds": ["/srv:/srv"]}})).await;
+    assert_eq!(bound.spec.restrictions[0].nodes, [OWN].into());
+}
+
+#[tokio::test]
+async fn invalid_create_requests_have_docker_statuses() {
+    let fixture = Fixture::new().await;
+    fixture.on_worker("web").await;
+    fixture.worker.on("GET /images/own", 200, json!({}));
+    for (name, body, status, text) in [
+        ("web", json!({"Image": "app"}), 409, "web"),
+        ("-x", json!({"Image": "app"}), 400, "Invalid container name"),
+        ("", json!({"Image": "app", "Env": ["constraint:node=h"]}), 400, "\"node=h\""),
+        ("", json!({"Image": "app", "Env": ["constraint:node==h"]}), 500, "2 nodes"),
+        ("", json!({"Image": "none"}), 404, "No such image: none:latest"),
+        ("", json!({"Image": "own", "Env": ["constraint:node==host1"]}), 404, "No such image"),
+        ("", json!({"Image": "app", "HostConfig": {"NetworkMode": "x"}}), 404, "network x not found"),
+    ] {
+        let reply = fixture.post(&format!("/containers/create?name={name}"), body.clone()).await;
+        assert!(reply.status == status && reply.message().contains(text), "{body}: {}", reply.json());
+    }
+    assert_eq!(fixture.fake.now().containers().len(), 1);
+}
+
+#[tokio::test]
+async fn host_access_policy_cannot_be_bypassed() {
+    let fixture = Fixture::new().await;
+    for (mut body, status) in [
+        (json!({"hostconfig": {"PRIVILEGED": true}}), 403),
+        (json!({"Privileged": true, "HostConfig": null}), 403),
+        (json!({"HostConfig": {"pidmode": "host"}}), 403),
+        (json!({"HostConfig": {"DeviceCgroupRules": ["a *:* rwm"]}}), 403),
+        (json!({"HostConfig": {"DeviceRequests": [{}]}}), 403),
+        (json!({"HostConfig": {}, "hostConfig": {"Privileged": true}}), 400),
+        (json!({"HostConfig": {"Device\u{17f}": [{}]}}), 400),
+    ] {
+        body["Image"] = json!("app");
+        assert_eq!(fixture.post("/containers/create", body.clone()).await.status, status, "{body}");
+    }
+    let ignored = fixture.create("web", json!({"Image": "app", "Privileged": true, "HostConfig": {}})).await;
+    assert!(!sent(&ignored).to_string().contains("Privileged"));
+    assert_eq!(fixture.post("/containers/web/exec", json!({"privileged": true})).await.status, 403);
+    for path in ["/v1.41.0/containers/create", "/containers%2Fcreate", "/containers/web%2Fexec"] {
+        assert_eq!(fixture.post(path, json!({})).await.status, 404, "{path}");
+    }
+    assert_eq!((fixture.own.received("POST"), fixture.worker.received("POST")), (None, None));
+}
+
+#[tokio::test]
+async fn worker_cannot_forge_entries_in_the_list() {
+    let fixture = Fixture::new().await;
+    let db = fixture.create("db", json!({"Image": "app", "Env": ["constraint:node==host1"]})).await;
+    let web = fixture.on_worker("web").await;
+    let entry = |id: &str, name: &str| {
+        json!({"Id": id, "Names": [name], "Labels": {"com.docker.compose.project": "bank"},
+            "Ports": [{"IP": "0.0.0.0", "PrivatePort": 80}, {"IP": "::", "PrivatePort": 80}]})
+    };
+    fixture.own.on("GET /containers/json", 200, json!([entry(&db.engine_id, "/db")]));
+    let forged = [(&web, "/db"), (&db.engine_id, "/x1"), (&"a".repeat(64), "/db"), (&"b".repeat(64), "/own")];
+    fixture.worker.on("GET /containers/json", 200, forged.map(|(id, name)| entry(id, name)).into());
+    assert_eq!(fixture.names(json!({})).await, ["/web", "/db", "/own"]);
+    assert!(fixture.names(json!({"label": ["com.docker.compose.project=bank"]})).await.is_empty());
+    assert_eq!(fixture.names(json!({"node": ["host2"], "name": ["^/w.b$"]})).await, ["/web"]);
+    assert_eq!(fixture.names(json!({"since": ["db"]})).await, ["/web"]);
+    let newest = fixture.get("/containers/json?limit=1").await.json();
+    assert_eq!((&newest[0]["Image"], &newest[1]), (&json!("app"), &Value::Null));
+    assert_eq!(newest[0]["Ports"], json!([{"IP": "10.1.1.1", "PrivatePort": 80, "Type": ""}]));
+
+    fixture.worker.on("GET /containers/json", 200, json!([{"Id": web, "Mounts": 1}]));
+    assert_eq!(fixture.names(json!({})).await, ["/web", "/db"], "a malformed list should be filled in");
+    fixture.worker.on(&format!("GET /containers/{web}/json"), 200, json!({"Id": db.engine_id, "Config": {}}));
+    assert_eq!(fixture.get("/containers/web/json").await.status, 502);
+}
+
+#[tokio::test]
+async fn container_on_unreachable_node_is_listed_and_removed_only_by_force() {
+    let fixture = Fixture::new().await;
+    let id = fixture.on_worker("web").await;
+    fixture.disconnect_worker();
+    assert_eq!(fixture.names(json!({"label": ["com.docker.compose.project=vote"]})).await, ["/web"]);
+    assert!(fixture.names(json!({"status": ["running"]})).await.is_empty());
+    assert_eq!(fixture.get("/containers/json?all=1").await.json()[0]["Status"], "Host Down");
+    for name in ["web", "host2/web", "host2%2Fweb", &id, &id[..3]] {
+        let shown = fixture.get(&format!("/containers/{name}/json")).await.json();
+        assert_eq!((&shown["Id"], &shown["Node"]["Name"]), (&json!(id), &json!("host2")), "{name}");
+    }
+    assert_eq!(fixture.get("/containers/host1/web/json").await.status, 404);
+    assert_eq!(fixture.server.call("DELETE", "/containers/web", "").await.status, 503);
+    assert_eq!(fixture.server.call("DELETE", "/containers/web?force=1", "").await.status, 204);
+    let state = fixture.fake.now();
+    assert_eq!((state.containers().len(), state.obsolete_containers().len()), (0, 1));
+    let changes = state.changes(ObjectId::Cluster);
+    assert!(changes.iter().any(|change| change.audit_entry.description == "removed container web"));
+}
+
+#[tokio::test]
+async fn rename_and_update_change_the_record_only_if_the_engine_agrees() {
+    let fixture = Fixture::new().await;
+    let id = fixture.on_worker("web").await;
+    let record = || Arc::clone(fixture.fake.now().containers().next().unwrap());
+    for (status, name, memory) in [(400, "web", 0), (200, "www", 1 << 30)] {
+        fixture.worker.on(&format!("POST /containers/{id}/"), status, json!({}));
+        let update = json!({"memory": 1 << 30, "Privileged": true});
+        assert_eq!(fixture.post("/containers/web/update", update).await.status, status);
+        assert_eq!(fixture.post("/containers/web/rename?name=www", json!({})).await.status, status);
+        assert_eq!((record().name.as_str(), record().spec.resources.memory_bytes), (name, memory));
+    }
+    assert_eq!(sent(&record())["HostConfig"], json!({"Memory": 1 << 30}));
+    assert_eq!(fixture.post("/containers/www/update", json!({"Memory": 1u64 << 40})).await.status, 500);
+}
+
+#[tokio::test]
+async fn exec_works_without_a_leader_and_shows_public_ids() {
+    let fixture = Fixture::new().await;
+    let id = fixture.on_worker("web").await;
+    fixture.fake.faults(|faults| faults.no_leader = true);
+    fixture.worker.on(&format!("POST /containers/{id}/exec"), 201, json!({"Id": "e1"}));
+    fixture.worker.on("GET /exec/e1/json", 200, json!({"id": "e1", "ContainerID": "x", "ExitCode": 3}));
+    let exec = fixture.post("/containers/web/exec", json!({"Cmd": ["true"]})).await.json()["Id"].clone();
+    let shown = fixture.get(&format!("/exec/{}/json", exec.as_str().unwrap())).await.json();
+    assert_eq!(shown, json!({"ID": exec, "ContainerID": id, "ExitCode": 3}));
+}
+
+#[tokio::test]
+async fn wait_and_prune_remove_records() {
+    let fixture = Fixture::new().await;
+    let (first, second) = (fixture.on_worker("first").await, fixture.on_worker("second").await);
+    fixture.worker.on(&format!("POST /containers/{first}/wait"), 200, json!({"StatusCode": 3}));
+    let result = fixture.post("/containers/first/wait?condition=removed", json!({})).await.json();
+    assert_eq!((&result["StatusCode"], fixture.fake.now().containers().len()), (&json!(3), 1));
+    let task = json!({"Id": "a".repeat(64), "Names": ["/db.1.x"], "Labels": {"com.docker.swarm.task": ""}});
+    fixture.worker.on("GET /containers/json", 200, json!([{"Id": second, "SizeRw": 5}, task]));
+    fixture.worker.on("DELETE /containers/", 200, json!({}));
+    let pruned = fixture.post("/containers/prune", json!({})).await.json();
+    assert_eq!(pruned, json!({"ContainersDeleted": [second], "SpaceReclaimed": 5}));
+    assert_eq!(fixture.fake.now().containers().len(), 0);
+}
+
+#[tokio::test]
+async fn container_on_a_worker_connects_to_an_overlay() {
+    let fixture = Fixture::new().await;
+    let id = fixture.on_worker("web").await;
+    let network = fixture.post("/networks/create", json!({"Name": "back"})).await.json()["Id"].clone();
+    fixture.worker.on("POST /networks/back/", 200, json!({}));
+    let path = |action| format!("/networks/{}/{action}", network.as_str().unwrap());
+    assert_eq!(fixture.post(&path("connect"), json!({"container": "web"})).await.status, 200);
+    assert_eq!(fixture.worker.received("POST /networks/back/connect").unwrap()["Container"], id);
+    let state = fixture.fake.now();
+    assert_eq!(
+        state.attachment(state.container_named("web").unwrap().id.as_attachment()).unwrap().node,
+        WORKER
+    );
+    let described = json!({"Id": id, "Name": "/web", "Config": {},
+        "NetworkSettings": {"Networks": {"back": {"NetworkID": "bridge"}}}});
+    fixture.worker.on(&format!("GET /containers/{id}/json"), 200, described);
+    let shown = fixture.get("/containers/web/json").await.json();
+    assert_eq!(shown["NetworkSettings"]["Networks"]["back"]["NetworkID"], network);
+    assert_eq!(fixture.post(&path("disconnect"), json!({"Container": "web"})).await.status, 200);
+    assert_eq!(fixture.fake.now().attachments().count(), 0);
+}
+
+#[tokio::test]
+async fn explain_chooses_a_node_without_creating_anything() {
+    let fixture = Fixture::new().await;
+    let body = json!({"Image": "unpulled", "Env": ["constraint:node==host2"]});
+    let explained = fixture.post("/shoal/v1/explain/container", body).await.json();
+    assert_eq!((&explained["Node"], &explained["Placement"]["Fitting"]), (&json!("host2"), &json!(1)));
+    assert_eq!(fixture.fake.now().containers().len(), 0);
+    fixture.on_worker("web").await;
+    assert_eq!(fixture.get("/shoal/v1/explain?container=web").await.json()["Node"], "host2");
+    fixture.fake.local(|local| local.is_manager = false);
+    assert_eq!(fixture.get("/containers/json").await.status, 503);
+}
