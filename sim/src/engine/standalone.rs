@@ -237,7 +237,7 @@ impl StandaloneContainers for Engine {
 
     fn containers(&self) -> BoxFuture<'_, Result<Vec<StandaloneContainer>, ControllerError>> {
         Box::pin(async move {
-            self.ensure_responsive()?;
+            self.respond().await?;
             Ok(self.standalone.lock().runs.values().map(|run| run.container.clone()).collect())
         })
     }
