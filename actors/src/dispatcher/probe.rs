@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use ring::hmac;
 use shoal_core::model::NodeId;
-use shoal_net::{Endpoint, Peer};
+use shoal_net::{CallError, Endpoint, Peer};
 use shoal_wire::v1::{FromNode, LivenessChallenge, NodeSignature};
 use shoal_wire::{Kind, codec};
+use tokio::time::Instant;
 
 /// Generates liveness challenges. They are unpredictable, so a response cannot be obtained in
 /// advance.
@@ -45,7 +46,16 @@ pub(super) async fn probe_peer(endpoint: Endpoint, probe_request: ProbeRequest) 
     let proof = match addr.parse::<SocketAddr>() {
         Ok(addr) => {
             let peer = Peer { node_id: Some(node), addr };
-            let response = endpoint.call(&peer, Kind::Probe, challenge.to_vec(), within).await;
+            let started = Instant::now();
+            let call = || {
+                let left = within.saturating_sub(started.elapsed());
+                endpoint.call(&peer, Kind::Probe, challenge.to_vec(), left)
+            };
+            let response = match call().await {
+                // A node that has restarted resets the connections to its previous process.
+                Err(CallError::Lost(_)) => call().await,
+                response => response,
+            };
             response.ok().and_then(|body| codec::decode::<NodeSignature>(&body).ok())
         }
         Err(_) => None,
