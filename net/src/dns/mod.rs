@@ -128,7 +128,8 @@ struct ListenAddress {
     address: IpAddr,
     /// The network whose gateway this is.
     network: Option<Arc<NetworkInfo>>,
-    /// The container that the address is in. The outside address has neither this nor a network.
+    /// The network namespace of the container that this address serves. For [`Config::outside`],
+    /// both this field and `network` are `None`.
     namespace: Option<Arc<Namespace>>,
 }
 

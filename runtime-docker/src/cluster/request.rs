@@ -60,8 +60,9 @@ pub(super) fn adapt(
     for config in fields(&mut body, "NetworkingConfig").filter_map(Value::as_object_mut) {
         for endpoints in fields(config, "EndpointsConfig").filter_map(Value::as_object_mut) {
             endpoints.retain(|name, _| !host.missing_networks.contains(name));
-            // Engines before API 1.44 accept only one endpoint. If a rescheduled container has none
-            // for its network mode, all were connected later and must not replace that network.
+            // Engines before API 1.44 accept only one endpoint at creation. Prefer the one that
+            // matches the network mode. A rescheduled container has no fallback, because its other
+            // endpoints were connected after creation and must not replace its primary network.
             let fallback = endpoints.keys().next().filter(|_| container.restore.is_none());
             let first = endpoints.keys().find(|name| **name == mode).or(fallback).cloned();
             connect.append(endpoints);

@@ -21,7 +21,7 @@ fn adapted(container: &ClusterContainer, body: Value, missing: &[String]) -> Eng
 }
 
 #[test]
-fn request_gets_image_labels_and_sockets_and_keeps_unknown_fields() {
+fn image_and_labels_and_socket_mounts_are_rewritten_and_unknown_fields_are_kept() {
     let host = |full: &str, read_only: &str| {
         json!({"Future": [1], "Binds": [format!("{full}:/a"), format!("{read_only}:/b:z,ro"), "data:/c"],
             "Mounts": [{"Type": "bind", "Source": read_only, "ReadOnly": true}, {"Type": "bind", "source": full}]})

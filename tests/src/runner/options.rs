@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn exact_matches_only_the_full_name() {
+    fn exact_option_requires_the_full_name() {
         let options = options(&["--exact", "leader"]);
         assert!(options.wants("leader") && !options.wants("leader_cut"));
     }

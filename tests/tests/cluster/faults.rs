@@ -157,7 +157,7 @@ fn leader_starved(lab: &mut Lab, peer: Peer) -> Result<()> {
             // Ignore errors: right after the pause, a manager may not know the leader.
             for node in cluster.nodes(leader % 3 + 1).unwrap_or_default() {
                 let dead = node.state == "down" && node.host != leader;
-                ensure!(!dead, "h{} was marked down by a leader starved for {starved} ms", node.host);
+                ensure!(!dead, "h{} was marked down after a {starved} ms leader pause", node.host);
             }
             thread::sleep(Duration::from_millis(50));
         }

@@ -56,7 +56,7 @@ fn await_update(cluster: &Cluster<'_>, state: &str) -> Result<String> {
     Ok(message)
 }
 
-/// Update flags for two revisions that cannot start and one that exits immediately.
+/// `service update` flags for three bad revisions: two cannot start, and one exits immediately.
 const BAD: [&[&str]; 3] =
     [&["--image", "no-such-image:1"], &["--args", "/no/such/program"], &["--args", "sh -c 'exit 3'"]];
 

@@ -95,7 +95,7 @@ fn await_report(cluster: &Cluster<'_>, host: usize, key: &str, expected: &str) -
     .map(drop)
 }
 
-/// Returns the number of open client connections on a node.
+/// Returns the number of open client connections to the published port of `web` on a node.
 fn open(cluster: &Cluster<'_>, host: usize) -> Result<u64> {
     let found = port(cluster, host, "web")?;
     found["OpenConnections"].as_u64().with_context(|| format!("missing OpenConnections in {found}"))

@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn node_is_rejected_with_unrecorded_key_until_keys_are_reset() {
+    fn node_with_wrong_key_is_rejected_until_keys_are_reset() {
         let mut state = state_of(2);
         let verify = |state: &State, key| state.verify_peer(NODE, &[key; 32], Role::Worker);
         assert_eq!((verify(&state, 9), state.nodes_without_keys().count()), (Ok(()), 0));

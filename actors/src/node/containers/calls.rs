@@ -161,7 +161,8 @@ impl Member {
             let addr = addr.ok_or_else(|| unavailable(away("its address is unknown")))?;
             let (peer, body) =
                 (Peer { node_id: Some(node), addr }, codec::encode(&call).map_err(unavailable)?);
-            // The first frame of a stream is limited to a few kilobytes, so the call follows it.
+            // Send the call after opening the stream, because the opening frame is limited to a few
+            // kilobytes.
             let opened =
                 self.node.0.endpoint.open(&peer, Kind::ContainerCall, Vec::new(), OPEN_TIMEOUT).await;
             let stream = opened.map_err(|error| unavailable(away(&error.to_string())))?;

@@ -31,7 +31,8 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Host {
     pub(crate) engine: EngineOf,
-    /// The ID that the container's attachment must have. Only cluster containers have one.
+    /// The attachment ID of a cluster container. `None` for other containers, whose attachments
+    /// get a random ID.
     pub(crate) attachment: Option<AttachmentId>,
 }
 

@@ -227,7 +227,7 @@ async fn worker_cannot_forge_entries_in_the_list() {
 }
 
 #[tokio::test]
-async fn container_on_unreachable_node_is_listed_and_removed_only_by_force() {
+async fn container_on_unreachable_node_stays_listed_and_needs_force_to_be_removed() {
     let fixture = Fixture::new().await;
     let id = fixture.on_worker("web").await;
     fixture.disconnect_worker();

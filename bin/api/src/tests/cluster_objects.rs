@@ -137,7 +137,7 @@ async fn worker_cannot_shadow_the_name_or_id_of_a_managers_image() {
 }
 
 #[tokio::test]
-async fn worker_image_is_inspected_but_not_pushed_or_given_a_trusted_name() {
+async fn worker_image_can_be_inspected_but_not_pushed_or_given_a_tag_that_a_manager_has() {
     let cluster = Cluster::start(Role::Worker).await;
     cluster.own.on("GET /images/app:1/json", 200, image('1', &["app:1"]));
     cluster.worker.on("GET /images/", 200, image('2', &["team/tool:1"]));
@@ -153,7 +153,7 @@ async fn worker_image_is_inspected_but_not_pushed_or_given_a_trusted_name() {
 }
 
 #[tokio::test]
-async fn image_removal_respects_containers_and_reaches_untagged_copies() {
+async fn image_removal_fails_while_in_use_and_otherwise_also_deletes_untagged_copies() {
     let cluster = Cluster::start(Role::Worker).await;
     let web = cluster.add_container(WORKER);
     cluster.own.on("GET /images/app:1/json", 200, image('1', &["app:1"]));

@@ -53,7 +53,8 @@ pub struct RunArgs {
     /// Container name.
     #[arg(long)]
     pub name: Option<String>,
-    /// Set a variable or an expression, such as constraint:storage==ssd (repeatable).
+    /// Set an environment variable, constraint or affinity, such as constraint:storage==ssd
+    /// (repeatable).
     #[arg(long, short, value_name = "ENTRY")]
     pub env: Vec<String>,
     /// Set a container label (repeatable).

@@ -30,7 +30,7 @@ const UPDATE_FIELDS: &str = "BlkioWeight CpuPeriod CpuQuota CpuRealtimePeriod Cp
     CpusetCpus CpusetMems KernelMemory Memory MemoryReservation MemorySwap NanoCpus PidsLimit RestartPolicy";
 /// Timeout for an engine to rename, update or remove a container.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time that a response waits for the record of a removed container to be removed.
+/// Maximum time to delay a response while a removed container's record is being deleted.
 const RECORD_WAIT: Duration = Duration::from_secs(2);
 /// Maximum size of the response to a wait or remove request.
 const RESPONSE_BYTES_MAX: usize = 8 << 10;

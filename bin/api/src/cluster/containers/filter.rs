@@ -170,7 +170,7 @@ impl Selection {
             "network" => summary.network_settings.networks.contains_key(value),
             "status" => value == summary.state,
             "volume" => summary.mounts.iter().any(|mount| mount.name == value),
-            // The state has no exit codes.
+            // The cluster state does not record exit codes.
             "exited" => false,
             _ => true,
         };
