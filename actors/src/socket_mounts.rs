@@ -46,7 +46,8 @@ impl ApiSockets {
             self.replacement(source, true, wants_engine)
         } else {
             let is_cluster = self.cluster.iter().any(|socket| is_same_file(source, socket));
-            // Without a cluster socket, the node endpoint is still safer than the engine.
+            // If there is no cluster socket, mount the node's API socket, which is still safer than
+            // the engine's socket.
             let own = self.cluster.first().or_else(|| self.full.first());
             own.filter(|_| is_cluster || is_well_known(source) && !wants_engine)
         };

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn excess_is_summed_over_hosts_and_timed_per_period() {
+    fn excess_containers_are_counted_across_all_hosts() {
         let (mut snapshot, begin) = (Snapshot::default(), Instant::now());
         let at = |seconds| begin + Duration::from_secs(seconds);
         snapshot.expect("web", 3, begin);

@@ -80,7 +80,8 @@ impl WebClient {
     /// Waits until DNS lists exactly `count` tasks and a series of requests succeeds.
     pub fn await_backends(&self, lab: &Lab, count: usize) -> Result<()> {
         wait::until(&format!("{count} working backends"), START_MAX, SAMPLE_INTERVAL * 4, || {
-            // Check DNS last, because nodes detect a partial partition only once they send traffic.
+            // Check DNS last. A node detects a partial partition only when it sends traffic, which
+            // the other checks cause.
             (0..20).try_for_each(|_| {
                 self.accesses.iter().rev().try_for_each(|access| self.check(lab, *access, count))
             })

@@ -95,8 +95,8 @@ impl Member {
         Some(())
     }
 
-    /// Returns the container spec of an active task on `node`, or of a cluster container that it is
-    /// creating.
+    /// Returns the container spec of an active task on `node`, or of a cluster container that
+    /// `node` is creating.
     async fn container_on(&self, node: NodeId, id: TaskId) -> Option<ContainerSpec> {
         let manager = self.manager()?;
         let find = |state: State| {

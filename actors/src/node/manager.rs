@@ -47,8 +47,8 @@ const VOTER_SYNC_INTERVAL: Duration = Duration::from_millis(100);
 const VOTER_SYNC_IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of cluster containers that one manager creates at once.
 const CREATES_MAX: usize = 1024;
-/// Limits the writes that one node's container reports cause. A commit counts as `COMMIT_COST`
-/// additional writes.
+/// Rate limit for container reports: each node may cause `REPORT_WRITES_MAX` writes per
+/// `REPORT_WINDOW`. Each commit counts as `COMMIT_COST` additional writes.
 const REPORT_WINDOW: Duration = Duration::from_secs(10);
 const REPORT_WRITES_MAX: usize = 1000;
 const COMMIT_COST: usize = 4;

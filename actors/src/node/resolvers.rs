@@ -1,5 +1,5 @@
-//! Keeps the node's DNS server informed about the attached containers on this host, so that it can
-//! serve them while they run.
+//! Updates the node's DNS server when a container on this host that is attached to an overlay
+//! network changes. The server answers a container's queries while that container runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,8 +19,8 @@ const UPDATES_MAX: usize = 16;
 /// Initial and maximum delay before inspecting a container again.
 const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 
-/// The attachments whose container may have changed, each with its engine ID, or `None` if it was
-/// released.
+/// The attachments whose container may have changed. Each maps to the container's engine ID, or to
+/// `None` if the attachment was released.
 #[derive(Default)]
 pub(crate) struct ResolverQueue {
     changed: Mutex<BTreeMap<AttachmentId, Option<String>>>,
@@ -28,7 +28,7 @@ pub(crate) struct ResolverQueue {
 }
 
 impl ResolverQueue {
-    /// Schedules an update, replacing one that has not begun.
+    /// Queues an update. It replaces any queued update for the same attachment.
     pub(crate) fn push(&self, id: AttachmentId, engine_id: Option<&str>) {
         self.changed.lock().insert(id, engine_id.map(str::to_owned));
         self.wake.notify_one();
@@ -53,7 +53,8 @@ impl ResolverQueue {
         }
     }
 
-    /// Retries until the engine responds or a newer update is queued. Returns `id`.
+    /// Inspects the container and updates the DNS server. Retries until the engine responds or a
+    /// newer update is queued. Returns `id`.
     async fn update(
         &self,
         controller: &dyn Controller,

@@ -131,12 +131,14 @@ impl NodeConfig {
         Self::from_layer(&layers::read(args, environment)?)
     }
 
-    /// Returns the Unix socket that the cluster endpoint listens on if `cluster_api` has none. The
-    /// endpoint always needs one, for containers that mount the Docker socket.
+    /// Returns the default Unix socket of the cluster endpoint, or `None` if `cluster_api` already
+    /// has a Unix socket. The endpoint always needs one for containers that mount the Docker
+    /// socket.
     ///
-    /// Without any `cluster_api`, the path is derived from the first API socket, so daemons that
-    /// share a directory get different paths. Otherwise, or if the derived path is too long or in
-    /// `api`, the socket is in the data directory.
+    /// If `cluster_api` is empty, the path is derived from the first API socket, so that daemons
+    /// that share a directory get different paths. The socket is in the data directory instead if
+    /// `cluster_api` has only TCP addresses, or if the derived path is too long or already listed
+    /// in `api`.
     #[must_use]
     pub fn default_cluster_socket(&self) -> Option<PathBuf> {
         if self.cluster_api.iter().any(|listen| listen.path().is_some()) {

@@ -38,7 +38,7 @@ fn empty_config_gives_documented_defaults() {
 }
 
 #[test]
-fn default_cluster_socket_is_unique_to_the_daemon_and_fits_the_length_limit() {
+fn default_cluster_socket_is_next_to_the_api_socket_or_in_the_data_dir() {
     let (tls, private) = ("--api-ca /a --api-cert /b --api-key /c", Some("/var/lib/shoal/cluster.sock"));
     for (flags, expected) in [
         (String::new(), Some("/run/shoal/cluster.sock")),

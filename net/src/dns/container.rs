@@ -1,8 +1,9 @@
 //! Serves DNS inside the network namespace of a standalone container, ahead of its engine's
 //! resolver.
 //!
-//! That resolver cannot be relied on to forward to this server. Its upstream servers are fixed when
-//! the container is created, and it answers a shared alias with only the containers on its host.
+//! The engine's resolver cannot be relied on to forward queries to Shoal's DNS server. Its upstream
+//! servers are fixed when the container is created, and it answers a shared alias with only the
+//! containers on its host.
 
 use std::fs::File;
 use std::io;
@@ -27,8 +28,8 @@ pub(super) struct Namespace {
 }
 
 impl Namespace {
-    /// Runs `open` in the namespace, where the sockets that it creates remain. It gets its own
-    /// thread, so that no other work can end up there.
+    /// Runs `open` in the namespace. Sockets that it creates stay in that namespace. A temporary
+    /// thread is used, so that no other work runs in the namespace by accident.
     fn enter<T: Send>(&self, open: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().spawn_scoped(scope, || {
@@ -80,7 +81,7 @@ impl Interception {
 
 impl Drop for Interception {
     fn drop(&mut self) {
-        // The rules go first, so that no query is sent to a closed port.
+        // Remove the rules first, so that no query is sent to a closed port.
         self.rules = None;
         self.task.abort();
     }

@@ -106,7 +106,8 @@ impl Question {
         self.request.max_payload().into()
     }
 
-    /// Resolves the query. The links of `container`, which sent it, apply.
+    /// Resolves the query. If it was sent by `container`, that container's link aliases are
+    /// resolved too.
     pub(super) fn answer(
         &self,
         table: &NameTable,

@@ -115,7 +115,7 @@ struct Shared {
     stats: stats::Counters,
 }
 
-/// The sender of a query, for limits.
+/// The sender of a query, used as the key for per-client limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Client {
     Address(IpAddr),
@@ -295,7 +295,8 @@ impl DnsServer {
             return Ok(());
         }
         let previous = containers.remove(&id);
-        // Removing rules is slow, and must not delay a container that has just started.
+        // Removing rules is slow, so release the lock first. Otherwise a container that has just
+        // started would have to wait.
         drop(containers);
         drop(previous);
         let mut containers = self.containers.lock();

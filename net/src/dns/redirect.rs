@@ -1,8 +1,8 @@
 //! The nftables rules that redirect a container's queries for its engine's resolver to this server.
 //!
-//! The table is written over netlink, because it belongs to the socket that creates it. The kernel
-//! removes it when that socket closes, so the container falls back to the engine's resolver even if
-//! the daemon is killed.
+//! The table is created over netlink and is owned by the netlink socket. The kernel removes the
+//! table when that socket closes, so the container falls back to the engine's resolver even if the
+//! daemon is killed.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};

@@ -687,7 +687,8 @@ proptest! {
     }
 }
 
-/// The test's thread stands in for the container, in a new network namespace, so it needs root.
+/// The test's thread acts as the container by entering a new network namespace, which requires
+/// root.
 #[tokio::test]
 async fn container_queries_are_intercepted_until_server_stops() {
     let server = DnsServer::start(Config::default()).unwrap();

@@ -335,7 +335,8 @@ pub(super) async fn find<L: Local>(
                 RouteOwner::Service(service) if route.backends.is_empty() => {
                     retry.wait_for_first_backend(&mut changed, &shared.wake_requests, service).await
                 }
-                // A container's node reports a restart only after it has happened.
+                // The container may already have restarted without its node having reported it yet,
+                // so retry.
                 RouteOwner::Container(_) if route.backends.is_empty() => {
                     retry.draining = true;
                     false

@@ -197,8 +197,8 @@ impl Listeners {
     }
 }
 
-/// Returns whether a change keeps the route's name and ports, and a container's node, so that its
-/// listeners are unaffected.
+/// Returns whether a change leaves the route's listeners unaffected. That is the case if the name,
+/// the ports and, for a container, the node are unchanged.
 pub(super) fn affects_only_tasks(change: &RouteChange) -> bool {
     let (Some(before), Some(after)) = (&change.before, &change.after) else { return false };
     let node = |route: &Route| route.container().map(|backend| backend.node);

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn container_port_is_published_only_on_other_hosts() {
+    fn mesh_publishes_a_container_port_only_on_other_hosts() {
         for (node, addr, expected) in [
             (1, "192.0.2.1:1", (false, true)),
             (2, "192.0.2.2:1", (true, false)),

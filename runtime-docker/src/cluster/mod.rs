@@ -108,7 +108,8 @@ impl DockerController {
             }
             let call = self.docker()?.inspect_network(&name, None::<InspectNetworkOptions>);
             let is_usable = match within(INSPECT_TIMEOUT, call).await {
-                // An overlay's bridge may exist for other containers, but this one has no address.
+                // An overlay's bridge may exist for other containers, but this container has no
+                // address in that network.
                 Ok(network) => network.labels.is_none_or(|found| !found.contains_key(labels::NETWORK_ID)),
                 Err(failure) if failure.status() == Some(404) => false,
                 Err(failure) => return Err(failure.unavailable()),

@@ -19,14 +19,15 @@ pub(super) struct EngineRequest {
     pub(super) connect: Object,
 }
 
-/// What the node adds to the request, besides the [`NewContainer`].
+/// Node-specific values that are needed to adapt the request.
 pub(super) struct Host<'a> {
     pub(super) node: NodeId,
     /// Networks in the request that a rescheduled container has left, or that this node lacks.
     pub(super) missing_networks: &'a [String],
 }
 
-/// Fails if the request specifies its own addresses in an overlay network.
+/// Builds the engine request for a new container. Fails if the request specifies its own addresses
+/// in an overlay network.
 pub(super) fn adapt(
     mut body: Object,
     new: &NewContainer<'_>,

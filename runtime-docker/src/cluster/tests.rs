@@ -21,7 +21,7 @@ fn adapted(container: &ClusterContainer, body: Value, missing: &[String]) -> Eng
 }
 
 #[test]
-fn image_and_labels_and_socket_mounts_are_rewritten_and_unknown_fields_are_kept() {
+fn adapting_a_request_changes_only_image_labels_and_socket_mounts() {
     let host = |full: &str, read_only: &str| {
         json!({"Future": [1], "Binds": [format!("{full}:/a"), format!("{read_only}:/b:z,ro"), "data:/c"],
             "Mounts": [{"Type": "bind", "Source": read_only, "ReadOnly": true}, {"Type": "bind", "source": full}]})
@@ -69,7 +69,7 @@ fn only_the_primary_network_is_joined_at_creation() {
 }
 
 #[test]
-fn engine_error_keeps_its_status_and_a_truncated_response_is_unknown() {
+fn failed_engine_response_is_classified_as_rejected_or_unknown() {
     assert_eq!(
         http::parse(b"HTTP/1.0 409 Conflict\r\n\r\n{\"message\":\"taken\"}\n"),
         Err(rejected(409, "taken"))

@@ -1,4 +1,4 @@
-//! Checks cluster containers against the engines and against what their clients were told.
+//! Checks cluster containers against the engines and against the responses that clients received.
 //!
 //! The containers of a node that was removed stay on its engine as unmanaged containers, and are
 //! exempt.
@@ -114,7 +114,8 @@ pub(super) fn unsettled(copies: &[ContainerCopy], state: &State) -> Option<Strin
     })
 }
 
-/// Returns whether a rescheduled container has no node to go to, and says why.
+/// Returns whether a reschedulable container is legitimately pending: no node can take it, and its
+/// record has a message that explains why.
 fn must_wait(record: &ClusterContainer, copies: &[ContainerCopy], state: &State) -> bool {
     let fits = |node: &shoal_core::model::Node| {
         let mut here = copies.iter().filter(|copy| Some(copy.host) == host_number(node.hostname()));
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_name_port_memory_or_volume_is_reported() {
+    fn containers_with_conflicting_resources_are_reported() {
         let plain = NewContainer::default;
         for (new, valid_host, invalid_host, text) in [
             (NewContainer { port: Some(80), ..plain() }, 2, 1, "same port"),

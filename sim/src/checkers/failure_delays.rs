@@ -207,8 +207,7 @@ impl FailureDelays {
     }
 
     fn rescheduled_too_early(&self, old: &ClusterContainer) -> Option<String> {
-        // A copy that could not be created moves on without a delay, and so does that of a removed
-        // node.
+        // No delay applies if the previous copy was never created, or if its node was removed.
         self.state.container(old.id).filter(|new| old.state.exists() && new.generation > old.generation)?;
         let node = self.state.node(old.node?)?;
         let when =
@@ -216,7 +215,8 @@ impl FailureDelays {
         Some(format!("container {} on {} was rescheduled {when}", old.name, node.hostname()))
     }
 
-    /// Describes the longest recent interruption if it is shorter than `delay`, including `recovery`.
+    /// Describes the longest recent interruption if, with `recovery` added, it is still shorter
+    /// than `delay`.
     fn shorter_than(&self, delay: Option<Duration>, recovery: Duration) -> Option<String> {
         let recent = self.interruptions.iter().filter(|(_, end)| self.is_recent(*end));
         let lengths = recent.map(|(start, end)| (*end + recovery).min(Instant::now()) - *start);

@@ -89,7 +89,8 @@ impl StandaloneEngine {
             return (run.container.owner == container.owner).then(|| run.container.id.clone());
         }
         inner.made += 1;
-        // Intruders share a host number, so the record's ID keeps the first digits unique.
+        // Simulated intruders share a host number, so include part of the record's ID to keep short
+        // IDs unique.
         let unique = record.id.as_u128() & 0xf_ffff;
         let id = format!("{host:03x}{:04x}{unique:05x}{:052x}", inner.made % 0x1_0000, inner.made);
         let container = StandaloneContainer { id: id.clone(), ..container };
@@ -108,7 +109,8 @@ impl StandaloneEngine {
         self.lock().runs.contains_key(id)
     }
 
-    /// Starts a container, or stops it if it is running.
+    /// Sets a container's state and sends an event, but only if the change starts or stops the
+    /// container.
     pub fn set_state(&self, id: &str, state: ContainerState) {
         if let Some(Run { container, .. }) = self.lock().runs.get_mut(id)
             && (container.state == ContainerState::Running) != (state == ContainerState::Running)

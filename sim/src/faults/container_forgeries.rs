@@ -23,7 +23,7 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Forger<'_> {
     /// Attacks the containers of other nodes, and returns a violation for each accepted forgery.
-    /// The `containers` checker notices if one of them has disappeared.
+    /// The `containers` checker notices if an attacked container has disappeared.
     pub(super) async fn attack_containers(&self, engine: &Engine) -> Vec<String> {
         let Ok(state) = self.manager.state() else { return Vec::new() };
         let is_foreign = |it: &&Arc<ClusterContainer>| it.state.exists() && it.node != Some(self.id);
@@ -62,7 +62,8 @@ impl Forger<'_> {
         is_listed.then(|| format!("a worker received the record of the foreign container {}", victim.name))
     }
 
-    /// Asks the victim's node to remove it, as only a manager may. Returns `Some` if it replies.
+    /// Asks the victim's node to remove the victim, which only a manager may do. Returns `Some` if
+    /// the node replies.
     async fn is_removal_served(&self, state: &State, victim: &ClusterContainer) -> Option<()> {
         let host = host_number(state.node(victim.node?)?.hostname())?;
         let peer = Peer { node_id: victim.node, addr: address(host) };

@@ -65,7 +65,7 @@ impl Profile {
         }
     }
 
-    /// Returns whether a specific workload replaces the general one.
+    /// Returns whether this profile runs its own workload instead of the general workload.
     #[must_use]
     pub const fn has_own_workload(self) -> bool {
         matches!(self, Self::Volumes | Self::Containers)

@@ -75,7 +75,7 @@ pub struct Workload {
     pub(crate) trace: Trace,
     pub(super) broken: Rc<RefCell<Vec<String>>>,
     pub(crate) promises: Rc<RefCell<Promises>>,
-    /// The cluster containers of which a client has removed a copy.
+    /// The cluster containers that a client has removed from an engine.
     pub(super) removed_containers: Rc<RefCell<BTreeSet<ContainerId>>>,
     pub(super) options: Rc<Options>,
     pub(super) fabric: Fabric,

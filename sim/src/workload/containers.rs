@@ -43,9 +43,9 @@ pub struct NewContainer {
     /// Determines the container's ID.
     pub seed: u64,
     pub name: String,
-    /// The published port. The cluster allocates one for 0.
+    /// The published port. With 0, the cluster allocates a port.
     pub port: Option<u16>,
-    /// Memory limit in GiB. A host has 16.
+    /// Memory limit in GiB. Each host has 16 GiB.
     pub memory_gib: u64,
     /// The name of a local volume.
     pub volume: Option<String>,
@@ -107,7 +107,8 @@ pub enum ContainerAction {
     Start,
     Stop,
     Remove,
-    /// Removes the container on its engine only, as `--rm` does. Its node must report that.
+    /// Removes the container on its engine only, as `--rm` does. The node must then report the
+    /// removal.
     RemoveOnEngine,
 }
 

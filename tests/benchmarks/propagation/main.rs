@@ -105,7 +105,7 @@ fn bench(mut args: impl Iterator<Item = String>) -> Result<()> {
         await_all(&cluster, total)?;
         eprintln!("all tasks running and known to all hosts after {:?}", started.elapsed());
         std::thread::sleep(SETTLE);
-        // Limit the number of stopped tasks, so that each service keeps at least one.
+        // Limit the number of stopped tasks, so that each service keeps at least one running task.
         let changes = changes.min(services.len() * (TASKS - 1));
         let mut times = vec![Vec::new(); KINDS.len()];
         for number in 0..changes {

@@ -16,8 +16,8 @@ use crate::sh;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A set of namespaces held by a keeper process that runs as their PID 1. When the keeper exits,
-/// the kernel kills every process inside, including containers. It exits when its stdin closes, so
-/// nothing outlives the test process.
+/// the kernel kills every process inside, including containers. The keeper exits when its stdin
+/// closes, so nothing outlives the test process.
 #[derive(Debug)]
 pub struct Namespace {
     keeper: Child,

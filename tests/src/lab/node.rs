@@ -37,7 +37,7 @@ impl Host {
         self.dir().join("shoal.sock")
     }
 
-    /// Returns the socket of the cluster endpoint, which the node creates beside its own.
+    /// Returns the socket of the cluster endpoint, which the node creates next to its API socket.
     pub fn cluster_socket(&self) -> PathBuf {
         self.dir().join("cluster.sock")
     }

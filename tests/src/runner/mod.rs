@@ -90,8 +90,8 @@ pub fn main(scenarios: &[Scenario], hosts: usize) -> ExitCode {
 }
 
 /// Runs normal scenarios on the requested number of labs. Light scenarios run on any lab that
-/// becomes free and, if more than one lab was requested, on one extra lab. Exclusive scenarios run
-/// last.
+/// becomes free. If more than one lab was requested, they also get an extra lab. Exclusive
+/// scenarios run last.
 fn run(scenarios: &[&Scenario], hosts: usize, options: &Options, results: &Results) -> Result<()> {
     let machine = Machine::take()?;
     let peer = if options.swarm { Peer::Swarm } else { Peer::Shoal };

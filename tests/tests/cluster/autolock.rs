@@ -76,7 +76,8 @@ fn unlock_after_restart(lab: &mut Lab, peer: Peer) -> Result<()> {
     let worker_key = std::fs::read(cluster.lab.host(4).node_data().join("identity/node.key"))?;
     ensure!(!worker_key.starts_with(SEALED), "expected a worker's key file to stay unencrypted");
 
-    // With one of three managers locked, the cluster and that node's containers keep running.
+    // With one of three managers locked, the cluster and the locked manager's containers keep
+    // running.
     let leader = cluster.leader(1)?;
     let (one, survivor) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let before = containers(&cluster)?;

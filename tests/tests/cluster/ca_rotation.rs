@@ -131,8 +131,8 @@ fn rotation(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_ready(survivor, 5).map(drop)
 }
 
-/// Starts a root CA rotation, kills the leader and checks that the rotation waits for it. Then
-/// restarts the leader and waits for the rotation to finish.
+/// Starts a root CA rotation, kills the leader and checks that the rotation waits for the killed
+/// node. Then restarts the leader and waits for the rotation to finish.
 fn rotate_with_leader_failure(cluster: &mut Cluster<'_>, leader: usize, survivor: usize) -> Result<()> {
     cluster.docker(survivor, &["swarm", "ca", "--rotate", "--detach"])?;
     cluster.kill(leader)?;

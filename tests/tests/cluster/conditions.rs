@@ -81,7 +81,8 @@ fn unreachable_node(lab: &mut Lab, peer: Peer) -> Result<()> {
 fn managers_move(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 2, 1)?;
     let moves = [(1, "10.77.0.101"), (2, "10.77.0.102"), (3, "10.77.0.103")];
-    // Disconnect first, so that no node learns a new address by itself.
+    // Remove all old addresses first, so that no node can announce its new address over an existing
+    // connection.
     for (host, _) in moves {
         cluster.lab.host(host).inside().script("ip -4 addr flush dev eth0")?;
     }

@@ -22,7 +22,8 @@ const MIB: u64 = 1024 * 1024;
 
 fn output_flood(lab: &mut Lab, _: Peer) -> Result<()> {
     let result = check_output_flood(lab);
-    // Kill the task here. No engine cleans it up, and it would slow down the next scenario.
+    // Kill the task here. It is a plain process that no engine cleans up, and it would slow down
+    // the next scenario.
     lab.host(1).inside().script("pkill -KILL -x yes || true")?;
     result
 }

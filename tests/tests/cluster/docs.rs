@@ -25,7 +25,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[ours("documentation_examples_succeed
 /// Timeout for all blocks of a page.
 const PAGE_MAX: Duration = Duration::from_secs(600);
 
-/// Setup for pages that start their own cluster. The binaries are already built.
+/// Setup for pages that start their own cluster. It replaces `cargo` with a stub, because the
+/// binaries are already built.
 const QUICK_START_SETUP: &str = r#"cargo() { [ "$*" = "build --release" ]; }"#;
 /// Setup for the guides, which assume a running cluster.
 const GUIDE_SETUP: &str = r#"PATH=$PWD/target/release:$PATH

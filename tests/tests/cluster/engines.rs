@@ -54,7 +54,8 @@ fn exec(cluster: &Cluster<'_>, host: usize, service: &str, script: &str) -> Resu
     Ok(output.trim().to_owned())
 }
 
-/// Waits until each task reaches the other one directly, and its service by name and virtual IP.
+/// Waits until each task can reach the other task by its address, and the service by its name and
+/// virtual IP.
 fn await_connected(cluster: &Cluster<'_>, service: &str) -> Result<()> {
     for (host, other) in [(1, 2), (2, 1)] {
         wait::until(&format!("connections from {service} on h{host}"), START_MAX, POLL, || {

@@ -80,7 +80,7 @@ fn worker_exhausts_resources(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-/// Floods a paused task with large datagrams through its own node and another one.
+/// Floods a paused task with large datagrams through the task's node and through another node.
 fn stalled_udp_task(lab: &mut Lab, peer: Peer) -> Result<()> {
     const CLIENTS: usize = 400;
     const DATAGRAMS: usize = 20;

@@ -16,7 +16,7 @@ use shoal_tests::wait;
 use super::{START_MAX, STOP_MAX, both, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    both("isolated_worker_has_tasks_replaced_and_containers_removed", worker_cut),
+    both("tasks_of_isolated_worker_are_replaced", worker_cut),
     both("isolated_leader_is_replaced", leader_cut),
     ours("node_stays_up_if_only_its_link_to_leader_is_cut", cut_from_leader_only),
     both("cluster_recovers_from_partition", partition),
@@ -145,8 +145,8 @@ fn leader_starved(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.create(1, "web", 6, &["--constraint", "node.role==worker"])?;
     cluster.await_running("web", 6, &[], START_MAX)?;
     let before = containers(&cluster)?;
-    // Both pauses are long enough for the leader to miss every node's heartbeat. It keeps its
-    // leadership after the first, while the second causes an election.
+    // Both pauses are long enough for the leader to miss every node's heartbeat. The leader stays
+    // in office after the short pause. The long pause causes an election.
     for starved in [700, 3500] {
         let leader = cluster.leader(1)?;
         cluster.lab.host(leader).freeze_node(true)?;
@@ -253,7 +253,8 @@ fn engine_killed(lab: &mut Lab, peer: Peer) -> Result<()> {
     Ok(())
 }
 
-/// Waits until `shoal top` reports h4 as not ready or, if `is_reported` is false, stops doing so.
+/// Waits until `shoal top` reports h4 as not ready. If `is_reported` is false, waits until that
+/// report disappears instead.
 fn await_engine_reported(cluster: &Cluster<'_>, is_reported: bool) -> Result<()> {
     let poll = || {
         let top = cluster.shoal(1, &["top", "--once"])?;

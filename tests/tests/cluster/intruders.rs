@@ -37,7 +37,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("unauthenticated_peers_cannot_exhaust_memory", unauthenticated_peers),
 ];
 
-/// The compromised worker. It runs no tasks, so damage to itself does not affect the result.
+/// The compromised worker. It runs no tasks, so any damage that the attack does to this node does
+/// not affect the result.
 const COMPROMISED: usize = 5;
 /// Timeout for each attack request.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(300);

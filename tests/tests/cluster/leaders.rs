@@ -72,8 +72,8 @@ fn await_update(cluster: &Cluster<'_>, at: usize, service: &str) -> Result<()> {
     Ok(())
 }
 
-/// Kills the leader in the middle of a rollout and right after one is accepted, for both update
-/// orders.
+/// Kills the leader at two points: in the middle of a rollout, and right after a rollout is
+/// accepted. Tests both `stop-first` and `start-first`.
 fn failover_during_rollout(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 2)?;
     mesh::create(&cluster, "web", 4, &[&["--publish", "8080:80"][..], &SLOW_ROLLOUT_FLAGS].concat())?;

@@ -2,8 +2,8 @@
 //! [NAME…]`.
 //!
 //! They run on two labs of five hosts (see `--test-threads`), plus one for light scenarios. A lab
-//! is reset after each scenario. With `--swarm`, those that use only Docker features run on Docker
-//! Swarm, which validates their expectations.
+//! is reset after each scenario. With `--swarm`, the scenarios that use only Docker features run on
+//! Docker Swarm instead. This confirms that they expect the same behavior as Swarm has.
 
 mod autolock;
 mod balancing;

@@ -491,7 +491,7 @@ fn start_udp_services(cluster: &Cluster<'_>, services: &[(&str, &str, &[&str])])
     services.iter().try_for_each(|(name, ..)| cluster.await_running(name, 1, &[], START_MAX).map(drop))
 }
 
-/// Bridge address of h1. Tasks there see it as the source when the client's address is not
+/// Bridge address of h1. Tasks on h1 see it as the source when the client's address is not
 /// preserved.
 const BRIDGE: &str = "172.20.1.1";
 
@@ -505,14 +505,14 @@ fn udp_client_address(lab: &mut Lab, peer: Peer) -> Result<()> {
     for name in ["second", "first"] {
         cluster.docker(1, &["network", "create", "--driver", "overlay", name])?;
     }
-    // A task in several networks is reached through the one that has its default route.
+    // A task in several networks is reached through the network that has its default route.
     let both = ["--network", "second", "--network", "first"];
     start_udp_services(
         &cluster,
         &[("echo", "5353:80/udp", &[]), ("other", "5354:80/udp", &[]), ("both", "5355:80/udp", &both)],
     )?;
-    // Never reach the same task from one client through two nodes here. The client might reuse a
-    // source port, and only one of two such flows can keep the client's address.
+    // In this test, a client must not reach the same task through two nodes. It might reuse a
+    // source port, and only one of two flows with the same source can keep the client's address.
     for (from, host, port, client) in [
         (3, 1, 5353, address(3)),
         (3, 2, 5354, address(3)),
@@ -610,7 +610,8 @@ fn udp_reply_rules_deleted(lab: &mut Lab, peer: Peer) -> Result<()> {
         let after = rules()?;
         ensure!(after == before, "the rules were not restored: expected\n{before}\ngot\n{after}");
     }
-    // This task has replied before, so only the rules are repaired and the flow keeps its address.
+    // This task has replied before, so the node only restores the rules, and the task still sees
+    // the client's address.
     known()?;
     host.run(&["nft", "delete", "table", "inet", "shoal_clients"])?;
     let sink = LoadGenerator::start(stream(2, 5356, "eof"))?;

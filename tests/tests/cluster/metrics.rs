@@ -113,8 +113,8 @@ fn metrics_match_reference(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 fn traffic_counters(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = with_traffic(lab, peer)?;
-    // All requests go from h1 to h2. Counters in `some` must reach 50, and those in `none` must
-    // be 0.
+    // All requests go from h1 to h2. The counters in `some` must reach 50. The counters in `none`
+    // must stay at 0.
     let some: [(usize, &str); 16] = [
         (1, "shoal_mesh_connections_total"),
         (1, "shoal_mesh_received_bytes_total"),

@@ -255,8 +255,8 @@ fn cross_host_traffic(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(all.len() == 6, "expected six task addresses: {all:?}");
     let address = cluster.virtual_address("web")?;
     for filter in ["1", "0"] {
-        // Test both settings, because hosts differ in whether bridged packets pass through
-        // iptables.
+        // Test with `bridge-nf-call-iptables` on and off, because hosts differ in whether bridged
+        // packets pass through iptables.
         for host in 1..=3 {
             let setting = format!("net.bridge.bridge-nf-call-iptables={filter}");
             let mut set = cluster.lab.host(host).inside().command(["sysctl", "-qw", &setting]);
@@ -415,7 +415,8 @@ fn network_isolation(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(ping(&a)?, "a task in a non-internal network has no external access");
     ensure!(!ping(&b)?, "a task in an internal network has external access");
     // Packets with a spoofed source address are dropped, whether or not that address is in the
-    // network's subnet. The sender's host counts those whose address is outside it.
+    // network's subnet. The sender's host counts the dropped packets whose source is outside the
+    // subnet.
     let output = cluster.lab.docker(1, &["inspect", &a])?;
     let inspected: Value = serde_json::from_str(&output.text())?;
     let (pid, own) = (
@@ -603,8 +604,8 @@ fn rolling_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 2)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
     create(&cluster, "asks", 3, &["--network", "back"])?;
-    // A container runs before its server listens, so a health check must keep it from getting
-    // traffic.
+    // A container starts before its server listens. The health check holds back traffic until the
+    // server is ready.
     let check = ["--health-cmd", "/traffic ask http://127.0.0.1:80/", "--health-interval", "300ms"];
     let update = ["--network", "back", "--update-delay", "0s", "--update-monitor", "500ms"];
     create(&cluster, "web", 3, &[&update[..], &check].concat())?;
@@ -691,7 +692,7 @@ fn rule_flush_and_daemon_crash(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(reached >= 2, "{reached} tasks responded while the daemon was down, expected at least 2");
     cluster.restart(2)?;
     cluster.await_ready(1, 2)?;
-    // The node serves both the tasks that it adopted and new ones.
+    // The restarted node serves both its existing tasks and new tasks.
     cluster.change(1, "web", &["service", "scale", "web=8"])?;
     cluster.await_running("web", 8, &[], START_MAX)?;
     let from = container(&cluster, 2, "web")?;

@@ -161,7 +161,7 @@ fn availability(lab: &mut Lab, peer: Peer) -> Result<()> {
         "expected paused h2 to keep two tasks and get no new ones: {running:?}"
     );
     ensure_contains(&cluster.docker(1, &["node", "ls"])?, "Drain")?;
-    // Reactivating the nodes does not rebalance existing tasks. Only new tasks go there.
+    // Reactivating the nodes does not rebalance existing tasks. Only new tasks are placed on them.
     cluster.docker(1, &["node", "update", "--availability", "active", "h3"])?;
     cluster.docker(1, &["node", "update", "--availability", "active", "h2"])?;
     std::thread::sleep(Duration::from_secs(2));

@@ -1,5 +1,6 @@
-//! Checks published ports while a node is unreachable. Rollouts do not wait for that node and other
-//! nodes send it no traffic, but it keeps routing to the tasks that it can reach.
+//! Checks published ports while a node is unreachable. Rollouts do not wait for the unreachable
+//! node, and other nodes send it no traffic. The node itself keeps routing to the tasks that it can
+//! reach.
 
 use std::thread;
 use std::time::{Duration, Instant};

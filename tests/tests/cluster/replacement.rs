@@ -18,7 +18,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("full_cluster_restart_waits_for_nodes_before_replacing_tasks", cold_start).light(),
     ours("task_is_replaced_only_after_long_outage_and_reports_why", short_and_long_outage).light(),
     ours("at_most_one_task_runs_during_partition", at_most_one).light(),
-    ours("start_first_drain_is_lossless_and_honors_deadline", start_first_drain),
+    ours("start_first_drain_keeps_old_task_until_replacement_or_deadline", start_first_drain),
     ours("drain_moves_one_replica_at_a_time", gradual_drain).light(),
     ours("start_first_update_keeps_tasks_spread_across_nodes", start_first_update).light(),
 ];
@@ -31,7 +31,7 @@ fn ensure_task_count(cluster: &Cluster<'_>, service: &str, count: usize) -> Resu
     Ok(())
 }
 
-/// After a restart of all nodes, h2 returns late and h3 never does.
+/// Kills all nodes and starts them again, except that h2 starts late and h3 stays down.
 fn cold_start(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 1, 2)?;
     cluster.create(1, "web", 3, &[])?;

@@ -97,7 +97,8 @@ fn killed_in_turn(lab: &mut Lab, peer: Peer) -> Result<()> {
         for host in 1..=5 {
             thread::sleep(Duration::from_millis(300));
             cluster.kill(host)?;
-            // The first round restarts the node before it is marked down, the second round after.
+            // In the first round, the node restarts before it is marked down. In the second round,
+            // it restarts afterwards.
             thread::sleep(Duration::from_millis(if round == 0 { 200 } else { 3500 }));
             cluster.restart(host)?;
             // Wait for recovery, so that two managers are never down at once.

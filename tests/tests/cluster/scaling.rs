@@ -239,7 +239,8 @@ fn history_after_node_loss(lab: &mut Lab, peer: Peer) -> Result<()> {
     let before = all.0;
     cluster.kill(4)?;
     cluster.kill(1)?;
-    // Every manager stores the service history. A node's history is served once it is up again.
+    // Every manager stores the service history. A node's own history is available again once that
+    // node is back up.
     wait::until("the service's history on another manager", START_MAX, POLL, || {
         let known = oldest(&cluster, 3, &service)?;
         wait::seen(known == before.0, || format!("got {known}, expected {}", before.0))

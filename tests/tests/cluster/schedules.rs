@@ -22,8 +22,8 @@ const EVERY: Duration = Duration::from_millis(100);
 /// Interval between scheduled runs in seconds.
 const PERIOD: u64 = 3;
 
-/// Returns the start time of each run, in periods since midnight. Uses a run's earliest task,
-/// because a task on a lost node is replaced within the same run.
+/// Returns the start time of each run, as the number of `PERIOD`s since midnight. Uses a run's
+/// earliest task, because a task on a lost node is replaced within the same run.
 fn run_periods(cluster: &Cluster<'_>, at: usize) -> Result<Vec<u64>> {
     let mut runs: BTreeMap<u64, u64> = BTreeMap::new();
     for task in cluster.tasks(at, "tick")? {

@@ -74,7 +74,8 @@ fn large_environment(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_all_running(&cluster, TASKS, TASKS / 8, Some(&lost))
 }
 
-/// Waits until `count` tasks run, none on the node `lost`, and at least `gone` others are listed.
+/// Waits until `count` tasks are running, none of them on the node `lost`, and at least `gone`
+/// further tasks are listed.
 fn await_all_running(cluster: &Cluster<'_>, count: usize, gone: usize, lost: Option<&str>) -> Result<()> {
     let ((), took) = wait::until("all tasks running", START_MAX * 2, POLL, || {
         let all = cluster.tasks(1, "large")?;

@@ -13,7 +13,7 @@ use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("existing_volumes_decide_placement_unless_ambiguous", existing_volumes).light(),
-    ours("placement_follows_volume_after_scaling_and_redeploy", scaling_and_redeploy).light(),
+    ours("task_returns_to_its_volume_after_scaling_and_redeploy", scaling_and_redeploy).light(),
     ours("task_stays_on_node_of_its_volume_until_volume_is_repinned", pinned_task).light(),
 ];
 
@@ -26,7 +26,7 @@ pub(super) fn hosts_with_volume(lab: &Lab, name: &str) -> BTreeSet<usize> {
     hosts.map(|host| host.number()).collect()
 }
 
-/// Runs the service `ballast` on a host, so that the scheduler prefers any other.
+/// Runs the service `ballast` on a host, so that the scheduler prefers other hosts.
 pub(super) fn make_busiest(cluster: &Cluster<'_>, host: usize) -> Result<()> {
     let constraint = format!("node.hostname==h{host}");
     cluster.create(1, "ballast", 1, &["--constraint", &constraint, "--restart-delay", "0s"])?;

@@ -155,7 +155,8 @@ pub fn plan(state: &State, node: NodeId, request: &AttachRequest) -> Result<Plan
     }
 }
 
-/// Returns whether the ID is that of a cluster container whose current copy is not on `node`.
+/// Returns whether `node` must not use this attachment ID, because it belongs to a cluster
+/// container that is not currently assigned to `node`.
 fn is_reserved(state: &State, node: NodeId, id: AttachmentId) -> bool {
     let id = ContainerId::of_attachment(id);
     match state.container(id) {

@@ -20,8 +20,8 @@ pub struct StandaloneContainer {
     pub attachment: Option<AttachmentId>,
     /// Names of the networks the container is connected to.
     pub networks: BTreeSet<String>,
-    /// ID and generation of the cluster container, from the labels. They do not prove ownership,
-    /// because `docker commit` copies labels into images.
+    /// The cluster container ID and generation in this container's labels. The labels do not prove
+    /// ownership, because `docker commit` copies them into images.
     pub owner: Option<(ContainerId, u32)>,
     /// `Created`, `Running` or `Exited`.
     pub state: ContainerState,

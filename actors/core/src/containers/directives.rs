@@ -13,13 +13,13 @@ pub const AFFINITIES_LABEL: &str = "com.docker.swarm.affinities";
 /// Container label with a JSON array of at most one reschedule policy.
 pub const RESCHEDULE_LABEL: &str = "com.docker.swarm.reschedule-policies";
 
-/// The prefix of each kind of environment entry, and the label that stores it.
+/// The prefix of each kind of environment entry, and the label that stores entries of that kind.
 const SOURCES: [(&str, &str); 3] =
     [("constraint:", CONSTRAINTS_LABEL), ("affinity:", AFFINITIES_LABEL), ("reschedule:", RESCHEDULE_LABEL)];
 /// Maximum length of a value that an error quotes, in bytes.
 const QUOTE_BYTES_MAX: usize = 512;
 
-/// What a create request asks of the scheduler.
+/// The placement and rescheduling settings of a create request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Directives {
     /// The constraints, followed by the affinities.
@@ -46,8 +46,9 @@ pub enum DirectiveError {
 }
 
 impl Directives {
-    /// Parses the directives, and moves those in `env` into `labels` so that the container's
-    /// process does not see them. An entry that a label already has is not added again.
+    /// Parses the directives in `env` and `labels`. Directives are moved from `env` into `labels`,
+    /// so that the container's process does not see them. A directive that is already in a label is
+    /// not added again.
     ///
     /// # Errors
     /// Returns an error that quotes the invalid directive or `shoal.*` label. `env` and `labels`
@@ -80,7 +81,7 @@ impl Directives {
     }
 }
 
-/// Returns the entries of one kind: those in the label, followed by those in the environment.
+/// Returns the directives of one kind, first from the label and then from the environment.
 fn entries(
     (prefix, label): (&str, &'static str),
     env: &[String],

@@ -1,5 +1,6 @@
-//! Decides which calls the leader makes to nodes: it creates rescheduled containers and removes
-//! obsolete copies.
+//! Schedules the leader's requests to nodes, which create rescheduled containers and remove
+//! obsolete copies. An obsolete copy is what a rescheduled or abandoned container leaves on its
+//! previous node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,21 +11,21 @@ use crate::store::State;
 use crate::task::CreateFailure;
 
 const JOBS_MAX: usize = 256;
-/// Maximum number of concurrent jobs of one kind per node, so that a slow node delays no other, and
-/// image transfers delay no removal.
+/// Maximum number of concurrent jobs of one kind per node. The limit is per node so that a slow
+/// node does not delay other nodes, and per kind so that image transfers do not delay removals.
 const NODE_JOBS_MAX: usize = 8;
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 /// Number of attempts with an unknown outcome after which another node is tried.
 const ATTEMPTS_MAX: u32 = 3;
-/// Number of failed nodes that are kept from being chosen again.
+/// Maximum number of nodes that are avoided because they failed to create a container.
 const AVOIDED_MAX: u32 = 8;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JobKind {
     /// Create a rescheduled container on its node.
     Restore,
-    /// Reschedule it again, because its node has failed to create it. Holds the reason.
+    /// Reschedule the container again, because its new node failed to create it. Holds the reason.
     GiveUp(String),
     /// Remove an obsolete copy from its node.
     Clear,
@@ -55,11 +56,11 @@ impl Backoff {
     }
 }
 
-/// The failed jobs of one copy.
+/// The retry state of one copy of a container.
 #[derive(Debug, Clone, Default)]
 struct Attempts {
     backoff: Backoff,
-    /// Set once its node has failed to create the copy.
+    /// The error message, set once the node has definitely failed to create the copy.
     failure: Option<String>,
 }
 
@@ -68,12 +69,13 @@ struct Attempts {
 pub struct JobQueue {
     running: BTreeMap<CopyKey, Job>,
     attempts: BTreeMap<CopyKey, Attempts>,
-    /// Spaces the attempts to restore a container, across all nodes.
+    /// The backoff between attempts to restore each container. It continues when the container
+    /// moves to another node.
     restores: BTreeMap<ContainerId, Backoff>,
 }
 
 impl JobQueue {
-    /// Returns the jobs to start, and the time at which a delayed one becomes due.
+    /// Returns the jobs to start, and the time at which the next delayed job becomes due.
     pub fn due(&mut self, state: &State, now: Duration) -> (Vec<Job>, Option<Duration>) {
         self.forget_finished(state);
         let creating = state
@@ -121,8 +123,8 @@ impl JobQueue {
         }
     }
 
-    /// Returns the next job for a copy and its earliest start, or `None` if it must wait for a
-    /// change of the state.
+    /// Returns the next job for a copy and its earliest start time. Returns `None` if there is
+    /// nothing to do until the cluster state changes.
     fn next_job(
         &self,
         state: &State,
@@ -139,8 +141,9 @@ impl JobQueue {
                 None => (JobKind::Restore, restore_at),
             });
         }
-        // The scheduler avoids a node with an obsolete copy, so keep those of failed attempts until
-        // no other node is left.
+        // The scheduler avoids nodes that have an obsolete copy. Keeping the copy of a failed
+        // attempt therefore makes it try another node. The copy is removed once no other node is
+        // left.
         let avoids = |next: &&Arc<ClusterContainer>| {
             failure.is_some()
                 && !next.state.exists()

@@ -1,4 +1,5 @@
-//! Decisions about cluster containers.
+//! The I/O-free logic for cluster containers, which are the containers that Docker clients create
+//! through the cluster endpoint.
 
 mod directives;
 mod jobs;

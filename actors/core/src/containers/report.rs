@@ -1,5 +1,5 @@
-//! State reports. A node compares its records with its engine, and a manager validates the
-//! differences before it commits them.
+//! Reports of container states. A node compares the records of its cluster containers with the
+//! containers in its engine, and reports the differences. A manager validates and commits them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +34,8 @@ impl From<&ClusterContainer> for ContainerCopy {
 
 impl ContainerCopy {
     /// Returns whether an engine's container is this copy. The labels alone are not enough, because
-    /// `docker commit` copies them. Neither is the engine ID, which a worker has supplied.
+    /// `docker commit` copies them. The engine ID alone is not enough either, because it was
+    /// reported by an untrusted worker.
     #[must_use]
     pub fn matches(&self, listed: &StandaloneContainer) -> bool {
         let is_same =
@@ -69,8 +70,8 @@ pub fn differences(records: &[ContainerCopy], listed: &[StandaloneContainer]) ->
 }
 
 /// Returns the writes for the first [`REPORTS_MAX`] reports from `node`, at most one per container.
-/// Skips reports that change nothing, and those about another node's container, another generation
-/// or a container that is still being created.
+/// Skips a report if it changes nothing, or if it concerns another node's container, another
+/// generation or a container that is still being created.
 #[must_use]
 pub fn accept_reports(state: &State, node: NodeId, reports: &[ContainerReport]) -> Vec<Write> {
     let mut seen = BTreeSet::new();

@@ -11,10 +11,11 @@ pub fn sanitize_text(text: &str) -> String {
     text.chars().take(TEXT_CHARS_MAX).map(|it| if it.is_control() { ' ' } else { it }).collect()
 }
 
-/// Bounds the texts and the status of a response. The store validates the engine ID.
+/// Truncates the messages in a response, and replaces a status that is not an HTTP error with 500.
+/// The store validates the engine ID.
 ///
 /// # Errors
-/// Returns the bounded form of a failure.
+/// Returns the sanitized failure if `response` is a failure.
 pub fn sanitize_response(
     response: Result<EngineCreated, CreateFailure>,
 ) -> Result<EngineCreated, CreateFailure> {

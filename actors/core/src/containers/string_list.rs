@@ -1,4 +1,4 @@
-//! JSON arrays of strings, which is the only JSON that the core reads and writes.
+//! Parses and formats JSON arrays of strings. The core needs no other JSON.
 
 use std::str::Chars;
 

@@ -1,5 +1,5 @@
-//! DNS for the standalone containers on this host, which depends on facts that only their engine
-//! has.
+//! Name resolution for the standalone containers on this host. It uses information that only the
+//! local engine has, such as legacy links.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,12 +18,12 @@ pub struct ContainerResolver {
     pub namespace: Option<PathBuf>,
     /// Whether the container has run and is now stopped.
     pub has_exited: bool,
-    /// The container's legacy links: the name of the target by lowercase alias.
+    /// The container's legacy links. Maps each lowercase alias to the name of the linked container.
     pub links: BTreeMap<String, String>,
 }
 
 impl NameTable {
-    /// Records the engine's report about a container on this host, or forgets it.
+    /// Stores the DNS settings of a container on this host. `None` removes them.
     pub fn set_resolver(&mut self, id: AttachmentId, resolver: Option<ContainerResolver>) {
         match resolver {
             Some(resolver) => self.resolvers.insert(id, Arc::new(resolver)),
@@ -31,7 +31,8 @@ impl NameTable {
         };
     }
 
-    /// Returns the networks of a container. The scope is empty while it has no route.
+    /// Returns the networks whose names a container can resolve. There are none until the container
+    /// has a route.
     #[must_use]
     pub fn container_scope(&self, id: AttachmentId) -> Scope {
         let networks = self.route(RouteOwner::Container(id)).into_iter().flat_map(|route| &route.networks);
@@ -47,18 +48,19 @@ impl NameTable {
         })
     }
 
-    /// Returns the name to look up instead of `name`, if that is a link alias of `client`.
+    /// If `name` is a link alias of `client`, returns the name of the linked container.
     #[must_use]
     pub fn link_target(&self, client: AttachmentId, scope: &Scope, name: &str) -> Option<&str> {
         let alias = parse::normalized(name)?;
         let target = self.resolvers.get(&client)?.links.get(&alias)?;
         let owner = self.holder(scope, target)?.owner;
-        // Compose links a service's name to one of its containers. The name must keep all of them.
+        // Compose links a service name to just one of the service's containers. Ignore such a link,
+        // so that the name still resolves to all of them.
         self.named(scope, &alias).all(|(_, route)| route.owner != owner).then_some(target)
     }
 
-    /// Returns whether the route belongs to a container on this host that has exited. The managers
-    /// know this only about cluster containers.
+    /// Returns whether the route belongs to a container on this host that has exited. This is
+    /// tracked locally, because managers only know the state of cluster containers.
     pub(super) fn has_exited(&self, route: &Route) -> bool {
         let RouteOwner::Container(id) = route.owner else { return false };
         self.resolvers.get(&id).is_some_and(|resolver| resolver.has_exited)

@@ -620,7 +620,7 @@ fn service_takes_precedence_over_container_with_same_name() {
 }
 
 #[test]
-fn shared_alias_resolves_to_live_containers() {
+fn shared_alias_does_not_resolve_to_stopped_containers() {
     let mut stopped = attached(73, "db-3", &[1], &["db"]);
     stopped.others = std::mem::take(&mut stopped.backends);
     let mut table =
@@ -632,7 +632,7 @@ fn shared_alias_resolves_to_live_containers() {
 }
 
 #[test]
-fn link_alias_applies_only_to_its_container_and_its_networks() {
+fn link_alias_resolves_only_for_the_linking_container_within_its_networks() {
     let routes = [(71, "web", 1, "www"), (72, "db-1", 1, "db"), (73, "secret", 2, "vault")];
     let mut table =
         table(routes.map(|(host, name, network, alias)| attached(host, name, &[network], &[alias])));

@@ -511,7 +511,7 @@ fn dry_run_of_node_loss_predicts_pending_task_if_no_other_node_fits() {
 }
 
 #[test]
-fn prediction_counts_assigned_and_pending_containers() {
+fn prediction_accounts_for_cluster_container_reservations() {
     let mut cluster = Cluster::new(2, Vec::new());
     let create = |number: u128, cpus: u64| {
         let resources = Resources { nano_cpus: cpus * CPU, ..Resources::default() };

@@ -30,11 +30,11 @@ impl Route {
         Some(route(attachment.id, names, node, &attachment.networks, true))
     }
 
-    /// Builds a cluster container's route. Returns `None` if it has no node, or neither ingress
-    /// ports nor networks.
+    /// Builds a cluster container's route. Returns `None` if the container has no node, or if it
+    /// has neither ingress ports nor networks.
     fn from_record(state: &State, container: &ClusterContainer) -> Option<Self> {
         let (id, node) = (container.id.as_attachment(), state.node(container.node?)?);
-        // Nodes choose attachment IDs, so another node could have claimed this one.
+        // Nodes choose attachment IDs, so another node could have claimed this container's ID.
         let attachment = state.attachment(id).filter(|attachment| attachment.node == node.id);
         let networks = attachment.map_or(&[][..], |attachment| &attachment.networks);
         let ports = container.ports.iter().filter(|port| port.mode == PortMode::Ingress);
@@ -42,7 +42,8 @@ impl Route {
         if ports.is_empty() && networks.is_empty() {
             return None;
         }
-        // A created container counts as live, because its start is reported only afterwards.
+        // A container in the `Created` state counts as live, because it may already be running
+        // before its node reports the start.
         let is_live = matches!(container.state, ContainerState::Created | ContainerState::Running);
         let short_id = container.engine_id.get(..SHORT_ID_LEN).unwrap_or_default();
         Some(Self { ports, ..route(id, (&container.name, short_id), node, networks, is_live) })
@@ -54,8 +55,8 @@ impl Route {
         self.tasks().next().filter(|_| matches!(self.owner, RouteOwner::Container(_)))
     }
 
-    /// Returns whether the engine on the host of `node` binds the route's ports, so that the mesh
-    /// must not. Nodes with a loopback address all share one host.
+    /// Returns whether the Docker engine on the host of `node` already binds the route's ports. The
+    /// routing mesh must not bind them there. Nodes with a loopback address all share one host.
     #[must_use]
     pub fn is_bound_by_engine(&self, node: NodeId) -> bool {
         self.container().is_some_and(|backend| {
@@ -64,8 +65,8 @@ impl Route {
     }
 }
 
-/// Builds a container's route without ports. One that is not live keeps its addresses, but its names
-/// do not resolve to them.
+/// Builds a container's route without ports. If `is_live` is false, the container keeps its
+/// addresses, but DNS does not return them.
 fn route(
     id: AttachmentId,
     (name, short_id): (&str, &str),

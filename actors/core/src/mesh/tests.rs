@@ -252,7 +252,8 @@ fn cluster_container_route_follows_its_current_copy() {
     let mut followed = Followed::new();
     let (id, [one, two]) = (ContainerId::from_u128(77), [1, 2].map(NodeId::from_u128));
     let change = |generation, change| Write::Container(ContainerWrite { id, generation, change });
-    // Returns the numbers of ports, networks and backends, and whether nodes 1 and 2 listen.
+    // Returns the numbers of ports, networks and backends, and whether the mesh listens on nodes 1
+    // and 2.
     let mut after = |write| {
         followed.write(vec![write]);
         assert!(followed.table.routes().eq(RouteTable::new(&followed.state).routes()));

@@ -39,8 +39,8 @@ pub const PORTS_MAX: usize = 1_024;
 /// Maximum length of each of these lists in a service: constraints, preferences, platforms, mounts,
 /// networks, devices and generic resources. They are evaluated for every node or container.
 pub const PLACEMENTS_MAX: usize = 128;
-/// Maximum number of placement expressions of a cluster container or service. An affinity can be
-/// evaluated for every container and task.
+/// Maximum number of placement expressions of a cluster container or service. The limit is low
+/// because each affinity may be checked against every container and task.
 pub const EXPRESSIONS_MAX: usize = 32;
 /// Maximum CPU amount in nano-CPUs (100,000 CPUs).
 pub const NANO_CPUS_MAX: u64 = 100_000_000_000_000;

@@ -82,7 +82,7 @@ pub struct EngineInfo {
     pub plugins: Vec<(String, String)>,
 }
 
-/// Prefix of the type of an entry in [`EngineInfo::plugins`] that is a property.
+/// Entries of [`EngineInfo::plugins`] whose type has this prefix are properties, not plugins.
 const PROPERTY_PREFIX: &str = "property:";
 
 impl EngineInfo {

@@ -46,8 +46,8 @@ pub(super) struct Outcome {
     addresses: BTreeMap<NetworkId, usize>,
     /// Volume pins to commit with each task's assignment.
     pub(super) pins: BTreeMap<TaskId, Vec<Write>>,
-    /// A copy of the state with this plan's volume locations applied, or `None` until there are
-    /// any.
+    /// A copy of the cluster state that includes the volume locations chosen in this plan. `None`
+    /// until the plan chooses one.
     pub(super) with_pins: Option<State>,
 }
 
@@ -90,9 +90,9 @@ impl Scheduler {
         };
         keys.sort_by_cached_key(|(priority, key)| (Reverse(*priority), has_affinity(key)));
         // Higher priorities go first. Within a priority, global tasks go first because they can use
-        // only one node, and services with affinities last so that they see the others. Within a
-        // service, the newest revision goes first so that it gets the resources that an update
-        // frees.
+        // only one node, and services with affinities last so that their affinities can match the
+        // tasks placed before them. Within a service, the newest revision goes first so that it
+        // gets the resources that an update frees.
         for equals in keys.chunk_by(|(a, _), (b, _)| a == b) {
             for given in [true, false] {
                 for (priority, key) in equals {
@@ -350,7 +350,7 @@ impl PlacementPass<'_> {
 
     /// Updates the demand for the next task, after one was placed on the given node.
     pub(super) fn count_placed(&mut self, state: &State, id: TaskId, slot: u32) {
-        // The complement differs from the first seed, which is the first task's ID.
+        // The first task's ID was the first seed, so invert the bits to get a different one.
         self.demand.seed = !id.as_u128();
         if !self.affinities.is_empty()
             && let Some(task) = state.task(id)

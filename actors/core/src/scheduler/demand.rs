@@ -41,7 +41,7 @@ impl HostPort {
 pub(super) struct VolumeNodes {
     pub(super) nodes: BTreeSet<NodeId>,
     pub(super) name: String,
-    /// Rejection message for all other nodes.
+    /// Rejection message for the nodes that do not pass.
     pub(super) rejection: String,
 }
 
@@ -70,7 +70,8 @@ pub(super) struct Rule {
     pub(super) nodes: Bits,
     /// Soft rules apply only if an eligible node passes all of them.
     pub(super) is_soft: bool,
-    /// What the summary of the rejections quotes, such as an expression. May be empty.
+    /// The text that identifies this rule in the rejection summary, such as an expression. May be
+    /// empty.
     pub(super) subject: String,
     /// Rejection message for all other nodes.
     pub(super) rejection: String,
@@ -103,7 +104,7 @@ pub struct Demand {
     /// not toward spreading.
     pub(super) replaced: BTreeMap<u32, u32>,
     pub(super) rules: Vec<Rule>,
-    /// `None` spreads tasks by count.
+    /// How nodes are ranked. With `None`, the node with the fewest tasks is preferred.
     pub(super) strategy: Option<Strategy>,
     /// The fraction by which reservations may exceed a node's CPU and memory.
     pub(super) overcommit: f64,

@@ -165,7 +165,9 @@ impl Scheduler {
 
     fn group_demand(&self, state: &State, service: &Service, key: &GroupKey, group: &Group) -> Demand {
         let mut demand = Demand::new(key.0, key.1, &group.spec, &group.ports_of(service));
-        // Capacity that a task has claimed by preemption must not repel the task itself.
+        // A pending task can hold capacity that it claimed by preemption. Ignore the group's
+        // pending tasks, so that an anti-affinity does not exclude a task from the node that it has
+        // claimed.
         self.apply_settings(state, service, &mut demand, |id| group.tasks.contains_key(&id));
         demand.seed = group.tasks.keys().next().map_or(0, |id| id.as_u128());
         demand

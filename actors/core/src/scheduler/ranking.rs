@@ -16,12 +16,12 @@ const WEIGHT_MAX: u32 = 200;
 /// CPU and memory after the placement. A resource that is not requested counts as 100.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Strategy {
-    /// The lowest weight, then the fewest containers.
+    /// Prefers the node with the lowest weight, then the one with the fewest containers.
     #[default]
     Spread,
-    /// The highest weight, then the most containers.
+    /// Prefers the node with the highest weight, then the one with the most containers.
     Binpack,
-    /// An order that is derived from the IDs of the nodes and of the container or task.
+    /// Ranks nodes by a hash of the node ID and the container or task ID.
     Random,
 }
 
@@ -46,8 +46,8 @@ pub fn container_strategy(state: &State) -> (Strategy, f64) {
 }
 
 impl NodeTable {
-    /// Returns the sort key of each node under the demand's strategy, or nothing if it has none.
-    /// `of_service` holds the service's task count per node index.
+    /// Returns the sort key of each node under the demand's strategy. The result is empty if the
+    /// demand has no strategy. `of_service` holds the service's task count per node index.
     pub(super) fn strategy_keys(&self, demand: &Demand, of_service: &[u32]) -> Vec<Key> {
         let Some(strategy) = demand.strategy else { return Vec::new() };
         let key = |(at, of_service): (usize, &u32)| {

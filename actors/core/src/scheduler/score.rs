@@ -22,7 +22,7 @@ pub struct BranchTasks {
 
 /// The ranking of an eligible node. Nodes are compared by `branches` in order, then by
 /// `is_failing`, `service_tasks` and `tasks`. Lower values rank first. A
-/// [`Strategy`](super::Strategy) replaces the last two with its own order.
+/// [`Strategy`](super::Strategy) replaces `service_tasks` and `tasks` with its own order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Score {
     /// 1 for the node that gets the next task, 2 for the next best, and so on.

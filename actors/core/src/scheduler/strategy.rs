@@ -15,8 +15,8 @@ use crate::injected_bugs::{Bug, is_injected};
 use crate::model::Timestamp;
 use crate::model::limits::TASKS_PER_NODE_MAX;
 
-/// Node sort key: failing (1 bit) | service tasks (31) | total tasks (32) | rank by ID (32). The
-/// keys of a strategy also end with the rank.
+/// Node sort key: failing (1 bit) | service tasks (31) | total tasks (32) | rank by ID (32). Keys
+/// computed by a strategy have other fields, but also end with the rank.
 pub(super) type Key = u128;
 /// Branch sort key: the service's task count, the best node's key, and the branch index.
 type SpreadBranch = (u32, Key, u32);
@@ -124,7 +124,8 @@ pub struct Placed {
 
 impl NodeTable {
     /// Places up to `count` tasks and immediately counts them on their nodes. A demand with a
-    /// strategy or rules must be placed one task at a time, because each changes the next choice.
+    /// strategy or rules must be placed one task at a time, because each placement affects the
+    /// choice for the next task.
     pub fn place(&mut self, demand: &Demand, count: usize, now: Timestamp) -> Placed {
         if count == 0 {
             return Placed::default();

@@ -250,7 +250,8 @@ fn locate(state: &State, service: &Service, task: &Task, mount: &VolumeMount) ->
         volume.copies.iter().filter(|(_, copy)| copy.scope == scope).map(|(node, _)| *node).collect()
     };
     let (mut local, shared) = (copies(VolumeScope::Local), copies(VolumeScope::Shared));
-    // A cluster container's volume has a node before that node reports it.
+    // A cluster container's volume is assigned to a node before that node reports the volume, so
+    // count that node too.
     let of_container = state.cluster_volume(&mount.name).and_then(|volume| volume.node);
     local.extend(of_container.filter(|node| !shared.contains(node)));
     match previous_node(state, service, task, mount) {

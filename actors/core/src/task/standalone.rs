@@ -18,7 +18,8 @@ pub struct NewContainer<'a> {
     pub volumes: &'a [ClusterVolume],
     /// The container's overlay networks, which are already set up on the host.
     pub attachment: Option<&'a Attachment>,
-    /// Maps the source of a bind mount, and whether it is read-only, to the socket that replaces it.
+    /// Takes a bind mount's source and read-only flag. Returns the Shoal API socket to mount
+    /// instead, or `None` to keep the source.
     pub socket_for: &'a (dyn Fn(&str, bool) -> Option<String> + Send + Sync),
 }
 
@@ -66,8 +67,9 @@ pub trait StandaloneContainers: Send + Sync {
         container: &'a ClusterContainer,
     ) -> BoxFuture<'a, Result<String, CreateFailure>>;
 
-    /// Creates a cluster container under the name of its record, without starting it. Returns the
-    /// existing container if it has that name and belongs to the same ID and generation.
+    /// Creates a cluster container under the name of its record, without starting it. If the engine
+    /// already has a container with that name, cluster container ID and generation, returns it
+    /// instead.
     fn create_container<'a>(
         &'a self,
         new: NewContainer<'a>,
@@ -79,7 +81,7 @@ pub trait StandaloneContainers: Send + Sync {
     /// Kills and removes a container, and keeps its volumes. Succeeds if it does not exist.
     fn remove_container<'a>(&'a self, engine_id: &'a str) -> BoxFuture<'a, Result<(), ControllerError>>;
 
-    /// Inspects a container's name resolution. A missing container has the default value.
+    /// Returns a container's DNS settings, or the default value if the container does not exist.
     fn resolver<'a>(
         &'a self,
         _engine_id: &'a str,

@@ -1,4 +1,4 @@
-//! Carries a manager's [`ContainerCall`] to a node, and its result back.
+//! Sends a manager's [`ContainerCall`] to a node and returns the node's result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::api::ApiError;
 use crate::node::{Member, propose_error};
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval of [`ContainerReply::Working`].
+/// Interval at which a busy node sends [`ContainerReply::Working`] as a keep-alive.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without a frame after which the other node counts as unreachable.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,11 +31,13 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
-/// A call holds the create request twice if the container can be rescheduled.
+/// Maximum size of a call. The call for a reschedulable container contains its create request
+/// twice.
 const CALL_BYTES_MAX: usize = 8 << 20;
 const REPLY_BYTES_MAX: usize = 128 << 10;
 
-/// Waits until `condition` returns a value for the local state. Never returns if Raft stops.
+/// Waits until `condition` returns a value for the local copy of the cluster state. Never returns
+/// if Raft stops.
 pub(super) async fn wait_for<T>(raft: &RaftHandle, condition: impl Fn(&State) -> Option<T>) -> T {
     let mut applied = raft.applied();
     loop {
@@ -50,7 +52,7 @@ pub(super) async fn wait_for<T>(raft: &RaftHandle, condition: impl Fn(&State) ->
 }
 
 impl Member {
-    /// Makes the node of an assigned container create it.
+    /// Asks the node to which a container is assigned to create the container.
     pub(super) async fn create_on_node(
         self: &Arc<Self>,
         raft: &RaftHandle,
@@ -95,7 +97,7 @@ impl Member {
         }
     }
 
-    /// Makes a copy's node remove it.
+    /// Asks the node that has this copy to remove it.
     pub(super) async fn remove_on_node(self: &Arc<Self>, copy: &ClusterContainer) -> Result<(), ApiError> {
         let Some(node) = copy.node else { return Ok(()) };
         self.finish_on_node(node, ContainerCall::Remove(copy.into()), CHANGE_TIMEOUT).await.map(drop)
@@ -112,7 +114,7 @@ impl Member {
         let manager = self.manager().ok_or(ApiError::NotManager)?;
         let ids = self.finish_on_node(node, ContainerCall::Attach(request), ATTACH_TIMEOUT).await?;
         manager.raft.read_index().await.map_err(propose_error)?;
-        // The node is untrusted, so its response only selects among its own attachments.
+        // The node is untrusted, so accept only the IDs of attachments that belong to it.
         let state = manager.raft.state();
         Ok(ids.iter().filter_map(|id| state.attachment(*id)).filter(|it| it.node == node).cloned().collect())
     }
@@ -143,7 +145,8 @@ impl Member {
         }
     }
 
-    /// Fails with [`CreateFailure::Rejected`] only if the node has not received the call.
+    /// Sends a call to a node and waits for the reply. Fails with [`CreateFailure::Rejected`] only
+    /// if the node has not received the call.
     async fn call_node(
         self: &Arc<Self>,
         node: NodeId,

@@ -1,4 +1,5 @@
-//! Takes a new cluster container from its reservation to its node's confirmation.
+//! Creates a cluster container: commits its record, waits for the scheduler to assign a node, asks
+//! that node to create the container, and commits the result.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,16 +17,17 @@ use super::calls::wait_for;
 use crate::api::{ApiError, CreateError, CreatedContainer};
 use crate::node::{Member, propose_error};
 
-/// Time for which a proposal is repeated, which covers the election of a new leader.
+/// How long a proposal is retried. This is long enough for a new leader to be elected.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(12);
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 /// Timeout for the scheduler's decision.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum time for which an error is held back, so that the name is free when the client gets it.
+/// Maximum time to delay an error response while the record is removed. The delay lets the client
+/// reuse the container name immediately.
 const CLEANUP_WAIT: Duration = Duration::from_secs(2);
 
-/// An error, and the change that ends the record.
+/// The error for the client, and the change that removes or abandons the container's record.
 type Failed = (CreateError, ContainerChange);
 
 impl Member {
@@ -58,7 +60,7 @@ impl Member {
                 Ok(created) => return reply(Ok(created)),
                 Err(failed) => failed,
             };
-            // If this fails too, the leader abandons the record.
+            // If the cleanup fails too, the record expires and the leader abandons it.
             let mut cleanup = pin!(self.commit(&raft, None, vec![change.to(&container)]));
             let is_finished = timeout(CLEANUP_WAIT, &mut cleanup).await.is_ok();
             reply(Err(error));
@@ -72,7 +74,7 @@ impl Member {
         })?
     }
 
-    /// Commits the pending record. On return, the local state includes it.
+    /// Commits the pending record. On return, the local copy of the cluster state includes it.
     async fn reserve(
         &self,
         raft: &RaftHandle,
@@ -82,7 +84,7 @@ impl Member {
         let volumes = volumes.into_iter().map(|volume| Write::ClusterVolumeCreate(Box::new(volume)));
         let create = ContainerChange::Create(Box::new(container.clone())).to(container);
         match self.commit(raft, None, volumes.chain([create]).collect()).await {
-            // The ID is random, so an earlier attempt was committed.
+            // The ID is random, so it can only exist because an earlier attempt was committed.
             Err(ApiError::Rejected(ApplyError::Exists(ObjectId::Container(_)))) => {
                 self.commit(raft, None, vec![ContainerChange::Renew.to(container)]).await
             }
@@ -155,7 +157,8 @@ impl Member {
                 Ok(current.unwrap_or_else(|| Arc::new(created)))
             }
             Err(ApiError::Rejected(ApplyError::NotFound(_))) => {
-                // The record has ended, and its obsolete copy may already be forgotten.
+                // The record was removed in the meantime. The leader may no longer track an
+                // obsolete copy for it, so remove the container here.
                 if let Err(error) = self.remove_on_node(&created).await {
                     tracing::warn!(container = created.name, %error, "failed to remove a container without a record");
                 }
@@ -165,7 +168,7 @@ impl Member {
         }
     }
 
-    /// Proposes writes until they are applied or rejected. They must be safe to commit twice.
+    /// Proposes writes until they are applied or rejected. The writes must be safe to commit twice.
     pub(super) async fn commit(
         &self,
         raft: &RaftHandle,

@@ -15,14 +15,17 @@ use super::unavailable;
 use crate::api::ApiError;
 use crate::node::{Member, internal};
 
-/// Delays between the attempts of a step that needs a manager. They cover the election of a leader.
+/// Delays between retries of a step that needs a manager. Together they are long enough for a
+/// leader election.
 const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(500), Duration::from_secs(2), Duration::from_secs(8)];
-/// An engine finishes a create even if its client has gone, for example because the daemon has
-/// restarted. An unconfirmed copy is therefore looked for this many times, a second apart.
+/// How many times to look for an unconfirmed copy that must be removed, one second apart. The copy
+/// may appear late, because an engine finishes a create even after its client has disconnected, for
+/// example when the Shoal daemon restarts.
 const SETTLE_CHECKS: u32 = 8;
 const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
-/// A listing that takes longer shows that the engine has stalled, which also delays a create.
+/// If listing containers takes longer than this, the engine has stalled, and a create may still be
+/// in progress.
 const STALL_TIME: Duration = Duration::from_secs(3);
 const BUSY: &str = "the node has too many container requests: try again later";
 
@@ -72,8 +75,8 @@ impl Member {
         let is_transient = |failure: &_| matches!(failure, CreateFailure::Rejected { status: 503, .. });
         let image = with_retries(|| runtime.fetch_image(&call.container), is_transient).await?;
         let permit = Arc::clone(&self.containers.creations).acquire_owned().await.map_err(unavailable)?;
-        // From here on, the work continues if the manager disconnects, so that a removal can wait
-        // for its end.
+        // Run the rest in its own task, which continues if the manager disconnects. The task holds
+        // the copy's lock, so a later removal waits until the creation has finished.
         let member = Arc::clone(self);
         let task = self.scope.spawn(async move {
             let copy = (call.container.id, call.container.generation);
@@ -137,13 +140,14 @@ impl Member {
         };
         let result = result.await;
         if attachment.is_some() && matches!(result, Err(CreateFailure::Rejected { .. })) {
-            // The managers end the attachment together with the record.
+            // Release only the host networking. The managers remove the attachment together with
+            // the container's record.
             self.release_attachment(id).await;
         }
         result
     }
 
-    /// Returns `None` if none of the networks is an overlay.
+    /// Attaches the container to its overlay networks. Returns `None` if it has none.
     async fn join_networks(
         &self,
         id: AttachmentId,
@@ -189,12 +193,13 @@ impl Member {
             }
             sleep(SETTLE_INTERVAL).await;
         }
-        // The copy's attachment has ended, but its networks may still be set up.
+        // The copy's attachment was removed, but its networks may still be set up on this host.
+        // Trigger their cleanup.
         self.attached.kick.notify_one();
         Ok(())
     }
 
-    /// Removes those of the obsolete copies that the engine has. Returns whether there were any.
+    /// Removes the engine's containers that match any of `copies`. Returns whether there were any.
     async fn remove_listed(&self, copies: &[ContainerCopy]) -> Result<bool, ApiError> {
         let runtime = self.standalone()?;
         let mut listed = runtime.containers().await.map_err(internal)?;

@@ -16,7 +16,7 @@ use super::unavailable;
 use crate::api::ApiError;
 use crate::node::Member;
 
-/// Delay between a commit and the search for jobs, which bounds the cost of the search.
+/// Delay between a commit and the next search for jobs, so that one search covers many commits.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
 
 fn unknown(error: &ApiError) -> CreateFailure {
@@ -93,7 +93,8 @@ impl Member {
         term: u64,
         container: &Arc<ClusterContainer>,
     ) -> Result<(), CreateFailure> {
-        // With an outdated state, this could start a copy that has already been replaced.
+        // A former leader with an outdated cluster state could start a copy that has already been
+        // replaced.
         if !raft.confirm_leadership(term).await {
             return Err(CreateFailure::Unknown("failed to confirm the leadership".into()));
         }

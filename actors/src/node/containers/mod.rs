@@ -2,8 +2,8 @@
 //!
 //! - `create`: a manager handles a client's create request.
 //! - `leader`: the leader creates rescheduled containers and removes obsolete copies.
-//! - `calls`: the requests that both make to a node.
-//! - `engine`: the node carries them out.
+//! - `calls`: the requests that `create` and `leader` send to a node.
+//! - `engine`: the node executes these requests on its engine.
 //! - `reports`: the node reports the state of its containers.
 
 mod calls;

@@ -14,8 +14,8 @@ use crate::api::ApiError;
 use crate::node::attached::outcome_result;
 use crate::node::{Member, internal};
 
-/// Interval between passes, in case an event was missed. `IDLE_POLL_INTERVAL` applies while the node
-/// has no cluster containers.
+/// Interval between comparisons of the records with the engine's containers, in case an event was
+/// missed. `IDLE_POLL_INTERVAL` applies while the node has no cluster containers.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay after a wake-up, to batch events that arrive together.
@@ -86,7 +86,8 @@ impl Member {
         Ok(match (records.is_empty(), unconfirmed.is_empty()) {
             (true, _) => IDLE_POLL_INTERVAL,
             (false, true) => POLL_INTERVAL,
-            // Its state can only be reported after the confirmation, which causes no event.
+            // An unconfirmed container's state can only be reported once its creation is committed.
+            // That commit causes no engine event, so poll again soon.
             (false, false) => RETRY_MIN,
         })
     }
@@ -95,7 +96,7 @@ impl Member {
         if let Some(manager) = self.manager() {
             return outcome_result(manager.container_records(self.node_id(), request).await);
         }
-        // An older manager would not respond.
+        // Skip managers whose version predates cluster containers, because they would not respond.
         let mut peers = self.peers();
         peers.retain(|peer| {
             let version = peer.node_id.and_then(|id| self.node.0.endpoint.node_version(id));

@@ -11,10 +11,11 @@ use tokio::sync::{Notify, Semaphore};
 
 /// Maximum number of managers' requests that a node works on at once, including waiting ones.
 const CALLS_MAX: usize = 1024;
-/// Maximum number of concurrent creations on the engine. Each may need a stream to a manager, of
-/// which a worker has 16.
+/// Maximum number of concurrent creations on the engine. Each creation may need a stream to a
+/// manager, and a worker can open only 16 such streams.
 const CREATIONS_MAX: usize = 8;
-/// Number of removed copies that are remembered.
+/// Number of removed copies that are remembered, so that a delayed request cannot create them
+/// again.
 const REMOVED_MAX: usize = 1024;
 
 /// The ID and generation of a cluster container.
@@ -29,8 +30,8 @@ pub(crate) struct LocalContainers {
     pub(crate) kick: Arc<Notify>,
     /// Number of report passes that have begun.
     pub(crate) passes: AtomicU64,
-    /// The number of the last successful pass, and the time until the next one. Held during a pass,
-    /// so that an older observation does not overwrite a newer one.
+    /// The number of the last successful pass, and the time until the next pass. The lock is held
+    /// during a pass, so that an older observation does not overwrite a newer one.
     pub(crate) last_pass: tokio::sync::Mutex<(u64, Duration)>,
     locks: Mutex<BTreeMap<CopyKey, Arc<tokio::sync::Mutex<()>>>>,
     removed: Mutex<VecDeque<CopyKey>>,

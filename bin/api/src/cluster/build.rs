@@ -1,5 +1,5 @@
-//! `POST /build` on the cluster endpoint. A build runs on the receiving manager, unless expressions
-//! in its arguments select another node.
+//! `POST /build` on the cluster endpoint. A build runs on the manager that receives the request,
+//! unless constraints or affinities in its build arguments select another node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -122,7 +122,8 @@ impl RemoteBuild {
             if message.get("error").is_some() || message.get("errorDetail").is_some() {
                 return Ok(());
             }
-            // The result is in the last line. Earlier IDs belong to stages, or are a step's output.
+            // Only the last line has the ID of the built image. Earlier IDs belong to intermediate
+            // stages, or were printed by a build step.
             let text = message["stream"].as_str().unwrap_or_default().trim();
             let id = if self.is_quiet { Some(text) } else { text.strip_prefix("Successfully built ") };
             built = id.filter(|id| !id.is_empty()).map(str::to_owned);
@@ -140,7 +141,7 @@ impl RemoteBuild {
     }
 
     async fn send(&self, message: &Value) {
-        // The build is canceled when the client has disconnected.
+        // Ignore errors. If the client has disconnected, the task in `run` cancels the build.
         let _ = self.client.send(format!("{message}\r\n").into()).await;
     }
 }

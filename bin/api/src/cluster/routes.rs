@@ -1,4 +1,4 @@
-//! The routes of the cluster endpoint. Swarm and Shoal paths are those of the node endpoint.
+//! The routes of the cluster endpoint. Swarm and Shoal paths are handled as on the node endpoint.
 
 use axum::extract::Request;
 
@@ -7,9 +7,9 @@ use crate::body::HttpResponse;
 use crate::error::HttpError;
 use crate::route::{Ctx, RequestPath, Routes};
 
-/// The first segments of the engine's other paths. An unknown path is not forwarded, because the
-/// engine also reads `/v1.41.0/containers/create` or `/containers%2Fcreate` as a create request,
-/// which would then skip the host access policy.
+/// The allowed first segments of engine paths that are not about containers. An unknown path is not
+/// forwarded, because the engine also reads `/v1.41.0/containers/create` or `/containers%2Fcreate`
+/// as a create request, which would then skip the host access policy.
 const OTHER_ROOTS: &str =
     "_ping auth build distribution events grpc images info networks plugins session system version volumes";
 

@@ -140,7 +140,8 @@ pub(crate) async fn relay(
     }
     if let Some(access) = access.filter(|_| response.status().as_u16() < 300) {
         let commit = audit(context, target.audit_log, access);
-        // Every `docker run` attaches, and must not wait for another commit.
+        // Do not wait when attaching to a cluster container, because that would slow down every
+        // `docker run`.
         if !matches!((target.audit_log, action), (ObjectId::Container(_), ["attach"])) {
             let _ = tokio::time::timeout(AUDIT_WAIT, commit).await;
         }

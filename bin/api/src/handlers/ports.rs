@@ -12,8 +12,8 @@ use crate::context::Context;
 use crate::query::Query;
 use crate::status::describe_containers;
 
-/// `GET /shoal/v1/ports?service`: lists the ports of all services and containers, or only of those
-/// named `service`.
+/// `GET /shoal/v1/ports?service`: lists the ports of all services and containers, or only the ports
+/// of the service or container named `service`.
 pub(crate) fn list(context: &Context, query: &Query) -> HttpResponse {
     let stats = context.api.mesh();
     let wanted = query.get("service");

@@ -53,7 +53,8 @@ pub(crate) fn service(dashboard: Router) -> ApiService {
     BoxCloneSyncService::new(service)
 }
 
-/// Passes the engine requests of a cluster endpoint to its own routes.
+/// On a cluster endpoint, sends Docker Engine requests to [`cluster::routes`]. All other requests
+/// continue to the node endpoint's routes.
 async fn select_endpoint(
     context: Ctx,
     path: RequestPath,

@@ -371,7 +371,7 @@ impl NodeApi for Fake {
         let state = self.now();
         let node =
             Scheduler::new(&state).choose_node(&state, &container).map_err(CreateError::Unplaceable)?;
-        // The request is kept where tests can read it.
+        // Always store the request in the record, so that tests can inspect it.
         let spec = ClusterContainerSpec { reschedule_request: Some(request), ..(*container.spec).clone() };
         let container = ClusterContainer { spec: Arc::new(spec), ..container };
         let changes = [

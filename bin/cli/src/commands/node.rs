@@ -87,7 +87,8 @@ async fn list_tasks(client: &Client, mut nodes: Vec<String>, ps: &PsArgs) -> Out
     if nodes.is_empty() {
         nodes.push("self".into());
     }
-    // Filters, IDs and JSON refer to tasks only.
+    // Containers are shown only in the unfiltered table. Filters, `--quiet` and JSON output cover
+    // only tasks.
     let has_containers = ps.filter.is_empty() && !ps.list.quiet && ps.list.format == Format::Table;
     let (mut found, mut containers) = (Vec::new(), Vec::new());
     for node in nodes {

@@ -36,8 +36,8 @@ pub struct CreateCall {
     pub container: Arc<ClusterContainer>,
     pub request: CreateRequest,
     pub volumes: Vec<ClusterVolume>,
-    /// The container's obsolete copies. They occupy its name if their nodes share the callee's
-    /// engine.
+    /// The container's obsolete copies. The receiving node removes any that its engine has, because
+    /// they would block the container's name. This can happen when nodes share an engine.
     pub obsolete: Vec<ContainerCopy>,
 }
 

@@ -84,7 +84,8 @@ impl<'lab> Database<'lab> {
         postgres::import_image(lab, &NODES)?;
         let watcher = InstanceWatcher::start(lab, "postgres");
         let cluster = Cluster::form(lab, peer, 3, 1)?;
-        // One client per node, so that a second database on any side of a partition gets writes.
+        // One client per node, so that a wrongly started second database would receive writes on
+        // either side of a partition.
         let servers = NODES.into_iter().map(server).collect::<Result<Vec<_>>>()?;
         let writers = Writers::start(cluster.lab.host(CLIENT).inside(), &servers)?;
         let database = Self { cluster, home, revision: 1, writers, watcher };
@@ -145,7 +146,8 @@ impl<'lab> Database<'lab> {
             }
             Kind::Reboot => self.power_cycle(&[host], fault.duration),
             Kind::PowerLoss => {
-                // The database's host returns last, so that the others get a chance to replace it.
+                // The database's host returns last, so that the other nodes get a chance to start
+                // the database elsewhere.
                 let mut hosts = NODES;
                 hosts.sort_by_key(|host| *host == self.home);
                 self.power_cycle(&hosts, fault.duration)

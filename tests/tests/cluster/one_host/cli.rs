@@ -77,7 +77,8 @@ fn image_affinity_selects_node(client: Client, lab: &Lab) -> Result<()> {
     client.run("docker rm cache1 cache2; docker rmi redis").map(drop)
 }
 
-/// The second build moves the tag, so the worker must not run its copy of the first.
+/// Builds the same tag twice. After the second build, the worker must run the new image instead of
+/// its copy of the old one.
 fn built_image_reaches_worker(client: Client) -> Result<()> {
     for version in ["1", "2"] {
         client.run(&format!("printf 'FROM busybox\\nCMD echo {version}' | docker build -t built -"))?;

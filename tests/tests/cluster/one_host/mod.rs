@@ -20,7 +20,7 @@ use shoal_tests::{requirements, sh};
 use super::{ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("cluster_endpoint_places_and_reschedules_search_cluster", search::run),
+    ours("cluster_endpoint_places_and_reschedules_containers", search::run),
     ours("cluster_endpoint_runs_voting_app_with_compose_1", voting::with_compose_1),
     ours("cluster_endpoint_runs_voting_app_with_current_compose", voting::with_current_compose),
     ours("cluster_endpoint_serves_docker_cli", cli::run),
@@ -114,7 +114,7 @@ fn ensure_on(lab: &Lab, part: &str, expected: &[usize]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the memory of a host in bytes. All lab hosts report that of the machine.
+/// Returns the memory of a host in bytes. Every lab host reports the whole machine's memory.
 fn host_memory(lab: &Lab) -> Result<u64> {
     lab.host(1).engine().get("/info")?["MemTotal"].as_u64().context("the engine reports no memory")
 }
@@ -145,8 +145,9 @@ fn testcontainers(lab: &mut Lab, peer: Peer) -> Result<()> {
     let python = requirements::client("python/bin/python")?;
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let client = Client::on(&cluster, 1);
-    // The lab has no registry, so a listener replaces the reaper. Testcontainers runs in a
-    // container in CI, and would then connect to its gateway instead of localhost.
+    // The lab has no registry, so a plain TCP listener replaces Ryuk, the cleanup container of
+    // Testcontainers. The connection mode is set because CI runs in a container, where
+    // Testcontainers would connect to the gateway instead of localhost.
     client.run(&format!(
         "docker import --change 'CMD [\"nc\", \"-ll\", \"-p\", \"8080\", \"-e\", \"cat\"]' ../busybox.tar reaper
          RYUK_CONTAINER_IMAGE=reaper TESTCONTAINERS_CONNECTION_MODE=docker_host '{}' '{PROGRAM}'",

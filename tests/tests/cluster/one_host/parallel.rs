@@ -15,7 +15,8 @@ const CREATES: usize = 100;
 /// Each name is requested twice, through different managers.
 const NAMES: usize = CREATES / 2;
 const CLIENTS: usize = 10;
-/// Number of containers that fit into a node's memory. The cluster cannot hold all names.
+/// Number of containers that fit into a node's memory. The cluster has capacity for fewer than
+/// `NAMES` containers, so some creates must fail.
 const PER_NODE: usize = 8;
 
 pub(super) fn run(lab: &mut Lab, peer: Peer) -> Result<()> {
@@ -48,13 +49,13 @@ pub(super) fn run(lab: &mut Lab, peer: Peer) -> Result<()> {
 
     eventually("the containers' removal", || client.run("docker ps -aq | xargs -r docker rm -f"))?;
     await_empty(client, lab)?;
-    // Each of these needs a whole node. An obsolete copy keeps its reservation until its node has
-    // confirmed that it does not exist.
+    // Check that no reservation has leaked, by creating containers that each need a whole node.
+    // Retry, because an obsolete copy keeps its reservation until its node confirms the removal.
     let create = format!("docker create -m {} busybox true", host_memory(lab)?);
     (0..3).try_for_each(|_| eventually("a node without reservations", || client.run(&create)).map(drop))
 }
 
-/// Returns the name of each create that was reported as successful.
+/// Returns the container name from each create request that succeeded.
 fn create_during_leader_change(cluster: &mut Cluster) -> Result<Vec<String>> {
     let leader = cluster.leader(1)?;
     let apis = [1, 2, 3].map(|host| Client::on(cluster, host).api());

@@ -1,4 +1,5 @@
-//! A search cluster on three managers and the worker h4: filters, strategies and rescheduling.
+//! Tests filters, strategies and rescheduling with a sample search application on three managers
+//! and the worker h4.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
@@ -56,7 +57,8 @@ fn filters_select_nodes(cluster: &Cluster) -> Result<()> {
     client.run(REMOVE_ALL).map(drop)
 }
 
-/// Memory requests are scaled as if each node had 2 GiB.
+/// Checks that binpack fills one node before it uses the next. Memory requests are scaled as if
+/// each node had 2 GiB.
 fn binpack_fills_nodes(cluster: &Cluster) -> Result<()> {
     let (client, memory) = (Client::on(cluster, 3), host_memory(cluster.lab)?);
     for (mebibytes, overcommit, fitting) in [(512, "0.05", 4), (560, "0.05", 3), (560, "0.10", 4)] {

@@ -58,7 +58,8 @@ fn run(lab: &mut Lab, peer: Peer, program: &Path, project: &str) -> Result<()> {
 fn unreachable_node_causes_no_duplicates(client: Client, lab: &Lab, host: usize, up: &str) -> Result<()> {
     let names = client.names()?;
     lab.cut(host)?;
-    // The cluster has not detected the failure yet, so this list waits for the node in vain.
+    // The cluster has not detected the failure yet, so this list request times out on the node and
+    // must still include its containers.
     client.prints("docker ps -aq | wc -l", &names.len().to_string())?;
     // Compose may report the unreachable containers as an error, but must not replace them.
     client.try_run(up)?;

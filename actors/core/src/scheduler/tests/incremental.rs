@@ -26,7 +26,8 @@ enum Change {
     TaskRemove(u128),
     ServiceRemove(u128),
     ContainerCreate(Box<ClusterContainer>),
-    /// Changes the container at this position or, to clear it, the obsolete copy.
+    /// Applies the change to the container at this index. `Cleared` applies to the obsolete copy at
+    /// this index instead.
     Container(usize, ContainerChange),
     /// Runs the scheduler and commits its plan, except for the step at this index, which is
     /// rejected.
@@ -203,7 +204,8 @@ proptest! {
         let mut rebuilt = Scheduler::new(&state);
         prop_assert_eq!(ledger(&scheduler), ledger(&rebuilt));
         prop_assert_eq!(scheduler.waiting(), rebuilt.waiting());
-        // A rebuilt scheduler does not know when the reasons of containers were written.
+        // A rebuilt scheduler does not know when each container's waiting reason was last written,
+        // so skip past the rate limit.
         let later = NOW.plus(REASON_INTERVAL);
         let (plan, wanted) = (scheduler.decide(&state, later), rebuilt.decide(&state, later));
         prop_assert_eq!(&plan, &wanted);

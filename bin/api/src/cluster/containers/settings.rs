@@ -32,8 +32,8 @@ pub(super) fn is_name(name: &str) -> bool {
 pub(super) fn container_name(name: &str) -> Result<&str, HttpError> {
     Some(name.strip_prefix('/').unwrap_or(name)).filter(|name| is_name(name)).ok_or_else(|| {
         HttpError::invalid(format!(
-            "Invalid container name ({name}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed, and at most \
-             {NAME_BYTES_MAX} characters"
+            "Invalid container name ({name}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed. The name must \
+             be 2 to {NAME_BYTES_MAX} characters long"
         ))
     })
 }
@@ -74,8 +74,9 @@ pub(super) fn permissions(state: &State, host: &Value) -> Result<Vec<String>, Ht
     requested.into_iter().filter(|(_, is_requested)| *is_requested).map(grant).collect()
 }
 
-/// Returns `current` with the CPU and memory that `host` sets. `CpuShares` counts as whole cores
-/// if a node has that many, and is then converted to a weight for the engine.
+/// Returns `current`, updated with the CPU and memory settings in `host`. A `CpuShares` value up to
+/// the largest node's CPU count is read as a number of cores to reserve. In that case it is
+/// replaced in `host` with the equivalent CPU weight.
 pub(super) fn resources(state: &State, host: &mut Value, current: &Resources) -> Resources {
     let amount = |field: &str| host[field].as_u64().filter(|amount| *amount > 0);
     let largest = state.nodes().filter_map(|node| Some(node.description.as_ref()?.resources.nano_cpus)).max();

@@ -41,11 +41,11 @@ const LINES_PER_SECOND_MAX: u32 = 1000;
 const NODE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(200);
 const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(5);
-/// Time after `until` in which the last events can arrive.
+/// How long the stream stays open after `until`, so that delayed events can still arrive.
 const SETTLE: Duration = Duration::from_millis(300);
 const ERROR_BYTES_MAX: usize = 8 << 10;
 
-/// `GET /events`. The engines are subscribed to before the response starts.
+/// `GET /events`. Subscribes to the engines before the response starts.
 pub(super) async fn stream(context: &Arc<Context>, target: &Target) -> Result<HttpResponse, HttpError> {
     let (query, filters, now) = (target.query()?, Arc::new(target.filters()?), clock::now());
     let until = query.get("until").map(|text| parse_time("until", text, now)).transpose()?;
@@ -85,7 +85,8 @@ struct Subscription {
     /// The request for the engines.
     target: Target,
     filters: Arc<Filters>,
-    /// The `since` parameter for an engine that is reached late, unless the client has sent one.
+    /// The time of the client's request. It is sent as `since` to an engine that is connected
+    /// later, so that no events are missed. `None` if the client specified `since` itself.
     start: Option<String>,
     until: Option<Timestamp>,
     client: mpsc::Sender<Bytes>,
@@ -193,7 +194,8 @@ impl Subscription {
             let is_followed = |id| {
                 followed.contains(&id) || followed.iter().any(|it| shares_engine(&self.context, *it, id))
             };
-            // Until a node has described itself, it may turn out to share an engine.
+            // Skip nodes without a description, because they may turn out to share an engine that
+            // is already followed.
             let nodes =
                 fleet.nodes.into_iter().filter(|node| node.description.is_some() && !is_followed(node.id));
             new.extend(nodes.map(|node| (node, None)));

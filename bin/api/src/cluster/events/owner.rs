@@ -1,4 +1,4 @@
-//! Decides whether a node may speak for a container.
+//! Checks whether a container that a node reports really belongs to that node.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ pub(in crate::cluster) enum Owner {
     Record(Arc<ClusterContainer>),
     /// A task or an unmanaged container on the node.
     Other,
-    /// An obsolete copy, or a container with the ID or name of one that is on another node.
+    /// An obsolete copy, or a container with the ID or name of a container on another node.
     Foreign,
 }
 

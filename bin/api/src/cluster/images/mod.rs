@@ -1,7 +1,7 @@
 //! `/images` on the cluster endpoint.
 //!
-//! Managers decide what a name means. A worker's image is used only if no manager has that name or
-//! ID, and it reaches a manager only if the client has selected that worker.
+//! Image names are resolved on the managers first. A worker's image is used only if no manager has
+//! that name or ID. It is copied to a manager only if the client explicitly selects that worker.
 
 pub(super) mod catalog;
 pub(super) mod removal;
@@ -73,7 +73,7 @@ pub(super) async fn holders(context: &Context, state: &State, expression: &Expre
     let matches = |image: &catalog::Image| {
         let id = image.id.to_string();
         let digits = id.trim_start_matches("sha256:");
-        // A transferred copy has no tags, so it goes by the names that the cluster has for its ID.
+        // A transferred copy has no tags, so also match the tags that its ID has on other nodes.
         let names = image.tags.iter().chain(catalog.tags_of(image.id));
         let mut names = names.flat_map(|tag| [tag.as_str(), Reference::parse(tag).repository]);
         names.any(|name| pattern.matches(name))
@@ -89,7 +89,8 @@ pub(super) async fn list(context: &Context, target: &Target) -> Result<HttpRespo
     let selected = fleet.only(|node| fleet.passes(&filters, node.id));
     let path = target.with(&[("filters", &filters.encode_without(&["node"]))]);
     let matching = Catalog::new(selected.list(&path).await?);
-    // Names and IDs belong to the managers even if the filters exclude their images.
+    // Also read the unfiltered lists. A manager's image takes precedence over a worker's image with
+    // the same name or ID, even if the filters exclude the manager's image.
     let is_filtered = target.query()?.get("filter").is_some() || filters != Default::default();
     let all = if is_filtered { Some(Catalog::read(&fleet, "/images/json").await) } else { None };
     Ok(body::json(StatusCode::OK, &all.as_ref().unwrap_or(&matching).merge(&matching, &filters)))
@@ -115,7 +116,8 @@ pub(super) async fn save(
 ) -> Result<HttpResponse, HttpError> {
     let (fleet, mut sources) = (Fleet::current(context).await?, Vec::new());
     for name in &names {
-        // The local engine reports a missing image, and expands a repository to all of its tags.
+        // If no engine has this name, let the local engine handle the request. It returns the
+        // error, or expands a repository name to all of its tags.
         let Some(found) = source(&fleet, name).await else { return proxy::forward(context, request).await };
         sources.push(found);
     }

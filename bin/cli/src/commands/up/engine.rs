@@ -44,7 +44,8 @@ pub(crate) async fn choose(requested: Option<&str>, root: &Path) -> Outcome<Choi
             ))),
         },
         None => {
-            // The variable may still point to the cluster endpoint of an earlier `shoal up`.
+            // Ignore `DOCKER_HOST` if it still points to the cluster endpoint of an earlier
+            // `shoal up`.
             let is_engine = |host: &String| {
                 host.strip_prefix("unix://").is_some_and(|path| !Path::new(path).starts_with(root))
             };
