@@ -108,7 +108,8 @@ pub fn format_size(bytes: f64) -> String {
 
 /// Formats a size for comparison with a reservation, such as "512 MiB". Unlike [`format_size`], it
 /// never rounds up.
-pub(crate) fn format_size_floor(count: u64) -> String {
+#[must_use]
+pub fn format_size_floor(count: u64) -> String {
     const UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
     for (unit, shift) in UNITS {
         let size = 1u64 << shift;

@@ -34,19 +34,23 @@ pub(super) fn check_consistency(state: &State, found: &mut Vec<Violation>) {
     check_ports(state, found);
 }
 
-/// Checks that an ingress port has one owner in the cluster, and a host-mode port one per node.
+/// Checks that each ingress port has only one owner in the cluster, and that each host-mode port
+/// has only one owner per node.
 fn check_ports(state: &State, found: &mut Vec<Violation>) {
     let mut owners: BTreeMap<u16, Vec<(Option<&ClusterContainer>, &PortConfig)>> = BTreeMap::new();
     for port in state.services().flat_map(|service| &service.spec.endpoint.ports) {
         owners.entry(port.published_port).or_default().push((None, port));
     }
     for container in state.containers().chain(state.obsolete_containers()) {
+        let replica = container.spec.compose_replica();
         for port in &container.ports {
             let (number, is_ingress) = (port.published_port, port.mode == PortMode::Ingress);
             let others = owners.entry(number).or_default();
             let is_taken = others.iter().any(|(owner, other)| {
                 let is_own = owner.is_some_and(|owner| owner.id == container.id);
-                let shares_node = owner.is_some_and(|it| it.node.is_some() && it.node == container.node);
+                let shares_node = owner
+                    .filter(|it| replica.is_none() || it.spec.compose_replica() != replica)
+                    .is_some_and(|it| it.node.is_some() && it.node == container.node);
                 let is_shared = is_ingress || other.mode == PortMode::Ingress || shares_node;
                 !is_own && is_shared && host_ports_conflict(port, other)
             });
@@ -65,7 +69,7 @@ pub(super) fn was_unassigned(before: &State, container: &ClusterContainer) -> bo
     !copies.any(|old| old.generation == container.generation && old.node.is_some())
 }
 
-/// Checks the containers that were assigned between the two states.
+/// Checks the containers that were assigned to a node between `before` and `after`.
 pub(super) fn check_assignments(before: &State, after: &State, found: &mut Vec<Violation>) {
     for container in after.containers().filter(|container| was_unassigned(before, container)) {
         if let Some(node) = container.node

@@ -56,8 +56,10 @@ pub(super) struct Occupant<'a> {
     id: TaskId,
     resources: &'a Resources,
     ports: &'a [PortConfig],
-    /// The overcommit of its assignment, or `None` if it was assigned before this transition.
+    /// The overcommit fraction with which this occupant was assigned. `None` if it already had its
+    /// node before the checked command.
     overcommit: Option<f64>,
+    replica: Option<[&'a str; 3]>,
 }
 
 impl<'a> Occupant<'a> {
@@ -65,7 +67,13 @@ impl<'a> Occupant<'a> {
         let is_new = before.task(task.id).is_none_or(|old| old.status.state < TaskState::Assigned);
         let overcommit = || before.service(task.service_id).map_or(0.0, |it| it.spec.settings().overcommit());
         let resources = &task.spec.resources.reservations;
-        Self { id: task.id, resources, ports: &task.ports, overcommit: is_new.then(overcommit) }
+        Self {
+            id: task.id,
+            resources,
+            ports: &task.ports,
+            overcommit: is_new.then(overcommit),
+            replica: None,
+        }
     }
 
     pub(super) fn of_container(before: &State, container: &'a ClusterContainer) -> Self {
@@ -77,7 +85,18 @@ impl<'a> Occupant<'a> {
         };
         let overcommit = was_unassigned(before, container).then(overcommit);
         let (resources, ports) = (&container.spec.resources, &container.ports);
-        Self { id: container.id.as_task(), resources, ports, overcommit }
+        Self {
+            id: container.id.as_task(),
+            resources,
+            ports,
+            overcommit,
+            replica: container.spec.compose_replica(),
+        }
+    }
+
+    /// Returns whether Compose is replacing one of the two with the other.
+    fn is_twin_of(&self, other: &Self) -> bool {
+        self.replica.is_some() && self.replica == other.replica && self.id != other.id
     }
 }
 
@@ -93,6 +112,7 @@ pub(super) fn lack_of_capacity(
     let containers = after.containers_of_node(node.id).chain(obsolete);
     let occupants: Vec<Occupant<'_>> = (tasks.map(|task| Occupant::of_task(before, task)))
         .chain(containers.map(|container| Occupant::of_container(before, container)))
+        .filter(|other| !other.is_twin_of(placed))
         .collect();
     overcommitted(&occupants, node, placed).or_else(|| ports_taken(&occupants, placed))
 }
@@ -101,8 +121,11 @@ fn overcommitted(occupants: &[Occupant<'_>], node: &Node, placed: &Occupant<'_>)
     let there =
         node.description.as_ref().map(|description| description.resources.clone()).unwrap_or_default();
     let exceeds = |unit: &str, overcommit: f64, amount: &dyn Fn(&Resources) -> u64| {
-        // An assignment with a higher overcommit may have followed in the same command.
-        let counted = occupants.iter().filter(|other| other.overcommit <= placed.overcommit);
+        // Skip occupants with a higher overcommit. The same command may have assigned them after
+        // `placed`.
+        let is_replacement =
+            |it: &Occupant<'_>| it.overcommit.is_some() && occupants.iter().any(|other| other.is_twin_of(it));
+        let counted = occupants.iter().filter(|it| it.overcommit <= placed.overcommit && !is_replacement(it));
         let taken: i128 = counted.map(|other| i128::from(amount(other.resources))).sum();
         let has =
             i128::from(amount(&there)).saturating_add((amount(&there) as f64 * overcommit).round() as i128);

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::attach::{self, AttachRequest, NetworkRequest, StandaloneContainer};
+use crate::failure_policy::COLD_START_GRACE;
 use crate::labels::FAILURE_DELAY;
 use crate::model::*;
 use crate::store::ContainerChange::{self, *};
@@ -82,7 +83,7 @@ impl World {
         Ok(self.apply(Command { writes, ..Command::default() })?)
     }
 
-    /// Runs the reconciler for some time, waking it only when it asks for that.
+    /// Runs the reconciler for `time` seconds, waking it only at the times that it requests.
     fn run(&mut self, time: u64) {
         let end = self.now.plus(seconds(time));
         for _ in 0..1000 {
@@ -159,7 +160,7 @@ fn names_ports_and_engine_ids_are_unique() {
 }
 
 #[test]
-fn local_volume_stays_on_its_node_once_it_may_hold_data() {
+fn local_volume_is_pinned_to_its_node_once_a_container_was_created() {
     let mut world = World::new();
     world.change([create(WEB, "web", with_volume()), Assign(THERE), Remove]);
     world.change([create(WEB, "web", with_volume()), Assign(HERE), Created(engine_id('a'))]);
@@ -169,7 +170,7 @@ fn local_volume_stays_on_its_node_once_it_may_hold_data() {
 }
 
 #[test]
-fn attachment_follows_its_container_and_is_denied_to_other_nodes() {
+fn only_the_current_node_of_a_container_can_attach_it() {
     let mut world = World::new();
     world.change([create(WEB, "web", movable()), Assign(HERE)]);
     assert!(world.attach(THERE).is_err());
@@ -205,7 +206,7 @@ fn snapshot_restores_containers_copies_volumes_and_indexes() {
 }
 
 #[test]
-fn create_expires_unless_it_is_renewed() {
+fn unfinished_create_is_abandoned_unless_it_is_renewed() {
     let mut world = World::new();
     world.change([create(WEB, "web", movable()), Assign(HERE)]);
     world.run(29);
@@ -228,7 +229,7 @@ fn container_is_rescheduled_after_its_failure_delay() {
         world.run(1);
         assert_eq!((world.web().generation, world.web().node), (1, None));
         assert!(world.web().restore.as_ref().unwrap().start);
-        let log = world.state.changes(ObjectId::Cluster);
+        let log = world.state.changes(ObjectId::CONTAINERS);
         assert!(
             log.iter().any(|change| change.audit_entry.description.contains("web: rescheduled")),
             "{log:?}"
@@ -239,14 +240,38 @@ fn container_is_rescheduled_after_its_failure_delay() {
 }
 
 #[test]
-fn container_that_is_tied_to_its_node_waits_for_it() {
+fn container_of_a_node_that_is_missing_after_a_cold_start_gets_the_grace_period() {
+    let mut world = World::running(movable());
+    let missing = NodeStatus::missing_after_cold_start(&Default::default(), world.now);
+    world.write(Write::NodeStatus(HERE, missing)).unwrap();
+    world.run(COLD_START_GRACE.as_secs() - 1);
+    assert_eq!(world.web().node, Some(HERE));
+    world.run(1);
+    assert_eq!((world.web().generation, world.web().node), (1, None));
+}
+
+#[test]
+fn audit_entries_of_containers_do_not_displace_those_of_the_cluster() {
+    let mut world = World::new();
+    let containers = (1..=2 * CLUSTER_CHANGES_MAX).map(|id| ContainerId::from_u128(id as u128));
+    for object in [ObjectId::Cluster].into_iter().chain(containers.map(ObjectId::Container)) {
+        world.write(Write::AuditEntry(object, Box::new(AuditEntry::by_cluster("changed")))).unwrap();
+    }
+    let lengths = [ObjectId::Cluster, ObjectId::CONTAINERS].map(|log| world.state.changes(log).len());
+    assert_eq!(lengths, [1, CLUSTER_CHANGES_MAX]);
+}
+
+#[test]
+fn container_tied_to_a_down_node_is_not_rescheduled() {
     let pinned = Expression::parse(ExpressionKind::Constraint, "node==here").unwrap();
     let mount = NodeRestriction { cause: RestrictionCause::BindMount("/srv".into()), nodes: [HERE].into() };
+    let network = NodeRestriction { cause: RestrictionCause::Network("lan".into()), ..mount.clone() };
     let labels = [(FAILURE_DELAY.key.to_owned(), "never".to_owned())].into();
     for (spec, reason) in [
         (with_volume(), "volume data"),
         (ClusterContainerSpec { expressions: vec![pinned], ..movable() }, "constraint:node==here"),
         (ClusterContainerSpec { restrictions: vec![mount], ..movable() }, "/srv"),
+        (ClusterContainerSpec { restrictions: vec![network], ..movable() }, "network lan is on"),
         (ClusterContainerSpec { labels, ..movable() }, "kept"),
         (ClusterContainerSpec::default(), ""),
     ] {
@@ -272,7 +297,7 @@ fn containers_of_a_removed_node_are_rescheduled_or_removed() {
 }
 
 #[test]
-fn failed_restore_backs_off_and_avoids_the_node_until_no_other_is_left() {
+fn failed_restore_is_retried_before_another_node_is_tried() {
     let (mut world, mut queue) = (World::running(movable()), JobQueue::default());
     let only = |queue: &mut JobQueue, world: &World, at| {
         let (mut jobs, _) = queue.due(&world.state, seconds(at));
@@ -300,7 +325,7 @@ fn failed_restore_backs_off_and_avoids_the_node_until_no_other_is_left() {
 }
 
 #[test]
-fn copy_needs_matching_labels_and_identity() {
+fn engine_container_matches_a_copy_only_by_labels_plus_id_or_name() {
     let copy = ContainerCopy::from(World::running(movable()).web());
     let listed = StandaloneContainer {
         id: engine_id('a'),
@@ -317,7 +342,7 @@ fn copy_needs_matching_labels_and_identity() {
 }
 
 #[test]
-fn reports_make_the_record_follow_the_engine() {
+fn node_reports_update_the_record_to_match_the_engine() {
     let mut world = World::running(movable());
     let exited =
         StandaloneContainer { id: engine_id('a'), state: ContainerState::Exited, ..Default::default() };
@@ -335,7 +360,7 @@ fn reports_make_the_record_follow_the_engine() {
 }
 
 #[test]
-fn create_response_is_bounded() {
+fn forged_create_failure_is_sanitized() {
     let forged = CreateFailure::Rejected { status: 200, message: "\x1b".repeat(5000) };
     assert_eq!(
         sanitize_response(Err(forged)),
@@ -359,5 +384,18 @@ proptest! {
         let reports: Vec<_> = reports.iter().map(report).collect();
         prop_assert!(accept_reports(&world.state, THERE, &reports).is_empty());
         prop_assert_eq!(accept_reports(&world.state, HERE, &reports).len(), usize::from(is_change));
+    }
+}
+
+#[test]
+fn container_that_cannot_be_created_again_is_kept_on_its_failed_node() {
+    for spec in [
+        ClusterContainerSpec { dependencies: vec![ContainerId::from_u128(8)], ..movable() },
+        ClusterContainerSpec { permissions: vec!["privileged".into()], ..movable() },
+    ] {
+        let mut world = World::running(spec);
+        world.set(HERE, NodeState::Down);
+        world.run(100);
+        assert_eq!((world.web().node, world.web().generation), (Some(HERE), 0));
     }
 }

@@ -22,15 +22,16 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of containers in one step, which bounds the size of a command.
 const STEP_CONTAINERS_MAX: usize = 128;
 
-/// Its cost depends on the number of unfinished creates and failed nodes, not of all containers.
+/// Decides when cluster containers are abandoned or rescheduled. The cost of a decision depends on
+/// the number of unfinished creates and failed nodes, not on the total number of containers.
 #[derive(Debug, Clone)]
 pub struct ContainerReconciler {
     /// The start of the leader's term.
     since: Timestamp,
-    /// When to look at the containers of a node.
+    /// The time at which each node's containers must be checked next.
     due: BTreeMap<NodeId, Timestamp>,
-    /// The revision of each unfinished create, and when this leader first saw it. The record's own
-    /// time comes from another manager's clock.
+    /// The revision of each unfinished create, and when this leader first saw that revision. The
+    /// timestamp in the record is not used, because it comes from another manager's clock.
     renewed: BTreeMap<ContainerId, (u64, Timestamp)>,
 }
 
@@ -108,7 +109,7 @@ impl ContainerReconciler {
         }
     }
 
-    /// Returns when to look at the node again.
+    /// Applies the failure policy to a node's containers. Returns when to check the node again.
     fn reconcile_node(
         &self,
         state: &State,
@@ -117,7 +118,8 @@ impl ContainerReconciler {
         plan: &mut Plan,
     ) -> Option<Timestamp> {
         let name = node.name();
-        // A time outside of this term comes from another leader's clock.
+        // A timestamp outside this leader's term comes from another leader's clock, so use the
+        // start of the term instead.
         let down_at =
             Some(node.status.since).filter(|at| (self.since..=now).contains(at)).unwrap_or(self.since);
         let (mut lost, mut wake_times) = (Vec::new(), Vec::new());
@@ -126,7 +128,7 @@ impl ContainerReconciler {
                 String::new()
             } else if let Some(obstacle) = obstacle(state, container, node.id) {
                 wake_times.push(now.plus(RECHECK_INTERVAL));
-                format!("waiting for node {name}, which is down: {obstacle}")
+                format!("node {name} is down: {obstacle}")
             } else if let FailurePolicy::ReplaceAfter(delay) =
                 FailurePolicy::of_container(state, container, node)
             {
@@ -158,7 +160,8 @@ fn is_down(node: &Node) -> bool {
     node.status.state == NodeState::Down
 }
 
-/// Returns whether the container has the policy, and its client has been given a successful result.
+/// Returns whether the container has the `on-node-failure` policy and its original create request
+/// has succeeded.
 fn is_reschedulable(container: &ClusterContainer) -> bool {
     container.spec.reschedule_request.is_some() && (container.state.exists() || container.generation > 0)
 }
@@ -199,17 +202,22 @@ fn audit(container: &ClusterContainer, description: &str) -> Write {
     Write::AuditEntry(ObjectId::Container(container.id), Box::new(AuditEntry::by_cluster(description).cut()))
 }
 
-/// Returns why the container can only run on `node`. Rescheduling it would gain nothing, and would
-/// discard its file system when the node returns.
+/// Returns why the container can only run on `node`, or `None` if it can move. Rescheduling such a
+/// container would not make it run, and its file system would be deleted when the node returns.
 fn obstacle(state: &State, container: &ClusterContainer, node: NodeId) -> Option<String> {
     let spec = &container.spec;
     let mut volumes = spec.volumes.iter().filter_map(|name| state.cluster_volume(name));
     if let Some(volume) = volumes.find(|volume| volume.node == Some(node)) {
         return Some(format!("volume {} is on that node", volume.name));
     }
-    let mut dependencies = spec.dependencies.iter().filter_map(|id| state.container(*id));
-    if let Some(other) = dependencies.next() {
-        return Some(format!("it must be on the same node as container {}", other.name));
+    if let Some(id) = spec.dependencies.first() {
+        return Some(match state.container(*id) {
+            Some(other) => format!("it must be on the same node as container {}", other.name),
+            None => "it depends on a container that was removed".to_owned(),
+        });
+    }
+    if let Some(revoked) = spec.permissions.iter().find(|it| !state.permissions().allows(it)) {
+        return Some(format!("the cluster no longer allows {revoked}"));
     }
     for restriction in &spec.restrictions {
         if restriction.nodes.iter().any(|other| *other != node && state.node(*other).is_some()) {
@@ -222,6 +230,7 @@ fn obstacle(state: &State, container: &ClusterContainer, node: NodeId) -> Option
             }
             RestrictionCause::Image => format!("no other node has image {}", spec.image),
             RestrictionCause::BindMount(path) => format!("bind mount {path} is on that node"),
+            RestrictionCause::Network(name) => format!("network {name} is on that node"),
             RestrictionCause::Volume(name) => format!("volume {name} is on that node"),
             RestrictionCause::Dependency(name) => format!("it must be on the same node as container {name}"),
         });

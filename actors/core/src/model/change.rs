@@ -9,7 +9,8 @@ use crate::labels::{HEAL_DISK, HEAL_ERRORS, HEAL_MEMORY};
 
 /// Maximum number of audit entries per object.
 pub const CHANGES_MAX: usize = 20;
-/// Maximum number of entries in the cluster-wide audit log, which also covers removed objects.
+/// Maximum number of entries in the cluster-wide audit log, which also covers removed objects, and
+/// in the log that all containers share.
 pub const CLUSTER_CHANGES_MAX: usize = 300;
 /// Maximum length of an entry's description, in bytes.
 pub const AUDIT_ENTRY_BYTES_MAX: usize = 400;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AttachmentId, ContainerId, ContainerSpec, Expression, Meta, NodeId, PortConfig, ResolvedImage, Resources,
-    Secret, TaskId, Timestamp, VolumeScope,
+    AttachmentId, ContainerId, ContainerSpec, Expression, Meta, NodeId, Platform, PortConfig, ResolvedImage,
+    Resources, Secret, TaskId, Timestamp, VolumeScope,
 };
 use crate::attach::NetworkRequest;
 
@@ -65,6 +65,8 @@ pub enum RestrictionCause {
     Volume(String),
     /// A container with this name that is not a [`ClusterContainer`].
     Dependency(String),
+    /// A network with this name that exists on only one node.
+    Network(String),
 }
 
 /// A placement requirement that the API has evaluated, because it depends on data outside the
@@ -95,12 +97,16 @@ pub struct ClusterContainerSpec {
     pub dependencies: Vec<ContainerId>,
     /// Names of the mounted [`ClusterVolume`]s.
     pub volumes: Vec<String>,
+    /// Static addresses. Each one is used when the container joins the overlay whose subnet has it.
+    pub addresses: Vec<std::net::IpAddr>,
     /// Whether the container has a writable bind mount or volume. Selects its failure delay.
     pub has_writable_mount: bool,
     /// The host access permissions that the container needs, such as `privileged`.
     pub permissions: Vec<String>,
     /// The request for creating another copy, if the container is rescheduled when its node fails.
     pub reschedule_request: Option<CreateRequest>,
+    /// The platform of `resolved_image`. `None` stands for that of the manager that has the image.
+    pub platform: Option<Platform>,
 }
 
 /// A `POST /containers/create` request for the engine of the chosen node.
@@ -122,6 +128,19 @@ impl ClusterContainerSpec {
         let mut spec = ContainerSpec { image: self.image.clone(), ..ContainerSpec::default() };
         spec.options.image = self.resolved_image;
         spec
+    }
+
+    /// Returns the project, service and number of a Compose replica. Two containers share them only
+    /// while Compose replaces one with the other, and it never runs both.
+    #[must_use]
+    pub fn compose_replica(&self) -> Option<[&str; 3]> {
+        let label = |key| self.labels.get(key).map(String::as_str);
+        let replica = [
+            label("com.docker.compose.project")?,
+            label("com.docker.compose.service")?,
+            label("com.docker.compose.container-number")?,
+        ];
+        (label("com.docker.compose.oneoff") != Some("True")).then_some(replica)
     }
 }
 

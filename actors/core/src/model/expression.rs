@@ -40,7 +40,8 @@ pub struct Expression {
     pub is_negated: bool,
     /// Whether the value starts with `~`, so that the expression is ignored if no node passes.
     pub is_soft: bool,
-    /// A glob with `*` as wildcard, or a regular expression between slashes.
+    /// A glob with `*` as wildcard, or a regular expression between slashes. Either is
+    /// case-insensitive if it starts with `(?i)`.
     pub value: String,
 }
 
@@ -94,7 +95,10 @@ impl Expression {
     pub fn pattern(&self) -> Pattern<'_> {
         Pattern(match compile(&self.value) {
             Some(Ok(regex)) => Matcher::Regex(regex),
-            _ => Matcher::Glob(&self.value),
+            _ => match self.value.strip_prefix("(?i)") {
+                Some(glob) => Matcher::LowercaseGlob(glob.to_ascii_lowercase()),
+                None => Matcher::Glob(&self.value),
+            },
         })
     }
 
@@ -137,6 +141,8 @@ pub struct Pattern<'a>(Matcher<'a>);
 #[derive(Debug, Clone)]
 enum Matcher<'a> {
     Glob(&'a str),
+    /// Ignores the case of ASCII letters, as regular expressions do.
+    LowercaseGlob(String),
     Regex(Regex),
 }
 
@@ -146,6 +152,7 @@ impl Pattern<'_> {
     pub fn matches(&self, candidate: &str) -> bool {
         match &self.0 {
             Matcher::Glob(glob) => matches_glob(glob, candidate),
+            Matcher::LowercaseGlob(glob) => matches_glob(glob, &candidate.to_ascii_lowercase()),
             Matcher::Regex(regex) => regex.is_match(candidate),
         }
     }
@@ -206,6 +213,13 @@ mod tests {
         assert!(matches("web*", "web1") && matches("*", "") && matches("/eb/", "web"));
         assert!(!matches("web", "web1") && !matches("a.c", "abc") && !matches("ab*ba", "aba"));
         assert!(!matches("/WEB/", "web") && matches("/(?i)WEB/", "web"));
+    }
+
+    #[test]
+    fn glob_ignores_case_after_the_flag() {
+        assert!(matches("(?i)SSD", "ssd") && matches("(?i)eu-*", "EU-West"));
+        assert!(!matches("SSD", "ssd") && !matches("(?i)ssd", "ssd2"));
+        assert_eq!(parse("node==(?i)h1").unwrap().pattern().literal(), None);
     }
 
     proptest! {

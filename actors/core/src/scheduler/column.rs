@@ -1,5 +1,9 @@
 //! Per-node capacity, reserved amount and free amount of one countable resource.
 
+/// A node's whole capacity, in hundredths of a percent. This scale registers a small reservation on
+/// a large node, while nodes of almost the same size still tie.
+pub(super) const FULL_SHARE: u32 = 10_000;
+
 /// Amounts of one resource, by dense node index.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Column {
@@ -68,14 +72,16 @@ impl Column {
         if amount == 0 { 0 } else { (reserved + u128::from(amount)).saturating_sub(capacity) }
     }
 
-    /// Returns the percentage of the capacity that is used after reserving `amount`, at most 100.
-    /// Returns 100 if `amount` is 0.
-    pub(super) fn percent_after(&self, at: usize, amount: u64, overcommit: f64) -> u32 {
+    /// Returns the share of the capacity that is used after reserving `amount`, at most
+    /// [`FULL_SHARE`]. Returns `None` if `amount` is 0.
+    pub(super) fn share_after(&self, at: usize, amount: u64, overcommit: f64) -> Option<u32> {
         if amount == 0 {
-            return 100;
+            return None;
         }
         let (reserved, capacity) = self.usage(at, overcommit);
-        ((reserved + u128::from(amount)) * 100).checked_div(capacity).map_or(100, |it| it.min(100) as u32)
+        let full = u128::from(FULL_SHARE);
+        let share = ((reserved + u128::from(amount)) * full).checked_div(capacity);
+        Some(share.map_or(FULL_SHARE, |it| it.min(full) as u32))
     }
 
     /// Returns the amount that can still be reserved with the given overcommit.

@@ -1,16 +1,18 @@
-//! Translates a cluster container into a demand for the filter pipeline.
+//! Converts a cluster container into a [`Demand`], the requirements by which nodes are filtered.
 
 use std::collections::BTreeSet;
 
 use super::Scheduler;
+use super::attributes::platform_fits;
 use super::bits::Bits;
+use super::containers::HeldCopy;
 use super::demand::{Demand, Rule};
 use super::filter::Filter;
 use super::ranking::container_strategy;
 use crate::labels::{PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY};
 use crate::model::{
     ClusterContainer, ContainerId, ExpressionKind, Node, NodeId, NodeRestriction, NotAllowed, PERMISSIONS,
-    ResolvedImage, Resources, RestrictionCause, ServiceId, TaskSpec, VolumeScope,
+    Platform, ResolvedImage, Resources, RestrictionCause, ServiceId, TaskSpec, VolumeScope,
 };
 use crate::storage::node_names;
 use crate::store::State;
@@ -32,18 +34,26 @@ pub(super) fn capacity_demand(state: &State, container: &ClusterContainer, resou
 }
 
 impl Scheduler {
-    pub(super) fn container_demand(&self, state: &State, container: &ClusterContainer) -> Demand {
+    /// Returns a container's demand. The reservations of the `replaced` containers must have been
+    /// released.
+    pub(super) fn container_demand(
+        &mut self,
+        state: &State,
+        container: &ClusterContainer,
+        replaced: &[HeldCopy],
+    ) -> Demand {
         let spec = &container.spec;
         let mut demand = capacity_demand(state, container, spec.resources.clone());
-        if let Some(ResolvedImage::Engine(image)) = spec.resolved_image {
-            let source = state.node(image.node).and_then(|node| node.description.as_ref());
-            demand.platforms.extend(source.map(|description| description.platform.clone()));
-        }
+        demand.platforms.extend(image_platform(state, container).cloned());
+        let is_replaced = |id| replaced.iter().any(|old| old.container.id.as_task() == id);
         let expressions = spec.expressions.iter().filter(|expression| !expression.is_image_affinity());
         demand.rules = expressions
             .map(|expression| match expression.kind {
                 ExpressionKind::Constraint => self.table.constraint_rule(expression),
-                ExpressionKind::Affinity => self.affinity_rule(state, expression, |_| false),
+                // Compose 1 adds an affinity to the replaced container, to take over its volumes.
+                ExpressionKind::Affinity => {
+                    self.affinity_rule(state, expression, |id| !expression.passes(true) && is_replaced(id))
+                }
             })
             .chain(spec.restrictions.iter().map(|restriction| self.restriction_rule(container, restriction)))
             .chain(spec.dependencies.iter().map(|id| self.dependency_rule(state, *id)))
@@ -51,7 +61,19 @@ impl Scheduler {
             .chain([self.slots_rule(), self.obsolete_copy_rule(state, container)])
             .chain(permission_rule(state, container))
             .collect();
+        let stay = replaced.iter().find_map(|old| self.replacement_rule(&demand, old));
+        demand.rules.extend(stay);
         demand
+    }
+
+    /// Keeps a container on the node of the one that it replaces, if that node is eligible. A soft
+    /// rule would not do, because soft rules are dropped together.
+    fn replacement_rule(&mut self, demand: &Demand, old: &HeldCopy) -> Option<Rule> {
+        let (candidates, _) = self.table.pipeline(demand);
+        let eligible = self.table.preferred(demand, &candidates).unwrap_or(candidates);
+        let rejection = format!("does not have container {}, which is being replaced", old.container.name);
+        let nodes = [old.slot].into_iter().collect();
+        eligible.get(old.slot).then(|| Rule::new(Filter::Dependency, nodes, String::new(), rejection))
     }
 
     fn mask(&self, nodes: &BTreeSet<NodeId>) -> Bits {
@@ -66,6 +88,7 @@ impl Scheduler {
             RestrictionCause::BindMount(path) => (Filter::BindMount, "the files of bind mount", path),
             RestrictionCause::Volume(name) => (Filter::Volume, "the data of volume", name),
             RestrictionCause::Dependency(name) => (Filter::Dependency, "container", name),
+            RestrictionCause::Network(name) => (Filter::Network, "network", name),
         };
         Rule::new(filter, nodes, name.clone(), format!("does not have {noun} {name}"))
     }
@@ -104,7 +127,19 @@ impl Scheduler {
     }
 }
 
-/// Rejects every node if a permission was withdrawn after the API had checked it.
+/// Returns the platform that a container needs. If no node has that of its image, it is left to the
+/// manager's kind of engine, which may emulate it.
+fn image_platform<'a>(state: &'a State, container: &'a ClusterContainer) -> Option<&'a Platform> {
+    let Some(ResolvedImage::Engine(image)) = container.spec.resolved_image else { return None };
+    let own = &container.spec.platform;
+    if own.is_some() && state.nodes().any(|node| platform_fits(own.as_slice(), node)) {
+        return own.as_ref();
+    }
+    Some(&state.node(image.node)?.description.as_ref()?.platform)
+}
+
+/// Returns a rule that rejects every node if the cluster no longer grants a permission that the
+/// container needs. The permission may have been revoked since the API checked it.
 fn permission_rule(state: &State, container: &ClusterContainer) -> Option<Rule> {
     let missing = container.spec.permissions.iter().find(|it| !state.permissions().allows(it))?;
     let reason = NotAllowed(PERMISSIONS.into_iter().find(|known| known == missing).unwrap_or("all"));
@@ -121,7 +156,8 @@ fn volume_nodes(state: &State, name: &str) -> Option<BTreeSet<NodeId>> {
     if let Some(node) = record.and_then(|record| record.node) {
         return Some([node].into());
     }
-    // A shared volume also restricts, because other engines would create an empty local one.
+    // A shared volume also limits placement to the nodes that have it. Any other engine would
+    // create an empty local volume with the same name.
     let volume = state.volume(name)?;
     let is_shared = |node: &NodeId| volume.copies.get(node).is_some_and(|it| it.scope == VolumeScope::Shared);
     let pinned: BTreeSet<NodeId> = volume.pins.values().map(|pin| pin.node).collect();

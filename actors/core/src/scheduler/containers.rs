@@ -7,13 +7,15 @@ use std::time::Duration;
 use super::Scheduler;
 use super::container_rules::capacity_demand;
 use super::decide::{Outcome, REASON_INTERVAL};
+use super::demand::Demand;
 use super::explain::NodeVerdict;
 use super::filter::{Filter, Rejections};
+use super::node_info::NodeTable;
 use crate::model::{ClusterContainer, ContainerId, ContainerState, NodeId, Resources, Timestamp};
 use crate::store::{ContainerChange, State};
 
-/// Number of pending containers above which those that did not fit are retried only once per
-/// `RETRY_INTERVAL`, instead of after every commit.
+/// Containers that did not fit are normally retried after every commit. If more than this many are
+/// pending, they are retried only once per `RETRY_INTERVAL`.
 const EAGER_RETRIES_MAX: usize = 16;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a new container waits for nodes to report that one of its volumes was removed.
@@ -21,10 +23,10 @@ const VOLUME_REPORT_DELAY: Duration = Duration::from_secs(1);
 
 /// The reservation of one copy of a container.
 #[derive(Debug, Clone)]
-struct HeldCopy {
-    slot: u32,
-    /// Its state is pending while the assignment is only proposed.
-    container: Arc<ClusterContainer>,
+pub(super) struct HeldCopy {
+    pub(super) slot: u32,
+    /// The container's state is `Pending` until the proposed assignment is committed.
+    pub(super) container: Arc<ClusterContainer>,
     is_obsolete: bool,
 }
 
@@ -33,7 +35,7 @@ struct HeldCopy {
 pub(super) struct Containers {
     /// Reservations by container and generation.
     held: BTreeMap<(ContainerId, u32), HeldCopy>,
-    /// The pending containers, and when the scheduler last wrote the reason.
+    /// The pending containers, and when the scheduler last recorded why each one is waiting.
     pending: BTreeMap<ContainerId, Option<Timestamp>>,
     retried_at: Option<Timestamp>,
 }
@@ -48,17 +50,26 @@ impl Containers {
     pub(super) fn current(&self) -> impl Iterator<Item = (u32, &ClusterContainer)> {
         self.held.values().filter(|copy| !copy.is_obsolete).map(|copy| (copy.slot, &*copy.container))
     }
+
+    /// Returns the containers that Compose is replacing with `new`. A rescheduled container
+    /// replaces none, because it is started regardless of Compose.
+    fn replaced_by(&self, new: &ClusterContainer) -> Vec<HeldCopy> {
+        let Some(replica) = new.spec.compose_replica().filter(|_| new.generation == 0) else {
+            return Vec::new();
+        };
+        let others = self.held.values().filter(|copy| !copy.is_obsolete && copy.container.id != new.id);
+        others.filter(|copy| copy.container.spec.compose_replica() == Some(replica)).cloned().collect()
+    }
 }
 
 impl Scheduler {
     /// Evaluates every node for a container, ordered by node ID. The container does not need to
-    /// exist. If it does, its own reservation is ignored.
+    /// exist. If it exists, its own reservation is ignored.
     #[must_use]
     pub fn explain_container(&mut self, state: &State, container: &ClusterContainer) -> Vec<NodeVerdict> {
-        self.without(container, |scheduler| {
-            let demand = scheduler.container_demand(state, container);
-            let mut verdicts = scheduler.table.verdicts(&demand, Timestamp::default());
-            verdicts.iter_mut().for_each(|verdict| verdict.name_port_holders(state, &demand));
+        self.with_demand(state, container, |table, demand| {
+            let mut verdicts = table.verdicts(demand, Timestamp::default());
+            verdicts.iter_mut().for_each(|verdict| verdict.name_port_holders(state, demand));
             verdicts
         })
     }
@@ -68,22 +79,20 @@ impl Scheduler {
     /// # Errors
     /// Returns a message with the number of nodes that each filter rejected.
     pub fn choose_node(&mut self, state: &State, container: &ClusterContainer) -> Result<NodeId, String> {
-        let found = self.without(container, |scheduler| scheduler.find_node(state, container));
-        found.map(|(_, node)| node).map_err(|rejections| rejections.to_string())
+        self.find_node(state, container).map(|(_, node)| node).map_err(|rejections| rejections.to_string())
     }
 
     /// Checks that a container's node has capacity for its new `resources`. An amount that does not
-    /// grow always fits.
+    /// grow always fits. `container` is the record before the change, which `state` may include.
     ///
     /// # Errors
-    /// Returns a message that names the missing resources or the missing container.
+    /// Returns a message that names the missing resources.
     pub fn check_resize(
         &mut self,
         state: &State,
-        id: ContainerId,
+        container: &ClusterContainer,
         resources: &Resources,
     ) -> Result<(), String> {
-        let container = state.container(id).ok_or_else(|| format!("No such container: {id}"))?;
         let Some(slot) = self.containers.slot_of(container) else { return Ok(()) };
         let (old, grown) = (&container.spec.resources, |new, old| if new > old { new } else { 0 });
         let resources = Resources {
@@ -109,14 +118,33 @@ impl Scheduler {
         result
     }
 
+    /// Runs `evaluate` with a container's demand, as if neither the container nor those that it
+    /// replaces had a reservation.
+    fn with_demand<T>(
+        &mut self,
+        state: &State,
+        container: &ClusterContainer,
+        evaluate: impl FnOnce(&mut NodeTable, &Demand) -> T,
+    ) -> T {
+        let replaced = self.containers.replaced_by(container);
+        self.without(container, |it| {
+            replaced.iter().for_each(|old| it.table.release_container(old.slot, &old.container));
+            let demand = it.container_demand(state, container, &replaced);
+            let result = evaluate(&mut it.table, &demand);
+            replaced.iter().for_each(|old| it.table.hold_container(old.slot, &old.container));
+            result
+        })
+    }
+
     fn find_node(
         &mut self,
         state: &State,
         container: &ClusterContainer,
     ) -> Result<(u32, NodeId), Rejections> {
-        let demand = self.container_demand(state, container);
-        let found = self.table.best(&demand).and_then(|slot| Some((slot, self.table.node(slot)?.id)));
-        found.ok_or_else(|| self.table.pipeline(&demand).1)
+        self.with_demand(state, container, |table, demand| {
+            let found = table.best(demand).and_then(|slot| Some((slot, table.node(slot)?.id)));
+            found.ok_or_else(|| table.pipeline(demand).1)
+        })
     }
 
     fn hold_copy(&mut self, copy: HeldCopy) {
@@ -147,7 +175,8 @@ impl Scheduler {
         proposed
     }
 
-    /// Releases the reservations on the node at index `slot`, and returns their containers.
+    /// Releases the reservations on the node at index `slot`, and returns the IDs of the affected
+    /// containers.
     pub(super) fn release_containers_on(&mut self, slot: u32) -> Vec<ContainerId> {
         let release = |((id, _), copy): (_, HeldCopy)| {
             self.table.release_container(slot, &copy.container);
@@ -156,7 +185,7 @@ impl Scheduler {
         self.containers.held.extract_if(.., |_, copy| copy.slot == slot).map(release).collect()
     }
 
-    /// Synchronizes a container's reservations and queue entry with the state.
+    /// Synchronizes a container's reservations and queue entry with the cluster state.
     pub(super) fn sync_container(&mut self, state: &State, id: ContainerId) {
         let proposed = self.release_container(id);
         state.obsolete_copies_of(id).for_each(|copy| self.add_container(copy, true));
@@ -231,8 +260,9 @@ impl Scheduler {
     }
 }
 
-/// Returns the time until which a new container is not rejected, because the reported copy of a
-/// volume that excludes nodes may have just been removed.
+/// Returns how long to postpone rejecting a new container, as a deadline. This applies if nodes
+/// were excluded because another node has reported one of the container's volumes. That volume may
+/// have just been removed, and the node needs time to report the removal.
 fn report_deadline(
     state: &State,
     container: &ClusterContainer,

@@ -147,6 +147,7 @@ impl NodeTable {
                 | Filter::BindMount
                 | Filter::ObsoleteCopy
                 | Filter::HostAccess
+                | Filter::Network
                 | Filter::Image => {}
             }
         }

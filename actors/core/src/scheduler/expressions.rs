@@ -13,15 +13,15 @@ use crate::model::{
 };
 use crate::store::State;
 
-/// The label through which Docker names the service of a task's container.
+/// The label in which Docker stores the service name on a task's container.
 const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
 
 /// A compiled expression.
 struct Matcher<'a> {
     key: &'a str,
     pattern: Pattern<'a>,
-    /// Whether the value spells out at least a short ID. Other patterns, such as `db*`, would match
-    /// random IDs by chance.
+    /// Whether the value contains a word as long as a short ID. Only such values are compared with
+    /// IDs, because a pattern like `db*` would match random IDs by chance.
     has_id: bool,
 }
 
@@ -44,7 +44,8 @@ impl<'a> Matcher<'a> {
     fn matches_node(&self, node: &Node, attribute: Option<&Attribute>) -> bool {
         let matches = |text: &str| self.pattern.matches(text);
         if self.key == "node" {
-            // A worker chooses its hostname, and must not attract containers by using another's ID.
+            // Compare a node ID only with IDs. Otherwise a worker could attract containers by
+            // setting its hostname to another node's ID.
             if let Some(id) = self.pattern.literal().and_then(|text| text.parse::<NodeId>().ok()) {
                 return node.id == id;
             }
@@ -93,7 +94,7 @@ impl<'a> Matcher<'a> {
 }
 
 impl Rule {
-    /// Creates the rule for an expression that `nodes` pass.
+    /// Creates the rule for an expression. `nodes` are the nodes that satisfy it.
     pub(super) fn of_expression(expression: &Expression, nodes: Bits) -> Self {
         let filter = match expression.kind {
             ExpressionKind::Constraint => Filter::Constraints,
@@ -119,7 +120,7 @@ impl NodeTable {
 
 impl Scheduler {
     /// Evaluates an affinity against the current cluster containers and the live tasks, including
-    /// proposed ones. Skips the tasks for which `is_ignored` returns `true`.
+    /// proposed ones. Skips the tasks and containers for which `is_ignored` returns `true`.
     pub(super) fn affinity_rule(
         &self,
         state: &State,
@@ -139,6 +140,7 @@ impl Scheduler {
             let found: Vec<_> = state.container_named(name).into_iter().chain(by_id).collect();
             found
                 .iter()
+                .filter(|it| !is_ignored(it.id.as_task()))
                 .filter_map(|it| self.containers.slot_of(it))
                 .for_each(|slot| matched.set(slot, true));
             let service = name.split_once('.').and_then(|(service, _)| state.service_named(service));
@@ -148,7 +150,10 @@ impl Scheduler {
             scans_tasks = found.is_empty() && matcher.has_id && name.bytes().all(|it| it.is_ascii_hexdigit());
         } else {
             for (slot, container) in self.containers.current() {
-                if !matched.get(slot) && matcher.matches_container(container) {
+                if !matched.get(slot)
+                    && !is_ignored(container.id.as_task())
+                    && matcher.matches_container(container)
+                {
                     matched.set(slot, true);
                 }
             }
@@ -160,7 +165,7 @@ impl Scheduler {
     }
 }
 
-/// Updates the rules of a service for one of its tasks that was placed on the node at `slot`.
+/// Updates a service's affinity rules after one of its tasks was placed on the node at `slot`.
 /// `rules` and `affinities` correspond by position.
 pub(super) fn count_placed(rules: &mut [Rule], affinities: &[Expression], task: &Task, slot: u32) {
     for (rule, expression) in rules.iter_mut().zip(affinities) {

@@ -44,13 +44,15 @@ pub enum Filter {
     ObsoleteCopy,
     /// The cluster allows the container's host access.
     HostAccess,
+    /// The node has the container's local networks.
+    Network,
     /// The node has the image, which no manager can supply.
     Image,
 }
 
 impl Filter {
     /// Every filter, in order.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::Ready,
         Self::Resources,
         Self::Constraints,
@@ -65,6 +67,7 @@ impl Filter {
         Self::BindMount,
         Self::ObsoleteCopy,
         Self::HostAccess,
+        Self::Network,
         Self::Image,
     ];
 
@@ -93,6 +96,7 @@ impl Filter {
             Self::BindMount => format!("bind mount source not available on {nodes} node{plural}"),
             Self::ObsoleteCopy => format!("obsolete copy not removed yet on {nodes} node{plural}"),
             Self::HostAccess => format!("host access denied on {nodes} node{plural}"),
+            Self::Network => format!("network not available on {nodes} node{plural}"),
             Self::Image => format!("image not available on {nodes} node{plural}"),
         }
     }
@@ -246,6 +250,7 @@ impl NodeTable {
             | Filter::BindMount
             | Filter::ObsoleteCopy
             | Filter::HostAccess
+            | Filter::Network
             | Filter::Image => return has_rules,
         }
         true

@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use super::column::Column;
+use serde::{Deserialize, Serialize};
+
+use super::column::FULL_SHARE;
 use super::demand::Demand;
 use super::node_info::NodeTable;
 use super::strategy::{FAILING, Key};
@@ -10,11 +12,11 @@ use crate::labels::{Labels, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY};
 use crate::store::State;
 
 /// The weight of a node whose CPU and memory are fully reserved.
-const WEIGHT_MAX: u32 = 200;
+const WEIGHT_MAX: u32 = 2 * FULL_SHARE;
 
-/// How the eligible nodes are ranked. A node's weight is the sum of the reserved percentages of its
-/// CPU and memory after the placement. A resource that is not requested counts as 100.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// How the eligible nodes are ranked. A node's weight is the sum of the reserved shares of its CPU
+/// and memory after the placement. A resource that is not requested counts as fully reserved.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Strategy {
     /// Prefers the node with the lowest weight, then the one with the fewest containers.
     #[default]
@@ -46,14 +48,19 @@ pub fn container_strategy(state: &State) -> (Strategy, f64) {
 }
 
 impl NodeTable {
+    /// Returns the reserved shares of a node's CPU and memory after placing `demand` on it, for the
+    /// resources that it requests.
+    pub(super) fn shares(&self, at: usize, demand: &Demand) -> [Option<u32>; 2] {
+        [(&self.cpus, demand.nano_cpus), (&self.memory, demand.memory_bytes)]
+            .map(|(column, amount)| column.share_after(at, amount, demand.overcommit))
+    }
+
     /// Returns the sort key of each node under the demand's strategy. The result is empty if the
     /// demand has no strategy. `of_service` holds the service's task count per node index.
     pub(super) fn strategy_keys(&self, demand: &Demand, of_service: &[u32]) -> Vec<Key> {
         let Some(strategy) = demand.strategy else { return Vec::new() };
         let key = |(at, of_service): (usize, &u32)| {
-            let percent = |column: &Column, amount| column.percent_after(at, amount, demand.overcommit);
-            let weight =
-                || percent(&self.cpus, demand.nano_cpus) + percent(&self.memory, demand.memory_bytes);
+            let weight = || self.shares(at, demand).iter().map(|it| it.unwrap_or(FULL_SHARE)).sum::<u32>();
             let order = self.order[at];
             let (first, second, order) = match strategy {
                 Strategy::Spread => (weight(), of_service & !FAILING, order),

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::attributes::value_of;
 use super::demand::Demand;
 use super::node_info::NodeTable;
+use super::ranking::Strategy;
 use super::strategy::{FAILING, Key};
 use crate::model::Timestamp;
 
@@ -22,7 +23,7 @@ pub struct BranchTasks {
 
 /// The ranking of an eligible node. Nodes are compared by `branches` in order, then by
 /// `is_failing`, `service_tasks` and `tasks`. Lower values rank first. A
-/// [`Strategy`](super::Strategy) replaces `service_tasks` and `tasks` with its own order.
+/// [`Strategy`] replaces `service_tasks` and `tasks` with its own order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Score {
     /// 1 for the node that gets the next task, 2 for the next best, and so on.
@@ -35,6 +36,12 @@ pub struct Score {
     pub service_tasks: u32,
     /// Total number of live tasks and cluster containers on the node.
     pub tasks: u32,
+    pub strategy: Option<Strategy>,
+    /// Reserved share of the node's CPUs after the placement, in hundredths of a percent. `None` if
+    /// no CPUs are requested.
+    pub cpu_share: Option<u32>,
+    /// Like `cpu_share`, for memory.
+    pub memory_share: Option<u32>,
 }
 
 impl NodeTable {
@@ -44,6 +51,7 @@ impl NodeTable {
         let of_service = self.tasks_by_slot(demand, now);
         let mut choice = self.arrange(demand, self.len(), &of_service);
         let keys: Vec<Key> = std::iter::from_fn(|| choice.pop(0)).collect();
+        let shares: Vec<_> = (0..self.nodes.len()).map(|at| self.shares(at, demand)).collect();
         let tree = self.trees.tree(&self.nodes, &demand.spread);
         let mut scores = BTreeMap::new();
         for (rank, key) in (1..).zip(keys) {
@@ -60,12 +68,16 @@ impl NodeTable {
                 BranchTasks { attribute: attribute.to_string(), value, tasks }
             });
             let of_service = of_service[slot as usize];
+            let [cpu_share, memory_share] = shares[slot as usize];
             let score = Score {
                 rank,
                 branches: branches.collect(),
                 is_failing: of_service & FAILING != 0,
                 service_tasks: of_service & !FAILING,
                 tasks: (self.order[slot as usize] >> 32) as u32,
+                strategy: demand.strategy,
+                cpu_share,
+                memory_share,
             };
             scores.insert(slot, score);
         }

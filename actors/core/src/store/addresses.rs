@@ -265,13 +265,23 @@ impl State {
         Some((at(pool.subnet, place), if place >= last { first } else { place + 1 }))
     }
 
-    /// Allocates one address from each pool of the network.
-    fn take(&mut self, id: NetworkId) -> Result<Vec<IpAddr>, ApplyError> {
+    /// Allocates one address from each pool of the network. An address in `fixed` is used for the
+    /// pool whose subnet contains it, even if it is outside the pool's range.
+    fn take(&mut self, id: NetworkId, fixed: &[IpAddr]) -> Result<Vec<IpAddr>, ApplyError> {
         let network = self.network(id).cloned().ok_or(ApplyError::NoSuchNetwork(id))?;
         let mut taken = Vec::with_capacity(network.spec.pools.len());
         let mut cursors = network.cursors.clone();
         cursors.resize(network.spec.pools.len(), 0);
-        for (range, cursor) in cursors.iter_mut().enumerate() {
+        for (range, (pool, cursor)) in network.spec.pools.iter().zip(&mut cursors).enumerate() {
+            if let Some(&address) = fixed.iter().find(|address| pool.subnet.contains(*address)) {
+                let is_usable =
+                    places(pool.subnet).contains(&(number(address) - number(pool.subnet.network())));
+                if !is_usable || address == pool.gateway || self.addresses.contains(&address) {
+                    return Err(ApplyError::AddressTaken(address));
+                }
+                taken.push(address);
+                continue;
+            }
             let full = || ApplyError::NoAddressLeft(network.spec.name.clone());
             let (address, next) = self.free(&network, range).ok_or_else(full)?;
             *cursor = next;
@@ -303,7 +313,7 @@ impl State {
             let addresses = match (spec.endpoint.mode, had) {
                 (EndpointMode::Dnsrr, _) => Vec::new(),
                 (EndpointMode::Vip, Some(had)) if !had.addresses.is_empty() => had.addresses.clone(),
-                (EndpointMode::Vip, _) => self.take(id)?,
+                (EndpointMode::Vip, _) => self.take(id, &[])?,
             };
             networks.push(ServiceNetwork { network: id, addresses });
         }
@@ -320,11 +330,12 @@ impl State {
     }
 
     /// Allocates addresses in each `wanted` network that is not already in `before`. Returns the
-    /// old and new attachments together.
+    /// old and new attachments together. `fixed` has the static addresses.
     pub(super) fn allocate_addresses(
         &mut self,
         before: &[TaskNetwork],
         wanted: &[NetworkAttachment],
+        fixed: &[IpAddr],
     ) -> Result<Vec<TaskNetwork>, ApplyError> {
         let mut places = before.to_vec();
         for attachment in wanted {
@@ -333,7 +344,7 @@ impl State {
                 continue;
             }
             let info = Arc::new(self.network(id).ok_or(ApplyError::NoSuchNetwork(id))?.info());
-            let addresses = self.take(id)?;
+            let addresses = self.take(id, fixed)?;
             places.push(TaskNetwork { network: info, aliases: attachment.aliases.clone(), addresses });
         }
         Ok(places)

@@ -86,6 +86,8 @@ pub enum ApplyError {
     InvalidContainerId,
     #[error("remove {volume}: volume is in use - [{user}]")]
     VolumeInUse { volume: String, user: String },
+    #[error("address {0} is already in use or reserved: choose another address")]
+    AddressTaken(std::net::IpAddr),
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -448,12 +450,13 @@ impl Applying<'_> {
         cluster_history.inherit(&log, name, CLUSTER_CHANGES_MAX);
     }
 
-    /// Appends an audit entry to an object's history. Entries for anything but an existing service
-    /// or node go to the cluster's history, so this never fails.
+    /// Appends an audit entry to an object's history. Containers share one history. Entries for
+    /// anything else but an existing service or node go to the cluster's, so this never fails.
     fn audit_entry(&mut self, object: ObjectId, audit_entry: AuditEntry) {
         let kept = match object {
             ObjectId::Service(id) if self.state.services.contains_key(&id) => object,
             ObjectId::Node(id) if self.state.nodes.contains_key(&id) => object,
+            ObjectId::Container(_) => ObjectId::CONTAINERS,
             _ => ObjectId::Cluster,
         };
         let starts_revision = match kept {
@@ -463,7 +466,11 @@ impl Applying<'_> {
             }
             _ => false,
         };
-        let most = if kept == ObjectId::Cluster { CLUSTER_CHANGES_MAX } else { CHANGES_MAX };
+        let most = if matches!(kept, ObjectId::Cluster | ObjectId::CONTAINERS) {
+            CLUSTER_CHANGES_MAX
+        } else {
+            CHANGES_MAX
+        };
         let log = Arc::make_mut(self.state.changes.entry(kept).or_default());
         log.add(self.at, self.index, audit_entry, starts_revision, most);
     }

@@ -30,6 +30,12 @@ pub enum ObjectId {
     Container(ContainerId),
 }
 
+impl ObjectId {
+    /// The owner of the audit log that all containers share. It is separate from the cluster's, so
+    /// that short-lived containers do not displace other entries.
+    pub const CONTAINERS: Self = Self::Container(ContainerId::from_u128(0));
+}
+
 /// A precondition of a command. If any fails, the whole command is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Expect {

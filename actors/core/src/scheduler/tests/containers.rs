@@ -15,15 +15,15 @@ use crate::labels::{Labels, PLACEMENT_AFFINITY, PLACEMENT_OVERCOMMIT, PLACEMENT_
 use crate::model::{
     Cluster, ClusterContainer, ClusterContainerSpec, ClusterId, ClusterSpec, ClusterVolume, ContainerId,
     Digest, EngineImage, Expression, ExpressionKind, JoinTokens, Meta, Node, NodeDescription, NodeId,
-    NodeRestriction, ResolvedImage, Resources, RestrictionCause, RootCa, ServiceId, TaskSpec, Timestamp,
-    VolumeCopy, VolumeScope,
+    NodeRestriction, Platform, ResolvedImage, Resources, RestrictionCause, RootCa, ServiceId, TaskSpec,
+    Timestamp, VolumeCopy, VolumeScope,
 };
 use crate::scheduler::Scheduler;
 use crate::store::{Command, ContainerChange, State, Write};
 
 const MIB: u64 = 1 << 20;
 
-/// A state with a scheduler that follows it.
+/// A cluster state and a scheduler that observes every change to it.
 struct Lab {
     state: State,
     scheduler: Scheduler,
@@ -92,7 +92,7 @@ impl Lab {
         self.write(vec![change.to(&self.get(number))]);
     }
 
-    /// Returns a container's node number, or its message.
+    /// Returns a container's node number, or the reason why it is pending.
     fn outcome(&self, number: u128) -> Result<u128, String> {
         let container = self.get(number);
         container.node.map(NodeId::as_u128).ok_or_else(|| container.message.clone())
@@ -193,6 +193,21 @@ fn binpack_fills_a_node_up_to_its_overcommit() {
 }
 
 #[test]
+fn small_reservation_on_a_large_node_affects_the_ranking() {
+    for (strategy, expected) in [("binpack", 1), ("spread", 2)] {
+        let mut lab = Lab::with(2, |_, node| description(node).resources.memory_bytes = 24 * 1024 * MIB);
+        // The second node has more containers, but only the first has a reservation.
+        assert_eq!(lab.run(memory(64)), Ok(1));
+        let nodes = [NodeId::from_u128(2)].into();
+        let restrictions = vec![NodeRestriction { cause: RestrictionCause::Image, nodes }];
+        let pinned = ClusterContainerSpec { restrictions, ..memory(0) };
+        assert_eq!([(); 2].map(|()| lab.run(pinned.clone()).unwrap()), [2, 2]);
+        lab.configure(&[(PLACEMENT_STRATEGY.key, strategy)]);
+        assert_eq!(lab.run(memory(64)), Ok(expected), "{strategy}");
+    }
+}
+
+#[test]
 fn container_labels_override_the_cluster_strategy() {
     let mut lab = Lab::new(2);
     let own = labels(&[(PLACEMENT_STRATEGY.key, "binpack"), (PLACEMENT_OVERCOMMIT.key, "1")]);
@@ -201,7 +216,7 @@ fn container_labels_override_the_cluster_strategy() {
 }
 
 #[test]
-fn random_strategy_varies_and_respects_capacity() {
+fn random_strategy_fills_all_nodes_in_irregular_order() {
     let mut lab = Lab::new(4);
     lab.configure(&[(PLACEMENT_STRATEGY.key, "random")]);
     let nodes: Vec<u128> = (0..16).map(|_| lab.run(memory(512)).unwrap()).collect();
@@ -274,7 +289,7 @@ fn affinities_match_containers_and_tasks() {
 }
 
 #[test]
-fn restrictions_dependencies_slots_platform_and_permissions_filter_nodes() {
+fn nodes_that_fail_a_container_requirement_are_excluded() {
     let mut lab = Lab::with(3, |number, node| match number {
         1 => description(node).engine.labels = labels(&[("containerslots", "1")]),
         2 => description(node).engine.labels = labels(&[("containerslots", "many")]),
@@ -288,6 +303,17 @@ fn restrictions_dependencies_slots_platform_and_permissions_filter_nodes() {
     let source = EngineImage { node: NodeId::from_u128(1), id: Digest([0; 32]), digest: None, size: 0 };
     let resolved_image = Some(ResolvedImage::Engine(source));
     assert_eq!(lab.eligible(ClusterContainerSpec { resolved_image, ..plain() }), [1, 2]);
+    for (architecture, nodes) in [("arm64", &[3][..]), ("s390x", &[1, 2])] {
+        let platform = Some(Platform { os: String::new(), architecture: architecture.into() });
+        assert_eq!(lab.eligible(ClusterContainerSpec { resolved_image, platform, ..plain() }), nodes);
+    }
+    assert_eq!(
+        lab.scheduler.choose_node(
+            &lab.state,
+            &container(999, restricted(RestrictionCause::Network("lan".into()), &[]))
+        ),
+        Err("no suitable node (network not available on 3 nodes: lan)".into())
+    );
     assert_eq!(lab.run(plain()), Ok(1));
     let dependencies = vec![ContainerId::from_u128(lab.last_id)];
     assert_eq!(
@@ -338,7 +364,7 @@ fn obsolete_copy_keeps_its_name_port_and_memory_until_cleared() {
 }
 
 #[test]
-fn reason_of_rescheduled_container_is_rate_limited() {
+fn waiting_reason_updates_are_rate_limited() {
     let mut lab = Lab::new(2);
     assert_eq!([(); 2].map(|()| lab.run(memory(1500))), [Ok(1), Ok(2)]);
     let old = lab.get(1);
@@ -365,7 +391,7 @@ fn many_waiting_containers_are_retried_at_intervals() {
 }
 
 #[test]
-fn containers_and_tasks_share_one_ledger_and_containers_are_not_preempted() {
+fn tasks_cannot_take_memory_or_ports_reserved_by_containers() {
     let mut lab = Lab::new(2);
     assert_eq!(lab.run_on_port(memory(1024), Some(80)), Ok(1));
     lab.deploy(1, 2, 1500, &[]);
@@ -383,12 +409,12 @@ fn containers_and_tasks_share_one_ledger_and_containers_are_not_preempted() {
 }
 
 #[test]
-fn resize_and_explain_ignore_own_reservation() {
+fn container_does_not_compete_with_its_own_reservation() {
     let mut lab = Lab::new(1);
     assert_eq!([lab.run(memory(1500)), lab.run(memory(500))], [Ok(1), Ok(1)]);
     let first = lab.get(1);
     assert_eq!(lab.scheduler.choose_node(&lab.state, &first), Ok(NodeId::from_u128(1)));
-    let mut resize = |resources| lab.scheduler.check_resize(&lab.state, first.id, &resources);
+    let mut resize = |resources| lab.scheduler.check_resize(&lab.state, &first, &resources);
     assert_eq!(resize(memory(1650).resources), Ok(()));
     assert!(resize(memory(1700).resources).unwrap_err().starts_with("insufficient resources on node h1"));
     assert!(resize(Resources { nano_cpus: 5 * CPU, ..Resources::default() }).is_err());
@@ -396,7 +422,63 @@ fn resize_and_explain_ignore_own_reservation() {
 }
 
 #[test]
-fn services_opt_in_to_strategy_and_overcommit() {
+fn committed_resize_fails_its_check_if_another_container_took_the_capacity() {
+    let mut lab = Lab::new(1);
+    assert_eq!([lab.run(memory(500)), lab.run(memory(1000))], [Ok(1), Ok(1)]);
+    let before = lab.get(1);
+    for (mebibytes, fits) in [(1000, true), (1500, false)] {
+        lab.change(1, ContainerChange::Spec(Arc::new(memory(mebibytes))));
+        assert_eq!(
+            lab.scheduler.check_resize(&lab.state, &before, &memory(mebibytes).resources).is_ok(),
+            fits
+        );
+    }
+}
+
+/// Returns the spec of a container of the Compose service `web`.
+fn replica(number: &str, one_off: &str, spec: ClusterContainerSpec) -> ClusterContainerSpec {
+    let pairs = [("project", "app"), ("service", "web"), ("container-number", number), ("oneoff", one_off)];
+    let labels = pairs.map(|(key, value)| (format!("com.docker.compose.{key}"), value.to_owned())).into();
+    ClusterContainerSpec { labels, ..spec }
+}
+
+#[test]
+fn compose_replacement_shares_the_port_memory_and_slot_of_the_old_container() {
+    let mut lab =
+        Lab::with(1, |_, node| description(node).engine.labels = labels(&[("containerslots", "2")]));
+    let apart = matching("@com.docker.compose.service!=web").expressions;
+    let web = || ClusterContainerSpec { expressions: apart.clone(), ..memory(1500) };
+    assert_eq!(lab.run_on_port(replica("1", "False", web()), Some(80)), Ok(1));
+    assert!(lab.run_on_port(replica("2", "False", plain()), Some(80)).is_err());
+    assert!(lab.run_on_port(replica("1", "True", plain()), Some(80)).is_err());
+    let both = [lab.create(memory(500), None), lab.create(replica("1", "False", web()), Some(80))];
+    lab.decide();
+    assert_eq!(both.map(|number| lab.outcome(number)), [Ok(1), Ok(1)]);
+    lab.change(1, ContainerChange::Remove);
+    lab.change(both[0], ContainerChange::Remove);
+    assert!(lab.run_on_port(plain(), Some(80)).is_err(), "the replacement should keep the port");
+}
+
+#[test]
+fn compose_replacement_stays_on_its_node_unless_an_expression_moves_it() {
+    let mut lab = Lab::new(3);
+    assert_eq!(
+        [lab.run(replica("1", "False", matching("node==h2"))), lab.run(matching("node==h2"))],
+        [Ok(2), Ok(2)]
+    );
+    for (expressions, nodes) in [
+        ("@container==c1", &[2][..]),
+        ("node==~none", &[2]),
+        ("node!=h1", &[2]),
+        ("node==~h3", &[3]),
+        ("node!=h2", &[1, 3]),
+    ] {
+        assert_eq!(lab.eligible(replica("1", "False", matching(expressions))), nodes, "{expressions}");
+    }
+}
+
+#[test]
+fn service_uses_strategy_and_overcommit_only_if_its_labels_set_them() {
     let (binpack, more) = ((PLACEMENT_STRATEGY.key, "binpack"), (PLACEMENT_OVERCOMMIT.key, "0.1"));
     for (pairs, expected) in [(&[][..], [1, 1, 2, 2]), (&[binpack], [1, 1, 1, 2]), (&[binpack, more], [1; 4])]
     {
@@ -412,7 +494,7 @@ fn services_opt_in_to_strategy_and_overcommit() {
 }
 
 #[test]
-fn service_affinities_apply_within_one_pass() {
+fn service_affinity_matches_tasks_placed_in_the_same_pass() {
     for (affinity, expected) in [
         ("service==s1", [1, 1, 1, 1]),
         ("service!=s1", [2, 2, 3, 3]),
@@ -430,7 +512,7 @@ fn service_affinities_apply_within_one_pass() {
 }
 
 #[test]
-fn task_waits_for_the_container_of_its_affinity() {
+fn task_with_container_affinity_is_pending_until_the_container_exists() {
     let mut lab = Lab::new(2);
     lab.deploy(1, 1, 0, &[(PLACEMENT_AFFINITY.key, "container==c1")]);
     lab.decide();
@@ -458,7 +540,7 @@ fn checker_reports_assignment_beyond_capacity_or_to_a_taken_port() {
 
 proptest! {
     #[test]
-    fn container_assignments_match_verdicts_and_satisfy_the_checker(
+    fn random_containers_get_valid_assignments_on_their_top_ranked_node(
         mut state in any_cluster(),
         containers in vec(any_container(), 1..20),
     ) {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{ApplyError, Applying};
-use crate::model::{Attachment, AttachmentId, Network, NetworkAttachment, NetworkId, NodeId};
+use crate::model::{Attachment, AttachmentId, ContainerId, Network, NetworkAttachment, NetworkId, NodeId};
 use crate::store::addresses::attachment_addresses;
 use crate::store::{EventKind, ObjectId};
 
@@ -67,7 +67,9 @@ impl Applying<'_> {
                 (Arc::new(new), EventKind::Created)
             }
         };
-        let memberships = self.state.allocate_addresses(&attachment.networks, networks)?;
+        let container = self.state.container(ContainerId::of_attachment(id));
+        let fixed = container.map(|container| container.spec.addresses.clone()).unwrap_or_default();
+        let memberships = self.state.allocate_addresses(&attachment.networks, networks, &fixed)?;
         if memberships.len() == attachment.networks.len() {
             return Ok(());
         }

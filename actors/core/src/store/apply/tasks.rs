@@ -115,7 +115,7 @@ impl Applying<'_> {
         if !(waits && placeable && self.state.nodes.contains_key(&node)) {
             return Ok(());
         }
-        let networks = self.state.allocate_addresses(&[], &task.spec.networks)?;
+        let networks = self.state.allocate_addresses(&[], &task.spec.networks, &[])?;
         self.state.record_bridges(node, &networks);
         self.state.unindex_task(&task);
         let object = Arc::make_mut(&mut task);
