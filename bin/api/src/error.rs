@@ -143,6 +143,7 @@ impl From<ApplyError> for HttpError {
             ApplyError::InvalidContainerId => Self::bad_gateway(error.to_string()),
             ApplyError::NetworkNameTaken(_)
             | ApplyError::ContainerNameTaken { .. }
+            | ApplyError::AddressTaken(_)
             | ApplyError::VolumeInUse { .. } => Self::conflict(error.to_string()),
             ApplyError::NetworkInUse { .. } | ApplyError::NotAttachable(_) => {
                 Self::forbidden(error.to_string())

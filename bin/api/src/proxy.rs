@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
-use hyper::header::{CONNECTION, EXPECT, HOST, HeaderValue, UPGRADE};
+use hyper::header::{CONNECTION, EXPECT, HOST, HeaderValue, UPGRADE, USER_AGENT};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
@@ -33,6 +33,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that a hijacked connection stays open after the engine has closed its side.
 const LINGER: Duration = Duration::from_secs(10);
+/// Time between the response to an upgrade and the first output, for the Docker SDK for Python. It
+/// discards output that it reads together with the headers, and a relay can deliver both at once.
+const PYTHON_OUTPUT_DELAY: Duration = Duration::from_millis(25);
 /// Hop-by-hop headers, which must not be forwarded.
 const HOP_BY_HOP: [&str; 5] = ["connection", "keep-alive", "proxy-connection", "te", "upgrade"];
 
@@ -264,6 +267,8 @@ async fn forward_upgrade(
     let client = hyper::upgrade::on(&mut request);
     let permit = request.extensions_mut().remove::<ConnectionPermit>();
     let signal = request.extensions_mut().remove::<CloseSignal>();
+    let agent = request.headers().get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
+    let is_python = agent.contains("docker-sdk-python/") || agent.contains("docker-py/");
     let (mut parts, incoming) = request.into_parts();
     // Send the whole body first, because only raw bytes follow the engine's 101 response.
     let bytes = body::read(incoming).await?;
@@ -281,7 +286,13 @@ async fn forward_upgrade(
         return Ok(relay_response(response));
     }
     let engine = hyper::upgrade::on(&mut response);
-    tokio::spawn(splice(client, engine, context.stop.clone(), (permit, signal)));
+    let spliced = splice(client, engine, context.stop.clone(), (permit, signal));
+    tokio::spawn(async move {
+        if is_python {
+            tokio::time::sleep(PYTHON_OUTPUT_DELAY).await;
+        }
+        spliced.await;
+    });
     let (parts, _) = response.into_parts();
     Ok(Response::from_parts(parts, body::full(Bytes::new())))
 }

@@ -13,7 +13,7 @@ use hyper::header::{
     TRANSFER_ENCODING, UPGRADE, X_CONTENT_TYPE_OPTIONS,
 };
 use hyper::{HeaderMap, Response, StatusCode};
-use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
+use serde::de::{DeserializeOwned, Deserializer as _, IgnoredAny, MapAccess, Visitor};
 
 use super::body::{self, BoxError};
 use super::error::HttpError;
@@ -112,6 +112,18 @@ pub(super) fn filter_response<B>(
 /// Returns a 502 error for an invalid response from another node.
 pub(super) fn invalid(cause: impl fmt::Display) -> HttpError {
     HttpError::bad_gateway(format!("invalid response from the container's node: {cause}"))
+}
+
+/// Parses an engine's response with at most about `values_max` values. The limit on its size is not
+/// enough, because a short value such as `{}` takes far more memory once it is parsed.
+///
+/// # Errors
+/// 502 if the response is malformed or has more values.
+pub(super) fn parse<T: DeserializeOwned>(bytes: &[u8], values_max: usize) -> Result<T, HttpError> {
+    if bytes.iter().filter(|byte| matches!(byte, b',' | b'{' | b'[')).count() > values_max {
+        return Err(invalid(format!("more than {values_max} values")));
+    }
+    serde_json::from_slice(bytes).map_err(|_| invalid("malformed JSON"))
 }
 
 /// Reads a short JSON object and returns one of its string fields.

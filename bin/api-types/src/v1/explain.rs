@@ -28,6 +28,8 @@ responses! {
         pub message: String,
         /// The result for each node.
         pub placement: Placement,
+        /// What must happen before the container can be created, such as pulling its image.
+        pub warnings: Vec<String>,
     }
 
     /// A task that is pinned by a volume, or held on a node that is down or drained.
@@ -94,7 +96,7 @@ responses! {
     }
 
     /// An eligible node's rank. Nodes are compared by `Spread`, `KeepsFailing`, `ServiceTasks` and
-    /// `Tasks`, in that order.
+    /// `Tasks`, in that order. A `Strategy` replaces the last two with its own order.
     pub struct Score {
         /// 1 for the node that gets the next task, 2 for the next best, and so on.
         pub rank: u32,
@@ -106,6 +108,13 @@ responses! {
         pub service_tasks: u32,
         /// Total number of tasks on the node.
         pub tasks: u32,
+        /// `spread`, `binpack` or `random`. Null for a service without a strategy.
+        pub strategy: Option<String>,
+        /// Reserved percentage of the node's CPUs after the placement. Null if none are requested.
+        #[serde(rename = "ReservedCPUPercent")]
+        pub reserved_cpu_percent: Option<f64>,
+        /// Reserved percentage of the node's memory after the placement. Null if none is requested.
+        pub reserved_memory_percent: Option<f64>,
     }
 
     /// The nodes that have the same value for the attribute of a spread preference.

@@ -63,6 +63,14 @@ pub(super) async fn run(
     mut request: Request,
 ) -> Result<HttpResponse, HttpError> {
     let (query, names) = (target.query()?, target.all("t"));
+    // The engine would give the build's containers addresses that the cluster has not allocated.
+    let (state, mode) = (context.api.state()?, query.get("networkmode").unwrap_or_default());
+    if state.network_named(mode).or_else(|| state.network(mode.parse().ok()?)).is_some() {
+        return Err(HttpError::invalid(format!(
+            "failed to build in network {mode}: a build cannot join an overlay; use a local network, \
+             such as one created as NODE/NAME"
+        )));
+    }
     // The engine rejects malformed arguments.
     let arguments = query.get("buildargs").and_then(|json| serde_json::from_str(json).ok());
     let mut arguments: Arguments = arguments.unwrap_or_default();

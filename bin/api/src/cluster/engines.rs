@@ -18,12 +18,14 @@ use crate::proxy::{self, EngineOf};
 
 /// Timeout of [`fetch`].
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time that a list waits for a node.
+/// Timeout for a node's response to a list request.
 pub(crate) const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time that one engine has for pruning images or volumes.
+pub(crate) const PRUNE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum size of one node's response to [`gather`].
 const NODE_BYTES_MAX: usize = 16 << 20;
-/// Maximum size of all responses to [`gather`]. Each node has an equal share, so that none can
-/// displace another.
+/// Maximum size of all responses to [`gather`]. Each node has an equal share, so that a large
+/// response from one node cannot crowd out the others.
 const TOTAL_BYTES_MAX: usize = 256 << 20;
 
 /// An engine's status and body, or the reason why there is none.
@@ -94,6 +96,18 @@ pub(crate) async fn gather(
     target: &str,
     timeout: Duration,
 ) -> Vec<(Arc<Node>, Reply)> {
+    gather_from(context, state, state.nodes().cloned().collect(), method, target, timeout).await
+}
+
+/// Like [`gather`], for some of the nodes.
+pub(crate) async fn gather_from(
+    context: &Context,
+    state: &State,
+    nodes: Vec<Arc<Node>>,
+    method: Method,
+    target: &str,
+    timeout: Duration,
+) -> Vec<(Arc<Node>, Reply)> {
     let bytes_max = NODE_BYTES_MAX.min(TOTAL_BYTES_MAX / state.nodes().count().max(1));
     let ask = async |node: Arc<Node>| {
         let reply = match request(method.clone(), target, Bytes::new()) {
@@ -103,8 +117,8 @@ pub(crate) async fn gather(
         (node, reply)
     };
     let mut calls = Vec::new();
-    for node in state.nodes() {
-        calls.push(ask(Arc::clone(node)));
+    for node in nodes {
+        calls.push(ask(node));
     }
     join_all(calls).await
 }

@@ -1,4 +1,4 @@
-//! The cluster's distinct engines, in order of trust.
+//! Sends requests to the cluster's Docker engines, ordered from most to least trusted.
 //!
 //! Nodes can share an engine, as they do in `shoal up`. Such an engine must be asked only once.
 
@@ -21,16 +21,18 @@ use crate::body::ENGINE_BYTES_MAX;
 use crate::context::Context;
 use crate::error::HttpError;
 use crate::query::Filters;
+use crate::remote;
 use crate::route::ApiVersion;
 
-/// Time for which the facts about an engine are reused.
+/// How long the [`Facts`] of an engine are cached.
 const FACTS_TTL: Duration = Duration::from_secs(600);
 /// Time until an engine that did not respond is asked again.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
-/// Maximum size of all responses to one request. Each engine has an equal share.
-const TOTAL_BYTES_MAX: usize = 256 << 20;
+/// Maximum number of JSON values in one engine's response.
+const VALUES_MAX: usize = 400_000;
 const MESSAGE_CHARS_MAX: usize = 500;
-/// Number of times that [`settle`] asks nodes for a report, and the first pause between them.
+/// Number of times that [`settle`] asks nodes for a report, and the amount by which the pause grows
+/// with each attempt.
 const SETTLE_ATTEMPTS: u32 = 3;
 const SETTLE_PAUSE: Duration = Duration::from_millis(150);
 
@@ -40,7 +42,8 @@ pub(super) type Object = Map<String, Value>;
 /// The properties of an engine that change only when it restarts.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Facts {
-    /// Digest of the engine's ID, hostname and data directory. Cloned hosts can have the same ID.
+    /// Digest of the engine's ID, hostname and data directory. The ID alone is not enough, because
+    /// cloned hosts can share it.
     fingerprint: Option<Vec<u8>>,
     pub(super) api_max: Option<ApiVersion>,
     pub(super) api_min: Option<ApiVersion>,
@@ -53,11 +56,23 @@ struct Entry {
     expires_at: Instant,
 }
 
-/// The [`Facts`] of each node's engine.
+/// The [`Facts`] of each node's engine, and the lowest API version that was advertised in place of
+/// the local engine's.
 #[derive(Default)]
-pub(crate) struct FactsCache(Mutex<BTreeMap<NodeId, Entry>>);
+pub(crate) struct FactsCache(Mutex<BTreeMap<NodeId, Entry>>, Mutex<Option<ApiVersion>>);
 
 impl FactsCache {
+    /// Records that another engine has made this endpoint advertise `version`.
+    pub(super) fn lower_to(&self, version: ApiVersion) {
+        let mut lowest = self.1.lock();
+        *lowest = Some(lowest.map_or(version, |lowest| lowest.min(version)));
+    }
+
+    /// Returns whether another engine may have made a client negotiate a version below `version`.
+    pub(super) fn was_lowered_below(&self, version: ApiVersion) -> bool {
+        self.1.lock().is_some_and(|lowest| lowest < version)
+    }
+
     pub(super) fn get(&self, node: NodeId) -> Facts {
         self.0.lock().get(&node).map(|entry| entry.facts.clone()).unwrap_or_default()
     }
@@ -123,7 +138,8 @@ impl<'a> Fleet<'a> {
         Self { context, state: state.clone(), nodes }
     }
 
-    /// Uses the local copy of the state, which is enough for requests that only concern engines.
+    /// Builds the fleet from the local copy of the cluster state. The copy may be stale, which is
+    /// enough for requests that only concern engines.
     pub(super) async fn current(context: &'a Context) -> Result<Self, HttpError> {
         Ok(Self::of(context, &context.api.state()?).await)
     }
@@ -151,12 +167,7 @@ impl<'a> Fleet<'a> {
         target: &str,
         timeout: Duration,
     ) -> Vec<(Arc<Node>, Reply)> {
-        let bytes_max = (4 * ENGINE_BYTES_MAX).min(TOTAL_BYTES_MAX / self.state.nodes().len().max(1));
-        let calls = self.nodes.iter().map(|node| {
-            let request = engines::request(method.clone(), target, Bytes::new());
-            async move { engines::fetch_within(self.context, node.id, request?, timeout, bytes_max).await }
-        });
-        self.nodes.iter().cloned().zip(join_all(calls.collect::<Vec<_>>()).await).collect()
+        engines::gather_from(self.context, &self.state, self.nodes.clone(), method, target, timeout).await
     }
 
     /// Returns the parsed responses of the engines that respond successfully to a `GET` request.
@@ -205,20 +216,18 @@ pub(super) fn success(reply: Reply) -> Result<Bytes, HttpError> {
     if status.is_success() {
         return Ok(bytes);
     }
-    let json: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-    let message = json["message"].as_str().unwrap_or_else(|| status.as_str());
+    let message = remote::field(&bytes, "message").unwrap_or_else(|_| status.as_str().to_owned());
     let message = message.chars().filter(|it| !it.is_control()).take(MESSAGE_CHARS_MAX).collect();
     Err(HttpError { status: if status.as_u16() < 400 { StatusCode::BAD_GATEWAY } else { status }, message })
 }
 
 /// Parses the body of a successful response.
 pub(super) fn parse<T: DeserializeOwned>(reply: Reply) -> Result<T, HttpError> {
-    serde_json::from_slice(&success(reply)?)
-        .map_err(|_| HttpError::bad_gateway("failed to parse the engine's response"))
+    remote::parse(&success(reply)?, VALUES_MAX)
 }
 
-/// Removes other spellings of `fields`. Clients written in Go ignore case, so they could otherwise
-/// read a value that was not checked.
+/// Removes non-ASCII keys, and keys that differ from one of `fields` only in case. Go clients match
+/// keys case-insensitively, so they could otherwise read a value that was not checked.
 pub(super) fn remove_respellings(object: &mut Object, fields: &[&str]) {
     object.retain(|key, _| {
         key.is_ascii() && !fields.iter().any(|field| key != field && key.eq_ignore_ascii_case(field))
@@ -253,10 +262,11 @@ impl Failures {
     }
 }
 
-/// Returns the state once `users` names no node, or after about half a second.
+/// Asks the nodes that `users` returns to report their containers, until it returns none or about
+/// half a second has passed. Returns the resulting cluster state.
 ///
-/// A container that was started with `--rm` keeps its record until its node reports the removal,
-/// and must not block the removal of its network, volume or image.
+/// A container that was started with `--rm` keeps its record until its node reports the removal.
+/// That stale record must not block the removal of the container's network, volume or image.
 pub(super) async fn settle(
     context: &Context,
     users: impl Fn(&State) -> BTreeSet<NodeId>,

@@ -10,5 +10,9 @@ mod lines;
 mod networks;
 mod objects;
 pub(crate) mod routes;
+mod shapes;
 mod system;
 mod volumes;
+
+/// Prefix of the labels by which Compose finds its objects.
+const COMPOSE_PREFIX: &str = "com.docker.compose.";

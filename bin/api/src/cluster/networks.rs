@@ -15,16 +15,19 @@ use shoal_core::model::{EngineNetwork, Network, NetworkId, Node, NodeId, is_engi
 use shoal_core::store::State;
 use shoal_runtime_docker::BRIDGE_LABEL;
 
+use super::COMPOSE_PREFIX;
 use super::engines::{self, LIST_TIMEOUT};
 use super::fleet::{
     self, Failures, Fleet, Object, call, is_down, is_manager, remove_respellings, string_map, text,
 };
 use super::objects::{Target, split_node};
+use super::shapes;
 use crate::body::{self, HttpResponse};
 use crate::case_insensitive::Folded;
 use crate::context::Context;
 use crate::convert::network::{
-    DRIVER, INGRESS, SCOPE, containers_json, ingress_json, network_json, services_json,
+    DRIVER, INGRESS, SCOPE, containers_json, ingress_json, is_cluster_scoped, network_json, network_spec,
+    services_json,
 };
 use crate::decode::decode;
 use crate::error::HttpError;
@@ -34,11 +37,11 @@ use crate::query::{Filters, escape};
 
 const FILTERS: [&str; 8] = ["driver", "id", "label", "name", "scope", "type", "dangling", "node"];
 const BRIDGE: &str = "bridge";
-/// Marks a cluster network that was requested with the `bridge` driver. It is shown with that
-/// driver, because Compose 1 rejects an existing network whose driver differs from its file.
+/// Marks a cluster network that was requested with the `bridge` driver. The network is an overlay,
+/// but is shown with the `bridge` driver, because Compose 1 rejects an existing network whose
+/// driver differs from the one in the Compose file.
 const DRIVER_LABEL: &str = "com.docker.swarm.network.driver";
-const COMPOSE_PREFIX: &str = "com.docker.compose.";
-/// Timeout for removing a local network, or for pruning those of one engine.
+/// Timeout for removing a local network, or for pruning the networks of one engine.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn path(network: &str) -> String {
@@ -53,12 +56,13 @@ fn cluster_json(network: &Network) -> types::Network {
     json
 }
 
-/// Returns whether an engine's network is visible under its plain name.
+/// Returns whether an engine's network can be listed and found without a `NODE/` prefix.
 fn is_visible(fleet: &Fleet<'_>, node: &Node, network: &Object) -> bool {
     let (name, labels) = (text(network, "Name"), string_map(network, "Labels"));
     let is_own = fleet.context.api.local().node_id == Some(node.id);
     let is_reserved = EngineNetwork::named(name).is_some() || matches!(name, INGRESS | "docker_gwbridge");
-    // A worker must not be able to capture a Compose project's containers.
+    // Hide a worker's networks that have Compose labels. Otherwise the worker could make Compose
+    // attach a project's containers to its own network.
     let is_compose = labels.keys().any(|key| key.starts_with(COMPOSE_PREFIX));
     is_engine_id(text(network, "Id"))
         && !labels.contains_key(BRIDGE_LABEL)
@@ -77,7 +81,7 @@ pub(super) async fn list(context: &Context, target: &Target) -> Result<HttpRespo
     let (mut networks, mut ids, mut trusted_names) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
     for (node, list) in selected.list::<Option<Vec<Object>>>(&target).await? {
         for mut network in list.unwrap_or_default() {
-            remove_respellings(&mut network, &["Id", "Name", "Labels"]);
+            shapes::conform(&node, &mut network, &shapes::NETWORK);
             let name = text(&network, "Name").to_owned();
             if is_visible(&fleet, &node, &network)
                 && (is_manager(&node) || !trusted_names.contains(&name))
@@ -101,8 +105,8 @@ pub(super) async fn list(context: &Context, target: &Target) -> Result<HttpRespo
     Ok(snapshot.mark(body::json(StatusCode::OK, &networks)))
 }
 
-/// Finds a local network by `NODE/NAME`, name or ID. Returns its node and its ID. Managers take
-/// precedence, this one first.
+/// Finds a local network by `NODE/NAME`, name or ID. Returns its node and its ID. This manager
+/// takes precedence, followed by the other managers.
 ///
 /// # Errors
 /// 400 if several workers have a network of this name, 503 if the named node is unreachable.
@@ -163,7 +167,8 @@ pub(super) async fn inspect(
     {
         let state = &snapshot.state;
         let mut json = cluster_json(&network);
-        // A node chooses the container IDs that it reports, so records take precedence.
+        // A node could report another node's container ID, so check each ID against the cluster
+        // container records.
         let members = state.nodes().flat_map(|node| {
             containers_json(state, &network, node.id).into_iter().filter_map(|(id, mut member)| {
                 let record = state.containers_with_id_prefix(&id).next().cloned();
@@ -199,7 +204,12 @@ pub(super) async fn create(
     let state = context.read().await?.state;
     let (node, name) = split_node(context, &state, wanted.name.as_deref().unwrap_or_default())?;
     let driver = wanted.driver.as_deref().unwrap_or_default();
-    if node.is_none() && matches!(driver, "" | BRIDGE | DRIVER) && wanted.config_only != Some(true) {
+    let is_cluster_scoped = is_cluster_scoped(&wanted);
+    let is_local = node.is_some()
+        || wanted.config_only == Some(true)
+        || !is_cluster_scoped && wanted.scope.as_deref() == Some("local");
+    let mut warning = None;
+    if !is_local && matches!(driver, "" | BRIDGE | DRIVER) {
         let mut wanted: NetworkCreate = decode(&bytes, "")?;
         let labels = wanted.labels.get_or_insert_default();
         if driver != DRIVER || labels.keys().any(|key| key.starts_with(COMPOSE_PREFIX)) {
@@ -207,7 +217,17 @@ pub(super) async fn create(
         }
         labels.extend((driver == BRIDGE).then(|| (DRIVER_LABEL.to_owned(), BRIDGE.to_owned())));
         wanted.driver = Some(DRIVER.to_owned());
-        return node_endpoint::create_cluster_network(context, json!(wanted).to_string().as_bytes()).await;
+        let bytes = json!(wanted).to_string();
+        match network_spec(wanted) {
+            // An engine supports more names and settings than an overlay.
+            Err(error) if !is_cluster_scoped && name != INGRESS => {
+                warning = Some(format!(
+                    "network {name} is local to this manager, so its containers run only there: {}",
+                    error.message
+                ));
+            }
+            _ => return node_endpoint::create_cluster_network(context, bytes.as_bytes()).await,
+        }
     }
     if driver == DRIVER || wanted.scope.as_deref() == Some(SCOPE) {
         let problem = "a cluster network needs the overlay driver and a name without a node";
@@ -220,7 +240,8 @@ pub(super) async fn create(
     let json = Value::Object(json).to_string().into();
     let created: Object =
         fleet::parse(engines::fetch(context, node, Method::POST, target.as_str(), json).await)?;
-    let (id, warning) = (text(&created, "Id").to_owned(), text(&created, "Warning").to_owned());
+    let id = text(&created, "Id").to_owned();
+    let warning = warning.unwrap_or_else(|| text(&created, "Warning").to_owned());
     if !is_engine_id(&id) {
         return Err(HttpError::bad_gateway("the engine reported an invalid network ID"));
     }

@@ -23,22 +23,27 @@ use crate::handlers::system as node_endpoint;
 use crate::query::Filters;
 use crate::route::ApiVersion;
 
-/// The lowest API version that another engine can make this endpoint advertise.
+/// This endpoint lowers its advertised API version to match the oldest engine, but not below this
+/// version.
 const API_FLOOR: ApiVersion = ApiVersion::of(1, 41);
 /// Time that an engine has for measuring its disk usage.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(60);
-const COUNTS: [&str; 5] =
-    ["Containers", "ContainersRunning", "ContainersPaused", "ContainersStopped", "Images"];
+const COUNTS: [&str; 4] = ["Containers", "ContainersRunning", "ContainersPaused", "ContainersStopped"];
 
-/// Returns the highest API version that all engines support, given that of this node.
+/// Returns the highest API version that all engines support. `own` is this node's version.
 async fn api_version(context: &Context, own: Option<&str>) -> Result<Option<ApiVersion>, HttpError> {
     let Some(own) = own.and_then(ApiVersion::parse) else { return Ok(None) };
     let fleet = Fleet::current(context).await?;
     let facts = || fleet.nodes.iter().map(|node| (node, context.engine_facts.get(node.id)));
     let lowest = facts().filter_map(|(_, facts)| facts.api_max).min().unwrap_or(own);
-    // Engine 29 rejects old versions, so a worker could otherwise lock clients out of a manager.
+    // Stay at or above every manager's minimum version. Engine 29 rejects old API versions, so a
+    // worker that claims a low version could otherwise lock clients out of a manager.
     let floor = facts().filter_map(|(node, facts)| facts.api_min.filter(|_| is_manager(node))).max();
-    Ok(Some(lowest.max(floor.unwrap_or(API_FLOOR)).max(API_FLOOR).min(own)))
+    let version = lowest.max(floor.unwrap_or(API_FLOOR)).max(API_FLOOR).min(own);
+    if version < own {
+        context.engine_facts.lower_to(version);
+    }
+    Ok(Some(version))
 }
 
 /// `GET|HEAD /_ping`
@@ -68,17 +73,20 @@ pub(super) async fn version(context: &Context, target: &Target) -> Result<HttpRe
 /// `GET /info`
 pub(super) async fn info(context: &Context, target: &Target) -> Result<HttpResponse, HttpError> {
     let fleet = Fleet::current(context).await?;
-    let (own, infos) =
-        tokio::join!(node_endpoint::info(context, target.as_str()), fleet.get::<Value>("/info"));
+    let (own, infos, images) = tokio::join!(
+        node_endpoint::info(context, target.as_str()),
+        fleet.get::<Value>("/info"),
+        Catalog::read(&fleet, "/images/json?all=1")
+    );
     let (mut json, state) = (object_of(own?).await?, &fleet.state);
     let silent = fleet.nodes.iter().filter(|node| infos.iter().all(|info| info.0.id != node.id));
     let recorded: Vec<_> = silent.flat_map(|node| state.containers_of_node(node.id)).collect();
     let running = recorded.iter().filter(|it| it.state == ContainerState::Running).count();
-    for (field, recorded) in COUNTS.into_iter().zip([recorded.len(), running, 0, recorded.len() - running, 0])
-    {
+    for (field, recorded) in COUNTS.into_iter().zip([recorded.len(), running, 0, recorded.len() - running]) {
         let counts = infos.iter().filter_map(|(_, info)| u32::try_from(info[field].as_u64()?).ok());
         json.insert(field.into(), (counts.map(u64::from).sum::<u64>() + recorded as u64).into());
     }
+    json.insert("Images".into(), images.merge(&images, &Filters::default()).len().into());
     let hosts = state.nodes().filter(|node| !is_down(node)).filter_map(|node| node.description.as_ref());
     let (cpus, memory) = hosts.fold((0i128, 0i128), |(cpus, memory), host| {
         (cpus + i128::from(host.resources.nano_cpus), memory + i128::from(host.resources.memory_bytes))

@@ -26,8 +26,10 @@ use crate::query::{Query, escape};
 
 /// Timeout for inspecting a container on another node.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of JSON values in a container's description.
+const INSPECT_VALUES_MAX: usize = 200_000;
 
-/// The node of a container.
+/// Identifies the engine that has a container, and the container's attachment ID.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Host {
     pub(crate) engine: EngineOf,
@@ -217,7 +219,7 @@ async fn inspect(context: &Context, host: Host, name_or_id: &str) -> Result<Opti
             "failed to inspect container {name_or_id}: unexpected engine response (status {status})"
         ))
     };
-    let container: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+    let container: Value = crate::remote::parse(&bytes, INSPECT_VALUES_MAX).unwrap_or_default();
     let text = |field: &str| container[field].as_str().map(ToOwned::to_owned).ok_or_else(invalid);
     Ok(Some(Container {
         id: text("Id")?,
@@ -335,9 +337,10 @@ pub(crate) async fn connect(
     {
         leave(context, host, &attachment, Some(membership)).await;
     } else if let Err(error) =
-        context.api.attach(AttachRequest::Created { id: attachment.id, container: container.names() }).await
+        host.attach(context, AttachRequest::Created { id: attachment.id, container: container.names() }).await
     {
-        // The report makes the node read the new links. A stopped container causes no engine event.
+        // The report makes the node reload the container's links. It is needed because connecting a
+        // stopped container causes no engine event.
         tracing::info!(%error, container = attachment.title(), "failed to report connected container");
     }
     response

@@ -102,11 +102,15 @@ fn score(score: &Score) -> v1::Score {
         value: branch.value.clone(),
         service_tasks: branch.tasks,
     };
+    let percent = |share: u32| f64::from(share) / 100.0;
     v1::Score {
         rank: score.rank,
         spread: score.branches.iter().map(group).collect(),
         keeps_failing: score.is_failing,
         service_tasks: score.service_tasks,
         tasks: score.tasks,
+        strategy: score.strategy.map(|strategy| strategy.to_string()),
+        reserved_cpu_percent: score.cpu_share.map(percent),
+        reserved_memory_percent: score.memory_share.map(percent),
     }
 }

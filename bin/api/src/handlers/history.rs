@@ -90,9 +90,10 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
         let history = v1::History { changes, ..v1::History::default() };
         return Ok(snapshot.mark(body::json(StatusCode::OK, &history)));
     }
-    if let Some(history) =
-        query.get("service").and_then(|name| removed_service(&snapshot.state, name, from, to))
-    {
+    let state = &snapshot.state;
+    let without_metrics =
+        |name| removed_service(state, name, from, to).or_else(|| container(state, name, from, to));
+    if let Some(history) = query.get("service").and_then(without_metrics) {
         return Ok(snapshot.mark(body::json(StatusCode::OK, &history)));
     }
     let (subject, name) = subject(context, &snapshot.state, query)?;
@@ -112,7 +113,6 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
             metrics.insert(metric.name().to_owned(), points.iter().filter_map(point).collect());
         }
     }
-    let state = &snapshot.state;
     let stops = match subject {
         Subject::Service(id) => stops(state, state.tasks_of_service(id), from, to),
         Subject::Node(id) => stops(state, state.tasks_of_node(id), from, to),
@@ -151,6 +151,24 @@ fn removed_service(state: &State, name: &str, from: Timestamp, to: Timestamp) ->
     })
 }
 
+/// Returns the entries that mention a container, or `None` if `name` is a service or is unknown.
+fn container(state: &State, name: &str, from: Timestamp, to: Timestamp) -> Option<v1::History> {
+    let mentions = |entry: &&Change| {
+        let words: Vec<&str> = entry.audit_entry.description.split([' ', ':']).collect();
+        words.windows(2).any(|pair| pair == ["container", name])
+    };
+    let entries: Vec<&Change> = state.changes(ObjectId::CONTAINERS).iter().filter(mentions).collect();
+    if services::resolve(state, name).is_ok() || entries.is_empty() && state.container_named(name).is_none() {
+        return None;
+    }
+    Some(v1::History {
+        name: Some(name.to_owned()),
+        metrics: BTreeMap::new(),
+        metrics_error: Some("containers have no metrics history".to_owned()),
+        changes: entries.into_iter().filter(|entry| (from..=to).contains(&entry.at)).map(change).collect(),
+    })
+}
+
 /// Converts the stop records of `tasks` to history entries, each paired with its task. Stops are
 /// not stored in the audit log, because one failed node would evict all other entries.
 fn stops<'a>(
@@ -183,8 +201,9 @@ fn stops<'a>(
 /// Returns the changes to all objects in the time range, oldest first.
 fn all_changes(state: &State, from: Timestamp, to: Timestamp) -> Vec<v1::Change> {
     let changes = state.all_changes().flat_map(|(object, changes)| {
-        // Cluster-level changes are self-describing and need no object name.
-        let of = if object == ObjectId::Cluster { String::new() } else { name_of(object, state, state) };
+        // The entries of the shared logs name their objects themselves.
+        let is_shared = matches!(object, ObjectId::Cluster | ObjectId::CONTAINERS);
+        let of = if is_shared { String::new() } else { name_of(object, state, state) };
         changes.iter().map(move |change| (change, of.clone()))
     });
     let stops = stops(state, state.tasks(), from, to);

@@ -157,7 +157,7 @@ async fn create_records_ports_resources_volumes_and_directives() {
 }
 
 #[tokio::test]
-async fn invalid_create_requests_have_docker_statuses() {
+async fn invalid_create_requests_return_docker_status_codes() {
     let fixture = Fixture::new().await;
     fixture.on_worker("web").await;
     fixture.worker.on("GET /images/own", 200, json!({}));
@@ -168,7 +168,9 @@ async fn invalid_create_requests_have_docker_statuses() {
         ("", json!({"Image": "app", "Env": ["constraint:node==h"]}), 500, "2 nodes"),
         ("", json!({"Image": "none"}), 404, "No such image: none:latest"),
         ("", json!({"Image": "own", "Env": ["constraint:node==host1"]}), 404, "No such image"),
-        ("", json!({"Image": "app", "HostConfig": {"NetworkMode": "x"}}), 404, "network x not found"),
+        ("", json!({"Image": "app", "HostConfig": {"NetworkMode": "x"}}), 400, "network x not found"),
+        ("", json!({"Image": "app", "HostConfig": {"NetworkMode": "container:x"}}), 400, "No such container"),
+        ("", json!({"Image": "app", "HostConfig": {"VolumesFrom": ["x"]}}), 400, "No such container"),
     ] {
         let reply = fixture.post(&format!("/containers/create?name={name}"), body.clone()).await;
         assert!(reply.status == status && reply.message().contains(text), "{body}: {}", reply.json());
@@ -227,7 +229,7 @@ async fn worker_cannot_forge_entries_in_the_list() {
 }
 
 #[tokio::test]
-async fn container_on_unreachable_node_stays_listed_and_needs_force_to_be_removed() {
+async fn container_on_unreachable_node_stays_listed_until_it_is_force_removed() {
     let fixture = Fixture::new().await;
     let id = fixture.on_worker("web").await;
     fixture.disconnect_worker();
@@ -243,12 +245,37 @@ async fn container_on_unreachable_node_stays_listed_and_needs_force_to_be_remove
     assert_eq!(fixture.server.call("DELETE", "/containers/web?force=1", "").await.status, 204);
     let state = fixture.fake.now();
     assert_eq!((state.containers().len(), state.obsolete_containers().len()), (0, 1));
-    let changes = state.changes(ObjectId::Cluster);
-    assert!(changes.iter().any(|change| change.audit_entry.description == "removed container web"));
+    assert!(state.changes(ObjectId::Cluster).is_empty());
+    for query in ["", "?service=web"] {
+        let history = fixture.get(&format!("/shoal/v1/history{query}")).await.json().to_string();
+        assert!(history.contains("removed container web"), "{history}");
+    }
+    assert_eq!(fixture.get("/shoal/v1/history?service=we").await.status, 404);
 }
 
 #[tokio::test]
-async fn rename_and_update_change_the_record_only_if_the_engine_agrees() {
+async fn create_warns_if_another_manager_has_a_different_image_of_that_name() {
+    let (fixture, other) = (Fixture::new().await, NodeId::from_u128(3));
+    let socket = fixture.dir.path().join("other");
+    let engine = Engine::start(&socket);
+    fixture.fake.add_node(other, "host3", Role::Manager, NodeState::Ready);
+    fixture.fake.set_engine(other, &socket);
+    let warnings = async |byte| {
+        engine.on("GET /images/app", 200, json!({"Id": Digest([byte; 32]).to_string()}));
+        fixture.post("/containers/create", json!({"Image": "app"})).await.json()["Warnings"].to_string()
+    };
+    assert_eq!(warnings(7).await, "[]");
+    // The comparison is skipped if it is slow.
+    for _ in 0..20 {
+        if warnings(8).await.contains("manager host3 has a different image") {
+            return;
+        }
+    }
+    panic!("the response should have a warning");
+}
+
+#[tokio::test]
+async fn rename_or_update_is_recorded_only_if_the_engine_accepts_it() {
     let fixture = Fixture::new().await;
     let id = fixture.on_worker("web").await;
     let record = || Arc::clone(fixture.fake.now().containers().next().unwrap());
@@ -264,7 +291,7 @@ async fn rename_and_update_change_the_record_only_if_the_engine_agrees() {
 }
 
 #[tokio::test]
-async fn exec_works_without_a_leader_and_shows_public_ids() {
+async fn exec_on_a_worker_works_without_a_leader() {
     let fixture = Fixture::new().await;
     let id = fixture.on_worker("web").await;
     fixture.fake.faults(|faults| faults.no_leader = true);
@@ -276,7 +303,7 @@ async fn exec_works_without_a_leader_and_shows_public_ids() {
 }
 
 #[tokio::test]
-async fn wait_and_prune_remove_records() {
+async fn record_is_deleted_when_wait_or_prune_sees_the_container_removed() {
     let fixture = Fixture::new().await;
     let (first, second) = (fixture.on_worker("first").await, fixture.on_worker("second").await);
     fixture.worker.on(&format!("POST /containers/{first}/wait"), 200, json!({"StatusCode": 3}));
@@ -314,14 +341,140 @@ async fn container_on_a_worker_connects_to_an_overlay() {
 }
 
 #[tokio::test]
+async fn static_address_is_unique_and_passes_to_a_compose_replacement() {
+    let fixture = Fixture::new().await;
+    let network = json!({"Name": "back", "IPAM": {"Config": [{"Subnet": "10.9.0.0/24"}]}});
+    assert_eq!(fixture.post("/networks/create", network).await.status, 201);
+    fixture.worker.on("POST /networks/back/", 200, json!({}));
+    let labels = json!({"com.docker.compose.project": "vote", "com.docker.compose.service": "web",
+        "com.docker.compose.container-number": "1"});
+    let mut body = json!({"Image": "app", "Env": ["constraint:node==host2"], "Labels": labels});
+    let id = fixture.create("web", body.clone()).await.engine_id.clone();
+    fixture.worker.on(&format!("GET /containers/{id}/json"), 200, json!({"Id": id, "Name": "/web"}));
+    fixture.on_worker("db").await;
+    let endpoint = |address| json!({"IPAMConfig": {"IPv4Address": address}});
+    for (name, address, status) in
+        [("web", "10.9.0.7", 200), ("db", "10.9.0.7", 409), ("db", "10.9.0.1", 409), ("db", "10.8.0.7", 400)]
+    {
+        let request = json!({"Container": name, "EndpointConfig": endpoint(address)});
+        assert_eq!(fixture.post("/networks/back/connect", request).await.status, status, "{name} {address}");
+    }
+    assert_eq!(fixture.worker.received("POST /networks/").unwrap()["EndpointConfig"], endpoint("10.9.0.7"));
+    body["NetworkingConfig"] = json!({"EndpointsConfig": {"back": endpoint("10.9.0.7")}});
+    assert_eq!(fixture.create("new", body).await.spec.addresses, [std::net::IpAddr::from([10, 9, 0, 7])]);
+    assert_eq!(fixture.fake.now().attachments().count(), 0, "the old container should be disconnected");
+}
+
+#[tokio::test]
+async fn inspect_shows_the_requested_cpu_shares() {
+    let fixture = Fixture::new().await;
+    for (name, shares) in [("cores", 2), ("weight", 2048)] {
+        let body =
+            json!({"Image": "app", "Env": ["constraint:node==host2"], "HostConfig": {"CpuShares": shares}});
+        let id = fixture.create(name, body).await.engine_id.clone();
+        let described = json!({"Id": id, "Config": {}, "HostConfig": {"CpuShares": 2048}});
+        fixture.worker.on(&format!("GET /containers/{id}/json"), 200, described);
+        let shown = fixture.get(&format!("/containers/{name}/json")).await.json();
+        assert_eq!(shown["HostConfig"]["CpuShares"], shares);
+    }
+}
+
+#[tokio::test]
+async fn network_that_cannot_be_an_overlay_is_local() {
+    let fixture = Fixture::new().await;
+    fixture.own.on("POST /networks/create", 201, json!({"Id": "4".repeat(64)}));
+    for (body, status, has_warning) in [
+        (json!({"Name": "a b"}), 201, true),
+        (json!({"Name": "lan", "Scope": "local"}), 201, false),
+        (json!({"Name": "a b", "Driver": "overlay"}), 400, false),
+    ] {
+        let reply = fixture.post("/networks/create", body.clone()).await;
+        let warning = reply.json()["Warning"].as_str().is_some_and(|text| text.contains("is local"));
+        assert_eq!((reply.status, warning), (status, has_warning), "{body}");
+    }
+    assert_eq!(fixture.fake.now().networks().len(), 0);
+    assert_eq!(fixture.post("/networks/create", json!({"Name": "back"})).await.status, 201);
+    assert_eq!(fixture.post("/build?networkmode=back", json!({})).await.status, 400);
+}
+
+#[tokio::test]
+async fn explain_reports_taken_names_and_ingress_ports() {
+    let fixture = Fixture::new().await;
+    fixture.on_worker("web").await;
+    let service = json!({"Name": "front", "TaskTemplate": {"ContainerSpec": {"Image": "app"}},
+        "EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}});
+    assert_eq!(fixture.post("/services/create", service).await.status, 201);
+    let body = json!({"Image": "app", "HostConfig": {"PortBindings": {"80/tcp": [{"HostPort": "8080"}]}}});
+    for path in ["/shoal/v1/explain/container", "/containers/create"] {
+        let reply = fixture.post(path, body.clone()).await;
+        assert!(reply.status == 400 && reply.message().starts_with("port '8080'"), "{}", reply.json());
+    }
+    fixture.worker.on("GET /containers/direct/json", 200, json!({"Id": "d".repeat(64), "Name": "/direct"}));
+    for (name, status) in [("web", 409), ("direct", 409), ("free", 200)] {
+        let body = json!({"Image": "app", "Env": ["constraint:node==host2"]});
+        let reply = fixture.post(&format!("/shoal/v1/explain/container?name={name}"), body).await;
+        assert_eq!(reply.status, status, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn explain_chooses_a_node_without_creating_anything() {
     let fixture = Fixture::new().await;
     let body = json!({"Image": "unpulled", "Env": ["constraint:node==host2"]});
     let explained = fixture.post("/shoal/v1/explain/container", body).await.json();
     assert_eq!((&explained["Node"], &explained["Placement"]["Fitting"]), (&json!("host2"), &json!(1)));
+    assert_eq!(explained["Warnings"], json!(["no node has the image unpulled, so it must be pulled first"]));
     assert_eq!(fixture.fake.now().containers().len(), 0);
     fixture.on_worker("web").await;
     assert_eq!(fixture.get("/shoal/v1/explain?container=web").await.json()["Node"], "host2");
     fixture.fake.local(|local| local.is_manager = false);
     assert_eq!(fixture.get("/containers/json").await.status, 503);
+}
+
+#[tokio::test]
+async fn name_on_another_node_is_not_taken_for_an_id_prefix() {
+    let fixture = Fixture::new().await;
+    let (id, other) = (fixture.on_worker("web").await, "0".repeat(64));
+    let name = &id[..2];
+    let described = json!({"Id": other, "Name": format!("/{name}")});
+    fixture.worker.on(&format!("GET /containers/{name}/json"), 200, described);
+    fixture.worker.on("DELETE /containers/", 200, json!({}));
+    assert_eq!(fixture.server.call("DELETE", &format!("/containers/{name}?force=1"), "").await.status, 409);
+    assert_eq!(fixture.server.call("DELETE", &format!("/containers/host2/{name}"), "").await.status, 204);
+    assert!(fixture.worker.received(&format!("DELETE /containers/{other}")).is_some());
+    assert!(fixture.fake.now().container_named("web").is_some());
+}
+
+#[tokio::test]
+async fn worker_cannot_take_the_id_of_a_pending_container() {
+    let fixture = Fixture::new().await;
+    let web = ClusterContainer { name: "web".into(), ..ClusterContainer::default() };
+    fixture.fake.apply(vec![shoal_core::store::ContainerChange::Create(Box::new(web.clone())).to(&web)]);
+    fixture.worker.on("GET /containers/json", 200, json!([{"Id": web.public_id(), "Names": ["/junk"]}]));
+    assert_eq!(fixture.names(json!({})).await, ["/web"]);
+}
+
+#[tokio::test]
+async fn unrecorded_volume_is_never_replaced_by_another_of_its_name() {
+    let fixture = Fixture::new().await;
+    let mounting = |name: &str, env: &[&str]| json!({"Image": "app", "Env": env, "HostConfig": {"Binds": [format!("{name}:/data")]}});
+    let volume = |name| json!({"Name": name, "Driver": "local"});
+    for engine in [&fixture.own, &fixture.worker] {
+        engine.on("GET /volumes/data", 200, volume("data"));
+    }
+    assert_eq!(fixture.create("first", mounting("data", &[])).await.spec.restrictions[0].nodes, [OWN].into());
+    let selected = fixture.create("second", mounting("data", &["constraint:node==host2"])).await;
+    assert_eq!(selected.node, Some(WORKER));
+
+    let (third, anonymous) = (NodeId::from_u128(3), "a".repeat(64));
+    fixture.fake.add_node(third, "host3", Role::Worker, NodeState::Ready);
+    fixture.fake.set_engine(third, &fixture.dir.path().join("worker"));
+    fixture.worker.on("GET /volumes/twice", 200, volume("twice"));
+    assert_eq!(fixture.post("/containers/create", mounting("twice", &[])).await.status, 409);
+    fixture.disconnect_worker();
+    assert_eq!(fixture.post("/containers/create", mounting(&anonymous, &[])).await.status, 503);
+    fixture.own.on("GET /volumes/unsure", 500, json!({}));
+    assert_eq!(fixture.post("/containers/create", mounting("unsure", &[])).await.status, 503);
+    assert_eq!(fixture.fake.now().cluster_volumes().count(), 0);
+    fixture.create("third", mounting("new", &[])).await;
 }

@@ -17,7 +17,8 @@ use super::proxying::read_until;
 const WORKER: NodeId = NodeId::from_u128(2);
 const THIRD: NodeId = NodeId::from_u128(3);
 
-/// An engine that responds to each request with the newest rule that is a prefix of it, or 404.
+/// A fake engine. It responds with the most recently added rule whose prefix matches the request,
+/// or with 404.
 #[derive(Clone, Default)]
 struct Engine {
     rules: Arc<Mutex<Vec<(String, u16, String)>>>,
@@ -137,7 +138,7 @@ async fn worker_cannot_shadow_the_name_or_id_of_a_managers_image() {
 }
 
 #[tokio::test]
-async fn worker_image_can_be_inspected_but_not_pushed_or_given_a_tag_that_a_manager_has() {
+async fn image_only_on_a_worker_cannot_be_pushed_or_take_a_managers_tag() {
     let cluster = Cluster::start(Role::Worker).await;
     cluster.own.on("GET /images/app:1/json", 200, image('1', &["app:1"]));
     cluster.worker.on("GET /images/", 200, image('2', &["team/tool:1"]));
@@ -153,7 +154,7 @@ async fn worker_image_can_be_inspected_but_not_pushed_or_given_a_tag_that_a_mana
 }
 
 #[tokio::test]
-async fn image_removal_fails_while_in_use_and_otherwise_also_deletes_untagged_copies() {
+async fn image_is_removed_from_all_nodes_only_when_unused() {
     let cluster = Cluster::start(Role::Worker).await;
     let web = cluster.add_container(WORKER);
     cluster.own.on("GET /images/app:1/json", 200, image('1', &["app:1"]));
@@ -186,7 +187,7 @@ async fn image_prune_keeps_images_of_containers_on_other_nodes() {
 }
 
 #[tokio::test]
-async fn pull_removes_the_outdated_tag_of_another_manager_but_keeps_a_needed_image() {
+async fn successful_pull_removes_the_outdated_tag_from_other_managers() {
     let cluster = Cluster::start(Role::Manager).await;
     cluster.add_container(WORKER);
     cluster.own.on("GET /images/json", 200, "[]");
@@ -203,7 +204,7 @@ async fn pull_removes_the_outdated_tag_of_another_manager_but_keeps_a_needed_ima
 }
 
 #[tokio::test]
-async fn constrained_build_runs_on_its_node_and_forged_content_is_not_tagged() {
+async fn image_built_on_a_worker_is_tagged_only_if_its_content_is_verified() {
     let cluster = Cluster::start(Role::Worker).await;
     let path = format!("/build?t=app&buildargs={}", filters(r#"{"constraint:node":"=host2","A":"b"}"#));
     assert_eq!(cluster.status("POST", &format!("{path}&version=2"), "").await, 400);
@@ -219,7 +220,7 @@ async fn constrained_build_runs_on_its_node_and_forged_content_is_not_tagged() {
 }
 
 #[tokio::test]
-async fn volume_is_recorded_and_removed_only_with_its_data() {
+async fn volume_record_is_removed_only_after_its_data_is_deleted() {
     let cluster = Cluster::start(Role::Worker).await;
     let created =
         cluster.server.call("POST", "/volumes/create", r#"{"Name":"data","Labels":{"a":"b"}}"#).await;
@@ -243,7 +244,7 @@ async fn volume_is_recorded_and_removed_only_with_its_data() {
 }
 
 #[tokio::test]
-async fn volume_prune_depends_on_api_version_and_keeps_pinned_volumes() {
+async fn volume_prune_removes_unpinned_named_volumes_only_before_api_1_42() {
     let cluster = Cluster::start(Role::Worker).await;
     let volumes = [&*hex('a'), "named", "pinned"].map(|name| json!({ "Name": name, "Driver": "local" }));
     [&cluster.own, &cluster.third].iter().for_each(|engine| engine.on("GET /volumes?", 200, "{}"));
@@ -266,7 +267,7 @@ async fn volume_prune_depends_on_api_version_and_keeps_pinned_volumes() {
 }
 
 #[tokio::test]
-async fn bridge_network_becomes_an_attachable_overlay_that_workers_cannot_shadow() {
+async fn bridge_network_is_created_as_an_attachable_cluster_network() {
     let cluster = Cluster::start(Role::Worker).await;
     let body = json!({
         "Name": "app_default", "Driver": "bridge", "CheckDuplicate": true, "EnableIPv4": true,
@@ -300,7 +301,7 @@ fn event(action: &str, digit: char, name: &str, nanos: u64) -> String {
 }
 
 #[tokio::test]
-async fn past_events_are_ordered_and_forged_ones_are_dropped() {
+async fn event_history_lists_only_genuine_events_in_time_order() {
     let cluster = Cluster::start(Role::Worker).await;
     cluster.add_container(WORKER);
     cluster.own.on("GET /events", 200, event("start", 'a', "local", 9));
@@ -316,7 +317,7 @@ async fn past_events_are_ordered_and_forged_ones_are_dropped() {
 }
 
 #[tokio::test]
-async fn event_stream_resumes_after_the_last_event_and_outlives_the_record() {
+async fn event_stream_resumes_after_the_last_event_when_an_engine_reconnects() {
     let cluster = Cluster::start(Role::Worker).await;
     let web = cluster.add_container(WORKER);
     cluster.own.on("GET /events", 200, "");
@@ -332,19 +333,69 @@ async fn event_stream_resumes_after_the_last_event_and_outlives_the_record() {
 }
 
 #[tokio::test]
-async fn info_counts_a_shared_engine_once_and_worker_cannot_lower_the_version_below_1_41() {
+async fn info_and_version_are_aggregated_over_distinct_engines() {
     let cluster = Cluster::start(Role::Worker).await;
     for (engine, id, version) in
         [(&cluster.own, "a", "1.50"), (&cluster.worker, "b", "1.12"), (&cluster.third, "a", "1.50")]
     {
         engine.on("GET /info", 200, json!({ "ID": id, "Containers": 2 }));
+        engine.on("GET /images/json", 200, json!([{ "Id": format!("sha256:{}", hex('1')) }]));
         engine.on("GET /version", 200, json!({ "ApiVersion": version }));
     }
     let info = cluster.get("/info").await;
     assert_eq!((&info["Containers"], &info["NCPU"]), (&json!(4), &json!(6)));
+    assert_eq!(info["Images"], 1, "copies of an image should count once");
     assert_eq!(info["SystemStatus"][0], json!(["Strategy", "spread"]));
     assert_eq!(cluster.get("/version").await["ApiVersion"], "1.41");
     cluster.worker.requests.lock().clear();
     assert_eq!(cluster.server.call("HEAD", "/_ping", "").await.header("api-version").unwrap(), "1.41");
     assert!(!cluster.worker.has_seen("GET"), "the version must be cached");
+}
+
+#[tokio::test]
+async fn worker_cannot_make_prune_remove_named_volumes_by_lowering_the_version() {
+    let cluster = Cluster::start(Role::Worker).await;
+    for (engine, version) in [(&cluster.own, "1.50"), (&cluster.worker, "1.41"), (&cluster.third, "1.50")] {
+        engine.on("GET /info", 200, "{}");
+        engine.on("GET /version", 200, json!({ "ApiVersion": version }));
+        engine.on("GET /volumes?", 200, json!({ "Volumes": [{ "Name": "named", "Driver": "local" }] }));
+    }
+    assert_eq!(cluster.get("/version").await["ApiVersion"], "1.41");
+    for (filter, expected) in [("{}", json!([])), (r#"{"all":["1"]}"#, json!(["named"]))] {
+        let path = format!("/v1.41/volumes/prune?filters={}", filters(filter));
+        assert_eq!(cluster.server.call("POST", &path, "").await.json()["VolumesDeleted"], expected);
+    }
+}
+
+#[tokio::test]
+async fn worker_cannot_label_another_nodes_volume_or_make_a_list_unreadable() {
+    let cluster = Cluster::start(Role::Worker).await;
+    let forged = json!({ "Name": "data", "Labels": { "temporary": "1" }, "Driver": 5, "scope": [] });
+    cluster.worker.on("GET /volumes", 200, json!({ "Volumes": [forged] }));
+    cluster.third.on("GET /volumes", 200, json!({ "Volumes": [{ "Name": "data" }] }));
+    let expected = json!([{ "Name": "data", "Labels": {}, "Driver": null }]);
+    assert_eq!(cluster.get("/volumes").await["Volumes"], expected);
+    cluster.own.on("GET", 200, "[]");
+    cluster.worker.on("GET /images/json", 200, json!([{ "Id": id('1'), "Size": 0.5 }]));
+    assert_eq!(cluster.get("/images/json").await, json!([{ "Id": id('1'), "Size": null }]));
+    cluster.worker.on("GET /networks?", 200, json!([{ "Id": hex('1'), "Name": "lan", "Created": "soon" }]));
+    assert_eq!(cluster.get("/networks").await[0], json!({ "Id": hex('1'), "Name": "lan", "Created": null }));
+}
+
+#[tokio::test]
+async fn list_with_too_many_values_is_not_parsed() {
+    let cluster = Cluster::start(Role::Worker).await;
+    let padding = "0,".repeat(500_000);
+    cluster.worker.on("GET /volumes", 200, format!(r#"{{"Volumes":[{{"Name":"big","x":[{padding}0]}}]}}"#));
+    assert_eq!(cluster.get("/volumes").await["Volumes"], json!([]));
+}
+
+#[tokio::test]
+async fn tag_on_a_worker_does_not_allow_removing_an_image_in_use() {
+    let cluster = Cluster::start(Role::Worker).await;
+    cluster.add_container(THIRD);
+    cluster.own.on("GET /images/app:1/json", 200, image('1', &["app:1"]));
+    cluster.own.on("GET /images/json", 200, json!([image('1', &["app:1"])]));
+    cluster.worker.on("GET /images/json", 200, json!([image('1', &["other:1"])]));
+    assert_eq!(cluster.status("DELETE", "/images/app:1", "").await, 409);
 }

@@ -1,5 +1,6 @@
 //! Requests that change a container's record as well as the container: rename, update and remove.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use serde_json::Value;
 use shoal_core::model::{ClusterContainer, ClusterContainerSpec};
 use shoal_core::scheduler::Scheduler;
-use shoal_core::store::{ApplyError, ContainerChange, ObjectId};
+use shoal_core::store::{ApplyError, ContainerChange, ObjectId, State};
 
 use super::filter::Selection;
 use super::find::Found;
@@ -34,7 +35,9 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(120);
 const RECORD_WAIT: Duration = Duration::from_secs(2);
 /// Maximum size of the response to a wait or remove request.
 const RESPONSE_BYTES_MAX: usize = 8 << 10;
-/// Number of containers that a prune removes concurrently.
+/// Time that one engine has for pruning.
+const PRUNE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Number of containers that a prune removes concurrently on one node.
 const PRUNE_CONCURRENCY: usize = 16;
 
 async fn commit(
@@ -46,8 +49,8 @@ async fn commit(
     context.propose_described(change.to(record), ObjectId::Container(record.id), description).await
 }
 
-/// Commits `change`, then runs `on_engine`, and commits `undo` unless it succeeds.
-async fn reserve_then(
+/// Commits `change` and then runs `on_engine`. If `on_engine` fails, commits `undo`.
+pub(super) async fn reserve_then(
     context: &Context,
     record: &ClusterContainer,
     (change, undo): (ContainerChange, ContainerChange),
@@ -100,11 +103,14 @@ pub(super) async fn update(
     let state = context.api.state()?;
     let mut spec = ClusterContainerSpec::clone(&record.spec);
     spec.resources = settings::resources(&state, &mut update, &spec.resources);
-    if spec.resources != record.spec.resources {
-        Scheduler::new(&state)
-            .check_resize(&state, record.id, &spec.resources)
-            .map_err(HttpError::internal)?;
-    }
+    let resized = Some(spec.resources.clone()).filter(|resources| *resources != record.spec.resources);
+    let check_capacity = |state: &State| match &resized {
+        Some(resources) => {
+            Scheduler::new(state).check_resize(state, record, resources).map_err(HttpError::internal)
+        }
+        None => Ok(()),
+    };
+    check_capacity(&state)?;
     if let Some(stored) = &mut spec.reschedule_request {
         let mut create = json::create_request(&stored.body.0)?;
         json::fold_at(&mut create, "/HostConfig", UPDATE_FIELDS)?;
@@ -117,6 +123,11 @@ pub(super) async fn update(
     if spec == *record.spec {
         return on_engine.await;
     }
+    let on_engine = async {
+        // Another update or an assignment may have taken the capacity before it was reserved.
+        check_capacity(&context.read().await?.state)?;
+        on_engine.await
+    };
     let changes = (ContainerChange::Spec(Arc::new(spec)), ContainerChange::Spec(Arc::clone(&record.spec)));
     reserve_then(&context, record, changes, format!("updated container {}", record.name), on_engine).await
 }
@@ -170,7 +181,8 @@ pub(super) async fn remove(
     Err(HttpError { status, message: crate::remote::field(&bytes, "message")? })
 }
 
-/// Removes the record of a container that its engine has removed, sooner than its node would.
+/// Removes the record of a container that its engine has removed, without waiting for the node to
+/// report the removal.
 async fn forget(context: &Context, record: &ClusterContainer) {
     if context.api.state().is_ok_and(|state| state.container(record.id).is_some()) {
         let removal = context.commit(Vec::new(), vec![ContainerChange::Remove.to(record)]);
@@ -198,8 +210,8 @@ pub(super) fn forget_after_wait(
     Response::from_parts(head, Body::from_stream(result))
 }
 
-/// `POST /containers/prune?filters`. The engines' own prune would also remove the containers of
-/// tasks, which keep the logs of the task history.
+/// `POST /containers/prune?filters`. The request is not forwarded to the engines, because they
+/// would also remove the stopped containers of tasks, and with them the tasks' logs.
 pub(super) async fn prune(call: Call) -> Result<HttpResponse, HttpError> {
     let filters = call.query.filters(&["label", "label!", "until"])?;
     let mut until = u64::MAX;
@@ -219,14 +231,21 @@ pub(super) async fn prune(call: Call) -> Result<HttpResponse, HttpError> {
             && filters.labels("label", labels)
             && !(filters.has("label!") && filters.labels("label!", labels))
     });
-    let mut removals = Vec::new();
+    let mut removals = BTreeMap::<_, Vec<_>>::new();
     for list::Entry { found, summary, .. } in entries {
         let (context, target) = (Arc::clone(&call.context), format!("/containers/{}", found.id));
-        removals.push(async move { remove(context, found, target, false).await.map(|_| summary) });
+        let of_node = removals.entry(found.node).or_default();
+        of_node.push(async move { remove(context, found, target, false).await.map(|_| summary) });
     }
     let (mut deleted, mut reclaimed) = (Vec::new(), 0i64);
-    let mut results = stream::iter(removals).buffer_unordered(PRUNE_CONCURRENCY);
-    while let Some(result) = results.next().await {
+    // Each node has its own queue, so that a slow one delays no other.
+    let mut queues = stream::SelectAll::new();
+    for of_node in removals.into_values() {
+        queues.push(stream::iter(of_node).buffer_unordered(PRUNE_CONCURRENCY).boxed());
+    }
+    let deadline = tokio::time::Instant::now() + PRUNE_TIMEOUT;
+    let late = |_| HttpError::unavailable("failed to prune the containers of some nodes: timed out");
+    while let Some(result) = tokio::time::timeout_at(deadline, queues.next()).await.map_err(late)? {
         // Like an engine, skip a container that has started or disappeared in the meantime.
         let Ok(summary) = result else { continue };
         reclaimed = reclaimed.saturating_add(summary.size_rw.unwrap_or(0).max(0));

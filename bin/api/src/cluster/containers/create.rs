@@ -3,29 +3,33 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
-use hyper::StatusCode;
-use serde_json::json;
+use hyper::{Method, StatusCode};
+use serde_json::{Value, json};
 use shoal_actors::api::{ApiError, CreateError, CreatedContainer};
 use shoal_api_types::v1;
-use shoal_core::model::{ClusterContainer, NodeId};
+use shoal_core::model::{ClusterContainer, NodeId, is_engine_id};
 use shoal_core::scheduler::{Explanation, Scheduler};
-use shoal_core::store::{ApplyError, ObjectId, State};
+use shoal_core::store::{ApplyError, Command, ContainerChange, ObjectId, State};
 
 use super::draft::{Draft, no_such_image};
 use super::find::find;
-use super::{detached, node_name, sync};
+use super::{addresses, detached, node_name, sync};
 use crate::body::{self, HttpResponse};
+use crate::cluster::{engines, images};
 use crate::context::Context;
 use crate::error::HttpError;
 use crate::handlers::{explain, forward};
-use crate::names;
 use crate::route::Call;
+use crate::{names, remote};
 
-/// Number of generated names to try. The last ones end with a random number.
+/// Number of generated names to try. Later attempts append a random number to the name.
 const NAME_ATTEMPTS: u32 = 5;
-/// Maximum number of nodes that must report their containers before a failure is final.
+/// Maximum number of nodes that are asked for a fresh container report before a create fails.
 const SYNCED_NODES_MAX: usize = 8;
+/// Maximum number of JSON values in the description of a container whose name is taken.
+const CONTAINER_VALUES_MAX: usize = 20_000;
 
 /// `POST /containers/create?name&platform`
 pub(super) async fn create(call: Call) -> Result<HttpResponse, HttpError> {
@@ -36,10 +40,15 @@ pub(super) async fn create(call: Call) -> Result<HttpResponse, HttpError> {
     }
     let context = call.context;
     detached(async move {
-        let CreatedContainer { container, warnings } = place(&context, draft).await?;
+        addresses::take_over(&context, &state, &draft.spec).await?;
+        let (image, resolved) = (draft.spec.image.clone(), draft.spec.resolved_image);
+        let conflicts = images::tags::conflicts(&context, &state, &image, resolved);
+        let (created, conflicts) = tokio::join!(place(&context, draft), conflicts);
+        let CreatedContainer { container, mut warnings } = created?;
+        warnings.extend(conflicts);
         let node = container.node.map(|node| node_name(&state, node)).unwrap_or_default();
         let access = container.spec.permissions.iter().map(|name| format!(", {name}")).collect::<String>();
-        let (name, image) = (&container.name, &container.spec.image);
+        let name = &container.name;
         let description = format!("created container {name} on {node} (image {image}{access})");
         forward::audit(&context, ObjectId::Container(container.id), description);
         Ok(body::json(StatusCode::CREATED, &json!({"Id": container.engine_id, "Warnings": warnings})))
@@ -69,7 +78,7 @@ async fn place(context: &Context, mut draft: Draft) -> Result<CreatedContainer, 
         if is_name_taken && draft.name.is_none() && attempt < NAME_ATTEMPTS {
             continue;
         }
-        // A container that has just removed itself keeps its name, ports and resources until its
+        // A container that was just removed by `--rm` keeps its name, ports and resources until its
         // node reports the removal.
         let suspects = match &error {
             CreateError::Unplaceable(_) => nodes_in_the_way(&state, &container),
@@ -82,6 +91,7 @@ async fn place(context: &Context, mut draft: Draft) -> Result<CreatedContainer, 
             continue;
         }
         return Err(match error {
+            CreateError::Api(ApiError::Rejected(error)) => rejection(error),
             CreateError::Api(error) => error.into(),
             CreateError::Engine { status, message } => {
                 HttpError { status: StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY), message }
@@ -98,7 +108,20 @@ async fn place(context: &Context, mut draft: Draft) -> Result<CreatedContainer, 
     }
 }
 
-/// Returns nodes whose containers may keep `wanted` from being placed, those with its ports first.
+/// Converts the store's rejection of a container. Unlike errors of the swarm API, it has no gRPC
+/// prefix. It is never a 404, which would make the client pull the image.
+fn rejection(error: ApplyError) -> HttpError {
+    let message = error.to_string();
+    match HttpError::from(error) {
+        error if matches!(error.status, StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND) => {
+            HttpError::invalid(message)
+        }
+        error => error,
+    }
+}
+
+/// Returns the nodes whose containers may prevent `wanted` from being placed. Nodes that use one of
+/// its ports come first.
 fn nodes_in_the_way(state: &State, wanted: &ClusterContainer) -> Vec<NodeId> {
     let numbers: BTreeSet<u16> = wanted.ports.iter().map(|port| port.published_port).collect();
     let has_port = |other: &&Arc<ClusterContainer>| {
@@ -109,7 +132,8 @@ fn nodes_in_the_way(state: &State, wanted: &ClusterContainer) -> Vec<NodeId> {
     nodes.filter(|node| seen.insert(*node)).take(SYNCED_NODES_MAX).collect()
 }
 
-/// Makes `nodes` report. Returns whether a container that they had in `before` is gone.
+/// Asks `nodes` to report their containers. Returns whether any container that was on these nodes
+/// in `before` has since been removed.
 async fn frees_anything(context: &Context, before: &State, nodes: Vec<NodeId>) -> Result<bool, HttpError> {
     join_all(nodes.iter().map(|node| sync(context, *node)).collect::<Vec<_>>()).await;
     let after = context.api.state()?;
@@ -125,15 +149,42 @@ pub(crate) async fn explain_request(call: Call) -> Result<HttpResponse, HttpErro
     let state = &snapshot.state;
     let mut draft = Draft::new(&call.context, state, None, &call.query, &call.body).await?;
     let name = draft.name.clone().unwrap_or_default();
-    if let Some(owner) = state.container_named(&name) {
-        return Err(ApplyError::ContainerNameTaken { name, owner: owner.public_id() }.into());
-    }
-    let mut explained = explanation(state, &draft.container(&call.context, name.clone()));
-    if explained.node.is_empty() && draft.image_holders().is_some() {
+    let mut container = draft.container(&call.context, name.clone());
+    let writes = vec![ContainerChange::Create(Box::new(container.clone())).to(&container)];
+    state
+        .clone()
+        .apply(state.applied() + 1, 0, Command { writes, ..Command::default() })
+        .map_err(rejection)?;
+
+    let (mut scheduler, mut warnings) = (Scheduler::new(state), Vec::new());
+    if let Some(holders) = draft.image_holders()
+        && scheduler.choose_node(state, &container).is_err()
+    {
+        let nodes = if holders.is_empty() { "no node" } else { "no suitable node" };
+        warnings.push(format!("{nodes} has the image {}, so it must be pulled first", draft.spec.image));
         draft.assume_pulled();
-        explained = explanation(state, &draft.container(&call.context, name));
+        container = draft.container(&call.context, name);
     }
+    if let (Some(name), Ok(node)) = (&draft.name, scheduler.choose_node(state, &container)) {
+        check_name_on_engine(&call.context, node, name).await?;
+    }
+    let explained = v1::ContainerExplanation { warnings, ..explanation(state, &container) };
     Ok(snapshot.mark(body::json(StatusCode::OK, &explained)))
+}
+
+/// Fails if the engine of `node` has a container named `name`, which the cluster may not know.
+async fn check_name_on_engine(context: &Context, node: NodeId, name: &str) -> Result<(), HttpError> {
+    let target = format!("/containers/{name}/json");
+    let reply = engines::fetch(context, node, Method::GET, &target, Bytes::new()).await;
+    let Ok((StatusCode::OK, bytes)) = reply else { return Ok(()) };
+    let found: Value = remote::parse(&bytes, CONTAINER_VALUES_MAX)?;
+    // The engine also matches ID prefixes.
+    match found["Id"].as_str().filter(|id| is_engine_id(id) && found["Name"] == format!("/{name}")) {
+        Some(id) => {
+            Err(ApplyError::ContainerNameTaken { name: name.to_owned(), owner: id.to_owned() }.into())
+        }
+        None => Ok(()),
+    }
 }
 
 /// `GET /shoal/v1/explain?container`
@@ -153,5 +204,5 @@ fn explanation(state: &State, container: &ClusterContainer) -> v1::ContainerExpl
         Err(message) => (String::new(), message),
     };
     let placement = explain::explanation(state, &Explanation { tasks: Vec::new(), nodes });
-    v1::ContainerExplanation { name: container.name.clone(), node, message, placement }
+    v1::ContainerExplanation { name: container.name.clone(), node, message, placement, warnings: Vec::new() }
 }

@@ -11,10 +11,11 @@ use shoal_core::image::Reference;
 use shoal_core::model::limits::SERVICE_BYTES_MAX;
 use shoal_core::model::{
     ClusterContainer, ClusterContainerSpec, ClusterVolume, ContainerId, CreateRequest, ExpressionKind,
-    NodeId, NodeRestriction, PortConfig, ResolvedImage, Resources, RestrictionCause, Secret,
+    NodeId, NodeRestriction, Platform, PortConfig, ResolvedImage, Resources, RestrictionCause, Secret,
 };
 use shoal_core::store::State;
 
+use super::addresses;
 use super::find::find;
 use super::json::{self, items, text};
 use super::settings::{self, Storage};
@@ -24,10 +25,11 @@ use crate::context::Context;
 use crate::error::HttpError;
 use crate::handlers::networks::resolve as resolve_network;
 use crate::query::{Query, escape};
+use crate::remote;
 use crate::route::ApiVersion;
 
-/// Maximum number of volumes, networks or containers that a request refers to. Each may cost a
-/// request to every node.
+/// Maximum number of volumes, networks or containers that a request refers to. Resolving each
+/// reference may take a request to every node.
 const REFERENCES_MAX: usize = 128;
 /// Maximum number of exposed ports that are taken from a worker's image.
 const WORKER_PORTS_MAX: usize = 64;
@@ -36,7 +38,7 @@ const IMAGE_VALUES_MAX: usize = 20_000;
 
 /// A container that is ready to be scheduled.
 pub(super) struct Draft {
-    /// `None` if the client did not choose one.
+    /// `None` if the client did not specify a name.
     pub(super) name: Option<String>,
     pub(super) spec: ClusterContainerSpec,
     pub(super) ports: Vec<PortConfig>,
@@ -46,8 +48,8 @@ pub(super) struct Draft {
 }
 
 impl Draft {
-    /// Validates a create request and resolves its references. If no node has the image, the
-    /// container is restricted to no nodes.
+    /// Validates a create request and resolves its references. If no node has the image, the draft
+    /// gets an image restriction that excludes every node.
     pub(super) async fn new(
         context: &Context,
         state: &State,
@@ -74,8 +76,8 @@ impl Draft {
         let exposed = resolver.image().await?;
         let ports = settings::ports(&mut resolver.body, &exposed)?;
         resolver.image_affinities().await;
-        resolver.networks().await?;
-        resolver.dependencies().await?;
+        resolver.networks().await.map_err(not_a_missing_image)?;
+        resolver.dependencies().await.map_err(not_a_missing_image)?;
         let volumes = resolver.storage().await?;
         let Resolver { mut spec, body, .. } = resolver;
         let request = CreateRequest {
@@ -97,7 +99,8 @@ impl Draft {
         ClusterContainer { id, name, spec, ports, ..ClusterContainer::default() }
     }
 
-    /// Returns the nodes that have the image, if no manager has it.
+    /// Returns the nodes that have the image. Returns `None` if a manager has it, because any node
+    /// can then get a copy.
     pub(super) fn image_holders(&self) -> Option<&BTreeSet<NodeId>> {
         self.spec.restrictions.iter().find(|it| it.cause == RestrictionCause::Image).map(|it| &it.nodes)
     }
@@ -116,6 +119,11 @@ struct Resolver<'a> {
     is_rescheduled: bool,
 }
 
+/// Turns a 404 into a 400, because clients respond to any 404 by pulling the image.
+fn not_a_missing_image(error: HttpError) -> HttpError {
+    if error.status == StatusCode::NOT_FOUND { HttpError::invalid(error.message) } else { error }
+}
+
 fn check_count(count: usize, kind: &str) -> Result<(), HttpError> {
     if count > REFERENCES_MAX {
         return Err(HttpError::invalid(format!("too many {kind}: expected at most {REFERENCES_MAX}")));
@@ -123,9 +131,13 @@ fn check_count(count: usize, kind: &str) -> Result<(), HttpError> {
     Ok(())
 }
 
-fn exposed_ports(image: &[u8]) -> Result<Vec<String>, HttpError> {
-    let image: Value = json::response(image, IMAGE_VALUES_MAX)?;
-    Ok(image["Config"]["ExposedPorts"].as_object().into_iter().flat_map(Map::keys).cloned().collect())
+fn exposed_ports(image: &Value) -> impl Iterator<Item = String> {
+    image["Config"]["ExposedPorts"].as_object().into_iter().flat_map(Map::keys).cloned()
+}
+
+fn has_several_platforms(state: &State) -> bool {
+    let mut platforms = state.nodes().filter_map(|node| Some(&node.description.as_ref()?.platform));
+    platforms.next().is_some_and(|first| platforms.any(|other| other != first))
 }
 
 /// Splits a link into the container and its alias. Inspect shows links as `/db:/web/alias`.
@@ -144,23 +156,25 @@ impl Resolver<'_> {
         let needs_ports = settings::uses_exposed_ports(&self.body);
         if let Some(image) = self.context.api.find_image(&self.spec.image, None).await? {
             self.spec.resolved_image = Some(ResolvedImage::Engine(image));
-            if !needs_ports {
+            if !needs_ports && !has_several_platforms(self.state) {
                 return Ok(Vec::new());
             }
             let target = format!("/images/{}/json", image.id);
-            return match engines::fetch(self.context, image.node, Method::GET, &target, Bytes::new()).await? {
-                (StatusCode::OK, bytes) => exposed_ports(&bytes),
-                _ => Err(no_such_image(&self.spec.image)),
-            };
+            let reply = engines::fetch(self.context, image.node, Method::GET, &target, Bytes::new()).await?;
+            let (StatusCode::OK, bytes) = reply else { return Err(no_such_image(&self.spec.image)) };
+            let image: Value = remote::parse(&bytes, IMAGE_VALUES_MAX)?;
+            let [os, architecture] = ["Os", "Architecture"].map(|field| text(&image[field]).to_owned());
+            self.spec.platform = (!architecture.is_empty()).then_some(Platform { os, architecture });
+            return Ok(exposed_ports(&image).filter(|_| needs_ports).collect());
         }
         let target = format!("/images/{}/json", escape(&Reference::parse(&self.spec.image).exact()));
         let replies = engines::gather(self.context, self.state, Method::GET, &target, LIST_TIMEOUT).await;
         let (mut holders, mut exposed) = (Vec::new(), BTreeSet::new());
         for (node, reply) in replies {
             let Ok((StatusCode::OK, bytes)) = reply else { continue };
-            let Ok(ports) = exposed_ports(&bytes) else { continue };
+            let Ok(image) = remote::parse(&bytes, IMAGE_VALUES_MAX) else { continue };
             holders.push(node.id);
-            exposed.extend(ports.into_iter().filter(|_| needs_ports).take(WORKER_PORTS_MAX));
+            exposed.extend(exposed_ports(&image).filter(|_| needs_ports).take(WORKER_PORTS_MAX));
         }
         self.restrict(RestrictionCause::Image, holders);
         Ok(exposed.into_iter().collect())
@@ -175,7 +189,8 @@ impl Resolver<'_> {
         }
     }
 
-    /// Checks that the networks exist, and pins the container to the node of a local network.
+    /// Checks that the networks exist, and pins the container to the node of any node-local network
+    /// that it uses.
     async fn networks(&mut self) -> Result<(), HttpError> {
         let wanted = shoal_runtime_docker::wanted(&self.body);
         check_count(wanted.len(), "networks")?;
@@ -187,10 +202,16 @@ impl Resolver<'_> {
                 if is_exact { None } else { networks::locate(self.context, self.state, &network).await? };
             let name = match (local, overlay) {
                 (Some((node, _)), _) => {
-                    self.restrict(RestrictionCause::Dependency(format!("network {network}")), [node]);
+                    self.restrict(RestrictionCause::Network(network.clone()), [node]);
                     network.rsplit('/').next().unwrap_or(&network).to_owned()
                 }
-                (None, Some(overlay)) => overlay.spec.name.clone(),
+                (None, Some(overlay)) => {
+                    let endpoints = self.body.pointer_mut("/NetworkingConfig/EndpointsConfig");
+                    if let Some(endpoint) = endpoints.and_then(|endpoints| endpoints.get_mut(&network)) {
+                        addresses::take(endpoint, &overlay, &mut self.spec.addresses)?;
+                    }
+                    overlay.spec.name.clone()
+                }
                 (None, None) => return Err(HttpError::not_found(format!("network {network} not found"))),
             };
             if self.body["HostConfig"]["NetworkMode"] == network {
@@ -199,7 +220,8 @@ impl Resolver<'_> {
             if let Some(Value::Object(endpoints)) = self.body.pointer_mut("/NetworkingConfig/EndpointsConfig")
                 && let Some(mut endpoint) = endpoints.remove(&network)
             {
-                // The engine prefers the ID, but knows an overlay under the ID of its own bridge.
+                // Remove the cluster's network ID. The engine would prefer it to the name, but
+                // knows an overlay only by the ID of its local bridge.
                 endpoint.as_object_mut().and_then(|endpoint| endpoint.remove("NetworkID"));
                 endpoints.insert(name, endpoint);
             }
@@ -207,7 +229,8 @@ impl Resolver<'_> {
         Ok(())
     }
 
-    /// Keeps the container on the node of those whose namespaces, volumes or legacy links it uses.
+    /// Requires the container to run on the same node as the containers whose namespaces, volumes
+    /// or legacy links it uses.
     async fn dependencies(&mut self) -> Result<(), HttpError> {
         let mut host = self.body["HostConfig"].take();
         check_count(items(&host["VolumesFrom"]).chain(items(&host["Links"])).count(), "linked containers")?;
@@ -220,11 +243,11 @@ impl Resolver<'_> {
             let (other, mode) = text(from).split_at(text(from).find(':').unwrap_or_else(|| text(from).len()));
             *from = json!(format!("{}{mode}", self.depend_on(other).await?));
         }
-        // In other networks, a link is only a DNS alias.
+        // Links require the same node only on the default bridge. In other networks, a link is just
+        // a DNS alias.
         if matches!(text(&host["NetworkMode"]), "" | "default" | "bridge") {
             for link in json::items_mut(&mut host, "Links") {
                 let (other, alias) = split_link(text(link));
-                // A 404 would make the client pull the image.
                 let other = self.depend_on(other).await.map_err(|error| match error.status {
                     StatusCode::NOT_FOUND => {
                         HttpError::invalid(format!("could not get container for {other}: {error}"))
@@ -238,7 +261,8 @@ impl Resolver<'_> {
         Ok(())
     }
 
-    /// Adds a dependency. Returns a reference to the container that its engine understands.
+    /// Adds a dependency on the container `wanted`. Returns a name or ID by which the engine knows
+    /// that container.
     async fn depend_on(&mut self, wanted: &str) -> Result<String, HttpError> {
         let found = find(self.context, wanted).await?;
         let node = found.existing_node()?;
@@ -247,7 +271,7 @@ impl Resolver<'_> {
             Some(record) => self.spec.dependencies.push(record.id),
             None => self.restrict(RestrictionCause::Dependency(found.name.clone()), [node]),
         }
-        // Only the name survives rescheduling.
+        // Rescheduling changes a container's ID but not its name.
         Ok(if self.is_rescheduled || wanted == found.name { found.name } else { found.id })
     }
 
@@ -264,9 +288,14 @@ impl Resolver<'_> {
         let (recorded, unknown): (Vec<_>, Vec<_>) =
             storage.volumes.into_values().partition(|it| self.state.cluster_volume(&it.name).is_some());
         self.spec.volumes.extend(recorded.into_iter().map(|volume| volume.name));
+        // What nodes claim about their images and volumes is not the client's choice.
+        let is_chosen = |cause: &_| !matches!(cause, RestrictionCause::Image | RestrictionCause::Volume(_));
+        let selects_node = self.spec.expressions.iter().any(|it| !it.is_soft)
+            || !self.spec.dependencies.is_empty()
+            || self.spec.restrictions.iter().any(|it| it.nodes.len() == 1 && is_chosen(&it.cause));
         let mut new = Vec::new();
         for volume in unknown {
-            let holders = volumes::holders(self.context, self.state, &volume.name).await?;
+            let holders = volumes::holders(self.context, self.state, &volume.name, selects_node).await?;
             if holders.is_empty() {
                 self.spec.volumes.push(volume.name.clone());
                 new.push(volume);

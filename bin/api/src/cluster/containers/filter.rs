@@ -1,7 +1,8 @@
 //! The parameters and filters of `GET /containers/json`.
 //!
-//! Engines evaluate the filters on runtime state. The manager evaluates those on identity, for which
-//! the cluster state is authoritative.
+//! The engines evaluate filters on runtime properties, such as `status`. The manager evaluates
+//! filters on identity, such as `name` and `node`, because the cluster state is authoritative for
+//! these.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,8 @@ use shoal_core::store::State;
 use super::find::find;
 use super::inspect;
 use super::list::Entry;
-use super::view::{COMPOSE_PREFIX, health_name};
+use super::view::health_name;
+use crate::cluster::COMPOSE_PREFIX;
 use crate::context::Context;
 use crate::error::HttpError;
 use crate::handlers::networks::resolve as resolve_network;
@@ -150,7 +152,8 @@ impl Selection {
         });
     }
 
-    /// Evaluates the engines' filters for an entry that was filled in from the state.
+    /// Applies the engine-side filters to an entry that no engine reported, and that was built from
+    /// the cluster state instead.
     fn passes_engine_filters(&self, Entry { found, summary, .. }: &Entry) -> bool {
         let has_port = |wanted: &str, is_public: bool| {
             let (range, protocol) = wanted.split_once('/').unwrap_or((wanted, "tcp"));

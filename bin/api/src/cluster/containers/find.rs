@@ -63,7 +63,7 @@ impl Found {
         if let Some(task) = &self.task {
             return Ok(Target::of_task(task, engine));
         }
-        let audit_log = self.record.as_ref().map_or(ObjectId::Cluster, |it| ObjectId::Container(it.id));
+        let audit_log = self.record.as_ref().map_or(ObjectId::CONTAINERS, |it| ObjectId::Container(it.id));
         Ok(Target { engine, id: self.id.clone(), name: format!("container {}", self.name), audit_log })
     }
 }
@@ -82,7 +82,8 @@ pub(super) async fn find(context: &Context, wanted: &str) -> Result<Found, HttpE
     if !is_name(name) && !name.starts_with(|first: char| first.is_ascii_hexdigit()) || name.contains('/') {
         return Err(no_such_container(wanted));
     }
-    // The local state is tried first, so that existing containers do not depend on a quorum.
+    // Try the local copy of the cluster state first, so that existing containers can be found
+    // without a quorum.
     let mut state = context.api.state()?;
     let node =
         node.map(|node| node_named(&state, node).ok_or_else(|| no_such_container(wanted))).transpose()?;
@@ -96,11 +97,9 @@ pub(super) async fn find(context: &Context, wanted: &str) -> Result<Found, HttpE
     if let (Some(_), Err(error)) = (node, &reply) {
         return Err(error.clone());
     }
-    if with_prefix(&state, name).next().is_none() {
-        state = context.read().await?.state;
-        if let Some(found) = in_state(&state, name)?.filter(is_on_node) {
-            return Ok(found);
-        }
+    state = context.read().await?.state;
+    if let Some(found) = in_state(&state, name)?.filter(is_on_node) {
+        return Ok(found);
     }
     let mut matches: Vec<Found> = unmanaged(&state, first, name, &reply).into_iter().collect();
     // As in Docker, a name takes precedence over an ID prefix.
@@ -110,12 +109,18 @@ pub(super) async fn find(context: &Context, wanted: &str) -> Result<Found, HttpE
     if matches.len() > 1 {
         return Err(HttpError::invalid(format!("multiple IDs found with provided prefix: {name}")));
     }
-    if matches.is_empty() && node.is_none() {
+    // A short prefix such as `db` may also be a name on another node. Neither takes precedence: the
+    // client could mean that container, or the node could be trying to capture the prefix.
+    let is_prefix = matches.first().is_some_and(|found| found.name != name && name.len() < SHORT_ID_LEN);
+    if node.is_none() && (matches.is_empty() || is_prefix) {
         let replies = engines::gather(context, &state, Method::GET, &target, LIST_TIMEOUT).await;
-        matches.extend(replies.iter().filter_map(|(node, reply)| unmanaged(&state, node.id, name, reply)));
+        let others = replies.iter().filter_map(|(node, reply)| unmanaged(&state, node.id, name, reply));
+        matches.extend(others.filter(|found| !is_prefix || found.name == name));
     }
     if matches.len() > 1 {
-        return Err(HttpError::conflict(format!("several nodes have a container {name}: use NODE/{name}")));
+        return Err(HttpError::conflict(format!(
+            "several containers match {name}: use NODE/{name} or a longer ID"
+        )));
     }
     matches.pop().ok_or_else(|| no_such_container(wanted))
 }
@@ -129,8 +134,7 @@ pub(super) fn node_named(state: &State, wanted: &str) -> Option<NodeId> {
 
 /// Returns the cluster containers whose public ID starts with `prefix`.
 fn with_prefix<'a>(state: &'a State, prefix: &'a str) -> impl Iterator<Item = &'a Arc<ClusterContainer>> {
-    let waiting =
-        state.containers().filter(move |it| it.engine_id.is_empty() && it.public_id().starts_with(prefix));
+    let waiting = state.unfinished_containers().filter(move |it| it.public_id().starts_with(prefix));
     state.containers_with_id_prefix(prefix).chain(waiting)
 }
 
@@ -150,17 +154,19 @@ pub(super) fn imitates_record(state: &State, node: NodeId, id: &str, name: &str)
     let is_copy = |copy: &Arc<ClusterContainer>| {
         copy.engine_id == id || copy.engine_id.is_empty() && copy.node == Some(node) && copy.name == name
     };
-    state.containers_with_id_prefix(id.get(..SHORT_ID_LEN).unwrap_or(id)).next().is_some()
+    with_prefix(state, id.get(..SHORT_ID_LEN).unwrap_or(id)).next().is_some()
         || state.container_named(name).is_some()
         || state.obsolete_containers().any(is_copy)
 }
 
-/// Reads a node's response to an inspect request for `wanted`.
+/// Identifies the container in a node's response to an inspect request for `wanted`. Returns `None`
+/// if it does not match `wanted`, or if it imitates a cluster container or task.
 fn unmanaged(state: &State, node: NodeId, wanted: &str, reply: &Reply) -> Option<Found> {
     let Ok((StatusCode::OK, bytes)) = reply else { return None };
     let id = remote::field(bytes, "Id").ok().filter(|id| is_engine_id(id))?;
     let name = remote::field(bytes, "Name").ok()?.strip_prefix('/').filter(|name| is_name(name))?.to_owned();
-    // With `NODE/NAME`, the client may mean a container that has the name of a cluster container.
+    // Skip the name check if the client asked for this exact name. With `NODE/NAME`, it may mean an
+    // unmanaged container that has the same name as a cluster container.
     let other_name = if name == wanted { "" } else { &name };
     let is_obsolete = state.obsolete_containers().any(|copy| copy.node == Some(node) && copy.name == name);
     if name != wanted && !id.starts_with(wanted)

@@ -8,6 +8,7 @@ use shoal_core::store::State;
 
 use super::find::{Found, no_such_container};
 use super::json::{self, text};
+use super::settings;
 use super::view::{self, Summary};
 use crate::body::{self, HttpResponse};
 use crate::cluster::engines;
@@ -54,9 +55,9 @@ pub(super) async fn created_at(context: &Context, found: &Found) -> Result<u64, 
 
 async fn fetch(context: &Context, found: &Found, target: &str) -> Result<Value, HttpError> {
     match engines::fetch(context, found.existing_node()?, Method::GET, target, Bytes::new()).await? {
-        // Clients use the returned ID in their next request.
+        // Verify the ID, because clients use it in their next request.
         (StatusCode::OK, bytes) if remote::field(&bytes, "Id")? == found.id => {
-            json::response(&bytes, VALUES_MAX)
+            remote::parse(&bytes, VALUES_MAX)
         }
         (StatusCode::NOT_FOUND, _) => Err(no_such_container(&found.name)),
         (status, _) if status.is_success() => Err(remote::invalid("it describes another container")),
@@ -75,6 +76,7 @@ fn correct(state: &State, found: &Found, container: &mut Value) -> Result<(), Ht
     config["Labels"] = json!(labels);
     if let Some(record) = &found.record {
         config["Image"] = json!(record.spec.image);
+        settings::restore_shares(&mut container["HostConfig"], &record.spec.resources);
     }
     let ip = view::node_ip(state, found.node);
     for bindings in json::values_mut(container, "/NetworkSettings/Ports").filter_map(Value::as_array_mut) {
@@ -103,7 +105,8 @@ fn correct(state: &State, found: &Found, container: &mut Value) -> Result<(), Ht
     Ok(())
 }
 
-/// Describes a container whose engine cannot be asked, for the given reason.
+/// Describes a container from its record when its engine cannot be queried. `reason` explains why
+/// not.
 fn from_record(state: &State, found: &Found, record: &ClusterContainer, reason: &str) -> Value {
     let summary = Summary::from_state(state, found);
     let mut ports = Map::new();

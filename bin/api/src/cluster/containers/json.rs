@@ -2,11 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use crate::error::HttpError;
-use crate::remote;
 
 /// The top-level fields of a create request.
 const CONFIG_FIELDS: &str = "ArgsEscaped AttachStderr AttachStdin AttachStdout Cmd Cpuset Domainname \
@@ -19,11 +17,13 @@ const HOST_FIELDS: &str = "Binds CpuShares CpusetCpus DeviceCgroupRules DeviceRe
 /// The fields that older engines take from the top level if `HostConfig` does not set them.
 const LEGACY_FIELDS: &str = "CpuShares CpusetCpus Memory MemorySwap VolumeDriver";
 
-/// Gives the keys of an object the spelling that they have in `fields`, a space-separated list. Go
-/// matches field names case-insensitively. Other values are left for the engine to reject.
+/// Changes the case of an object's keys to match `fields`, a space-separated list. This mirrors Go,
+/// which matches field names case-insensitively. A value that is not an object is left for the
+/// engine to reject.
 ///
 /// # Errors
-/// 400 if two keys differ only in case, or a key is not ASCII. Go also folds `ſ` to `s`.
+/// 400 if two keys differ only in case, or a key is not ASCII. Non-ASCII keys are rejected because
+/// Go treats `ſ` as `s`.
 pub(super) fn fold(value: &mut Value, fields: &str) -> Result<(), HttpError> {
     let Value::Object(object) = value else { return Ok(()) };
     let mut seen = BTreeSet::new();
@@ -123,16 +123,4 @@ pub(super) fn strings(value: &Value, path: &str) -> Result<BTreeMap<String, Stri
     let read = serde_json::from_value::<Option<BTreeMap<String, Option<String>>>>(value.clone());
     let pairs = read.map_err(|_| HttpError::field(path, "expected an object of strings"))?;
     Ok(pairs.into_iter().flatten().map(|(key, value)| (key, value.unwrap_or_default())).collect())
-}
-
-/// Parses an engine's response with at most about `values_max` values. The limit on its size is not
-/// enough, because a short value such as `{}` takes far more memory once it is parsed.
-///
-/// # Errors
-/// 502 if the response is malformed or has more values.
-pub(super) fn response<T: DeserializeOwned>(bytes: &[u8], values_max: usize) -> Result<T, HttpError> {
-    if bytes.iter().filter(|byte| matches!(byte, b',' | b'{' | b'[')).count() > values_max {
-        return Err(remote::invalid(format!("more than {values_max} values")));
-    }
-    serde_json::from_slice(bytes).map_err(|_| remote::invalid("malformed JSON"))
 }

@@ -1,4 +1,5 @@
-//! Merges the container lists of all engines, and fills in silent nodes from the state.
+//! Merges the container lists of all engines. If a node does not respond, its containers are taken
+//! from the cluster state.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -13,7 +14,7 @@ use super::filter::Selection;
 use super::find::{Found, imitates_record};
 use super::settings::is_name;
 use super::view::{Summary, node_ip};
-use super::{json, version_prefix};
+use super::version_prefix;
 use crate::body::{self, HttpResponse};
 use crate::cluster::engines::{self, LIST_TIMEOUT, Reply};
 use crate::context::Context;
@@ -22,7 +23,7 @@ use crate::handlers::forward;
 use crate::route::{Call, RequestPath};
 use crate::{remote, stale};
 
-/// Time that a list waits for a node that must measure its containers.
+/// Timeout for a node's response when the client has requested container sizes.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of JSON values in one node's list, enough for about 5,000 containers.
 const VALUES_MAX: usize = 400_000;
@@ -35,7 +36,7 @@ pub(super) struct Entry {
     pub(super) created_at: u64,
     /// Whether an engine reported the container.
     pub(super) is_reported: bool,
-    /// Whether the labels come from the state or from a manager.
+    /// Whether the labels come from a trusted source: the cluster state or a manager's engine.
     pub(super) is_trusted: bool,
 }
 
@@ -52,7 +53,7 @@ pub(super) async fn list(call: Call) -> Result<HttpResponse, HttpError> {
     Ok(response)
 }
 
-/// Returns the selected containers, newest first, and whether the state was up to date.
+/// Returns the selected containers, newest first, and whether the cluster state was up to date.
 pub(super) async fn collect(
     context: &Context,
     path: &RequestPath,
@@ -61,13 +62,15 @@ pub(super) async fn collect(
     let before = context.api.state()?;
     let target = format!("{}/containers/json?{}", version_prefix(path), selection.engine_query());
     let timeout = if selection.has_size { SIZE_TIMEOUT } else { LIST_TIMEOUT };
-    // The read makes the local state include containers that were created through other managers.
+    // The read brings the local copy of the cluster state up to date, so that it includes
+    // containers that were created through other managers.
     let (read, mut replies) = tokio::join!(
         tokio::time::timeout(LIST_TIMEOUT, context.read()),
         engines::gather(context, &before, Method::GET, &target, timeout)
     );
     let (state, own) = (context.api.state()?, context.api.local().node_id);
-    // If several nodes report the same ID, as those that share an engine do, the first one counts.
+    // Nodes that share an engine report the same containers. The first report of an ID is used, so
+    // sort the most trusted nodes first.
     replies.sort_by_key(|(node, _)| (Some(node.id) != own, node.manager.is_none()));
     if let Some((_, Ok((StatusCode::BAD_REQUEST, bytes)))) = replies.first().filter(|it| Some(it.0.id) == own)
     {
@@ -80,7 +83,7 @@ pub(super) async fn collect(
     Ok((entries, matches!(read, Ok(Ok(snapshot)) if snapshot.is_fresh())))
 }
 
-/// Merges the `replies`. `before` is the state when the engines were asked.
+/// Merges the `replies`. `before` is the cluster state from before the engines were queried.
 fn merge(before: &State, state: &State, replies: Vec<(Arc<Node>, Reply)>) -> Vec<Entry> {
     let mut merger = Merger { state, tasks: HashMap::new(), seen: HashSet::new(), entries: Vec::new() };
     for task in state.tasks().filter(|task| is_engine_id(forward::container_id(task))) {
@@ -89,7 +92,7 @@ fn merge(before: &State, state: &State, replies: Vec<(Arc<Node>, Reply)>) -> Vec
     let mut responsive = HashSet::new();
     for (node, reply) in replies {
         let Ok((StatusCode::OK, bytes)) = reply else { continue };
-        let Ok(summaries) = json::response::<Vec<Summary>>(&bytes, VALUES_MAX) else { continue };
+        let Ok(summaries) = remote::parse::<Vec<Summary>>(&bytes, VALUES_MAX) else { continue };
         responsive.insert(Some(node.id));
         let ip = node_ip(state, Some(node.id)).map(|ip| ip.to_string());
         for summary in summaries {
@@ -100,8 +103,8 @@ fn merge(before: &State, state: &State, replies: Vec<(Arc<Node>, Reply)>) -> Vec
     }
     for record in state.containers().filter(|record| {
         record.engine_id.is_empty() || {
-            // An engine omits a container that it had when it was asked only if it does not pass the
-            // filters or has been removed.
+            // Do not add a container that existed before the query and whose engine responded. If
+            // the engine omitted it, it did not match the filters or has been removed.
             let existed = before.container(record.id).is_some_and(|old| old.engine_id == record.engine_id);
             !(existed && responsive.contains(&record.node))
         }

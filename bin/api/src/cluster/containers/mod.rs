@@ -1,5 +1,6 @@
-//! The container endpoints of the cluster endpoint.
+//! The container routes of the cluster endpoint.
 
+mod addresses;
 mod change;
 mod create;
 mod draft;
@@ -17,8 +18,8 @@ use std::time::Duration;
 use axum::extract::{FromRequest as _, Request};
 use hyper::{StatusCode, Uri};
 use serde_json::json;
-use shoal_core::model::{ContainerState, NodeId, TaskId};
-use shoal_core::store::State;
+use shoal_core::model::{ClusterContainerSpec, ContainerState, NodeId, TaskId};
+use shoal_core::store::{ContainerChange, State};
 
 pub(crate) use self::create::{explain_existing, explain_request};
 use self::find::{Found, find, no_such_container, node_named};
@@ -102,7 +103,8 @@ async fn container(
         (["wait"], _) if query.get("condition") == Some("removed") => {
             return Ok(change::forget_after_wait(Arc::clone(context), record, response));
         }
-        // The names and ports of an exited container do not resolve until its start is recorded.
+        // Wait until the start is recorded. Until then, the container still counts as exited, so
+        // its DNS names and ingress ports do not work.
         (["start" | "restart"], Some(node)) if record.state == ContainerState::Exited => {
             sync(context, node).await
         }
@@ -141,7 +143,7 @@ pub(super) async fn exec(
         return Ok(response);
     }
     let bytes = body::collect(response.into_body(), body::BODY_BYTES_MAX).await?;
-    let mut described: serde_json::Value = json::response(&bytes, 10_000)?;
+    let mut described: serde_json::Value = remote::parse(&bytes, 10_000)?;
     if !described.is_object() || json::fold(&mut described, "ID ContainerID").is_err() {
         return Err(remote::invalid("malformed exec description"));
     }
@@ -161,7 +163,8 @@ pub(super) async fn commit(
     let is_kept = |pair: &&str| !matches!(pair.split('=').next(), Some("" | "container" | "repo" | "tag"));
     let mut pairs = vec![format!("container={}", escape(&found.id))];
     pairs.extend(request.uri().query().unwrap_or_default().split('&').filter(is_kept).map(str::to_owned));
-    // An image inherits the container's labels, but its containers must not pass for this one.
+    // The image inherits the container's labels. Clear the ownership labels, so that containers
+    // created from the image are not mistaken for this container.
     let ownership = view::OWNERSHIP_LABELS.iter().filter(|_| found.record.is_some());
     pairs.extend(ownership.map(|label| format!("changes={}", escape(&format!("LABEL {label}=\"\"")))));
     *request.uri_mut() = uri(path, "/commit", Some(&pairs.join("&")))?;
@@ -191,8 +194,9 @@ pub(super) async fn connection(
     let mut wanted = json::object(&body::read(incoming).await?, "Container EndpointConfig")?;
     let found = find(context, json::text(&wanted["Container"])).await?;
     let (host, state) = (host_of(context, &found)?, context.read().await?.state);
-    let network = match (networks::resolve(&state, network), network.split_once('/')) {
-        (Ok(overlay), _) => overlay.spec.name.clone(),
+    let overlay = networks::resolve(&state, network).ok();
+    let network = match (&overlay, network.split_once('/')) {
+        (Some(overlay), _) => overlay.spec.name.clone(),
         (_, None) => network.to_owned(),
         (_, Some((node, name))) if node_named(&state, node) == found.node => name.to_owned(),
         _ => {
@@ -200,16 +204,27 @@ pub(super) async fn connection(
         }
     };
     wanted["Container"] = json!(found.id);
-    // The engine knows an overlay under the ID of its own bridge.
+    // Remove the cluster's network ID, because the engine knows an overlay only by the ID of its
+    // local bridge.
     json::fold_at(&mut wanted, "/EndpointConfig", "NetworkID")?;
     wanted.get_mut("EndpointConfig").and_then(|config| config.as_object_mut()?.remove("NetworkID"));
     parts.uri = uri(path, &format!("/networks/{}/{action}", escape(&network)), None)?;
-    let request = proxy::with_body(parts, wanted.to_string().into());
-    if action == "connect" {
-        containers::connect(context, host, request, &network).await
-    } else {
-        containers::disconnect(context, host, request, &network).await
+    if action == "disconnect" {
+        let request = proxy::with_body(parts, wanted.to_string().into());
+        return containers::disconnect(context, host, request, &network).await;
     }
+    let mut changed = None;
+    if let (Some(record), Some(overlay)) = (&found.record, &overlay) {
+        let mut spec = ClusterContainerSpec::clone(&record.spec);
+        addresses::take(&mut wanted["EndpointConfig"], overlay, &mut spec.addresses)?;
+        changed = (spec != *record.spec).then_some((record, spec));
+    }
+    let request = proxy::with_body(parts, wanted.to_string().into());
+    let connect = containers::connect(context, host, request, &network);
+    let Some((record, spec)) = changed else { return connect.await };
+    let changes = (ContainerChange::Spec(Arc::new(spec)), ContainerChange::Spec(Arc::clone(&record.spec)));
+    let description = format!("set the address of container {} in network {network}", record.name);
+    change::reserve_then(context, record, changes, description, connect).await
 }
 
 fn host_of(context: &Context, found: &Found) -> Result<Host, HttpError> {
@@ -217,7 +232,7 @@ fn host_of(context: &Context, found: &Found) -> Result<Host, HttpError> {
     Ok(Host { engine: found.target(context)?.engine, attachment })
 }
 
-/// Returns `/v1.44` for a path with that version, and an empty string for one without.
+/// Returns `/v1.44` for a path with that version, or an empty string for an unversioned path.
 fn version_prefix(path: &RequestPath) -> String {
     path.version().map(|version| format!("/v{version}")).unwrap_or_default()
 }
@@ -233,14 +248,15 @@ fn node_name(state: &State, node: NodeId) -> String {
     state.node(node).map_or_else(|| node.to_string(), |node| node.name().to_owned())
 }
 
-/// Makes a node report its containers. After a failure, it reports them later by itself.
+/// Asks a node to report its containers now. Errors are ignored, because the node also reports them
+/// periodically.
 async fn sync(context: &Context, node: NodeId) {
     if engines::engine_of(context, node).is_ok() {
         let _ = tokio::time::timeout(SYNC_WAIT, context.api.sync_containers(node)).await;
     }
 }
 
-/// Runs an operation with several steps to its end, even if the client disconnects.
+/// Runs a multi-step operation to completion, even if the client disconnects.
 async fn detached(
     operation: impl Future<Output = Result<HttpResponse, HttpError>> + Send + 'static,
 ) -> Result<HttpResponse, HttpError> {

@@ -93,6 +93,14 @@ pub(super) fn resources(state: &State, host: &mut Value, current: &Resources) ->
     resources
 }
 
+/// Reverses the conversion of `CpuShares` by [`resources`] in an engine's `host` settings.
+pub(super) fn restore_shares(host: &mut Value, reserved: &Resources) {
+    let cores = reserved.nano_cpus / NANOS_PER_CORE;
+    if cores > 0 && host["CpuShares"] == cores * SHARES_PER_CORE && host["NanoCpus"] != reserved.nano_cpus {
+        host["CpuShares"] = json!(cores);
+    }
+}
+
 /// Returns whether the published ports depend on the ports that the image exposes.
 pub(super) fn uses_exposed_ports(request: &Value) -> bool {
     request["HostConfig"]["NetworkMode"] == "host" || request["HostConfig"]["PublishAllPorts"] == true

@@ -13,9 +13,8 @@ use shoal_core::store::State;
 
 use super::find::Found;
 use super::settings::protocol_name;
+use crate::cluster::COMPOSE_PREFIX;
 
-/// Prefix of the labels by which Compose finds its containers.
-pub(super) const COMPOSE_PREFIX: &str = "com.docker.compose.";
 /// The labels that a node adds to a cluster container.
 pub(super) const OWNERSHIP_LABELS: [&str; 4] = [
     CLUSTER_CONTAINER_ID.key,
@@ -32,7 +31,8 @@ pub(super) fn is_system_label(key: &str) -> bool {
         || [CONTAINER_LEASE.key, CONTAINER_NETWORKS.key, CONTAINER_RESOURCES.key].contains(&key)
 }
 
-/// Overlays the labels that an engine reports, which include the image's, with those in the state.
+/// Corrects the labels that an engine reports, which include the image's labels. Labels in the
+/// cluster state take precedence.
 pub(super) fn correct_labels(found: &Found, labels: &mut BTreeMap<String, String>) {
     let known = match (&found.record, &found.task) {
         (Some(record), _) => &record.spec.labels,
@@ -80,8 +80,8 @@ fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(reader: 
     Ok(Option::deserialize(reader)?.unwrap_or_default())
 }
 
-/// An entry of `GET /containers/json`. Every field has a type, so that one node cannot make the
-/// merged list unreadable for clients.
+/// An entry of `GET /containers/json`. All fields are typed, so that a malformed value from one
+/// node cannot make clients fail to parse the merged list.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Summary {
@@ -246,7 +246,8 @@ impl Summary {
         summary
     }
 
-    /// Applies what the state knows about the container. `node_ip` is the address of its node.
+    /// Overrides the engine's values with those in the cluster state. `node_ip` is the address of
+    /// its node.
     pub(super) fn correct(&mut self, state: &State, found: &Found, node_ip: Option<&str>) {
         // The other names are those of legacy links, such as `/web/db`.
         self.names.retain(|name| name.strip_prefix('/').is_some_and(|name| name.contains('/')));
@@ -264,7 +265,8 @@ impl Summary {
             self.ports.sort();
             self.ports.dedup();
         }
-        // Compose recreates a container whose network has another ID than the one it created.
+        // Show the cluster's network ID instead of the local bridge's. Compose recreates a
+        // container if this ID differs from the ID of the network that Compose created.
         for (name, endpoint) in &mut self.network_settings.networks {
             if let Some(network) = state.network_named(name) {
                 endpoint.network_id = network.id.to_string();

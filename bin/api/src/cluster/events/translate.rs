@@ -1,4 +1,4 @@
-//! Checks the events of one engine, and rewrites them in the cluster's terms.
+//! Checks the events of one engine, and replaces engine-local names and IDs with the cluster's.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,11 +12,12 @@ use shoal_core::model::{ClusterContainer, Node};
 use shoal_core::store::State;
 
 use super::owner::{self, Owner};
+use crate::cluster::COMPOSE_PREFIX;
 use crate::cluster::fleet::{is_manager, is_named, shares_engine};
 use crate::context::Context;
 use crate::query::Filters;
 
-/// The types of events that an engine can send. The others come from the cluster state.
+/// The types of events that an engine can send. Events of other types come from the cluster state.
 const TYPES: [&str; 7] = ["builder", "container", "daemon", "image", "network", "plugin", "volume"];
 /// Maximum number of entries in `Translator::known`.
 const KNOWN_MAX: usize = 8192;
@@ -45,7 +46,8 @@ struct Actor {
 }
 
 impl Event {
-    /// Returns whether the event may concern an assignment that `state` does not have yet.
+    /// Returns whether the event may be about a new container whose node assignment is not in
+    /// `state` yet.
     pub(super) fn is_ahead_of(&self, state: &State) -> bool {
         let attribute = |name: &str| self.actor.attributes.as_ref()?.get(name);
         let record = attribute("name").and_then(|name| state.container_named(name));
@@ -100,7 +102,7 @@ impl Translator {
         if kind == "container" {
             let owner = self.owner(state, &id, &name);
             if !is_manager(&node) {
-                attributes.retain(|key, _| !key.starts_with("com.docker.compose."));
+                attributes.retain(|key, _| !key.starts_with(COMPOSE_PREFIX));
             }
             match owner {
                 Owner::Foreign => return None,
@@ -125,7 +127,8 @@ impl Translator {
             return None;
         }
         if let Some(network) = state.network_named(&name).filter(|_| kind == "network") {
-            // This is the node's bridge for a cluster network, which has its own lifecycle events.
+            // This is the node's bridge for a cluster network. Keep only events about a container,
+            // such as `connect`, because the network's own events come from the cluster state.
             attributes.get("container")?;
             id = network.id.to_string();
         }
@@ -154,8 +157,8 @@ impl Translator {
         Some(format!("{json}\n").into())
     }
 
-    /// Applies the filters that the engine cannot evaluate, or that protect a client from the events
-    /// of unrelated containers.
+    /// Applies the filters that the engine cannot evaluate. Also reapplies others, so that an
+    /// untrusted node cannot send the client events of unrelated containers.
     fn passes(&self, kind: &str, id: &str, attributes: &BTreeMap<String, String>, node: &Node) -> bool {
         let attribute = |key: &str| attributes.get(key).map_or("", String::as_str);
         let image = attribute(if kind == "image" { "name" } else { "image" });

@@ -10,6 +10,7 @@ use shoal_core::model::{Digest, Node, ResolvedImage};
 use shoal_core::store::State;
 
 use crate::cluster::fleet::{Fleet, Object, is_manager, remove_respellings, text};
+use crate::cluster::shapes;
 use crate::query::Filters;
 
 /// An entry of an engine's image list.
@@ -56,7 +57,7 @@ impl Image {
     }
 }
 
-/// Returns the same text for all spellings of an image name.
+/// Normalizes an image name, so that `app` and `docker.io/library/app:latest` are equal.
 pub(super) fn canonical(name: &str) -> String {
     let reference = Reference::parse(name);
     let prefixes = ["index.docker.io/", "docker.io/", "library/"];
@@ -114,7 +115,7 @@ impl Catalog {
         Self { engines, owners, tags, on_managers }
     }
 
-    pub(super) async fn read(fleet: &Fleet<'_>, target: &str) -> Self {
+    pub(in crate::cluster) async fn read(fleet: &Fleet<'_>, target: &str) -> Self {
         Self::new(fleet.get(target).await)
     }
 
@@ -124,10 +125,11 @@ impl Catalog {
     }
 
     /// Returns one entry per image of `matching`, newest first. `matching` has the engines'
-    /// responses to `filters`, and `self` their complete lists.
+    /// responses to `filters`, and `self` has their unfiltered lists.
     pub(in crate::cluster) fn merge(&self, matching: &Self, filters: &Filters) -> Vec<Object> {
         let wants_dangling = filters.values("dangling").any(|value| matches!(value, "true" | "1"));
-        // Labels and times are part of an image's content, so the managers' verdict is final.
+        // Labels and creation times are the same for every copy of an image. If a manager's copy
+        // does not match such a filter, ignore workers that claim a match.
         let is_by_content =
             ["label", "before", "since", "until", "dangling"].iter().any(|it| filters.has(it));
         let is_overruled = |id| self.on_managers.contains(id) && !matching.on_managers.contains(id);
@@ -149,6 +151,7 @@ impl Catalog {
             }
             entries.entry(image.id).or_insert_with(|| {
                 let mut json = image.json.clone();
+                shapes::conform(node, &mut json, &shapes::IMAGE);
                 // The engine omits the tags that do not match a `reference` filter.
                 let tags = match filters.has("reference") {
                     true => owned(matching.tags_of(image.id)),

@@ -1,7 +1,6 @@
 //! Removes and prunes images on all engines. Nodes that are down keep their images.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
@@ -14,15 +13,13 @@ use super::catalog::{self, Catalog, Image, canonical};
 use super::tags::TIMEOUT;
 use super::{is_id_of, source};
 use crate::body::{self, HttpResponse};
+use crate::cluster::engines::PRUNE_TIMEOUT;
 use crate::cluster::fleet::{self, Failures, Fleet, Object, call, is_down, is_manager, string_map, text};
 use crate::cluster::objects::Target;
 use crate::context::Context;
 use crate::error::HttpError;
 use crate::handlers::prune::PruneFilter;
 use crate::query::{Filters, escape};
-
-/// Time that one engine has for pruning.
-const PRUNE_TIMEOUT: Duration = Duration::from_secs(600);
 
 fn users<'a>(state: &'a State, image: &'a Image) -> impl Iterator<Item = &'a ClusterContainer> {
     state.containers().map(AsRef::as_ref).filter(|it| image.provides(&it.spec.image, it.spec.resolved_image))
@@ -61,7 +58,8 @@ fn check_unused(state: &State, name: &str, image: &Image, force: bool) -> Result
     }))
 }
 
-/// Deletes a name or ID on one engine, and returns the engine's report. A missing image is no error.
+/// Deletes a name or ID on one engine, and returns the engine's report. A missing image is not an
+/// error.
 async fn delete(context: &Context, node: NodeId, name: &str, query: &str) -> Result<Vec<Object>, HttpError> {
     let target = format!("/images/{}?{query}", escape(name));
     match fleet::parse(call(context, node, Method::DELETE, &target, TIMEOUT).await) {
@@ -70,7 +68,7 @@ async fn delete(context: &Context, node: NodeId, name: &str, query: &str) -> Res
     }
 }
 
-/// Removes the entries that several engines have reported.
+/// Removes duplicate entries, which occur when several engines had the same image.
 fn deduplicate(report: &mut Vec<Object>) {
     let mut seen = BTreeSet::new();
     report
@@ -97,8 +95,10 @@ pub(in crate::cluster) async fn remove(
         return Err(HttpError::not_found(format!("No such image: {}", Reference::parse(name).exact())));
     };
     let catalog = Catalog::read(&fleet, "/images/json").await;
-    let is_last =
-        is_id_of(name, id) || catalog.tags_of(id).iter().all(|tag| canonical(tag) == canonical(name));
+    // A tag on a worker does not keep a manager's image.
+    let keepers = catalog.engines.iter().filter(|(node, _)| is_manager(node) || !is_manager(&first));
+    let mut tags = keepers.flat_map(|it| &it.1).filter(|image| image.id == id).flat_map(|image| &image.tags);
+    let is_last = is_id_of(name, id) || tags.all(|tag| canonical(tag) == canonical(name));
     if is_last && let Some(image) = catalog.engines.iter().flat_map(|it| &it.1).find(|image| image.id == id) {
         let state =
             fleet::settle(context, |state| users(state, image).filter_map(|it| it.node).collect()).await?;
@@ -154,7 +154,8 @@ pub(in crate::cluster) async fn prune(context: &Context, target: &Target) -> Res
         }
     }
     failures.check("prune the images of some nodes")?;
-    // An image still exists if only a transferred copy was removed.
+    // Do not report an image as deleted if a manager still has it under a tag. Only an untagged
+    // copy was removed in that case.
     let left = Catalog::read(&fleet.only(is_manager), "/images/json").await;
     report.retain(|entry| text(entry, "Deleted").parse().ok().is_none_or(|id| left.tags_of(id).is_empty()));
     deduplicate(&mut report);
@@ -189,7 +190,8 @@ async fn prune_engine(
         let bytes = pruned.get("SpaceReclaimed").and_then(Value::as_u64);
         return Ok((entries.unwrap_or_default(), bytes.unwrap_or_default()));
     }
-    // The engine would also remove images that only other nodes or later tasks use.
+    // Delete the images one by one. The engine's own prune would also remove images that other
+    // nodes or future tasks need.
     let (mut report, mut reclaimed) = (Vec::new(), 0u64);
     for image in unused {
         let number = |field: &str| image.json.get(field).and_then(Value::as_u64);

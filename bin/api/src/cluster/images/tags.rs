@@ -1,7 +1,7 @@
 //! Creates tags, and keeps them unambiguous among the managers.
 //!
-//! A manager resolves a name in its own engine first. When a name moves to a new image on one
-//! manager, the others therefore remove it.
+//! A manager resolves a name in its own engine first. So when a tag moves to a new image on one
+//! manager, the outdated tag is removed from the other managers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,12 +15,13 @@ use http_body_util::BodyExt as _;
 use hyper::header::CONTENT_LENGTH;
 use hyper::{Method, StatusCode};
 use shoal_core::image::{ImageArchive, ImageOffer, Reference, TransferLimits};
-use shoal_core::model::{Digest, NodeId, SHORT_ID_LEN};
+use shoal_core::model::{Digest, NodeId, ResolvedImage, SHORT_ID_LEN};
+use shoal_core::store::State;
 use shoal_core::task::BoxFuture;
 use shoal_runtime_docker::DockerController;
 
 use super::catalog::{self, Catalog, Image};
-use super::{copies, inspect_path};
+use super::{Inspected, copies, inspect_path};
 use crate::body::HttpResponse;
 use crate::cluster::engines;
 use crate::cluster::fleet::{self, Fleet, call, is_manager, shares_engine};
@@ -31,6 +32,8 @@ use crate::query::escape;
 
 /// Timeout for inspecting, tagging or removing an image.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which a create waits to learn what its image name means on the other managers.
+const CONFLICT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Repository for an image that has lost its name but is still needed. Without a tag, the engine
 /// would delete it.
 const SUPERSEDED: &str = "shoal-superseded";
@@ -73,6 +76,37 @@ pub(super) async fn supersede(fleet: &Fleet<'_>, holder: NodeId, names: &[String
     }
 }
 
+/// Returns a warning for each manager on which `name` is not the `resolved` image, as happens when
+/// a manager was unreachable while the name moved. Which tag is newer is unknown, because the
+/// classic image store does not set `LastTagTime` for a pull or load.
+pub(in crate::cluster) async fn conflicts(
+    context: &Context,
+    state: &State,
+    name: &str,
+    resolved: Option<ResolvedImage>,
+) -> Vec<String> {
+    let reference = Reference::parse(name);
+    let Some(ResolvedImage::Engine(image)) = resolved else { return Vec::new() };
+    if reference.is_id() || name.contains('@') {
+        return Vec::new();
+    }
+    let target = inspect_path(&reference.exact());
+    let others: Vec<_> =
+        state.nodes().filter(|node| is_manager(node) && node.id != image.node).cloned().collect();
+    let replies = engines::gather_from(context, state, others, Method::GET, &target, CONFLICT_TIMEOUT).await;
+    let mut warnings = Vec::new();
+    for (node, reply) in replies {
+        if fleet::parse::<Inspected>(reply).is_ok_and(|other| other.id != image.id.to_string()) {
+            warnings.push(format!(
+                "image {name} may be outdated: manager {} has a different image of that name; build or \
+                 pull it again",
+                node.name()
+            ));
+        }
+    }
+    warnings
+}
+
 async fn untag(fleet: &Fleet<'_>, node: NodeId, name: &str) -> Result<(), HttpError> {
     let (context, state) = (fleet.context, fleet.context.api.state()?);
     let old = inspect(context, node, name).await?;
@@ -85,7 +119,8 @@ async fn untag(fleet: &Fleet<'_>, node: NodeId, name: &str) -> Result<(), HttpEr
     fleet::success(call(context, node, Method::DELETE, &target, TIMEOUT).await).map(drop)
 }
 
-/// The tags of the local engine before a request that can create tags which it does not list.
+/// A snapshot of the local engine's tags. It is used to detect tags that a request creates without
+/// naming them, as `docker load` does.
 struct TagWatch {
     context: Arc<Context>,
     own: NodeId,
@@ -107,7 +142,8 @@ impl TagWatch {
         Some(images.flat_map(|image| image.tags.into_iter().map(move |tag| (tag, image.id))).collect())
     }
 
-    /// Supersedes `names` and the tags that have changed.
+    /// Removes outdated tags from the other managers, for `names` and for every local tag that has
+    /// changed since the snapshot.
     async fn finish(self, mut names: Vec<String>) {
         let after = Self::tags(&self.context, self.own).await.unwrap_or_default();
         names.extend(after.difference(&self.before).map(|(tag, _)| tag.clone()));
@@ -134,11 +170,11 @@ pub(in crate::cluster) async fn forward(
     let steps = stream::unfold(Some((output.into_data_stream(), watch, names)), async |step| {
         let (mut output, watch, mut names) = step?;
         let Some(chunk) = output.next().await else {
-            // A task completes even if the client disconnects.
+            // Spawn the cleanup, so that it completes even if the client disconnects.
             drop(tokio::spawn(watch.finish(names)).await);
             return None;
         };
-        // After a failure, the local tags are not newer than those of the other managers.
+        // A failed request has not updated the named tags, so the other managers must keep theirs.
         let marker = br#""errorDetail":"#;
         if chunk.as_ref().is_ok_and(|chunk| chunk.windows(marker.len()).any(|part| part == marker)) {
             names.clear();
@@ -148,7 +184,8 @@ pub(in crate::cluster) async fn forward(
     Ok(HttpResponse::from_parts(head, Body::from_stream(steps)))
 }
 
-/// Forwards a BuildKit connection to the local engine, and supersedes new tags when it closes.
+/// Forwards a BuildKit connection to the local engine. When the connection closes, removes outdated
+/// versions of any new tags from the other managers.
 pub(in crate::cluster) async fn forward_session(
     context: &Arc<Context>,
     mut request: Request,
@@ -164,8 +201,8 @@ pub(in crate::cluster) async fn forward_session(
     proxy::forward(context, request).await
 }
 
-/// Copies an image from `node` to this manager, and tags it there. Returns its local ID. The client
-/// must have selected `node`, because the image becomes trusted.
+/// Copies an image from `node` to this manager, and tags it there. Returns its local ID. Images on
+/// managers are trusted, so `node` must be a manager or have been selected by the client.
 ///
 /// # Errors
 /// 502 if the content does not match the image's ID, or the engine's error.

@@ -6,17 +6,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use axum::extract::Request;
+use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_core::model::limits::LABELS_BYTES_MAX;
-use shoal_core::model::{ClusterVolume, Node, NodeId};
+use shoal_core::model::{ClusterVolume, Node, NodeId, is_engine_id};
 use shoal_core::storage;
 use shoal_core::store::{State, Write};
 
 use super::engines::{self, LIST_TIMEOUT};
-use super::fleet::{self, Fleet, Object, call, remove_respellings, shares_engine, string_map, text};
+use super::fleet::{
+    self, Fleet, Object, call, is_manager, remove_respellings, shares_engine, string_map, text,
+};
 use super::objects::{Target, split_node};
+use super::shapes;
 use crate::body::{self, HttpResponse};
 use crate::case_insensitive::Folded;
 use crate::clock;
@@ -102,15 +106,16 @@ fn record_json(record: &ClusterVolume, live: Option<Object>) -> Object {
     json
 }
 
-/// Returns one entry per name, with the node that has the volume if it is known. A record takes
-/// precedence, and then the first engine in `lists`.
+/// Returns one entry per name, with the node that has the volume if it is known. A volume recorded
+/// in the cluster state takes precedence. Otherwise the first engine in `lists` does.
 pub(super) fn merge(
     fleet: &Fleet<'_>,
     lists: Vec<(Arc<Node>, Vec<Object>)>,
 ) -> BTreeMap<String, (Option<NodeId>, Object)> {
-    let mut merged = BTreeMap::new();
+    let mut merged = BTreeMap::<String, (Option<NodeId>, Object)>::new();
     for (node, list) in lists {
         for mut live in list {
+            shapes::conform(&node, &mut live, &shapes::VOLUME);
             remove_respellings(&mut live, &["Name", "Labels"]);
             let name = text(&live, "Name").to_owned();
             let json = match fleet.state.cluster_volume(&name) {
@@ -120,7 +125,16 @@ pub(super) fn merge(
                 }
                 _ => continue,
             };
-            merged.entry(name).or_insert((Some(node.id), json));
+            let Some((first, shown)) = merged.get_mut(&name) else {
+                merged.insert(name, (Some(node.id), json));
+                continue;
+            };
+            // Clients remove volumes by label, so a worker must not label another node's volume.
+            if first.and_then(|first| fleet.state.node(first)).is_some_and(|first| !is_manager(first))
+                && let Some(Value::Object(labels)) = shown.get_mut("Labels")
+            {
+                labels.retain(|key, value| json.get("Labels").is_some_and(|other| other[key] == *value));
+            }
         }
     }
     for record in fleet.state.cluster_volumes() {
@@ -180,28 +194,78 @@ pub(super) async fn list(context: &Context, target: &Target) -> Result<HttpRespo
     Ok(snapshot.mark(body::json(StatusCode::OK, &json!({ "Volumes": volumes, "Warnings": warnings }))))
 }
 
-/// Returns the engines that have a volume, with their descriptions. An engine that does not respond
-/// is included with its error if its node has reported the volume before.
-async fn copies(fleet: &Fleet<'_>, name: &str) -> Vec<(Arc<Node>, Result<Object, HttpError>)> {
-    let replies = fleet.ask(Method::GET, &path(name), LIST_TIMEOUT).await.into_iter();
-    let was_reported =
-        |node| fleet.state.volume(name).is_some_and(|volume| volume.copies.contains_key(&node));
-    let parsed = replies.map(|(node, reply)| (node, fleet::parse::<Object>(reply)));
-    let has_volume = |(node, live): &(Arc<Node>, Result<Object, HttpError>)| match live {
-        Ok(live) => text(live, "Name") == name,
-        Err(error) => error.status != StatusCode::NOT_FOUND && was_reported(node.id),
-    };
-    parsed.filter(has_volume).collect()
+/// An engine's description of a volume, or the reason why there is none.
+type Described = (Arc<Node>, Result<Object, HttpError>);
+
+async fn describe(fleet: &Fleet<'_>, name: &str) -> Vec<Described> {
+    let replies = fleet.ask(Method::GET, &path(name), LIST_TIMEOUT).await;
+    replies.into_iter().map(|(node, reply)| (node, fleet::parse(reply))).collect()
 }
 
-/// Returns the nodes that have a volume of this name, including those that are unreachable.
+fn is_silent((_, live): &Described) -> bool {
+    live.as_ref().is_err_and(|error| error.status != StatusCode::NOT_FOUND)
+}
+
+/// An engine that does not respond has the volume if its node has reported it before.
+fn has_volume(state: &State, name: &str, described: &Described) -> bool {
+    let was_reported = state.volume(name).is_some_and(|volume| volume.copies.contains_key(&described.0.id));
+    described.1.as_ref().is_ok_and(|live| text(live, "Name") == name) || is_silent(described) && was_reported
+}
+
+/// Returns the engines that have a volume.
+async fn copies(fleet: &Fleet<'_>, name: &str) -> Vec<Described> {
+    describe(fleet, name).await.into_iter().filter(|it| has_volume(&fleet.state, name, it)).collect()
+}
+
+/// Returns the nodes where a container can mount the unrecorded volume `name`, including those that
+/// are unreachable. Local volumes of one name have different data, so only the most trusted engine
+/// counts, unless the request `selects_node` in another way.
+///
+/// # Errors
+/// 409 if several engines rank equally, 503 if an engine that is likely to have the volume does not
+/// respond. A new, empty volume would hide it.
 pub(super) async fn holders(
     context: &Context,
     state: &State,
     name: &str,
+    selects_node: bool,
 ) -> Result<BTreeSet<NodeId>, HttpError> {
-    let fleet = Fleet::of(context, state).await;
-    let found = copies(&fleet, name).await;
+    let (fleet, own) = (Fleet::of(context, state).await, context.api.local().node_id);
+    let mut replies = describe(&fleet, name).await;
+    if let Some((node, live)) = replies.iter_mut().find(|it| Some(it.0.id) == own && is_silent(it)) {
+        *live = fleet::parse(engines::fetch(context, node.id, Method::GET, &path(name), Bytes::new()).await);
+    }
+    let (mut found, others): (Vec<_>, Vec<_>) =
+        replies.into_iter().partition(|it| has_volume(state, name, it));
+    // A generated name always refers to a volume that exists on exactly one engine.
+    let is_generated = is_engine_id(name);
+    let is_likely = |node: &Node| Some(node.id) == own || is_generated && found.is_empty();
+    if let Some((node, _)) = others.iter().find(|it| is_silent(it) && is_likely(&it.0)) {
+        return Err(HttpError::unavailable(format!(
+            "failed to find volume {name}: node {} did not respond; try again, or run `docker volume \
+             create {name}` for an empty one",
+            node.name()
+        )));
+    }
+    let is_shared = |(_, live): &Described| {
+        live.as_ref().is_ok_and(|live| {
+            let (driver, options) = (text(live, "Driver").to_owned(), string_map(live, "Options"));
+            !ClusterVolume { driver, options, ..ClusterVolume::default() }.is_local()
+        })
+    };
+    if (is_generated || !selects_node) && !found.iter().all(is_shared) {
+        let rank = |(node, _): &Described| (Some(node.id) != own, !is_manager(node));
+        let best = found.iter().map(rank).min();
+        found.retain(|it| Some(rank(it)) == best);
+        if let [(first, _), _, ..] = &found[..] {
+            return Err(HttpError::conflict(format!(
+                "{} nodes have different volumes named {name}: remove all but one, or select a node, \
+                 as in constraint:node=={}",
+                found.len(),
+                first.name()
+            )));
+        }
+    }
     Ok(found.iter().flat_map(|(node, _)| fleet.users_of(node.id)).map(|node| node.id).collect())
 }
 
@@ -244,14 +308,15 @@ pub(super) async fn inspect(context: &Context, wanted: &str) -> Result<HttpRespo
     Ok(snapshot.mark(body::json(StatusCode::OK, &json)))
 }
 
-/// Validates a volume as the engine will when a container first uses it.
+/// Checks now what the engine would only check later, when a container first uses the volume.
 async fn validate(context: &Context, state: &State, volume: &ClusterVolume) -> Result<(), HttpError> {
     let (name, driver) = (&volume.name, driver(volume));
     let invalid = |problem: String| Err(HttpError::invalid(format!("create {name}: {problem}")));
     if !is_valid_name(name) {
         return invalid(format!(
             "{name:?} includes invalid characters for a local volume name, only \
-             \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed, and 2 to {NAME_LEN_MAX} of them"
+             \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed. The name must be 2 to {NAME_LEN_MAX} \
+             characters long"
         ));
     }
     let pairs = volume.labels.iter().chain(&volume.options);

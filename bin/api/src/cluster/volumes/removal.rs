@@ -1,4 +1,4 @@
-//! Removes and prunes volumes. A record is removed only after its data.
+//! Removes and prunes volumes. A volume's record is removed only after its data has been deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use shoal_core::store::Write;
 
 use super::{ANONYMOUS_LABEL, LOCAL, List, copies, is_copy_of, missing, path, record_json, used_names};
 use crate::body::{self, HttpResponse};
+use crate::cluster::engines::PRUNE_TIMEOUT;
 use crate::cluster::fleet::{self, Failures, Fleet, Object, call, is_down, shares_engine, string_map, text};
 use crate::cluster::objects::{Target, split_node};
 use crate::context::Context;
@@ -23,8 +24,6 @@ use crate::route::ApiVersion;
 
 /// Timeout for removing a volume, or for measuring all volumes of an engine.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Time that one engine has for pruning.
-const PRUNE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The first API version that prunes only anonymous volumes by default.
 const ANONYMOUS_ONLY_SINCE: ApiVersion = ApiVersion::of(1, 42);
 
@@ -48,7 +47,7 @@ fn check_copy(fleet: &Fleet<'_>, name: &str, node: NodeId) -> Result<(), HttpErr
     }
 }
 
-/// Removes a volume from one engine. A missing volume is no error.
+/// Removes a volume from one engine. A missing volume is not an error.
 async fn delete(context: &Context, node: NodeId, name: &str) -> Result<(), HttpError> {
     match fleet::success(call(context, node, Method::DELETE, &path(name), TIMEOUT).await) {
         Err(error) if error.status != StatusCode::NOT_FOUND => Err(error),
@@ -168,8 +167,10 @@ pub(in crate::cluster) async fn prune(context: &Context, target: &Target) -> Res
     if let Some(value) = filters.values("all").find(|it| !matches!(*it, "true" | "1" | "false" | "0")) {
         return Err(HttpError::invalid(format!("invalid filter 'all={value}': expected true or false")));
     }
-    let includes_named = filters.values("all").any(|value| matches!(value, "true" | "1"))
-        || target.version().is_some_and(|version| version < ANONYMOUS_ONLY_SINCE);
+    // One old or compromised node must not turn a routine prune into the loss of all named volumes.
+    let is_old_client = target.version().is_some_and(|version| version < ANONYMOUS_ONLY_SINCE)
+        && !context.engine_facts.was_lowered_below(ANONYMOUS_ONLY_SINCE);
+    let includes_named = is_old_client || filters.values("all").any(|value| matches!(value, "true" | "1"));
     let fleet = Fleet::of(context, &context.read().await?.state).await.only(|node| !is_down(node));
     let selection =
         Selection { filter: PruneFilter::new(filters)?, includes_named, used: used_names(&fleet.state) };
@@ -216,7 +217,8 @@ async fn prune_engine(
     let recorded = |name: &str| fleet.state.cluster_volume(name).filter(is_here);
     let mut unused = list(&format!("/volumes?filters={}", escape(r#"{"dangling":["true"]}"#))).await?;
     unused.retain(|live| recorded(text(live, "Name")).is_none());
-    // The engine refuses to remove a recorded volume that another of its containers uses.
+    // Recorded volumes are candidates even if they are not dangling. If a container still uses one,
+    // the engine rejects its removal.
     unused.extend(fleet.state.cluster_volumes().filter(is_here).map(|record| record_json(record, None)));
     unused.retain(|volume| selection.takes(volume) && check_copy(fleet, text(volume, "Name"), node).is_ok());
     let usage =

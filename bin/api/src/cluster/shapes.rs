@@ -1,0 +1,66 @@
+//! Gives a worker's list entries the types that clients expect. A client written in Go rejects a
+//! whole list for one value of the wrong type, so one node could make the merged list unreadable.
+//!
+//! A shape is an example value. The key `*` stands for any key, and the string `time` for a time.
+
+use std::sync::LazyLock;
+
+use serde_json::{Value, json};
+use shoal_core::model::Node;
+
+use super::fleet::{Object, is_manager};
+use crate::clock;
+
+pub(super) static IMAGE: LazyLock<Value> = LazyLock::new(|| {
+    json!({
+        "Id": "", "ParentId": "", "RepoTags": [""], "RepoDigests": [""], "Created": 0, "Size": 0,
+        "SharedSize": 0, "VirtualSize": 0, "Containers": 0, "Labels": {"*": ""},
+    })
+});
+
+pub(super) static VOLUME: LazyLock<Value> = LazyLock::new(|| {
+    json!({
+        "Name": "", "Driver": "", "Mountpoint": "", "CreatedAt": "", "Scope": "", "Labels": {"*": ""},
+        "Options": {"*": ""}, "Status": {"*": ""}, "UsageData": {"Size": 0, "RefCount": 0},
+    })
+});
+
+pub(super) static NETWORK: LazyLock<Value> = LazyLock::new(|| {
+    let pool = json!({"Subnet": "", "IPRange": "", "Gateway": "", "AuxiliaryAddresses": {"*": ""}});
+    json!({
+        "Id": "", "Name": "", "Created": "time", "Scope": "", "Driver": "", "EnableIPv4": false,
+        "EnableIPv6": false, "Internal": false, "Attachable": false, "Ingress": false,
+        "ConfigOnly": false, "ConfigFrom": {"Network": ""}, "Containers": {}, "Labels": {"*": ""},
+        "Options": {"*": ""}, "IPAM": {"Driver": "", "Options": {"*": ""}, "Config": [pool]},
+    })
+});
+
+/// If `node` is a worker, removes the fields that `shape` lacks, and sets those of another type to
+/// null.
+pub(super) fn conform(node: &Node, entry: &mut Object, shape: &Value) {
+    if !is_manager(node) {
+        conform_fields(entry, shape);
+    }
+}
+
+fn conform_fields(fields: &mut Object, shape: &Value) {
+    fields.retain(|key, value| {
+        shape.get(key).or_else(|| shape.get("*")).map(|shape| conform_value(value, shape)).is_some()
+    });
+}
+
+fn conform_value(value: &mut Value, shape: &Value) {
+    match (shape, &mut *value) {
+        (Value::String(kind), Value::String(text)) if kind == "time" => {
+            let now = clock::now();
+            *value = json!(clock::parse_time(text, now).map(|time| clock::text(time.min(now))));
+        }
+        (Value::String(_), Value::String(_)) | (Value::Bool(_), Value::Bool(_)) => {}
+        (Value::Number(_), Value::Number(number)) if number.is_i64() => {}
+        (Value::Array(_), Value::Array(items)) => {
+            items.iter_mut().for_each(|it| conform_value(it, &shape[0]))
+        }
+        (Value::Object(_), Value::Object(fields)) => conform_fields(fields, shape),
+        _ => *value = Value::Null,
+    }
+}
