@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::args::ConvergeArgs;
 use crate::client::Client;
-use crate::commands::node;
+use crate::commands::{container, node};
 use crate::error::{CliError, Outcome};
 use crate::objects::{WithJson, get_list, get_tasks};
 use crate::output::counted;
@@ -96,6 +96,7 @@ pub(crate) async fn watch(client: &Client, id: &str, name: &str, flags: &Converg
 impl Drain<'_> {
     async fn follow(&mut self, flags: &ConvergeArgs) -> Outcome {
         let name = self.name;
+        container::warn_of_staying(self.client, self.id, name).await;
         let mut draw = ProgressOutput::new(flags.quiet || flags.detach);
         let (mut last_line, mut changed_at, mut responded_at) =
             (String::new(), Instant::now(), Instant::now());

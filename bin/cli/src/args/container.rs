@@ -1,5 +1,7 @@
 //! Arguments of `shoal container` and `shoal plan container`.
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 use serde_json::Value;
@@ -49,6 +51,8 @@ pub enum PlanContainerCommand {
 
 /// The flags of `docker run` that affect placement.
 #[derive(Debug, Args)]
+#[command(after_help = "Also accepts and ignores -d, -i, -t, -u, -w, --rm, --init, --read-only, --restart, \
+         --entrypoint, --hostname and --network-alias.")]
 pub struct RunArgs {
     /// Container name.
     #[arg(long)]
@@ -72,6 +76,9 @@ pub struct RunArgs {
     /// Publish a port: [[ADDRESS:]HOST_PORT:]PORT[/PROTOCOL] (repeatable).
     #[arg(long, short, value_name = "PORT", value_parser = values::ports)]
     pub publish: Vec<Value>,
+    /// Publish all exposed ports on ports that the cluster allocates.
+    #[arg(long, short = 'P')]
+    pub publish_all: bool,
     /// Expose a port. With --network host, it must be free on the node (repeatable).
     #[arg(long, value_name = "PORT", value_parser = values::target_port)]
     pub expose: Vec<(u16, String)>,
@@ -87,6 +94,46 @@ pub struct RunArgs {
     /// Network name, host, or container:NAME.
     #[arg(long, alias = "net")]
     pub network: Option<String>,
+    /// Request privileged mode, which the cluster must allow.
+    #[arg(long)]
+    pub privileged: bool,
+    /// Hides the global `--out`, because a container plan cannot be saved.
+    #[arg(long, hide = true)]
+    pub out: Option<PathBuf>,
+    #[command(flatten)]
+    ignored: IgnoredRunArgs,
     /// Image name.
     pub image: String,
+    /// Command and arguments. They do not affect placement.
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    pub command: Vec<String>,
+}
+
+// Common flags of `docker run` that do not affect placement.
+#[derive(Debug, Args)]
+struct IgnoredRunArgs {
+    #[arg(long, short, hide = true)]
+    detach: bool,
+    #[arg(long, short, hide = true)]
+    interactive: bool,
+    #[arg(long, short, hide = true)]
+    tty: bool,
+    #[arg(long, short, hide = true)]
+    user: Option<String>,
+    #[arg(long, short, hide = true)]
+    workdir: Option<String>,
+    #[arg(long, hide = true)]
+    rm: bool,
+    #[arg(long, hide = true)]
+    init: bool,
+    #[arg(long, hide = true)]
+    read_only: bool,
+    #[arg(long, hide = true)]
+    restart: Option<String>,
+    #[arg(long, hide = true)]
+    entrypoint: Option<String>,
+    #[arg(long, hide = true)]
+    hostname: Option<String>,
+    #[arg(long, hide = true)]
+    network_alias: Vec<String>,
 }

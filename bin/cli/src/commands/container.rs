@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value, json};
 use shoal_api_types::v1::{Container, ContainerExplanation, ContainerPort};
+use shoal_core::containers::{AFFINITIES_LABEL, CONSTRAINTS_LABEL};
 use shoal_core::model::SHORT_ID_LEN;
 use shoal_core::units;
 
@@ -12,6 +13,9 @@ use crate::error::{CliError, Outcome};
 use crate::objects::{WithJson, decode, get_list, without_json};
 use crate::output::{self, Format, items, text};
 use crate::spec::placement::HOST_IPS;
+
+/// Maximum number of containers that a warning names.
+const NAMED_MAX: usize = 10;
 
 pub(crate) async fn run(client: &Client, subcommand: ContainerCommand) -> Outcome {
     match subcommand {
@@ -34,6 +38,23 @@ pub(crate) async fn list(client: &Client, node: Option<&str>) -> Outcome<Vec<Wit
     get_list(client, &format!("/shoal/v1/containers{query}")).await
 }
 
+/// Warns about the cluster containers of a node that is being drained. The node is looked up by
+/// `id` and shown as `name`.
+pub(crate) async fn warn_of_staying(client: &Client, id: &str, name: &str) {
+    // A failure must not fail the drain. Older managers do not have this endpoint.
+    let containers = list(client, Some(id)).await.map(without_json).unwrap_or_default();
+    if let Some(warning) = staying(name, &containers) {
+        print_status!("warning: {warning}");
+    }
+}
+
+fn staying(node: &str, containers: &[Container]) -> Option<String> {
+    let names: Vec<&str> = containers.iter().take(NAMED_MAX).map(|it| it.name.as_str()).collect();
+    let more = if containers.len() > names.len() { " …" } else { "" };
+    let count = output::counted(containers.len(), "cluster container");
+    (!names.is_empty()).then(|| format!("a drain leaves {count} on {node}: {}{more}", names.join(" ")))
+}
+
 async fn ls(client: &Client, node: Option<&str>, no_trunc: bool, flags: ListArgs) -> Outcome {
     let containers = list(client, node).await?;
     if flags.quiet {
@@ -50,7 +71,7 @@ pub(crate) fn table(containers: &[Container], no_trunc: bool) -> String {
     let row = |container: &Container| {
         let (cpus, memory) = (container.nano_cpus, container.memory_bytes);
         let cpus = (cpus > 0).then(|| format!("{} CPU", cpus as f64 / 1e9));
-        let memory = (memory > 0).then(|| units::format_size(memory as f64));
+        let memory = (memory > 0).then(|| units::format_size_floor(memory));
         vec![
             container.id.chars().take(if no_trunc { usize::MAX } else { SHORT_ID_LEN }).collect(),
             container.name.clone(),
@@ -85,8 +106,14 @@ fn port(port: &ContainerPort) -> String {
 /// # Errors
 /// Fails if no node is suitable, as `docker run` would.
 pub(crate) async fn plan(client: &Client, args: &RunArgs, flags: &PlanFlags) -> Outcome {
-    if flags.out.is_some() {
+    if flags.out.is_some() || args.out.is_some() {
         return Err(CliError::Usage("a container plan cannot be saved: omit --out".into()));
+    }
+    for entry in split_env(&args.env).1.into_iter().filter(|entry| is_expression(entry)) {
+        print_status!(
+            "warning: {entry} is ignored, because the Docker CLI sends only the last entry with the same key \
+             and operator: use a regular expression, or the label {CONSTRAINTS_LABEL} or {AFFINITIES_LABEL}"
+        );
     }
     let query = args.name.as_ref().map(|name| format!("?name={}", encode(name))).unwrap_or_default();
     let response = client.post(&format!("/shoal/v1/explain/container{query}"), &create_body(args)).await?;
@@ -95,6 +122,9 @@ pub(crate) async fn plan(client: &Client, args: &RunArgs, flags: &PlanFlags) -> 
         "" => format!("{name} cannot be placed."),
         node => format!("{name} would be created on {node}."),
     })?;
+    for warning in &found.warnings {
+        print_status!("warning: {warning}");
+    }
     if found.node.is_empty() { Err(CliError::Failed(found.message)) } else { Ok(()) }
 }
 
@@ -110,6 +140,24 @@ fn print_explanation(
         Format::Table => format!("{}\n{}", headline(&found), explain::nodes(None, &found.placement, all)),
     });
     Ok(found)
+}
+
+fn is_expression(entry: &str) -> bool {
+    entry.starts_with("constraint:") || entry.starts_with("affinity:")
+}
+
+/// Returns the environment entries that the Docker CLI sends, and those that it drops. It keeps the
+/// last of the entries that have the same text before the first `=`.
+fn split_env(entries: &[String]) -> (Vec<&str>, Vec<&str>) {
+    let (mut sent, mut dropped) = (Vec::<&str>::new(), Vec::new());
+    for entry in entries {
+        if let Some(at) = sent.iter().position(|it| it.split('=').next() == entry.split('=').next()) {
+            dropped.push(sent.remove(at));
+        }
+        sent.push(entry);
+    }
+    dropped.retain(|entry| !sent.contains(entry));
+    (sent, dropped)
 }
 
 /// Builds the body of `POST /containers/create`, as the Docker CLI does.
@@ -129,7 +177,7 @@ fn create_body(args: &RunArgs) -> Value {
     let labels: Map<_, _> = args.label.iter().map(|(key, value)| (key.clone(), json!(value))).collect();
     json!({
         "Image": args.image,
-        "Env": args.env,
+        "Env": split_env(&args.env).0,
         "Labels": labels,
         "ExposedPorts": set(exposed.chain(bindings.keys().cloned()).collect()),
         "Volumes": set(anonymous),
@@ -138,6 +186,8 @@ fn create_body(args: &RunArgs) -> Value {
             "NanoCpus": args.cpus.unwrap_or_default(),
             "CpuShares": args.cpu_shares.unwrap_or_default(),
             "PortBindings": bindings,
+            "PublishAllPorts": args.publish_all,
+            "Privileged": args.privileged,
             "Binds": binds,
             "VolumesFrom": args.volumes_from,
             "Links": args.link,
@@ -157,7 +207,7 @@ mod tests {
     #[test]
     fn run_flags_become_a_create_request() {
         let line = "shoal plan container run -e constraint:a==b -l k=v -m 1m --cpus 0.5 -p 127.0.0.1:8080:80 \
-                    -p 53/udp -v data:/data -v /cache bb";
+                    -p 53/udp -v data:/data -v /cache -dit --rm -P bb sh -c true";
         let CliCommand::Plan(plan) = Cli::parse_from(line.split_whitespace()).subcommand else { panic!() };
         let PlanCommand::Container(PlanContainerCommand::Run(args)) = plan.subcommand else { panic!() };
         let body = create_body(&args);
@@ -166,6 +216,8 @@ mod tests {
             ("/Labels", json!({"k": "v"})),
             ("/Volumes", json!({"/cache": {}})),
             ("/HostConfig/Binds", json!(["data:/data"])),
+            ("/HostConfig/PublishAllPorts", json!(true)),
+            ("/HostConfig/CpuShares", json!(0)),
             ("/HostConfig/Memory", json!(1 << 20)),
             ("/HostConfig/NanoCpus", json!(500_000_000)),
             ("/HostConfig/PortBindings/80~1tcp", json!([{"HostIp": "127.0.0.1", "HostPort": "8080"}])),
@@ -173,6 +225,22 @@ mod tests {
         ] {
             assert_eq!(body.pointer(pointer), Some(&expected), "{pointer}");
         }
+    }
+
+    #[test]
+    fn last_entry_with_the_same_key_and_operator_is_sent() {
+        let [first, second, other] = ["constraint:node!=a", "constraint:node!=b", "constraint:node==c"];
+        let entries = [first, other, second, other].map(String::from);
+        assert_eq!(split_env(&entries), (vec![second, other], vec![first]));
+    }
+
+    #[test]
+    fn containers_on_a_drained_node_are_named() {
+        let containers: Vec<Container> =
+            (1..=12).map(|n| fixture(json!({"Name": format!("c{n}")}))).collect();
+        assert_eq!(staying("h2", &[]), None);
+        assert_eq!(staying("h2", &containers[..1]).unwrap(), "a drain leaves 1 cluster container on h2: c1");
+        assert!(staying("h2", &containers).unwrap().ends_with("c9 c10 …"));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! `shoal service explain`: shows how the scheduler ranks nodes for a service.
 
-use shoal_api_types::v1::{BoundTask, Explanation, NodeEvaluation, Placement};
+use shoal_api_types::v1::{BoundTask, Explanation, NodeEvaluation, Placement, Score};
 
 use crate::client::{Client, encode};
 use crate::error::Outcome;
@@ -84,7 +84,11 @@ fn why(service: Option<&str>, node: &NodeEvaluation) -> String {
         }
         return why;
     }
-    let Some(service) = service else { return format!("tasks and containers: {}", node.tasks) };
+    let strategy = node.score.as_ref().and_then(strategy);
+    let Some(service) = service else {
+        let count = format!("tasks and containers: {}", node.tasks);
+        return strategy.into_iter().chain([count]).collect::<Vec<_>>().join(", ");
+    };
     let mut parts = Vec::new();
     if let Some(score) = &node.score {
         for group in &score.spread {
@@ -95,9 +99,17 @@ fn why(service: Option<&str>, node: &NodeEvaluation) -> String {
             parts.push(format!("{service} recently kept failing on this node"));
         }
     }
+    parts.extend(strategy);
     parts.push(format!("{service} tasks on this node: {}", node.service_tasks));
     parts.push(format!("total tasks: {}", node.tasks));
     parts.join(", ")
+}
+
+/// Formats the strategy, and the reserved shares of the requested resources after the placement.
+fn strategy(score: &Score) -> Option<String> {
+    let shares = [("CPU", score.reserved_cpu_percent), ("memory", score.reserved_memory_percent)];
+    let shares = shares.iter().filter_map(|(name, share)| Some(format!(", {name} reserved: {}%", (*share)?)));
+    Some(format!("strategy: {}{}", score.strategy.as_ref()?, shares.collect::<String>()))
 }
 
 #[cfg(test)]
@@ -141,6 +153,14 @@ mod tests {
             lines[6],
             "-        h1     is drained; needs 2 CPUs, 1 free; would preempt lower-priority low.4"
         );
+    }
+
+    #[test]
+    fn container_ranking_shows_the_strategy_and_reserved_share() {
+        let score = json!({"Rank": 1, "Strategy": "binpack", "ReservedMemoryPercent": 0.49});
+        let node = serde_json::from_value(json!({"Tasks": 3, "Score": score})).unwrap();
+        let expected = "strategy: binpack, memory reserved: 0.49%, tasks and containers: 3";
+        assert_eq!(super::why(None, &node), expected);
     }
 
     #[test]

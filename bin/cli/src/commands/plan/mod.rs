@@ -44,6 +44,10 @@ async fn run_plan(client: &Client, subcommand: PlanCommand, flags: &PlanFlags) -
     let planning = Arc::new(Planning::new(rand::random()));
     let (mut lost, mut plan) = (Vec::new(), None);
     let is_load_plan = matches!(subcommand, PlanCommand::Load);
+    let drained = match &subcommand {
+        PlanCommand::Node(PlanNodeCommand::Drain { names, .. }) => names.nodes.clone(),
+        _ => Vec::new(),
+    };
     match subcommand {
         PlanCommand::Show { file } => plan = Some(read(&file)?),
         PlanCommand::Node(PlanNodeCommand::Lost(names)) => lost = names.nodes,
@@ -63,6 +67,9 @@ async fn run_plan(client: &Client, subcommand: PlanCommand, flags: &PlanFlags) -
     match flags.format {
         Format::Json => output::print(&output::json(&json!(prediction))),
         Format::Table => output::print_verbatim(&render::render(prediction, flags.all, render::is_colored())),
+    }
+    for node in &drained {
+        container::warn_of_staying(client, node, node).await;
     }
     if let Some(file) = &flags.out {
         let Some(plan) = &plan_response.plan else {

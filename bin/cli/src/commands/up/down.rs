@@ -64,7 +64,7 @@ async fn restart_exited(layout: &Layout, record: &mut ClusterRecord) {
     if ended.is_empty() {
         return;
     }
-    output::print(&format!("Restarting {} stopped nodes to clean up their resources", ended.len()));
+    output::print(&format!("Restarting {} to clean up", output::counted(ended.len(), "stopped node")));
     for index in ended {
         let started = match daemon::node_binary() {
             Ok(node) => start::start(layout, record, &node, index),
@@ -124,8 +124,8 @@ async fn print_remaining_volumes(record: &ClusterRecord, volumes: &BTreeSet<Stri
     if !left.is_empty() {
         let names = left.join(" ");
         output::print(&format!(
-            "Kept volumes and their data: {names}\nTo remove them, run: docker -H {} volume rm \
-             {names}",
+            "Kept all volumes and their data, including: {names}\nTo remove these, run: docker -H {0} volume \
+             rm {names}\nTo find those of workloads that were removed earlier, run: docker -H {0} volume ls",
             record.engine
         ));
     }
@@ -181,7 +181,7 @@ async fn stop_nodes(record: &ClusterRecord) {
     let processes: Vec<_> = record.nodes.iter().filter_map(|node| node.process).collect();
     let alive = processes.iter().filter(|process| daemon::is_running(**process)).count();
     if alive > 0 {
-        output::print(&format!("Stopping {alive} nodes"));
+        output::print(&format!("Stopping {}", output::counted(alive, "node")));
     }
     let killed = daemon::stop(&processes, NODE_GRACE).await;
     if killed > 0 {

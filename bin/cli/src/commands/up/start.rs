@@ -98,7 +98,8 @@ fn start_missing(
     alive: usize,
 ) -> Outcome {
     layout.save(record)?;
-    output::print(&format!("Starting {} nodes in {}", usize::from(NODES) - alive, layout.root().display()));
+    let nodes = output::counted(usize::from(NODES) - alive, "node");
+    output::print(&format!("Starting {nodes} in {}", layout.root().display()));
     for index in 0..usize::from(NODES) {
         if !record.nodes[index].process.is_some_and(daemon::is_running) {
             start(layout, record, node, index)?;
