@@ -81,3 +81,14 @@ fn failed_engine_response_is_classified_as_rejected_or_unknown() {
     }
     assert_eq!(escape("linux/arm64 &"), "linux%2Farm64%20%26");
 }
+
+#[test]
+fn cluster_container_with_inherited_task_labels_is_not_listed_as_a_task() {
+    let id = shoal_core::model::TaskId::from_u128(7).to_string();
+    let mut labels = adapted(&ClusterContainer::default(), json!({}), &[]).body["Labels"].take();
+    labels[labels::TASK_ID] = json!(id);
+    for (name, is_task) in [("/snapshot".to_owned(), false), (format!("/web.1.{id}"), true)] {
+        let listed = serde_json::from_value(json!({"Names": [name], "Labels": labels})).unwrap();
+        assert_eq!(crate::state::from_summary(&listed).is_some(), is_task, "{name}");
+    }
+}
