@@ -9,9 +9,10 @@ use super::container_rules::capacity_demand;
 use super::decide::{Outcome, REASON_INTERVAL};
 use super::demand::Demand;
 use super::explain::NodeVerdict;
+use super::failures::Failures;
 use super::filter::{Filter, Rejections};
 use super::node_info::NodeTable;
-use crate::model::{ClusterContainer, ContainerId, ContainerState, NodeId, Resources, Timestamp};
+use crate::model::{ClusterContainer, ContainerId, ContainerState, NodeId, Resources, ServiceId, Timestamp};
 use crate::store::{ContainerChange, State};
 
 /// Containers that did not fit are normally retried after every commit. If more than this many are
@@ -38,6 +39,8 @@ pub(super) struct Containers {
     /// The pending containers, and when the scheduler last recorded why each one is waiting.
     pending: BTreeMap<ContainerId, Option<Timestamp>>,
     retried_at: Option<Timestamp>,
+    /// Each node's recent failures since its last successful create, under the default service ID.
+    pub(super) failures: Failures,
 }
 
 impl Containers {
@@ -141,8 +144,10 @@ impl Scheduler {
         state: &State,
         container: &ClusterContainer,
     ) -> Result<(u32, NodeId), Rejections> {
+        // Expired failures were pruned at the start of the pass, so the time does not matter.
+        let failing = self.containers.failures.failing(ServiceId::default(), 0, Timestamp::default());
         self.with_demand(state, container, |table, demand| {
-            let found = table.best(demand).and_then(|slot| Some((slot, table.node(slot)?.id)));
+            let found = table.best(demand, &failing).and_then(|slot| Some((slot, table.node(slot)?.id)));
             found.ok_or_else(|| table.pipeline(demand).1)
         })
     }
@@ -178,11 +183,26 @@ impl Scheduler {
     /// Releases the reservations on the node at index `slot`, and returns the IDs of the affected
     /// containers.
     pub(super) fn release_containers_on(&mut self, slot: u32) -> Vec<ContainerId> {
+        self.containers.failures.forget(slot);
         let release = |((id, _), copy): (_, HeldCopy)| {
             self.table.release_container(slot, &copy.container);
             id
         };
         self.containers.held.extract_if(.., |_, copy| copy.slot == slot).map(release).collect()
+    }
+
+    /// Counts a container that was removed before its node created it as a failure of that node. A
+    /// node whose creates keep failing would otherwise stay the emptiest, and attract all of them.
+    pub(super) fn record_create_result(&mut self, state: &State, id: ContainerId, at: Timestamp) {
+        let mut copies = self.containers.held.range((id, 0)..=(id, u32::MAX)).map(|(_, copy)| copy);
+        let creating = copies.find(|it| !it.is_obsolete && it.container.state == ContainerState::Creating);
+        let Some(slot) = creating.map(|copy| copy.slot) else { return };
+        let failures = &mut self.containers.failures;
+        match state.container(id) {
+            None => failures.record(ServiceId::default(), 0, slot, id.as_task(), at),
+            Some(container) if container.state.exists() => failures.forget(slot),
+            Some(_) => {}
+        }
     }
 
     /// Synchronizes a container's reservations and queue entry with the cluster state.
@@ -206,7 +226,8 @@ impl Scheduler {
     /// Assigns the pending containers, oldest first, because a container can depend only on older
     /// ones.
     pub(super) fn decide_containers(&mut self, state: &State, now: Timestamp, outcome: &mut Outcome) {
-        let Containers { pending, retried_at, .. } = &mut self.containers;
+        let Containers { pending, retried_at, failures, .. } = &mut self.containers;
+        failures.prune(now);
         let retry_at = retried_at.and_then(|at| at.pending_until(RETRY_INTERVAL, now));
         let retry_at = retry_at.filter(|_| pending.len() > EAGER_RETRIES_MAX);
         match retry_at {

@@ -82,7 +82,10 @@ impl Scheduler {
         match event.object {
             ObjectId::Node(id) => self.sync_node(state, id),
             ObjectId::Task(id) => self.sync_task(state, id),
-            ObjectId::Container(id) => self.sync_container(state, id),
+            ObjectId::Container(id) => {
+                self.record_create_result(state, id, event.at);
+                self.sync_container(state, id);
+            }
             // The removed service's pending tasks may have reserved capacity by preempting other
             // tasks. Release it.
             ObjectId::Service(id) if state.service(id).is_none() => {

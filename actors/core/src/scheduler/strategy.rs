@@ -151,10 +151,13 @@ impl NodeTable {
         Placed { slots, rejections }
     }
 
-    /// Returns the best node for a cluster container, without reserving anything.
-    pub(super) fn best(&mut self, demand: &Demand) -> Option<u32> {
+    /// Returns the best node for a cluster container, without reserving anything. The nodes with
+    /// the indexes in `failing` rank last.
+    pub(super) fn best(&mut self, demand: &Demand, failing: &[u32]) -> Option<u32> {
         self.refresh_ranks();
-        let key = self.arrange(demand, 1, &vec![0; self.nodes.len()]).pop(0)?;
+        let mut flags = vec![0; self.nodes.len()];
+        failing.iter().for_each(|slot| flags[*slot as usize] = FAILING);
+        let key = self.arrange(demand, 1, &flags).pop(0)?;
         Some(self.by_rank[key as u32 as usize])
     }
 

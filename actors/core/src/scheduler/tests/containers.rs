@@ -565,3 +565,17 @@ proptest! {
         prop_assert!(!check(&state).iter().any(is_about_container));
     }
 }
+
+#[test]
+fn node_whose_creates_keep_failing_ranks_last() {
+    let mut lab = Lab::new(2);
+    for _ in 0..5 {
+        assert_eq!(lab.run(ClusterContainerSpec::default()), Ok(1));
+        lab.change(lab.last_id, ContainerChange::Remove);
+    }
+    for _ in 0..2 {
+        assert_eq!(lab.run(ClusterContainerSpec::default()), Ok(2));
+    }
+    lab.now = lab.now.plus(Duration::from_mins(6));
+    assert_eq!(lab.run(ClusterContainerSpec::default()), Ok(1));
+}

@@ -207,6 +207,8 @@ proptest! {
         // A rebuilt scheduler does not know when each container's waiting reason was last written,
         // so skip past the rate limit.
         let later = NOW.plus(REASON_INTERVAL);
+        // Failed creates leave no trace in the state.
+        scheduler.containers.failures = Default::default();
         let (plan, wanted) = (scheduler.decide(&state, later), rebuilt.decide(&state, later));
         prop_assert_eq!(&plan, &wanted);
         let there = |write: &Write| match write {
