@@ -30,7 +30,7 @@ use crate::error::HttpError;
 use crate::handlers::containers::{self, Host};
 use crate::handlers::{forward, networks};
 use crate::query::{Query, escape};
-use crate::route::{Call, RequestPath};
+use crate::route::{ApiVersion, Call, RequestPath};
 use crate::{proxy, remote};
 
 /// The last path segments that an engine accepts after a container's name.
@@ -99,8 +99,10 @@ async fn container(
     }
     let response = forward::relay(context, request, &found.target(context)?, action).await?;
     let Some(record) = found.record.filter(|_| response.status().is_success()) else { return Ok(response) };
+    // Before API 1.30, the engine ignores the condition and responds when the container exits.
+    let has_conditions = path.version().is_none_or(|version| version >= ApiVersion::of(1, 30));
     match (action, record.node) {
-        (["wait"], _) if query.get("condition") == Some("removed") => {
+        (["wait"], _) if has_conditions && query.get("condition") == Some("removed") => {
             return Ok(change::forget_after_wait(Arc::clone(context), record, response));
         }
         // Wait until the start is recorded. Until then, the container still counts as exited, so
