@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn read_only_mounts_of_any_full_socket_get_the_read_only_socket() {
+    fn read_only_mount_of_engine_or_api_socket_gets_read_only_socket() {
         let directory = tempfile::tempdir().unwrap();
         let (engine, link) = (directory.path().join("engine.sock"), directory.path().join("link"));
         std::fs::write(&engine, "").unwrap();

@@ -21,7 +21,8 @@ pub(crate) struct Processes {
 
 impl Processes {
     pub(crate) fn with_marker(path: PathBuf, socket: &str) -> Self {
-        // The marker is invalid for another engine, or if the daemon has moved into a container.
+        // Ignore the marker if it was written for another engine, or if this node has since moved
+        // into a container, which changes the name of PID 1.
         let setup = format!("{socket}\n{}", fs::read_to_string("/proc/1/comm").unwrap_or_default());
         let are_visible = fs::read_to_string(&path).is_ok_and(|stored| stored == setup);
         Self { are_visible: are_visible.into(), marker: Some((path, setup)) }

@@ -83,8 +83,8 @@ pub fn aliases(settings: &Value) -> Vec<String> {
     texts(field(settings, "Aliases"))
 }
 
-/// Returns whether a user-chosen hostname is also a network alias, as it is in Docker. A name with
-/// a dot could be a public domain, so it is not.
+/// Returns whether a user-chosen hostname also serves as a network alias, as in Docker. Names that
+/// contain a dot are excluded, because they could shadow a public domain.
 fn is_alias(hostname: &str) -> bool {
     !hostname.is_empty() && !hostname.contains('.')
 }

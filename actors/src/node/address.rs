@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn given_address_defaults_to_listen_port() {
+    fn advertise_address_without_port_uses_listen_port() {
         let listen = "0.0.0.0:2400".parse().unwrap();
         assert_eq!(choose(Some("10.1.2.3"), listen, None), Ok("10.1.2.3:2400".parse().unwrap()));
         assert_eq!(choose(Some("10.1.2.3:9"), listen, None), Ok("10.1.2.3:9".parse().unwrap()));

@@ -80,7 +80,8 @@ impl StoredIdentity {
         if !credentials.is_signed_by_root() {
             return Err(format!(
                 "failed to verify the certificate in {} against {}: one of the files is corrupt; \
-                 first copy identity/ca.crt from another node; otherwise, {IDENTITY_REMEDY}",
+                 try copying identity/ca.crt from another node. If the error persists, the certificate \
+                 is corrupt; {IDENTITY_REMEDY}",
                 self.path.display(),
                 ca_path.display()
             ));

@@ -80,7 +80,7 @@ impl Routing {
             tracing::warn!(%node, "peer does not respond to probes; avoiding its backends");
         }
         for node in before.difference(&exclusions.nodes) {
-            tracing::info!(%node, "peer is no longer excluded from the leader's routes");
+            tracing::info!(%node, "no longer avoiding the peer's backends");
         }
         if let Some(update) = routes.exclude(exclusions) {
             self.mesh.set_routes(update);

@@ -123,7 +123,7 @@ fn read_all(database: &Database) -> Result<Vec<StoredTask>, redb::Error> {
         match decode(value.value()) {
             Ok(stored) => tasks.push(stored),
             Err(reason) => {
-                tracing::warn!(task = key.value(), message = reason, "skipping unreadable task record")
+                tracing::warn!(task = key.value(), error = %reason, "skipping unreadable task record")
             }
         }
     }

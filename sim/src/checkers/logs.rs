@@ -587,7 +587,7 @@ mod tests {
         assert_eq!(change(&[&[1, 2, 3]]), 0);
         assert_eq!(change(&[&[1, 2, 3, 4]]), 0, "one voter added");
         assert_eq!(change(&[&[1, 2]]), 0, "one voter removed");
-        assert_eq!(change(&[&[1, 2, 3], &[3, 4, 5]]), 0, "both at once");
+        assert_eq!(change(&[&[1, 2, 3], &[3, 4, 5]]), 0, "joint configuration of old and new voters");
         assert_eq!(change(&[&[1, 2, 4]]), 1, "one voter replaced");
         assert_eq!(change(&[&[1, 2, 3, 4, 5]]), 1, "two voters added at once");
         let mut logs = logs();

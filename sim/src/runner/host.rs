@@ -291,7 +291,7 @@ impl Host {
                     left.push(key);
                     tokio::time::sleep(UNLOCK_RETRY_DELAY).await;
                 }
-                Ok(Err(error)) => return Err(anyhow!("h{} hit a fatal error: {error}", self.number)),
+                Ok(Err(error)) => return Err(anyhow!("failed to unlock h{}: {error}", self.number)),
                 Err(_) => return Err(anyhow!("unlocking h{} timed out", self.number)),
             }
         }

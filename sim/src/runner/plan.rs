@@ -101,7 +101,7 @@ impl Plan {
     /// # Errors
     /// Returns an error if the file is unreadable, too large or not a valid plan.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
-        let name = || format!("invalid plan file {}", path.display());
+        let name = || format!("failed to read plan file {}", path.display());
         let length = std::fs::metadata(path).with_context(name)?.len();
         anyhow::ensure!(
             length <= FILE_BYTES_MAX,

@@ -187,7 +187,7 @@ impl World {
             unlock_key: None,
         };
         timeout(most, first.init(init)).await.context("init timed out")??;
-        let tokens = first.state()?.cluster().context("no cluster object")?.tokens.clone();
+        let tokens = first.state()?.cluster().context("cluster is missing after init")?.tokens.clone();
         for number in 2..=self.options.hosts {
             let token = if number <= self.options.managers { &tokens.manager } else { &tokens.worker };
             let node =

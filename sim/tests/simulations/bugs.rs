@@ -1,5 +1,5 @@
-//! Tests that deliberately injected bugs (`--bug`) are detected, produce the right exit codes and
-//! can be shrunk.
+//! Tests for bug injection (`--bug`): the simulator must detect each bug, exit with the right code
+//! and be able to shrink the failing plan.
 
 use std::process::Output;
 

@@ -1,4 +1,4 @@
-//! Parses the runner's command line, which follows Rust's test runner.
+//! Parses the runner's command line. The options are modeled on those of Rust's test harness.
 
 use clap::{ArgAction, Parser};
 

@@ -270,7 +270,7 @@ fn failover_during_network_creation(lab: &mut Lab, peer: Peer) -> Result<()> {
             }
             killed.map(|()| all)
         })?;
-        println!("{} networks were created while h{leader} was down", names.len());
+        println!("{} networks were created before and after h{leader} was killed", names.len());
         made.extend(names);
         cluster.restart(leader)?;
         cluster.await_ready(survivor, 3)?;

@@ -35,8 +35,8 @@ pub(super) static NETWORK: LazyLock<Value> = LazyLock::new(|| {
     })
 });
 
-/// If `node` is a worker, removes the fields that `shape` lacks, and sets those of another type to
-/// null.
+/// If `node` is a worker, makes `entry` match `shape`: removes fields that are not in `shape`, sets
+/// values of the wrong type to null, and caps timestamps at the current time.
 pub(super) fn conform(node: &Node, entry: &mut Object, shape: &Value) {
     if !is_manager(node) {
         conform_fields(entry, shape);

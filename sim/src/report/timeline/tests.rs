@@ -130,14 +130,14 @@ fn window_surrounds_first_violation() {
         let window = Window::around(&events, at, second * before, second * after);
         (window.from_us / 1_000_000, window.to_us / 1_000_000)
     };
-    assert_eq!(around(None, 2, 1), (3, 6), "the first violation");
-    assert_eq!(around(Some(7_000_000), 2, 1), (5, 8), "the requested time");
-    assert_eq!(around(None, 60, 60), (0, 9), "limited to the duration of the run");
+    assert_eq!(around(None, 2, 1), (3, 6), "expected a window around the first violation");
+    assert_eq!(around(Some(7_000_000), 2, 1), (5, 8), "expected a window around the requested time");
+    assert_eq!(around(None, 60, 60), (0, 9), "expected the window to be clamped to the run");
     let quiet = Window::around(&events[2..], None, second, second);
     assert_eq!(
         quiet,
         Window { from_us: 8_000_000, to_us: 9_000_000 },
-        "the end of the run if there is no violation"
+        "expected a window at the end of the run if there is no violation"
     );
 }
 

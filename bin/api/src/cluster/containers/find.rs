@@ -109,8 +109,9 @@ pub(super) async fn find(context: &Context, wanted: &str) -> Result<Found, HttpE
     if matches.len() > 1 {
         return Err(HttpError::invalid(format!("multiple IDs found with provided prefix: {name}")));
     }
-    // A short prefix such as `db` may also be a name on another node. Neither takes precedence: the
-    // client could mean that container, or the node could be trying to capture the prefix.
+    // A short ID prefix such as `db` may also be the name of a container on another node. Report
+    // that as ambiguous: the client may mean the named container, but a malicious node could also
+    // have chosen the name to intercept requests that use the prefix.
     let is_prefix = matches.first().is_some_and(|found| found.name != name && name.len() < SHORT_ID_LEN);
     if node.is_none() && (matches.is_empty() || is_prefix) {
         let replies = engines::gather(context, &state, Method::GET, &target, LIST_TIMEOUT).await;
