@@ -173,7 +173,7 @@ pub trait NodeApi: Send + Sync + 'static {
     async fn leave(&self, force: bool) -> Result<(), ApiError>;
     /// Unlocks a locked manager so that it can finish starting.
     async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError>;
-    /// Gives this node new manager addresses. Returns the manager that was found at each.
+    /// Gives this node new manager addresses. Returns the ID of the manager found at each address.
     async fn set_managers(&self, remotes: Vec<String>) -> Result<Vec<(NodeId, SocketAddr)>, ApiError>;
     /// Returns the local copy of the state immediately. It may be stale.
     fn state(&self) -> Result<State, ApiError>;
@@ -187,7 +187,8 @@ pub trait NodeApi: Send + Sync + 'static {
     /// workers. On return, host networking is set up for granted attachments and removed for ended
     /// ones.
     async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError>;
-    /// Like [`Self::attach`], for the containers of any node. Only managers can reach other nodes.
+    /// Like [`Self::attach`], for the containers of any node. Only managers can send the request to
+    /// another node.
     async fn attach_on(
         &self,
         _node: NodeId,
@@ -196,7 +197,8 @@ pub trait NodeApi: Send + Sync + 'static {
         Err(ApiError::NotManager)
     }
     /// Reserves the name and ports of a pending `container`, waits for the scheduler to choose a
-    /// node, and creates the container there. `volumes` are recorded with it unless they exist.
+    /// node, and creates the container there. Any of `volumes` that do not exist yet are recorded
+    /// together with the container.
     ///
     /// The operation continues if the returned future is dropped. After an error, the record is
     /// removed at once, or else by the leader after a timeout.

@@ -171,7 +171,7 @@ pub(crate) fn settled(clock: &Clock) -> Instant {
     Instant::now() + until_next(clock()) + SETTLE
 }
 
-/// Logs and proposes a metrics-driven action, fenced by `term`.
+/// Logs and proposes a metrics-driven action. The proposal is rejected if `term` has ended.
 pub(crate) async fn act(raft: &RaftHandle, term: Option<u64>, clock: &Clock, action: Action) {
     tracing::info!("{}", action.log_message);
     let Step { expects, writes } = action.step;

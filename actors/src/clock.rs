@@ -98,25 +98,25 @@ mod tests {
         let leader_clock = LeaderClock::new(Arc::new(move || Timestamp(source.load(Ordering::Relaxed))));
         let now = leader_clock.reading();
         wall.store(2_000_000, Ordering::Relaxed);
-        assert_eq!(now(), Timestamp(2_000_000), "nobody leads");
+        assert_eq!(now(), Timestamp(2_000_000), "the clock should follow the wall clock before `begin`");
 
         leader_clock.begin();
         wall.store(2_300_000, Ordering::Relaxed);
-        assert_eq!(now(), Timestamp(2_000_000), "jumped ahead");
+        assert_eq!(now(), Timestamp(2_000_000), "the clock should ignore a forward jump");
         tokio::time::advance(Duration::from_secs(64)).await;
-        assert_eq!(now(), Timestamp(2_065_000), "a second nearer after 64");
+        assert_eq!(now(), Timestamp(2_065_000), "the clock should gain 1 s in 64 s");
         wall.store(1_000_000, Ordering::Relaxed);
-        assert_eq!(now(), Timestamp(2_065_000), "jumped back");
+        assert_eq!(now(), Timestamp(2_065_000), "the clock should ignore a backward jump");
         tokio::time::advance(Duration::from_secs(64)).await;
-        assert_eq!(now(), Timestamp(2_128_000), "a second nearer from above");
+        assert_eq!(now(), Timestamp(2_128_000), "the clock should lose 1 s in 64 s");
         wall.store(2_192_500, Ordering::Relaxed);
         tokio::time::advance(Duration::from_secs(64)).await;
-        assert_eq!(now(), Timestamp(2_192_500), "as near as can be");
+        assert_eq!(now(), Timestamp(2_192_500), "the clock should not overshoot the wall clock");
 
         leader_clock.begin();
         wall.store(9_000_000, Ordering::Relaxed);
         assert_eq!(now(), Timestamp(2_192_500));
         leader_clock.begin();
-        assert_eq!(now(), Timestamp(9_000_000), "another term");
+        assert_eq!(now(), Timestamp(9_000_000), "a new term should reset the clock to the wall clock");
     }
 }

@@ -46,7 +46,7 @@ pub(crate) struct Files {
     pub(crate) permit: Option<OwnedSemaphorePermit>,
 }
 
-/// Expands the templates of one task at a time, so that their budgets do not add up.
+/// Expands the templates of one task at a time, which bounds the total memory used for expansion.
 pub(crate) struct Expander {
     permits: Arc<Semaphore>,
     uses_thread: bool,

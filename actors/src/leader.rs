@@ -18,8 +18,8 @@ use crate::clock::Clock;
 use crate::metrics::definitions::LeaderMetrics;
 use shoal_raft::{ProposeError, RaftHandle};
 
-/// Number of writes at which a batch of steps without preconditions is full. `COMMAND_BYTES` limits
-/// its size.
+/// Steps without preconditions are batched into one command until it has this many writes or would
+/// exceed `COMMAND_BYTES`.
 const COMMAND_WRITES_MAX: usize = 512;
 const COMMAND_BYTES: usize = 256 << 10;
 /// Maximum number of concurrent proposals.
@@ -89,7 +89,7 @@ impl<D: Reconciler> LeaderActor<D> {
         let plan = leading.reconciler.decide(&state, now, &mut self.rng);
         self.metrics.decided(started_at.elapsed(), &plan);
         for reason in &plan.reasons {
-            tracing::debug!(reconciler = D::NAME, reason, "decided");
+            tracing::debug!(reconciler = D::NAME, reason, "reconciler made a decision");
         }
         if plan.is_empty() {
             let after = plan.wake_at.map_or(WAKE_AFTER_MAX, |at| at.since(now)).min(WAKE_AFTER_MAX);
@@ -131,7 +131,8 @@ impl<D: Reconciler> LeaderActor<D> {
 
     /// Commits an empty command as a barrier and reconciles again once it is applied. A timed-out
     /// proposal from this term may still commit, and planning without it would repeat the same
-    /// decision. After the barrier it is either in the log or lost for good.
+    /// decision. Once the barrier is applied, that proposal has either been committed or never will
+    /// be.
     fn catch_up(&mut self, generation: u64, ctx: &mut Context<Self>) {
         let Some(leading) = self.leading.as_ref().filter(|l| l.generation == generation) else { return };
         let barrier = Command { term: Some(leading.term), at: (self.clock)(), ..Command::default() };
@@ -224,7 +225,7 @@ impl<D: Reconciler> Handler<SetLeading> for LeaderActor<D> {
     fn handle(&mut self, SetLeading(term): SetLeading, ctx: &mut Context<Self>) {
         self.step_down(ctx);
         let Some(term) = term else { return };
-        tracing::info!(reconciler = D::NAME, term, "leads");
+        tracing::info!(reconciler = D::NAME, term, "reconciler started on the new leader");
         self.generation += 1;
         let since = (self.clock)();
         self.leading = Some(Leading {

@@ -195,8 +195,8 @@ impl RealMesh {
     /// Waits until the route change has propagated and other tasks have closed their direct
     /// connections to this task, up to the drain timeout.
     async fn drain_direct(&self, task: &Task) {
-        // The timeout `most` comes from another node and may be huge, so adding it to an instant
-        // could overflow.
+        // Compare elapsed time instead of computing a deadline: the drain timeout comes from
+        // another node and could overflow an `Instant`.
         let (started, most) = (tokio::time::Instant::now(), self.proxy.options(task.id).drain_direct());
         tokio::time::sleep(ROUTE_PROPAGATION).await;
         let Ok(found) = self.controller.inspect(task.id).await else { return };
@@ -244,8 +244,8 @@ impl Mesh for RealMesh {
         let addresses = task.networks.iter().flat_map(|membership| membership.addresses.iter().copied());
         let servers = &task.spec.container.dns_nameservers;
         let servers: Vec<IpAddr> = servers.iter().filter_map(|server| server.parse().ok()).collect();
-        // Always set this, because the addresses may have belonged to a task with other DNS
-        // servers.
+        // Set the servers even if the list is empty, because the task's addresses may have belonged
+        // to a task with other DNS servers.
         self.names.prefer(addresses, &servers);
     }
 
@@ -264,7 +264,7 @@ impl Mesh for RealMesh {
             match tokio::task::spawn_blocking(serve).await.map_err(|error| error.to_string())? {
                 // A missing namespace means that the container has exited since it was inspected.
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    Err(format!("{error}: Linux 5.12 and CAP_SYS_ADMIN are required"))
+                    Err(format!("{error} (requires Linux 5.12 or later and CAP_SYS_ADMIN)"))
                 }
                 _ => Ok(()),
             }

@@ -90,8 +90,8 @@ impl PeerAddresses {
         self.lock().manager_keys = keys.into_iter().collect();
     }
 
-    /// Returns whether the cluster lists `node` as a manager, with this key if it has recorded
-    /// keys.
+    /// Returns whether the cluster lists `node` as a manager. If keys are recorded for `node`,
+    /// `key` must be one of them.
     #[must_use]
     pub fn is_manager(&self, node: NodeId, key: &KeyDigest) -> bool {
         let inner = self.lock();
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn until_not_manager_resolves_on_demotion() {
+    fn wait_for_demotion_ends_when_node_leaves_manager_list() {
         let addresses = PeerAddresses::default();
         let list = |ids: &[u128]| {
             let manager = |id: &u128| ManagerAddr { node_id: NodeId::from_u128(*id), addr: String::new() };

@@ -59,7 +59,8 @@ impl ApiSockets {
         if !is_read_only {
             return self.full.first().filter(|_| is_well_known && !wants_engine);
         }
-        // The kernel ignores the read-only flag for sockets, so no full socket may be mounted.
+        // The kernel ignores the read-only flag for sockets, so a read-only mount of any socket
+        // with write access must get the read-only API socket instead.
         let mut others = self.full.iter().chain(&self.cluster).chain([&self.engine]);
         (is_well_known || others.any(|socket| is_same_file(source, socket))).then_some(&self.read_only)
     }

@@ -48,8 +48,8 @@ pub struct DispatcherParts {
     pub secret: [u8; 32],
     pub metrics: DispatcherMetrics,
     pub time_scale: TimeScale,
-    /// Whether this process has seen a leader, including itself. If not, its first term as leader
-    /// is treated as a cold start of the cluster.
+    /// Whether this process has seen a leader, including itself. If it has not, this manager's
+    /// first term as leader is treated as a cold start of the cluster.
     pub has_known_leader: Arc<AtomicBool>,
 }
 
@@ -100,8 +100,8 @@ pub struct DispatcherActor {
     /// The last number issued as a session ID or leadership generation.
     counter: u64,
     challenges: Challenges,
-    /// Nodes that recently announced a shutdown, and when. Also tracked on followers, because the
-    /// leader may be the one stopping.
+    /// Nodes that recently announced a shutdown, and when. Followers track them too, because the
+    /// stopping node may be the leader.
     stopping: BTreeMap<NodeId, Instant>,
     /// Rate limit for logging rejected input.
     rejected: LogLimit,
@@ -176,7 +176,7 @@ impl DispatcherActor {
         SessionReply::Open { session: session.0, heartbeat_ms }
     }
 
-    /// Drops nodes that announced a shutdown too long ago to still be restarting.
+    /// Forgets shutdown announcements that are older than `RESTART_MAX`.
     fn forget_stopped(&mut self) {
         let kept = self.parts.time_scale.of(RESTART_MAX);
         self.stopping.retain(|_, at| at.elapsed() < kept);
@@ -323,8 +323,8 @@ impl DispatcherActor {
             }
         }
         let raft = &self.parts.raft;
-        // A restarted leader resumes its old term before any manager has responded. That alone does
-        // not count as having had a leader.
+        // A restarted leader resumes its old term before any manager has responded, so set
+        // `has_known_leader` only after contact with a quorum.
         if raft.has_quorum_contact(|_| false) {
             self.parts.has_known_leader.store(true, Ordering::Relaxed);
         }
@@ -357,8 +357,8 @@ fn can_rotate(endpoint: &Endpoint, node: NodeId) -> bool {
     endpoint.node_version(node).is_none_or(|runs| runs >= Feature::CaRotation.since())
 }
 
-/// Validates a node description before it is stored. Its address is sent to every node, once per
-/// task on the described node.
+/// Validates a node description before it is stored. The address must be checked because it is sent
+/// to every node, once for each task on the described node.
 pub(super) fn check_description(description: &NodeDescription) -> Result<(), &'static str> {
     if description.addr.parse::<SocketAddr>().is_err() {
         return Err("address must be IP:PORT");

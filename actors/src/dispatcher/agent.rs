@@ -71,11 +71,11 @@ pub struct Agent {
     /// This node's certificate issuer and trusted roots, once stored on disk. Changes are reported
     /// to the leader during a CA rotation.
     pub trust: watch::Receiver<Option<NodeTrust>>,
-    /// Whether `trust` is reported. Set once any leader requests a renewal, because later leaders
-    /// need the result too.
+    /// Whether `trust` is reported to the leader. Stays set after the first certificate renewal
+    /// request, because later leaders also need the result of that renewal.
     pub reports_trust: bool,
     pub engine: watch::Receiver<Option<EngineHealth>>,
-    /// `None` until the volumes have been listed.
+    /// This node's named volumes, or `None` until they have been listed.
     pub volumes: watch::Receiver<Option<VolumeList>>,
     /// Increases with each daemon start.
     pub incarnation: u64,

@@ -7,8 +7,9 @@ use shoal_core::time_scale::TimeScale;
 const DELAY_MIN: Duration = Duration::from_millis(20);
 const DELAY_MAX: Duration = Duration::from_millis(500);
 
-/// Backoff state of a node's search for the leader. During an election managers still hint at the
-/// old leader. If every hint reset the backoff, nodes would flood the managers that are electing.
+/// Backoff state of a node's search for the leader. A manager that is not the leader responds with
+/// a hint that names the leader. Hints do not reset the backoff: during an election they still name
+/// the old leader, and nodes would flood the managers with retries.
 #[derive(Debug)]
 pub(super) struct LeaderSearch {
     min_delay: Duration,

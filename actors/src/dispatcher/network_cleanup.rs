@@ -31,7 +31,7 @@ impl NetworkCleanup {
         Self { tidy: Box::new(tidy), removed, scan, pause: PAUSE_MIN, next: Instant::now() }
     }
 
-    /// Adds removed networks for which the leader is waiting.
+    /// Adds removed networks. The leader waits for this node to report that they are cleaned up.
     pub(super) fn add(&mut self, networks: Vec<NetworkId>) {
         self.removed.extend(networks);
         self.pause = PAUSE_MIN;

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn original_spec_notation_is_not_sent_to_nodes() {
+    fn original_formatting_of_spec_fields_is_not_sent_to_nodes() {
         let mut spec = TaskSpec::default();
         let field = FieldOverride { pointer: "/a".into(), rendered: None, written: "null".into() };
         spec.container.options.notation.overrides.push(field);

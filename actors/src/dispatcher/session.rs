@@ -14,9 +14,9 @@ use tokio::sync::mpsc;
 use super::actor::{DispatcherActor, Malformed, OpenSession, Received, SessionClosed, check_description};
 use super::convert::Outgoing;
 
-/// Maximum number of messages queued for a slow node. Beyond that its session is closed, and the
-/// next one starts with a full assignment set. That set only exceeds this limit if its tasks are so
-/// large that each fills a message.
+/// Maximum number of messages queued for a slow node. If the queue overflows, the session is
+/// closed, and the node's next session starts with a full assignment set. A full set fits in the
+/// queue unless its tasks are extremely large.
 const OUTBOX_MESSAGES_MAX: usize = 1024;
 
 /// Serves a session until either side closes it.

@@ -27,8 +27,9 @@ const TEXT_BYTES_MAX: usize = 256;
 /// manager is the leader, a follower without the key would reject the only node that can send it
 /// the update.
 const KEY_PROPAGATION_TIME: Duration = Duration::from_millis(300);
-/// Window for rate-limiting join requests with unknown tokens to `BAD_TOKENS_MAX` (total, per
-/// host). A 128-bit secret cannot be guessed, but each lookup costs a request to the leader.
+/// Rate limit window for join requests with unknown tokens. `BAD_TOKENS_MAX` holds the limits as
+/// (total, per host). A 128-bit secret cannot be guessed, but each lookup costs a request to the
+/// leader.
 const BAD_TOKEN_WINDOW: Duration = Duration::from_secs(10);
 const BAD_TOKENS_MAX: (usize, usize) = (500, 20);
 
@@ -145,8 +146,8 @@ impl CaServer {
     }
 
     /// Signs a node's certificate and admits the node, both against the same version of the cluster
-    /// object. Retries if that object changes in between, because a replaced root CA would lock the
-    /// node out.
+    /// object. Retries if that object changes in between, because a certificate from a root CA that
+    /// has since been replaced would be rejected.
     async fn sign_and_admit(
         &self,
         request: &JoinRequest,
@@ -217,8 +218,9 @@ impl CaServer {
         match self.raft.propose(command).await {
             Ok(_) => Ok(true),
             Err(ProposeError::Rejected(ApplyError::OutOfSequence(ObjectId::Cluster))) => Ok(false),
-            // Only the key proves that this is a retry after a lost response, because node IDs are
-            // not secret.
+            // The node already exists, so this may be a retry after a lost response. Node IDs are
+            // not secret, so the request counts as a retry only if its key matches the recorded
+            // key.
             Err(ProposeError::Rejected(ApplyError::Exists(_))) => {
                 self.raft
                     .read_index()
@@ -352,7 +354,7 @@ mod tests {
         let ids: Vec<NodeId> = (0..=PENDING_JOINS_MAX as u128).map(NodeId::from_u128).collect();
         let (last, first) = ids.split_last().unwrap();
         assert!(first.iter().all(|id| awaited.add(hosts[0], *id, &state)));
-        assert!(!awaited.add(hosts[0], *last, &state), "those on their way into the state count");
+        assert!(!awaited.add(hosts[0], *last, &state), "uncommitted joins should count towards the limit");
         assert!(awaited.add(hosts[0], first[0], &state) && awaited.add(hosts[1], *last, &state));
 
         let mut write = |write| {

@@ -74,8 +74,8 @@ pub async fn join(
     for remote in remotes {
         match endpoint.join_call(*remote, pin, Kind::Join, body.clone(), RESPONSE_TIMEOUT).await {
             Ok(response) => match decode(&response)? {
-                // Both are temporary: a manager that is rate-limiting lookups may recognize the
-                // token a moment later.
+                // Both rejections are temporary: a manager that is rate-limiting lookups may
+                // recognize the token a moment later.
                 Err(rejection @ (JoinRejection::Unavailable(_) | JoinRejection::TooMany)) => {
                     failures.push(format!("{remote}: {rejection}"));
                 }
@@ -97,8 +97,8 @@ pub async fn join(
 }
 
 /// Renews the certificate, authenticating with the current one. Generates a new key unless
-/// `keep_key` is set. A manager that returns an unusable certificate is skipped, because the
-/// current one is better than one that peers reject.
+/// `keep_key` is set. A manager that returns an unusable certificate is skipped, so that this node
+/// keeps a certificate that its peers accept.
 ///
 /// # Errors
 /// See [`JoinError`].
@@ -133,8 +133,8 @@ pub async fn renew(
     Err(JoinError::Unreachable(failures.join("; ")))
 }
 
-/// Checks that a renewed certificate has the same cluster and node as the current one, and comes
-/// from the same CA or from one that it cross-signed.
+/// Checks that a renewed certificate has the same cluster and node as the current certificate, and
+/// that its issuer is the current CA or is cross-signed by the current CA.
 fn follows(
     current: &Credentials,
     (new, joined): (Credentials, Joined),
@@ -165,7 +165,7 @@ fn accept(key: NodeKey, joined: Joined, now: Timestamp) -> Result<(Credentials, 
     // Peers reject a certificate outside its validity period, even for renewal.
     if !credentials.is_valid_at(now) {
         let reason = "the certificate is expired or not yet valid: the clocks of the manager and this node \
-             differ by hours; synchronize them";
+             differ by hours; synchronize both clocks, for example with NTP";
         return Err(JoinError::InvalidResponse(reason.into()));
     }
     let made = credentials.issued_at();

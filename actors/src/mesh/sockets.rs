@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 const ESTABLISHED: &str = "01";
 const LISTEN: &str = "0A";
-/// Maximum bytes read from a socket table. A container with more connections than that is busy
-/// anyway.
+/// Maximum bytes read from a socket table. A longer table is truncated, because draining only needs
+/// to know whether any connection is open.
 const LIST_BYTES_MAX: u64 = 16 << 20;
 
 /// Returns the number of inbound connections to the container of process `pid`.

@@ -20,16 +20,18 @@ pub(super) struct Watched {
     pub(super) kind: AlertKind,
     /// Display name of the subject.
     pub(super) name: String,
-    /// The memory limit in bytes, 1 for a disk, or 0 if there is none.
+    /// The limit of the metric: bytes for memory, 1 (full) for disk usage, or 0 if there is no
+    /// limit.
     pub(super) limit: f64,
 }
 
-/// Tracks the active trends, which have lower thresholds than new ones.
+/// Tracks the active alerts, because the threshold for keeping an alert is lower than for raising
+/// it.
 #[derive(Debug, Default)]
 pub(super) struct AlertWatch(BTreeMap<AlertId, Alert>);
 
 impl AlertWatch {
-    /// Re-evaluates all series and returns the active trends. Blocks for a few small reads per
+    /// Re-evaluates all series and returns the active alerts. Blocks for a few small reads per
     /// series.
     pub(super) fn check(&mut self, history: &History, watched: &[Watched], now: Timestamp) -> Vec<Alert> {
         let evaluated = watched.iter().filter_map(|watched| {

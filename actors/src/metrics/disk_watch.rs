@@ -15,15 +15,15 @@ use super::sampler::disk_usage;
 /// Maximum age of a usable measurement.
 const RETENTION: Duration = Duration::from_secs(60);
 
-/// File in the data directory that stores the path of the engine's directory. An engine that cannot
-/// start because its disk is full cannot report the path.
+/// File in the data directory that stores the path of the engine's directory. The path is stored
+/// because an engine with a full disk may be unable to start and report it.
 const ENGINE_DIRECTORY_FILE: &str = "engine-directory";
 
 /// Tracks disk usage. Each poll starts a new background measurement, unless the previous one is
 /// still running.
 pub(super) struct DiskWatch {
     data_directory: PathBuf,
-    /// `None` until the engine has responded.
+    /// The engine's data directory, or `None` until the engine has reported it.
     engine_directory: Option<PathBuf>,
     is_measuring: Arc<AtomicBool>,
     newest: Arc<Mutex<Option<(Instant, f32)>>>,
@@ -91,7 +91,7 @@ mod tests {
         let disks = DiskWatch::new("/".into());
         let started = Instant::now();
         while disks.check().is_none() {
-            assert!(started.elapsed() < Duration::from_secs(20), "no answer");
+            assert!(started.elapsed() < Duration::from_secs(20), "disk usage should be measured within 20 s");
             std::thread::sleep(Duration::from_millis(5));
         }
         assert!(disks.check().is_some_and(|used| used > 0.0 && used <= 1.0));

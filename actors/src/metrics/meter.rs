@@ -36,18 +36,18 @@ impl MetricsReader {
 
 /// Measures this host by reading `/proc` and `/sys`.
 pub(crate) struct HostReader {
-    /// `None` while a sample is being taken on a blocking thread.
+    /// The sampler, or `None` while it is in use on a blocking thread.
     sampler: Option<Sampler>,
     traffic: Traffic,
     disks: DiskWatch,
-    /// Set until the engine has reported its data directory.
+    /// The engine to query for its data directory. Cleared once the engine has responded.
     engine: Option<Arc<dyn EngineConnector>>,
     mesh: Option<Arc<dyn Mesh>>,
     measured: Instant,
 }
 
 impl HostReader {
-    /// Creates a meter that reports disk usage for `dir` and the engine's data directory.
+    /// Creates a reader that reports disk usage for `dir` and the engine's data directory.
     pub(crate) fn new(
         dir: PathBuf,
         engine: Option<Arc<dyn EngineConnector>>,

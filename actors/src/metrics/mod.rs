@@ -35,7 +35,7 @@ const POINTS_MAX: usize = 1_000;
 /// This node's metrics history and, on a manager, the cluster-wide metrics cache.
 #[derive(Debug)]
 pub struct Metrics {
-    /// `None` if the history file could not be opened.
+    /// The history file, or `None` if it could not be opened.
     history: Option<Mutex<History>>,
     /// If set, no other threads are used, so that simulations stay deterministic.
     is_simulated: bool,

@@ -180,6 +180,6 @@ mod tests {
         for at in (1_500..150_000).step_by(3_000) {
             kept += usize::from(is_kept(Timestamp(at + 200)));
         }
-        assert_eq!(kept, 10, "one for each 15 s");
+        assert_eq!(kept, 10, "one sample should be stored every 15 s");
     }
 }

@@ -86,7 +86,7 @@ fn sample(before: &Counters, now: &Counters, elapsed: Duration) -> Sample {
     let sample = Sample::default()
         .with(Metric::Connections, now.open as f32)
         // A keep-alive connection carries many requests. A connection that is not parsed or gets no
-        // response counts as one.
+        // response counts as one request.
         .with(Metric::Requests, rate(before.accepted, now.accepted).max(responded))
         .with(Metric::Refused, rate(before.refused, now.refused))
         .with(Metric::Received, rate(before.received, now.received))
@@ -126,7 +126,7 @@ mod tests {
         assert_eq!(traffic.sample(&[port(100, 50, 1_000_000)], ten), []);
         // Two ports of one service.
         let ports = [port(150, 60, 3_000_000), port(50, 0, 0)];
-        let [(name, web)] = &traffic.sample(&ports, ten)[..] else { panic!("one service") };
+        let [(name, web)] = &traffic.sample(&ports, ten)[..] else { panic!("expected exactly one service") };
         let get = |metric| web.get(metric);
         assert_eq!(
             (name.as_str(), get(Metric::Requests), get(Metric::Connections)),

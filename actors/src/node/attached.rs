@@ -24,7 +24,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Total timeout across all managers.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval for reconciling attachments with containers. `IDLE_POLL_INTERVAL` applies instead while
-/// there are none.
+/// there are no attachments.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(300);
 /// Delay after a wake-up, to batch events that arrive together.
@@ -51,8 +51,8 @@ impl Member {
     /// response.
     pub(super) async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
         if matches!(request, AttachRequest::Attach { .. }) {
-            // The request may be granted after the caller has given up, or for a container that is
-            // never created.
+            // Poll more often, because the request may be granted after the caller has given up, or
+            // for a container that is never created.
             self.attached.start_fast_poll();
         }
         let updated = self.request(&request).await?;

@@ -85,8 +85,8 @@ impl Member {
         let wanted = || raft.state().unlock_key().cloned();
         let changes = keys.unlock_key() != wanted();
         if changes {
-            // After a restart the state is stale for a while and could restore an old key or
-            // disable the lock.
+            // Catch up with the leader first. After a restart, the stale local state could restore
+            // an old unlock key or disable autolock.
             raft.read_index().await?;
         }
         let _writing = self.writing.lock().await;

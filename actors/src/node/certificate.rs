@@ -21,7 +21,8 @@ impl Member {
         let endpoint: &Endpoint = &self.node.0.endpoint;
         let current = self.credentials.lock().clone();
         let clock = &self.node.0.clock;
-        // Replacing a key that is not on disk would retire the stored one, which a restart needs.
+        // Reuse the current key if it is not on disk yet. Another new key would make the managers
+        // reject the key on disk, which this node needs after a restart.
         let keep_key = !self.installed.lock().is_written;
         let (credentials, joined) =
             crate::identity::renew(endpoint, &self.peers(), &current, keep_key, clock).await?;
@@ -29,8 +30,8 @@ impl Member {
         let written = self.store_identity(&credentials).await;
         *self.installed.lock() = Installed { is_written: written.is_ok(), is_shown: false };
         self.retry_if_failed(written);
-        // An open session provides the leader's list, which is newer than the one sent with the
-        // certificate.
+        // Use the list of managers in the response only if there is no session, because a session
+        // provides a newer list.
         if self.agent.status.borrow().leader.is_none() {
             self.addresses.set_managers(&joined.managers);
         }

@@ -139,7 +139,8 @@ impl Member {
         }
     }
 
-    /// Returns the other managers and, on a manager, all other nodes.
+    /// Returns the addresses of the other managers. If this node is a manager, workers are
+    /// included.
     fn known_peers(&self) -> BTreeMap<NodeId, SocketAddr> {
         let state = self.manager().map(|manager| manager.raft.state());
         let nodes = state.iter().flat_map(|state| state.nodes());

@@ -47,7 +47,7 @@ pub(super) struct Saved {
     pub(super) managers: Vec<ManagerAddr>,
     /// The advertise address given at init or join, if any.
     pub(super) advertise: Option<String>,
-    /// The reason the node is no longer a member, if it is not.
+    /// The reason that the node lost its membership, or `None` while it is a member.
     pub(super) error: Option<String>,
 }
 
@@ -169,8 +169,8 @@ impl Files {
         self.write(NODE, codec::encode(saved).map_err(io::Error::other)?).await
     }
 
-    /// Returns the listen address. One that was given at init or join applies, unless the
-    /// configured address `at_start` has changed since.
+    /// Returns the listen address. An address given at init or join overrides the configured
+    /// address `at_start`, unless the configuration has changed since then.
     pub(super) async fn listen(&self, at_start: SocketAddr) -> io::Result<SocketAddr> {
         let Some(bytes) = self.read(LISTEN).await? else { return Ok(at_start) };
         let malformed = |error| self.corrupt(LISTEN, &error, LISTEN_REMEDY);
@@ -220,8 +220,8 @@ impl Files {
         Ok(())
     }
 
-    /// Persists a new membership. The certificate is written last because it makes the node a
-    /// member on its next start, which needs the managers' addresses.
+    /// Persists a new membership. The certificate is written last: a node that finds one at startup
+    /// resumes its membership, and needs the managers' addresses to do so.
     pub(super) async fn enter(&self, saved: &Saved, credentials: &Credentials) -> io::Result<()> {
         self.save(saved).await?;
         self.store(credentials, None).await
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn any_corrupt_byte_in_node_key_reports_remedy() {
+    fn error_for_corrupt_node_key_includes_recovery_steps() {
         let [(_, root), _, (_, intact)] = credentials().files();
         for offset in 0..intact.len() {
             let mut key_and_cert = intact.clone();

@@ -39,8 +39,8 @@ impl Member {
         self.history_of(node, plot, HISTORY_TIMEOUT).await
     }
 
-    /// Reads a service's history. Each manager records it only while it is running as one, so gaps
-    /// are filled from the other managers.
+    /// Reads a service's history. A node records service history only while it runs as a manager,
+    /// so gaps are filled from the other managers.
     async fn service_history(&self, state: &State, plot: Plot) -> Result<Vec<Point>, ApiError> {
         let managers = state.nodes().filter(|node| node.manager.is_some() && node.id != self.node_id());
         let there = managers.filter(|node| node.status.is_connected());

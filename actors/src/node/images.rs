@@ -69,7 +69,7 @@ impl Member {
         let state = self.manager()?.raft.state();
         let offer = image::offer(&state, container, on_manager, from, &request.skip);
         if offer.is_none() && image::is_source_down(&state, container) {
-            // Without a response, the receiver tries again later.
+            // Close the stream without a response, which makes the receiver try again later.
             return None;
         }
         tx.send(Kind::ImageContent, codec::encode(&offer).ok()?).await.ok()?;
@@ -116,7 +116,7 @@ impl Member {
         find(manager.raft.state())
     }
 
-    /// Copies an archive to `tx`. The stream is reset unless the holder has sent all of it.
+    /// Copies an archive to `tx`. The stream is reset if `holder` does not send the whole archive.
     async fn relay_image(&self, holder: NodeId, name: &str, size: Option<u64>, mut tx: Box<dyn Tx>) {
         let limits = TransferLimits::for_size(size);
         let result = timeout(limits.total, self.copy_image(holder, name, limits, &mut *tx)).await;

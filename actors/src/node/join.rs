@@ -146,7 +146,7 @@ impl Node {
         };
         tokio::select! {
             biased;
-            // The request is repeated on the next start.
+            // The request to become a voter is repeated on the next start.
             () = self.wait_for_stop() => Err(ApiError::Internal("the node is stopping".into())),
             done = tokio::time::timeout(self.0.time_scale.of(VOTER_TIMEOUT), votes) => done.map_err(late),
         }

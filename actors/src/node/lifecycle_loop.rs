@@ -1,5 +1,5 @@
-//! The loop that executes core's node lifecycle steps: renewing the certificate, starting or
-//! stopping Raft, and becoming a voter.
+//! The loop that executes the node lifecycle steps that `shoal-core` selects: renewing the
+//! certificate, starting or stopping Raft, and becoming a voter.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -122,10 +122,10 @@ impl Node {
 
     async fn change_consensus(&self, member: &Arc<Member>, starts: bool) -> Result<(), ApiError> {
         if starts {
-            tracing::info!("promoted");
+            tracing::info!("node promoted to manager; starting raft");
             let raft = match self.open_raft(member, false).await {
-                // The locked log is left over from an earlier time as a manager. Its vote has been
-                // retained, so it can be deleted.
+                // The locked Raft log is left over from before this node was demoted. The vote is
+                // stored separately, so the log can be deleted.
                 Err(StartError::Open(OpenError::Key(KeyError::Locked))) => {
                     self.delete_raft_log(member).await.map_err(internal)?;
                     self.open_raft(member, false).await
@@ -137,7 +137,7 @@ impl Node {
         }
         member.lifecycle_inputs.set_keeps_log(true);
         if let Some(manager) = member.take_manager() {
-            tracing::info!("demoted");
+            tracing::info!("node demoted to worker; stopping raft");
             manager.stop().await;
         }
         self.delete_raft_log(member).await.map_err(internal)?;

@@ -16,8 +16,8 @@ use super::{Node, internal};
 use crate::api::{ApiError, LocalState};
 use crate::task_runner::{TaskRunnerHandle, TaskStore};
 
-/// Rate limit for unlock attempts, as (window, count). A 256-bit key cannot be guessed, but each
-/// attempt has a cost.
+/// Rate limit for unlock attempts, as (window, count). A 256-bit key cannot be guessed, so the
+/// limit only bounds the work that attempts cause.
 pub(super) const TRIES: (Duration, usize) = (Duration::from_secs(10), 10);
 
 /// A node's decrypted identity and data keys.
@@ -94,7 +94,7 @@ impl Node {
         };
         *self.0.locked_start.lock() = None;
         self.set_status(LocalState::Pending, "");
-        tracing::info!("unlocked");
+        tracing::info!("data directory unlocked");
         let resumed = self.clone().resume_or_wait(guard, *opened, saved, force_new_cluster).await;
         if let Err(error) = &resumed {
             // Make the daemon exit with the error, as it does when a node without autolock fails to

@@ -245,7 +245,8 @@ impl Manager {
 
     /// Handles a node's request for a task's inputs.
     pub(super) async fn input(&self, node: NodeId, request: InputRequest) -> InputResponse {
-        // Secrets and configs are immutable, so only a failed lookup can be caused by stale state.
+        // Secrets and configs are immutable, so a successful lookup is valid even in a stale state.
+        // Catch up with the leader only if the lookup fails.
         if let Ok(input) = task::input(&self.raft.state(), node, request) {
             return Outcome::Done(input);
         }
@@ -288,7 +289,7 @@ async fn watch_leadership(
         let term = now.is_me.then_some(now.term);
         if term != announced {
             announced = term;
-            tracing::info!(?term, leader = ?now.leader, "leadership");
+            tracing::info!(?term, leader = ?now.leader, "this manager's leadership changed");
             if term.is_some() {
                 leader_clock.begin();
             }
@@ -351,7 +352,7 @@ async fn reconcile_voters(raft: RaftHandle, clock: Clock, addresses: PeerAddress
             }
         }
         if !writes.is_empty() {
-            // A removed voter still has the root key.
+            // A removed voter still has the root CA key, so mark the key as exposed.
             let exposes = writes.iter().any(|write| matches!(write, Write::NodeManager(_, None)));
             let term = Some(leadership.term);
             let command = |writes| Command { term, at: clock(), expects: Vec::new(), writes };

@@ -243,7 +243,7 @@ struct Member {
     containers: LocalContainers,
     image_permits: ImagePermits,
     image_transfers: Arc<TransferStats>,
-    /// `None` if metrics are disabled.
+    /// The metrics history and cache, or `None` if metrics are disabled.
     node_metrics: Option<Arc<Metrics>>,
     controller: Arc<dyn Controller>,
     agent: AgentHandle,

@@ -38,7 +38,7 @@ impl PeerCheck {
     /// with the leader.
     pub(super) async fn run(self: Arc<Self>, time_scale: TimeScale) {
         loop {
-            // The rejected peer may be the leader, whose entries this node needs for the read.
+            // The read needs a timeout: it cannot complete if the rejected peer is the leader.
             let read = tokio::time::timeout(time_scale.of(CONFIRM_TIMEOUT), self.raft.read_index());
             let is_current = read.await.is_ok_and(|result| result.is_ok());
             self.is_current.store(is_current, Ordering::Relaxed);

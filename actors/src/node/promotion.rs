@@ -87,7 +87,7 @@ impl Node {
         manager
     }
 
-    /// Deletes the Raft data except for the retained vote, which is needed if the node becomes a
+    /// Deletes the Raft data but keeps this node's last vote, which is needed if the node becomes a
     /// voter again.
     pub(super) async fn delete_raft_log(&self, member: &Member) -> std::io::Result<()> {
         let (dir, disk, unlock_key) =

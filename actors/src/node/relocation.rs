@@ -133,7 +133,7 @@ impl Member {
             id.map(|id| (id, addr)).map_err(|error| {
                 ApiError::NotReady(format!(
                     "failed to connect to a manager of this cluster at {addr}: {error}. No address \
-                     was saved; correct or omit this one"
+                     was saved; correct or omit {addr} and try again"
                 ))
             })
         };

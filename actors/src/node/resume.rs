@@ -222,7 +222,7 @@ mod tests {
     async fn until(what: &str, holds: impl Fn() -> bool) {
         let started = Instant::now();
         while !holds() {
-            assert!(started.elapsed() < Duration::from_secs(30), "{what}: not within 30 s");
+            assert!(started.elapsed() < Duration::from_secs(30), "timed out after 30 s waiting for {what}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -284,7 +284,7 @@ mod tests {
         actix_rt::System::new().block_on(async {
             let node = machine.start().await;
             let id = node.init(InitOptions { unlock_key: Some(key(1)), ..init() }).await.unwrap();
-            until("the lock", || locks(dir.path()) == [true; 2]).await;
+            until("both key files to be encrypted", || locks(dir.path()) == [true; 2]).await;
             assert!(matches!(node.unlock(key(1)).await, Err(ApiError::NotLocked)));
             node.stop().await;
             drop(node);
@@ -316,10 +316,10 @@ mod tests {
             // crash between writing the two files.
             let change = |key| Command { writes: vec![Write::UnlockKey(key)], ..Command::default() };
             node.propose(change(None)).await.unwrap();
-            until("no lock", || locks(dir.path()) == [false; 2]).await;
+            until("both key files to be decrypted", || locks(dir.path()) == [false; 2]).await;
             let clear = std::fs::read(&own_key).unwrap();
             node.propose(change(Some(key(3)))).await.unwrap();
-            until("another lock", || locks(dir.path()) == [true; 2]).await;
+            until("both key files to be encrypted again", || locks(dir.path()) == [true; 2]).await;
             assert_ne!(std::fs::read(&own_key).unwrap(), sealed);
             node.stop().await;
             drop(node);
@@ -328,7 +328,7 @@ mod tests {
             assert_eq!(node.local().state, LocalState::Locked);
             assert!(matches!(node.unlock(key(1)).await, Err(ApiError::WrongUnlockKey)));
             node.unlock(key(3)).await.unwrap();
-            until("the lock of both", || locks(dir.path()) == [true; 2]).await;
+            until("the plaintext node key to be encrypted", || locks(dir.path()) == [true; 2]).await;
             node.stop().await;
             drop(node);
 

@@ -53,8 +53,8 @@ impl Router {
 /// Returns whether a node was demoted after its certificate was issued at log index `as_of`.
 ///
 /// A certificate stays valid after a demotion, so the role in the state takes precedence. But a
-/// lagging manager's state may still show the leader as a worker. A certificate that is newer than
-/// that spec proves the promotion.
+/// lagging manager's state may still show the leader as a worker. A manager certificate that is
+/// newer than the node's spec proves that the node has been promoted since.
 fn demoted_since(node: &Node, as_of: u64) -> bool {
     node.spec.role != Role::Manager && node.meta.spec_version > as_of
 }
@@ -63,7 +63,7 @@ fn reject(why: impl Into<String>) -> Rejection {
     Rejection::new(why)
 }
 
-/// Returns this node's manager role and the caller's identity, or rejects the call if either is
+/// Returns this node's `Manager` and the caller's identity, or rejects the call if either is
 /// missing.
 fn require_manager_caller(
     manager: Option<Arc<Manager>>,
@@ -109,7 +109,7 @@ async fn authorize(member: &Member, from: &Caller, kind: Kind, body: &[u8]) -> R
                 manager.peers.verify_raft_peer(node, &key)
             }
         }
-        // Only the leader opens sessions, so there is no newer state to wait for. Non-members are
+        // Only the leader accepts sessions, so there is no newer state to wait for. Non-members are
         // let through so that the dispatcher can respond to them.
         (Kind::Session, _) => match manager.peers.verify(node, &key, role) {
             Err(PeerError::NotMember(_)) => Ok(()),
@@ -377,7 +377,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn certificate_newer_than_demotion_is_accepted() {
+    fn demotion_does_not_apply_to_a_newer_certificate() {
         let mut node = Node::default();
         node.spec.role = Role::Worker;
         node.meta.spec_version = 100;

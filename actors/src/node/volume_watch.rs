@@ -22,7 +22,8 @@ pub(super) async fn watch_volumes(
 ) {
     let (mut failures, mut was_truncated) = (0u32, false);
     loop {
-        // Polled before the listing, so that a change during the listing is not lost.
+        // Start watching for changes before the listing, so that a change during the listing is not
+        // lost.
         let mut changed = maybe_done(controller.volumes_changed());
         (&mut changed).now_or_never();
         let wait = match controller.volumes().await {

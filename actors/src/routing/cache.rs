@@ -21,7 +21,8 @@ enum Stored {
 
 pub(crate) struct RouteCache {
     pub(crate) disk: Arc<dyn Disk>,
-    /// A cache written under another node ID may belong to another cluster and is ignored.
+    /// This node's ID. A cache written under another ID may belong to another cluster and is
+    /// ignored.
     pub(crate) node: NodeId,
 }
 

@@ -31,7 +31,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The only source of routes for a node's [`Mesh`].
 pub struct Routing {
     mesh: Arc<dyn Mesh>,
-    /// Locked while the mesh is updated, which keeps the updates in order.
+    /// The current routes. The lock is held while the mesh is updated, which keeps updates in
+    /// order.
     routes: Mutex<LocalRoutes>,
     cache: RouteCache,
     /// Number of updates from leaders.

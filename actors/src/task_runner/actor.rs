@@ -219,7 +219,7 @@ impl TaskRunnerActor {
         use actix::AsyncContext as _;
         self.steps += 1;
         let Some(entry) = self.tasks.get_mut(&id) else { return };
-        tracing::debug!(task = %id, ?action, "step");
+        tracing::debug!(task = %id, ?action, "starting task step");
         let (task, controller) = (entry.task.clone(), self.controller.clone());
         let drain_timeout = entry.local.status.is_unhealthy().then_some(UNHEALTHY_DRAIN_TIMEOUT);
         entry.step = Some(Step::begin(

@@ -95,7 +95,8 @@ impl Handler<LeaseGranted> for TaskRunnerActor {
 
     fn handle(&mut self, LeaseGranted(requested_at): LeaseGranted, ctx: &mut Self::Context) {
         let leased = self.guards.leased.clone();
-        // After a pause of the daemon, a grant may be handled before the timer of the old lease.
+        // Enforce the old lease first: if the daemon was paused, this grant may be handled before
+        // the old lease's expiry timer fires.
         for id in &leased {
             self.enforce_lease(*id, ctx);
         }

@@ -5,7 +5,8 @@ use std::time::Duration;
 /// Limits and intervals of a task runner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum number of concurrent container creations. An image pull releases its permit.
+    /// Maximum number of concurrent container creations. A creation does not count while it is
+    /// pulling an image.
     pub prepares: usize,
     /// Maximum number of concurrent container starts.
     pub starts: usize,

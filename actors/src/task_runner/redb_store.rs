@@ -25,7 +25,8 @@ const CACHE_BYTES: usize = 256 << 10;
 #[derive(Clone)]
 pub struct RedbTaskStore {
     path: Arc<Path>,
-    /// `None` after an I/O error, because redb then rejects all operations until it is reopened.
+    /// The open database. Set to `None` after an I/O error, because redb then rejects all
+    /// operations until it is reopened.
     database: Arc<Mutex<Option<Database>>>,
 }
 
@@ -95,8 +96,8 @@ impl RedbTaskStore {
 fn open(path: &Path) -> io::Result<Database> {
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
-    // redb writes its magic number last and rejects a file without one. If it is missing, a crash
-    // or a full disk interrupted the file's creation, so start over.
+    // redb writes its magic number last and rejects a file without one. If the magic number is
+    // missing, a crash or a full disk interrupted the file's creation, so start over.
     let mut name = [0; 8];
     if file.read_exact_at(&mut name, 0).is_ok() && name == [0; 8] {
         file.set_len(0)?;
@@ -207,7 +208,7 @@ mod tests {
         let put = |number, state| Change::Put(Box::new(stored(number, state)));
         store.save(vec![put(1, TaskState::Running), put(2, TaskState::Ready)]).await.unwrap();
         store.save(vec![Change::Remove(TaskId::from_u128(2)), put(1, TaskState::Failed)]).await.unwrap();
-        assert!(RedbTaskStore::open(&path).is_err(), "opened twice");
+        assert!(RedbTaskStore::open(&path).is_err(), "opening a file that is in use should fail");
         drop(store);
         let store = RedbTaskStore::open(&path).unwrap();
         assert_eq!(store.load().await.unwrap(), [stored(1, TaskState::Failed)]);
@@ -310,7 +311,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn writes_resume_after_full_disk_has_space() {
+    async fn writes_resume_after_disk_space_is_freed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tasks");
         let put = |number| vec![Change::Put(Box::new(stored(number, TaskState::Running)))];

@@ -48,8 +48,8 @@ impl Gates {
         match action {
             Action::Prepare => Some(self.prepares.clone()),
             Action::Start => Some(self.starts.clone()),
-            // At-most-one tasks skip the queue: the leader's lease timeout does not allow for
-            // queueing.
+            // At-most-one tasks bypass the concurrency limit, because they must stop before the
+            // leader considers their lease expired.
             Action::Stop | Action::Remove | Action::Inspect => {
                 task.spec.container.options.lease.is_none().then(|| self.stops.clone())
             }

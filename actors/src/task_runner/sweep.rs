@@ -2,7 +2,7 @@
 //! from a lost data directory or a cancelled step.
 //!
 //! Sweeps begin after the first complete set of assignments, so that a restart without managers
-//! kills nothing.
+//! does not remove any container.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use super::actor::TaskRunnerActor;
 use super::messages::{Listed, OrphanRemoved};
 
-/// Interval between sweeps while a task is waiting for one.
+/// Interval between sweeps while a task cannot start because orphaned containers may be running.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// State of the sweep for orphaned containers.

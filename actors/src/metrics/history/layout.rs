@@ -23,8 +23,8 @@ pub(super) const SLOT_BYTES: usize = 64;
 const SERIES_BYTES: u64 = (FINE.slots + COARSE.slots) * SLOT_BYTES as u64;
 /// Maximum number of series that fit in the header.
 pub(super) const SERIES_MAX: usize = HEAD_BYTES / ENTRY_BYTES - 1;
-/// Number of fine slots per coarse slot. They are contiguous because the fine ring's size is a
-/// multiple of this.
+/// Number of fine slots per coarse slot. The fine slots of one coarse slot are contiguous, because
+/// the fine ring's size is a multiple of this.
 pub(super) const FINE_PER_COARSE: u64 = COARSE.step_ms / FINE.step_ms;
 
 const _: () = assert!(

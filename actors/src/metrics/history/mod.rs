@@ -132,9 +132,9 @@ impl History {
     /// duration. Points without samples are omitted, and the first may begin slightly before
     /// `from`.
     ///
-    /// The day before the subject's newest sample has a resolution of 15 seconds, and the last 30
-    /// days of 5 minutes. A range that starts before that day is read entirely at 5 minutes, so its
-    /// lows and highs are those of the 5-minute values.
+    /// The resolution is 15 seconds for the 24 hours up to the subject's newest sample, and 5
+    /// minutes for the last 30 days. A range that starts before those 24 hours is read entirely at
+    /// 5 minutes, so its lows and highs are those of the 5-minute values.
     ///
     /// # Errors
     /// Returns an error if the file cannot be read.

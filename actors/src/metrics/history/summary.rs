@@ -42,8 +42,8 @@ impl Summary {
             // These metrics have limits or indicate failures, so even a short peak matters when
             // investigating past problems.
             Metric::Memory | Metric::Disk | Metric::Connections | Metric::Refused => self.high,
-            // The mean keeps the totals of rates correct. Peak latency would make a rarely used
-            // service look slow all month.
+            // Rates use the mean so that totals computed from them stay correct. Latency uses the
+            // mean because peaks would make a rarely used service look slow all month.
             Metric::Cpu
             | Metric::Requests
             | Metric::Latency

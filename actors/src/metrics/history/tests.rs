@@ -59,7 +59,7 @@ fn gaps_are_not_interpolated() {
     assert_eq!(cpu(&history, NODE, NOW..u64::MAX), [(begin, 1.0), (begin + 60 * MINUTE, 3.0)]);
     assert_eq!(cpu(&history, NODE, 0..u64::MAX), [(begin, 1.0), (begin + 60 * MINUTE, 3.0)]);
     let memory = history.read(NODE, Metric::Memory, Timestamp(0), Timestamp(NOW + DAY), 400).unwrap();
-    assert_eq!(memory, [], "it was never measured");
+    assert_eq!(memory, [], "a metric that was never measured should have no points");
 }
 
 #[test]
@@ -75,7 +75,11 @@ fn points_have_low_mean_high_and_summed_restarts() {
     };
     assert_eq!(read(Metric::Cpu, NOW, 3), [(0.0, 9.5, 19.0), (20.0, 29.5, 39.0)]);
     assert_eq!(read(Metric::Restarts, NOW, 3), [(20.0, 20.0, 20.0); 2]);
-    assert_eq!(read(Metric::Cpu, 0, usize::MAX), [(9.5, 9.5, 9.5), (29.5, 29.5, 29.5)], "by five minutes");
+    assert_eq!(
+        read(Metric::Cpu, 0, usize::MAX),
+        [(9.5, 9.5, 9.5), (29.5, 29.5, 29.5)],
+        "a range longer than a day should have five-minute points"
+    );
 }
 
 #[test]
@@ -128,10 +132,18 @@ fn full_file_evicts_least_recently_written_series() {
     let mut history = History::open(&path, 2).unwrap();
     write(&mut history, task(1), NOW, 1.0);
     write(&mut history, task(2), NOW + 9 * MINUTE, 2.0);
-    assert_eq!(write(&mut history, task(3), NOW + 10 * MINUTE, 3.0), 1, "both may still run");
+    assert_eq!(
+        write(&mut history, task(3), NOW + 10 * MINUTE, 3.0),
+        1,
+        "the sample should be dropped while both series are recent"
+    );
     assert_eq!(write(&mut history, task(3), NOW + 11 * MINUTE, 3.0), 0);
     assert_eq!(history.subjects().into_keys().collect::<Vec<_>>(), [task(2), task(3)]);
-    assert_eq!(cpu(&history, task(3), NOW..NOW + DAY).len(), 1, "nothing is left of its predecessor");
+    assert_eq!(
+        cpu(&history, task(3), NOW..NOW + DAY).len(),
+        1,
+        "a reused series should have no samples of the evicted task"
+    );
     assert_eq!(fs::metadata(&path).unwrap().len(), layout::file_bytes(2));
     // Reopening with a lower limit keeps the series at the start of the file, where task 3 replaced
     // task 1.
@@ -157,7 +169,11 @@ fn series_with_future_timestamp_can_be_evicted() {
     assert_eq!(write(&mut history, task(2), NOW, 2.0), 0);
     write(&mut history, task(2), NOW + 30 * DAY + MINUTE, 2.0);
     write(&mut history, task(2), NOW + 15_000, 3.0);
-    assert_eq!(cpu(&history, task(2), NOW..NOW + DAY).len(), 2, "the day is the one before the last write");
+    assert_eq!(
+        cpu(&history, task(2), NOW..NOW + DAY).len(),
+        2,
+        "both samples should be readable after the clock jumps back"
+    );
 }
 
 #[test]
@@ -200,7 +216,7 @@ proptest! {
         let month = written.range((step / 20 - 8_639) * 20..).count() as f32;
         for points_max in [0, 1, 2, 3, 50, 400, usize::MAX] {
             let points = history.read(NODE, Metric::Restarts, begin, end, points_max).unwrap();
-            prop_assert!(points.len() <= points_max.max(2), "{} points of {points_max}", points.len());
+            prop_assert!(points.len() <= points_max.max(2), "got {} points, limit {points_max}", points.len());
             prop_assert_eq!(points.iter().map(|point| point.mean).sum::<f32>(), month);
         }
     }

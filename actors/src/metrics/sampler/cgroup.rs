@@ -16,7 +16,8 @@ enum CgroupDir {
 }
 
 /// Returns the usage of the container that process `pid` runs in, or `None` if the process does not
-/// exist. The fields are `None` if it is in no container or in the daemon's own.
+/// exist. The fields are `None` if the process is not in a container or shares the daemon's
+/// container.
 pub(super) fn usage(files: &mut KernelFiles, own_cgroups: &str, pid: u32) -> Option<Usage> {
     let cgroups = files.read(&format!("proc/{pid}/cgroup"))?;
     let [cpu, memory] = ["cpuacct", "memory"].map(|controller| dir(&cgroups, own_cgroups, controller));
@@ -57,8 +58,8 @@ fn dir(cgroups: &str, own_cgroups: &str, controller: &str) -> Option<CgroupDir> 
 /// there is no ID.
 ///
 /// Deeper cgroups are created by the container itself, for example by systemd. The main process may
-/// have moved into one, but all of them count. Higher cgroups are shared with other processes,
-/// possibly the whole host.
+/// have moved into one of them, but the container's usage must include them all. Higher cgroups are
+/// shared with other processes, possibly the whole host.
 fn container(path: &str) -> Option<&str> {
     let is_id = |window: &[u8]| window.iter().all(u8::is_ascii_hexdigit);
     let id = path.as_bytes().windows(ID_LENGTH).rposition(is_id)?;

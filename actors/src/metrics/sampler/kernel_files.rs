@@ -6,7 +6,8 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Maximum number of bytes read from a file. All fields of interest come earlier.
+/// Maximum number of bytes read from a file. All fields that the sampler needs are within this
+/// limit.
 const READ_BYTES_MAX: usize = 4096;
 /// Length of a clock tick as reported to user space (`USER_HZ`), regardless of the kernel's tick
 /// rate.

@@ -155,7 +155,7 @@ fn cpu_rate_is_omitted_without_elapsed_time() {
     }
 }
 
-/// Prints the time per sample. Run with `cargo test -p shoal-actors figures -- --ignored
+/// Prints the time per sample. Run with `cargo test -p shoal-actors sample_cost -- --ignored
 /// --nocapture`.
 #[test]
 #[ignore = "benchmark"]
@@ -172,6 +172,6 @@ fn benchmark_sample_cost() {
         (0..ROUNDS).for_each(|_| measure());
         println!("{name}: {:?}", started.elapsed() / ROUNDS);
     };
-    time("50 containers, of files in a folder", &mut || drop(host.sample(&tasks)));
+    time("50 containers with fake cgroup files", &mut || drop(host.sample(&tasks)));
     time("50 processes of this host", &mut || drop(real.sample(&processes, Instant::now())));
 }

@@ -97,7 +97,7 @@ impl Member {
         }
     }
 
-    /// Asks the node that has this copy to remove it.
+    /// Removes an obsolete copy of a cluster container from the node that has the copy.
     pub(super) async fn remove_on_node(self: &Arc<Self>, copy: &ClusterContainer) -> Result<(), ApiError> {
         let Some(node) = copy.node else { return Ok(()) };
         self.finish_on_node(node, ContainerCall::Remove(copy.into()), CHANGE_TIMEOUT).await.map(drop)
@@ -214,11 +214,11 @@ async fn exchange(
     rx.set_limit(REPLY_BYTES_MAX);
     for _ in 0..=within.as_millis() / KEEPALIVE_INTERVAL.as_millis() {
         let frame = timeout(IDLE_TIMEOUT, rx.recv()).await.map_err(silent)?;
-        let frame = frame.map_err(|error| error.to_string())?.ok_or("it closed the stream")?;
+        let frame = frame.map_err(|error| error.to_string())?.ok_or("the node closed the stream")?;
         match codec::decode(&frame.body).map_err(|error| error.to_string())? {
             ContainerReply::Working => {}
             reply => return Ok(reply),
         }
     }
-    Err("it sent too many keep-alive messages".into())
+    Err("the node sent too many keep-alive messages".into())
 }

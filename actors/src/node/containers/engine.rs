@@ -19,9 +19,9 @@ use crate::node::{Member, internal};
 /// leader election.
 const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(500), Duration::from_secs(2), Duration::from_secs(8)];
-/// How many times to look for an unconfirmed copy that must be removed, one second apart. The copy
-/// may appear late, because an engine finishes a create even after its client has disconnected, for
-/// example when the Shoal daemon restarts.
+/// Number of times to look for a container that must be removed but whose creation was never
+/// confirmed. The container may appear late, because an engine finishes a create even after its
+/// client has disconnected, for example when the Shoal daemon restarts.
 const SETTLE_CHECKS: u32 = 8;
 const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
 /// If listing containers takes longer than this, the engine has stalled, and a create may still be
@@ -130,7 +130,7 @@ impl Member {
             if restore.is_some_and(|restore| restore.start)
                 && let Err(error) = runtime.start_container(&created.engine_id).await
             {
-                let message = format!("failed to start it: {error}");
+                let message = format!("failed to start the container: {error}");
                 return Err(match runtime.remove_container(&created.engine_id).await {
                     Ok(()) => CreateFailure::Rejected { status: 500, message },
                     Err(_) => CreateFailure::Unknown(message),

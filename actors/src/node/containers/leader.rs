@@ -99,7 +99,7 @@ impl Member {
             return Err(CreateFailure::Unknown("failed to confirm the leadership".into()));
         }
         let request = container.spec.reschedule_request.clone();
-        let request = request.ok_or_else(|| unavailable("its create request is not stored"))?;
+        let request = request.ok_or_else(|| unavailable("the original create request is not stored"))?;
         let created = self.create_on_node(raft, container, request).await?;
         match self.confirm(raft, Some(term), container, created.engine_id).await {
             Ok(_) => Ok(()),

@@ -12,8 +12,9 @@ use tokio::time::Instant;
 
 use crate::node::resolvers::ResolverQueue;
 
-/// Time for which the short interval applies after an attach request, which may still be granted.
-/// `FAST_POLL_AT_START` does the same after a daemon start, for requests from the previous run.
+/// How long attachments are polled at the short interval after an attach request, because the
+/// request may be granted late. `FAST_POLL_AT_START` is the same period after a daemon start, and
+/// covers requests from the previous run.
 const FAST_POLL_PERIOD: Duration = Duration::from_secs(600);
 const FAST_POLL_AT_START: Duration = Duration::from_secs(120);
 

@@ -28,7 +28,7 @@ impl LifecycleInputs {
         self.keeps_log.store(keeps, Ordering::Release);
     }
 
-    /// Sets whether the node is leaving. While it is, it does not request to become a voter again.
+    /// Sets whether the node is leaving. A leaving node does not request to become a voter again.
     pub(crate) fn set_leaving(&self, leaving: bool) {
         self.is_leaving.store(leaving, Ordering::Release);
     }

@@ -1,5 +1,5 @@
-//! The field types of `Node` and `Member`. They do not refer to either, so the modules that
-//! implement the node's behavior can all depend on them.
+//! The field types of `Node` and `Member`. These types do not depend on `Node` or `Member`, so the
+//! modules that implement the node's behavior can all depend on them.
 
 mod attached;
 mod containers;

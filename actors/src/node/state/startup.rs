@@ -16,7 +16,7 @@ pub(crate) struct LockedStart {
 /// State of a startup that may be waiting for disk space.
 #[derive(Debug, Default)]
 pub(crate) struct Resumption {
-    /// Notified whenever the disk is full.
+    /// Notified when startup has to wait because the disk is full.
     pub(crate) waits: Notify,
     /// The status message while the disk is full.
     full: Mutex<Option<String>>,

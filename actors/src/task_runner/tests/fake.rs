@@ -176,7 +176,7 @@ impl Controller for Fake {
         Box::pin(self.call(Action::Start, task.id, 200 * MS, |world| {
             let healthy = world.health;
             let state = world.containers.get_mut(&task.id).ok_or(ControllerError::NotFound(task.id))?;
-            assert_eq!(*state, RunState::Created, "started twice");
+            assert_eq!(*state, RunState::Created, "a container should be started only once");
             *state = RunState::Running { healthy };
             Ok(ids(task.id))
         }))

@@ -63,7 +63,7 @@ impl Node {
         assert!(self.runs(1) && !self.runs(2));
         assert!(self.status(2).message.contains(message), "{:?}", self.status(2));
         self.fake.alter(|world| (world.hang_stops, world.fail_removals) = (false, false));
-        self.until("the successor runs", |node| node.runs(2)).await;
+        self.until("the replacement task is running", |node| node.runs(2)).await;
         assert!(!self.runs(1));
     }
 }
@@ -167,7 +167,7 @@ fn volume_guard_does_not_depend_on_the_order_of_assignments() {
 }
 
 #[test]
-fn tasks_desired_running_may_write_to_same_volume() {
+fn tasks_that_should_both_run_may_write_to_the_same_volume() {
     run(async {
         let mut node = Node::with_slow_writer().await;
         node.runner.change(vec![writer(2, "data", TaskState::Running)], vec![]).await.unwrap();

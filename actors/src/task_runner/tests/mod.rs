@@ -84,7 +84,7 @@ impl Node {
             for (id, status) in batch.reports {
                 let before = self.reported.insert(id, status.clone());
                 let forward = before.as_ref().is_none_or(|before| before.state <= status.state);
-                assert!(forward, "{id}: {before:?} then {status:?}");
+                assert!(forward, "task {id} should not move back from {before:?} to {status:?}");
             }
         }
     }
@@ -106,11 +106,15 @@ impl Node {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("never: {what}; reported {:?}, calls {:?}", self.reported, self.fake.world().calls);
+        panic!(
+            "timed out waiting until {what}; reported {:?}, calls {:?}",
+            self.reported,
+            self.fake.world().calls
+        );
     }
 
     async fn until_state(&mut self, number: u128, state: TaskState) {
-        self.until(&format!("{number} is {state:?}"), |node| node.state(number) == state).await;
+        self.until(&format!("task {number} is {state:?}"), |node| node.state(number) == state).await;
     }
 
     /// Advances time while collecting reports.

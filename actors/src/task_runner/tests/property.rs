@@ -107,13 +107,17 @@ async fn live(events: Vec<Event>) {
     node.pass(130).await;
     {
         let world = node.fake.world();
-        assert!(world.made.values().all(|made| *made == 1), "{:?}", world.made);
+        assert!(
+            world.made.values().all(|made| *made == 1),
+            "each task should get exactly one container: {:?}",
+            world.made
+        );
         let orphans: Vec<_> =
             world.containers.keys().filter(|c| !left.iter().any(|n| id(*n) == **c)).collect();
-        assert!(orphans.is_empty(), "{orphans:?}");
+        assert!(orphans.is_empty(), "no orphaned containers should remain: {orphans:?}");
     }
     node.runner.set_complete(vec![]).await.unwrap();
-    node.until("all is gone", |node| node.fake.world().containers.is_empty()).await;
+    node.until("all containers are removed", |node| node.fake.world().containers.is_empty()).await;
 }
 
 proptest! {

@@ -101,20 +101,21 @@ fn task_survives_engine_outage_in_any_start_step() {
             node.fake.alter(|world| world.health = Some(false));
             node.runner.set_complete(tasks([1])).await.unwrap();
             if step == Action::Wait {
-                node.until("it has started", |node| node.fake.state(id(1)).is_some_and(runs)).await;
+                node.until("the container has started", |node| node.fake.state(id(1)).is_some_and(runs))
+                    .await;
                 node.fake.alter(healthy);
             }
-            node.until(&format!("{step:?} is under way"), |node| node.fake.calls_of(id(1)).contains(&step))
+            node.until(&format!("{step:?} is in progress"), |node| node.fake.calls_of(id(1)).contains(&step))
                 .await;
             node.fake.alter(|world| world.down = true);
             node.pass(30).await;
             assert!(node.status(1).message.contains("runtime unavailable"), "{step:?}: {:?}", node.status(1));
             assert!(!node.state(1).is_terminal());
             node.fake.alter(|world| world.down = false);
-            node.until("it has started", |node| node.fake.state(id(1)).is_some_and(runs)).await;
+            node.until("the container has started", |node| node.fake.state(id(1)).is_some_and(runs)).await;
             node.fake.alter(healthy);
             node.until_state(1, TaskState::Running).await;
-            node.until("the message is back", |node| node.status(1).message == "started").await;
+            node.until("the status message is restored", |node| node.status(1).message == "started").await;
             assert_eq!(node.fake.world().made[&id(1)], 1);
             // With backoff, 30 s allow about eight attempts.
             assert!(node.fake.calls_of(id(1)).len() < 30, "{:?}", node.fake.calls_of(id(1)));
@@ -143,13 +144,13 @@ fn task_removal_completes_after_engine_outage() {
             node.runner.set_complete(tasks([1])).await.unwrap();
             node.until_state(1, TaskState::Running).await;
             node.runner.change(vec![], vec![id(1)]).await.unwrap();
-            node.until(&format!("{step:?} is under way"), |node| node.fake.calls_of(id(1)).contains(&step))
+            node.until(&format!("{step:?} is in progress"), |node| node.fake.calls_of(id(1)).contains(&step))
                 .await;
             node.fake.alter(|world| world.down = true);
             node.pass(20).await;
             assert!(node.fake.state(id(1)).is_some());
             node.fake.alter(|world| world.down = false);
-            node.until("it is gone", |node| node.runner.stats().tasks == 0).await;
+            node.until("the task is removed", |node| node.runner.stats().tasks == 0).await;
             assert_eq!(node.fake.state(id(1)), None);
         });
     }
@@ -163,13 +164,13 @@ fn hanging_stop_ends_in_forced_removal() {
         node.until_state(1, TaskState::Running).await;
         node.fake.alter(|world| world.hang_stops = true);
         node.runner.set_complete(vec![]).await.unwrap();
-        node.until("it is gone", |node| node.runner.stats().tasks == 0).await;
+        node.until("the task is removed", |node| node.runner.stats().tasks == 0).await;
         assert_eq!(node.fake.state(id(1)), None);
     });
 }
 
 #[test]
-fn task_is_running_only_once_healthy() {
+fn task_is_reported_running_only_after_it_is_healthy() {
     run(async {
         let mut node = Node::new();
         node.fake.alter(|world| world.health = Some(false));
@@ -224,7 +225,7 @@ fn leaving_node_removes_tasks_and_ignores_assignments() {
         // Assignments that were already in flight when the node left.
         node.runner.change(desired(1, TaskState::Shutdown), vec![]).await.unwrap();
         node.runner.set_complete(tasks(1..=2)).await.unwrap();
-        node.until("all are gone", |node| node.runner.stats().tasks == 0).await;
+        node.until("all tasks are removed", |node| node.runner.stats().tasks == 0).await;
         assert_eq!((node.fake.state(id(1)), node.fake.state(id(2))), (None, None));
     });
 }
@@ -237,12 +238,12 @@ fn complete_task_list_removes_unlisted_tasks() {
         node.until_state(4, TaskState::Running).await;
         node.runner.set_complete(tasks(3..=5)).await.unwrap();
         node.until_state(5, TaskState::Running).await;
-        node.until("1 and 2 are gone", |node| node.runner.stats().tasks == 3).await;
+        node.until("tasks 1 and 2 are removed", |node| node.runner.stats().tasks == 3).await;
         let left: Vec<_> = node.fake.world().containers.keys().copied().collect();
         assert_eq!(left, [id(3), id(4), id(5)]);
         use Action::{Inspect, Prepare, Remove, Start, Stop, Wait, WaitHealthy};
         let steps = [Inspect, Prepare, Start, WaitHealthy, Wait, Stop, Remove];
-        assert_eq!(node.fake.calls_of(id(1)), steps, "a session begins with a look");
+        assert_eq!(node.fake.calls_of(id(1)), steps, "a task from a complete list should be inspected first");
     });
 }
 
@@ -282,9 +283,9 @@ fn starts_are_throttled_while_stops_run_in_parallel() {
     run(async {
         let mut node = Node::new();
         node.runner.set_complete(tasks(1..=50)).await.unwrap();
-        node.until("all run", |node| node.runner.stats().running == 50).await;
+        node.until("all tasks are running", |node| node.runner.stats().running == 50).await;
         node.runner.set_complete(vec![]).await.unwrap();
-        node.until("all are gone", |node| node.runner.stats().tasks == 0).await;
+        node.until("all tasks are removed", |node| node.runner.stats().tasks == 0).await;
         let busy = node.fake.world().busy_max.clone();
         assert_eq!(busy[&Action::Prepare], node.limits.prepares);
         assert_eq!(busy[&Action::Start], node.limits.starts);
@@ -303,7 +304,7 @@ fn slow_pull_reports_progress_frees_permit_and_is_cancellable() {
         assert!(node.status(1).message.starts_with("pulling: "), "{:?}", node.status(1));
         assert_eq!(node.state(1), TaskState::Preparing);
         node.runner.change(vec![], vec![id(1)]).await.unwrap();
-        node.until("it is forgotten", |node| node.runner.stats().tasks == 1).await;
+        node.until("task 1 is removed", |node| node.runner.stats().tasks == 1).await;
         assert!(!node.fake.world().made.contains_key(&id(1)));
     });
 }
@@ -313,7 +314,7 @@ fn oldest_ended_containers_are_removed_over_limit() {
     run(async {
         let mut node = Node::with(Limits { ended_containers: 2, ..Limits::default() });
         node.runner.set_complete(tasks(1..=5)).await.unwrap();
-        node.until("all run", |node| node.runner.stats().running == 5).await;
+        node.until("all tasks are running", |node| node.runner.stats().running == 5).await;
         for number in 1..=5 {
             node.fake.exit(id(number), 0);
             node.pass(1).await;
@@ -330,7 +331,7 @@ fn runner_shutdown_leaves_containers_running() {
     run(async {
         let mut node = Node::new();
         node.runner.set_complete(tasks(1..=3)).await.unwrap();
-        node.until("all run", |node| node.runner.stats().running == 3).await;
+        node.until("all tasks are running", |node| node.runner.stats().running == 3).await;
         node.runner.shutdown().await;
         node.pass(10).await;
         assert_eq!(node.fake.world().containers.values().filter(|s| runs((*s).clone())).count(), 3);
