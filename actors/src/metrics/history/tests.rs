@@ -216,7 +216,7 @@ proptest! {
         let month = written.range((step / 20 - 8_639) * 20..).count() as f32;
         for points_max in [0, 1, 2, 3, 50, 400, usize::MAX] {
             let points = history.read(NODE, Metric::Restarts, begin, end, points_max).unwrap();
-            prop_assert!(points.len() <= points_max.max(2), "got {} points, limit {points_max}", points.len());
+            prop_assert!(points.len() <= points_max.max(2), "{} points > {points_max}", points.len());
             prop_assert_eq!(points.iter().map(|point| point.mean).sum::<f32>(), month);
         }
     }
