@@ -23,15 +23,17 @@ use crate::transport::fabric::{Depth, Fabric};
 /// Timeout for reading the cluster state from the manager under test.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Sends the messages encoded in `data` to a manager. Checks that it does not crash and that a
-/// worker's messages leave the cluster unchanged.
+/// Sends the messages encoded in `data` to a manager. Checks that the manager does not crash and
+/// that a worker's messages leave the cluster unchanged.
 ///
 /// The first byte selects the sender's role. Each message is a kind byte, a frame count byte, and
 /// then the body and frames, each with a two-byte length prefix.
 pub fn node(data: &[u8]) {
     let data = data.to_vec();
     let result = hooks::pinned(1, move || hooks::in_virtual_time(live(data)));
-    result.expect("the simulation must not crash").expect("the cluster state must not change");
+    result
+        .expect("the simulation should not crash")
+        .expect("the manager should keep working with an unchanged cluster state");
 }
 
 async fn live(data: Vec<u8>) -> anyhow::Result<()> {
@@ -61,7 +63,7 @@ async fn live(data: Vec<u8>) -> anyhow::Result<()> {
     let writes = vec![Write::NodeCreate(Box::new(member))];
     manager.propose(Command { at: clock()(), writes, ..Command::default() }).await?;
     let before = manager.state()?;
-    let cluster = before.cluster().context("no cluster")?;
+    let cluster = before.cluster().context("the cluster is not initialized")?;
     let ca = CertificateAuthority::load(&cluster.root_ca)?;
     let (scope, wire) = (Scope::new(), fabric.bind(address(2), clock(), [0; 32]));
     let from = endpoint(wire, (cluster.id, &ca, role), id, &scope, Arc::new(ProbeResponder::default()))?;
@@ -76,10 +78,15 @@ async fn live(data: Vec<u8>) -> anyhow::Result<()> {
     }
 
     if role == Role::Worker {
-        let (state, freshness) = timeout(RESPONSE_TIMEOUT, manager.read()).await.context("no response")??;
+        let (state, freshness) = timeout(RESPONSE_TIMEOUT, manager.read())
+            .await
+            .context("timed out reading the cluster state")??;
         ensure!(matches!(freshness, Freshness::Fresh), "the manager is no longer the leader");
-        ensure!(state.cluster() == before.cluster(), "the cluster state changed");
-        ensure!(state.services().count() == 0 && state.tasks().count() == 0, "a container is running");
+        ensure!(state.cluster() == before.cluster(), "a worker's messages changed the cluster object");
+        ensure!(
+            state.services().count() == 0 && state.tasks().count() == 0,
+            "a worker's messages created a service or task"
+        );
         let own = |state: &shoal_core::store::State| state.nodes().find(|node| node.id != id).cloned();
         ensure!(own(&state).map(|node| node.spec.clone()) == own(&before).map(|node| node.spec.clone()));
     }

@@ -26,7 +26,7 @@
 //! let report = hooks::pinned(seed, move || {
 //!     hooks::in_virtual_time(async { run(&plan, &Trace::new(false)).await })
 //! })
-//! .expect("the simulation panicked")?;
+//! .expect("the simulation should not panic")?;
 //! assert!(matches!(report.verdict, Verdict::Passed));
 //! # anyhow::Ok(())
 //! ```

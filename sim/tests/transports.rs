@@ -78,7 +78,7 @@ fn run_on<F: Future<Output = ()> + 'static>(
             });
         });
         if let Err(panic) = ran {
-            eprintln!("with seed {seed}");
+            eprintln!("the test failed with seed {seed}");
             resume_unwind(panic);
         }
     }

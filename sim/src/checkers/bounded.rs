@@ -209,7 +209,7 @@ mod tests {
         for (at, (name, most)) in SIZE.per_node_bounds().into_iter().enumerate() {
             assert!(
                 larger.per_node_bounds()[at].1 >= most && unhealthy.per_node_bounds()[at].1 >= most,
-                "{name}"
+                "the bound of {name} should not shrink with more hosts or with faults"
             );
         }
         assert!(
@@ -222,7 +222,10 @@ mod tests {
     fn every_bounded_metric_is_documented() {
         let known = include_str!("../../../docs/reference/metrics.md");
         for (name, _) in SIZE.per_node_bounds() {
-            assert!(known.contains(&format!("`{name}` | gauge")), "{name}");
+            assert!(
+                known.contains(&format!("`{name}` | gauge")),
+                "{name} should be documented in metrics.md"
+            );
         }
     }
 }

@@ -67,13 +67,16 @@ impl Containers {
             for other in &copies[..at] {
                 let are_promised = other.record.id != record.id && is_promised(copy) && is_promised(other);
                 if are_promised && other.record.name == record.name {
-                    found.push(format!("two containers have the name {}", record.name));
+                    found.push(format!("two containers have the name {:?}", record.name));
                 }
                 let is_on_all_nodes = record.ports.iter().any(|port| port.mode == PortMode::Ingress);
                 if (other.host == host || are_promised && is_on_all_nodes)
                     && has_same_port(record, &other.record)
                 {
-                    found.push(format!("{} and {} publish the same port", record.name, other.record.name));
+                    found.push(format!(
+                        "containers {:?} and {:?} publish the same port",
+                        record.name, other.record.name
+                    ));
                 }
             }
             // An abandoned copy may leave an empty volume behind.
@@ -81,7 +84,7 @@ impl Containers {
             for volume in record.spec.volumes.iter().filter(|_| may_have_data) {
                 let first = *self.volumes.entry(volume.clone()).or_insert(host);
                 if first != host {
-                    found.push(format!("volume {volume} is used on h{host}, but its data is on h{first}"));
+                    found.push(format!("volume {volume:?} is used on h{host}, but its data is on h{first}"));
                 }
             }
         }
@@ -93,7 +96,10 @@ impl Containers {
 /// Returns the first difference between the records and the engines of a recovered cluster.
 pub(super) fn unsettled(copies: &[ContainerCopy], state: &State) -> Option<String> {
     if let Some(copy) = state.obsolete_containers().next() {
-        return Some(format!("an obsolete copy of container {} ({}) is still recorded", copy.name, copy.id));
+        return Some(format!(
+            "an obsolete copy of container {:?} ({}) is still recorded",
+            copy.name, copy.id
+        ));
     }
     let is_copy_of = |copy: &ContainerCopy, record: &ClusterContainer| {
         (copy.record.id, copy.record.generation, copy.record.node, &copy.engine_id)
@@ -102,14 +108,14 @@ pub(super) fn unsettled(copies: &[ContainerCopy], state: &State) -> Option<Strin
     let mut managed = copies.iter().filter(|copy| is_managed(copy, state));
     let leaked = managed.find(|copy| state.container(copy.record.id).is_none_or(|it| !is_copy_of(copy, it)));
     if let Some(ContainerCopy { host, record, .. }) = leaked {
-        return Some(format!("h{host} has a leaked copy of container {} ({})", record.name, record.id));
+        return Some(format!("h{host} has a leaked copy of container {:?} ({})", record.name, record.id));
     }
     state.containers().find_map(|record| {
         let copy = copies.iter().find(|copy| is_managed(copy, state) && is_copy_of(copy, record));
         let actual = copy.map(|copy| copy.state);
         let ClusterContainer { name, id, state: recorded, message, .. } = &**record;
         (actual != Some(*recorded) && !must_wait(record, copies, state)).then(|| {
-            format!("container {name} ({id}) is {recorded:?} ({message}), but its copy is {actual:?}")
+            format!("container {name:?} ({id}) is {recorded:?} ({message}), but its copy is {actual:?}")
         })
     })
 }
@@ -131,7 +137,8 @@ fn must_wait(record: &ClusterContainer, copies: &[ContainerCopy], state: &State)
         && (has_lost_volume || !state.nodes().any(|node| fits(node)))
 }
 
-/// Returns a violation for each response to a client that a recovered cluster contradicts.
+/// Compares the responses that clients received with the state of a recovered cluster, and returns
+/// a violation for each mismatch.
 #[must_use]
 pub fn broken_promises(promises: &Promises, state: &State) -> Vec<String> {
     let broken = promises.iter().filter_map(|(id, promise)| match (promise, state.container(*id)) {

@@ -31,8 +31,8 @@ pub(super) struct EngineOutages {
 
 impl EngineOutages {
     /// Checks engine outages against the leader's `state`, if there is a leader.
-    /// `has_malicious_worker` means that a malicious worker may have hijacked its node's session,
-    /// so the node cannot report its engine.
+    /// `has_malicious_worker` means that an attacker may have hijacked a worker's session, so that
+    /// worker cannot report the health of its engine.
     pub(super) fn observe(
         &mut self,
         snapshot: &WorldSnapshot<'_>,
@@ -75,7 +75,9 @@ impl EngineOutages {
                 continue;
             };
             if node.status.state == NodeState::Ready {
-                found.push(format!("h{host} is ready after {deadline:?} with engine failure {failure:?}"));
+                found.push(format!(
+                    "h{host} is still ready after {deadline:?} with engine failure {failure:?}"
+                ));
             }
             let mut wanted = state.tasks_of_node(node.id).filter(|task| task.desired == TaskState::Running);
             if *failure == Failure::DeadWithContainers

@@ -15,7 +15,7 @@ impl Engines {
         for task in running {
             let first = *self.0.entry(*task).or_insert(host);
             if first != host {
-                found.push(format!("task {task} runs on h{host} and ran on h{first}"));
+                found.push(format!("task {task} runs on h{host}, but has already run on h{first}"));
             }
         }
         found

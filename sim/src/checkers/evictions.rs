@@ -49,7 +49,8 @@ fn awaits_start(state: &State, task: &Task) -> bool {
     })
 }
 
-/// Returns the reasons why the leader must move `task`, each with the delay that it may wait first.
+/// Returns the reasons why the leader must move `task`, each with the time that the leader may wait
+/// before acting.
 fn evictions(state: &State, node: &Node, task: &Task) -> Vec<(EvictionReason, Duration)> {
     let mut evictions = Vec::new();
     if may_be_pinned(&task.spec.container) {
@@ -95,7 +96,9 @@ impl EvictionChecker {
                     let limit = delay + self.time_scale.of(ACTION_DEADLINE);
                     if since.elapsed() > limit {
                         let (id, name) = (task.id, node.hostname());
-                        found.push(format!("task {id} is still on {name} after {limit:?} of {reason:?}"));
+                        found.push(format!(
+                            "task {id} was not evicted from {name} within {limit:?} ({reason:?})"
+                        ));
                     }
                 }
             }
@@ -127,7 +130,9 @@ mod tests {
         let mut state = State::default();
         let mut apply = |write| {
             let index = state.applied() + 1;
-            state.apply(index, 1, Command { writes: vec![write], ..Command::default() }).expect("legal");
+            state
+                .apply(index, 1, Command { writes: vec![write], ..Command::default() })
+                .expect("the command should apply");
             state.clone()
         };
         apply(Write::NodeCreate(Box::new(node)));
@@ -138,6 +143,6 @@ mod tests {
         tokio::time::advance(ACTION_DEADLINE * 2).await;
         assert_eq!(evictions.observe(1, 1, &held).len(), 1);
         assert!(evictions.observe(1, 1, &gone).is_empty());
-        assert!(evictions.observe(2, 2, &held).is_empty(), "the deadline restarts with a new leader");
+        assert!(evictions.observe(2, 2, &held).is_empty(), "a new leader should restart the deadline");
     }
 }

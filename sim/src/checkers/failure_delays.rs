@@ -1,8 +1,9 @@
-//! Checks that no interruption shorter than its failure delay stops or replaces a task, or
-//! reschedules a cluster container.
+//! Checks that failure delays are respected. If an interruption is shorter than the delay, tasks
+//! must not be stopped or replaced, and cluster containers must not be rescheduled.
 //!
-//! Interruptions come from the fault schedule, and the delays from a copy of the documented table.
-//! A fault on any host counts, because a node can only return to a leader that has a quorum.
+//! Interruptions come from the fault schedule. The expected delays are copied from the
+//! documentation. A fault on any host counts as an interruption, because a node can reconnect only
+//! while the leader has a quorum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -130,8 +131,8 @@ impl FailureDelays {
         found
     }
 
-    /// Returns whether the node may stop this task early, because its data was wiped or a recent
-    /// restart made it lose track of the task's lease.
+    /// Returns whether the node may stop this task early. That is allowed if the host was wiped, or
+    /// if the node has just restarted and lost track of the task's lease.
     fn may_stop(&self, snapshot: &WorldSnapshot<'_>, instance: &Instance) -> bool {
         let is_restarted = self.dead_at.get(&instance.host).is_some_and(|at| at.elapsed() <= AFTER_RESTART);
         snapshot.faults.contains(&Fault::Wipe(instance.host))
@@ -203,7 +204,10 @@ impl FailureDelays {
             }
         };
         let when = self.shorter_than(delay, recovery)?;
-        Some(format!("task {} of {} on h{} was {action} {when}", task.id, service.spec.name, instance.host))
+        Some(format!(
+            "task {} of service {:?} on h{} was {action} {when}",
+            task.id, service.spec.name, instance.host
+        ))
     }
 
     fn rescheduled_too_early(&self, old: &ClusterContainer) -> Option<String> {
@@ -212,11 +216,11 @@ impl FailureDelays {
         let node = self.state.node(old.node?)?;
         let when =
             self.shorter_than(container_delay(&self.state, old, node), self.time_scale.of(RECOVERY))?;
-        Some(format!("container {} on {} was rescheduled {when}", old.name, node.hostname()))
+        Some(format!("container {:?} on {} was rescheduled {when}", old.name, node.hostname()))
     }
 
-    /// Describes the longest recent interruption if, with `recovery` added, it is still shorter
-    /// than `delay`.
+    /// Describes the longest recent interruption, including the `recovery` time. Returns `None` if
+    /// that interruption lasted at least `delay`.
     fn shorter_than(&self, delay: Option<Duration>, recovery: Duration) -> Option<String> {
         let recent = self.interruptions.iter().filter(|(_, end)| self.is_recent(*end));
         let lengths = recent.map(|(start, end)| (*end + recovery).min(Instant::now()) - *start);
@@ -224,6 +228,6 @@ impl FailureDelays {
         let expected = delay.map_or_else(|| "never".to_owned(), |delay| format!("{delay:?}"));
         delay
             .is_none_or(|delay| longest + TOLERANCE < delay)
-            .then(|| format!("after an interruption of {longest:?}, but its delay is {expected}"))
+            .then(|| format!("after an interruption of {longest:?}, but its failure delay is {expected}"))
     }
 }

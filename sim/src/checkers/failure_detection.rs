@@ -11,11 +11,11 @@ use tokio::time::Instant;
 
 use super::world_history::{WorldHistory, host_number};
 
-/// A node must not be marked down if the leader has had a working path to it through another host
-/// for this long.
+/// A node must not be marked down if the leader has been able to reach that node through another
+/// host for this long.
 const REACHED: Duration = Duration::from_secs(4);
-/// Replaces `REACHED` if the leader itself had a fault, since its decision may have been delayed by
-/// its disk.
+/// Replaces `REACHED` if the leader itself had a fault, because a slow disk may have delayed the
+/// leader's decision.
 const REACHED_BY_FAULTY_LEADER: Duration = Duration::from_secs(12);
 /// Time within which a healthy leader must detect a dead node.
 const DETECTION_DEADLINE: Duration = Duration::from_secs(8);
@@ -120,7 +120,9 @@ mod tests {
             }
         };
         let index = state.applied() + 1;
-        state.apply(index, 1, Command { writes: vec![write], ..Command::default() }).expect("legal");
+        state
+            .apply(index, 1, Command { writes: vec![write], ..Command::default() })
+            .expect("the command should apply");
     }
 
     #[tokio::test(start_paused = true)]

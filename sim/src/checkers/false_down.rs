@@ -54,7 +54,7 @@ mod tests {
         let node = Node { id: NodeId::from_u128(1), status, ..Node::default() };
         let mut state = State::default();
         let writes = vec![Write::NodeCreate(Box::new(node))];
-        state.apply(1, 1, Command { writes, ..Command::default() }).expect("the command is valid");
+        state.apply(1, 1, Command { writes, ..Command::default() }).expect("the command should apply");
         state
     }
 

@@ -35,12 +35,12 @@ pub fn healed(hosts: &[Host]) -> Option<String> {
         });
         let local_states: Vec<_> = local_states.collect();
         return Some(format!(
-            "the managers are {managers:?}, but only {serving:?} are serving; {}",
+            "the managers are {managers:?}, but the serving managers are {serving:?}; {}",
             local_states.join(", ")
         ));
     }
     if !rafts.iter().any(|(_, raft)| raft.leadership().borrow().is_me) {
-        return Some("no leader".into());
+        return Some("the cluster has no leader".into());
     }
     if let Some(other) = states.iter().find(|other| other.applied() != state.applied()) {
         return Some(format!(
@@ -50,7 +50,7 @@ pub fn healed(hosts: &[Host]) -> Option<String> {
         ));
     }
     if state.nodes().len() != hosts.len() {
-        return Some(format!("{} of {} nodes are members", state.nodes().len(), hosts.len()));
+        return Some(format!("the cluster has {} nodes, expected {}", state.nodes().len(), hosts.len()));
     }
     if let Some(node) = state.nodes().find(|node| node.status.state != NodeState::Ready) {
         return Some(format!("{} is {:?}: {}", node.hostname(), node.status.state, node.status.message));

@@ -26,21 +26,26 @@ pub fn healing(state: &State, now: Timestamp, elapsed: Duration) -> Vec<String> 
         let name = &service.spec.name;
         let live = || state.tasks_of_service(service.id).filter(|task| task.is_live());
         if name != LEAKS && actions(ObjectId::Service(service.id)) > usize::from(name == WORSE) {
-            found.push(format!("self-healing acted on {name}, although it is healthy"));
+            found.push(format!("self-healing acted on service {name:?}, although it is healthy"));
         }
         let image = &service.spec.task.container.image;
         if elapsed > ROLLOUT_AT + DUE && (image == NEW_IMAGE) != (name == SAME) {
-            found.push(format!("{name} has the wrong image after self-healing: {image}"));
+            found.push(format!("service {name:?} has the wrong image after self-healing: {image}"));
         }
         let is_due = elapsed.as_secs() % QUEUE_TURN.as_secs() > DUE.as_secs();
         if name == QUEUE && is_due && has_work(elapsed) != live().next().is_some() {
-            found.push(format!("{name} has {} tasks after {elapsed:?}", live().count()));
+            found.push(format!(
+                "service {name:?} did not scale with its queue: {} tasks after {elapsed:?}",
+                live().count()
+            ));
         }
         if name == LEAKS && live().any(|task| now.since(task.meta.created_at) > LEAK_FILL_TIME) {
-            found.push(format!("a task of {name} was not replaced before reaching its memory limit"));
+            found.push(format!(
+                "a task of service {name:?} was not replaced before reaching its memory limit"
+            ));
         }
         if live().filter(|task| state.replacement_task(task.id).is_some()).count() > 1 {
-            found.push(format!("several tasks of {name} are replaced at once"));
+            found.push(format!("several tasks of service {name:?} are being replaced at once"));
         }
     }
     // The node is paused and resumed once each time its disk fills.
@@ -50,22 +55,27 @@ pub fn healing(state: &State, now: Timestamp, elapsed: Duration) -> Vec<String> 
         let expected = if fills { disk_fill_count.min(1)..=2 * disk_fill_count + 1 } else { 0..=0 };
         let count = actions(ObjectId::Node(node.id));
         if !expected.contains(&count) {
-            found.push(format!("{} was paused or resumed {count} times, not {expected:?}", node.hostname()));
+            found.push(format!(
+                "{} was paused or resumed {count} times, expected {expected:?}",
+                node.hostname()
+            ));
         }
     }
     found
 }
 
 /// Checks the webhook calls made so far. The `FULL` and `SAME` services must cause none. The
-/// service that rejects clients has no automatic fix, so its alert must trigger a call.
+/// `REFUSES` service has no automatic fix, so its alert must trigger a call.
 #[must_use]
 pub fn calls(calls: &[Message], elapsed: Duration) -> Vec<String> {
     let unexpected_calls = calls.iter().filter(|call| [FULL, SAME].contains(&call.service.as_str()));
     let mut found: Vec<_> = unexpected_calls
-        .map(|call| format!("webhook {} was called without a cause: {}", call.service, call.text))
+        .map(|call| {
+            format!("the webhook of service {:?} was called without a cause: {}", call.service, call.text)
+        })
         .collect();
     if elapsed > DUE * 2 && !calls.iter().any(|call| call.service == REFUSES) {
-        found.push(format!("no webhook was called for {REFUSES}"));
+        found.push(format!("no webhook was called for service {REFUSES:?}"));
     }
     found
 }

@@ -1,5 +1,5 @@
-//! Checks Raft terms: they never decrease on a host or increase without a majority, and a new
-//! leader has all committed entries.
+//! Checks that a host's Raft term never decreases, that it increases only while the host can reach
+//! a majority, and that a new leader has all committed entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub(super) struct Cut {
 pub(super) struct LeaderTerms {
     terms: BTreeMap<usize, u64>,
     /// For each partitioned host, the cluster's highest term when the partition began. The host
-    /// cannot learn a later one.
+    /// cannot learn of a later term.
     cut: BTreeMap<usize, u64>,
     /// The highest term of any manager, and the highest index applied before that term began.
     newest: (u64, u64),
@@ -59,7 +59,7 @@ impl LeaderTerms {
     /// [`LeaderTerms::caught_up`]. `cut` is `None` if the manager can reach a majority.
     ///
     /// The manager may still adopt a term that began before the partition. If it was paused or
-    /// waiting for its disk, it may also have won a `PreVote` just before.
+    /// waiting for its disk, it may also have won a `PreVote` just before the partition.
     pub(super) fn isolated(&mut self, host: usize, term: u64, cut: Option<Cut>) -> Vec<String> {
         let Some(cut) = cut else {
             self.cut.remove(&host);
@@ -118,7 +118,7 @@ pub(super) fn is_cut_off(
     apart > voters.len() / 2
 }
 
-/// Returns whether voters were removed although no majority of the remaining ones is up.
+/// Returns whether voters were removed although at least half of the remaining voters are down.
 #[must_use]
 pub(super) fn lost_quorum(
     before: &BTreeSet<usize>,

@@ -50,11 +50,11 @@ pub(super) fn containers(hosts: &[Host], state: &State) -> Option<String> {
 #[must_use]
 pub(super) fn bridges(hosts: &[Host], state: &State) -> Option<String> {
     if let Some(network) = state.retired_networks().next() {
-        return Some(format!("network {} was removed, but its subnet is still reserved", network.name));
+        return Some(format!("network {:?} was removed, but its subnet is still reserved", network.name));
     }
     hosts.iter().find_map(|host| {
         let gone = host.engine.bridges().into_iter().find(|network| state.network(network.id).is_none())?;
-        Some(format!("h{} has a bridge of removed network {}", host.number, gone.name))
+        Some(format!("h{} has a bridge of removed network {:?}", host.number, gone.name))
     })
 }
 
@@ -108,9 +108,7 @@ pub(super) fn locks(hosts: &[Host], state: &State) -> Option<String> {
         let is_consistent = (!manages || ring == wanted) && own == wanted;
         (!is_consistent).then(|| {
             let number = host.number;
-            format!(
-                "h{number}: the lock states of its data keys and its node key are {ring:?} and {own:?}, expected {wanted:?}"
-            )
+            format!("h{number}: data keys locked: {ring:?}, node key locked: {own:?}, expected {wanted:?}")
         })
     })
 }
@@ -139,7 +137,7 @@ pub(super) fn history(state: &State) -> Option<String> {
         let most = limit + service.spec.task.restart.max_attempts + 1;
         let (slot, count) = ended.into_iter().find(|(_, count)| *count > most)?;
         Some(format!(
-            "slot {slot:?} of {} retains {count} terminated tasks, but the limit is {most}",
+            "slot {slot:?} of service {:?} retains {count} terminated tasks, but the limit is {most}",
             service.spec.name
         ))
     })
@@ -178,9 +176,11 @@ mod tests {
         let mut state = State::default();
         let mut writes = vec![Write::ServiceCreate(Box::new(service))];
         writes.extend((1..=6).map(task));
-        state.apply(1, 1, Command { writes, ..Command::default() }).expect("legal");
+        state.apply(1, 1, Command { writes, ..Command::default() }).expect("the command should apply");
         assert_eq!(history(&state), None);
-        state.apply(2, 1, Command { writes: vec![task(7)], ..Command::default() }).expect("legal");
+        state
+            .apply(2, 1, Command { writes: vec![task(7)], ..Command::default() })
+            .expect("the command should apply");
         assert!(history(&state).is_some());
     }
 }

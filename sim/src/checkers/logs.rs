@@ -67,8 +67,9 @@ impl Log {
     fn purge(&mut self, upto: EntryId) {
         let is_new = self.purged.is_none_or(|before| before.index < upto.index);
         if is_new && self.entries.get(&upto.index) != Some(&upto.leader_term) {
-            // A snapshot replaced the entries, so the known voters are unreliable. They may never
-            // have been committed, or may have changed in entries purged between two checks.
+            // A snapshot replaced the entries, so the known voters are unreliable. Their membership
+            // entry may never have been committed, or a newer one may have been purged between two
+            // checks.
             self.voters.clear();
         }
         self.entries = self.entries.split_off(&(upto.index + 1));
@@ -78,8 +79,8 @@ impl Log {
         self.purged = self.purged.max(Some(upto));
     }
 
-    /// Removes the entries from index `since` onward. Returns the first removed index if it was
-    /// committed, unless the log is recovering from corruption.
+    /// Removes the entries from index `since` onward. Returns the index of the first removed entry
+    /// if that entry was committed. Returns `None` while the log is recovering from corruption.
     fn cut(&mut self, since: u64) -> Option<u64> {
         let first = self.entries.range(since..).next().map(|(index, _)| *index);
         self.entries.split_off(&since);
@@ -233,7 +234,10 @@ impl Logs {
             Record::Entries(entries) => {
                 let first = entries.first().map_or(0, |entry| entry.at.index);
                 if log.node.is_some() && first > log.last() + 1 && !log.is_corrupted {
-                    return vec![format!("h{host} appended entry {first} after entry {}", log.last())];
+                    return vec![format!(
+                        "h{host} left a gap: it appended entry {first} after entry {}",
+                        log.last()
+                    )];
                 }
                 // Rewriting an identical entry does not count as a loss.
                 let other = entries.iter().find(|e| log.entries.get(&e.at.index) != Some(&e.at.leader_term));
@@ -283,7 +287,7 @@ impl Logs {
         let log = self.logs.entry(host).or_default();
         let before = log.stored_commit.replace(at)?;
         (before > at && !log.is_corrupted)
-            .then(|| format!("the commit position of h{host} changed from {before:?} to {at:?}"))
+            .then(|| format!("the commit position of h{host} decreased from {before:?} to {at:?}"))
     }
 
     /// Records that a manager has applied, and thus committed, its log up to `upto`.
@@ -293,7 +297,7 @@ impl Logs {
         if log.last() < upto && !log.is_corrupted {
             found.push(format!("h{host} applied entry {upto}, but its durable log ends at {}", log.last()));
         }
-        // Skip entries covered by a snapshot, where stale ones may remain until they are purged.
+        // Skip the entries that a snapshot covers, because they may be stale until they are purged.
         let new = log.committed.max(log.snapshot).saturating_add(1)..=upto;
         for (index, leader_term) in
             if new.is_empty() { None } else { Some(log.entries.range(new)) }.into_iter().flatten()
@@ -331,8 +335,8 @@ impl Logs {
             self.logs.get(host).is_some_and(|log| !log.is_corrupted && !log.holds(*before))
         };
         self.recreated.retain(|_, started| lacks(started));
-        // A later entry may have removed this voter, and may be committed even though all nodes
-        // that hold it are down.
+        // A later entry may have removed this voter. That entry may be committed even if all nodes
+        // that store it are down.
         let still_votes = |node: &NodeId| {
             let mut later = self.logs.values().flat_map(|log| log.voters.range(voting..));
             later.all(|(_, groups)| groups.last().is_none_or(|voters| voters.contains(node)))
@@ -343,8 +347,8 @@ impl Logs {
                 && still_votes(node)
                 && self.logs.get(host).is_some_and(|log| log.node == Some(**node))
         };
-        // Do not report a reset voter if a snapshot skipped entries, because they may have changed
-        // the voters.
+        // Do not report a voter that reset its log if a snapshot skipped entries. The skipped
+        // entries may have removed that voter.
         let is_superseded = self.logs.values().any(|log| log.committed > index);
         if let Some((_, (host, EntryId { index, leader_term }))) =
             self.recreated.iter().find(participates).filter(|_| !is_superseded)
@@ -481,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn voter_log_reset_is_allowed_if_entries_were_purged_unread() {
+    fn voter_log_reset_is_allowed_if_checker_missed_purged_entries() {
         let mut logs = logs();
         logs.recreated.insert(node(2), (2, at(1, 2)));
         logs.take(2, Record::Truncated(0));
@@ -491,7 +495,7 @@ mod tests {
         logs.take(1, Record::Purged(at(1, 9)));
         logs.take(1, Record::Entries(vec![entry(1, 10)]));
         logs.applied(1, 10);
-        assert_eq!(logs.majority(), None, "entries 4 to 9 may have removed it from the voters");
+        assert_eq!(logs.majority(), None, "expected no violation: entries 4 to 9 may have removed voter h2");
     }
 
     #[test]
@@ -501,20 +505,20 @@ mod tests {
         logs.take(2, Record::Truncated(0));
         logs.logs.entry(1).or_default().snapshot = 5;
         logs.applied(1, 5);
-        assert_eq!(logs.majority(), None, "entries 3 to 5 may have removed it from the voters");
+        assert_eq!(logs.majority(), None, "expected no violation: entries 3 to 5 may have removed voter h2");
         logs.take(1, Record::Entries((3..7).map(|index| entry(1, index)).collect()));
         logs.applied(1, 6);
         assert!(logs.majority().is_some_and(|found| found.contains("has reset its log")));
     }
 
     #[test]
-    fn voter_log_reset_is_allowed_if_later_entry_removes_it() {
+    fn voter_log_reset_is_allowed_if_later_entry_removes_the_voter() {
         let mut logs = logs();
         logs.recreated.insert(node(2), (2, at(1, 2)));
         logs.take(2, Record::Truncated(0));
         assert!(logs.majority().is_some_and(|found| found.contains("has reset its log")));
         logs.take(1, Record::Entries(vec![with_voters(1, 3, &[&[1, 3]])]));
-        assert_eq!(logs.majority(), None, "entry 3 may be committed");
+        assert_eq!(logs.majority(), None, "expected no violation: entry 3 removes h2 and may be committed");
     }
 
     #[test]
@@ -548,7 +552,7 @@ mod tests {
     fn voter_with_reset_log_is_reported() {
         let mut logs = logs();
         logs.read(1, &Files::from([(KEY.to_owned(), vec![1; 32])]));
-        assert_eq!(logs.majority(), None, "the node does not participate in Raft");
+        assert_eq!(logs.majority(), None, "expected no violation before h1 rejoins Raft");
         logs.take(1, Record::SegmentStart { node: node(1), purged: None, last: None });
         assert!(
             logs.majority()
@@ -585,11 +589,11 @@ mod tests {
         let change =
             |groups: &[&[u128]]| logs().take(1, Record::Entries(vec![with_voters(1, 3, groups)])).len();
         assert_eq!(change(&[&[1, 2, 3]]), 0);
-        assert_eq!(change(&[&[1, 2, 3, 4]]), 0, "one voter added");
-        assert_eq!(change(&[&[1, 2]]), 0, "one voter removed");
-        assert_eq!(change(&[&[1, 2, 3], &[3, 4, 5]]), 0, "joint configuration of old and new voters");
-        assert_eq!(change(&[&[1, 2, 4]]), 1, "one voter replaced");
-        assert_eq!(change(&[&[1, 2, 3, 4, 5]]), 1, "two voters added at once");
+        assert_eq!(change(&[&[1, 2, 3, 4]]), 0, "adding one voter should be allowed");
+        assert_eq!(change(&[&[1, 2]]), 0, "removing one voter should be allowed");
+        assert_eq!(change(&[&[1, 2, 3], &[3, 4, 5]]), 0, "joint consensus should be allowed");
+        assert_eq!(change(&[&[1, 2, 4]]), 1, "replacing a voter in one step should be reported");
+        assert_eq!(change(&[&[1, 2, 3, 4, 5]]), 1, "adding two voters at once should be reported");
         let mut logs = logs();
         let steps = vec![with_voters(1, 3, &[&[1, 2, 3], &[3, 4, 5]]), with_voters(1, 4, &[&[3, 4, 5]])];
         assert!(logs.take(1, Record::Entries(steps)).is_empty());

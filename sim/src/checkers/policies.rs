@@ -31,7 +31,7 @@ fn stops(after: &State, task: &Task) -> bool {
     after.task(task.id).is_some_and(|now| now.desired > TaskState::Running)
 }
 
-/// Returns the task that `new` restarts, if that task exited on its own.
+/// Returns the predecessor of `new`, if the predecessor exited on its own.
 fn followed<'a>(before: &'a State, after: &State, new: &Task) -> Option<&'a Task> {
     let mut of_slot = before.tasks_of_service(new.service_id).filter(|task| task.slot == new.slot);
     let old = of_slot.find(|old| {
@@ -133,7 +133,7 @@ impl Policies {
             let fails = of_slot().any(|other| is_newest(other) && has_failed(other));
             let is_starting = task.desired <= TaskState::Running && task.status.state < TaskState::Running;
             let is_kept = after.task(task.id).is_some_and(|now| now.desired <= TaskState::Running);
-            // A global task waits for its unavailable node, and the update continues without it.
+            // If the node of a global task is unavailable, the update continues without that task.
             let is_suspended = matches!(task.slot, Slot::Node(node) if self.was_unavailable(node, after));
             is_newest(task) && is_starting && is_kept && participates && !fails && !is_suspended
         });
@@ -201,7 +201,7 @@ fn restarted(before: &State, service: &Service, old: &Task, new: &Task) -> Vec<S
     let waits = new.start_after.is_some_and(|at| at.since(new.meta.created_at) >= policy.delay);
     if !policy.delay.is_zero() && !waits {
         found.push(format!(
-            "task {} replaced {} before the delay of {:?} had passed",
+            "task {} replaced {} before the restart delay of {:?} had passed",
             new.id, old.id, policy.delay
         ));
     }
@@ -243,11 +243,11 @@ mod tests {
     fn apply(state: &mut State, writes: Vec<Write>) {
         let index = state.applied() + 1;
         let command = Command { at: Timestamp(1_000), writes, ..Command::default() };
-        state.apply(index, 1, command).expect("legal");
+        state.apply(index, 1, command).expect("the command should apply");
     }
 
     fn task(state: &State, number: u128, start_after: Option<Timestamp>) -> Write {
-        let service = state.service(S).expect("made");
+        let service = state.service(S).expect("the service should exist");
         Write::TaskCreate(Arc::new(Task {
             service_id: S,
             spec: Arc::clone(&service.spec.task),
@@ -258,8 +258,8 @@ mod tests {
         }))
     }
 
-    /// Returns a state with a service and one failed task, a checker that has seen it, and the
-    /// service spec.
+    /// Returns a state with a service and one failed task, a checker that has observed that state,
+    /// and the service spec.
     fn restarting() -> (State, Policies, ServiceSpec) {
         let mut state = State::default();
         let restart =
@@ -319,7 +319,7 @@ mod tests {
     fn recently_reported_exit_does_not_count_as_attempt() {
         let (mut state, mut policies, _) = restarting();
         assert!(follow(&mut state, &mut policies, 2, Some(Timestamp(2_000))).is_empty());
-        let first = Arc::clone(state.task(TaskId::from_u128(1)).expect("made"));
+        let first = Arc::clone(state.task(TaskId::from_u128(1)).expect("the first task should exist"));
         let status = TaskStatus { message: "failed".into(), ..first.status.clone() };
         apply(&mut state, vec![Write::TaskStatus(first.id, status)]);
         assert!(policies.observe(&state).is_empty());

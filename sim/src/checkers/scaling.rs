@@ -22,7 +22,8 @@ struct Seen {
 pub struct Scaling(BTreeMap<ServiceId, Seen>);
 
 impl Scaling {
-    /// Checks new scaling decisions. Must be called every second or two, so that none is missed.
+    /// Checks new scaling decisions. Must be called every second or two, so that no decision is
+    /// missed.
     pub fn observe(&mut self, state: &State) -> Vec<String> {
         let mut found = Vec::new();
         for service in state.services() {
@@ -37,7 +38,10 @@ impl Scaling {
             let name = &service.spec.name;
             (seen.newest, seen.count) = (status.at, seen.count + 1);
             if !(options.min..=options.max).contains(&status.to) {
-                found.push(format!("{name} is scaled to {}, outside its limits: {}", status.to, status.why));
+                found.push(format!(
+                    "service {name:?} was scaled to {}, outside its limits: {}",
+                    status.to, status.why
+                ));
             }
             let direction = status.to.cmp(&status.from);
             if seen.direction.replace(direction).is_some_and(|before| before != direction) {
@@ -45,7 +49,7 @@ impl Scaling {
                 if reversed_at.is_some_and(|at| status.at.since(at) < REVERSAL_COOLDOWN) {
                     let why = &status.why;
                     found.push(format!(
-                        "{name} is flapping: scaling reversed direction twice within 10 min, because {why}"
+                        "service {name:?} is flapping: scaling reversed twice within 10 min ({why})"
                     ));
                 }
             }
@@ -85,7 +89,9 @@ mod tests {
         let (mut state, mut checker) = (State::default(), Scaling::default());
         let mut write = |write: Write| {
             let index = state.applied() + 1;
-            state.apply(index, 1, Command { writes: vec![write], ..Command::default() }).expect("legal");
+            state
+                .apply(index, 1, Command { writes: vec![write], ..Command::default() })
+                .expect("the command should apply");
             checker.observe(&state).len()
         };
         write(Write::ServiceCreate(Box::new(Service::new(id, spec))));

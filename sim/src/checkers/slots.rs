@@ -13,8 +13,8 @@ use tokio::time::Instant;
 #[derive(Default)]
 pub(super) struct Slots {
     of: BTreeMap<TaskId, (ServiceId, Slot, u64)>,
-    /// Tasks whose replacement need not wait for them: their node was lost or removed, or their
-    /// service uses start-first or runs two revisions at once.
+    /// Tasks that may overlap with their replacement. This applies if the task's node was lost or
+    /// removed, or if its service uses start-first or runs two revisions at once.
     excused: BTreeSet<TaskId>,
     /// When each task was first seen with a stop request. Its replacement waits at most
     /// [`STOP_LIMIT`].
@@ -22,8 +22,8 @@ pub(super) struct Slots {
     /// Each node's state and the time it entered that state, according to the cluster.
     since: BTreeMap<NodeId, (NodeState, Timestamp)>,
     index: u64,
-    /// Running tasks and applied index of the last clean check. The check is skipped until either
-    /// changes.
+    /// The running tasks and the applied index at the last check that found no violation. The check
+    /// is skipped until either changes.
     last_valid: (Vec<TaskId>, u64),
 }
 
@@ -106,7 +106,9 @@ impl Slots {
             }
         }
         let twice = by_slot.into_iter().filter(|(_, tasks)| tasks.len() > 1);
-        twice.map(|((_, slot, _), tasks)| format!("{slot:?} has two containers at once: {tasks:?}")).collect()
+        twice
+            .map(|((_, slot, _), tasks)| format!("slot {slot:?} has two containers at once: {tasks:?}"))
+            .collect()
     }
 }
 

@@ -100,7 +100,7 @@ mod tests {
         for (at, write) in writes.into_iter().enumerate() {
             state
                 .apply(at as u64 + 1, 1, Command { writes: vec![write], ..Command::default() })
-                .expect("the command is valid");
+                .expect("the command should apply");
         }
         state
     }

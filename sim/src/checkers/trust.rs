@@ -16,17 +16,17 @@ use tokio::time::Instant;
 
 use crate::runner::host::Host;
 
-/// Maximum time for which one member may reject another's certificate. It is not zero because a
-/// removed member, and thus the checker, learns of the removal with some delay.
+/// Maximum time for which one member may reject another's certificate. Some time is allowed because
+/// a removed member learns of its removal late, and the checker counts it as a member until then.
 const DISTRUST_MAX: Duration = Duration::from_secs(20);
 
 /// The certificate of each host's node.
 type Certificates = BTreeMap<usize, Arc<Credentials>>;
 
-/// Checks that no member is left on a root that the others do not trust.
+/// Checks that no member keeps a certificate from a root CA that the other members do not trust.
 pub struct Trust {
     known: Certificates,
-    /// Host pairs in which the first does not trust the second, with the time that this began.
+    /// Host pairs in which the first host does not trust the second, and when the distrust began.
     distrusted: BTreeMap<(usize, usize), Instant>,
     most: Duration,
 }

@@ -1,4 +1,5 @@
-//! Checks that no task starts away from its data, and that a slot's volume has one writer.
+//! Checks that no task starts on a host that lacks its volume data, and that a slot's volume has
+//! one writer.
 //!
 //! The location of the data comes from the engines, not from the cluster state.
 
@@ -71,7 +72,7 @@ impl VolumeData {
             let (task, host) = (instance.task.id, instance.host);
             let hosts: Vec<usize> = expected.into_iter().flatten().map(|data| data.host).collect();
             return Some(format!(
-                "task {task} started on h{host} away from its data: volume {name} is on hosts {hosts:?}"
+                "task {task} started on h{host} away from its data: volume {name:?} is on hosts {hosts:?}"
             ));
         }
         used.insert(*data);
@@ -91,7 +92,7 @@ fn second_writer(instance: &Instance, volume: &MountedVolume, activity: &Activit
         return None;
     }
     let tasks: Vec<String> = writers().map(|writer| writer.task.id.to_string()).collect();
-    Some(format!("volume {} on h{} has two writers: {}", volume.name, instance.host, tasks.join(", ")))
+    Some(format!("volume {:?} on h{} has two writers: {}", volume.name, instance.host, tasks.join(", ")))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Checks that tasks that fit on any node are scheduled in time.
+//! Checks that a task is scheduled in time if any node can run it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,8 +46,8 @@ fn is_held_back(state: &State, task: &Task) -> bool {
         && state.tasks_of_service(task.service_id).any(|other| other.slot == task.slot && is_stopping(other))
 }
 
-/// Returns whether any ready node can run the task, because it has no constraints and needs no
-/// exhaustible resources.
+/// Returns whether the task can run on every ready node: it has no constraints and needs no limited
+/// resources.
 fn fits_anywhere(state: &State, task: &Task) -> bool {
     let placement = &task.spec.placement;
     placement.constraints.is_empty()
@@ -136,7 +136,9 @@ mod tests {
         let mut state = State::default();
         let mut apply = |write| {
             let index = state.applied() + 1;
-            state.apply(index, 1, Command { writes: vec![write], ..Command::default() }).expect("legal");
+            state
+                .apply(index, 1, Command { writes: vec![write], ..Command::default() })
+                .expect("the command should apply");
             state.clone()
         };
         apply(Write::ServiceCreate(Box::new(service)));
@@ -154,7 +156,7 @@ mod tests {
         assert_eq!(
             [observe(1, &somewhere), observe(2, &somewhere)],
             [1, 0],
-            "the deadline restarts with a new leader"
+            "a new leader should restart the deadline"
         );
     }
 }

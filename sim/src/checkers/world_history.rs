@@ -32,8 +32,8 @@ pub(super) struct WorldHistory {
     gone: BTreeMap<usize, Instant>,
     linked: BTreeMap<(usize, usize), Instant>,
     apart: BTreeMap<(usize, usize), Instant>,
-    /// Whether network faults have overlapped. Ending one may have undone another, so partitions
-    /// are uncertain until all have ended.
+    /// Whether network faults have overlapped. Ending one fault may have undone another, so the
+    /// partitions are unknown until all network faults have ended.
     unsure: bool,
     /// Hosts and faults of the last snapshot, used to skip the update if nothing has changed.
     seen: Option<(Vec<usize>, BTreeSet<usize>, Vec<Fault>)>,

@@ -1,5 +1,5 @@
-//! Bridge networks of a simulated engine. Like Docker, it rejects overlapping subnets and keeps
-//! unused bridges until they are removed explicitly.
+//! Bridge networks of a simulated engine. Like Docker, the engine rejects overlapping subnets and
+//! keeps unused bridges until they are removed explicitly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,7 +58,7 @@ impl Bridges {
                 // chose the subnet explicitly.
                 if node.is_some() && other.node == node && !is_named(network) {
                     let violation =
-                        format!("network {} was assigned a subnet that {name} still uses", network.name);
+                        format!("network {:?} was assigned a subnet that {name:?} still uses", network.name);
                     self.violations.push(violation);
                 }
                 let reason = format!("simulated: pool overlaps with that of {name}");

@@ -1,5 +1,5 @@
 //! A simulated container engine. Depending on the seed, containers fail, start slowly, crash or
-//! hang on stop. Like a real engine, it survives restarts of its node.
+//! hang on stop. Like a real engine, this one survives restarts of its node.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,8 +68,8 @@ pub struct FailureRates {
 #[derive(Debug, Clone, Copy)]
 struct Health {
     healthy_after: Duration,
-    /// Delay after `healthy_after` at which the container turns unhealthy, if it does. If `never`
-    /// is set, it never becomes healthy before that.
+    /// Time from `healthy_after` until the container turns unhealthy, or `None` if it stays
+    /// healthy. If `never` is set, the container turns unhealthy without ever having been healthy.
     unhealthy_after: Option<Duration>,
     never: bool,
 }
@@ -574,7 +574,7 @@ impl Controller for Engine {
     fn stop<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>> {
         Box::pin(async move {
             self.respond().await?;
-            // Tasks with a lease may be stopped without draining when it expires.
+            // A task whose lease expires may be stopped without draining its connections.
             let must_drain = task.spec.container.options.lease.is_none() && self.is_serving(task.id);
             if let Some(mesh) = self.mesh.get().filter(|_| must_drain) {
                 mesh.stops(task.id);
@@ -705,7 +705,10 @@ mod tests {
                 RunState::Running { healthy: Some(true) } => assert!(!engine.is_unready(checked.id)),
                 state => {
                     assert!(matches!(&state, RunState::Exited(exit) if exit.code == 1), "{state:?}");
-                    assert!(engine.is_unready(checked.id), "never healthy");
+                    assert!(
+                        engine.is_unready(checked.id),
+                        "a container that was never healthy should be unready"
+                    );
                 }
             }
             match tokio::time::timeout(Duration::from_secs(60), engine.wait(checked.id)).await {
@@ -716,6 +719,9 @@ mod tests {
                 Err(_) => healthy += 1,
             }
         }
-        assert!(healthy > 5 && unhealthy > 5, "{healthy} {unhealthy}");
+        assert!(
+            healthy > 5 && unhealthy > 5,
+            "expected more than 5 of each outcome, got {healthy} healthy and {unhealthy} unhealthy"
+        );
     }
 }

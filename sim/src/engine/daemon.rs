@@ -1,4 +1,4 @@
-//! Failures of the simulated engine's daemon. Containers run independently of it.
+//! Failures of the simulated engine's daemon. Containers keep running while the daemon is down.
 
 use shoal_core::task::ControllerError;
 

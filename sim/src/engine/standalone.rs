@@ -185,10 +185,10 @@ impl StandaloneEngine {
             .iter()
             .find(|membership| !run.container.networks.contains(&*membership.network.name))
         {
-            return Err(format!("{} left network {}", run.container.id, membership.network.name));
+            return Err(format!("container {} left network {}", run.container.id, membership.network.name));
         }
         if inner.held.get(&id) != Some(&attachment.networks) {
-            return Err(format!("the host is not ready for {}", run.container.id));
+            return Err(format!("the networks of container {} are not ready on its host", run.container.id));
         }
         Ok(())
     }

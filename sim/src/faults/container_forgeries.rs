@@ -31,7 +31,7 @@ impl Forger<'_> {
         for victim in state.containers().filter(is_foreign).take(TARGETS) {
             violations.extend(self.report_on(victim).await);
             if self.is_removal_served(&state, victim).await.is_some() {
-                violations.push(format!("a worker's call to remove container {} was served", victim.name));
+                violations.push(format!("a worker's call to remove container {:?} was served", victim.name));
             }
             let same_prefix = format!("{:.12}{:052}", victim.engine_id, 0);
             for forged in [victim.engine_id.clone(), same_prefix, "../forged".to_owned()] {
@@ -42,13 +42,14 @@ impl Forger<'_> {
     }
 
     async fn report_on(&self, victim: &ClusterContainer) -> Option<String> {
-        // No container of this workload has a health check.
+        // No container of this workload has a health check, so any recorded health status must come
+        // from the forged report.
         for status in [Some((ContainerState::Running, ContainerHealth::Unhealthy)), None] {
             let report = ContainerReport { id: victim.id, generation: victim.generation, status };
             self.call::<RecordsResponse>(Kind::ContainerRecords, &RecordsRequest::Report(vec![report])).await;
             if self.manager.state().ok()?.container(victim.id)?.health != ContainerHealth::None {
                 return Some(format!(
-                    "a worker's report on the foreign container {} was accepted",
+                    "a worker's report on the foreign container {:?} was accepted",
                     victim.name
                 ));
             }
@@ -59,7 +60,7 @@ impl Forger<'_> {
             return None;
         };
         let is_listed = own.iter().any(|copy| (copy.id, copy.generation) == (victim.id, victim.generation));
-        is_listed.then(|| format!("a worker received the record of the foreign container {}", victim.name))
+        is_listed.then(|| format!("a worker received the record of the foreign container {:?}", victim.name))
     }
 
     /// Asks the victim's node to remove the victim, which only a manager may do. Returns `Some` if

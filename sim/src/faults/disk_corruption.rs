@@ -12,8 +12,8 @@ use crate::runner::world::UnlockKeys;
 /// Returns an error if the manager starts anyway.
 pub async fn check(host: &mut Host, unlock_keys: &UnlockKeys) -> anyhow::Result<()> {
     let Some(whole) = host.disk.damage() else { return Ok(()) };
-    // A worker may have a leftover log that it could not delete on a full disk. It deletes the log
-    // now and may start.
+    // A worker may have a leftover log because its disk was full. Such a worker deletes the log at
+    // startup and is allowed to start.
     let starts = host.start().await.is_ok() && host.unlock(unlock_keys).await.is_ok();
     let should_continue = starts && host.node().is_some_and(|node| node.raft().is_some());
     host.kill().await;
@@ -36,13 +36,13 @@ mod tests {
     async fn damage_changes_one_mid_log_byte_and_is_reversible() {
         let disk = SimDisk::new(1, (Duration::from_micros(1), Duration::from_micros(2)));
         let whole = [b"head".as_slice(), b"\xF7sF1....", b"\xF7sF1----", b"\xF7sF1...."].concat();
-        disk.replace("log-1", whole.clone()).await.expect("a disk");
-        let before = disk.damage().expect("three records");
-        let now = disk.read("log-1").await.expect("a file");
+        disk.replace("log-1", whole.clone()).await.expect("writing the log should succeed");
+        let before = disk.damage().expect("a log with three records should be corruptible");
+        let now = disk.read("log-1").await.expect("the log should be readable");
         let differs: Vec<usize> = (0..whole.len()).filter(|at| whole[*at] != now[*at]).collect();
         assert_eq!(differs, [16]);
         disk.restore(before);
-        assert_eq!(disk.read("log-1").await.expect("a file"), whole);
+        assert_eq!(disk.read("log-1").await.expect("the log should be readable"), whole);
         assert!(SimDisk::new(1, Default::default()).damage().is_none());
     }
 }

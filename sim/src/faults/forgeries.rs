@@ -1,8 +1,9 @@
 //! Well-formed but forged requests from a compromised worker, as listed in
 //! `docs/internals/worker-input.md`.
 //!
-//! The intruder sends them just before it is removed, so it may harm its own node. Forged metrics
-//! need autoscaling and self-healing services, and are covered in `workload/load.rs`.
+//! The intruder sends these requests just before its removal, so damage to its own node does not
+//! matter. Forged metrics need autoscaling and self-healing services, and are covered in
+//! `workload/load.rs`.
 
 use std::time::Duration;
 
@@ -96,7 +97,10 @@ impl Forger<'_> {
         for service in state.services().take(TARGETS) {
             let response = self.call::<WakeResponse>(Kind::Wake, &WakeRequest { service: service.id }).await;
             if response.is_some_and(|response| response.hold_ms > 0) {
-                violations.push(format!("a worker woke {}, which is not scaled to zero", service.spec.name));
+                violations.push(format!(
+                    "a worker woke service {:?}, which is not scaled to zero",
+                    service.spec.name
+                ));
             }
         }
         violations

@@ -1,6 +1,6 @@
 //! A malicious worker that joins gossip and poses as the leader for every session request. It
-//! alternately claims that the caller was removed and assigns it a forged task. No node may accept
-//! either.
+//! alternately claims that the caller was removed and assigns it a forged task. Nodes must reject
+//! both messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -114,7 +114,7 @@ impl Imposter {
     /// Returns an error if the certificate cannot be issued.
     pub fn start(fabric: &Fabric, number: usize, state: &State) -> anyhow::Result<Option<Self>> {
         let Some(join) = fabric.membership() else { return Ok(None) };
-        let cluster = state.cluster().context("no cluster")?;
+        let cluster = state.cluster().context("the cluster is not initialized")?;
         let ca = CertificateAuthority::load(&cluster.root_ca)?;
         let (id, scope) = (NodeId::from_u128(number as u128), Scope::new());
         let wire = fabric.bind(address(number), clock(), [0; 32]);

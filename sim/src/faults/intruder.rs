@@ -187,8 +187,8 @@ impl Intruder {
         self.found.push("failed to remove the intruder".into());
     }
 
-    /// Starts a new host with the removed node's certificate and checks that managers aware of the
-    /// removal do not keep accepting its sessions.
+    /// Starts a new host with the removed node's certificate and checks that its sessions are
+    /// rejected by managers that know of the removal.
     async fn rejoin_with(
         &mut self,
         certificate: Files,
@@ -228,6 +228,8 @@ impl Intruder {
             sleep(self.at_time_scale(POLL_INTERVAL)).await;
         }
         let (state, running) = (node.local().state, host.engine.running().len());
-        self.found.push(format!("the intruder was removed, but is {state:?} with {running} containers"));
+        self.found.push(format!(
+            "the intruder was removed, but its node is {state:?} and runs {running} containers"
+        ));
     }
 }

@@ -142,8 +142,8 @@ pub const STARVE: (Duration, Duration) = (Duration::from_millis(400), Duration::
 const CLOCK_JUMP_MS_MAX: i64 = 3_600_000;
 /// Maximum clock drift in milliseconds per second (10%).
 const CLOCK_DRIFT_MS_MAX: i64 = 100;
-/// Maximum fault duration, applied after time scaling. It is below the minute that a replacement
-/// task waits for its predecessor to stop, because a longer fault could make both run at once.
+/// Maximum fault duration, applied after time scaling. A replacement task waits one minute for its
+/// predecessor to stop, so a longer fault could make both tasks run at once.
 const FAULT_DURATION_MAX: Duration = Duration::from_secs(45);
 /// Delay between killing the other managers and demoting one in a `Shorthanded` fault.
 pub const DEMOTE_AFTER: Duration = Duration::from_secs(5);
@@ -358,7 +358,7 @@ mod tests {
             });
             assert_eq!(all, others);
         }
-        assert!(seen > 10, "{seen}");
+        assert!(seen > 10, "expected more than 10 membership churn faults, got {seen}");
     }
 
     #[test]
@@ -379,8 +379,11 @@ mod tests {
                         | Fault::Sever(..)
                 )
             };
-            assert!(!all.iter().any(|scheduled| of_two(&scheduled.fault)), "seed {seed}");
+            assert!(
+                !all.iter().any(|scheduled| of_two(&scheduled.fault)),
+                "seed {seed}: a single host should get no faults between hosts"
+            );
         }
-        assert!(seen > 300, "{seen}");
+        assert!(seen > 300, "expected more than 300 faults, got {seen}");
     }
 }

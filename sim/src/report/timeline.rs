@@ -97,7 +97,7 @@ fn escaped(text: &str) -> String {
 }
 
 /// Serializes JSON for embedding in a `script` element. Escaping `<`, `>` and `&` keeps the content
-/// from closing the element, and is safe because they occur only inside strings.
+/// from closing the element. This is safe because JSON has these characters only inside strings.
 fn embedded(data: &impl Serialize) -> String {
     let json = serde_json::to_string(data).unwrap_or_else(|_| "null".to_owned());
     json.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026")

@@ -138,7 +138,7 @@ pub fn in_virtual_time<T>(work: impl Future<Output = T>) -> T {
             clippy::expect_used,
             reason = "actix cannot propagate this error, and the simulation needs a runtime"
         )]
-        runtime.expect("failed to build the single-threaded runtime")
+        runtime.expect("building the single-threaded runtime should succeed")
     });
     system.block_on(async {
         start_clock();

@@ -256,7 +256,7 @@ impl Host {
         let driver = actix_rt::spawn(scope.gated(actors));
         let number = self.number;
         let started = match timeout(self.fabric.time_scale().of(START_MAX), started).await {
-            Err(_) => Err(anyhow!("failed to start h{number}")),
+            Err(_) => Err(anyhow!("starting h{number} timed out")),
             Ok(Err(_)) => Err(anyhow!("h{number} exited during startup")),
             Ok(Ok(Err(error))) => Err(anyhow!("h{number} failed to start: {error}")),
             Ok(Ok(Ok(node))) => Ok(node),

@@ -30,8 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Autoscaling target in requests per second per task.
 const TARGET_RATE_PER_TASK: f32 = 100.0;
 const REPLICAS: (u64, u64) = (2, 12);
-/// Settling time after which the autoscaler must not change the replica count of a service under
-/// steady load.
+/// Time that the autoscaler has to settle. After that, the replica count of a service under steady
+/// load must not change.
 const SETTLED: Duration = Duration::from_secs(900);
 
 /// Results of a load simulation.
@@ -132,7 +132,7 @@ async fn deploy_revision(nodes: &Nodes, state: &State) {
     }
 }
 
-/// Runs the simulation for `lasts` of virtual time.
+/// Runs the simulation for `duration` of virtual time.
 ///
 /// # Errors
 /// Returns an error if the cluster cannot be formed or a node fails to start.
@@ -206,12 +206,12 @@ pub async fn run(seed: u64, duration: Duration) -> anyhow::Result<Measurements> 
             found.extend(healing(&state, now(), loads.elapsed()));
             let calm = [1, 2].map(|number| checker.count(ServiceId::from_u128(number)));
             if calm[0] > 0 {
-                found.push("quiet is scaled although it has no load".to_owned());
+                found.push("service \"quiet\" was scaled although it has no load".to_owned());
             }
             if loads.elapsed() > SETTLED && *settled.get_or_insert(calm[1]) != calm[1] {
                 let (load, scale) = (loads.now("steady"), state.scale(ServiceId::from_u128(2)));
                 found.push(format!(
-                    "steady is scaled after {:?} although its load is constant at {load}: {scale:?}",
+                    "service \"steady\" was scaled after {:?} despite a constant load of {load}: {scale:?}",
                     loads.elapsed()
                 ));
             }
@@ -233,7 +233,7 @@ pub async fn run(seed: u64, duration: Duration) -> anyhow::Result<Measurements> 
             let ServiceMode::Replicated { replicas } = leap.spec.mode else { return None };
             let need = (load / TARGET_RATE_PER_TASK).clamp(REPLICAS.0 as f32, REPLICAS.1 as f32);
             ((replicas as f32) * 1.11 < need)
-                .then(|| format!("leap has {replicas} tasks, but needs {need:.1}"))
+                .then(|| format!("service \"leap\" has {replicas} tasks, but needs {need:.1}"))
         };
         sleep(Duration::from_secs(120)).await;
         metrics.found.extend(newest(&world.nodes).as_ref().and_then(want));

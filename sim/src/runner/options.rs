@@ -27,7 +27,7 @@ pub enum Profile {
     Crashes,
     /// Disks that are full, slow or corrupt.
     Disks,
-    /// Nodes that leave or are wiped and join again, and rolling restarts.
+    /// Rolling restarts, and nodes that rejoin after leaving or being wiped.
     Churn,
     /// Node and engine failures, with a workload of volumes, failure policies and drains.
     Volumes,
@@ -187,7 +187,7 @@ pub struct Options {
     /// Short lifetimes are never combined with clock faults.
     pub cert_life: Duration,
     /// Whether the recovered cluster keeps running until all initial certificates have expired, and
-    /// then restarts.
+    /// then restarts every node.
     #[serde(default)]
     pub outlives: bool,
     /// Number of Raft log entries between snapshots, and number of entries kept after a snapshot
@@ -336,6 +336,9 @@ mod tests {
             Weights { kill, blackout, stop, pause, starve, reboot, ..Weights::default() }
         );
         let all = serde_json::to_value(Weights::of(Profile::Everything)).unwrap();
-        assert!(all.as_object().unwrap().values().all(|weight| weight.as_u64() > Some(0)), "{all}");
+        assert!(
+            all.as_object().unwrap().values().all(|weight| weight.as_u64() > Some(0)),
+            "every fault should have a positive weight: {all}"
+        );
     }
 }

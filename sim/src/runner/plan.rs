@@ -117,7 +117,8 @@ impl Plan {
     /// Returns an error if the file cannot be written.
     pub fn write(&self, path: &Path) -> anyhow::Result<()> {
         let text = serde_json::to_string_pretty(self)?;
-        std::fs::write(path, text + "\n").with_context(|| path.display().to_string())
+        std::fs::write(path, text + "\n")
+            .with_context(|| format!("failed to write plan file {}", path.display()))
     }
 }
 

@@ -30,7 +30,7 @@ pub async fn run(nodes: usize, depth: Depth) -> anyhow::Result<(Duration, Durati
     world.form().await?;
     let node = world.hosts[0].node().context("h1 is not running")?.clone();
     let state = node.state()?;
-    let cluster = state.cluster().context("no cluster")?;
+    let cluster = state.cluster().context("the cluster is not initialized")?;
     let change = next_root(&cluster.root_ca, cluster.id, None, clock()(), 0)?;
     let (started_at, real_start) = (Instant::now(), real_elapsed());
     let writes = vec![Write::RootRotate(Box::new(change))];

@@ -315,7 +315,8 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
     Ok(Report { verdict, figures })
 }
 
-/// Creates the volumes that exist on hosts before they join. Returns a checker that tracks them.
+/// Creates the volumes that exist on hosts before they join. Returns a checker that tracks these
+/// volumes.
 fn create_existing_volumes(world: &World) -> VolumeData {
     let mut checker = VolumeData::default();
     if world.options.volumes {
@@ -363,10 +364,14 @@ async fn heal(workload: &Workload, world: &mut World, broken: &Cell<bool>) -> Ve
     let mut give_up = Instant::now() + world.options.heal;
     let mut outlives = world.options.outlives;
     let mut active = false;
-    let mut problem = "the nodes are not active".to_owned();
+    let mut problem = "not all nodes could be set to active".to_owned();
     while Instant::now() < give_up && !broken.get() {
         if !world.newcomers.borrow().is_empty() {
-            problem = format!("{:?} have not rejoined; {}", world.newcomers.borrow().keys(), members(world));
+            problem = format!(
+                "hosts {:?} have not rejoined; nodes: {}",
+                world.newcomers.borrow().keys(),
+                members(world)
+            );
             active = false;
         } else if !active {
             if let Some(node) = any_manager(&world.nodes, client.number()) {

@@ -85,7 +85,7 @@ pub async fn run(size: Size) -> anyhow::Result<Measurements> {
     let all_joined = |state: &State| state.nodes().filter(|node| node.manager.is_some()).count() == MANAGERS;
     until("all managers are voters", &leader, all_joined).await?;
     let state = leader.state()?;
-    let cluster = state.cluster().context("no cluster")?;
+    let cluster = state.cluster().context("the cluster is not initialized")?;
     let ca = CertificateAuthority::load(&cluster.root_ca)?;
     let managers: Vec<(NodeId, SocketAddr)> =
         state.nodes().filter_map(|node| Some((node.id, node.manager.as_ref()?.addr.parse().ok()?))).collect();
@@ -152,7 +152,7 @@ async fn managers(fabric: &Fabric, trace: &Trace) -> anyhow::Result<(Vec<Host>, 
         unlock_key: None,
     };
     leader.init(init).await?;
-    let token = leader.state()?.cluster().context("no cluster")?.tokens.manager.clone();
+    let token = leader.state()?.cluster().context("the cluster is not initialized")?.tokens.manager.clone();
     for host in &hosts[1..] {
         let join = shoal_actors::api::JoinOptions { availability: Availability::Drain, ..joining(1, &token) };
         node(host)?.join(join).await?;
@@ -238,11 +238,11 @@ async fn reads(leader: &Node) -> anyhow::Result<(Duration, Duration)> {
     for number in 0..READS {
         let started_at = real_elapsed();
         let (state, freshness) = leader.read().await?;
-        ensure!(matches!(freshness, Freshness::Fresh), "read {number} was not confirmed");
+        ensure!(matches!(freshness, Freshness::Fresh), "read {number} was not confirmed by a quorum");
         let services = state.services().count().max(1);
-        let service = state.services().nth(number % services).context("no service")?;
+        let service = state.services().nth(number % services).context("the cluster has no services")?;
         let tasks: Vec<_> = state.tasks_of_service(service.id).cloned().collect();
-        ensure!(!tasks.is_empty(), "service {} has no tasks", service.spec.name);
+        ensure!(!tasks.is_empty(), "service {:?} has no tasks", service.spec.name);
         took.push(real_elapsed() - started_at);
     }
     took.sort();

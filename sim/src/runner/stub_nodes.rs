@@ -95,7 +95,7 @@ pub(crate) fn endpoint(
     let certificate = ca.sign(&key.csr()?, &identity, now, until)?;
     let credentials = Credentials::new(key, certificate, ca.to_root_ca().cert_der)?;
     let config = EndpointConfig { wire, reset_key: None, scope: scope.clone(), clock: clock() };
-    let endpoint = Endpoint::bind(config, handler).context("an endpoint")?;
+    let endpoint = Endpoint::bind(config, handler).context("failed to bind the endpoint")?;
     endpoint.set_credentials(Some(Arc::new(credentials)));
     Ok(endpoint)
 }
@@ -112,7 +112,7 @@ impl StubNode {
         let signed = (config.cluster, config.ca, Role::Worker);
         let responder = Arc::new(ProbeResponder::default());
         let endpoint = endpoint(wire, signed, id, &scope, responder.clone())?;
-        let _ = responder.0.set(endpoint.credentials().context("missing certificate")?);
+        let _ = responder.0.set(endpoint.credentials().context("the stub node has no certificate")?);
         scope.spawn(live(endpoint, number, config.managers.to_vec()));
         Ok(Self { number, id, scope })
     }

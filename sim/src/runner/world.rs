@@ -186,8 +186,9 @@ impl World {
             force_new_cluster: false,
             unlock_key: None,
         };
-        timeout(most, first.init(init)).await.context("init timed out")??;
-        let tokens = first.state()?.cluster().context("cluster is missing after init")?.tokens.clone();
+        timeout(most, first.init(init)).await.context("initializing the cluster timed out")??;
+        let tokens =
+            first.state()?.cluster().context("the state has no cluster object after init")?.tokens.clone();
         for number in 2..=self.options.hosts {
             let token = if number <= self.options.managers { &tokens.manager } else { &tokens.worker };
             let node =
@@ -230,8 +231,8 @@ impl World {
         self.newcomers.borrow_mut().insert(number, newcomer);
     }
 
-    /// Kills a node. If the cluster can survive its permanent loss, also marks the host as waiting
-    /// to rejoin and returns true.
+    /// Kills a node. If the cluster can survive losing the node permanently, also marks the host as
+    /// waiting to rejoin and returns true.
     async fn kill_permanently(&mut self, number: usize, duration: Duration) -> bool {
         let may = self.may_lose_one();
         if may {
@@ -554,7 +555,8 @@ impl World {
         Ok(())
     }
 
-    /// Reapplies all active faults, because ending one may have undone another of the same kind.
+    /// Reapplies all active faults, because ending one fault may have undone another of the same
+    /// kind.
     fn reapply_faults(&self) {
         let faults = self.faults.borrow().clone();
         faults.iter().for_each(|fault| self.apply_fault(fault));
@@ -631,7 +633,7 @@ impl World {
         for host in &mut self.hosts {
             host.stop().await?;
             if host.node().is_some() {
-                bail!("h{} is still a member", host.number);
+                bail!("h{} is still running after it was stopped", host.number);
             }
             disk_corruption::check(host, &self.unlock_keys).await?;
         }

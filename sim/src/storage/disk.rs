@@ -36,7 +36,7 @@ struct PowerCuts {
     lazy_writes: BTreeMap<String, (Instant, Option<Vec<u8>>)>,
     /// File replacements in progress, by write sequence number.
     replacing: BTreeMap<u64, (String, Vec<u8>)>,
-    /// Whether an unsynced write was lost and no new one has been made since.
+    /// Whether a power cut lost an unsynced write, with no further unsynced write since then.
     lost: bool,
 }
 
@@ -86,7 +86,8 @@ struct DiskState {
     stall: Duration,
     uneven: bool,
     rng: ChaCha8Rng,
-    /// The disk that this directory is on, if any. It determines latency and free space.
+    /// The parent disk, if this is a directory on another disk. The parent determines latency and
+    /// free space.
     machine: Option<SimDisk>,
     power_cuts: Option<PowerCuts>,
     /// Number of unsynced writes lost so far.
@@ -339,8 +340,8 @@ impl SimDisk {
     }
 
     /// Flips the bit selected by `which` and returns a description of the damage. Returns `None` if
-    /// the disk is empty or the last unsynced write was lost in a power cut, because the Raft log
-    /// needs that write to detect corruption at its tail.
+    /// the disk is empty. Also returns `None` if a power cut lost the last unsynced write, because
+    /// the Raft log needs that write to detect corruption at its tail.
     pub fn corrupt(&self, which: u64) -> Option<String> {
         let mut inner = self.lock();
         let inner = &mut *inner;
@@ -534,7 +535,7 @@ mod tests {
         // was actually written.
         assert_eq!(lazy_writes.keys().cloned().collect::<Vec<_>>(), [vec![1], vec![3]], "{lazy_writes:?}");
         assert_eq!(files.keys().cloned().collect::<Vec<_>>(), [vec![1], vec![2]], "{files:?}");
-        assert!(holes > 5, "{holes}");
+        assert!(holes > 5, "expected more than 5 torn writes with holes, got {holes}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,5 +1,5 @@
 //! A node's task store on a simulated disk. Saves are atomic, incur the disk's latency and fail
-//! while it is full.
+//! while the disk is full.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;

@@ -358,7 +358,7 @@ mod tests {
         rounds(3).await;
         for member in &all {
             assert_eq!(alive(member), [1, 2, 3]);
-            assert_eq!(member.view()[0].addr, address(9), "the node's advertised address is propagated");
+            assert_eq!(member.view()[0].addr, address(9), "the advertised address should reach every member");
         }
     }
 
@@ -370,10 +370,10 @@ mod tests {
         rounds(3).await;
         world.members.gone(address(2));
         rounds(2).await;
-        assert_eq!(alive(&one), [1, 2], "not yet");
+        assert_eq!(alive(&one), [1, 2], "node 2 should count as alive until the silence timeout");
         rounds(6).await;
         assert_eq!(alive(&one), [1]);
-        assert_eq!(one.view().len(), 2, "dead members remain known");
+        assert_eq!(one.view().len(), 2, "a dead member should stay in the view");
         let _two = join(&world, 2, 2);
         rounds(3).await;
         assert_eq!(alive(&one), [1, 2]);

@@ -55,8 +55,8 @@ impl SimMesh {
         self.lock().node
     }
 
-    /// Returns whether the mesh accepts connections. It can stop while the process keeps running,
-    /// after the node has left the cluster.
+    /// Returns whether the mesh accepts connections. The mesh stops when the node leaves the
+    /// cluster, although the process keeps running.
     fn is_up(&self) -> bool {
         !self.lock().stopped
     }
@@ -284,7 +284,7 @@ mod tests {
         mesh.lock().draining.insert(TASK, Instant::now());
         mesh.stops(TASK);
         assert!(mesh.take_violations()[0].contains("it has 1 connections"));
-        assert!(!mesh.enter(TASK), "a draining task accepted a connection");
+        assert!(!mesh.enter(TASK), "a draining task should reject new connections");
         mesh.leave(TASK);
         mesh.stops(TASK);
         assert!(mesh.take_violations().is_empty());

@@ -150,7 +150,7 @@ impl NetworkFaults {
     }
 
     /// Samples whether the next packet is lost and whether it is duplicated. Always consumes two
-    /// random numbers, so that later ones do not depend on the conditions.
+    /// random numbers, so that later random numbers do not depend on the network conditions.
     pub(crate) fn sample_loss_and_duplication(&mut self) -> (bool, bool) {
         let (lost, twice) = (self.rng.random::<f64>(), self.rng.random::<f64>());
         (lost < self.conditions.loss, twice < self.conditions.duplication)

@@ -12,18 +12,17 @@ use shoal_core::model::{ContainerSpec, Mount, MountKind};
 
 /// Mount path of a volume that belongs to one slot. The task must always find the same data there.
 pub const DATA_PATH: &str = "/data";
-/// Mount path of a volume that several replicas share with the service that owns it, if that
-/// service exists.
+/// Mount path of a volume that several replicas share. Another service may own the volume.
 pub const SHARED_PATH: &str = "/shared";
 /// Mount path of a host directory.
 pub const BIND_PATH: &str = "/uploads";
 const CACHE_PATH: &str = "/cache";
 
-/// Environment variable that marks a container that may overlap with its replacement during an
+/// Marker in a container's environment: the container may overlap with its replacement during an
 /// update.
 pub const START_FIRST_ENV: &str = "START_FIRST=1";
-/// Environment variable that marks a container that must never run alongside another one in the
-/// same slot.
+/// Marker in a container's environment: no other container of the same slot may run at the same
+/// time.
 pub const AT_MOST_ONE_ENV: &str = "AT_MOST_ONE=1";
 
 /// Name of a volume that exists on one host before the cluster is formed.
@@ -57,7 +56,7 @@ pub enum App {
     Singleton,
     /// A service with at-most-one execution, the default failure delay and a volume.
     Ledger,
-    /// A service with a longer than default delay before tasks on a down node are replaced.
+    /// A service whose failure delay is longer than the default.
     Patient,
     /// A service whose tasks are never replaced while their node is down.
     Anchored,

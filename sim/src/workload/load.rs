@@ -19,8 +19,8 @@ use shoal_core::store::State;
 use tokio::time::Instant;
 
 /// Host number of the compromised worker. It reports false traffic for all services and for the
-/// tasks of other nodes, false load for its own task of [`QUIET`], and false errors for its own
-/// task of [`SAME`].
+/// tasks of other nodes. For its own tasks, it reports false load for [`QUIET`] and false errors
+/// for [`SAME`].
 pub const LYING_HOST: usize = 4;
 const FORGED_RATE: f32 = 1e6;
 /// The service without clients.

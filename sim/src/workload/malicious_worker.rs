@@ -60,7 +60,7 @@ impl Workload {
             let response = malicious.endpoint().call(&peer, *kind, Vec::new(), CALL_TIMEOUT).await;
             let accepted = matches!(response, Ok(_) | Err(CallError::Rejected(_)));
             if accepted && is_worker(malicious) {
-                let violation = format!("roles: a worker's {} was accepted: {response:?}", kind.name());
+                let violation = format!("roles: a worker's {} call was accepted: {response:?}", kind.name());
                 self.broken.borrow_mut().push(violation);
             }
         }
@@ -140,7 +140,7 @@ impl Workload {
         let name = described(worker).hostname;
         self.broken
             .borrow_mut()
-            .push(format!("sessions: an earlier incarnation of {name} took over its session"));
+            .push(format!("sessions: an earlier incarnation of {name} took over the current session"));
     }
 
     /// Sends the leader oversized node descriptions, both within a session and when opening one.
@@ -168,7 +168,8 @@ impl Workload {
     }
 
     /// Returns messages that claim other nodes' volumes and renew leases with arbitrary numbers.
-    /// The worker's real volumes stay in the list, because it can always destroy its own data.
+    /// The worker's real volumes stay in the list: hiding them would only harm its own data, which
+    /// the cluster cannot prevent.
     fn false_storage_messages(&self, malicious: &Node) -> Vec<FromNode> {
         let engine = self.engines.iter().find(|engine| engine.host == host_of(malicious));
         let Some(engine) = engine.filter(|_| self.options.volumes) else { return Vec::new() };
@@ -225,8 +226,8 @@ impl Workload {
     }
 }
 
-/// Returns node descriptions with oversized fields. If stored in the cluster state, each would
-/// break all sessions, because other nodes could not decode it.
+/// Returns node descriptions with oversized fields. Storing such a description in the cluster state
+/// would break all sessions, because other nodes could not decode it.
 fn endless(own: &NodeDescription) -> [NodeDescription; 3] {
     let long = || "x".repeat(OVERSIZED_LEN);
     let engine = EngineInfo { plugins: vec![(long(), long())], ..own.engine.clone() };

@@ -195,8 +195,8 @@ pub enum Action {
     Unlock,
     /// Removes a standalone container or disconnects it from a network.
     RemoveOrDisconnectContainer { pick: u64 },
-    /// Starts a root CA rotation, even if one is in progress. With `back`, reverts to the current
-    /// root instead.
+    /// Starts a root CA rotation, even if one is in progress. With `back`, cancels the rotation and
+    /// keeps the current root instead.
     RotateRoot { back: bool },
     /// Deploys an application, removing it first if it exists.
     Deploy { app: App, replicas: u64, rollout: Rollout },

@@ -7,7 +7,7 @@ use crate::{sim, text};
 
 const SEEDS: u64 = 40;
 const KIND: [&str; 4] = ["--depth", "fast", "--seconds", "30"];
-/// Flags for a shorter run, used by tests that repeat it dozens of times.
+/// Flags for a shorter run, for tests that need dozens of runs.
 const SHORT: [&str; 4] = ["--depth", "fast", "--seconds", "8"];
 
 /// Returns the first seed that detects `bug`.
@@ -52,9 +52,9 @@ fn shrunk_plan_reproduces_the_failure() {
     assert_eq!(shrunk.status.code(), Some(0), "{shrunk:?}");
     let plan: serde_json::Value = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
     let events = ["faults", "operations"].map(|kind| plan[kind].as_array().unwrap().len());
-    assert!(events.iter().sum::<usize>() <= 5, "{events:?}");
+    assert!(events.iter().sum::<usize>() <= 5, "expected at most 5 faults and operations, got {events:?}");
     assert_eq!(sim(&["replay", file, "--bug", "lost-update"]).status.code(), Some(3));
-    assert_eq!(sim(&["replay", file]).status.code(), Some(0), "the plan fails without the bug");
+    assert_eq!(sim(&["replay", file]).status.code(), Some(0), "the plan should pass without the bug");
 }
 
 /// Asserts that replaying a plan with `bug` reports `violation`. `replays.rs` checks that the plan
@@ -62,7 +62,7 @@ fn shrunk_plan_reproduces_the_failure() {
 fn assert_detected(replay: &str, bug: &str, violation: &str) {
     let plan = format!("{}/replays/{replay}.json", env!("CARGO_MANIFEST_DIR"));
     let output = text(&sim(&["replay", &plan, "--bug", bug]));
-    assert!(output.contains(violation), "{bug}: {output}");
+    assert!(output.contains(violation), "bug {bug} should cause {violation:?}, got: {output}");
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn at_most_one_checker_detects_injected_bugs() {
 #[ignore = "long simulation"]
 fn container_checkers_detect_injected_bugs() {
     for (bug, violation) in [
-        ("container-name-not-reserved", "have the name contested"),
+        ("container-name-not-reserved", "have the name \"contested\""),
         ("container-volume-not-pinned", "but its data is on"),
         ("obsolete-copy-forgotten", "leaked copy"),
         ("resources-ignored", "exceed its memory"),
@@ -118,12 +118,12 @@ fn container_checkers_detect_injected_bugs() {
 #[ignore = "long simulation"]
 fn load_checkers_detect_trust_in_false_metrics() {
     for (bug, violation) in [
-        ("worker-load-uncapped", "quiet is scaled"),
-        ("worker-errors-unconfirmed", "self-healing acted on same"),
+        ("worker-load-uncapped", "service \"quiet\" was scaled"),
+        ("worker-errors-unconfirmed", "self-healing acted on service \"same\""),
         ("foreign-metrics-accepted", "was called without a cause"),
     ] {
         let output = text(&sim(&["loads", "--time", "15m", "--bug", bug]));
-        assert!(output.contains(violation), "{bug}: {output}");
+        assert!(output.contains(violation), "bug {bug} should cause {violation:?}, got: {output}");
     }
 }
 
@@ -134,6 +134,6 @@ fn missing_size_limits_on_worker_messages_are_detected() {
         [("worker-response-unlimited", "oversized response"), ("reported-ports-unlimited", "too many ports")]
     {
         let output = text(&again(bug, &first(bug, &KIND)));
-        assert!(output.contains(violation), "{bug}: {output}");
+        assert!(output.contains(violation), "bug {bug} should cause {violation:?}, got: {output}");
     }
 }

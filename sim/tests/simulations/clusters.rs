@@ -49,7 +49,10 @@ fn leader(world: &World) -> Option<usize> {
 async fn assert_recovers(world: &World) {
     let started_at = Instant::now();
     while let Some(problem) = healed(&world.hosts) {
-        assert!(started_at.elapsed() < Duration::from_secs(120), "{problem}");
+        assert!(
+            started_at.elapsed() < Duration::from_secs(120),
+            "the cluster should recover within 120 s: {problem}"
+        );
         sleep(Duration::from_millis(200)).await;
     }
 }
@@ -97,7 +100,7 @@ async fn change_role(world: &World, role: Role) {
     let started_at = Instant::now();
     let is_done = |state: State| state.node(node.id).is_some_and(|node| node.role == role);
     while !leading().and_then(|leader| leader.state().ok()).is_some_and(is_done) {
-        assert!(started_at.elapsed() < Duration::from_secs(60), "the node did not become a {role}");
+        assert!(started_at.elapsed() < Duration::from_secs(60), "h5 should become a {role} within 60 s");
         sleep(Duration::from_millis(100)).await;
     }
 }
@@ -111,8 +114,8 @@ fn cluster_tolerates_hours_of_clock_skew() {
             host.clock.set_offset(hours * HOUR_MS);
         }
         world.form().await.unwrap();
-        // The leader issues certificates, so kill it each round to get an issuer with another
-        // clock.
+        // The leader issues certificates. Kill the leader in each round, so that the next issuer
+        // has a different clock.
         for role in [Role::Manager, Role::Worker, Role::Manager] {
             assert_recovers(&world).await;
             change_role(&world, role).await;
@@ -206,8 +209,8 @@ fn root_rotation_reaches_all_nodes_despite_faults() {
         };
         let before = root(&world);
         for round in 0..2 {
-            // Start two rotations in quick succession. The second supersedes the first after some
-            // nodes have already received certificates from the first.
+            // Start two rotations in quick succession. The second rotation starts when some nodes
+            // already have certificates from the first one.
             replace_root(&world).await;
             sleep(Duration::from_millis(250)).await;
             replace_root(&world).await;
@@ -301,5 +304,5 @@ fn nightly_job_runs_once_across_dst_changes_and_faults() {
 fn service_with_large_spec_runs_thousands_of_tasks() {
     let size = Size { nodes: 12, tasks: 5_000, each: 5_000, environment: 10_000 };
     let metrics = run(move || scale_test::run(size)).unwrap();
-    assert!(metrics.moved > 100, "{metrics:?}");
+    assert!(metrics.moved > 100, "expected more than 100 rescheduled tasks: {metrics:?}");
 }

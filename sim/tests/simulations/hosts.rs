@@ -24,7 +24,8 @@ fn renewed_certificate_is_saved_once_disk_has_space() {
             let fabric = Fabric::new(Depth::Fast, 1, TimeScale::DEFAULT, trace.clone());
             let sync = (Duration::from_micros(50), Duration::from_micros(200));
             let mut host = Host::new(1, 1, sync, fabric, trace);
-            // Use a separate disk for the certificate, so that Raft keeps working when it is full.
+            // Use a separate disk for the certificate, so that Raft keeps working while that disk
+            // is full.
             let disk = SimDisk::new(1, sync);
             host.files = disk.clone();
             host.start().await.unwrap();
@@ -44,10 +45,14 @@ fn renewed_certificate_is_saved_once_disk_has_space() {
 
             disk.set_full(true);
             sleep(55 * MINUTE).await;
-            assert_eq!(disk.copy()[KEY], first, "the key changed although the disk was full");
+            assert_eq!(disk.copy()[KEY], first, "the key file should not change while the disk is full");
             disk.set_full(false);
             sleep(MINUTE).await;
-            assert_ne!(disk.copy()[KEY], first, "the renewed certificate was not saved");
+            assert_ne!(
+                disk.copy()[KEY],
+                first,
+                "the renewed certificate should be saved once there is space"
+            );
 
             host.kill().await;
             sleep(10 * MINUTE).await;

@@ -10,7 +10,11 @@ use crate::{sim, text};
 /// Returns the deterministic part of a run's summary line.
 fn fingerprint(output: &Output) -> String {
     let text = text(output);
-    let line = text.lines().last().unwrap_or_else(|| panic!("{output:?}")).to_owned();
+    let line = text
+        .lines()
+        .last()
+        .unwrap_or_else(|| panic!("the run should print a summary line: {output:?}"))
+        .to_owned();
     line.split(" virtual=").next().unwrap().to_owned()
 }
 
@@ -107,5 +111,5 @@ fn scale_benchmark_reports_results() {
     let moved = text.lines().find(|line| line.contains("10% of the nodes lost")).unwrap();
     let count: u64 =
         moved.split(" tasks rescheduled").next().unwrap().rsplit(' ').next().unwrap().parse().unwrap();
-    assert!((100..=400).contains(&count), "{moved}");
+    assert!((100..=400).contains(&count), "expected 100 to 400 rescheduled tasks: {moved}");
 }

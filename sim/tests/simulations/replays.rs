@@ -23,7 +23,7 @@ fn failure(file: &Path) -> Option<String> {
 #[ignore = "long simulation"]
 fn regression_replays_pass() {
     let files = replays();
-    assert!(files.len() >= 4, "{files:?}");
+    assert!(files.len() >= 4, "expected at least 4 replay files, got {files:?}");
     let next = AtomicUsize::new(0);
     let run_sequentially = || {
         let files = std::iter::from_fn(|| files.get(next.fetch_add(1, Ordering::Relaxed)));

@@ -16,11 +16,12 @@ use shoal_sim::transport::fabric::Depth;
 use crate::cli;
 use crate::jobs;
 
-/// Time scales measured at fast depth: the default, one that matches Swarm's 1 s leader heartbeat,
-/// and a slower one.
+/// Time scales to benchmark at fast depth: the default, the scale that matches Swarm's 1 s leader
+/// heartbeat, and a slower scale.
 const FAST: [u32; 3] = [1, 20, 50];
 const FULL: [u32; 3] = [1, 5, 10];
-/// Intervals between workload changes, for a cluster during setup and one in steady use.
+/// Intervals between client changes. The first models a cluster that is being set up, and the
+/// second a cluster in steady use.
 const CHANGES: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(300)];
 
 const YEAR_S: f64 = 365.25 * 24.0 * 3_600.0;
@@ -148,10 +149,10 @@ fn print(figures: &Measurements) -> anyhow::Result<()> {
 
 /// Returns this process's peak resident memory in KiB.
 fn peak_kib() -> anyhow::Result<f64> {
-    let status = std::fs::read_to_string("/proc/self/status").context("/proc/self/status")?;
+    let status = std::fs::read_to_string("/proc/self/status").context("failed to read /proc/self/status")?;
     let line = status
         .lines()
         .find_map(|line| line.strip_prefix("VmHWM:"))
-        .context("missing VmHWM in the process status")?;
-    line.trim().trim_end_matches("kB").trim().parse().context("VmHWM")
+        .context("missing VmHWM in /proc/self/status")?;
+    line.trim().trim_end_matches("kB").trim().parse().context("invalid VmHWM in /proc/self/status")
 }

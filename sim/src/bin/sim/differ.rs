@@ -54,7 +54,8 @@ type Difference = (usize, Vec<String>, String, String);
 
 fn first(one: &Path, two: &Path) -> anyhow::Result<Option<Difference>> {
     let open = |path: &Path| -> anyhow::Result<_> {
-        Ok(BufReader::new(std::fs::File::open(path).context("a run wrote no event file")?).lines())
+        Ok(BufReader::new(std::fs::File::open(path).context("failed to open the event file of a run")?)
+            .lines())
     };
     let (mut one, mut two) = (open(one)?, open(two)?);
     let mut before: Vec<String> = Vec::new();

@@ -1,5 +1,5 @@
 //! Runs simulations in parallel child processes, so that they share no state and a crash affects
-//! only one.
+//! only one simulation.
 
 use std::io::Read;
 use std::path::Path;
@@ -59,8 +59,8 @@ pub(crate) fn start<T>(tag: T, args: &[String]) -> anyhow::Result<Job<T>> {
     let mut child = Command::new(program)
         .args(args)
         .env_remove("RUST_LOG")
-        // Disable purging. mimalloc sees virtual time and would release memory that is needed again
-        // immediately.
+        // Stop mimalloc from returning free memory to the OS. Its purge delay runs in virtual time,
+        // so it would release memory that is needed again immediately.
         .env("MIMALLOC_PURGE_DELAY", "-1")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -76,7 +76,7 @@ fn finish<T>(job: Job<T>, code: Option<i32>) -> Ended<T> {
     let reported: Option<Outcome> = stdout.lines().last().and_then(|line| serde_json::from_str(line).ok());
     let outcome = reported.unwrap_or_else(|| Outcome {
         code: EXIT_CRASHED,
-        found: vec![format!("the subprocess exited with {code:?} and no result")],
+        found: vec![format!("the subprocess exited without printing a result (exit code: {code:?})")],
         ..Outcome::default()
     });
     Ended { tag: job.tag, outcome, stderr }

@@ -137,7 +137,7 @@ pub(crate) fn run(args: &cli::Run) -> anyhow::Result<ExitCode> {
     }
     if let Some(file) = &args.summary {
         std::fs::write(file, serde_json::to_string_pretty(&summary)? + "\n")
-            .with_context(|| file.display().to_string())?;
+            .with_context(|| format!("failed to write summary file {}", file.display()))?;
     }
     println!(
         "{} seeds of {}: {} passed, {} failed; {} virtual in {}, {:.1} seeds/s, {:.0} virtual s per second per process",
@@ -270,8 +270,9 @@ mod tests {
 
     #[test]
     fn empty_or_overflowing_seed_range_is_rejected() {
-        assert_eq!(seeds(7, 3).expect("there are three"), 7..10);
-        let rejected = |first, count| seeds(first, count).expect_err("there are none").to_string();
+        assert_eq!(seeds(7, 3).expect("a range of three seeds should be valid"), 7..10);
+        let rejected =
+            |first, count| seeds(first, count).expect_err("the seed range should be rejected").to_string();
         assert!(rejected(7, 0).contains("--seeds: expected at least 1"));
         assert!(rejected(u64::MAX - 1, 3).contains("3 seeds starting at"));
     }

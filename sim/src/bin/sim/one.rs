@@ -92,7 +92,7 @@ fn simulate(plan: &Plan, keep: bool) -> anyhow::Result<RunResult> {
 }
 
 fn write_events(file: &Path, events: &[Event]) -> anyhow::Result<()> {
-    let name = || file.display().to_string();
+    let name = || format!("failed to write event file {}", file.display());
     let mut out = BufWriter::new(std::fs::File::create(file).with_context(name)?);
     for event in events {
         serde_json::to_writer(&mut out, event).with_context(name)?;
@@ -165,7 +165,7 @@ pub(crate) fn show(args: &cli::Show) -> anyhow::Result<ExitCode> {
     }
     let title = format!("seed {}: {}", outcome.seed, outcome.status());
     std::fs::write(&args.output, timeline::render(&title, &options, plan.options.hosts, &events, window))
-        .with_context(|| args.output.display().to_string())?;
+        .with_context(|| format!("failed to write HTML file {}", args.output.display()))?;
     println!("{}", outcome.line());
     outcome.found.iter().take(5).for_each(|violation| println!("  {violation}"));
     println!("wrote {}", args.output.display());

@@ -51,8 +51,8 @@ impl Outcome {
         (self.code, checker.unwrap_or_default().to_owned())
     }
 
-    /// Returns a failure signature: the kind plus the first violation's text, without words that
-    /// contain digits, such as hosts, indexes and IDs.
+    /// Returns a failure signature: the result of `kind` plus the text of the first violation.
+    /// Words that contain digits, such as hosts, indexes and IDs, are left out.
     pub(crate) fn shape(&self) -> String {
         let (code, checker) = self.kind();
         let first = self.found.first().filter(|_| code == EXIT_VIOLATION).map_or("", String::as_str);

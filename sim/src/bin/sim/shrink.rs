@@ -20,7 +20,8 @@ use crate::outcome::{EXIT_NOT_RECOVERED, Outcome};
 const WORLDS: [u64; 4] = [1, 4, 16, 64];
 /// Shrinking stops after a round that leaves at most this many events.
 const ENOUGH: usize = 2;
-/// Lengths in seconds of the windows before the failure to which the plan is trimmed.
+/// Window lengths in seconds. Each candidate keeps only the events in one such window before the
+/// failure.
 const WINDOWS_S: [u64; 5] = [3, 8, 15, 30, 60];
 
 struct FailingPlan {
@@ -45,8 +46,8 @@ impl CandidateRunner<'_> {
         Ok(args)
     }
 
-    /// Returns the first plan that fails with the wanted signature. Tries all plans in their own
-    /// world before other worlds, and stops later runs after a match.
+    /// Returns the first plan that fails with the wanted signature. Tries every plan with its
+    /// original seed before trying other seeds. After a match, stops the runs that started later.
     fn first(&mut self, plans: &[Plan], worlds: u64) -> anyhow::Result<Option<FailingPlan>> {
         let plans = (0..worlds).flat_map(|world| plans.iter().map(move |plan| plan.with_seed_offset(world)));
         let mut next = plans.enumerate();
@@ -71,8 +72,8 @@ impl CandidateRunner<'_> {
         }
     }
 
-    /// Replaces `failing` with the first plan that reproduces the failure. Returns whether there
-    /// was one.
+    /// Replaces `failing` with the first plan that reproduces the failure. Returns whether any plan
+    /// reproduced it.
     fn take(&mut self, failing: &mut FailingPlan, plans: &[Plan], worlds: u64) -> anyhow::Result<bool> {
         let Some(found) = self.first(plans, worlds)? else { return Ok(false) };
         if found.plan.len() < failing.plan.len() {
@@ -150,8 +151,8 @@ fn reduce(tries: &mut CandidateRunner<'_>, failing: &mut FailingPlan, worlds: u6
 
 /// Removes events after the failure and long before it.
 fn trim_time(tries: &mut CandidateRunner<'_>, failing: &mut FailingPlan, worlds: u64) -> anyhow::Result<()> {
-    // Skip this pass if the cluster did not recover. That is reported long after its cause, so the
-    // time of the failure is no help.
+    // Skip this pass if the cluster did not recover. Such a failure is reported long after its
+    // cause, so its time does not show which events matter.
     if failing.outcome.code == EXIT_NOT_RECOVERED {
         return Ok(());
     }

@@ -51,7 +51,7 @@ fn untrusted_text_is_escaped_in_page() {
     let evil = "</script><script>alert('1 & \"2\"')</script><!--{{data}}";
     let options = json!({ "seed": 7, "profile": evil, "more": [evil] });
     let page = render(evil, &options, 1, &[note(1, evil)], ALL);
-    assert_eq!(page.matches("<script").count(), 2, "the data and the script");
+    assert_eq!(page.matches("<script").count(), 2, "expected one script element for data and one for code");
     assert_eq!(page.matches("</script").count(), 2);
     assert!(!page.contains("<!--"));
     assert!(page.contains("<title>&lt;/script&gt;&lt;script&gt;alert(&#39;1 &amp; &quot;2&quot;&#39;)"));
@@ -62,7 +62,7 @@ fn untrusted_text_is_escaped_in_page() {
 fn page_loads_no_external_resources() {
     let page = render("a run", &json!({}), 3, &sample::events(), ALL);
     for reference in ["http:", "https:", "src=", "@import", "url(", "fetch(", "{{"] {
-        assert!(!page.contains(reference), "{reference}");
+        assert!(!page.contains(reference), "the page should not contain {reference:?}");
     }
     assert!(page.contains("default-src 'none'"));
 }

@@ -99,8 +99,8 @@ impl State {
             Message::Stop { stream, dir } => self.stopped(connection, stream, dir),
             Message::Chunk { stream, dir, seq, bytes } => {
                 if self.port_of(connection, to).is_none() {
-                    // The process that owned this connection is gone. If it was restarted, reset
-                    // the connection.
+                    // The process that owned this connection is gone. If a new process has the same
+                    // address, reset the connection.
                     let addr = self.connections.get(&connection).map(|connection| connection.ends[to].addr);
                     if addr.is_some_and(|addr| self.port_at(&addr).is_some_and(|port| !port.held)) {
                         self.send(connection, 1 - to, Message::Close(Closed::Broken("reset by peer".into())));

@@ -1,6 +1,6 @@
 //! Connections at `Depth::Fast`. They carry the same messages as QUIC, without packets, encryption
-//! or acknowledgements, and keep QUIC's guarantees: streams arrive in order and complete or else
-//! fail, certificates are verified, and idle connections time out.
+//! or acknowledgements, and keep QUIC's guarantees: a stream either arrives complete and in order
+//! or fails, certificates are verified, and idle connections time out.
 
 mod connection;
 mod deliver;

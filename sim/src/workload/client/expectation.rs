@@ -41,8 +41,8 @@ impl Expectation {
     pub(super) fn allows(&self, summary: &ServiceSummary) -> bool {
         let is_rolling_back =
             summary.as_ref().zip(self.was.as_ref()).is_some_and(|((replicas, image), was)| {
-                // Scaling during a rollout survives a rollback, so match replica count and image
-                // separately.
+                // A rollback keeps a replica count that was changed during the rollout, so match
+                // replica count and image separately.
                 let was = || was.iter().flatten();
                 was().any(|(count, _)| count == replicas) && was().any(|(_, old)| old == image)
             });

@@ -126,9 +126,9 @@ impl Client {
         std::mem::take(&mut self.memory.borrow_mut().broken)
     }
 
-    /// Returns whether a service of this shape may be created. A second heavy service might not
-    /// fit, so it is not allowed while an earlier one may exist. This uses the clients' records,
-    /// because a manager's state may be stale.
+    /// Returns whether a service of this shape may be created. Two heavy services might not fit in
+    /// the cluster, so a new one is denied while an earlier one may still exist. The check uses the
+    /// clients' records, because a manager's state may be stale.
     fn may_create(&self, shape: Shape) -> bool {
         let memory = self.memory.borrow();
         let is_gone = |expectation: &Expectation| {
@@ -138,8 +138,8 @@ impl Client {
         shape != Shape::Heavy || memory.heavy.iter().filter_map(|id| memory.services.get(id)).all(is_gone)
     }
 
-    /// Performs one action through the manager `node`. Ignores actions that need access to more
-    /// than a manager, which `Workload` handles.
+    /// Performs one action through the manager `node`. Actions that need more than a manager are
+    /// ignored here, because `Workload` handles them.
     pub async fn execute(&self, node: &Node, action: &Action) {
         let Ok(state) = node.state() else { return };
         match action {
@@ -265,7 +265,7 @@ impl Client {
         }
         for service in state.services() {
             if !memory.services.contains_key(&service.id) {
-                broken.push(format!("service {} was never created by a client", service.spec.name));
+                broken.push(format!("service {:?} was never created by a client", service.spec.name));
             }
         }
         broken

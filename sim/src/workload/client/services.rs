@@ -124,7 +124,7 @@ impl Client {
         let Memory { services, broken, .. } = &mut *memory;
         let Some(expectation) = services.get_mut(&id) else { return };
         let violation = expectation.contradicts(base, outcome);
-        broken.extend(violation.map(|violation| format!("service {}: {violation}", expectation.name)));
+        broken.extend(violation.map(|violation| format!("service {:?}: {violation}", expectation.name)));
         let forget = |expectation: &mut Expectation| {
             if let Some(at) =
                 expectation.uncertain.iter().position(|uncertain| *uncertain == (base, new.clone()))
@@ -237,7 +237,8 @@ impl Client {
             Revision::Label => drop(spec.labels.insert("revision".into(), number.to_string())),
             Revision::NotOn(host) => {
                 let task = Arc::make_mut(&mut spec.task);
-                // The replicas may need every host, or a volume may be on the excluded one.
+                // Skip services that may need every host, or whose volume may be on the excluded
+                // host.
                 if is_bounded(task, &spec.endpoint) || may_be_pinned(&task.container) {
                     return;
                 }

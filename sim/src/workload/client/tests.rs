@@ -66,13 +66,16 @@ fn responses_contradicting_spec_versions_are_detected() {
     let expectation = Expectation { kept: (9, None), uncertain: vec![(9, None)], ..Expectation::default() };
     assert!(expectation.contradicts(9, Outcome::Done(12)).is_none());
     assert!(expectation.contradicts(4, Outcome::Done(12)).is_some());
-    assert!(expectation.contradicts(4, Outcome::Done(8)).is_none(), "the write was committed earlier");
+    assert!(
+        expectation.contradicts(4, Outcome::Done(8)).is_none(),
+        "a write committed before version 9 should be allowed"
+    );
     assert!(expectation.contradicts(9, Outcome::OutOfSequence).is_some());
     assert!(expectation.contradicts(4, Outcome::OutOfSequence).is_none());
     let other = Expectation { uncertain: vec![(9, None), (9, None)], ..expectation };
     assert!(
         other.contradicts(9, Outcome::OutOfSequence).is_none(),
-        "another client may have updated it first"
+        "a rejection should be allowed while another client's update is pending"
     );
 }
 
@@ -94,16 +97,16 @@ async fn unrequested_service_is_reported() {
     let service = Service::new(ServiceId::from_u128(2), spec("s2", 2, 1, Shape::Plain, Rollout::Unspecified));
     let mut state = State::default();
     let writes = vec![Write::ServiceCreate(Box::new(service))];
-    state.apply(1, 1, Command { writes, ..Command::default() }).expect("the command is valid");
+    state.apply(1, 1, Command { writes, ..Command::default() }).expect("the command should apply");
     let broken = Client::new(&options(), Trace::new(false)).violated_expectations(&state);
-    assert_eq!(broken, ["service s2 was never created by a client"]);
+    assert_eq!(broken, ["service \"s2\" was never created by a client"]);
 }
 
 #[test]
 fn every_placement_constraint_parses() {
     for shape in [Shape::NotOn(2), Shape::OnManagers] {
         let placement = &spec("s", 1, 1, shape, Rollout::Unspecified).task.placement;
-        assert_eq!(placement.constraints.len(), 1, "{shape:?}");
+        assert_eq!(placement.constraints.len(), 1, "{shape:?} should have one constraint");
     }
 }
 
@@ -125,5 +128,5 @@ fn generated_services_pass_api_validation() {
             assert_eq!(ServiceSettings::parse(&spec).err(), None, "{shape:?} {rollout:?}");
         }
     }
-    assert!(apps > 100, "{apps}");
+    assert!(apps > 100, "expected more than 100 application deployments, got {apps}");
 }

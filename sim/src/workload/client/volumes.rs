@@ -20,8 +20,8 @@ use crate::workload::operations::{Rollout, Shape};
 
 /// Time for all nodes of a new cluster to report their volumes.
 const REPORT_TIME: Duration = Duration::from_secs(1);
-/// One in this many runs overrides the cluster's failure delay. Independently, one in this many
-/// overrides a single node's.
+/// A run overrides the cluster's failure delay with probability `1 / OVERRIDE_EVERY`. It overrides
+/// one node's failure delay independently, with the same probability.
 const OVERRIDE_EVERY: u64 = 4;
 
 /// The volumes that an operator has pinned, each with the chosen host.
@@ -34,8 +34,8 @@ fn suggested_volume(message: &str) -> Option<&str> {
 
 impl Client {
     /// Makes the first change to the cluster object, which enables volume records, and sometimes
-    /// overrides failure delays. The delays never change afterwards, so the checkers can tell which
-    /// ones applied to a decision.
+    /// overrides failure delays. The delays never change afterwards, so the checkers know which
+    /// delay applied to each decision.
     pub async fn configure_cluster(&self, node: &Node) {
         let Ok(state) = node.state() else { return };
         let mut writes =
