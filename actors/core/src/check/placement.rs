@@ -23,13 +23,10 @@ pub(super) fn placement_ineligibility(node: &Node, placement: &crate::model::Pla
     let mut platforms = placement.platforms.iter();
     let runs = placement.platforms.is_empty()
         || platforms.any(|wanted| {
-            node.description.as_ref().is_some_and(|description| {
-                let os = &description.platform.os;
-                let arch = &description.platform.architecture;
-                (wanted.os.is_empty() || *os == wanted.os)
-                    && (wanted.architecture.is_empty()
-                        || normalize_arch(arch) == normalize_arch(&wanted.architecture))
-            })
+            let actual = node.description.as_ref().map(|it| it.platform.clone()).unwrap_or_default();
+            (wanted.os.is_empty() || actual.os == wanted.os)
+                && (wanted.architecture.is_empty()
+                    || normalize_arch(&actual.architecture) == normalize_arch(&wanted.architecture))
         });
     (!runs).then(|| "the task does not support the node's platform".into())
 }
