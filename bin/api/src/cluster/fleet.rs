@@ -172,7 +172,16 @@ impl<'a> Fleet<'a> {
 
     /// Returns the parsed responses of the engines that respond successfully to a `GET` request.
     pub(super) async fn get<T: DeserializeOwned>(&self, target: &str) -> Vec<(Arc<Node>, T)> {
-        let replies = self.ask(Method::GET, target, LIST_TIMEOUT).await;
+        self.get_within(target, LIST_TIMEOUT).await
+    }
+
+    /// Like [`Self::get`], with the caller's timeout.
+    pub(super) async fn get_within<T: DeserializeOwned>(
+        &self,
+        target: &str,
+        timeout: Duration,
+    ) -> Vec<(Arc<Node>, T)> {
+        let replies = self.ask(Method::GET, target, timeout).await;
         replies.into_iter().filter_map(|(node, reply)| Some((node, parse(reply).ok()?))).collect()
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use shoal_core::image::Reference;
-use shoal_core::model::{Digest, Node, ResolvedImage};
+use shoal_core::model::{Digest, Node, NodeId, Pattern, ResolvedImage, SHORT_ID_LEN};
 use shoal_core::store::State;
 
 use crate::cluster::fleet::{Fleet, Object, is_manager, remove_respellings, text};
@@ -124,6 +124,30 @@ impl Catalog {
         self.tags.get(&id).map_or(&[], Vec::as_slice)
     }
 
+    /// Returns the nodes that have an image whose ID, name or repository matches `pattern`.
+    pub(super) fn holders(&self, pattern: &Pattern<'_>) -> Vec<NodeId> {
+        let matches = |image: &Image| {
+            let id = image.id.to_string();
+            let digits = id.trim_start_matches("sha256:");
+            let mut names =
+                image.tags.iter().flat_map(|tag| [tag.as_str(), Reference::parse(tag).repository]);
+            names.any(|name| pattern.matches(name))
+                || [&id, digits, &digits[..SHORT_ID_LEN]].into_iter().any(|id| pattern.matches(id))
+        };
+        // A transferred copy has no tags, so it goes by the tags on the managers. A worker's tags
+        // count only for that worker.
+        let on_managers =
+            self.engines.iter().filter(|(node, _)| is_manager(node)).flat_map(|(_, images)| images);
+        let sources: BTreeSet<Digest> =
+            on_managers.filter(|image| matches(image)).map(|image| image.id).collect();
+        let is_match = |image: &Image| matches(image) || image.tags.is_empty() && sources.contains(&image.id);
+        self.engines
+            .iter()
+            .filter(|(_, images)| images.iter().any(is_match))
+            .map(|(node, _)| node.id)
+            .collect()
+    }
+
     /// Returns one entry per image of `matching`, newest first. `matching` has the engines'
     /// responses to `filters`, and `self` has their unfiltered lists.
     pub(in crate::cluster) fn merge(&self, matching: &Self, filters: &Filters) -> Vec<Object> {
@@ -169,5 +193,35 @@ impl Catalog {
         let mut entries: Vec<_> = entries.into_values().collect();
         entries.sort_by_key(|json| Reverse(json.get("Created").and_then(Value::as_i64)));
         entries
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use shoal_core::model::{Expression, ExpressionKind, ManagerStatus, NodeSpec, Role};
+
+    use super::*;
+
+    #[test]
+    fn untagged_copy_matches_only_the_tags_on_managers() {
+        let engine = |id, role, tags: &[&str]| {
+            let manager = (role == Role::Manager).then(ManagerStatus::default);
+            let spec = NodeSpec { role, ..NodeSpec::default() };
+            let node = Node { id: NodeId::from_u128(id), spec, role, manager, ..Node::default() };
+            let image = json!({ "Id": format!("sha256:{}", "1".repeat(64)), "RepoTags": tags });
+            (Arc::new(node), vec![serde_json::from_value(image).unwrap()])
+        };
+        let catalog = Catalog::new(vec![
+            engine(1, Role::Manager, &["app:1"]),
+            engine(2, Role::Worker, &["redis:7"]),
+            engine(3, Role::Worker, &[]),
+        ]);
+        let holders = |text| {
+            let expression = Expression::parse(ExpressionKind::Affinity, text).unwrap();
+            catalog.holders(&expression.pattern()).into_iter().map(NodeId::as_u128).collect::<Vec<_>>()
+        };
+        assert_eq!(holders("image==app"), [1, 3]);
+        assert_eq!(holders("image==redis"), [2]);
     }
 }

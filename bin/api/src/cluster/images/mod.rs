@@ -9,12 +9,13 @@ pub(super) mod tags;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::Request;
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use shoal_core::image::Reference;
-use shoal_core::model::{Digest, Expression, Node, NodeId, SHORT_ID_LEN};
+use shoal_core::model::{Digest, Expression, Node, NodeId};
 use shoal_core::store::State;
 
 use self::catalog::Catalog;
@@ -27,6 +28,10 @@ use crate::context::Context;
 use crate::error::HttpError;
 use crate::proxy;
 use crate::query::escape;
+
+/// Time that an image affinity waits for a node's images. It is longer than for a list, because a
+/// missed response would misplace the container.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The fields that are read from the response to an image inspection.
 #[derive(Deserialize)]
@@ -68,19 +73,9 @@ async fn source(fleet: &Fleet<'_>, name: &str) -> Option<(Arc<Node>, Digest)> {
 /// Returns the nodes that have an image whose ID, name or repository matches `expression`.
 pub(super) async fn holders(context: &Context, state: &State, expression: &Expression) -> BTreeSet<NodeId> {
     let fleet = Fleet::of(context, state).await;
-    let catalog = Catalog::read(&fleet, "/images/json").await;
-    let pattern = expression.pattern();
-    let matches = |image: &catalog::Image| {
-        let id = image.id.to_string();
-        let digits = id.trim_start_matches("sha256:");
-        // A transferred copy has no tags, so also match the tags that its ID has on other nodes.
-        let names = image.tags.iter().chain(catalog.tags_of(image.id));
-        let mut names = names.flat_map(|tag| [tag.as_str(), Reference::parse(tag).repository]);
-        names.any(|name| pattern.matches(name))
-            || [&id, digits, &digits[..SHORT_ID_LEN]].into_iter().any(|id| pattern.matches(id))
-    };
-    let engines = catalog.engines.iter().filter(|(_, images)| images.iter().any(matches));
-    engines.flat_map(|(node, _)| fleet.users_of(node.id)).map(|node| node.id).collect()
+    let catalog = Catalog::new(fleet.get_within("/images/json", PLACEMENT_TIMEOUT).await);
+    let engines = catalog.holders(&expression.pattern());
+    engines.into_iter().flat_map(|node| fleet.users_of(node)).map(|node| node.id).collect()
 }
 
 /// `GET /images/json`
