@@ -208,6 +208,8 @@ impl UiProxy {
         }
         match path.as_str() {
             "/" => redirect("/ui/"),
+            // Browsers request this for the redirect page, and log an error if it is missing.
+            "/favicon.ico" => redirect("/ui/icon.svg"),
             path if path.starts_with("/ui/") => self.pass(path, request).await,
             _ => text(StatusCode::NOT_FOUND, "not found: the dashboard is at /ui/"),
         }
