@@ -18,7 +18,7 @@ pub fn frames(data: &[u8]) {
         decoder.push(piece);
         piecewise.extend(drain(&mut decoder));
     }
-    assert_eq!(at_once, piecewise, "the result depends on how the input is split");
+    assert_eq!(at_once, piecewise, "the result should not depend on how the input is split");
 }
 
 /// Decodes all complete frames up to the first error.

@@ -221,7 +221,7 @@ fn shutdown_without_connections_is_fast() {
     drop(once);
     let took = node.close().join().unwrap();
     assert!(took < MOST / 2, "{took:?}");
-    assert!(TcpStream::connect(node.at).is_err(), "the port still accepts connections");
+    assert!(TcpStream::connect(node.at).is_err(), "the port should no longer accept connections");
 }
 
 #[test]
@@ -239,11 +239,15 @@ fn shutdown_finishes_requests_and_closes_idle_connections() {
     thread::sleep(SLOW / 5);
     request(&late, KEEP_ALIVE_REQUEST);
     let started = Instant::now();
-    assert!(ends(&idle), "an idle connection was reset");
-    assert!(started.elapsed() < SLOW / 2, "an idle connection was held open: {:?}", started.elapsed());
+    assert!(ends(&idle), "an idle connection should close cleanly");
+    assert!(
+        started.elapsed() < SLOW / 2,
+        "an idle connection should close promptly, but took {:?}",
+        started.elapsed()
+    );
     for (what, stream) in [("kept", &kept), ("once", &once), ("late", &late)] {
-        assert!(is_answered(stream), "{what} got no response");
-        assert!(ends(stream), "{what} did not close cleanly");
+        assert!(is_answered(stream), "{what} should get a response");
+        assert!(ends(stream), "{what} should close cleanly");
     }
     let took = stop.join().unwrap();
     assert!(took > SLOW / 2 && took < MOST, "{took:?}");
@@ -259,7 +263,10 @@ fn clients_during_shutdown_are_served_or_refused() {
                 let mut responded = 0;
                 while let Ok(stream) = TcpStream::connect(at) {
                     request(&stream, SINGLE_REQUEST);
-                    assert!(is_answered(&stream) && ends(&stream), "lost after {responded}");
+                    assert!(
+                        is_answered(&stream) && ends(&stream),
+                        "expected a response and a clean close after {responded} successful requests"
+                    );
                     responded += 1;
                 }
                 responded
@@ -293,10 +300,10 @@ fn shutdown_resets_remaining_connections_at_deadline() {
     thread::sleep(Duration::from_millis(100));
     let stop = node.close();
     let started = Instant::now();
-    assert!(ends(&silent), "a client that sent nothing was reset");
+    assert!(ends(&silent), "a silent client's connection should close cleanly");
     assert!(
         started.elapsed() < MOST / 2,
-        "a client that sent nothing was held open: {:?}",
+        "a silent client's connection should close promptly, but took {:?}",
         started.elapsed()
     );
     let broken = (&other).read(&mut [0]).unwrap_err();

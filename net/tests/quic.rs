@@ -88,7 +88,10 @@ fn anonymous_caller_has_small_buffer_and_frame_limits() {
         let transport = world.transport(Scope::new(), None);
         let speaker = Speaker::join(transport, world.pin(), to.addr).await.unwrap();
         let (taken, _streams) = speaker.hoard(Kind::Join, 16 << 10, 100).await;
-        assert!((1..=192 << 10).contains(&taken), "{taken} bytes");
+        assert!(
+            (1..=192 << 10).contains(&taken),
+            "expected 1 byte to 192 KiB to be accepted, got {taken} bytes"
+        );
         let (caller, _) = world.endpoint(None);
         let too_long = caller.join_call(to.addr, world.pin(), Kind::Join, vec![1; 20 << 10], WAIT).await;
         assert!(too_long.is_err(), "{too_long:?}");
@@ -111,7 +114,7 @@ fn member_is_served_during_anonymous_connection_flood() {
             let (expected, proof) = (ExpectedPeer::Role(Role::Manager), Proof::Pinned(world.pin()));
             let dial = Dial { addr: to.addr, protocol: Protocol::Join, expected, proof };
             held.push((transport.dial(dial).await, transport));
-            assert!(held.len() < 200, "the number of connections is not limited");
+            assert!(held.len() < 200, "the number of connections should be limited");
         }
         member.call(&to, Kind::Renew, vec![1], WAIT).await.unwrap();
     });
@@ -122,9 +125,15 @@ fn unexpected_stream_types_cannot_be_opened() {
     async fn assert_no_streams_open(connection: &dyn Connection, include_bidi: bool) {
         let quic = connection.quic().unwrap();
         let wait = Duration::from_millis(200);
-        assert!(tokio::time::timeout(wait, quic.open_uni()).await.is_err(), "unidirectional stream");
+        assert!(
+            tokio::time::timeout(wait, quic.open_uni()).await.is_err(),
+            "opening a unidirectional stream should block"
+        );
         if include_bidi {
-            assert!(tokio::time::timeout(wait, quic.open_bi()).await.is_err(), "bidirectional stream");
+            assert!(
+                tokio::time::timeout(wait, quic.open_bi()).await.is_err(),
+                "opening a bidirectional stream should block"
+            );
         }
     }
     run(|test_net| async move {

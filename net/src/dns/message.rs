@@ -235,18 +235,22 @@ pub(crate) fn fuzz(bytes: &[u8], table: &NameTable) {
     let from = SocketAddr::from(([10, 0, 0, 2], 1));
     for transport in [Transport::Udp, Transport::Tcp] {
         let Read::Question(question) = read(bytes, from, transport) else { continue };
-        assert!(!question.is_answered_by(bytes), "a query was accepted as its own response");
+        assert!(!question.is_answered_by(bytes), "a query should not be accepted as its own response");
         let replies = [
             question.answer(table, &Scope::All, None, 1),
             Reply::Known(question.failure(ResponseCode::ServFail)),
         ];
         for reply in replies {
             let Reply::Known(reply) = reply else { continue };
-            assert!(question.is_answered_by(&reply), "the response does not match the query");
+            assert!(question.is_answered_by(&reply), "the response should match the query");
             let most = if transport == Transport::Udp { UDP_BYTES_MAX } else { u16::MAX };
-            assert!(reply.len() <= usize::from(most), "response too large: {} bytes", reply.len());
+            assert!(
+                reply.len() <= usize::from(most),
+                "the response should fit the size limit, but has {} bytes",
+                reply.len()
+            );
             hickory_server::proto::op::Message::from_vec(&reply)
-                .expect("the response is a valid DNS message");
+                .expect("the response should be a valid DNS message");
         }
     }
 }

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn resolv_conf_is_reloaded_and_last_responder_is_tried_first() {
+    async fn resolv_conf_is_reloaded_and_last_working_upstream_is_tried_first() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("resolv.conf");
         let upstreams = Upstreams::new(path.clone(), 53);

@@ -119,7 +119,7 @@ impl TestServer {
                 sleep(Duration::from_millis(5)).await;
             }
         };
-        timeout(TEST_TIMEOUT, up).await.expect("the server is listening");
+        timeout(TEST_TIMEOUT, up).await.expect("the server should be listening");
     }
 
     async fn client(&self) -> Client {
@@ -157,7 +157,7 @@ impl Client {
     }
 
     async fn answer(&self, name: &str, kind: RecordType) -> Message {
-        let bytes = self.query(&question(7, name, kind)).await.expect("a response");
+        let bytes = self.query(&question(7, name, kind)).await.expect("the server should respond");
         Message::from_vec(&bytes).unwrap()
     }
 }
@@ -291,7 +291,11 @@ async fn large_response_is_truncated_over_udp_but_not_tcp() {
         (with_max_payload(1, "many.", 65_000), 1232),
     ] {
         let answer = client.query(&bytes).await.unwrap();
-        assert!(answer.len() <= most && answer.len() > most - 100, "{} of {most}", answer.len());
+        assert!(
+            answer.len() <= most && answer.len() > most - 100,
+            "expected just under {most} bytes, got {}",
+            answer.len()
+        );
         let answer = Message::from_vec(&answer).unwrap();
         assert!(answer.metadata.truncation && addresses(&answer).len() > 10);
     }
@@ -481,7 +485,7 @@ async fn outside_address_resolves_names_in_all_networks() {
 }
 
 #[tokio::test]
-async fn malformed_queries_are_dropped_and_unsupported_rejected() {
+async fn malformed_queries_are_dropped_and_unsupported_queries_are_rejected() {
     let served = TestServer::new(122, &[]).await;
     let client = served.client().await;
     let good = question(1, "web.", RecordType::A);
@@ -526,7 +530,7 @@ async fn malformed_queries_are_dropped_and_unsupported_rejected() {
 }
 
 #[tokio::test]
-async fn tcp_connections_are_limited_and_idle_ones_closed() {
+async fn tcp_connections_are_limited_and_idle_ones_are_closed() {
     let bounds = Limits { connections: (3, 2), idle: Duration::from_millis(500), ..Limits::default() };
     let served = TestServer::within(23, &[], bounds).await;
     sleep(bounds.idle).await;
@@ -609,7 +613,7 @@ async fn concurrent_clients_get_their_own_responses() {
                 match id % 4 {
                     0 => {
                         let bytes = question(id, "example.com.", RecordType::A);
-                        let answer = client.query(&bytes).await.expect("a response");
+                        let answer = client.query(&bytes).await.expect("the server should respond");
                         assert_eq!(answer, upstream_response(&bytes, Upstream::Answers));
                     }
                     1 if id % 5 == 0 => {
@@ -619,8 +623,10 @@ async fn concurrent_clients_get_their_own_responses() {
                         assert_eq!((answer.metadata.id, addresses(&answer).len()), (id, 200));
                     }
                     _ => {
-                        let bytes =
-                            client.query(&question(id, "web.", RecordType::A)).await.expect("a response");
+                        let bytes = client
+                            .query(&question(id, "web.", RecordType::A))
+                            .await
+                            .expect("the server should respond");
                         let answer = Message::from_vec(&bytes).unwrap();
                         assert_eq!((answer.metadata.id, addresses(&answer)), (id, vec![ip(28, 4)]));
                     }

@@ -95,36 +95,49 @@ mod tests {
         let reader = credentials(&ours, 1, Role::Worker);
         let two = credentials(&ours, 2, Role::Worker);
         let text = write(&two, &id(2, 7, 9), 4).unwrap();
-        assert!(text.len() < TEXT_BYTES_MAX / 2, "{} bytes", text.len());
+        assert!(
+            text.len() < TEXT_BYTES_MAX / 2,
+            "the entry should use less than half the size limit, but has {} bytes",
+            text.len()
+        );
         assert_eq!(role(&text), Some(Role::Worker));
         let genuine =
             |id: &ChitchatId, version, text: &str| is_genuine(&reader, id, version, text, None, NOW);
         assert!(genuine(&id(2, 7, 9), 4, &text));
         for (id, version) in [(id(3, 7, 9), 4), (id(2, 8, 9), 4), (id(2, 7, 10), 4), (id(2, 7, 9), 5)] {
-            assert!(!genuine(&id, version, &text), "{id:?} at {version}");
+            assert!(
+                !genuine(&id, version, &text),
+                "the entry should be invalid for {id:?} at version {version}"
+            );
         }
         assert!(
             !genuine(&id(2, 7, 9), 4, &text.replace("worker", "manager")),
-            "a role that the certificate does not grant"
+            "a role that the certificate does not grant should be rejected"
         );
         let signed_by_other = write(&credentials(&ours, 3, Role::Manager), &id(2, 7, 9), 4).unwrap();
-        assert!(!genuine(&id(2, 7, 9), 4, &signed_by_other), "signed by another node");
+        assert!(
+            !genuine(&id(2, 7, 9), 4, &signed_by_other),
+            "an entry signed by another node should be rejected"
+        );
         let foreign_signed = write(&credentials(&ca(), 2, Role::Worker), &id(2, 7, 9), 4).unwrap();
-        assert!(!genuine(&id(2, 7, 9), 4, &foreign_signed), "issued by another CA");
+        assert!(
+            !genuine(&id(2, 7, 9), 4, &foreign_signed),
+            "a certificate from another CA should be rejected"
+        );
         for garbage in ["", "worker", "worker ", "worker AAAA", "worker !", &text[..text.len() / 2]] {
             assert!(!genuine(&id(2, 7, 9), 4, garbage), "{garbage}");
         }
     }
 
     #[test]
-    fn known_certificate_is_not_reverified_but_signature_is() {
+    fn signature_is_verified_even_when_certificate_is_already_known() {
         let ours = ca();
         let (reader, two) = (credentials(&ours, 1, Role::Worker), credentials(&ours, 2, Role::Worker));
         let (first, second) = (write(&two, &id(2, 7, 9), 4).unwrap(), write(&two, &id(2, 7, 9), 5).unwrap());
         let later = NOW.plus(DAY * 2);
         let genuine = |text: &str, before| is_genuine(&reader, &id(2, 7, 9), 5, text, before, later);
-        assert!(!genuine(&second, None), "expired certificate");
+        assert!(!genuine(&second, None), "an unknown, expired certificate should be rejected");
         assert!(genuine(&second, Some(&first)));
-        assert!(!genuine(&first, Some(&first)), "the entry of another version");
+        assert!(!genuine(&first, Some(&first)), "an entry signed for another version should be rejected");
     }
 }

@@ -74,7 +74,7 @@ impl Harness {
 
     async fn deliver(&self, addr: SocketAddr, message: Vec<u8>) {
         let datagram = ReceivedMessage { from: NodeId::from_u128(9), addr, bytes: message.into() };
-        self.sent.send(datagram).await.expect("its gossip has ended");
+        self.sent.send(datagram).await.expect("the node's gossip should still be running");
     }
 
     /// Delivers `message` to the node under test.
@@ -89,28 +89,32 @@ impl Harness {
         self.deliver(peer, messages::syn(&CLUSTER.to_string(), &[])).await;
         let response = async {
             while let Some((to, response)) = self.received.recv().await {
-                assert!(response.len() <= MESSAGE_BYTES_MAX, "a message of {} bytes", response.len());
+                assert!(
+                    response.len() <= MESSAGE_BYTES_MAX,
+                    "the response should fit the size limit, but has {} bytes",
+                    response.len()
+                );
                 if to == peer {
                     return;
                 }
             }
-            panic!("its gossip has ended");
+            panic!("the node's gossip should still be running");
         };
         tokio::time::timeout(Duration::from_secs(5), response)
             .await
-            .expect("the node's gossip stopped responding");
+            .expect("the node's gossip should keep responding");
         let chitchat = self.handle.chitchat();
         let mut chitchat = chitchat.lock().await;
         let own = chitchat.self_node_state();
-        assert_eq!(own.num_key_values(), 0, "another node set its entry");
+        assert_eq!(own.num_key_values(), 0, "peers should not be able to set the local node's entry");
         own.set(entry::KEY, "worker signed");
         assert_eq!(own.max_version(), 1);
         for (id, state) in chitchat.node_states() {
             let entries: Vec<_> = state.key_values().collect();
-            assert!(entries.len() <= 1, "{id:?} has more than its entry: {entries:?}");
+            assert!(entries.len() <= 1, "{id:?} should have at most one entry: {entries:?}");
             assert!(
                 entries.iter().all(|(_, text)| text.ends_with("signed")),
-                "{id:?} has forged entries: {entries:?}"
+                "{id:?} should have only signed entries: {entries:?}"
             );
         }
     }
@@ -131,7 +135,7 @@ pub(super) async fn spawn(
     let incoming = Incoming::new(queue, chitchat_started);
     let socket = ChannelSocket { incoming, is_genuine, send };
     let transport = ChannelTransport(parking_lot::Mutex::new(Some(socket)));
-    let handle = spawn_chitchat(config, Vec::new(), &transport).await.expect("chitchat starts");
+    let handle = spawn_chitchat(config, Vec::new(), &transport).await.expect("chitchat should start");
     publish_chitchat.send_replace(Some(handle.chitchat()));
     (handle, sent)
 }
@@ -148,7 +152,7 @@ struct ChannelSocket {
 #[async_trait]
 impl Transport for ChannelTransport {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        Ok(Box::new(self.0.lock().take().expect("opened once")))
+        Ok(Box::new(self.0.lock().take().expect("the socket should be opened only once")))
     }
 }
 
@@ -168,7 +172,10 @@ impl Socket for ChannelSocket {
 /// Feeds a node the messages in `data`, each with a two-byte length prefix.
 #[cfg(fuzzing)]
 pub(crate) fn fuzz(mut data: &[u8]) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .expect("the runtime should start");
     runtime.block_on(async {
         let mut trial = Harness::start().await;
         while let Some((len, rest)) = data.split_first_chunk() {

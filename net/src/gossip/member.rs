@@ -74,7 +74,8 @@ struct Gossip {
     handle: Arc<ChitchatHandle>,
 }
 
-/// Builds chitchat's configuration. The failure detector uses a node's entry as its heartbeat.
+/// Builds chitchat's configuration. Each new signed entry from a node counts as a heartbeat, so the
+/// failure detector's intervals are based on how often nodes publish entries.
 pub(super) fn chitchat_config(config: &GossipConfig) -> ChitchatConfig {
     let every = config.time_scale.of(config.every);
     let identity = config.credentials.identity();

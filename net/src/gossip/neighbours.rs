@@ -92,7 +92,7 @@ mod tests {
         let ids = ids(33);
         assert_eq!(held(3, &ids[..32]).len(), 31);
         let neighbourhood = Neighbourhood::new(&ids[3], ids[..32].iter().map(String::as_str));
-        assert!(neighbourhood.holds(&ids[32]), "there is spare capacity");
+        assert!(neighbourhood.holds(&ids[32]), "a neighborhood with spare capacity should accept any node");
     }
 
     #[test]
@@ -102,10 +102,13 @@ mod tests {
         assert!(all.iter().all(|held| held.len() == NEIGHBOURS_MAX));
         let known_by = |other| all.iter().filter(|held| held.contains(&other)).count();
         let (least, most) = (0..2_000).map(known_by).fold((usize::MAX, 0), |(a, b), n| (a.min(n), b.max(n)));
-        assert!(least >= 12 && most <= 64, "each node is known to between {least} and {most} others");
+        assert!(
+            least >= 12 && most <= 64,
+            "each node should be known to 12 to 64 others, got {least} to {most}"
+        );
         // A node's neighbors must share few neighbors with it.
         let shared = all[0].iter().map(|other| all[*other].intersection(&all[0]).count());
-        assert!(shared.sum::<usize>() < NEIGHBOURS_MAX * 8, "the nodes form isolated groups");
+        assert!(shared.sum::<usize>() < NEIGHBOURS_MAX * 8, "the nodes should not form isolated groups");
     }
     #[test]
     fn incremental_add_matches_bulk_construction() {

@@ -157,9 +157,15 @@ async fn restarts(nodes: u32, starts: u64, rounds: u32) {
             "start {incarnation}: members know {least} to {most} others alive, after {:?}",
             started.elapsed()
         );
-        assert!(known.iter().all(|known| managers.iter().all(|manager| known.contains(manager))), "managers");
-        assert!(least >= NEIGHBOURS_MAX.min(nodes as usize) / 2, "one knows only {least}");
-        assert_eq!(reached(&known), nodes as usize, "some are cut off");
+        assert!(
+            known.iter().all(|known| managers.iter().all(|manager| known.contains(manager))),
+            "every node should know all managers"
+        );
+        assert!(
+            least >= NEIGHBOURS_MAX.min(nodes as usize) / 2,
+            "every node should know enough peers, but one knows only {least}"
+        );
+        assert_eq!(reached(&known), nodes as usize, "every node should be reachable");
         for member in members {
             member.renewing.abort();
             member.handle.abort();

@@ -127,7 +127,7 @@ fn verification_stops_after_four_forged_entries() {
     };
     let rules = Rules { is_removed: &|_| false, is_genuine: &is_genuine };
     take(&received, NodeId::from_u128(9), &mut chitchat(), &rules);
-    assert_eq!(counted.into_inner(), 4, "signatures were verified");
+    assert_eq!(counted.into_inner(), 4, "verification should stop after four forged entries");
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn new_manager_is_rejected_when_digest_is_full() {
     (100..).take(most - 2).for_each(|number| add_member(&mut chitchat, incarnation(number, 1), 1));
     let one_more = ack(&delta(&[entry_ops((3, 1), "manager signed", 1)]));
     assert_eq!(receive(&mut chitchat, &one_more).unwrap(), (None, Some(Rejection::Full)));
-    assert_eq!(most, 930, "the documented limit");
+    assert_eq!(most, 930, "the digest capacity should match the documented limit");
 }
 
 /// Builds the sanitized `Syn` for a digest of (node, incarnation, heartbeat, version) entries.
@@ -216,7 +216,7 @@ fn large_cluster_exchanges_only_neighbors_and_managers() {
     let workers = known(&chitchat).len();
     assert!((NEIGHBOURS_MAX..6 * NEIGHBOURS_MAX).contains(&workers), "{workers}");
     receive(&mut chitchat, &ack(&delta(&crowd("manager", 5_000, 5_010)))).unwrap();
-    assert_eq!(known(&chitchat).len(), workers + 10, "managers are known to all");
+    assert_eq!(known(&chitchat).len(), workers + 10, "all 10 managers should be added");
     // A sender with a full neighborhood is sent the managers but few other nodes.
     let theirs: Vec<_> = (10_000..10_000 + 20 * NEIGHBOURS_MAX as u128).map(|number| (number, 1)).collect();
     let (message, _) = receive(&mut chitchat, &digest(&theirs)).unwrap();
@@ -224,8 +224,8 @@ fn large_cluster_exchanges_only_neighbors_and_managers() {
     let has = |number| syn_message.contains(&format!("{:?}", incarnation(number, 1)));
     let kept: Vec<u128> = known(&chitchat).iter().map(|(number, ..)| *number).collect();
     let withheld = kept.iter().filter(|number| has(**number)).count();
-    assert!(withheld > workers * 3 / 4, "{withheld} of {workers}");
-    assert!((5_000..5_010).all(|number| !has(number)), "managers are not withheld");
+    assert!(withheld > workers * 3 / 4, "most workers should be withheld, got {withheld} of {workers}");
+    assert!((5_000..5_010).all(|number| !has(number)), "managers should not be withheld");
 }
 
 /// Performs 20 rolling restarts of 500 hosts, seven of which are managers.
@@ -246,7 +246,10 @@ async fn old_incarnations_expire_during_many_restarts() {
     trial.assert_alive().await;
     let known = known(&*trial.handle.chitchat().lock().await);
     let last: Vec<_> = known.iter().filter(|(.., number, _)| *number == RESTARTS).map(|of| of.0).collect();
-    assert!(managers.clone().all(|manager| last.contains(&manager)), "managers: {known:?}");
+    assert!(
+        managers.clone().all(|manager| last.contains(&manager)),
+        "all managers should be known: {known:?}"
+    );
     assert!(last.len() >= NEIGHBOURS_MAX && known.len() < 4 * NEIGHBOURS_MAX, "{known:?}");
 }
 
@@ -267,7 +270,7 @@ fn delta_decompression_is_limited() {
     let all = ack(&[blocks.collect::<Vec<_>>().concat(), vec![0]].concat());
     assert!(all.len() < MESSAGE_BYTES_MAX);
     let announced = Received::read(&all, &CLUSTER.to_string()).unwrap().announced;
-    assert_eq!(announced.len(), 270, "slightly more than 1 MiB");
+    assert_eq!(announced.len(), 270, "decompression should stop just past 1 MiB");
 }
 
 #[derive(Debug, Clone)]
@@ -373,7 +376,7 @@ fn arb_step() -> impl Strategy<Value = Step> {
 
 proptest! {
     #[test]
-    fn chitchat_survives_any_messages(steps in prop::collection::vec(arb_step(), 1..40)) {
+    fn arbitrary_messages_do_not_crash_chitchat(steps in prop::collection::vec(arb_step(), 1..40)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         runtime.unwrap().block_on(async {
             let mut trial = Harness::start().await;

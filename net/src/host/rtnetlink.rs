@@ -1,4 +1,4 @@
-//! An rtnetlink client for routes, policy rules, proxy neighbour entries and bridge ports.
+//! An rtnetlink client for routes, policy rules, proxy neighbor entries and bridge ports.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn kernel_routes_and_neighbours_can_be_listed() {
+    fn kernel_routes_and_neighbors_can_be_listed() {
         let kernel = Rtnetlink::open().unwrap();
         let local = kernel.routes(AddressFamily::Inet, 255).unwrap();
         assert!(local.iter().any(|route| route.target == Target::Local), "{local:?}");
@@ -358,9 +358,9 @@ mod tests {
 
     /// Runs in a new network namespace, so it needs root.
     #[test]
-    fn routes_rules_and_neighbours_can_be_added_and_deleted() {
+    fn routes_rules_and_neighbors_can_be_added_and_deleted() {
         if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
-            println!("skipped: routes_rules_and_neighbours_can_be_added_and_deleted needs root ({error})");
+            println!("skipped: routes_rules_and_neighbors_can_be_added_and_deleted needs root ({error})");
             return;
         }
         let kernel = Rtnetlink::open().unwrap();

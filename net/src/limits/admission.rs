@@ -170,7 +170,7 @@ mod tests {
         let mut other = admission.enter(ip(100)).unwrap();
         assert!(
             other.evicted().now_or_never().is_none(),
-            "the source with the most connections is evicted instead"
+            "only the source with the most connections should lose one"
         );
         few.extend(one);
         let evicted = few.iter_mut().filter_map(|ticket| ticket.evicted().now_or_never()).count();

@@ -286,6 +286,6 @@ mod tests {
         let rare = (5..1_000).filter(|source| allowed(*source, started) > 0).count();
         assert_eq!(rare, (50 * RESERVE_FACTOR - 50 - RESERVED_PER_SOURCE) / RESERVED_PER_SOURCE);
         assert_eq!(allowed(1, started + window), 20);
-        assert_eq!(rate.by_source.len(), 1, "sources of the last window are forgotten");
+        assert_eq!(rate.by_source.len(), 1, "sources from the previous window should be forgotten");
     }
 }

@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mesh_share_leaves_descriptors_in_reserve() {
+    fn mesh_cannot_use_all_file_descriptors() {
         for (limit, mesh_budget) in [(0, 0), (1_024, 768), (65_536, 57_344), (u64::MAX, 262_144)] {
             assert_eq!(share(limit), mesh_budget);
         }

@@ -174,16 +174,19 @@ mod tests {
     fn source_with_most_permits_is_evicted_first() {
         let limit = Arc::new(FairLimit::new((4, 3)));
         let mut greedy: Vec<_> = (0..5).filter_map(|_| limit.take(1)).collect();
-        assert_eq!(greedy.len(), 3, "no source has more");
+        assert_eq!(greedy.len(), 3, "the source should get exactly three permits");
         let mut others = [limit.take(2).unwrap(), limit.take(3).unwrap()];
         assert!(
             is_evicted(&mut greedy[0]) && !is_evicted(&mut greedy[1]),
-            "the source's oldest permit is evicted"
+            "the source's oldest permit should be evicted"
         );
-        assert!(limit.take(1).is_none(), "with shares 2, 1, 1, the requester already has the most");
+        assert!(limit.take(1).is_none(), "the source with the most permits should not get another");
         let fourth = limit.take(4).unwrap();
         assert!(is_evicted(&mut greedy[1]) && !others.iter_mut().any(is_evicted));
-        assert!(limit.take(5).is_none() && limit.taken() == 4, "every source has one permit");
+        assert!(
+            limit.take(5).is_none() && limit.taken() == 4,
+            "a new source should be refused when every source has only one permit"
+        );
         drop((greedy, others, fourth));
         let shares = limit.shares.lock();
         assert!(shares.len() == 0 && shares.by_source.is_empty() && shares.order.is_empty());

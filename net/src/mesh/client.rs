@@ -474,7 +474,7 @@ mod tests {
     const TWO: TaskId = TaskId::from_u128(2);
 
     #[tokio::test(start_paused = true)]
-    async fn retry_gives_up_at_once_without_draining_or_starting_tasks() {
+    async fn retry_gives_up_immediately_if_no_task_is_draining_or_starting() {
         let (_sender, mut changed) = watch::channel(0);
         let (started, mut tried) = (Instant::now(), vec![ONE]);
         assert!(!RetryState::new().wait(&mut changed, &mut tried).await);
@@ -491,7 +491,7 @@ mod tests {
         assert_eq!(
             (started.elapsed(), &tried),
             (Duration::ZERO, &vec![ONE]),
-            "the routes had changed already"
+            "the wait should end immediately if the routes have already changed"
         );
         assert!(!retry.wait(&mut changed, &mut tried).await);
         assert_eq!(started.elapsed(), TAKEOVER_TIMEOUT);
@@ -510,10 +510,10 @@ mod tests {
             if !should_continue {
                 break;
             }
-            assert_eq!(tried, [ONE], "the backend is not retried");
+            assert_eq!(tried, [ONE], "the backend should not be retried");
             times += 1;
         }
         assert_eq!(started.elapsed(), TAKEOVER_TIMEOUT);
-        assert!((10..20).contains(&times), "{times} times");
+        assert!((10..20).contains(&times), "expected 10 to 19 retries, got {times}");
     }
 }

@@ -181,11 +181,11 @@ async fn task_half_close_leaves_other_direction_open() {
 async fn reset_propagates_between_stream_and_socket() {
     let (task, mut to_task, _from_task, passes) = with_stream().await;
     to_task.reset();
-    assert!(is_reset(task).await, "the task saw no reset");
+    assert!(is_reset(task).await, "the task should see a reset");
     passes.await.unwrap();
     let (task, _to_task, mut from_task, passes) = with_stream().await;
     reset_connection(task);
-    assert!(rest(&mut from_task).await.is_err(), "the stream ended without an error");
+    assert!(rest(&mut from_task).await.is_err(), "the stream should end with an error");
     passes.await.unwrap();
 }
 
@@ -203,11 +203,11 @@ async fn half_close_and_reset_propagate_between_sockets() {
     assert_eq!(passes.await.unwrap(), Ended::Done);
     let (client, task, passes) = with_sockets().await;
     reset_connection(client);
-    assert!(is_reset(task).await, "the task saw no reset");
+    assert!(is_reset(task).await, "the task should see a reset");
     assert_eq!(passes.await.unwrap(), Ended::Broken);
     let (client, task, passes) = with_sockets().await;
     reset_connection(task);
-    assert!(is_reset(client).await, "the client saw no reset");
+    assert!(is_reset(client).await, "the client should see a reset");
     assert_eq!(passes.await.unwrap(), Ended::Broken);
 }
 
@@ -215,14 +215,14 @@ async fn half_close_and_reset_propagate_between_sockets() {
 async fn slow_reader_blocks_sender_without_data_loss() {
     let (mut task, to_task, mut from_task, passes) = with_stream().await;
     let sent = fill(&mut task).await;
-    assert!(sent < LARGE, "{sent} bytes were sent to an unread stream");
+    assert!(sent < LARGE, "an unread stream should block the sender, but {sent} bytes were sent");
     drop(task);
     drop(to_task);
     assert_eq!(rest(&mut from_task).await.unwrap().len(), sent);
     passes.await.unwrap();
     let (mut client, mut task, passes) = with_sockets().await;
     let sent = fill(&mut task).await;
-    assert!(sent < LARGE, "{sent} bytes were sent to a client that does not read");
+    assert!(sent < LARGE, "a stalled client should block the sender, but {sent} bytes were sent");
     drop(task);
     let mut got = Vec::new();
     client.read_to_end(&mut got).await.unwrap();
@@ -260,7 +260,7 @@ async fn longest_stalled_connection_is_evicted() {
     let (second, first) = (all.pop().unwrap(), all.pop().unwrap());
     first.3.await.unwrap();
     assert!(!second.3.is_finished() && unread.aborted() == 1);
-    assert!(is_reset_after_data(first.0).await, "the task saw no reset");
+    assert!(is_reset_after_data(first.0).await, "the task should see a reset");
 }
 
 #[tokio::test]

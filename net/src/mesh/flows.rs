@@ -315,7 +315,7 @@ mod tests {
         assert!(tokio::time::timeout(Duration::from_secs(5), &mut idle).await.is_err());
         drop(two);
         idle.await.unwrap();
-        assert!(flows.enter(TASK).is_err(), "a connection was accepted after the drain finished");
+        assert!(flows.enter(TASK).is_err(), "connections should be refused after the drain finishes");
     }
 
     #[tokio::test(start_paused = true)]
@@ -328,7 +328,7 @@ mod tests {
         let after = flows.enter(TASK).unwrap();
         assert_eq!((before.signal(), after.signal()), (DrainSignal::Closing, DrainSignal::Closing));
         flows.follow(&BackendChanges { removed: [TASK].into(), ..BackendChanges::default() });
-        assert_eq!(after.signal(), DrainSignal::Closing, "removing a task does not change the signal");
+        assert_eq!(after.signal(), DrainSignal::Closing, "removing a task should not change the signal");
         assert_eq!(flows.abort_all(), 2);
         before.cut().await;
     }
@@ -336,7 +336,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn added_task_counts_as_starting_until_timeout_or_removal() {
         let flows = Flows::default();
-        assert!(!flows.is_starting(TASK), "the task is not in any route");
+        assert!(!flows.is_starting(TASK), "a task without a route should not count as starting");
         flows.follow(&BackendChanges { added: [TASK].into(), ..BackendChanges::default() });
         tokio::time::advance(STARTUP_PERIOD / 2).await;
         flows.follow(&BackendChanges::default());
@@ -364,6 +364,6 @@ mod tests {
         flows.record_response(NODE);
         assert_eq!(flows.load(TASK, NODE), (1, false));
         drop(one);
-        assert!(flows.lock().tasks.is_empty(), "an unused entry was retained");
+        assert!(flows.lock().tasks.is_empty(), "unused entries should be removed");
     }
 }

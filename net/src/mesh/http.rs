@@ -398,7 +398,7 @@ pub(crate) fn fuzz(on_request_bytes: &[u8], on_response: &[u8], cut: usize) {
     whole.on_response(on_response);
     on_request_bytes.chunks(cut.max(1)).for_each(|piece| pieces.on_request_bytes(piece));
     on_response.chunks(cut.max(1)).for_each(|piece| pieces.on_response(piece));
-    assert_eq!(whole.is_idle(), pieces.is_idle(), "the result depends on how the input is split");
+    assert_eq!(whole.is_idle(), pieces.is_idle(), "the result should not depend on how the input is split");
 }
 
 #[cfg(test)]
@@ -449,7 +449,7 @@ mod tests {
                     let (last, before) = idle.split_last().unwrap();
                     assert!(
                         *last && before.iter().all(|idle| !idle),
-                        "{response:?} in pieces of {piece}: {idle:?}"
+                        "expected idle only after the last {piece}-byte piece of {response:?}: {idle:?}"
                     );
                 }
             }
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn body_bytes_except_last_can_be_skipped() {
+    fn all_but_the_last_body_byte_can_be_skipped() {
         let mut exchanges = Exchanges::default();
         assert_eq!(exchanges.unseen(Side::Client), 0);
         exchanges.on_request_bytes(b"POST / HTTP/1.1\r\nContent-Length: 1000000\r\n\r\nab");

@@ -212,10 +212,10 @@ mod tests {
             [1, 2, 2].iter().filter_map(|client| permits.flow(ip(*client))).collect();
         flows[0].keep();
         let mut fourth = permits.flow(ip(2)).unwrap();
-        assert!(is_lost(&mut flows[1]), "the first flow is established");
+        assert!(is_lost(&mut flows[1]), "the oldest unestablished flow should be evicted");
         assert!(!is_lost(&mut flows[0]) && !is_lost(&mut flows[2]));
         flows[1].keep();
-        assert!(!flows[1].is_kept(), "the flow was established after its eviction");
+        assert!(!flows[1].is_kept(), "an evicted flow should not become established");
         flows[2].keep();
         fourth.keep();
         tokio::time::advance(RENEW_INTERVAL).await;
@@ -223,7 +223,7 @@ mod tests {
         let fifth = permits.flow(ip(3)).unwrap();
         assert!(
             is_lost(&mut fourth),
-            "if all are established, the longest idle flow of the largest client is evicted"
+            "if all flows are established, the largest client should lose its longest-idle flow"
         );
         assert!(!is_lost(&mut flows[0]) && !is_lost(&mut flows[2]));
         assert_eq!(permits.evicted(), 2);
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn empty_resolves_only_after_all_connections_close() {
+    async fn waiting_until_empty_ends_only_after_all_connections_close() {
         let permits = Permits::new(16);
         assert_eq!((permits.open_max, permits.flows.available_permits()), (6, 4));
         let one = permits.connection(ip(1).into()).unwrap();

@@ -170,11 +170,15 @@ mod tests {
     /// payload length.
     fn read_v4(packet: &[u8]) -> (SocketAddr, SocketAddr, u16) {
         assert_eq!(packet[..2], [3, 3]);
-        assert_eq!((checksum(packet), checksum(&packet[8..28])), ([0, 0], [0, 0]), "the checksums are valid");
+        assert_eq!(
+            (checksum(packet), checksum(&packet[8..28])),
+            ([0, 0], [0, 0]),
+            "both checksums should be valid"
+        );
         let ip = &packet[8..];
         assert_eq!((ip[0], ip[9]), (0x45, 17));
         let number = |at: usize| u16::from_be_bytes([ip[at], ip[at + 1]]);
-        assert_eq!(number(2), number(24) + 20, "the IP length includes the payload length");
+        assert_eq!(number(2), number(24) + 20, "the IP length should include the payload length");
         let address =
             |at: usize, port| SocketAddr::from(([ip[at], ip[at + 1], ip[at + 2], ip[at + 3]], number(port)));
         (address(12, 20), address(16, 22), number(24) - 8)
@@ -198,7 +202,7 @@ mod tests {
         assert_eq!((packet[8] >> 4, packet[14], packet.len()), (6, 17, 8 + 40 + 8));
         assert_eq!((&packet[16..32], &packet[32..48]), (&from.octets()[..], &to.octets()[..]));
         assert_eq!(packet[48..], [0, 7, 0, 9, 0, 12, 0, 0]);
-        assert_eq!(packet[12..14], [0, 12], "the IP length includes the payload length");
+        assert_eq!(packet[12..14], [0, 12], "the IP length should include the payload length");
     }
 
     #[test]

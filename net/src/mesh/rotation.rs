@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moving_keep_alive_connections_between_tasks_is_rate_limited() {
+    fn rebalancing_of_keep_alive_connections_is_rate_limited() {
         let (rotation, now) = (Rotation::default(), Instant::now());
         let allowed = |at| (0..5_000).filter(|_| rotation.may_move(at)).count();
         assert_eq!([allowed(now), allowed(now + Duration::from_secs(1))], [1_000, 500]);

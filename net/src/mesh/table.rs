@@ -229,7 +229,7 @@ mod tests {
             assert_eq!(
                 (&table.ports, &table.routes, &table.here),
                 (&fresh.ports, &fresh.routes, &fresh.here),
-                "after {service} {ports:?}"
+                "the table should match a rebuilt one after updating {service} {ports:?}"
             );
         }
         assert_eq!(table.ports.keys().map(|(_, number)| *number).collect::<Vec<_>>(), [80, 83, 84]);

@@ -356,7 +356,11 @@ mod tests {
             ("172.17.0.3:5000", "172.17.0.2:80", false),
         ];
         for (client, container, expected) in cases {
-            assert_eq!(fits(to(client), server, to(container)), expected, "{client} to {container}");
+            assert_eq!(
+                fits(to(client), server, to(container)),
+                expected,
+                "unexpected result for client {client} and container {container}"
+            );
         }
     }
 }

@@ -507,10 +507,10 @@ mod tests {
         let pass = |datagram: &Bytes| enqueue(&flows, key, datagram.clone(), &counters);
         let (short, long) = (Bytes::from_static(b"a"), Bytes::from(vec![0; QUEUE.1 / 4]));
         assert!((0..QUEUE.0 + 2).all(|_| pass(&short).is_none()));
-        assert_eq!(dropped(), 2, "too many");
+        assert_eq!(dropped(), 2, "datagrams over the count limit should be dropped");
         while rx.try_recv().is_ok() {}
         assert!((0..7).all(|_| pass(&long).is_none()));
-        assert_eq!(dropped(), 5, "too long together");
+        assert_eq!(dropped(), 5, "datagrams over the byte limit should be dropped");
         drop(rx);
         // A datagram for a closed flow is returned so that it can start a new flow.
         assert_eq!((pass(&short), dropped()), (Some(short.clone()), 5));
@@ -602,7 +602,7 @@ mod tests {
         assert_eq!(
             (deadline.at(), deadline.ended()),
             (last, Ended::Left),
-            "active traffic still moves to another task"
+            "a draining flow should end even if it is still active"
         );
     }
 }

@@ -284,13 +284,13 @@ mod tests {
         advance(REPLY_TIMEOUT * BACKOFF_FACTOR).await;
         assert!(
             !probe.record_send() && !probe.on_response(SourceAddress::Host),
-            "the probe had already been resolved"
+            "a resolved probe should ignore later sends and responses"
         );
         assert_eq!(probe.source, SourceAddress::Client);
         let mut direct = SourceProbe::new(SourceAddress::Host);
         assert!(
             !direct.record_send() && !direct.on_response(SourceAddress::Host),
-            "there was no probe to resolve"
+            "a flow that starts with the host's address should not probe"
         );
         advance(REPLY_TIMEOUT * BACKOFF_FACTOR).await;
         assert!(!direct.record_send());
@@ -307,7 +307,7 @@ mod tests {
         assert!(!probe.record_send());
         assert!(probe.on_response(SourceAddress::Host));
         advance(REPLY_TIMEOUT).await;
-        assert!(!probe.record_send(), "the probe had already been resolved");
+        assert!(!probe.record_send(), "a resolved probe should ignore later sends");
     }
 
     #[tokio::test(start_paused = true)]
@@ -327,9 +327,9 @@ mod tests {
         assert_eq!(
             (as_client, as_host),
             (2_992, 8),
-            "25 minutes, with two 2-second probes using the host's address"
+            "expected only two 2-second probes from the host's address in 25 minutes"
         );
-        assert!(probe.on_response(SourceAddress::Client), "a late response counts");
+        assert!(probe.on_response(SourceAddress::Client), "a late response should still resolve the probe");
     }
 
     #[tokio::test(start_paused = true)]
@@ -370,7 +370,7 @@ mod tests {
         assert_eq!(first.ip().to_string(), "127.0.0.2");
         advance(REPLY_TIMEOUT).await;
         let second = seen(&task, &mut upstream).await;
-        assert_eq!(second.ip().to_string(), "127.0.0.1", "the host's address is tried");
+        assert_eq!(second.ip().to_string(), "127.0.0.1", "the host's address should be tried next");
         assert_eq!(clients.found(id, Protocol::Udp), None);
         // A late reply on the first socket is delivered and makes the choice final.
         task.send_to(b"late", first).await.unwrap();
@@ -398,7 +398,7 @@ mod tests {
         task.send_to(b"here", direct).await.unwrap();
         assert_eq!(upstream.receive().await.unwrap(), "here");
         assert_eq!(clients.found(id, Protocol::Udp), Some(SourceAddress::Host));
-        assert_eq!(clients.found(id, Protocol::Tcp), None, "TCP connections probe independently");
+        assert_eq!(clients.found(id, Protocol::Tcp), None, "the UDP probe result should not apply to TCP");
         assert_eq!(seen(&task, &mut upstream).await, direct);
     }
 }

@@ -126,14 +126,18 @@ mod tests {
         let leader = Arc::new(FakeLeader::default());
         let (wake_requests, hold) = (WakeRequests::new(leader.clone()), Duration::from_secs(30));
         let all = || futures_util::future::join_all((0..100).map(|_| wake_requests.hold(WEB, UNKNOWN)));
-        assert_eq!(all().await, [Some(UNKNOWN); 100], "long enough for a leader election");
+        assert_eq!(
+            all().await,
+            [Some(UNKNOWN); 100],
+            "clients should be held long enough for a leader election"
+        );
         *leader.response.lock() = Some(Some(hold));
         assert_eq!((all().await, leader.times.load(Ordering::Relaxed)), (vec![Some(UNKNOWN); 100], 1));
         tokio::time::advance(RETRY_INTERVAL).await;
         assert_eq!((all().await, leader.times.load(Ordering::Relaxed)), (vec![Some(hold); 100], 2));
         *leader.response.lock() = None;
         tokio::time::advance(REQUEST_INTERVAL).await;
-        assert_eq!(all().await, [Some(hold); 100], "the previous leader's response is cached");
+        assert_eq!(all().await, [Some(hold); 100], "the previous leader's response should stay cached");
         *leader.response.lock() = Some(None);
         tokio::time::advance(REQUEST_INTERVAL).await;
         assert_eq!(all().await, [None; 100]);
@@ -152,7 +156,10 @@ mod tests {
         drop(scanner);
         assert!(!should_wake(&accepted, true).await);
         let (mut client, accepted) = connect().await;
-        assert!(should_wake(&accepted, true).await, "the client waits for the server's greeting");
+        assert!(
+            should_wake(&accepted, true).await,
+            "a client waiting for the server's greeting should wake the service"
+        );
         client.write_all(b"GET").await.unwrap();
         assert!(should_wake(&accepted, true).await && should_wake(&accepted, false).await);
         let (client, accepted) = connect().await;

@@ -136,7 +136,9 @@ fn all(socket: &Socket, until: Instant, mut visit: impl FnMut(Flow)) -> io::Resu
             return Ok(());
         }
         if count == 0 || seen > FLOWS_MAX || Instant::now() > until {
-            return Err(io::Error::other("too many conntrack entries to scan"));
+            return Err(io::Error::other(
+                "incomplete conntrack scan: too many entries, a timeout or an empty read",
+            ));
         }
     }
 }
@@ -246,7 +248,7 @@ mod tests {
                 .concat();
         assert_eq!(read.name, name);
         let (_, tcp) = next_message(&mut rest).unwrap();
-        assert_eq!(read_flow(tcp), None, "TCP connections are not affected");
+        assert_eq!(read_flow(tcp), None, "established TCP connections should be skipped");
         assert_eq!(next_message(&mut rest).map(|(kind, _)| kind), Some(DONE));
         assert_eq!(next_message(&mut rest), None);
     }
@@ -268,7 +270,11 @@ mod tests {
         for (elapsed, deleted) in [(Duration::ZERO, 0), (HANDSHAKE_GRACE / 2, 0), (HANDSHAKE_GRACE, 1)] {
             let due;
             (due, handshakes) = handshakes.take_due(parsed(&attempt), start + elapsed);
-            assert_eq!((due.len(), handshakes.is_empty()), (deleted, deleted == 1), "after {elapsed:?}");
+            assert_eq!(
+                (due.len(), handshakes.is_empty()),
+                (deleted, deleted == 1),
+                "expected {deleted} deletions after {elapsed:?}"
+            );
         }
     }
 

@@ -1,4 +1,4 @@
-//! Installs overlay rules, routes and proxy neighbour entries in the kernel and restores them if
+//! Installs overlay rules, routes and proxy neighbor entries in the kernel and restores them if
 //! they are removed.
 
 use std::collections::BTreeSet;

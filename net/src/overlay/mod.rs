@@ -575,7 +575,7 @@ fn ready(
     Ok(())
 }
 
-/// Installs the rules, routes and neighbour entries in the kernel.
+/// Installs the rules, routes and neighbor entries in the kernel.
 fn put(
     inner: &OverlayState,
     kernel: &mut Kernel,

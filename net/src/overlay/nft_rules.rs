@@ -1,4 +1,4 @@
-//! Pure functions that compute this host's nftables rules, routes and neighbour entries from the
+//! Pure functions that compute this host's nftables rules, routes and neighbor entries from the
 //! local state and the overlay table.
 
 use std::collections::{BTreeMap, BTreeSet};

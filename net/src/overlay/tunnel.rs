@@ -388,7 +388,7 @@ pub(crate) fn fuzz(data: &[u8], cut: usize) {
             let Ok(packet) = packet else { return };
             let _ = ends(packet);
         }
-        assert!(bytes.is_empty(), "an incomplete packet must be buffered");
+        assert!(bytes.is_empty(), "the decoder should consume all input, even an incomplete packet");
     }
 }
 
@@ -410,9 +410,9 @@ mod tests {
                 while let Some(packet) = decoder.next(&mut bytes) {
                     taken.push(packet.unwrap().to_vec());
                 }
-                assert!(bytes.is_empty(), "an incomplete packet remains in the buffer");
+                assert!(bytes.is_empty(), "no input should be left unconsumed");
             }
-            assert!(taken == packets, "cut at {cut}");
+            assert!(taken == packets, "the packets should be reassembled when split at {cut}");
         }
     }
 
@@ -426,7 +426,7 @@ mod tests {
                 for mut bytes in sent.chunks(cut) {
                     refused |= decoder.next(&mut bytes) == Some(Err(()));
                 }
-                assert!(refused, "{length}, cut at {cut}");
+                assert!(refused, "length {length} should be rejected when split at {cut}");
             }
         }
     }

@@ -331,7 +331,11 @@ mod tests {
             |der: &[u8]| x509_parser::parse_x509_certificate(der).unwrap().1.subject().as_raw().to_vec();
         let certified = one.cross_sign(&other, now, now.plus(ROOT_VALIDITY)).unwrap();
         assert_eq!(subject(&certified), subject(&other.cert_der));
-        assert_ne!(subject(&one.cert_der), subject(&root(1).unwrap().cert_der), "two roots of one cluster");
+        assert_ne!(
+            subject(&one.cert_der),
+            subject(&root(1).unwrap().cert_der),
+            "two roots of one cluster should have different subjects"
+        );
     }
 
     #[test]

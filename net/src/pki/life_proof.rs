@@ -54,13 +54,17 @@ mod tests {
         let proof = sign(&living, &[7; 16]).unwrap();
         let signer = |challenge, proof: &NodeSignature| signer(&leader, challenge, proof, NOW);
         assert_eq!(signer(&[7; 16], &proof), Some(NodeId::from_u128(2)));
-        assert_eq!(signer(&[8; 16], &proof), None, "a response to another challenge");
+        assert_eq!(signer(&[8; 16], &proof), None, "a proof for another challenge should be rejected");
         let signed_by_liar = sign(&malicious, &[7; 16]).unwrap();
         let forged = NodeSignature { signature: signed_by_liar.signature.clone(), ..proof };
-        assert_eq!(signer(&[7; 16], &forged), None, "another node's signature");
+        assert_eq!(signer(&[7; 16], &forged), None, "another node's signature should be rejected");
         assert_eq!(signer(&[7; 16], &signed_by_liar), Some(NodeId::from_u128(3)));
         let foreign_signed = sign(&node(&others, 2), &[7; 16]).unwrap();
-        assert_eq!(signer(&[7; 16], &foreign_signed), None, "issued by another CA");
+        assert_eq!(
+            signer(&[7; 16], &foreign_signed),
+            None,
+            "a certificate from another CA should be rejected"
+        );
         let garbage = NodeSignature { certificate: vec![1, 2, 3], signature: Vec::new() };
         assert_eq!(signer(&[7; 16], &garbage), None);
     }

@@ -243,7 +243,10 @@ mod tests {
         assert!(trusts(&elsewhere, &moved) && trusts(&moved, &elsewhere));
         let after = node(4, &next.ca, None);
         assert!(trusts(&moved, &after) && trusts(&after, &moved) && !trusts(&after, &before));
-        assert!(!trusts(&after, &node(1, &first, Some(&second))), "anything signed with the old key");
+        assert!(
+            !trusts(&after, &node(1, &first, Some(&second))),
+            "certificates signed with the old key should no longer be trusted"
+        );
         assert_eq!(split(after.root()).unwrap().len(), 1);
     }
 
@@ -254,11 +257,17 @@ mod tests {
         let (before, moved, after) =
             (node(1, &first, None), node(1, &first, Some(&next)), node(1, &next.ca, None));
         assert!(moved.follows(&before) && after.follows(&moved) && node(1, &first, None).follows(&moved));
-        assert!(!after.follows(&before), "the next root without its cross-signed certificate");
-        assert!(!node(2, &first, Some(&next)).follows(&before), "another node's certificate");
+        assert!(
+            !after.follows(&before),
+            "the next root should be rejected without its cross-signed certificate"
+        );
+        assert!(
+            !node(2, &first, Some(&next)).follows(&before),
+            "another node's certificate should be rejected"
+        );
         let foreign = present();
         let smuggled = moved.trusting([&first.cert_der[..], &foreign.cert_der].concat()).unwrap();
-        assert!(!smuggled.follows(&before), "a root that is not cross-signed");
+        assert!(!smuggled.follows(&before), "a root that is not cross-signed should be rejected");
     }
 
     /// Returns a self-signed CA certificate in PEM format, as a user would supply it.
@@ -271,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn user_ca_is_accepted_or_rejected_with_reason() {
+    fn valid_user_ca_is_accepted_and_invalid_one_is_rejected_with_a_reason() {
         let first = present();
         let next =
             |cert: &str, key: &str| next_root(&first, CLUSTER, Some(SuppliedRoot { cert, key }), NOW, 0);
@@ -281,7 +290,7 @@ mod tests {
             let moved = node(2, &first, change.next.as_ref());
             assert!(trusts(&node(1, &first, None), &moved));
             let later = next_root(&change.next.unwrap().ca, CLUSTER, None, NOW, 0).unwrap();
-            assert!(later.next.is_some(), "the new root can be rotated too");
+            assert!(later.next.is_some(), "it should be possible to rotate the new root too");
         }
         let (key, other) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
         let good = given(&key, |_| ());

@@ -100,12 +100,12 @@ mod tests {
     fn long_sleeps_align_to_slots_and_never_end_late() {
         let at = |now, pause| {
             let end = earlier(ms(now), ms(now + pause));
-            assert!(end <= ms(now + pause), "late");
+            assert!(end <= ms(now + pause), "the sleep should not end late");
             (end + TIMER_MARGIN).as_millis()
         };
         assert_eq!([100, 120, 150, 300].map(|pause| at(10, pause)), [64, 128, 128, 256]);
         assert_eq!([at(64, 100), at(70, 100), at(100, 200)], [128, 128, 256]);
-        assert_eq!(at(10, 20), 30, "a short timer is not rounded");
+        assert_eq!(at(10, 20), 30, "a short timer should not be rounded");
         assert_eq!(at(3, 3_600_000), 3_599_872);
     }
 
@@ -119,8 +119,16 @@ mod tests {
                     now = earlier(now, now + ms(pause)) + Duration::from_micros(900);
                 }
                 let next = earlier(now, now + ms(pause)) + Duration::from_micros(900);
-                assert_eq!(next.as_millis() - now.as_millis(), period, "{pause} from {begin}");
-                assert_eq!(now.as_millis() % period.min(256), 0, "{pause} from {begin}");
+                assert_eq!(
+                    next.as_millis() - now.as_millis(),
+                    period,
+                    "expected a steady period (pause {pause}, start {begin})"
+                );
+                assert_eq!(
+                    now.as_millis() % period.min(256),
+                    0,
+                    "expected a slot boundary (pause {pause}, start {begin})"
+                );
             }
         }
     }
@@ -129,7 +137,7 @@ mod tests {
     fn deferrable_timer_rounds_up_to_next_slot() {
         for (due, end) in [(1, 64), (64, 128), (100, 128), (127, 128), (130, 192)] {
             let found = later(ms(due));
-            assert!(found >= ms(due), "early");
+            assert!(found >= ms(due), "the timer should not fire early");
             assert_eq!((found + TIMER_MARGIN).as_millis(), end);
         }
     }

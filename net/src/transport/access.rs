@@ -169,8 +169,14 @@ mod tests {
     fn only_managers_may_use_raft_and_control() {
         for kind in Kind::ALL.iter().filter(|k| matches!(k.protocol(), Protocol::Raft | Protocol::Control)) {
             for protocol in Protocol::ALL {
-                assert!(!allowed(Some(Role::Worker), protocol, *kind), "{kind:?} on {protocol:?}");
-                assert!(!allowed(None, protocol, *kind), "{kind:?} on {protocol:?}");
+                assert!(
+                    !allowed(Some(Role::Worker), protocol, *kind),
+                    "a worker should not be allowed to send {kind:?} on {protocol:?}"
+                );
+                assert!(
+                    !allowed(None, protocol, *kind),
+                    "an anonymous peer should not be allowed to send {kind:?} on {protocol:?}"
+                );
             }
             assert!(allowed(Some(Role::Manager), kind.protocol(), *kind));
         }
@@ -181,7 +187,11 @@ mod tests {
         for protocol in Protocol::ALL {
             for kind in Kind::ALL {
                 let open = protocol == Protocol::Join && matches!(kind, Kind::Hello | Kind::Join);
-                assert_eq!(allowed(None, protocol, *kind), open, "{kind:?} on {protocol:?}");
+                assert_eq!(
+                    allowed(None, protocol, *kind),
+                    open,
+                    "an anonymous peer should only be able to join ({kind:?} on {protocol:?})"
+                );
             }
         }
     }
@@ -203,7 +213,10 @@ mod tests {
         for protocol in Protocol::ALL {
             let on_all = |kind: &Kind| matches!(kind, Kind::Hello | Kind::Reauthenticate);
             for kind in Kind::ALL.iter().filter(|k| !on_all(k) && k.protocol() != protocol) {
-                assert!(!allowed(Some(Role::Manager), protocol, *kind), "{kind:?} on {protocol:?}");
+                assert!(
+                    !allowed(Some(Role::Manager), protocol, *kind),
+                    "{kind:?} should not be allowed on {protocol:?}"
+                );
             }
         }
     }

@@ -153,6 +153,6 @@ mod tests {
         drop(one);
         assert!(again.last(from(1)).is_some());
         drop((again, other));
-        assert!(all.0.lock().is_empty(), "unauthenticated peers are not recorded");
+        assert!(all.0.lock().is_empty(), "unauthenticated peers should not be recorded");
     }
 }

@@ -553,7 +553,7 @@ mod tests {
     use crate::transport::STREAMS_MAX;
 
     #[test]
-    fn stream_limit_doubles_at_half_use_up_to_maximum() {
+    fn stream_limit_doubles_when_half_used_until_it_reaches_the_maximum() {
         let grown =
             |open, now, most| StreamLimit { now, most }.grown(open).map(|stream_limit| stream_limit.now);
         assert_eq!(grown(0, 256, STREAMS_MAX), None);
@@ -561,6 +561,6 @@ mod tests {
         assert_eq!(grown(128, 256, STREAMS_MAX), Some(512));
         assert_eq!(grown(STREAMS_MAX - 2, STREAMS_MAX - 1, STREAMS_MAX), Some(STREAMS_MAX));
         assert_eq!(grown(STREAMS_MAX, STREAMS_MAX, STREAMS_MAX), None);
-        assert_eq!(grown(4, 4, 4), None, "no evidence yet that a higher limit is needed");
+        assert_eq!(grown(4, 4, 4), None, "a limit at its maximum should not grow");
     }
 }

@@ -78,7 +78,11 @@ pub async fn each_role_can_send_only_allowed_kinds(test_net: Arc<dyn TestNetwork
         let (caller, _) = world.node(2, role);
         for kind in Kind::ALL {
             let result = send(&caller, &to, *kind).await;
-            assert_eq!(result.is_ok(), may(role, *kind), "{role} sends {kind:?}: {result:?}");
+            assert_eq!(
+                result.is_ok(),
+                may(role, *kind),
+                "unexpected result when a {role} sends {kind:?}: {result:?}"
+            );
             if result.is_ok() { allowed += 1 } else { denied += 1 }
         }
     }
@@ -96,8 +100,11 @@ pub async fn call_rate_limit_is_per_node_and_kind(test_net: Arc<dyn TestNetwork>
             ended => break ended,
         }
     };
-    assert!(matches!(rejection, Err(CallError::Rejected(_))), "after {responded}: {rejection:?}");
-    assert!(responded >= 20, "only {responded}");
+    assert!(
+        matches!(rejection, Err(CallError::Rejected(_))),
+        "expected a rejection after {responded} responses, got {rejection:?}"
+    );
+    assert!(responded >= 20, "expected at least 20 responses before the rejection, got {responded}");
     send(&noisy, &to, Kind::Probe).await.unwrap();
     send(&other, &to, Kind::Renew).await.unwrap();
 }
@@ -106,7 +113,7 @@ async fn assert_all_rejected(world: &World, who: &str, credentials: Arc<Credenti
     let (caller, _) = world.endpoint(Some(credentials));
     for kind in Kind::ALL {
         let result = send(&caller, to, *kind).await;
-        assert!(result.is_err(), "{who} could send {kind:?}");
+        assert!(result.is_err(), "{who} should not be able to send {kind:?}");
     }
 }
 
@@ -147,7 +154,7 @@ pub async fn join_requires_manager_with_pinned_root(test_net: Arc<dyn TestNetwor
     let pin = world.pin();
     assert!(
         caller.join_call(to.addr, pin, Kind::Join, vec![1], WAIT).await.is_err(),
-        "a worker poses as manager"
+        "a worker should not be able to pose as a manager"
     );
 }
 
@@ -174,7 +181,11 @@ pub async fn worker_cannot_serve_requests_meant_for_managers(test_net: Arc<dyn T
                         | Kind::ContainerCall
                 );
                 let is_fine = between_nodes && (to.node_id.is_some() || kind.protocol() == Protocol::Gossip);
-                assert_eq!(result.is_ok(), is_fine, "{role} sends {kind:?} to a worker: {result:?}");
+                assert_eq!(
+                    result.is_ok(),
+                    is_fine,
+                    "unexpected result when a {role} sends {kind:?} to a worker: {result:?}"
+                );
             }
         }
     }
@@ -210,7 +221,10 @@ pub async fn dial_fails_if_certificate_names_another_node(test_net: Arc<dyn Test
     let (_manager, to) = world.node(1, Role::Manager);
     let (caller, _) = world.node(2, Role::Manager);
     let wrong = Peer { node_id: Some(NodeId::from_u128(3)), ..to };
-    assert!(send(&caller, &wrong, Kind::RaftVote).await.is_err(), "a peer with another node ID was accepted");
+    assert!(
+        send(&caller, &wrong, Kind::RaftVote).await.is_err(),
+        "a peer with the wrong node ID should be rejected"
+    );
     let any_manager = Peer { node_id: None, ..to };
     send(&caller, &any_manager, Kind::RaftVote).await.unwrap();
 }
@@ -222,7 +236,9 @@ pub async fn removed_node_is_disconnected_and_rejected(test_net: Arc<dyn TestNet
     let (_tx, mut rx) = caller.open(&to, Kind::Session, vec![], WAIT).await.unwrap();
     let started_at = Instant::now();
     manager.set_banned(BTreeSet::from([NodeId::from_u128(2)]));
-    let end = tokio::time::timeout(Duration::from_secs(2), rx.recv()).await.expect("disconnected within 2 s");
+    let end = tokio::time::timeout(Duration::from_secs(2), rx.recv())
+        .await
+        .expect("the peer should be disconnected within 2 s");
     assert!(!matches!(end, Ok(Some(_))), "{end:?}");
     assert!(started_at.elapsed() < Duration::from_secs(2));
     for _ in 0..3 {
@@ -274,7 +290,9 @@ pub async fn ca_rotation_keeps_streams_and_disconnects_old_root_peers(test_net: 
             send(&manager, &back, Kind::RaftVote).await.unwrap();
         }
     }
-    let end = tokio::time::timeout(Duration::from_secs(2), forged.recv()).await.expect("still connected");
+    let end = tokio::time::timeout(Duration::from_secs(2), forged.recv())
+        .await
+        .expect("the peer should be disconnected within 2 s");
     assert!(!matches!(end, Ok(Some(_))), "{end:?}");
     // The intruder now trusts the new root and accepts the manager, but its own certificate is
     // still rejected.
@@ -302,7 +320,7 @@ pub async fn old_connection_closes_after_renewal_and_last_stream(test_net: Arc<d
         while connections() != (most, most) {
             assert!(
                 started_at.elapsed() < Duration::from_secs(30),
-                "{:?} are open, and {most} are in use",
+                "expected {most} open connections on each side, got {:?}",
                 connections()
             );
             index_seen_by_peer(&caller, &to).await;
@@ -335,7 +353,7 @@ pub async fn caller_reconnects_quickly_after_peer_crash_and_restart(test_net: Ar
     while send(&caller, &to, Kind::RaftVote).await.is_err() {
         assert!(
             started_at.elapsed() < Duration::from_secs(3),
-            "the old connection is still considered alive"
+            "the old connection should be detected as dead within 3 s"
         );
     }
 }

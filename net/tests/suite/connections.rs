@@ -73,7 +73,7 @@ async fn stream(near: &Arc<dyn Connection>, far: &Arc<dyn Connection>) -> (Strea
 }
 
 async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
-    timeout(TEST_TIMEOUT, work).await.expect("timed out")
+    timeout(TEST_TIMEOUT, work).await.expect("the operation should finish before the test timeout")
 }
 
 async fn waits<T>(work: impl Future<Output = T>) -> bool {
@@ -86,7 +86,7 @@ async fn until(most: Duration, what: &str, mut holds: impl FnMut() -> bool) {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(most, wait).await.unwrap_or_else(|_| panic!("timed out: {what}"));
+    timeout(most, wait).await.unwrap_or_else(|_| panic!("expected before the timeout: {what}"));
 }
 
 async fn all(rx: &mut Box<dyn Rx>) -> Result<Vec<u8>, String> {
@@ -132,7 +132,7 @@ pub async fn stream_delivers_data_in_order_then_eof(test_net: Arc<dyn TestNetwor
     };
     let ((), read) = with_timeout(async { tokio::join!(write, all(&mut far_rx)) }).await;
     assert_eq!(read.unwrap(), written);
-    assert_eq!(with_timeout(far_rx.read()).await, Ok(None), "EOF is returned again");
+    assert_eq!(with_timeout(far_rx.read()).await, Ok(None), "reading after EOF should return EOF again");
 }
 
 pub async fn dropping_sender_finishes_only_its_direction(test_net: Arc<dyn TestNetwork>) {
@@ -182,7 +182,7 @@ pub async fn write_blocks_until_peer_reads(test_net: Arc<dyn TestNetwork>) {
     let mut written = 0;
     while !waits(tx.write(piece.clone().into())).await {
         written += piece.len();
-        assert!(written < 64 << 20, "writes never block");
+        assert!(written < 64 << 20, "writes should eventually block");
     }
     let read = async {
         let mut read = 0;
@@ -245,7 +245,10 @@ pub async fn open_blocks_at_stream_limit(test_net: Arc<dyn TestNetwork>) {
     assert!(waits(pair.near.open()).await);
     // Stream credit is returned in batches, so close many streams.
     far.truncate(STREAMS_MAX / 2);
-    assert!(waits(pair.near.open()).await, "the streams are closed on only one side");
+    assert!(
+        waits(pair.near.open()).await,
+        "streams closed on only one side should still count toward the limit"
+    );
     near.truncate(STREAMS_MAX / 2);
     with_timeout(pair.near.open()).await.unwrap();
 }
@@ -290,7 +293,7 @@ pub async fn connection_closes_when_last_handle_is_dropped(test_net: Arc<dyn Tes
     let Pair { near, far, worker, .. } = pair(&test_net).await;
     let ((mut tx, rx), (_far_tx, mut far_rx)) = stream(&near, &far).await;
     drop(near);
-    assert!(waits(far.accept()).await, "an open stream keeps the connection alive");
+    assert!(waits(far.accept()).await, "an open stream should keep the connection alive");
     tx.write(vec![5].into()).await.unwrap();
     assert_eq!(with_timeout(far_rx.read()).await.unwrap().unwrap(), [5].as_slice());
     drop((tx, rx));
@@ -324,7 +327,7 @@ pub async fn server_without_certificate_accepts_no_connections(test_net: Arc<dyn
     let at = pair.manager.local_addr().unwrap();
     pair.manager.set_server(None).unwrap();
     let mut dialled = pair.worker.dial(dial(at, credentials));
-    assert!(waits(&mut dialled).await, "no peer responds");
+    assert!(waits(&mut dialled).await, "the dial should stay pending while no peer responds");
     // Existing connections keep working.
     stream(&pair.near, &pair.far).await;
     pair.manager.set_server(Some(&pair.world.credentials(1, Role::Manager))).unwrap();
@@ -359,7 +362,7 @@ pub async fn dead_peer_is_detected(test_net: Arc<dyn TestNetwork>) {
     scope.abort();
     test_net.killed(at, Box::new((theirs, far, manager))).await;
     tx.write(vec![1].into()).await.unwrap();
-    let why = timeout(SILENCE, rx.read()).await.expect("the lost connection is detected");
+    let why = timeout(SILENCE, rx.read()).await.expect("the lost connection should be detected");
     assert!(why.is_err(), "{why:?}");
     assert!(matches!(near.closed(), Some(Closed::Broken(_))), "{:?}", near.closed());
     until(TEST_TIMEOUT, "no connection is open", || worker.open_connections() == 0).await;

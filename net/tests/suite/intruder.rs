@@ -26,18 +26,18 @@ impl Intruder {
         let speaker =
             Speaker::member(world.transport(Scope::new(), None), credentials, Protocol::Gossip, to.addr)
                 .await;
-        Self(speaker.expect("the intruder was rejected"))
+        Self(speaker.expect("the intruder should be able to connect"))
     }
 
     async fn send(&self, message: Vec<u8>) {
-        assert!(self.0.send(message).await, "the node's gossip stopped accepting messages");
+        assert!(self.0.send(message).await, "the node's gossip should keep accepting messages");
     }
 
     /// Sends a SYN and waits for the SYN-ACK.
     async fn request(&self, message: Vec<u8>) {
         self.send(message).await;
-        let response = self.0.response().await.expect("the node's gossip stopped responding");
-        assert_eq!(response[3], 1, "invalid response to a digest");
+        let response = self.0.response().await.expect("the node's gossip should keep responding");
+        assert_eq!(response[3], 1, "the response to a digest should be a SynAck");
     }
 }
 

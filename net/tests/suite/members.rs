@@ -72,7 +72,9 @@ pub(super) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), wait).await.unwrap_or_else(|_| panic!("timed out: {what}"));
+    tokio::time::timeout(Duration::from_secs(20), wait)
+        .await
+        .unwrap_or_else(|_| panic!("expected before the timeout: {what}"));
 }
 
 pub async fn gossip_spreads_joins_role_changes_and_failures(test_net: Arc<dyn TestNetwork>) {
@@ -94,10 +96,10 @@ pub async fn gossip_spreads_joins_role_changes_and_failures(test_net: Arc<dyn Te
     until("all members detect the failure", || nodes.iter().all(|node| node.alive() == [1, 2, 3])).await;
     assert!(
         nodes[0].membership.view().iter().any(|member| member.node_id.as_u128() == 4),
-        "dead members remain known"
+        "dead members should remain in the view"
     );
     let (one, other) = (nodes[0].membership.view(), nodes[0].membership.view());
-    assert!(Arc::ptr_eq(&one, &other), "the same slice is returned while nothing changes");
+    assert!(Arc::ptr_eq(&one, &other), "an unchanged view should return the same slice");
 }
 
 pub async fn restarted_member_rejoins_with_new_incarnation(test_net: Arc<dyn TestNetwork>) {

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn stopping_container_causes_no_raw_exception() {
+    fn stopping_a_container_does_not_add_a_raw_table_exception() {
         let needs_rule = |listings: [&str; 2]| {
             let tables = listings.map(|text| Table { tool: "iptables", name: "raw", listing: text.into() });
             let mut tables = tables.into_iter();
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn raw_exception_is_needed_only_for_untrusted_overlay_bridges() {
+    fn raw_drop_rule_on_shoal_bridge_blocks_tunnel_unless_accept_rule_precedes_it() {
         let accept = "-A PREROUTING -d 10.128.0.3/32 -i shoal0 -j ACCEPT\n";
         let drop = "-A PREROUTING -d 10.128.0.3/32 ! -i shl-a -j DROP\n";
         let port = "-A PREROUTING -d 10.128.0.4/32 ! -i shl-b -p tcp -m tcp --dport 80 -j DROP\n";

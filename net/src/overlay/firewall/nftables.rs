@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn only_denying_firewall_chains_get_exceptions() {
+    fn exceptions_are_added_only_to_chains_that_deny_traffic() {
         assert!(changes("ip filter", "input", "drop", &[]).starts_with("insert rule ip filter input "));
         assert_eq!(changes(FIREWALLD, "filter_INPUT", "accept", &["jump zones"]).lines().count(), 2);
         assert_eq!(changes("inet filter", "input", "accept", &["counter"]), "");
