@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn gossiped_and_listed_addresses_are_both_tried() {
+    fn addresses_from_gossip_and_from_the_manager_list_are_both_tried() {
         let node_id = NodeId::from_u128(5);
         let [gossiped, listed] = [1, 5].map(|last| SocketAddr::from(([10, 0, 0, last], 2377)));
         let addresses = PeerAddresses::default();
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_for_demotion_ends_when_node_leaves_manager_list() {
+    fn waiting_for_demotion_ends_when_the_node_leaves_the_list_of_managers() {
         let addresses = PeerAddresses::default();
         let list = |ids: &[u128]| {
             let manager = |id: &u128| ManagerAddr { node_id: NodeId::from_u128(*id), addr: String::new() };

@@ -528,7 +528,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn description_needs_valid_address_and_bounded_size() {
+    fn node_description_must_have_a_valid_address_and_fit_the_size_limit() {
         let check = |addr: &str, hostname: usize| {
             let (addr, hostname) = (addr.to_owned(), "a".repeat(hostname));
             check_description(&NodeDescription { addr, hostname, ..NodeDescription::default() }).is_ok()

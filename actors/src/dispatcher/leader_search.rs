@@ -59,14 +59,14 @@ mod tests {
     }
 
     #[test]
-    fn hint_is_followed_quickly_without_resetting_backoff() {
+    fn leader_hint_is_followed_quickly_without_resetting_the_backoff() {
         let mut search = LeaderSearch::new(TimeScale::default());
         let alternating_hints = [false, true, false, true, false, true, false];
         assert_eq!(pauses(&mut search, &alternating_hints), [20, 20, 40, 20, 80, 20, 160]);
     }
 
     #[test]
-    fn circular_hints_still_back_off() {
+    fn search_still_backs_off_when_hints_form_a_cycle() {
         let mut search = LeaderSearch::new(TimeScale::default());
         let attempts_per_minute = std::iter::from_fn(|| Some(search.pause(true)))
             .scan(Duration::ZERO, |passed, pause| {

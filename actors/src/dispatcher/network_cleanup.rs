@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn cleared_network_is_reported_once_and_others_are_polled() {
+    async fn each_network_is_polled_until_it_is_cleared_and_then_reported_once() {
         let (a, b) = (NetworkId::from_u128(1), NetworkId::from_u128(2));
         let host = Arc::new(Mutex::new(BTreeSet::from([b])));
         let scanned_host = Arc::clone(&host);

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn challenge_depends_on_term_number_node_and_secret() {
+    fn challenge_changes_when_any_of_its_inputs_changes() {
         let challenges = Challenges::new(&[1; 32]);
         let probe_peer = |term, number, node| challenges.challenge(term, number, NodeId::from_u128(node));
         let all = [probe_peer(1, 1, 1), probe_peer(2, 1, 1), probe_peer(1, 2, 1), probe_peer(1, 1, 2)];

@@ -348,7 +348,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn pending_joins_per_host_are_limited_until_first_session() {
+    async fn join_counts_towards_the_limit_of_its_host_until_the_node_opens_a_session() {
         let (mut state, mut awaited) = (State::default(), PendingJoins::default());
         let hosts = [IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2])];
         let ids: Vec<NodeId> = (0..=PENDING_JOINS_MAX as u128).map(NodeId::from_u128).collect();

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn engine_directory_is_measured_after_a_restart_without_the_engine() {
+    fn engine_directory_is_still_measured_if_the_engine_is_down_after_a_restart() {
         let data = tempfile::tempdir().unwrap();
         let (data, engine) = (data.path(), Path::new("/mnt/docker"));
         assert_eq!(directories(data, None), [data]);

@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn files_are_private_and_persist_until_wiped() {
+    async fn files_are_private_and_persist_until_they_are_wiped() {
         let dir = tempfile::tempdir().unwrap();
         let (stored, saved) = (credentials(), Saved { incarnation: 3, ..Saved::default() });
         let files = Files::new(dir.path(), None).unwrap();
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn encrypted_key_needs_key_ring_but_certificate_is_plain() {
+    async fn key_ring_is_needed_to_read_the_encrypted_key_but_not_the_certificate() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::new(dir.path(), None).unwrap();
         let (stored, disk) = (credentials(), Arc::new(FileDisk::open(dir.path()).unwrap()));
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn corrupt_file_error_includes_path() {
+    async fn error_for_a_corrupt_file_includes_its_path() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::new(dir.path(), None).unwrap();
         files.store(&credentials(), None).await.unwrap();

@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn corruption_that_passes_verification_leaves_records_intact() {
+    async fn records_are_intact_whenever_a_corrupted_file_passes_verification() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tasks");
         let records: Vec<_> = (1..20).map(|number| stored(number, TaskState::Running)).collect();

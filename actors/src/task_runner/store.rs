@@ -10,7 +10,7 @@ use shoal_core::task::BoxFuture;
 
 /// Error reading or writing the task records.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("task records {path}: {message}")]
+#[error("failed to access task records at {path}: {message}")]
 pub struct StoreError {
     pub path: String,
     /// Description of the cause.

@@ -41,7 +41,7 @@ async fn response(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, I
         _ => (404, json!({"message": "no such thing"}).to_string()),
     };
     let mut response = Response::new(Full::new(Bytes::from(body)));
-    *response.status_mut() = hyper::StatusCode::from_u16(status).expect("status");
+    *response.status_mut() = hyper::StatusCode::from_u16(status).expect("the status code should be valid");
     Ok(response)
 }
 
@@ -53,9 +53,9 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin) {
 
 /// Starts a server on a Unix socket in a temporary directory. Returns the directory and a client.
 fn unix() -> (tempfile::TempDir, Client) {
-    let dir = tempfile::tempdir().expect("tempdir");
+    let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let path = dir.path().join("x.sock");
-    let listener = UnixListener::bind(&path).expect("binds");
+    let listener = UnixListener::bind(&path).expect("the socket should bind");
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(serve(stream));
@@ -67,26 +67,28 @@ fn unix() -> (tempfile::TempDir, Client) {
 #[tokio::test]
 async fn error_status_returns_server_message() {
     let (_dir, client) = unix();
-    let error = client.post("/refused", &json!({})).await.expect_err("refused");
+    let error = client.post("/refused", &json!({})).await.expect_err("the request should fail");
     assert_eq!(error.to_string(), "name conflicts with an existing object");
     assert_eq!(CliError::from(error).code(), 1);
-    assert_eq!(client.get("/bare").await.expect_err("refused").to_string(), "bad gateway");
-    assert!(client.delete("/none").await.expect_err("missing").is_not_found());
+    assert_eq!(client.get("/bare").await.expect_err("the request should fail").to_string(), "bad gateway");
+    assert!(client.delete("/none").await.expect_err("the request should fail").is_not_found());
 }
 
 #[tokio::test]
 async fn empty_body_is_null_and_invalid_json_is_error() {
     let (_dir, client) = unix();
-    assert_eq!(client.post("/empty", &Value::Null).await.expect("fine"), Value::Null);
+    assert_eq!(client.post("/empty", &Value::Null).await.expect("the request should succeed"), Value::Null);
     assert!(matches!(client.get("/garbled").await, Err(ClientError::InvalidResponse { .. })));
 }
 
 #[tokio::test]
 async fn filters_are_percent_encoded() {
     let (_dir, client) = unix();
-    let response =
-        client.get(&format!("/echo?{}", filters(&[("label", &["a=b c", "é"])]))).await.expect("fine");
-    let query = response["query"].as_str().expect("query");
+    let response = client
+        .get(&format!("/echo?{}", filters(&[("label", &["a=b c", "é"])])))
+        .await
+        .expect("the request should succeed");
+    let query = response["query"].as_str().expect("the response should contain the query");
     assert_eq!(query, format!("filters={}", encode(r#"{"label":["a=b c","é"]}"#)));
     assert!(query.is_ascii() && !query.contains([' ', '"', '{']), "{query}");
 }
@@ -95,14 +97,14 @@ async fn filters_are_percent_encoded() {
 async fn slow_response_times_out() {
     let (_dir, client) = unix();
     let client = client.with_timeout(Duration::from_millis(50));
-    let error = client.get("/slow").await.expect_err("slow").to_string();
+    let error = client.get("/slow").await.expect_err("the request should time out").to_string();
     assert!(error.contains("no response within"), "{error}");
 }
 
 #[tokio::test]
 async fn unreachable_error_includes_host_and_hint() {
     let client = Client::new(Host::Unix("/nowhere/x.sock".into()), None);
-    let error = client.get("/info").await.expect_err("missing");
+    let error = client.get("/info").await.expect_err("the request should fail");
     assert!(error.is_unreachable());
     let text = error.to_string();
     assert!(text.contains("unix:///nowhere/x.sock") && text.contains("--host"), "{text}");
@@ -110,46 +112,49 @@ async fn unreachable_error_includes_host_and_hint() {
 
 /// Writes a CA, a certificate and a key to the files `NAME.ca`, `NAME.cert` and `NAME.key`.
 fn certificates(dir: &Path, issuer: &CertifiedIssuer<'_, KeyPair>, name: &str) -> TlsFiles {
-    let key = KeyPair::generate().expect("key");
-    let mut params = CertificateParams::new(vec!["localhost".into(), "127.0.0.1".into()]).expect("params");
+    let key = KeyPair::generate().expect("a key should be generated");
+    let mut params = CertificateParams::new(vec!["localhost".into(), "127.0.0.1".into()])
+        .expect("the certificate parameters should be valid");
     params.distinguished_name.push(rcgen::DnType::CommonName, name);
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let cert = params.signed_by(&key, issuer).expect("signed");
+    let cert = params.signed_by(&key, issuer).expect("the certificate should be signed");
     let path = |kind: &str| dir.join(format!("{name}.{kind}"));
-    std::fs::write(path("ca"), issuer.pem()).expect("write");
-    std::fs::write(path("cert"), cert.pem()).expect("write");
-    std::fs::write(path("key"), key.serialize_pem()).expect("write");
+    std::fs::write(path("ca"), issuer.pem()).expect("the file should be written");
+    std::fs::write(path("cert"), cert.pem()).expect("the file should be written");
+    std::fs::write(path("key"), key.serialize_pem()).expect("the file should be written");
     TlsFiles { ca: Some(path("ca")), cert: Some(path("cert")), key: Some(path("key")) }
 }
 
 fn new_ca(name: &str) -> CertifiedIssuer<'static, KeyPair> {
-    let mut params = CertificateParams::new(Vec::new()).expect("params");
+    let mut params = CertificateParams::new(Vec::new()).expect("the certificate parameters should be valid");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(rcgen::DnType::CommonName, name);
-    CertifiedIssuer::self_signed(params, KeyPair::generate().expect("key")).expect("self-signed")
+    CertifiedIssuer::self_signed(params, KeyPair::generate().expect("a key should be generated"))
+        .expect("the CA should sign its own certificate")
 }
 
 /// Starts a server that requires client certificates from `issuer` and returns its address.
 async fn tls_server(issuer: &CertifiedIssuer<'_, KeyPair>) -> String {
-    let key = KeyPair::generate().expect("key");
-    let params = CertificateParams::new(vec!["127.0.0.1".into()]).expect("params");
-    let cert = params.signed_by(&key, issuer).expect("signed");
+    let key = KeyPair::generate().expect("a key should be generated");
+    let params =
+        CertificateParams::new(vec!["127.0.0.1".into()]).expect("the certificate parameters should be valid");
+    let cert = params.signed_by(&key, issuer).expect("the certificate should be signed");
     let mut roots = RootCertStore::empty();
-    roots.add(issuer.der().clone()).expect("root");
+    roots.add(issuer.der().clone()).expect("the root certificate should be accepted");
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .build()
-        .expect("verifier");
+        .expect("the client verifier should be built");
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .expect("versions")
+        .expect("the default TLS versions should be supported")
         .with_client_cert_verifier(verifier)
         .with_single_cert(vec![cert.der().clone()], PrivateKeyDer::Pkcs8(key.serialize_der().into()))
-        .expect("config");
+        .expect("the TLS configuration should be valid");
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
-    let addr = listener.local_addr().expect("address").to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("the socket should bind");
+    let addr = listener.local_addr().expect("the socket should have an address").to_string();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             if let Ok(stream) = acceptor.accept(stream).await {
@@ -162,7 +167,7 @@ async fn tls_server(issuer: &CertifiedIssuer<'_, KeyPair>) -> String {
 
 #[tokio::test]
 async fn mutual_tls_verifies_client_and_server() {
-    let dir = tempfile::tempdir().expect("tempdir");
+    let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let (ours, theirs) = (new_ca("ours"), new_ca("theirs"));
     let addr = tls_server(&ours).await;
     let good = certificates(dir.path(), &ours, "good");
@@ -184,11 +189,11 @@ async fn mutual_tls_verifies_client_and_server() {
 
 #[tokio::test]
 async fn tls_file_errors_name_flag_or_file() {
-    let dir = tempfile::tempdir().expect("tempdir");
+    let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let files = certificates(dir.path(), &new_ca("a"), "x");
     let missing = TlsFiles { key: None, ..files.clone() };
-    let error = missing.load().expect_err("missing");
+    let error = missing.load().expect_err("the missing key should be reported");
     assert!(error.to_string().contains("--tls-key") && error.code() == 2);
-    std::fs::write(dir.path().join("x.cert"), "not PEM").expect("write");
-    assert!(files.load().expect_err("broken").to_string().contains("x.cert"));
+    std::fs::write(dir.path().join("x.cert"), "not PEM").expect("the file should be written");
+    assert!(files.load().expect_err("the corrupt file should be rejected").to_string().contains("x.cert"));
 }

@@ -76,7 +76,7 @@ pub(crate) fn optional_map(pairs: &[(String, String)]) -> Option<Map> {
 /// Decodes a test fixture.
 #[cfg(test)]
 pub(crate) fn fixture<T: DeserializeOwned>(json: impl Serialize) -> T {
-    decode(&serde_json::json!(json)).expect("valid fixture")
+    decode(&serde_json::json!(json)).expect("the fixture should be valid")
 }
 
 #[cfg(test)]

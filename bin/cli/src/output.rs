@@ -216,7 +216,8 @@ mod tests {
 
     #[test]
     fn age_uses_largest_fitting_unit() {
-        let now = OffsetDateTime::parse("2026-01-02T00:00:00Z", &Rfc3339).expect("valid");
+        let now =
+            OffsetDateTime::parse("2026-01-02T00:00:00Z", &Rfc3339).expect("the timestamp should parse");
         for (stamp, expected) in [
             ("2026-01-02T00:00:00.5Z", "just now"),
             ("2026-01-01T23:59:59Z", "1 second ago"),

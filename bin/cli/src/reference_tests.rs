@@ -24,7 +24,7 @@ fn cli_reference_is_up_to_date() {
     }
     let expected = format!("{INTRODUCTION}\n{}\n", blocks.join("\n\n"));
     if std::env::var_os("UPDATE_DOCS").is_some() {
-        std::fs::write(PATH, &expected).expect("writes");
+        std::fs::write(PATH, &expected).expect("the file should be written");
     }
     assert!(
         std::fs::read_to_string(PATH).is_ok_and(|actual| actual == expected),

@@ -124,15 +124,19 @@ mod tests {
     #[test]
     fn credentials_key_may_have_scheme_and_trailing_slash() {
         let config = json!({"auths": {"https://registry.example/": {"auth": "dXNlcjpwYTpzcw=="}}});
-        let found = from_file(&config, "registry.example").expect("well-formed").expect("found");
+        let found = from_file(&config, "registry.example")
+            .expect("the configuration should be valid")
+            .expect("the credentials should be found");
         assert_eq!((text(&found, "/username"), text(&found, "/password")), ("user", "pa:ss"));
-        assert_eq!(from_file(&config, "other.example").expect("fine"), None);
+        assert_eq!(from_file(&config, "other.example").expect("the configuration should be valid"), None);
     }
 
     #[test]
     fn malformed_credentials_error_does_not_leak_them() {
         let config = json!({"auths": {"r.example": {"auth": "c2VjcmV0"}}});
-        let error = from_file(&config, "r.example").expect_err("no colon").to_string();
+        let error = from_file(&config, "r.example")
+            .expect_err("credentials without a colon should be rejected")
+            .to_string();
         assert!(
             error.contains("r.example") && !error.contains("secret") && !error.contains("c2Vj"),
             "{error}"

@@ -254,6 +254,6 @@ mod tests {
     fn unknown_filter_is_rejected() {
         let error =
             passes(&Task::default(), &[("colour".into(), "red".into())], &Names::new(), &Services::new());
-        assert!(error.expect_err("refused").to_string().contains("colour"));
+        assert!(error.expect_err("the unknown filter should be rejected").to_string().contains("colour"));
     }
 }

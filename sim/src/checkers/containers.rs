@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn copy_without_record_is_a_leak_unless_its_node_was_removed() {
+    fn container_copy_without_a_record_is_a_leak_unless_its_node_was_removed() {
         let unsettled = |host| unsettled(&[copy(1, host, &NewContainer::default())], &two_nodes());
         assert!(unsettled(1).unwrap().contains("leaked copy"));
         assert_eq!(unsettled(3), None);

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn dead_node_left_ready_by_healthy_leader_is_reported() {
+    async fn violation_is_reported_when_healthy_leader_keeps_a_dead_node_ready() {
         let (mut verdicts, mut state) = (FailureDetectionChecker::default(), State::default());
         let history = WorldHistory::of(&[2, 3], &[1]);
         set_state(&mut state, NodeState::Ready);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn reachable_node_marked_down_is_reported() {
+    async fn violation_is_reported_when_a_reachable_node_is_marked_down() {
         let (mut verdicts, mut state) = (FailureDetectionChecker::default(), State::default());
         let history = WorldHistory::of(&[1, 2, 3], &[]);
         set_state(&mut state, NodeState::Ready);

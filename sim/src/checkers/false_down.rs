@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn node_marked_down_is_reported_only_without_recent_fault() {
+    async fn marking_a_node_down_is_a_violation_only_if_there_was_no_recent_fault() {
         let long_ago = Instant::now();
         tokio::time::advance(GRACE_PERIOD * 2).await;
         let violations =

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn partitioned_manager_may_adopt_only_preexisting_term() {
+    fn partitioned_manager_may_only_adopt_a_term_that_already_existed() {
         let mut checker = LeaderTerms::default();
         let mut observe = |terms, is_prolonged| raises_term(&mut checker, terms, Some((true, is_prolonged)));
         assert_eq!([observe([1, 2], false), observe([1, 3], true), observe([2, 3], true)], [false; 3]);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_missing_applied_entries_is_reported() {
+    fn leader_that_lacks_applied_entries_is_reported() {
         let mut checker = LeaderTerms::default();
         let observe = |one, two| BTreeMap::from([(1, one), (2, two)]);
         assert!(checker.caught_up(&observe((3, 9, true), (3, 8, false))).is_empty());

@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn voter_log_reset_is_allowed_if_checker_missed_purged_entries() {
+    fn voter_may_reset_its_log_if_the_checker_missed_purged_entries() {
         let mut logs = logs();
         logs.recreated.insert(node(2), (2, at(1, 2)));
         logs.take(2, Record::Truncated(0));
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn voter_log_reset_is_allowed_if_snapshot_skips_entries() {
+    fn voter_may_reset_its_log_if_a_snapshot_skips_entries() {
         let mut logs = logs();
         logs.recreated.insert(node(2), (2, at(1, 2)));
         logs.take(2, Record::Truncated(0));
@@ -512,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn voter_log_reset_is_allowed_if_later_entry_removes_the_voter() {
+    fn voter_may_reset_its_log_if_a_later_entry_removes_the_voter() {
         let mut logs = logs();
         logs.recreated.insert(node(2), (2, at(1, 2)));
         logs.take(2, Record::Truncated(0));
@@ -549,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn voter_with_reset_log_is_reported() {
+    fn voter_whose_log_was_reset_is_reported() {
         let mut logs = logs();
         logs.read(1, &Files::from([(KEY.to_owned(), vec![1; 32])]));
         assert_eq!(logs.majority(), None, "expected no violation before h1 rejoins Raft");

@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn attempts_are_counted_against_spec_at_decision_time() {
+    fn attempts_are_counted_against_the_spec_in_effect_when_the_decision_was_made() {
         let (mut state, mut policies, spec) = restarting();
         let mut other = spec.clone();
         Arc::make_mut(&mut other.task).container.image = "other".into();

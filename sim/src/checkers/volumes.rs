@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn start_away_from_data_is_reported_unless_pinned() {
+    fn task_that_starts_away_from_its_data_is_reported_unless_volume_is_pinned_there() {
         let mut checker = VolumeData::default();
         let mut violations = |host, pins: &Pins| checker.observe(&start_on(host), &[], pins).len();
         let (none, second) = (Pins::new(), Pins::from([("db".to_owned(), 2)]));
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn late_start_of_an_older_task_is_allowed_only_after_a_pin() {
+    fn older_task_may_start_late_only_after_its_volume_is_pinned() {
         let violations = |pins: Pins| {
             let mut checker = VolumeData::default();
             checker.first_user.insert("db".to_owned(), Timestamp(u64::MAX));
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn first_start_must_use_the_only_existing_copy() {
+    fn first_task_must_start_on_the_host_with_the_only_copy_of_its_volume() {
         let violations = |copies: &[usize], host| {
             let mut checker = VolumeData::default();
             copies.iter().for_each(|copy| checker.add_existing("db", data(*copy)));

@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn stopping_node_does_not_count_as_dead() {
+    async fn node_that_is_stopping_does_not_count_as_dead() {
         let (nodes, second) = (BTreeMap::new(), Duration::from_secs(1));
         let mut history = WorldHistory::default();
         let mut observe = |turning: &BTreeSet<usize>| {

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_subnet_is_rejected_and_same_node_reuse_is_reported() {
+    fn overlapping_subnet_is_rejected_and_is_a_violation_if_the_same_node_reuses_it() {
         let (one, two) = (Some(NodeId::from_u128(1)), Some(NodeId::from_u128(2)));
         let mut bridges = Bridges::default();
         bridges.create(&[membership(1, "10.1.0.0/24")], one, |_| true).unwrap();

@@ -691,7 +691,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn health_check_gates_readiness_and_reports_failure() {
+    async fn health_check_determines_readiness_and_its_failure_is_reported() {
         let test = ["CMD", "check"].map(str::to_owned).into();
         let healthcheck = Some(HealthConfig { test, ..HealthConfig::default() });
         let checked = task(1, ContainerSpec { healthcheck, ..container("image:1") });

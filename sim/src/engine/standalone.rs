@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn attachment_check_requires_container_and_held_networks() {
+    fn attachment_matches_only_if_its_container_exists_and_its_networks_are_held() {
         let (standalone, id) = (StandaloneEngine::default(), AttachmentId::from_u128(1));
         let (container, _) = standalone.run(1, id, ["n0".to_owned()].into());
         let mut attachment = Attachment {
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn acknowledged_attachments_are_tracked_until_wipe() {
+    fn acknowledged_attachments_are_tracked_until_they_are_wiped() {
         let (standalone, node) = (StandaloneEngine::default(), NodeId::from_u128(7));
         let (container, _) = standalone.run(1, AttachmentId::from_u128(1), ["n0".to_owned()].into());
         assert!(standalone.acknowledged_containers(node).is_empty());

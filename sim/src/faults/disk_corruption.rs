@@ -33,7 +33,7 @@ mod tests {
     use crate::storage::disk::SimDisk;
 
     #[tokio::test(start_paused = true)]
-    async fn damage_changes_one_mid_log_byte_and_is_reversible() {
+    async fn damage_changes_one_byte_in_the_middle_of_the_log_and_can_be_undone() {
         let disk = SimDisk::new(1, (Duration::from_micros(1), Duration::from_micros(2)));
         let whole = [b"head".as_slice(), b"\xF7sF1....", b"\xF7sF1----", b"\xF7sF1...."].concat();
         disk.replace("log-1", whole.clone()).await.expect("writing the log should succeed");

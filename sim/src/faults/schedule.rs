@@ -183,8 +183,8 @@ pub fn generated(options: &Options) -> Vec<ScheduledFault> {
     all
 }
 
-/// Generates the optional membership churn fault, which needs exactly three managers and a worker.
-/// Uses a separate RNG so that the other faults are unaffected.
+/// Generates the optional membership churn fault, which needs exactly three managers and at least
+/// one worker. Uses a separate RNG so that the other faults are unaffected.
 fn membership_churn(options: &Options) -> Option<ScheduledFault> {
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed ^ 0x5ea7);
     let generated = rng.random_range(0..100) < options.weights.membership_churn;
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn single_host_gets_no_inter_host_faults() {
+    fn faults_between_hosts_are_not_scheduled_for_a_single_host() {
         let mut seen = 0;
         for seed in 0..300 {
             let options_for_seed =

@@ -113,7 +113,7 @@ mod tests {
     use crate::runner::host::ip;
 
     #[tokio::test(start_paused = true)]
-    async fn hash_depends_on_events_but_not_on_storing_them() {
+    async fn hash_depends_on_events_but_not_on_whether_they_are_stored() {
         let run = |keep: bool, last: &str| {
             let trace = Trace::new(keep);
             trace.event(EventKind::Up { host: 1 });
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn equal_length_messages_differ_by_digest() {
+    async fn different_messages_of_equal_length_have_different_digests() {
         let kept = |bytes: &[u8]| {
             let trace = Trace::new(true);
             trace.message("RaftVote", ip(1), ip(2), bytes, Instant::now(), false);

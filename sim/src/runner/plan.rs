@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_plan_error_names_the_file() {
+    fn error_for_an_invalid_plan_includes_the_file_name() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("other.json");
         std::fs::write(&file, "{}").unwrap();

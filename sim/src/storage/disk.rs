@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn crash_fails_in_flight_write_and_keeps_a_prefix() {
+    async fn write_interrupted_by_a_crash_fails_and_leaves_a_prefix() {
         for seed in 0..20 {
             let disk = SimDisk::new(seed, (Duration::from_millis(5), Duration::from_millis(5)));
             disk.replace("log", Vec::new()).await.unwrap();
@@ -539,7 +539,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn directory_shares_latency_and_space_but_not_files() {
+    async fn directory_shares_latency_and_space_with_its_disk_but_has_its_own_files() {
         let disk = disk();
         let dir = disk.dir(2);
         disk.set_stall(Duration::from_secs(1));
@@ -553,7 +553,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn full_disk_returns_storage_full() {
+    async fn full_disk_returns_a_storage_full_error() {
         let disk = disk();
         disk.replace("log", Vec::new()).await.unwrap();
         disk.set_full(true);

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn simultaneous_arrivals_keep_send_order() {
+    async fn messages_that_arrive_together_keep_the_order_in_which_they_were_sent() {
         let (now, later) = (Instant::now(), Instant::now() + Duration::from_secs(1));
         let mut in_flight = InFlightQueue::new();
         for (at, item) in [(later, 'c'), (now, 'a'), (now, 'b')] {

@@ -276,7 +276,7 @@ mod tests {
     const TASK: TaskId = TaskId::from_u128(7);
 
     #[tokio::test(start_paused = true)]
-    async fn stopping_undrained_task_is_reported() {
+    async fn task_that_stops_before_it_is_drained_is_reported() {
         let mesh = SimMesh::default();
         assert!(mesh.enter(TASK));
         mesh.stops(TASK);

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn reordering_path_varies_latency_without_loss() {
+    fn reordering_fault_varies_latency_but_loses_no_messages() {
         let mut network_faults = NetworkFaults::new(1);
         let by = Duration::from_millis(500);
         network_faults.set_jitter(ip(1), ip(2), by);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn reordering_path_does_not_affect_other_paths() {
+    fn reordering_on_one_path_does_not_affect_other_paths() {
         let (mut one, mut other) = (NetworkFaults::new(1), NetworkFaults::new(1));
         one.set_jitter(ip(1), ip(2), Duration::from_secs(1));
         for _ in 0..10 {

@@ -36,7 +36,7 @@ pub const WORSE: &str = "worse";
 pub const SAME: &str = "same";
 pub const NEW_IMAGE: &str = "image:2";
 pub const ROLLOUT_AT: Duration = Duration::from_mins(10);
-/// The service that constantly refuses some connections.
+/// The service that refuses connections at a constant rate.
 pub const REFUSES: &str = "refuses";
 /// The service that scales on a queue length. The queue alternates between busy and empty every
 /// [`QUEUE_TURN`].

@@ -95,7 +95,7 @@ fn failure_delay_checker_detects_injected_bug() {
 
 #[test]
 #[ignore = "long simulation"]
-fn at_most_one_checker_detects_injected_bugs() {
+fn checker_for_the_at_most_one_guarantee_detects_injected_bugs() {
     assert_detected("orchestrator-node-failures", "lease-not-awaited", "runs twice");
     assert_detected("orchestrator-node-failures", "lease-never-expires", "runs twice");
 }

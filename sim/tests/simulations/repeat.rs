@@ -38,7 +38,7 @@ fn runs_are_deterministic_per_seed() {
 
 #[test]
 #[ignore = "long simulation"]
-fn saved_plan_replays_exports_events_and_renders() {
+fn saved_plan_can_be_replayed_and_its_events_rendered() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     let kind = ["--seed", "3", "--seconds", "5", "--depth", "fast"];
@@ -54,7 +54,7 @@ fn saved_plan_replays_exports_events_and_renders() {
 }
 
 #[test]
-fn closed_stdout_exits_with_sigpipe() {
+fn simulator_exits_with_sigpipe_when_stdout_is_closed() {
     let mut run = Command::new(env!("CARGO_BIN_EXE_sim"))
         .args(["run", "--seeds", "2", "--seconds", "5", "--depth", "fast"])
         .stdout(Stdio::piped())

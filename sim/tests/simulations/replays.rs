@@ -21,7 +21,7 @@ fn failure(file: &Path) -> Option<String> {
 
 #[test]
 #[ignore = "long simulation"]
-fn regression_replays_pass() {
+fn saved_regression_plans_pass_when_replayed() {
     let files = replays();
     assert!(files.len() >= 4, "expected at least 4 replay files, got {files:?}");
     let next = AtomicUsize::new(0);

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn merge_keeps_mean_cpu_peak_memory_and_total_restarts() {
+    fn merged_summary_has_the_mean_of_cpu_the_peak_of_memory_and_the_sum_of_restarts() {
         let sample =
             |value| Metric::ALL.into_iter().fold(Sample::default(), |all, metric| all.with(metric, value));
         let merged = merge(&[sample(1.0), Sample::default(), sample(3.0)]);

@@ -63,7 +63,7 @@ fn gaps_are_not_interpolated() {
 }
 
 #[test]
-fn points_have_low_mean_high_and_summed_restarts() {
+fn merged_points_report_min_mean_max_and_total_restarts() {
     let (_dir, path) = file();
     let mut history = History::open(&path, 9).unwrap();
     for step in 0..40 {
@@ -127,7 +127,7 @@ fn truncated_file_keeps_remaining_series() {
 }
 
 #[test]
-fn full_file_evicts_least_recently_written_series() {
+fn least_recently_written_series_is_evicted_when_the_file_is_full() {
     let (_dir, path) = file();
     let mut history = History::open(&path, 2).unwrap();
     write(&mut history, task(1), NOW, 1.0);
@@ -194,7 +194,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn reads_match_writes_within_retention(
+    fn values_are_read_back_as_written_within_the_retention_period(
         writes in prop::collection::vec((prop_oneof![9 => 1u64..5, 1 => 1u64..9000], 0f32..9.0), 1..80),
         window in (0u64..9000, 0u64..9000),
     ) {
@@ -222,7 +222,7 @@ proptest! {
     }
 
     #[test]
-    fn clock_jumps_never_yield_unwritten_values(
+    fn only_written_values_are_returned_even_when_the_clock_jumps(
         times in prop::collection::vec(prop_oneof![any::<u64>(), NOW..NOW + 3 * DAY], 1..40),
         values in any::<[f32; 40]>(),
         (from, to) in any::<(u64, u64)>(),

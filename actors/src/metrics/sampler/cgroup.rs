@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn daemons_own_container_is_not_measured() {
+    fn container_that_runs_the_daemon_is_not_measured() {
         let groups = format!("0::/docker/{ID}\n");
         assert_eq!(dir(&groups, &groups, "memory"), None);
         assert_eq!(dir(&groups, &format!("0::/docker/{ID}/node\n"), "memory"), None);

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disk_usage_takes_maximum_and_skips_missing_paths() {
+    fn disk_usage_is_that_of_the_fullest_disk_and_ignores_missing_paths() {
         let dirs = ["/", "/none/such", "/proc", "/tmp"].map(PathBuf::from);
         let used = disk_usage(&dirs).unwrap();
         assert!(used > 0.0 && used <= 1.0, "{used}");

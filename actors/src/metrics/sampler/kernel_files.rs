@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn number_is_parsed_by_line_prefix() {
+    fn number_is_read_from_the_line_with_the_given_prefix() {
         let stat = "anon 4096\ninactive_file_of_old 7\ninactive_file 12288\n";
         assert_eq!(number(stat, "inactive_file "), Some(12_288));
         assert_eq!(number(stat, "anon"), Some(4096));

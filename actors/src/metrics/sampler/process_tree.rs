@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stat_with_parentheses_in_name_is_parsed() {
+    fn stat_line_is_parsed_when_the_process_name_contains_parentheses() {
         let stat = "10122 (sh) R 1 1 1 () R 10097 10096 7428 0 -1 4194304 98 0 0 0 5 6 70 800 20 0 1 0 96238 3133440 358 0\n";
         let cpu_time = Duration::from_millis(8810);
         assert_eq!(parse(stat), Some(Process { parent: 10_097, group: 10_096, session: 7428, cpu_time }));

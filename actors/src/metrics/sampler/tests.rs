@@ -92,7 +92,7 @@ fn new_pid_resets_cpu_counter() {
 }
 
 #[test]
-fn process_usage_includes_descendants_groups_and_sessions() {
+fn usage_of_a_process_includes_its_descendants_its_group_and_its_session() {
     let (mut host, task) = (Host::new(), TaskId::from_u128(1));
     let start = |host: &Host, ticks| {
         host.process(10, [1, 10, 10], 100 * ticks); // The node.
@@ -110,7 +110,7 @@ fn process_usage_includes_descendants_groups_and_sessions() {
 }
 
 #[test]
-fn memory_falls_back_to_processes_without_cgroup_counter() {
+fn memory_is_summed_over_processes_when_the_cgroup_counter_is_missing() {
     let (mut host, task) = (Host::new(), TaskId::from_u128(1));
     host.process(70, [1, 70, 70], 1);
     host.container(70, 1_000_000, 20);
@@ -144,7 +144,7 @@ fn host_cpu_excludes_idle_time() {
 }
 
 #[test]
-fn cpu_rate_is_omitted_without_elapsed_time() {
+fn cpu_rate_is_omitted_when_no_time_has_elapsed() {
     let (mut host, task) = (Host::new(), TaskId::from_u128(1));
     host.container(70, 0, 1);
     host.sample(&[(task, 70)]);

@@ -157,8 +157,8 @@ impl Member {
                 Ok(current.unwrap_or_else(|| Arc::new(created)))
             }
             Err(ApiError::Rejected(ApplyError::NotFound(_))) => {
-                // The record was removed in the meantime. The leader may no longer track an
-                // obsolete copy for it, so remove the container here.
+                // The record was removed in the meantime, so the leader may never clean up this
+                // container. Remove it here.
                 if let Err(error) = self.remove_on_node(&created).await {
                     tracing::warn!(container = created.name, %error, "failed to remove a container without a record");
                 }

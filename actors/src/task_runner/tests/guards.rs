@@ -107,7 +107,7 @@ fn task_fails_when_its_lease_expires() {
 }
 
 #[test]
-fn lease_expiry_stops_task_despite_hung_drain_and_concurrent_stop_limit() {
+fn task_stops_when_its_lease_expires_even_if_draining_and_other_stops_hang() {
     run(async {
         let mut node = Node::with(Limits { stops: 1, ..Limits::default() });
         node.runner.change(tasks([2]), vec![]).await.unwrap();

@@ -26,7 +26,7 @@ fn task_exit_is_reported_with_exit_code() {
 }
 
 #[test]
-fn task_start_makes_no_extra_runtime_calls() {
+fn starting_a_task_makes_no_extra_calls_to_the_runtime() {
     run(async {
         let mut node = Node::new();
         node.runner.change(tasks([1]), vec![]).await.unwrap();
@@ -94,7 +94,7 @@ fn node_without_records_adopts_running_container() {
 }
 
 #[test]
-fn task_survives_engine_outage_in_any_start_step() {
+fn task_survives_an_engine_outage_at_any_step_of_its_startup() {
     for step in [Action::Prepare, Action::Start, Action::WaitHealthy, Action::Wait] {
         run(async {
             let mut node = Node::new();
@@ -157,7 +157,7 @@ fn task_removal_completes_after_engine_outage() {
 }
 
 #[test]
-fn hanging_stop_ends_in_forced_removal() {
+fn container_is_removed_by_force_when_stopping_it_hangs() {
     run(async {
         let mut node = Node::new();
         node.runner.set_complete(tasks([1])).await.unwrap();
@@ -200,7 +200,7 @@ fn ready_task_starts_only_when_desired_state_is_running() {
 }
 
 #[test]
-fn shut_down_task_never_runs_again() {
+fn task_that_was_shut_down_never_runs_again() {
     run(async {
         let mut node = Node::new();
         node.runner.set_complete(tasks([1])).await.unwrap();
@@ -216,7 +216,7 @@ fn shut_down_task_never_runs_again() {
 }
 
 #[test]
-fn leaving_node_removes_tasks_and_ignores_assignments() {
+fn node_that_is_leaving_removes_its_tasks_and_ignores_assignments() {
     run(async {
         let mut node = Node::new();
         node.runner.set_complete(tasks([1])).await.unwrap();
@@ -231,7 +231,7 @@ fn leaving_node_removes_tasks_and_ignores_assignments() {
 }
 
 #[test]
-fn complete_task_list_removes_unlisted_tasks() {
+fn tasks_missing_from_a_complete_list_are_removed() {
     run(async {
         let mut node = Node::new();
         node.runner.set_complete(tasks(1..=4)).await.unwrap();
@@ -248,7 +248,7 @@ fn complete_task_list_removes_unlisted_tasks() {
 }
 
 #[test]
-fn failed_prepare_rejects_task_with_engine_error() {
+fn task_is_rejected_with_the_engine_error_when_preparation_fails() {
     run(async {
         let mut node = Node::new();
         node.fake.alter(|world| world.reject = Some("No such image: nowhere:1".into()));
@@ -294,7 +294,7 @@ fn starts_are_throttled_while_stops_run_in_parallel() {
 }
 
 #[test]
-fn slow_pull_reports_progress_frees_permit_and_is_cancellable() {
+fn slow_pull_reports_progress_and_can_be_cancelled_and_does_not_block_other_tasks() {
     run(async {
         let mut node = Node::with(Limits { prepares: 1, ..Limits::default() });
         node.fake.alter(|world| world.slow_pull = Some(id(1)));
@@ -310,7 +310,7 @@ fn slow_pull_reports_progress_frees_permit_and_is_cancellable() {
 }
 
 #[test]
-fn oldest_ended_containers_are_removed_over_limit() {
+fn oldest_ended_containers_are_removed_when_limit_is_exceeded() {
     run(async {
         let mut node = Node::with(Limits { ended_containers: 2, ..Limits::default() });
         node.runner.set_complete(tasks(1..=5)).await.unwrap();
@@ -327,7 +327,7 @@ fn oldest_ended_containers_are_removed_over_limit() {
 }
 
 #[test]
-fn runner_shutdown_leaves_containers_running() {
+fn containers_keep_running_when_the_runner_shuts_down() {
     run(async {
         let mut node = Node::new();
         node.runner.set_complete(tasks(1..=3)).await.unwrap();

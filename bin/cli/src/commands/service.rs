@@ -535,7 +535,7 @@ mod tests {
     fn rollback_is_update_with_only_rollback_flag() {
         use clap::Parser as _;
         let args = ["shoal", "service", "rollback", "--detach", "web"];
-        let cli = Cli::try_parse_from(args).expect("parses");
+        let cli = Cli::try_parse_from(args).expect("the arguments should parse");
         let CliCommand::Service(ServiceCommand::Rollback { service, converge }) = cli.subcommand else {
             panic!("rollback")
         };

@@ -19,7 +19,8 @@ use crate::spec::json::{edit_map, put};
 pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
 pub(super) const EXTENSION: &str =
     "Shoal applies this, but `docker stack deploy` ignores it and would undo it";
-/// Maximum length of object keys and names, which are copied wherever they are used.
+/// Maximum length of object keys and names. The limit bounds memory use, because each use of a key
+/// or name makes a copy.
 const NAME_BYTES_MAX: usize = 255;
 
 #[derive(Debug)]

@@ -530,7 +530,7 @@ mod tests {
     fn global_service_converges_when_its_tasks_run() {
         let service = json!({"Spec": {"Mode": {"Global": {}}}});
         let mut one = task("a", 0, "running", "running", "");
-        one.as_object_mut().expect("object").remove("Slot");
+        one.as_object_mut().expect("the value should be an object").remove("Slot");
         assert!(evaluate(&service, &[one]).is_converged());
     }
 

@@ -10,7 +10,7 @@ use crate::args::{
 };
 
 fn subcommand(line: &str) -> CliCommand {
-    let args = crate::parse::shell_words(line).expect("words");
+    let args = crate::parse::shell_words(line).expect("the line should split into words");
     Cli::try_parse_from(args).unwrap_or_else(|e| panic!("{e}")).subcommand
 }
 
@@ -31,7 +31,7 @@ fn update_flags(line: &str) -> UpdateArgs {
 fn created(line: &str) -> Value {
     let flags = create_flags(line);
     let env = environment(&flags.env_file, &flags.env, &|name| (name == "HERE").then(|| "here".into()));
-    create(&flags, env.expect("environment")).expect("valid")
+    create(&flags, env.expect("the environment should be valid")).expect("the flags should be accepted")
 }
 
 #[test]
@@ -50,7 +50,8 @@ fn arguments_after_image_go_to_container() {
 
 #[test]
 fn unknown_flag_before_image_is_rejected() {
-    let error = Cli::try_parse_from(["shoal", "service", "create", "--colour", "bb"]).expect_err("unknown");
+    let error = Cli::try_parse_from(["shoal", "service", "create", "--colour", "bb"])
+        .expect_err("the unknown flag should be rejected");
     assert!(error.to_string().contains("--colour"), "{error}");
 }
 
@@ -137,7 +138,7 @@ fn update_changes_only_given_fields() {
          --group-add wheel --placement-pref-rm spread=node.labels.z --replicas 5 --limit-memory 128m --no-healthcheck \
          --network-rm front --network-add name=back,alias=db --network-add third --endpoint-mode dnsrr web",
     );
-    update(&mut spec, &flags, &flags.env_add).expect("valid");
+    update(&mut spec, &flags, &flags.env_add).expect("the update should be accepted");
 
     let mut golden = full();
 
@@ -157,7 +158,10 @@ fn update_changes_only_given_fields() {
     let networks = json!([{"Target": "back", "Aliases": ["db"]}, {"Target": "third"}]);
     put(&mut golden, "TaskTemplate/Networks", networks);
     put(&mut golden, "EndpointSpec/Mode", "dnsrr");
-    golden["TaskTemplate"]["Placement"].as_object_mut().expect("object").remove("Preferences");
+    golden["TaskTemplate"]["Placement"]
+        .as_object_mut()
+        .expect("the value should be an object")
+        .remove("Preferences");
     put(
         &mut golden,
         "EndpointSpec/Ports",
@@ -172,7 +176,7 @@ fn no_op_update_leaves_spec_unchanged() {
     let flags = update_flags(
         "shoal service update --replicas 3 --env-rm NONE --constraint-add node.role==worker web",
     );
-    update(&mut spec, &flags, &[]).expect("valid");
+    update(&mut spec, &flags, &[]).expect("the update should be accepted");
     assert_eq!(spec, full());
 }
 
@@ -183,7 +187,7 @@ fn update_treats_null_lists_and_maps_as_empty() {
     let flags = update_flags(
         "shoal service update --publish-add mode=host,target=1 --label-add a=b --env-add A=1 web",
     );
-    update(&mut spec, &flags, &flags.env_add).expect("valid");
+    update(&mut spec, &flags, &flags.env_add).expect("the update should be accepted");
     assert_eq!(spec["EndpointSpec"]["Ports"][0]["TargetPort"], 1);
     assert_eq!(spec["Labels"], json!({"a": "b"}));
     assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Env"], json!(["A=1"]));
@@ -192,7 +196,7 @@ fn update_treats_null_lists_and_maps_as_empty() {
 #[test]
 fn replicas_with_global_mode_is_usage_error() {
     let flags = create_flags("shoal service create --mode global --replicas 2 bb");
-    assert_eq!(create(&flags, vec![]).expect_err("refused").code(), 2);
+    assert_eq!(create(&flags, vec![]).expect_err("the flags should be rejected").code(), 2);
 }
 
 #[test]
@@ -241,7 +245,7 @@ fn bind_address_labels_track_their_ports() {
         "shoal service update --publish-rm 53/udp --publish-add 8080:80 --publish-add 192.0.2.7:83:82 \
          --publish-add ::1:9:9 web",
     );
-    update(&mut changed, &flags, &[]).expect("valid");
+    update(&mut changed, &flags, &[]).expect("the update should be accepted");
     let golden = json!({"a": "b", "shoal.publish.81/tcp": "10.0.0.0/8,192.0.2.7", "shoal.publish.83/tcp": "192.0.2.7",
         "shoal.publish.9/tcp": "::1"});
     assert_eq!(changed["Labels"], golden);
@@ -249,9 +253,11 @@ fn bind_address_labels_track_their_ports() {
     // A label without a protocol is removed only with the last port of that number.
     let mut both =
         created("shoal service create --label shoal.publish.53=::1 --publish 53:53 --publish 53:53/udp bb");
-    update(&mut both, &update_flags("shoal service update --publish-rm 53 web"), &[]).expect("valid");
+    update(&mut both, &update_flags("shoal service update --publish-rm 53 web"), &[])
+        .expect("the update should be accepted");
     assert_eq!(both["Labels"], json!({"shoal.publish.53": "::1"}));
-    update(&mut both, &update_flags("shoal service update --publish-rm 53/udp web"), &[]).expect("valid");
+    update(&mut both, &update_flags("shoal service update --publish-rm 53/udp web"), &[])
+        .expect("the update should be accepted");
     assert_eq!(both["Labels"], json!({}));
 }
 
@@ -275,8 +281,11 @@ fn network_create(line: &str) -> crate::error::Outcome<Value> {
 #[test]
 fn network_create_matches_golden_request() {
     let least = json!({"Name": "back", "Driver": "overlay", "Scope": "swarm"});
-    assert_eq!(network_create("shoal network create back").expect("valid"), least);
-    assert_eq!(network_create("shoal network create -d overlay back").expect("valid"), least);
+    assert_eq!(network_create("shoal network create back").expect("the flags should be accepted"), least);
+    assert_eq!(
+        network_create("shoal network create -d overlay back").expect("the flags should be accepted"),
+        least
+    );
     let line = "shoal network create --attachable --internal --ipv6 --subnet 10.7.0.0/24 --gateway 10.7.0.9 \
         --ip-range 10.7.0.128/25 \
         --subnet fd00::/64 --label a=b --opt encrypted back";
@@ -285,11 +294,11 @@ fn network_create_matches_golden_request() {
         "IPAM": {"Config": [{"Subnet": "10.7.0.0/24", "Gateway": "10.7.0.9", "IPRange": "10.7.0.128/25"}, {"Subnet": "fd00::/64"}]},
         "Labels": {"a": "b"}, "Options": {"encrypted": ""},
     });
-    assert_eq!(network_create(line).expect("valid"), golden);
+    assert_eq!(network_create(line).expect("the flags should be accepted"), golden);
     let alone = network_create("shoal network create --gateway 10.7.0.9 back");
-    assert_eq!(alone.expect_err("refused").code(), 2);
+    assert_eq!(alone.expect_err("the flags should be rejected").code(), 2);
     let bridge = Cli::try_parse_from(["shoal", "network", "create", "-d", "bridge", "back"]);
-    assert!(bridge.expect_err("refused").to_string().contains("overlay"));
+    assert!(bridge.expect_err("the flags should be rejected").to_string().contains("overlay"));
 }
 
 #[test]
@@ -309,12 +318,13 @@ fn malformed_mount_error_names_field() {
 
 #[test]
 fn env_flags_override_env_files() {
-    let file = tempfile::NamedTempFile::new().expect("file");
-    std::fs::write(file.path(), "# comment\nA=1\n\nB=2\nHERE\nGONE\n").expect("write");
+    let file = tempfile::NamedTempFile::new().expect("a temporary file should be created");
+    std::fs::write(file.path(), "# comment\nA=1\n\nB=2\nHERE\nGONE\n").expect("the file should be written");
     let files = [file.path().display().to_string()];
     let env = environment(&files, &["A=9".into()], &|name| (name == "HERE").then(|| "x".into()));
-    assert_eq!(env.expect("valid"), ["A=9", "B=2", "HERE=x"]);
-    let error = environment(&["/nowhere/env".into()], &[], &|_| None).expect_err("missing");
+    assert_eq!(env.expect("the environment should be valid"), ["A=9", "B=2", "HERE=x"]);
+    let error = environment(&["/nowhere/env".into()], &[], &|_| None)
+        .expect_err("the missing file should be reported");
     assert!(error.to_string().contains("/nowhere/env"));
 }
 

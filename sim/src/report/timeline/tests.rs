@@ -85,7 +85,7 @@ fn lost_message_has_null_arrival_time() {
 }
 
 #[test]
-fn lanes_include_all_hosts_and_hosts_named_in_events() {
+fn lanes_include_initial_hosts_and_hosts_named_in_events() {
     let held = event(1, EventKind::Held { host: 7, held: true });
     let fault = event(2, EventKind::Fault { id: 1, text: String::new(), hosts: vec![2, 9] });
     let page = render("a run", &json!({}), 3, &[held, fault], ALL);
@@ -142,7 +142,7 @@ fn window_surrounds_first_violation() {
 }
 
 #[test]
-fn header_command_reproduces_run() {
+fn command_in_the_header_reproduces_the_run() {
     let options = json!({ "seed": u64::MAX, "profile": "lossy", "chaos": { "secs": 60, "nanos": 0 } });
     let command = header::command(&options);
     assert!(command.ends_with(" run --seed 18446744073709551615 --profile lossy --seconds 60"), "{command}");

@@ -46,7 +46,7 @@ async fn only_acknowledged_changes_are_reported_as_lost() {
 }
 
 #[test]
-fn second_cpu_heavy_service_is_denied_while_first_may_exist() {
+fn client_does_not_create_a_second_cpu_heavy_service_while_the_first_may_exist() {
     let one = Some((1, "image:1".to_owned()));
     let may = |kept: &ServiceSummary, uncertain: &[&ServiceSummary]| {
         let uncertain = uncertain.iter().map(|summary| (1, (*summary).clone())).collect();
@@ -62,7 +62,7 @@ fn second_cpu_heavy_service_is_denied_while_first_may_exist() {
 }
 
 #[test]
-fn responses_contradicting_spec_versions_are_detected() {
+fn responses_that_contradict_spec_versions_are_detected() {
     let expectation = Expectation { kept: (9, None), uncertain: vec![(9, None)], ..Expectation::default() };
     assert!(expectation.contradicts(9, Outcome::Done(12)).is_none());
     assert!(expectation.contradicts(4, Outcome::Done(12)).is_some());
@@ -80,7 +80,7 @@ fn responses_contradicting_spec_versions_are_detected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn out_of_order_responses_keep_the_newest_change() {
+async fn newest_change_is_kept_when_responses_arrive_out_of_order() {
     let (two, three) = (Some((2, "image:1".to_owned())), Some((3, "image:1".to_owned())));
     let client = client(Expectation::default());
     client.expect(S, 4, &two);

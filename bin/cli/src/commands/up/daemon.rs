@@ -157,15 +157,15 @@ mod tests {
     #[test]
     fn stat_is_parsed_despite_parentheses_in_name() {
         let text = "7 (a) R 1 (x)) S 1 7 7 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 4242 1 1";
-        let stat = parse_stat(text).expect("parses");
+        let stat = parse_stat(text).expect("the arguments should parse");
         assert_eq!((stat.state, stat.start_ticks), ('S', 4242));
         assert!(parse_stat("nonsense").is_none());
     }
 
     #[test]
     fn reused_pid_is_not_treated_as_running() {
-        let pid = i32::try_from(std::process::id()).expect("pid");
-        let start_ticks = stat(pid).expect("own").start_ticks;
+        let pid = i32::try_from(std::process::id()).expect("the PID should fit in an i32");
+        let start_ticks = stat(pid).expect("this process should have a stat file").start_ticks;
         assert!(is_running(ProcessId { pid, start_ticks }));
         assert!(!is_running(ProcessId { pid, start_ticks: start_ticks + 1 }));
         assert!(!is_node(ProcessId { pid, start_ticks }));
@@ -174,8 +174,9 @@ mod tests {
     #[tokio::test]
     async fn processes_are_stopped_by_environment_marker() {
         let mark = format!("SHOAL_DEMO_TEST={}", std::process::id());
-        let (name, value) = mark.split_once('=').expect("pair");
-        let mut child = Command::new("sleep").arg("60").env(name, value).spawn().expect("sleep");
+        let (name, value) = mark.split_once('=').expect("the marker should contain `=`");
+        let mut child =
+            Command::new("sleep").arg("60").env(name, value).spawn().expect("`sleep` should start");
         let waiter = std::thread::spawn(move || child.wait());
         // Retry, because the child has no marker variable until it has called exec.
         let mut stopped = 0;
@@ -187,15 +188,17 @@ mod tests {
             sleep(POLL).await;
         }
         assert_eq!(stopped, 1);
-        assert!(!waiter.join().expect("thread").expect("waited").success());
+        assert!(
+            !waiter.join().expect("the thread should not panic").expect("the child should exit").success()
+        );
     }
 
     #[tokio::test]
     async fn spawned_program_logs_output_and_can_be_stopped() {
-        let dir = tempfile::tempdir().expect("tempdir");
+        let dir = tempfile::tempdir().expect("a temporary directory should be created");
         let log = dir.path().join("log");
         let args = ["-c".to_owned(), "echo hello; exec sleep 60".to_owned()];
-        let process = spawn(Path::new("/bin/sh"), &args, &log).expect("starts");
+        let process = spawn(Path::new("/bin/sh"), &args, &log).expect("the program should start");
         assert!(is_running(process));
         for _ in 0..200 {
             if log_tail(&log).contains("hello") {

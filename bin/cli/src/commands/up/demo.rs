@@ -132,14 +132,14 @@ mod tests {
 
     #[tokio::test]
     async fn demo_response_is_first_line_or_error() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("binds");
-        let at = listener.local_addr().expect("address").to_string();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("the socket should bind");
+        let at = listener.local_addr().expect("the socket should have an address").to_string();
         let serve = async {
             use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-            let (mut stream, _) = listener.accept().await.expect("a client");
+            let (mut stream, _) = listener.accept().await.expect("a client should connect");
             let _ = stream.read(&mut [0; 1024]).await;
             let page = b"HTTP/1.1 200 OK\r\ncontent-length: 13\r\n\r\ndemo.3.x\nmore";
-            stream.write_all(page).await.expect("written");
+            stream.write_all(page).await.expect("the response should be sent");
         };
         let (responded, ()) = tokio::join!(response(&at), serve);
         assert_eq!(responded, "demo.3.x");

@@ -74,13 +74,13 @@ mod tests {
 
     impl Fixture {
         fn new() -> Self {
-            let parent = tempfile::tempdir().expect("tempdir");
-            let root = parent.path().canonicalize().expect("exists").join("cluster");
-            fs::create_dir_all(root.join("node2")).expect("creates");
+            let parent = tempfile::tempdir().expect("a temporary directory should be created");
+            let root = parent.path().canonicalize().expect("the path should exist").join("cluster");
+            fs::create_dir_all(root.join("node2")).expect("the directory should be created");
             chmod(parent.path(), 0o755);
             chmod(&root, 0o700);
             Self {
-                _listener: UnixListener::bind(Layout::socket_in(&root, 1)).expect("binds"),
+                _listener: UnixListener::bind(Layout::socket_in(&root, 1)).expect("the socket should bind"),
                 system_socket: parent.path().join("system.sock"),
                 user: nix::unistd::geteuid().as_raw(),
                 root,
@@ -94,24 +94,24 @@ mod tests {
     }
 
     fn chmod(path: &Path, mode: u32) {
-        fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("chmod");
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("the permissions should be set");
     }
 
     #[test]
     fn local_cluster_is_used_only_without_system_socket() {
         let fixture = Fixture::new();
         assert_eq!(fixture.select(), Layout::socket_in(&fixture.root, 1));
-        fs::write(&fixture.system_socket, "").expect("writes");
+        fs::write(&fixture.system_socket, "").expect("the file should be written");
         assert_eq!(fixture.select(), fixture.system_socket);
     }
 
     #[test]
     fn socket_of_killed_node_is_skipped() {
         let fixture = Fixture::new();
-        fs::create_dir(fixture.root.join("node1")).expect("creates");
+        fs::create_dir(fixture.root.join("node1")).expect("the directory should be created");
         // Like a stale socket, a datagram socket rejects the connection.
-        let _socket =
-            std::os::unix::net::UnixDatagram::bind(Layout::socket_in(&fixture.root, 0)).expect("binds");
+        let _socket = std::os::unix::net::UnixDatagram::bind(Layout::socket_in(&fixture.root, 0))
+            .expect("the socket should bind");
         assert_eq!(fixture.select(), Layout::socket_in(&fixture.root, 1));
     }
 

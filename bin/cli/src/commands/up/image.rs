@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn system_tar_extracts_archive() {
-        let dir = tempfile::tempdir().expect("tempdir");
+        let dir = tempfile::tempdir().expect("a temporary directory should be created");
         let deep = format!("{}/{}/file", "a".repeat(80), "b".repeat(160));
         let mut archive = Builder::new(Vec::new());
         for (path, kind, content) in [
@@ -152,19 +152,25 @@ mod tests {
             ("/bin/../etc/hello", EntryType::Regular, b"hello"),
             (&deep, EntryType::Regular, &[7; 1000]),
         ] {
-            append(&mut archive, Path::new(path), kind, 0o755, content).expect("appends");
+            append(&mut archive, Path::new(path), kind, 0o755, content)
+                .expect("the entry should be appended");
         }
-        std::fs::write(dir.path().join("x.tar"), archive.into_inner().expect("finishes")).expect("write");
+        std::fs::write(
+            dir.path().join("x.tar"),
+            archive.into_inner().expect("the archive should be finished"),
+        )
+        .expect("the file should be written");
         let status =
             std::process::Command::new("tar").args(["-xf", "x.tar"]).current_dir(dir.path()).status();
-        assert!(status.expect("tar").success());
-        assert_eq!(std::fs::read(dir.path().join("etc/hello")).expect("exists"), b"hello");
-        assert_eq!(std::fs::read(dir.path().join(deep)).expect("exists"), [7; 1000]);
+        assert!(status.expect("`tar` should run").success());
+        assert_eq!(std::fs::read(dir.path().join("etc/hello")).expect("the path should exist"), b"hello");
+        assert_eq!(std::fs::read(dir.path().join(deep)).expect("the path should exist"), [7; 1000]);
     }
 
     #[test]
     fn demo_image_is_deterministic() {
-        let (one, two) = (pack().expect("packs"), pack().expect("packs"));
+        let (one, two) =
+            (pack().expect("the image should be packed"), pack().expect("the image should be packed"));
         assert_eq!(one.digest, two.digest);
         assert!(one.tar == two.tar);
     }

@@ -221,53 +221,59 @@ mod tests {
     #[test]
     fn default_path_is_user_state_directory() {
         let home = |name: &str| (name == "HOME").then(|| PathBuf::from("/home/u"));
-        assert_eq!(default_path(home).expect("home"), Path::new("/home/u/.local/state/shoal"));
+        assert_eq!(
+            default_path(home).expect("HOME should determine the path"),
+            Path::new("/home/u/.local/state/shoal")
+        );
         let state = |name: &str| Some(PathBuf::from(if name == "HOME" { "/home/u" } else { "/state" }));
-        assert_eq!(default_path(state).expect("state"), Path::new("/state/shoal"));
-        assert_eq!(default_path(|_| None).expect_err("neither").code(), 2);
+        assert_eq!(
+            default_path(state).expect("the state directory should determine the path"),
+            Path::new("/state/shoal")
+        );
+        assert_eq!(default_path(|_| None).expect_err("the lookup should fail without variables").code(), 2);
     }
 
     #[test]
     fn record_round_trips_and_remove_deletes_directory() {
-        let parent = tempfile::tempdir().expect("tempdir");
+        let parent = tempfile::tempdir().expect("a temporary directory should be created");
         let root = parent.path().join("cluster");
-        let layout = Layout::open(&root).expect("opens");
-        assert_eq!(layout.load().expect("none yet"), None);
-        layout.save(&record()).expect("saves");
-        std::fs::create_dir_all(layout.data(0)).expect("data");
-        assert_eq!(layout.load().expect("reads"), Some(record()));
-        layout.remove().expect("removes");
+        let layout = Layout::open(&root).expect("the directory should open");
+        assert_eq!(layout.load().expect("a missing record should not be an error"), None);
+        layout.save(&record()).expect("the record should be saved");
+        std::fs::create_dir_all(layout.data(0)).expect("the directory should be created");
+        assert_eq!(layout.load().expect("the record should load"), Some(record()));
+        layout.remove().expect("the cluster files should be removed");
         assert!(!root.exists());
     }
 
     #[test]
     fn remove_keeps_unrelated_files() {
-        let parent = tempfile::tempdir().expect("tempdir");
-        let layout = Layout::open(parent.path()).expect("opens");
-        std::fs::write(parent.path().join("mine"), "x").expect("write");
-        layout.remove().expect("removes");
+        let parent = tempfile::tempdir().expect("a temporary directory should be created");
+        let layout = Layout::open(parent.path()).expect("the directory should open");
+        std::fs::write(parent.path().join("mine"), "x").expect("the file should be written");
+        layout.remove().expect("the cluster files should be removed");
         assert!(parent.path().join("mine").exists());
     }
 
     #[test]
     fn second_open_of_locked_directory_is_rejected() {
-        let parent = tempfile::tempdir().expect("tempdir");
-        let _first = Layout::open(parent.path()).expect("opens");
-        let error = Layout::open(parent.path()).err().expect("held").to_string();
+        let parent = tempfile::tempdir().expect("a temporary directory should be created");
+        let _first = Layout::open(parent.path()).expect("the directory should open");
+        let error = Layout::open(parent.path()).err().expect("the directory should be locked").to_string();
         assert!(error.contains("is running in"), "{error}");
     }
 
     #[test]
     fn corrupt_record_error_names_file() {
-        let parent = tempfile::tempdir().expect("tempdir");
-        let layout = Layout::open(parent.path()).expect("opens");
-        std::fs::write(parent.path().join(RECORD), "{").expect("write");
-        assert!(layout.load().expect_err("broken").to_string().contains(RECORD));
+        let parent = tempfile::tempdir().expect("a temporary directory should be created");
+        let layout = Layout::open(parent.path()).expect("the directory should open");
+        std::fs::write(parent.path().join(RECORD), "{").expect("the file should be written");
+        assert!(layout.load().expect_err("the corrupt file should be rejected").to_string().contains(RECORD));
     }
 
     #[test]
     fn directory_too_long_for_sockets_is_rejected() {
         let path = PathBuf::from(format!("/{}", "x".repeat(100)));
-        assert_eq!(Layout::open(&path).err().expect("too long").code(), 2);
+        assert_eq!(Layout::open(&path).err().expect("the long path should be rejected").code(), 2);
     }
 }

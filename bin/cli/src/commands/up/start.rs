@@ -236,12 +236,13 @@ mod tests {
 
     #[test]
     fn daemon_accepts_generated_flags() {
-        let parent = tempfile::tempdir().expect("tempdir");
-        let layout = Layout::open(parent.path()).expect("opens");
+        let parent = tempfile::tempdir().expect("a temporary directory should be created");
+        let layout = Layout::open(parent.path()).expect("the directory should open");
         let record = ClusterRecord::new(&flags(4000), "unix:///var/run/docker.sock".into());
         let mut args = vec!["node".into()];
         args.extend(node_flags(&layout, &record, 2).into_iter().map(Into::into));
-        let config = NodeConfig::load(&args, &std::collections::BTreeMap::new()).expect("valid");
+        let config = NodeConfig::load(&args, &std::collections::BTreeMap::new())
+            .expect("the flags should be accepted");
         assert_eq!(config.listen.to_string(), "127.0.0.3:4000");
         assert_eq!(config.metrics.map(|m| m.port()), Some(9423));
         assert_eq!(config.name.as_deref(), Some("node3"));
@@ -251,7 +252,7 @@ mod tests {
     fn flags(port: u16) -> UpArgs {
         use clap::Parser as _;
         let args = ["shoal", "up", "--port", &port.to_string()];
-        let cli = crate::args::Cli::try_parse_from(args).expect("parses");
+        let cli = crate::args::Cli::try_parse_from(args).expect("the arguments should parse");
         let crate::args::CliCommand::Up(flags) = cli.subcommand else { panic!("up") };
         flags
     }
@@ -259,10 +260,11 @@ mod tests {
     #[test]
     fn port_in_use_is_reported_before_start() {
         // Occupy the first port that is checked, so that other programs cannot affect the result.
-        let taken = UdpSocket::bind("127.0.0.1:0").expect("binds");
-        let port = taken.local_addr().expect("address").port();
-        let error =
-            check_ports(&ClusterRecord::new(&flags(port), PROCESS.into())).expect_err("taken").to_string();
+        let taken = UdpSocket::bind("127.0.0.1:0").expect("the socket should bind");
+        let port = taken.local_addr().expect("the socket should have an address").port();
+        let error = check_ports(&ClusterRecord::new(&flags(port), PROCESS.into()))
+            .expect_err("the port should be in use")
+            .to_string();
         assert!(error.contains(&format!("127.0.0.1:{port}")) && error.contains("--port"), "{error}");
     }
 }
