@@ -1,7 +1,7 @@
 //! Checks that two containers of an at-most-one slot never run at the same time.
 //!
-//! A host is exempt while its daemon or engine is dead or frozen, because it cannot stop containers
-//! then. A host with only a network fault is not exempt.
+//! A host is exempt while its daemon or engine is dead or frozen, because the host cannot stop
+//! containers during such a fault. A host with only a network fault is not exempt.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -42,8 +42,8 @@ struct Size {
 }
 
 impl Size {
-    /// Returns the connection limit per node. It doubles during faults, when a broken connection
-    /// and its replacement can coexist.
+    /// Returns the connection limit per node. The limit doubles during faults, because a broken
+    /// connection and its replacement can coexist.
     const fn connections(&self) -> u64 {
         CONNECTIONS * (self.hosts + OUTSIDERS) * if self.healthy { 1 } else { 2 }
     }
@@ -143,8 +143,8 @@ impl Bounded {
 
     fn learn(&mut self, states: &BTreeMap<usize, State>) {
         for state in states.values() {
-            // Keep the maximum, because a node that was down may still hold tasks that the others
-            // have removed.
+            // Keep the maximum, because a node that was down may still hold tasks that the other
+            // nodes have already removed.
             self.size.tasks = self.size.tasks.max(state.tasks().len() as u64);
             if let Some(cluster) = state.cluster() {
                 let raft = &cluster.spec.raft;

@@ -79,7 +79,8 @@ impl Containers {
                     ));
                 }
             }
-            // An abandoned copy may leave an empty volume behind.
+            // An abandoned copy of a container may leave an empty volume behind. Such a volume does
+            // not count as holding data.
             let may_have_data = is_promised(copy) || copy.state != ContainerState::Created;
             for volume in record.spec.volumes.iter().filter(|_| may_have_data) {
                 let first = *self.volumes.entry(volume.clone()).or_insert(host);
@@ -120,8 +121,8 @@ pub(super) fn unsettled(copies: &[ContainerCopy], state: &State) -> Option<Strin
     })
 }
 
-/// Returns whether a reschedulable container is legitimately pending: no node can take it, and its
-/// record has a message that explains why.
+/// Returns whether a reschedulable container is legitimately pending: no node can run the
+/// container, and the container's record has a message that explains why.
 fn must_wait(record: &ClusterContainer, copies: &[ContainerCopy], state: &State) -> bool {
     let fits = |node: &shoal_core::model::Node| {
         let mut here = copies.iter().filter(|copy| Some(copy.host) == host_number(node.hostname()));

@@ -1,4 +1,5 @@
-//! Checks that engine outages are reported in time and never end a task whose container still runs.
+//! Checks that engine outages are reported in time. Also checks that an outage never ends a task
+//! whose container is still running.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -12,7 +12,8 @@ use tokio::time::Instant;
 use super::failure_delays::{expected_delay, label_duration};
 use crate::workload::apps::{START_FIRST_ENV, may_be_pinned};
 
-/// Time that the leader has to act, beyond the delay that applies to the task.
+/// Time that the leader has to act, in addition to any delay that it must wait before moving the
+/// task.
 const ACTION_DEADLINE: Duration = Duration::from_secs(20);
 const COLD_START_GRACE: Duration = Duration::from_secs(60);
 

@@ -24,7 +24,8 @@ const REPLICATED_DELAY: Duration = Duration::from_secs(2);
 const SINGLE_DELAY: Duration = Duration::from_secs(10);
 const WRITER_DELAY: Duration = Duration::from_secs(15);
 
-/// Time for electing a leader and reconnecting after a fault. It is part of the interruption.
+/// Time for electing a leader and reconnecting after a fault. This time counts as part of the
+/// interruption.
 const RECOVERY: Duration = Duration::from_secs(3);
 /// Time during which an interruption or a user's change counts as a possible cause of a
 /// replacement.
@@ -32,7 +33,8 @@ const CAUSE_MAX: Duration = Duration::from_secs(30);
 /// Time after a daemon restart during which the node may stop an at-most-one task early, because it
 /// has lost track of the remaining lease time.
 const AFTER_RESTART: Duration = Duration::from_secs(5);
-/// Tolerance when comparing an interruption with a delay. Covers the interval between two checks.
+/// Tolerance when comparing an interruption with a delay. The tolerance allows for the time that
+/// passes between two checks.
 const TOLERANCE: Duration = Duration::from_millis(50);
 
 /// Parses a delay label in whole seconds, such as `10s`. Returns `None` for `never`.
@@ -79,7 +81,8 @@ enum StopCause {
 #[derive(Default)]
 pub struct FailureDelays {
     time_scale: TimeScale,
-    /// Start and end of recent interruptions. Those less than [`RECOVERY`] apart are merged.
+    /// Start and end of recent interruptions. Interruptions that are less than [`RECOVERY`] apart
+    /// are merged.
     interruptions: Vec<(Instant, Instant)>,
     /// When the daemon of each host was last not running.
     dead_at: BTreeMap<usize, Instant>,

@@ -19,7 +19,8 @@ const REACHED: Duration = Duration::from_secs(4);
 const REACHED_BY_FAULTY_LEADER: Duration = Duration::from_secs(12);
 /// Time within which a healthy leader must detect a dead node.
 const DETECTION_DEADLINE: Duration = Duration::from_secs(8);
-/// Time after an election from which state changes are attributed to the new leader.
+/// Time that must pass after an election before state changes are attributed to the new leader.
+/// Earlier changes may have been made by the previous leader.
 const ATTRIBUTION_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Default)]

@@ -23,8 +23,8 @@ impl FalseDownChecker {
         Self { time_scale, known: BTreeMap::new(), index: 0 }
     }
 
-    /// Checks a manager's state. `fault_free_since` is when the last fault ended, or `None` while
-    /// one is active.
+    /// Checks a manager's state. `fault_free_since` is when the last fault ended, or `None` while a
+    /// fault is active.
     pub fn observe(&mut self, state: &State, fault_free_since: Option<Instant>) -> Vec<String> {
         if state.applied() <= self.index {
             return Vec::new();

@@ -1,5 +1,5 @@
-//! Checks that self-healing rules act in time on the workload's injected problems, and on nothing
-//! else.
+//! Checks that self-healing rules act in time on the problems that the workload injects. Also
+//! checks that the rules act on nothing else.
 
 use std::time::Duration;
 
@@ -64,8 +64,8 @@ pub fn healing(state: &State, now: Timestamp, elapsed: Duration) -> Vec<String> 
     found
 }
 
-/// Checks the webhook calls made so far. The `FULL` and `SAME` services must cause none. The
-/// `REFUSES` service has no automatic fix, so its alert must trigger a call.
+/// Checks the webhook calls made so far. The `FULL` and `SAME` services must not cause any call.
+/// The `REFUSES` service has no automatic fix, so its alert must trigger a call.
 #[must_use]
 pub fn calls(calls: &[Message], elapsed: Duration) -> Vec<String> {
     let unexpected_calls = calls.iter().filter(|call| [FULL, SAME].contains(&call.service.as_str()));

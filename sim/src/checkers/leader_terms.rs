@@ -26,8 +26,8 @@ pub(super) struct Cut {
 #[derive(Default)]
 pub(super) struct LeaderTerms {
     terms: BTreeMap<usize, u64>,
-    /// For each partitioned host, the cluster's highest term when the partition began. The host
-    /// cannot learn of a later term.
+    /// For each partitioned host, the cluster's highest term when the partition began. While it is
+    /// partitioned, the host cannot learn of a later term.
     cut: BTreeMap<usize, u64>,
     /// The highest term of any manager, and the highest index applied before that term began.
     newest: (u64, u64),
@@ -58,8 +58,8 @@ impl LeaderTerms {
     /// Checks that `PreVote` keeps a partitioned manager from raising its term. Call after
     /// [`LeaderTerms::caught_up`]. `cut` is `None` if the manager can reach a majority.
     ///
-    /// The manager may still adopt a term that began before the partition. If it was paused or
-    /// waiting for its disk, it may also have won a `PreVote` just before the partition.
+    /// The manager may still adopt a term that began before the partition. If the manager was
+    /// paused or waiting for its disk, it may also have won a `PreVote` just before the partition.
     pub(super) fn isolated(&mut self, host: usize, term: u64, cut: Option<Cut>) -> Vec<String> {
         let Some(cut) = cut else {
             self.cut.remove(&host);

@@ -58,8 +58,8 @@ pub(super) fn bridges(hosts: &[Host], state: &State) -> Option<String> {
     })
 }
 
-/// Reports a standalone container attachment that has no container, or that was granted and then
-/// lost.
+/// Reports a standalone container attachment that has no container, or an attachment that was
+/// granted but is missing from the cluster state.
 #[must_use]
 pub(super) fn attachments(hosts: &[Host], state: &State) -> Option<String> {
     if let Some(orphan) = state.attachments().find(|attachment| state.node(attachment.node).is_none()) {
@@ -113,8 +113,8 @@ pub(super) fn locks(hosts: &[Host], state: &State) -> Option<String> {
     })
 }
 
-/// Returns whether the data keys are locked, or `None` if they are missing or locked with another
-/// key.
+/// Returns whether the data keys are locked, or `None` if they are missing or locked with a key
+/// other than `wanted`.
 fn is_locked(files: &Files, wanted: Option<&UnlockKey>) -> Option<bool> {
     let bytes = files.get(KEY)?;
     let keys: Vec<UnlockKey> = wanted.cloned().into_iter().collect();

@@ -14,12 +14,13 @@ use tokio::time::Instant;
 use crate::runner::world::UnlockKeys;
 use crate::storage::disk::{Files, SimDisk};
 
-/// Interval between reads of the logs. They are also read whenever a node goes down.
+/// Interval between reads of the logs. The logs are also read whenever a node goes down.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of remembered entries. The oldest are dropped first.
 const ENTRIES_MAX: usize = 100_000;
 
-/// Voter sets. There are two during joint consensus.
+/// The sets of Raft voters. During joint consensus there are two sets: the old voters and the new
+/// voters.
 type Voters = Vec<BTreeSet<NodeId>>;
 
 /// One host's on-disk log, as far as it has been read.
@@ -67,9 +68,9 @@ impl Log {
     fn purge(&mut self, upto: EntryId) {
         let is_new = self.purged.is_none_or(|before| before.index < upto.index);
         if is_new && self.entries.get(&upto.index) != Some(&upto.leader_term) {
-            // A snapshot replaced the entries, so the known voters are unreliable. Their membership
-            // entry may never have been committed, or a newer one may have been purged between two
-            // checks.
+            // A snapshot replaced the entries, so the known voters are unreliable. The membership
+            // entry that named these voters may never have been committed, or a newer membership
+            // entry may have been purged between two checks.
             self.voters.clear();
         }
         self.entries = self.entries.split_off(&(upto.index + 1));
@@ -184,8 +185,8 @@ impl Logs {
         let key = files.get(KEY).cloned().unwrap_or_default();
         if key != log.key {
             let keys = data_keys(&key, &self.unlock_keys.borrow()).unwrap_or_default();
-            // Changing the unlock key keeps some of the data keys, so any overlap means that this
-            // is the same log.
+            // Changing the unlock key keeps some of the data keys, so if the old and new key files
+            // share any data key, they belong to the same log.
             if !keys.iter().any(|key| log.keys.contains(key)) {
                 // The node has started an empty log, or the key file is corrupted.
                 if let Some((node, newest)) = log.node.filter(|_| !log.is_corrupted).zip(newest) {
@@ -262,8 +263,8 @@ impl Logs {
             found.push(format!("h{host} wrote a conflicting entry {index} in term {leader_term}"));
         }
         if let Some(after) = voters {
-            // Skip the check if there is a gap, because entries replaced by a snapshot may have
-            // held an intermediate membership.
+            // Skip the check if the log has a gap since the previous membership entry, because
+            // entries replaced by a snapshot may have held an intermediate membership.
             let whole = |since: u64| {
                 let between = log.entries.range(since..at.index).count();
                 u64::try_from(between).is_ok_and(|between| between == at.index - since)
@@ -290,14 +291,16 @@ impl Logs {
             .then(|| format!("the commit position of h{host} decreased from {before:?} to {at:?}"))
     }
 
-    /// Records that a manager has applied, and thus committed, its log up to `upto`.
+    /// Records that a manager has applied its log up to index `upto`. Only committed entries are
+    /// applied, so these entries are known to be committed.
     fn applied(&mut self, host: usize, upto: u64) -> Vec<String> {
         let log = self.logs.entry(host).or_default();
         let mut found = Vec::new();
         if log.last() < upto && !log.is_corrupted {
             found.push(format!("h{host} applied entry {upto}, but its durable log ends at {}", log.last()));
         }
-        // Skip the entries that a snapshot covers, because they may be stale until they are purged.
+        // Skip the entries that a snapshot covers, because the log may still hold stale entries at
+        // those indexes until it is purged.
         let new = log.committed.max(log.snapshot).saturating_add(1)..=upto;
         for (index, leader_term) in
             if new.is_empty() { None } else { Some(log.entries.range(new)) }.into_iter().flatten()
@@ -320,9 +323,9 @@ impl Logs {
         for log in self.logs.values_mut().filter(|log| log.holds(at)) {
             log.is_corrupted = false;
         }
-        // Consider the membership at this entry and all later ones, since the leader may have
-        // counted replicas under any of them. A log that starts with a snapshot lacks earlier
-        // memberships.
+        // Consider the membership at this entry and all later memberships. The leader may have used
+        // any of these memberships to decide that a majority had stored the entry. A log that
+        // starts with a snapshot lacks earlier memberships.
         let holding = self.logs.values().filter(|log| log.entries.get(&index) == Some(&leader_term));
         let (voting, log) = holding
             .filter_map(|log| Some((*log.voters.range(..=index).next_back()?.0, log)))

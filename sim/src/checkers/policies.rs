@@ -10,7 +10,8 @@ use shoal_core::model::{
 };
 use shoal_core::store::State;
 
-/// Compares each state with its predecessor. Nothing is checked across skipped states.
+/// Compares each state with its predecessor. If the checker has missed a state in between, it does
+/// not compare the two states.
 #[derive(Default)]
 pub(super) struct Policies {
     last: Option<State>,
@@ -19,7 +20,7 @@ pub(super) struct Policies {
 }
 
 /// Maximum number of log entries between a decision and its commit. A node that was down at the
-/// time of the decision may be back by the commit.
+/// time of the decision may be up again by the time the decision is committed.
 const DECIDED_WITHIN: u64 = 8;
 
 fn exited_on_its_own(task: &Task) -> bool {
@@ -67,7 +68,8 @@ impl Policies {
                 continue;
             }
             if let Some(old) = followed(&before, state, new) {
-                // Use the previous service spec, because the same entry may roll the update back.
+                // Use the previous service spec, because the log entry that creates the task may
+                // also roll the update back, which changes the spec.
                 let decided_by = before.service(new.service_id).unwrap_or(service);
                 found.extend(restarted(&before, decided_by, old, new));
                 continue;
@@ -205,7 +207,8 @@ fn restarted(before: &State, service: &Service, old: &Task, new: &Task) -> Vec<S
             new.id, old.id, policy.delay
         ));
     }
-    // Count only exits that were reported early enough to be known at this decision.
+    // Count only the task exits that were reported early enough for the leader to know of them when
+    // it made this decision.
     let was_known = |task: &Task| task.meta.revision + DECIDED_WITHIN <= before.applied();
     // The attempt count restarts if a service returns to an earlier spec.
     let is_current = |task: &Task| task.spec_version >= service.task_spec_version;

@@ -16,14 +16,14 @@ pub(super) struct Slots {
     /// Tasks that may overlap with their replacement. This applies if the task's node was lost or
     /// removed, or if its service uses start-first or runs two revisions at once.
     excused: BTreeSet<TaskId>,
-    /// When each task was first seen with a stop request. Its replacement waits at most
-    /// [`STOP_LIMIT`].
+    /// When each task was first seen with a stop request. The task's replacement waits for the stop
+    /// for at most [`STOP_LIMIT`].
     stopping: BTreeMap<TaskId, Instant>,
     /// Each node's state and the time it entered that state, according to the cluster.
     since: BTreeMap<NodeId, (NodeState, Timestamp)>,
     index: u64,
     /// The running tasks and the applied index at the last check that found no violation. The check
-    /// is skipped until either changes.
+    /// is skipped until the running tasks or the index change.
     last_valid: (Vec<TaskId>, u64),
 }
 
@@ -69,8 +69,8 @@ impl Slots {
         }
         for task in state.tasks() {
             self.of.insert(task.id, (task.service_id, task.slot, own_run(state, task)));
-            // Tasks that their node reported as finished are not exempt. Other checkers report them
-            // if they still run.
+            // Tasks that their node reported as finished are not exempt. Other checkers report such
+            // tasks if their containers still run.
             let again = task.node_id.is_some_and(|node| found_again.contains(&node));
             if again || is_lost(state, task) || starts_first(state, task.service_id) {
                 self.excused.insert(task.id);

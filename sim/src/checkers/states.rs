@@ -67,7 +67,7 @@ impl States {
 }
 
 /// Checks a transition. Placement and replica count rules apply only to consecutive states, because
-/// they depend on the state at the decision.
+/// these rules depend on the state in which the decision was made.
 fn between(before: &State, after: &State, neighbours: bool) -> Vec<String> {
     let always = |violation: &Violation| {
         neighbours
@@ -78,7 +78,8 @@ fn between(before: &State, after: &State, neighbours: bool) -> Vec<String> {
                     | Violation::ExcessReplicas { .. }
             )
     };
-    // If states were skipped, the task's exit may have been reported in one of them.
+    // If states were skipped, the task's exit may have been reported in a skipped state, so the
+    // task only appears to have been deleted while it was live.
     let lasting = |violation: &Violation| neighbours || !matches!(violation, Violation::LiveTaskDeleted(_));
     check_transition(before, after)
         .iter()

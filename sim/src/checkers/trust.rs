@@ -17,7 +17,8 @@ use tokio::time::Instant;
 use crate::runner::host::Host;
 
 /// Maximum time for which one member may reject another's certificate. Some time is allowed because
-/// a removed member learns of its removal late, and the checker counts it as a member until then.
+/// a removed member learns of its removal late, and the checker counts that node as a member until
+/// then.
 const DISTRUST_MAX: Duration = Duration::from_secs(20);
 
 /// The certificate of each host's node.

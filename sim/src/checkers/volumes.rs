@@ -15,11 +15,12 @@ use crate::workload::client::Pins;
 
 #[derive(Default)]
 pub struct VolumeData {
-    /// The copies of each volume on which a task has run.
+    /// For each volume name, the copies of the volume that a task has used.
     used: BTreeMap<String, BTreeSet<DataId>>,
-    /// Copies that predate the cluster, on hosts that are still members.
+    /// Volume copies that existed before their host joined the cluster. Includes only hosts that
+    /// are still members.
     existing: BTreeMap<String, BTreeSet<DataId>>,
-    /// Used copies whose node was lost or has left the cluster.
+    /// Volume copies that a task has used and whose node was lost or has left the cluster.
     lost: BTreeSet<DataId>,
     /// The creation time of the first task that has used each volume.
     first_user: BTreeMap<String, Timestamp>,
@@ -65,7 +66,8 @@ impl VolumeData {
         let expected = if used.is_empty() { self.existing.get(name) } else { Some(&*used) };
         let is_ambiguous = used.is_empty() && expected.is_some_and(|copies| copies.len() > 1);
         let is_wrong = is_ambiguous || expected.is_some_and(|copies| !copies.contains(data));
-        // An operator has accepted the loss, and no task has written new data since.
+        // An operator has accepted the loss of the volume's data, and no task has written new data
+        // since then.
         let is_abandoned =
             used.is_subset(&self.lost) && !used.is_empty() && pins.iter().any(|pin| pin.0 == *name);
         if is_wrong && !is_abandoned && !pins.contains(&(name.clone(), instance.host)) {

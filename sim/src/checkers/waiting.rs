@@ -37,8 +37,8 @@ fn waits(state: &State, task: &Task) -> bool {
         && !is_held_back(state, task)
 }
 
-/// Returns whether a restarted task is waiting for its predecessor to stop. It is not scheduled
-/// until then.
+/// Returns whether a restarted task is waiting for its predecessor to stop. The restarted task is
+/// not scheduled until the predecessor has stopped.
 fn is_held_back(state: &State, task: &Task) -> bool {
     let is_stopping = |other: &Task| other.desired > TaskState::Running && other.occupies_node();
     task.desired == TaskState::Ready

@@ -118,8 +118,8 @@ impl Watch {
         found
     }
 
-    /// Forgets the term of a removed voter whose stored vote was corrupted. Its term starts over,
-    /// and it no longer votes.
+    /// Forgets the term of a removed voter whose stored vote was corrupted. The host's term starts
+    /// over, which is harmless because the host no longer votes.
     pub fn forgets(&mut self, host: usize) {
         self.terms.forget(host);
     }

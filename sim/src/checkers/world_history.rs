@@ -32,8 +32,8 @@ pub(super) struct WorldHistory {
     gone: BTreeMap<usize, Instant>,
     linked: BTreeMap<(usize, usize), Instant>,
     apart: BTreeMap<(usize, usize), Instant>,
-    /// Whether network faults have overlapped. Ending one fault may have undone another, so the
-    /// partitions are unknown until all network faults have ended.
+    /// Whether network faults have overlapped. Ending one fault may also have undone the effect of
+    /// another fault, so the partitions are unknown until all network faults have ended.
     unsure: bool,
     /// Hosts and faults of the last snapshot, used to skip the update if nothing has changed.
     seen: Option<(Vec<usize>, BTreeSet<usize>, Vec<Fault>)>,
@@ -217,7 +217,8 @@ pub(super) struct Voters {
     known: (Vec<BTreeSet<NodeId>>, u64),
     /// All voters, of both groups during joint consensus.
     pub(super) now: BTreeSet<usize>,
-    /// The voters once joint consensus ends; the same as `now` outside of it.
+    /// The voters that remain once joint consensus ends. Outside of joint consensus, this set is
+    /// the same as `now`.
     pub(super) next: BTreeSet<usize>,
 }
 

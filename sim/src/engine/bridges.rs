@@ -33,7 +33,8 @@ fn is_named(network: &NetworkInfo) -> bool {
 }
 
 impl Bridges {
-    /// Creates the bridges for a container. On a subnet overlap, removes unneeded bridges first.
+    /// Creates the bridges for a container. If a new subnet overlaps that of an existing bridge,
+    /// first removes the bridges that are no longer needed.
     ///
     /// # Errors
     /// Returns an error if a needed bridge still uses the subnet.
@@ -54,8 +55,8 @@ impl Bridges {
             }
             if let Some(other) = self.by_network.values().find(|bridge| in_the_way(bridge)) {
                 let name = &other.network.name;
-                // An overlap is legitimate if the bridge predates the node's rejoin, or if a client
-                // chose the subnet explicitly.
+                // An overlap is legitimate if the existing bridge was created before the node
+                // rejoined the cluster, or if a client chose the subnet explicitly.
                 if node.is_some() && other.node == node && !is_named(network) {
                     let violation =
                         format!("network {:?} was assigned a subnet that {name:?} still uses", network.name);
@@ -69,7 +70,7 @@ impl Bridges {
         Ok(())
     }
 
-    /// Removes unneeded bridges and returns the IDs of the remaining ones.
+    /// Removes unneeded bridges and returns the network IDs of the remaining bridges.
     pub fn prune(&mut self, needed: impl Fn(NetworkId) -> bool) -> BTreeSet<NetworkId> {
         self.by_network.retain(|id, _| needed(*id));
         self.by_network.keys().copied().collect()

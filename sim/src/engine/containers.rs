@@ -88,8 +88,8 @@ impl Container {
         matches!(*self.state.borrow(), RunState::Running { .. })
     }
 
-    /// Returns whether the container needs `network`. An exited container is kept only for its logs
-    /// and needs none.
+    /// Returns whether the container needs `network`. An exited container is kept only for its
+    /// logs, so it needs no network.
     fn needs(&self, network: NetworkId) -> bool {
         self.networks.contains(&network) && !matches!(*self.state.borrow(), RunState::Exited(_))
     }
@@ -400,8 +400,8 @@ impl Engine {
         self.lock().containers.get(&id).is_some_and(|container| container.unhealthy)
     }
 
-    /// Waits until the container exits or turns unhealthy. With `or_healthy`, also returns once it
-    /// is healthy.
+    /// Waits until the container exits or turns unhealthy. If `or_healthy` is set, also returns
+    /// once the container is healthy.
     async fn wait_for_outcome(&self, id: TaskId, or_healthy: bool) -> Result<RunState, ControllerError> {
         let mut watched = self.watch(id)?;
         loop {

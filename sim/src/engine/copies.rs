@@ -18,7 +18,8 @@ pub struct ContainerCopy {
     pub record: Arc<ClusterContainer>,
 }
 
-/// Returns a create request for a simulated engine. Its body is the name of a network, or empty.
+/// Returns a create request for a simulated engine. The request body is the name of a network, or
+/// is empty.
 #[must_use]
 pub fn create_request(network: &str) -> CreateRequest {
     CreateRequest { body: Secret(network.into()), ..CreateRequest::default() }

@@ -20,7 +20,8 @@ impl Engine {
         self.daemon.send_modify(|daemon| daemon.is_dead = away);
     }
 
-    /// Freezes or resumes the daemon. Requests block, and complete when it resumes.
+    /// Freezes or resumes the daemon. Requests block while the daemon is frozen, and complete when
+    /// it resumes.
     pub fn set_hung(&self, hung: bool) {
         self.daemon.send_modify(|daemon| daemon.is_hung = hung);
     }
@@ -55,7 +56,7 @@ impl Engine {
     }
 
     async fn until(&self, holds: impl FnMut(&Daemon) -> bool) {
-        // Cannot fail, because `self` holds the sender.
+        // The wait cannot fail, because `self` holds the sender and thus keeps the channel open.
         let _ = self.daemon.subscribe().wait_for(holds).await;
     }
 }

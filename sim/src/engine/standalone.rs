@@ -17,14 +17,14 @@ use tokio::sync::broadcast;
 use crate::engine::containers::Engine;
 use crate::engine::copies::{ContainerCopy, requested_networks};
 
-/// Size of the event buffer. A node that falls further behind gets an error.
+/// Size of the event buffer. A node that falls behind by more than this many events gets an error.
 const EVENTS_MAX: usize = 64;
 
 /// A standalone container and the node that acknowledged its attachment.
 #[derive(Debug, Clone)]
 struct Run {
     container: StandaloneContainer,
-    /// The node that acknowledged its attachment, if one did.
+    /// The node that acknowledged the container's attachment, if any node did.
     acknowledged_by: Option<NodeId>,
     /// The record from which a cluster container was created.
     record: Option<Arc<ClusterContainer>>,
@@ -76,8 +76,8 @@ impl StandaloneEngine {
         (container, name)
     }
 
-    /// Adds a copy of a cluster container unless it exists, and returns its ID. Returns `None` if
-    /// another container has its name.
+    /// Adds a copy of a cluster container unless the copy already exists, and returns the copy's
+    /// ID. Returns `None` if another container has the same name.
     pub(super) fn add_copy(
         &self,
         host: usize,
@@ -127,7 +127,8 @@ impl StandaloneEngine {
     }
 
     fn announce(&self, id: &str) {
-        // Sending fails while the node is down, which is fine.
+        // Sending fails while the node is down, because nobody is subscribed. The error can be
+        // ignored.
         let _ = self.changed.send(id.to_owned());
     }
 
@@ -138,8 +139,8 @@ impl StandaloneEngine {
         }
     }
 
-    /// Removes the container selected by `number`, or disconnects it from one network. Returns its
-    /// ID. Cluster containers are skipped.
+    /// Removes the container selected by `number`, or disconnects it from one network. Returns the
+    /// container's ID. Cluster containers are skipped.
     pub fn disturb(&self, number: u64) -> Option<String> {
         let mut inner = self.lock();
         let membership = usize::try_from(number).unwrap_or_default() % inner.runs.len().max(1);
@@ -154,7 +155,8 @@ impl StandaloneEngine {
         Some(id)
     }
 
-    /// Simulates a node restart, after which each attachment's networks must be held again.
+    /// Simulates a node restart, which releases all networks. Each attachment must then acquire its
+    /// networks again.
     pub fn begin(&self) {
         self.lock().held.clear();
     }
@@ -193,7 +195,8 @@ impl StandaloneEngine {
         Ok(())
     }
 
-    /// Returns the containers whose attachment node `by` acknowledged, with their current networks.
+    /// Returns the containers whose attachment was acknowledged by node `by`. Each container lists
+    /// its current networks.
     #[must_use]
     pub fn acknowledged_containers(&self, by: NodeId) -> Vec<StandaloneContainer> {
         let inner = self.lock();

@@ -63,8 +63,8 @@ impl Forger<'_> {
         is_listed.then(|| format!("a worker received the record of the foreign container {:?}", victim.name))
     }
 
-    /// Asks the victim's node to remove the victim, which only a manager may do. Returns `Some` if
-    /// the node replies.
+    /// Asks the node that runs the `victim` container to remove that container. Only a manager may
+    /// make this request. Returns `Some` if the node replies.
     async fn is_removal_served(&self, state: &State, victim: &ClusterContainer) -> Option<()> {
         let host = host_number(state.node(victim.node?)?.hostname())?;
         let peer = Peer { node_id: victim.node, addr: address(host) };
@@ -94,7 +94,7 @@ impl Forger<'_> {
         let created = timeout(CREATE_TIMEOUT, creating).await;
         engine.standalone.forge_ids(None);
         created.ok()?.ok()?;
-        // The victim's ID is free again if it was removed in the meantime.
+        // The victim's engine ID is free again if the victim container was removed in the meantime.
         let state = self.manager.state().ok()?;
         let is_taken = state.container(victim.id).is_some_and(|it| it.engine_id == victim.engine_id);
         (is_malformed || is_taken).then(|| format!("the forged container ID {forged:?} was accepted"))

@@ -1,6 +1,6 @@
 //! A malicious worker that joins gossip and poses as the leader for every session request. It
-//! alternately claims that the caller was removed and assigns it a forged task. Nodes must reject
-//! both messages.
+//! alternately claims that the caller was removed and assigns a forged task to the caller. Nodes
+//! must reject both messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,6 +1,6 @@
-//! An external attacker. It tries to join with a revoked token, joins as a worker with a valid one,
-//! makes manager-only calls, sends forged requests and is then removed. Each attempt uses a new
-//! host.
+//! An external attacker. It tries to join with a revoked token, joins as a worker with a valid
+//! token, makes manager-only calls, sends forged requests and is then removed. Each attempt uses a
+//! new host.
 
 use std::time::Duration;
 
@@ -165,8 +165,8 @@ impl Intruder {
         self.found.extend(forger.attack().await);
     }
 
-    /// Removes the intruder's node, and any node created by a late join, until a linearizable read
-    /// shows none.
+    /// Removes the intruder's node, and any node created by a join that was committed after it
+    /// timed out. Repeats until a linearizable read shows that no such node remains.
     async fn remove(&mut self, id: Option<NodeId>, nodes: &Nodes) {
         let give_up = Instant::now() + self.at_time_scale(GONE_WITHIN) * 3;
         while Instant::now() < give_up {

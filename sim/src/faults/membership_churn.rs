@@ -18,7 +18,8 @@ use crate::transport::fabric::Fabric;
 
 /// Proposal timeout. A slower call is assumed to have gone to a node that has since died.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Poll interval for a node's role. Shorter than the time it takes to become a voter.
+/// Poll interval for a node's role. The interval is shorter than the time a promoted node takes to
+/// become a voter.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Retry interval for a role change.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(500);

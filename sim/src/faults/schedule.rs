@@ -38,7 +38,7 @@ pub enum Fault {
     /// Messages from these hosts to the others are delayed by the given time.
     Clog(BTreeSet<usize>, Duration),
     /// Some messages from these hosts to the others are delayed by up to the given time and thus
-    /// reordered. None are lost.
+    /// reordered. No messages are lost.
     Shuffle(BTreeSet<usize>, Duration),
     /// The host's container engine is down, but its containers keep running.
     EngineAway(usize),
@@ -259,7 +259,7 @@ impl Faults {
             return None;
         }
         let after = self.options.fault_every.mul_f64(self.rng.random_range(0.1..2.0));
-        // Mix faults that end before they can be detected with longer ones.
+        // Mix short faults, which end before the cluster can detect them, with longer faults.
         let duration = Duration::from_millis(match self.rng.random_range(0..3) {
             0 => self.rng.random_range(50..1_000),
             1 => self.rng.random_range(1_000..5_000),
@@ -278,7 +278,8 @@ impl Faults {
         // them.
         let (fault, duration) = match (make(self, host), after.as_micros() % 3) {
             (Fault::EngineAway(host), 1) => (Fault::EngineCrash(host), duration),
-            // A hang takes longer to detect.
+            // A hung engine takes longer to detect than a dead engine, so make this fault last
+            // longer.
             (Fault::EngineAway(host), 2) => (Fault::EngineHung(host), (duration * 3).min(FAULT_DURATION_MAX)),
             (fault, _) => (fault, duration),
         };

@@ -20,7 +20,7 @@ pub enum EventKind {
     /// A host's process exited.
     Down {
         host: usize,
-        /// Whether it was killed rather than stopped gracefully.
+        /// Whether the process was killed rather than stopped gracefully.
         killed: bool,
     },
     /// A host's process was paused or resumed.

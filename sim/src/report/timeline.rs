@@ -39,7 +39,7 @@ struct Data<'a> {
     events: Vec<&'a Event>,
 }
 
-/// Renders the events in `window` as an HTML page, plus earlier ones that are still in effect.
+/// Renders the events in `window` as an HTML page, plus earlier events that are still in effect.
 ///
 /// The header shows `options` and the command that reproduces the run. The command is taken from
 /// the `command` field of `options` if present, and otherwise built from `seed`, `profile` and

@@ -280,8 +280,8 @@ impl SimDisk {
             .filter(|(_, at)| *at == RECORD)
             .map(|(at, _)| at)
             .collect();
-        // Use the second record: the first is the segment header, and the last could pass for a
-        // torn write.
+        // Use the second record: the first record is the segment header, and damage to the last
+        // record could be mistaken for a torn write.
         let (second, third) = (*records.get(1)?, *records.get(2)?);
         let before = file.clone();
         file[second.midpoint(third)] ^= 1;

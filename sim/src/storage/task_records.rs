@@ -45,7 +45,7 @@ impl Records {
     pub fn crash(&self) {
         let mut inner = self.lock();
         for changes in std::mem::take(&mut inner.in_progress).into_values() {
-            // Batches persist in order, so losing one also loses all later ones.
+            // Batches persist in order, so if one batch is lost, all later batches are lost too.
             if !inner.disk.as_mut().is_some_and(|(_, rng)| rng.random_bool(0.5)) {
                 break;
             }

@@ -13,7 +13,7 @@ pub struct Window {
 }
 
 /// Identifies the state that an event changes. A later event with the same key supersedes an
-/// earlier one.
+/// earlier event.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Key<'a> {
     Life(usize),
@@ -24,8 +24,9 @@ enum Key<'a> {
 }
 
 impl Window {
-    /// Returns a window around `violation_at`, falling back to the first violation and then to the
-    /// last event. The window does not extend past the end of the run.
+    /// Returns a window around `violation_at`, if it is given. Otherwise the window is around the
+    /// first violation, or around the last event if there is no violation. The window does not
+    /// extend past the end of the run.
     #[must_use]
     pub fn around(events: &[Event], violation_at: Option<u64>, before: Duration, after: Duration) -> Self {
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
@@ -80,8 +81,8 @@ fn holding<'a>(events: &[&'a Event]) -> Vec<&'a Event> {
     last.into_values().collect()
 }
 
-/// Returns the state that an event affects, with `true` if the event sets it and `false` if it ends
-/// it.
+/// Returns the state that an event affects, and a flag. The flag is `true` if the event begins that
+/// state and `false` if the event ends it.
 fn effect(kind: &EventKind) -> Option<(Key<'_>, bool)> {
     Some(match kind {
         EventKind::Up { host } | EventKind::Down { host, .. } => (Key::Life(*host), true),
