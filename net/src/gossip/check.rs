@@ -2,9 +2,9 @@
 //!
 //! Chitchat trusts its peers. It asserts on their messages, and a failed assertion aborts the
 //! process. It also stores every member and key that it receives, and accepts any claim that a node
-//! is alive. Since any worker can send arbitrary bytes, chitchat never sees a raw message. This
-//! module inserts entries signed by their own node directly into chitchat's state, then passes it a
-//! rebuilt message that only lists the entries that the sender has.
+//! is alive. Since any worker can send arbitrary bytes, chitchat never sees a raw message. Instead,
+//! this module inserts an entry directly into chitchat's state if the node it describes signed it.
+//! Chitchat then gets a rebuilt message that only lists the entries that the sender has.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -20,7 +20,8 @@ use super::message::{self, DeltaEntry, Kind, Received};
 use super::neighbours::Neighbourhood;
 
 /// Maximum size of a digest that chitchat may write. The delta gets the rest of the message.
-/// Chitchat asserts that this is at least 100 bytes, and a few thousand let changes spread quickly.
+/// Chitchat asserts that at least 100 bytes remain for the delta. Leaving a few thousand bytes lets
+/// changes spread quickly.
 pub(super) const DIGEST_BYTES_MAX: usize = 65_507 - 1 - 4_096;
 /// Size of the entry count that starts a digest.
 const DIGEST_HEAD_BYTES: usize = 2;
@@ -187,8 +188,8 @@ fn others<'a>(id: &'a ChitchatId, chitchat: &'a Chitchat) -> impl Iterator<Item 
     known.take_while(|other| other.node_id == id.node_id).filter(move |other| *other != id)
 }
 
-/// Returns whether `id` is superseded by an equal or newer incarnation. Storing it would only waste
-/// digest space.
+/// Returns whether `id` is superseded by an equal or newer incarnation. Storing a superseded
+/// incarnation would only waste digest space.
 fn is_superseded(id: &ChitchatId, chitchat: &Chitchat) -> bool {
     others(id, chitchat).any(|other| other.generation_id >= id.generation_id)
 }

@@ -25,24 +25,26 @@ use crate::runtime::timer_slots;
 use crate::transport::endpoint::Endpoint;
 
 /// Interval between gossip rounds. Gossip provides addresses to nodes that cannot reach the leader.
-/// It may take minutes to detect a failure, which is acceptable because nothing depends on its
-/// failure detection.
+/// Gossip may take minutes to detect a failure. The delay is acceptable because nothing depends on
+/// gossip's failure detection.
 pub const GOSSIP_INTERVAL: Duration = Duration::from_secs(3);
 /// Number of rounds between new versions of a node's entry, which act as its heartbeat. Each
 /// version costs every recipient a signature check.
 const ROUNDS_PER_ENTRY: u32 = 5;
-/// Number of initial rounds in which a node signs a new entry every round. Peers only consider it
-/// alive after they have seen several versions.
+/// Number of initial rounds in which a node signs a new entry every round. Peers only consider the
+/// node alive after they have seen several versions of its entry.
 const FIRST_ROUNDS: u32 = 5;
 /// A node is considered dead once its silence exceeds this multiple of the mean interval between
 /// its entries.
 const PHI_THRESHOLD: f64 = 3.0;
 const SAMPLES: usize = 20;
 /// Longest gap between a node's entries that the failure detector still samples, in entry
-/// intervals. It is long because with thousands of nodes few peers share a neighbor, so a
-/// neighbor's entries mostly arrive through occasional direct contact.
+/// intervals. The limit is high because, with thousands of nodes, few peers share a neighbor and
+/// can relay its entries. A neighbor's entries therefore mostly arrive through occasional direct
+/// contact.
 const ENTRIES_MISSED_MAX: u32 = 10;
-/// How long chitchat retains a dead incarnation. It is omitted from digests after half this time.
+/// How long chitchat retains a dead incarnation. The incarnation is omitted from digests after half
+/// this time.
 ///
 /// This is short because every restart leaves a dead incarnation, and a digest only holds
 /// about 930. The view separately keeps dead members for a day.

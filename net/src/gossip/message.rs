@@ -9,8 +9,8 @@ use zstd::bulk::Decompressor;
 use super::check::Rejection;
 use super::entry;
 
-/// Maximum size of a chitchat message: its datagram limit plus the header, which that limit
-/// excludes.
+/// Maximum size of a chitchat message. Chitchat's datagram limit excludes the header, so the header
+/// size is added here.
 pub(super) const MESSAGE_BYTES_MAX: usize = 65_507 + HEAD_BYTES;
 /// Size of the header: magic number, version and message kind.
 const HEAD_BYTES: usize = 4;

@@ -43,10 +43,10 @@ pub struct Member {
     /// A number that increases with each start of the node.
     pub incarnation: u64,
     pub addr: SocketAddr,
-    /// Whether the failure detector considers it alive.
+    /// Whether the failure detector considers the member alive.
     pub alive: bool,
-    /// Whether it has been dead long enough to be omitted from digests. Nodes started since then do
-    /// not know about it.
+    /// Whether the member has been dead long enough to be omitted from digests. Nodes that started
+    /// after the member was omitted do not know about it.
     pub forgotten: bool,
     pub role: Role,
 }

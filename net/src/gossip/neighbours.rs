@@ -5,9 +5,9 @@
 //! distances of different pairs are independent, so nodes in the same rack or of the same age do
 //! not form isolated cliques.
 
-/// Number of neighbors per node, in addition to the managers. It is enough for the cluster to stay
-/// connected if half of the nodes fail. With more, a node would contact each too rarely to track
-/// its liveness.
+/// Number of neighbors per node, in addition to the managers. This number is enough for the cluster
+/// to stay connected if half of the nodes fail. With more neighbors, a node would contact each
+/// neighbor too rarely to track its liveness.
 pub(super) const NEIGHBOURS_MAX: usize = 32;
 
 /// The nearest neighbors of one node among the nodes that it knows. Nodes are identified by ID

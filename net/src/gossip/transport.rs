@@ -20,7 +20,8 @@ use crate::limits::LogLimit;
 use crate::pki::identity::Credentials;
 use crate::transport::stats::count;
 
-/// Minimum interval between log messages about a full digest, which every message would trigger.
+/// Minimum interval between log messages about a full digest. Without this limit, every gossip
+/// message would trigger a log message while the digest is full.
 const FULL_DIGEST_LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The chitchat state, shared with chitchat's server task.
@@ -29,9 +30,11 @@ pub(super) type Shared = Arc<tokio::sync::Mutex<Chitchat>>;
 /// The queue of received messages that await validation.
 pub(super) struct Incoming {
     queue: mpsc::Receiver<ReceivedMessage>,
-    /// The dequeued message, stored here for cancel safety.
+    /// The dequeued message. It is stored here so that it is not lost if the future that processes
+    /// it is cancelled.
     next: Option<ReceivedMessage>,
-    /// `None` until chitchat has started, because it opens its transport first.
+    /// Chitchat's state. It is `None` until chitchat has started, because chitchat opens its
+    /// transport before its state is available.
     chitchat: watch::Receiver<Option<Shared>>,
 }
 

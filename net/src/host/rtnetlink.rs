@@ -351,7 +351,7 @@ mod tests {
         let kernel = Rtnetlink::open().unwrap();
         let local = kernel.routes(AddressFamily::Inet, 255).unwrap();
         assert!(local.iter().any(|route| route.target == Target::Local), "{local:?}");
-        // A table that does not exist.
+        // Listing a table that does not exist returns no routes.
         assert_eq!(kernel.routes(AddressFamily::Inet, 987_654).unwrap(), BTreeSet::new());
         kernel.proxied().unwrap();
     }

@@ -1,5 +1,5 @@
 //! Admission control for connections that have not authenticated yet. A connection stops counting
-//! once it has presented a valid certificate.
+//! against the limits once it has presented a valid certificate.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -118,7 +118,7 @@ impl Admission {
     }
 
     /// Marks `from` as a member's host, which has higher limits. Called when a member authenticates
-    /// from it or the cluster state lists it.
+    /// from that address, or when the cluster state lists the address.
     pub fn expect(&self, from: IpAddr) {
         let (host, mut known) = (RemoteHost::of(from), self.known.lock());
         if known.hosts.insert(host) {

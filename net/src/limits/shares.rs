@@ -56,7 +56,7 @@ impl<S: Ord + Copy, P> Shares<S, P> {
     }
 
     /// Evicts the oldest entry of the source with the most entries, if that source has at least
-    /// `least`.
+    /// `least` entries.
     pub(crate) fn evict(&mut self, least: usize) -> Option<P> {
         let (count, Reverse(oldest), source) = *self.order.last()?;
         if count < least { None } else { self.remove(source, oldest) }
@@ -110,8 +110,8 @@ impl<S: Ord + Copy> FairLimit<S> {
     }
 
     /// Acquires a permit for `source`. At the total limit, evicts a permit of a source that holds
-    /// at least two more than `source`. Returns `None` if there is none, or if `source` is at its
-    /// maximum.
+    /// at least two more permits than `source`. Returns `None` if no such source exists, or if
+    /// `source` has reached the per-source maximum.
     pub fn take(self: &Arc<Self>, source: S) -> Option<FairPermit<S>> {
         let mut shares = self.shares.lock();
         let its = shares.of(source);

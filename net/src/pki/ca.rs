@@ -193,7 +193,8 @@ impl fmt::Debug for JoinToken {
     }
 }
 
-/// Error for a malformed join token. Omits the input, which may be a real token with a typo.
+/// Error for a malformed join token. The error omits the input, because the input may be a real
+/// token with a typo and would then reveal the secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "expected SWMTKN-1-DIGEST-SECRET, where DIGEST has 50 and SECRET has 25 characters (0-9, a-z): \

@@ -20,7 +20,8 @@ pub struct Identity {
     /// Stored as the organization.
     pub cluster_id: ClusterId,
     /// Raft index of the state from which the certificate was issued, stored in the serial number.
-    /// A cluster state with a lower index cannot prove that the role is outdated.
+    /// A cluster state with a lower index is older than the certificate, so it cannot prove that
+    /// the certificate's role is outdated.
     pub as_of: u64,
 }
 
@@ -155,8 +156,8 @@ impl NodeKey {
 pub struct Credentials {
     identity: Identity,
     key_der: Vec<u8>,
-    /// The node certificate, optionally followed by its cross-signed root for peers that do not
-    /// trust that root yet.
+    /// The node certificate, optionally followed by a cross-signed copy of the root that issued it.
+    /// The copy lets peers verify the node certificate if they do not trust that root yet.
     certs_der: Vec<u8>,
     certs: Vec<CertificateDer<'static>>,
     /// The concatenated root certificates.
@@ -173,8 +174,8 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// File that holds the private key followed by the certificate, so that a crash cannot separate
-/// them.
+/// File that holds the private key followed by the certificate. They share one file so that a crash
+/// cannot leave a key stored without its matching certificate.
 pub const KEY_FILE: &str = "node.key";
 /// File that holds only the certificate, for users to inspect.
 pub const CERT_FILE: &str = "node.crt";
@@ -330,7 +331,7 @@ impl Credentials {
 
     /// Returns the certificate chain to present in a TLS handshake.
     pub(crate) fn shown(&self) -> Vec<CertificateDer<'static>> {
-        // Include the roots, because a joining node only has the digest of one.
+        // Include the roots, because a joining node knows only the root certificate's digest.
         self.certs.iter().chain(&self.roots).cloned().collect()
     }
 
@@ -342,8 +343,8 @@ impl Credentials {
         PrivatePkcs8KeyDer::from(self.key_der.clone()).into()
     }
 
-    /// Returns the files to store, in write order. Writing the last one makes the credentials take
-    /// effect.
+    /// Returns the files to store, in write order. The credentials take effect when the last file
+    /// is written.
     #[must_use]
     pub fn files(&self) -> [(&'static str, Vec<u8>); 3] {
         let mut both = u32::try_from(self.key_der.len()).unwrap_or(0).to_be_bytes().to_vec();
@@ -376,7 +377,8 @@ fn is_same_key(one: &[u8], other: &[u8]) -> bool {
 }
 
 /// Returns the time of issue by undoing the backdating. Older certificates were only backdated by
-/// an hour, so fall back to `not_before` if the result would be past the expiry.
+/// an hour, so undoing the current, longer backdating can give a time past their expiry. In that
+/// case, returns `not_before`.
 fn issued_at(not_before: Timestamp, not_after: Timestamp) -> Timestamp {
     let made = not_before.plus(CLOCK_SKEW);
     if made < not_after { made } else { not_before }

@@ -13,11 +13,11 @@ use crate::transport::endpoint::EndpointState;
 use crate::transport::server::Caller;
 
 /// How long a node without a leader rejects unrecorded manager keys whose certificate was issued by
-/// the root CA that is being replaced. It cannot reject them permanently, because it may have
-/// missed a restart or revert of the CA rotation.
+/// the root CA that is being replaced. The node cannot reject these keys permanently, because it
+/// may have missed a restart or revert of the CA rotation.
 const DISTRUST_TIME: Duration = Duration::from_secs(60);
-/// Maximum pause between connection attempts with an unrecorded key. A longer pause restarts
-/// [`DISTRUST_TIME`].
+/// Maximum pause between connection attempts with an unrecorded key. After a longer pause, the wait
+/// for [`DISTRUST_TIME`] starts again.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// The result of comparing a manager's key with the recorded ones.
@@ -73,9 +73,9 @@ impl EndpointState {
         }
     }
 
-    /// Returns whether the peer's certificate was issued by the newest known root, which is the one
-    /// that issued this node's certificate. A cross-signed certificate does not count, because the
-    /// old key can create one.
+    /// Returns whether the peer's certificate was issued by the newest known root, which is the
+    /// root that issued this node's certificate. A cross-signed certificate does not count, because
+    /// anyone with the old CA key can create such a certificate.
     fn has_newest_root(&self, connection: &dyn Connection) -> bool {
         let Some(own) = self.credentials().filter(|own| own.roots().len() > 1) else { return true };
         let newest = own.issuer();

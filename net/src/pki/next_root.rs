@@ -16,7 +16,8 @@ use crate::pki::tls;
 const PEM_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of a node certificate plus the cross-signed root, since gossip must carry both.
 const CERTIFICATES_BYTES_MAX: usize = 2_800;
-/// Minimum remaining validity of a new root. A shorter one would soon need another rotation.
+/// Minimum remaining validity of a new root. A root that expires earlier would soon need another
+/// rotation.
 const VALIDITY_MIN_SECONDS: i64 = 365 * 24 * 3600;
 
 /// A user-supplied root certificate and key in PEM format.

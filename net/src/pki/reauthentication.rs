@@ -2,9 +2,9 @@
 //! newer certificates.
 //!
 //! Streams may outlive the certificates of their handshake as long as the root is trusted. After a
-//! CA rotation, a connection could belong to an attacker with the old key, so it stays open only if
-//! the peer presents a certificate from the new root. Signatures are bound to the connection by a
-//! secret that only its two ends share.
+//! CA rotation, a connection could belong to an attacker with the old CA key. The connection
+//! therefore stays open only if the peer presents a certificate from the new root. Signatures are
+//! bound to the connection by a secret that only its two ends share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +55,8 @@ impl EndpointState {
         codec::encode(&proof.ok_or_else(rejected)?).map_err(|error| Rejection::new(error.to_string()))
     }
 
-    /// Sends this node's current certificate to the peer and records the one in the response.
+    /// Sends this node's current certificate to the peer and records the certificate that the peer
+    /// returns.
     async fn prove(&self, own: &Credentials, connection: Arc<dyn Connection>) {
         let signed = connection.binding().and_then(|binding| signature::sign(own, DIALER_CONTEXT, &binding));
         let Some(Ok(body)) = signed.map(|proof| codec::encode(&proof)) else { return };

@@ -19,8 +19,9 @@ pub(crate) fn sign(credentials: &Credentials, context: &[u8], message: &[u8]) ->
     Some(NodeSignature { certificate: credentials.certificates().to_vec(), signature })
 }
 
-/// Verifies the signature and returns the signer's identity if it belongs to the same cluster as
-/// `own`. Skips chain verification if the certificate equals `good`, a previously verified one.
+/// Verifies the signature and returns the signer's identity if the signer belongs to the same
+/// cluster as `own`. Skips chain verification if the signer's certificate equals `good`, a
+/// certificate that was verified earlier.
 pub(crate) fn signer(
     own: &Credentials,
     context: &[u8],

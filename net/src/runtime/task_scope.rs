@@ -186,8 +186,8 @@ struct Timer {
 impl AsyncTimer for Timer {
     fn reset(mut self: Pin<&mut Self>, at: Instant) {
         match self.slots.and_then(|slots| slots.not_before(at.into())) {
-            // A long delay means that no packet is in flight. Replace the timer, because after a
-            // reset tokio would still wake up at the old deadline.
+            // A long delay means that no packet is in flight. Replace the timer instead of
+            // resetting it, because after a reset tokio would still wake up at the old deadline.
             Some(late) => self.sleep.set(tokio::time::sleep_until(late)),
             None => self.sleep.as_mut().reset(at.into()),
         }

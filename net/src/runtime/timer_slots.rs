@@ -1,8 +1,8 @@
 //! Timer coalescing. Waking an idle CPU usually costs more than the work that follows.
 //!
-//! tokio's timer wheel groups distant timers into 64 ms slots. It wakes once when a slot begins and
-//! again for each timer in it. A timer that expires exactly at a slot boundary needs one wakeup
-//! instead of two and shares it with other timers.
+//! tokio's timer wheel groups distant timers into 64 ms slots. The runtime wakes once when a slot
+//! begins and again for each timer in the slot. A timer that expires exactly at a slot boundary
+//! needs one wakeup instead of two, and shares that wakeup with other timers.
 
 use std::sync::OnceLock;
 use std::time::Duration;

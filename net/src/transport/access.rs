@@ -68,9 +68,9 @@ pub const fn is_answered_by_managers(protocol: Protocol) -> bool {
     }
 }
 
-/// Returns whether workers act on responses of `protocol`. Workers have no replicated state to
-/// check against, and a manager certificate stays valid after a demotion, so the server must also
-/// be in the worker's list of managers.
+/// Returns whether workers act on responses of `protocol`. A manager certificate stays valid after
+/// a demotion, and workers have no replicated state in which to look up the server's current role.
+/// The server must therefore also be in the worker's list of managers.
 #[must_use]
 pub const fn is_believed_by_workers(protocol: Protocol) -> bool {
     matches!(protocol, Protocol::Join | Protocol::Dispatch)
@@ -101,7 +101,8 @@ pub const fn calls_max(kind: Kind) -> Option<usize> {
 }
 
 /// Maximum number of partially received requests, in total and per member. Most requests fit in one
-/// packet, but QUIC may buffer 1.25 MB for each one whose first bytes are withheld.
+/// packet. However, if a caller withholds the first bytes of a request, QUIC may buffer 1.25 MB of
+/// the later bytes while it waits.
 pub(crate) const UNFINISHED_MAX: (usize, usize) = (4_096, 64);
 /// Maximum number of large responses that the caller has not read yet, in total and per node.
 pub(crate) const UNREAD_RESPONSES_MAX: (usize, usize) = (1_024, 8);
@@ -153,7 +154,8 @@ pub const fn allowance(role: Option<Role>, protocol: Protocol) -> ConnectionLimi
 /// Maximum bytes that QUIC buffers at either end of a gossip connection.
 pub(crate) const GOSSIP_UNREAD_BYTES: u32 = 512 << 10;
 
-/// Returns the maximum response size for `kind`. The limit is small if a worker may respond.
+/// Returns the maximum response size for `kind`. The limit is small if the responding node may be a
+/// worker.
 #[must_use]
 pub fn response_bytes_max(kind: Kind) -> usize {
     let is_on_any_connection = matches!(kind, Kind::Hello | Kind::Reauthenticate);

@@ -22,8 +22,9 @@ struct Known {
 
 /// Last packet arrival times by source address.
 ///
-/// Source addresses can be spoofed, so a time is only meaningful if authenticated data has also
-/// arrived. It is then a lower bound on the age of that data.
+/// Source addresses can be spoofed, so an arrival time is only meaningful if authenticated data has
+/// also arrived. That data arrived no later than the recorded time, so the time gives a lower bound
+/// on the data's age.
 #[derive(Debug, Default)]
 pub(crate) struct Arrivals(Mutex<BTreeMap<SocketAddr, Known>>);
 

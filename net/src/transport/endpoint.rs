@@ -36,12 +36,13 @@ use crate::transport::stats::{Counters, Stats, count};
 use crate::transport::{Closed, Connection, Dial, ExpectedPeer, Proof, Rx, Transport, Tx, Window};
 
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1_000);
-/// Maximum number of dials for one connection. A dial is repeated if the certificate was renewed
-/// during it.
+/// Maximum number of dials for one connection. A dial is repeated if this node's certificate was
+/// renewed while the dial was in progress.
 const DIALS_MAX: usize = 3;
 /// Interval for retiring connections that use a replaced certificate. A connection is closed if it
-/// has no streams at two consecutive checks, by which time its last bytes have arrived or it is
-/// dead. Must be longer than a dial that started before the renewal.
+/// has no streams at two consecutive checks. By the second check, either its last bytes have
+/// arrived or the connection is dead. The interval must be longer than any dial that started before
+/// the renewal.
 const RETIRE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of nodes remembered for [`Endpoint::take_failing_data_peers`].
 const FAILED_DATA_DIALS_MAX: usize = 1_024;
@@ -249,8 +250,8 @@ impl EndpointState {
             return Err("the peer does not have a manager certificate");
         };
         let managers = self.managers.read();
-        // A manager promoted after this node's last renewal may be missing from the list. It is
-        // recognized by its newer certificate.
+        // A manager promoted after this node's last renewal may be missing from the list. Such a
+        // manager is recognized by its certificate, which is newer than this node's certificate.
         let is_new = || self.identity().is_some_and(|own| identity.as_of > own.as_of);
         let is_known = managers.is_empty() || managers.contains(&identity.node_id);
         if us.is_none() || !access::is_believed_by_workers(protocol) || is_known || is_new() {
@@ -529,8 +530,8 @@ impl Endpoint {
         let left = credentials.is_none();
         *inner.credentials.write() = credentials;
         // New calls must not reuse connections with the old certificate, which reflects an older
-        // cluster state even if the role is the same. Clear the pool after the swap, so that it
-        // retains no dial made with the old certificate.
+        // cluster state even if the role is the same. Clear the pool only after swapping the
+        // credentials, so that the pool keeps no connection dialed with the old certificate.
         inner.pool.clear();
         inner.renewed.notify_one();
         if left {
@@ -608,8 +609,8 @@ impl Endpoint {
         *self.0.managers.write() = managers;
     }
 
-    /// Registers the hosts of cluster members, so that a flood from unknown hosts cannot lock them
-    /// out.
+    /// Registers the hosts of cluster members, so that a flood of connections from unknown hosts
+    /// cannot lock the members out.
     pub fn set_member_hosts(&self, hosts: impl IntoIterator<Item = IpAddr>) {
         hosts.into_iter().for_each(|host| self.0.admission.expect(host));
     }
@@ -636,15 +637,15 @@ impl Endpoint {
         self.0.is_banned(node)
     }
 
-    /// Returns the address at which `node` authenticated, for as long as that connection is open.
-    /// Unlike a gossiped address, it is verified.
+    /// Returns the address at which `node` authenticated, for as long as the authenticated
+    /// connection is open. Unlike a gossiped address, this address is verified.
     #[must_use]
     pub fn proven_addr(&self, node: NodeId) -> Option<SocketAddr> {
         self.0.proven.addr_of(node)
     }
 
-    /// Returns the nodes that the data plane failed to connect to since the last call, and those
-    /// whose data connections have missed two keep-alives.
+    /// Returns the nodes that the data plane failed to connect to since this method was last
+    /// called. Also returns the nodes whose data connections have missed two keep-alives.
     #[must_use]
     pub fn take_failing_data_peers(&self) -> BTreeSet<NodeId> {
         let mut nodes = std::mem::take(&mut *self.0.failed_data_dials.lock());

@@ -101,7 +101,8 @@ pub(crate) fn encode(kind: Kind, body: &[u8]) -> Result<Vec<u8>, FrameError> {
 #[derive(Debug)]
 pub struct FrameSender {
     stream: Box<dyn Tx>,
-    /// Bytes to send together with the first frame, which saves a packet.
+    /// Bytes to send together with the first frame. Sending them separately would take an extra
+    /// packet.
     before: Vec<u8>,
 }
 

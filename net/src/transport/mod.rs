@@ -71,7 +71,7 @@ pub const STREAMS_MAX: usize = 16_384;
 pub enum Window {
     /// 1.25 MB, for throughput.
     Large,
-    /// 32 KiB, for many streams at once whose reader may be slow.
+    /// 32 KiB, to limit buffering when there are many streams with slow readers.
     Small,
 }
 
@@ -215,7 +215,8 @@ pub trait Transport: Send + Sync + 'static {
     fn accept<'a>(&'a self, admission: &'a Admission) -> BoxFuture<'a, Option<IncomingConnection>>;
     /// Opens a connection. The caller must apply a timeout.
     fn dial(&self, dial: Dial) -> BoxFuture<'_, Result<Arc<dyn Connection>, CallError>>;
-    /// Like [`Self::dial`], with a choice of window. Transports without flow control ignore it.
+    /// Like [`Self::dial`], with a choice of receive window size. Transports without flow control
+    /// ignore the window size.
     fn dial_with(
         &self,
         dial: Dial,

@@ -1,5 +1,5 @@
 //! Connection pool with one slot per peer and protocol. Connections are also tracked by node, so
-//! that those of a removed node can be closed.
+//! that the connections of a removed node can be closed.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,8 +89,8 @@ impl Pool {
     pub(crate) fn close_unused(&self, protocol: Protocol) {
         let slots = self.0.lock();
         for slot in slots.iter().filter(|(key, _)| key.protocol == protocol).map(|(_, slot)| slot) {
-            // A caller that is dialing holds the lock, and one about to open a stream holds a
-            // reference.
+            // Skip connections that are in use. A caller that is dialing holds the slot's lock. A
+            // caller that is about to open a stream holds a reference to the connection.
             let Ok(mut slot) = slot.try_lock() else { continue };
             let is_unused = |connection: &mut Arc<dyn Connection>| {
                 Arc::strong_count(connection) <= IDLE_REF_COUNT && !connection.is_used()
@@ -116,8 +116,8 @@ impl Proven {
         proven.entry(node).or_default().push(Arc::downgrade(connection));
     }
 
-    /// Forgets an address at which the node no longer responds. Idle connections to it may stay
-    /// open for many seconds, and would hide the node's new address.
+    /// Forgets an address at which the node no longer responds. Idle connections to the old address
+    /// may stay open for many seconds, and would otherwise hide the node's new address.
     pub(crate) fn remove(&self, node: NodeId, addr: SocketAddr) {
         if let Some(connections) = self.0.lock().get_mut(&node) {
             connections.retain(|connection| connection.upgrade().is_some_and(|it| it.remote() != addr));
@@ -131,8 +131,9 @@ impl Proven {
     }
 }
 
-/// Maximum connections per node and protocol. Allows one from each side, another after certificate
-/// renewal, and a few broken ones not yet detected.
+/// Maximum connections per node and protocol. The limit allows one connection from each side and
+/// another after a certificate renewal. It also leaves room for a few connections that have broken
+/// without being detected yet.
 const PER_NODE_MAX: usize = 8;
 
 /// Received packet counts by connection ID, as of the previous check.

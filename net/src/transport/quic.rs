@@ -37,7 +37,7 @@ use crate::transport::{
 
 const INITIAL_RTT: Duration = Duration::from_millis(50);
 /// Idle timeout after which a connection detects a dead peer. The failure detector does not wait
-/// for it.
+/// for this timeout.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// Keep-alive interval for dispatcher sessions, through which the leader and a node detect each
@@ -46,11 +46,12 @@ pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(1);
 const SESSION_KEEP_ALIVE: Duration = Duration::from_millis(184);
 /// Keep-alive interval for a node's session with itself. Regular messages usually arrive sooner.
 const OWN_KEEP_ALIVE: Duration = Duration::from_secs(3);
-/// Idle timeout for incoming connections. It is longer than the clients' timeouts because QUIC uses
-/// the lower of the two values.
+/// Idle timeout for incoming connections. QUIC uses the lower of the two ends' timeouts. This value
+/// is longer than the clients' timeouts, so that each client's own timeout applies.
 const SERVER_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Idle timeout for gossip connections. It spans several gossip rounds, because peers are chosen at
-/// random and dialing costs far more than keeping a connection open.
+/// Idle timeout for gossip connections. Peers are chosen at random, so a connection is not used in
+/// every round. The timeout spans several rounds, because dialing again costs far more than keeping
+/// a connection open.
 const GOSSIP_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum concurrent unidirectional streams. Only gossip uses them, for messages too large for a
@@ -120,7 +121,8 @@ fn server_transport_config(control: Congestion) -> TransportConfig {
 }
 
 /// Returns a configuration that lets a restarted endpoint send stateless resets for its old
-/// connections. It recognizes their connection IDs by `key` and ignores all others.
+/// connections. The endpoint uses `key` to recognize the IDs of those connections, and ignores all
+/// other connection IDs.
 fn endpoint_config_with_reset_key(key: &[u8; RESET_KEY_BYTES]) -> quinn::EndpointConfig {
     let key = hmac::Key::new(hmac::HMAC_SHA256, key);
     let derived = hmac::sign(&key, b"connection ids");
@@ -149,8 +151,8 @@ fn client_config(
         Protocol::Join => transport(IDLE_TIMEOUT, None, Congestion::Standard),
         Protocol::Dispatch => {
             let mut config = transport(IDLE_TIMEOUT, Some(session_keep_alive), Congestion::Standard);
-            // Make the leader acknowledge keep-alives immediately. A delayed acknowledgement would
-            // wake it twice.
+            // Make the leader acknowledge keep-alives immediately. With a delayed acknowledgement,
+            // the leader would wake twice: to receive the keep-alive and again to acknowledge it.
             let mut acks = AckFrequencyConfig::default();
             acks.ack_eliciting_threshold(VarInt::from_u32(0));
             config.ack_frequency_config(Some(acks));
@@ -204,7 +206,8 @@ impl Quic {
         let arrivals = Arc::<Arrivals>::default();
         let socket = Arc::new(ArrivalSocket { socket, arrivals: Arc::clone(&arrivals) });
         let endpoint = quinn::Endpoint::new_with_abstract_socket(quic, None, socket, runtime)?;
-        // Simulator runs must be deterministic, which rules out BBR.
+        // Simulator runs must be deterministic. That rules out BBR, whose random number generator
+        // cannot be seeded.
         let bulk = if rng_seed.is_some() { Congestion::Standard } else { Congestion::Bulk };
         Ok(Self { endpoint, arrivals, clock, bulk, thread: on })
     }
@@ -322,8 +325,9 @@ struct StreamLimit {
 }
 
 impl StreamLimit {
-    /// Returns the raised limit for `open` streams, or `None` if it stays the same. Keeps half the
-    /// limit free, so that a burst of new streams does not wait for the update.
+    /// Returns the raised limit for `open` streams, or `None` if the limit stays the same. Keeps
+    /// half the limit free, so that a burst of new streams does not have to wait until the peer
+    /// learns of a higher limit.
     fn grown(self, open: usize) -> Option<Self> {
         let Self { now, most } = self;
         (open * 2 >= now && now < most).then(|| Self { now: (now * 2).min(most), most })
@@ -473,7 +477,7 @@ impl Connection for QuicConnection {
 
     fn heard(&self) -> u64 {
         // These frames are counted after decryption, so they cannot be spoofed. Every packet
-        // contains one, or is followed by a packet that does.
+        // contains one of these frames, or is followed by a packet that contains one.
         let frames = self.connection.stats().frame_rx;
         frames.acks + frames.ping + frames.stream + frames.datagram
     }

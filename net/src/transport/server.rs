@@ -179,8 +179,8 @@ async fn serve(inner: Arc<EndpointState>, incoming: IncomingConnection) {
     let is_impostor = inner.account(&caller).is_some_and(|account| account.is_impostor);
     let opened = if is_impostor { Opened::ByImpostor } else { Opened::ByPeer };
     inner.tracked.add(caller.identity.as_ref().map(|i| i.node_id), &connection, opened);
-    // Check again: a node removed since admission was not yet tracked when its connections were
-    // closed.
+    // Check the ban again. If the node was removed since its admission, this connection was not
+    // tracked yet and so was not closed with the node's other connections.
     if caller.identity.as_ref().is_some_and(|caller| inner.is_banned(caller.node_id)) {
         count(&inner.counters.rejected_callers_total);
         return connection.close(close::REMOVED, REMOVED);
@@ -204,8 +204,8 @@ async fn serve(inner: Arc<EndpointState>, incoming: IncomingConnection) {
         inner.gossip_accepted(&*connection, caller.addr);
     }
     if protocol == Protocol::Mesh {
-        // The mesh opens a stream per client connection. Serve them on the QUIC thread so that they
-        // never wait for an actor.
+        // The mesh opens a stream per client connection. Serve these streams on the QUIC thread so
+        // that they never wait for an actor.
         let (thread, scope) = (inner.transport.thread(), inner.scope.clone());
         let _on = thread.as_ref().map(Handle::enter);
         scope.spawn(async move { serve_streams(&inner, &*connection, protocol, &caller).await });
@@ -266,8 +266,9 @@ async fn request(
     bounded(&inner.unfinished, || inner.account(caller), timeout, rx.recv()).await?.ok()?
 }
 
-/// Runs `work`, which waits for a peer. Unless it is ready at once, takes a permit from `limit` for
-/// `source`, if any, and applies `timeout`. Returns `None` if no permit is free or on timeout.
+/// Runs `work`, which waits for a peer. If `work` is not ready at once, applies `timeout` and, if a
+/// `source` is given, takes a permit for that source from `limit`. Returns `None` if no permit is
+/// free or on timeout.
 pub(crate) async fn bounded<K: Ord + Copy, T>(
     limit: &Arc<ConcurrencyLimit<K>>,
     source: impl FnOnce() -> Option<K>,
@@ -306,8 +307,8 @@ async fn admit(
         if inner.identity().is_some_and(|us| us.cluster_id != identity.cluster_id) {
             return Err(not_allowed("the certificate belongs to another cluster"));
         }
-        // Reject unregistered manager keys, or connections with a forged certificate could evict
-        // those of the real manager.
+        // Reject unregistered manager keys. Otherwise, connections with a forged certificate could
+        // evict the connections of the real manager.
         if matches!(protocol, Protocol::Raft | Protocol::Control)
             && identity.role == Role::Manager
             && !caller.key.is_some_and(|key| inner.accepts_manager(identity.node_id, &key, connection))
@@ -410,8 +411,9 @@ async fn serve_stream(
     finish(inner, protocol, &caller, (tx, rx), status, body).await;
 }
 
-/// Sends the response that ends a stream. Limits how long a response may stay unread and, for large
-/// or data plane responses, how many one caller may leave unread.
+/// Sends the response that ends a stream, and limits how long the response may stay unread. For
+/// large responses and data plane responses, also limits how many responses one caller may leave
+/// unread.
 async fn finish(
     inner: &EndpointState,
     protocol: Protocol,
@@ -427,7 +429,8 @@ async fn finish(
     let limit = if is_large { &inner.unread_responses } else { &inner.unfinished };
     let account = || inner.account(caller).filter(|_| is_counted);
     if bounded(limit, account, RESPONSE_TIMEOUT, respond(&mut *tx, status, body)).await.is_none() {
-        // Dropping the stream would present the part that was sent as the whole response.
+        // Reset the stream. Dropping it would finish it normally, and the caller would mistake the
+        // part that was sent for the whole response.
         tx.reset();
     }
 }

@@ -1,8 +1,9 @@
 //! The endpoint's UDP socket.
 //!
 //! quinn's default socket is always registered for writability, so it is woken for nearly every
-//! packet sent from any thread. This one waits for writability only after a send would block. It
-//! also uses larger buffers than the system default, to avoid packet loss and retransmission.
+//! packet sent from any thread. This module's socket waits for writability only after a send would
+//! block. It also uses larger buffers than the system default, to avoid packet loss and
+//! retransmission.
 
 use std::fmt;
 use std::future::Future;
@@ -34,8 +35,8 @@ impl Socket {
     /// Wraps `socket`. Must be called inside the runtime that will receive from it.
     pub(crate) fn new(socket: std::net::UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new((&socket).into())?;
-        // Exceeding the system limit needs privileges. Without them, fall back to the capped
-        // setting.
+        // Setting a buffer size above the system limit needs privileges. Without privileges, fall
+        // back to the ordinary socket option, which the kernel caps at that limit.
         if sockopt::set_socket_recv_buffer_size_force(&socket, BUFFER_BYTES).is_err() {
             let _ = sockopt::set_socket_recv_buffer_size(&socket, BUFFER_BYTES);
         }
@@ -121,7 +122,8 @@ impl UdpPoller for WritablePoller {
             if !self.socket.full.load(Ordering::Acquire) {
                 return Poll::Ready(Ok(()));
             }
-            // Wait on a duplicated descriptor, so that the main registration stays read-only.
+            // Wait on a duplicated descriptor, so that the main descriptor stays registered for
+            // readability only.
             let own = self.socket.io.get_ref().try_clone()?;
             self.waiting =
                 Some(Box::pin(
