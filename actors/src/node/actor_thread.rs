@@ -7,11 +7,12 @@ use tokio::sync::mpsc;
 
 type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Maximum number of queued membership changes. Each holds the node's lifecycle lock while it runs,
-/// so there are never many.
+/// Maximum number of queued membership changes. Each change holds the node's lifecycle lock while
+/// it runs, so there are never many changes at once.
 const WAITING_MAX: usize = 64;
 
-/// Handle to the thread that the node was started on. All its actors must start there.
+/// Handle to the thread that the node was started on. All of the node's actors must be started on
+/// this thread.
 pub(super) struct ActorThread(mpsc::Sender<Work>);
 
 impl ActorThread {

@@ -44,8 +44,8 @@ pub(super) fn of_host(given: &str, port: u16) -> Result<SocketAddr, ApiError> {
     of_interface(given, port).map_or_else(|| resolve(given, port), Ok)
 }
 
-/// Returns the address to advertise: the given one, or else the listen address, or else the source
-/// address of the route to `towards`.
+/// Returns the address to advertise. The given address is preferred, followed by the listen
+/// address. The last resort is the source address of the route to `towards`.
 ///
 /// # Errors
 /// Returns an error if the given address is invalid or unspecified, or if none is given and none

@@ -158,7 +158,8 @@ impl NodeApi for Node {
 
     async fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64> {
         let Some(measures) = &self.0.measures else { return BTreeMap::new() };
-        // Use the committed permissions, not those that a dry run proposes.
+        // Take the allowed destinations from the committed cluster state. Permissions that a dry
+        // run only proposes must not apply.
         let destinations = Destinations::of(&self.state().unwrap_or_default());
         autoscaler::numbers(&measures.query, urls.into_iter(), destinations).await
     }

@@ -19,7 +19,8 @@ use super::state::Held;
 use super::{Member, internal};
 use crate::api::ApiError;
 
-/// Timeout for one manager's response. It covers a linearizable read and a proposal.
+/// Timeout for one manager's response. It allows time for the manager to perform a linearizable
+/// read and then commit a proposal.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Total timeout across all managers.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -51,8 +52,9 @@ impl Member {
     /// response.
     pub(super) async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
         if matches!(request, AttachRequest::Attach { .. }) {
-            // Poll more often, because the request may be granted after the caller has given up, or
-            // for a container that is never created.
+            // Poll more often, so that unused attachments are found and released. The managers may
+            // grant the request after the caller has given up, or the container may never be
+            // created.
             self.attached.start_fast_poll();
         }
         let updated = self.request(&request).await?;
@@ -233,7 +235,8 @@ impl Member {
         let unready =
             attachments.iter().filter(|attachment| !is_ready(attachment.id) && !is_gone(attachment.id));
         for attachment in unready.filter(|_| !is_injected(Bug::AttachmentsNotRestored)) {
-            // The attachment predates a daemon restart, or an earlier setup failed.
+            // Host networking is not set up for this attachment. Either the attachment was created
+            // before the daemon restarted, or an earlier setup failed.
             if let Err(why) = self.hold(attachment).await {
                 tracing::warn!(container = attachment.title(), why, "failed to set up container networks");
             }

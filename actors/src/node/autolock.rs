@@ -31,7 +31,7 @@ enum LockError {
 
 impl Member {
     /// Writes the certificate and key, encrypting the key if autolock is on. The caller must hold
-    /// `writing`.
+    /// the `writing` lock.
     pub(super) async fn store_identity(&self, credentials: &Credentials) -> io::Result<()> {
         let keys = self.lock.keys.lock().clone().filter(|keys| keys.unlock_key().is_some());
         self.node.0.data.store(credentials, keys.as_deref()).await?;
@@ -90,7 +90,7 @@ impl Member {
             raft.read_index().await?;
         }
         let _writing = self.writing.lock().await;
-        // A demoted node is never locked, because its log is about to be deleted.
+        // Never enable autolock on a demoted node, because its Raft log is about to be deleted.
         if self.identity().role != Role::Manager {
             return Ok(true);
         }

@@ -21,8 +21,9 @@ impl Member {
         let endpoint: &Endpoint = &self.node.0.endpoint;
         let current = self.credentials.lock().clone();
         let clock = &self.node.0.clock;
-        // Reuse the current key if it is not on disk yet. Another new key would make the managers
-        // reject the key on disk, which this node needs after a restart.
+        // Reuse the current key if it has not been written to disk yet. The disk then still has the
+        // previous key, which this node needs after a restart. Registering yet another key would
+        // make the managers reject that previous key.
         let keep_key = !self.installed.lock().is_written;
         let (credentials, joined) =
             crate::identity::renew(endpoint, &self.peers(), &current, keep_key, clock).await?;
@@ -54,14 +55,15 @@ impl Member {
         let mut installed = self.installed.lock();
         change(&mut installed);
         if installed.is_written && installed.is_shown {
-            // Send even if unchanged, because the leader may be waiting for the renewal to finish.
+            // Send the trust state even if it is unchanged, because the leader may be waiting for
+            // the renewal to finish.
             self.trust.send_replace(self.credentials.lock().trust());
         }
     }
 
-    /// Returns whether this manager's spec changed after its certificate was issued, so that it may
-    /// have been demoted and promoted again. A lagging manager may have seen only the demotion, and
-    /// rejects this node until a newer certificate proves the promotion.
+    /// Returns whether this manager's node spec changed after its certificate was issued. If so,
+    /// the node may have been demoted and then promoted again. A lagging manager may have seen only
+    /// the demotion. That manager rejects this node until a newer certificate proves the promotion.
     fn is_promoted_since(&self) -> bool {
         let Some(manager) = self.manager() else { return false };
         let identity = self.identity();
@@ -87,7 +89,8 @@ impl Member {
                 {
                     match member.renew().await {
                         // The new certificate is already due for renewal, so the signing manager's
-                        // clock is far off. An immediate retry would not give a better one.
+                        // clock is far off. An immediate retry would return a certificate with the
+                        // same problem.
                         Ok(()) if member.credentials.lock().renew_at() <= clock() => {
                             is_requested = false;
                             failures = failures.saturating_add(1);
@@ -109,7 +112,8 @@ impl Member {
             };
             let backoff = Duration::from_secs(1 << failures.min(5));
             let rest = due.max(if failures > 0 { backoff } else { Duration::ZERO });
-            // Remember the request, because the leader repeats it only occasionally.
+            // Remember a renewal request that arrives during this wait, because the leader repeats
+            // the request only occasionally.
             is_requested |= tokio::time::timeout(rest, wanted.notified()).await.is_ok();
         }
     }

@@ -56,7 +56,7 @@ pub struct NodeConfig {
     pub mesh: Option<MeshFactory>,
     /// Gives managers access to this node's container engine.
     pub engine: Option<Arc<dyn EngineConnector>>,
-    /// The sockets that replace the engine's socket in mounts of tasks.
+    /// The API sockets that are mounted into a task in place of the engine's socket.
     pub api_sockets: Option<ApiSockets>,
     /// Metrics configuration. If `None`, no metrics are collected.
     pub measures: Option<MetricsConfig>,
@@ -81,7 +81,7 @@ pub struct MetricsConfig {
 pub enum MetricsSource {
     /// Measure the real host.
     Host {
-        /// Disk usage is measured for this directory and the engine's.
+        /// Disk usage is measured for this directory and for the engine's directory.
         dir: PathBuf,
     },
     /// Use metrics supplied by the simulator.

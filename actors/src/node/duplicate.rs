@@ -52,8 +52,9 @@ impl Node {
         found.is_some()
     }
 
-    /// Disables this node until it leaves. The error is stored, so that the clone cannot take over
-    /// later while the original is restarting.
+    /// Disables this node, which is a clone, until it leaves the cluster. The error is stored on
+    /// disk, so that the clone cannot take over the identity later while the original node is
+    /// restarting.
     pub(super) async fn disable_duplicate(
         &self,
         id: NodeId,
@@ -67,7 +68,8 @@ impl Node {
         );
         tracing::error!("{error}");
         self.set_status(LocalState::Error, &error);
-        // On the same host, containers with this node ID belong to the original.
+        // Remove the tasks only if the original node runs on another host. If both run on the same
+        // host, the containers with this node ID belong to the original.
         if !is_local(original.ip()) {
             let node = self.clone();
             self.spawn_on_actor_thread(async move {
@@ -112,8 +114,8 @@ impl Member {
             let Some(member) = member.upgrade() else { return };
             let endpoint = member.node.endpoint();
             if let Some(old) = unconfirmed {
-                // Contact peers first, so that the network is known to work when the old address is
-                // checked.
+                // Contact peers before checking the old address. Their responses show that the
+                // network works, so silence at the old address is not caused by a local outage.
                 let evidence = member.move_evidence(round).await;
                 let found = instance_at(endpoint, member.node_id(), old).await;
                 if found.is_some_and(|found| found.id != member.instance) {
@@ -139,8 +141,8 @@ impl Member {
         }
     }
 
-    /// Returns the addresses of the other managers. If this node is a manager, workers are
-    /// included.
+    /// Returns the addresses of the other managers. If this node is a manager, the workers'
+    /// addresses are included too.
     fn known_peers(&self) -> BTreeMap<NodeId, SocketAddr> {
         let state = self.manager().map(|manager| manager.raft.state());
         let nodes = state.iter().flat_map(|state| state.nodes());

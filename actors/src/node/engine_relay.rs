@@ -69,7 +69,8 @@ impl Member {
 
     /// Relays a manager's stream to this node's engine.
     pub(super) async fn serve_engine(&self, from: NodeId, tx: FrameSender, rx: FrameReceiver) {
-        // A certificate stays valid after a demotion, so check the current list of managers.
+        // A manager's certificate stays valid after a demotion, so also check that the caller is in
+        // the current list of managers.
         if !self.addresses.managers().iter().any(|manager| manager.node_id == from) {
             return tracing::warn!(node = %from, "rejected engine request from a node that is not a manager");
         }

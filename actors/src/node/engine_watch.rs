@@ -25,7 +25,8 @@ pub(super) async fn watch_health(
 ) {
     let mut monitor = EngineMonitor::default();
     loop {
-        // The probe stays open across intervals, so a late response from a busy engine counts.
+        // Keep waiting for the same probe across several intervals, so that a late response from a
+        // busy engine still counts.
         let mut probe = controller.probe();
         for _ in 0..PROBE_INTERVALS_MAX {
             let end = Instant::now() + time_scale.of(EngineMonitor::INTERVAL);

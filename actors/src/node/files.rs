@@ -183,8 +183,8 @@ impl Files {
         self.write(LISTEN, codec::encode(&(at_start, moved)).map_err(io::Error::other)?).await
     }
 
-    /// Returns the node's last confirmed address. A missing or corrupt file is rewritten after
-    /// startup.
+    /// Returns the node's last confirmed address, or `None` if the address file is missing or
+    /// corrupt. In that case the file is rewritten after startup.
     pub(super) async fn address(&self) -> Option<NodeAddress> {
         codec::decode(&self.read(ADDRESS).await.ok()??).ok()
     }
@@ -220,8 +220,9 @@ impl Files {
         Ok(())
     }
 
-    /// Persists a new membership. The certificate is written last: a node that finds one at startup
-    /// resumes its membership, and needs the managers' addresses to do so.
+    /// Persists a new membership. The certificate is written last, because a node that finds a
+    /// certificate at startup resumes its membership. To resume, the node needs the managers'
+    /// addresses, so they must already be on disk.
     pub(super) async fn enter(&self, saved: &Saved, credentials: &Credentials) -> io::Result<()> {
         self.save(saved).await?;
         self.store(credentials, None).await

@@ -11,8 +11,8 @@ use shoal_wire::{Kind, codec};
 use super::{Member, internal};
 use crate::api::ApiError;
 
-/// Timeout for other managers to fill gaps in a metrics history. After it, the history is returned
-/// with the gaps.
+/// Timeout for other managers to fill gaps in a metrics history. If the timeout expires, the
+/// history is returned with the gaps unfilled.
 const GAP_FILL_TIMEOUT: Duration = Duration::from_millis(300);
 /// Timeout for reading another node's metrics history.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(3);

@@ -36,7 +36,8 @@ impl Member {
         }
     }
 
-    /// Returns the named image on this manager, or else the newest one among the other managers.
+    /// Returns the image with this name in this manager's engine. If there is none, returns the
+    /// newest image with this name among the other managers.
     pub(super) async fn find_on_managers(&self, name: &str) -> Option<EngineImage> {
         if let Ok(Some(own)) = self.inspect_image(self.node_id(), name).await {
             return Some(own.image);
@@ -83,8 +84,8 @@ impl Member {
         Some(())
     }
 
-    /// Serves [`Kind::Image`] for version 0.1 nodes. They load the archive without verifying it, so
-    /// it is taken only from a manager's engine.
+    /// Serves [`Kind::Image`] for version 0.1 nodes. These nodes load the archive without verifying
+    /// it, so the archive is taken only from a manager's engine, which is trusted.
     pub(super) async fn serve_legacy_image(&self, from: NodeId, body: &[u8], tx: FrameSender) -> Option<()> {
         let _permit = self.image_permits.acquire(from).await?;
         let name = &self.container_on(from, codec::decode(body).ok()?).await?.image;
@@ -138,8 +139,8 @@ impl Member {
     ) -> Result<(), String> {
         let connector = self.node.0.engine.as_ref().ok_or("this manager has no container engine")?;
         let engine = self.node.engine_of(holder).await.map_err(|error| error.to_string())?;
-        // The engine cannot cancel an export, so wait for it and keep the request's permit even if
-        // the receiver has disconnected.
+        // The engine cannot cancel an export. Wait for the export even if the receiver has
+        // disconnected, so that the request keeps its permit while the engine is working.
         let export = timeout(limits.first_byte, connector.save_image(engine, name)).await;
         let mut archive = export.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
         let mut sent = 0;

@@ -34,8 +34,8 @@ impl Node {
             }
         };
         self.start_lifecycle(&member, Duration::ZERO);
-        // From here on the managers may rely on this node's vote, so its log must be kept even if a
-        // later step fails.
+        // From here on the managers may rely on this node's vote, so the node's Raft log must be
+        // kept even if a later step fails.
         if let Some(raft) = raft {
             self.until_voter(&member, &raft).await?;
         }
@@ -130,7 +130,8 @@ impl Node {
         self.set_status(LocalState::Inactive, "");
     }
 
-    /// Waits until this new manager is a voter. After a timeout, the lifecycle loop keeps trying.
+    /// Waits until this new manager is a voter. If the wait times out, the lifecycle loop keeps
+    /// requesting that the node become a voter.
     async fn until_voter(&self, member: &Member, raft: &RaftHandle) -> Result<(), ApiError> {
         let votes = async {
             while !raft.voters().contains_key(&member.node_id()) {

@@ -72,8 +72,8 @@ impl Node {
         Ok(())
     }
 
-    /// Handles removal from the cluster: stops the tasks and reports an error until the node
-    /// leaves.
+    /// Handles this node's removal from the cluster. Stops the node's tasks, and reports an error
+    /// status until the node is told to leave the cluster.
     pub(super) async fn removed(&self, why: &str) {
         let _guard = self.0.lifecycle.lock().await;
         tracing::error!(why, "this node is no longer a cluster member");

@@ -16,10 +16,10 @@ use crate::api::ApiError;
 /// attempt.
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(2);
-/// Interval for re-evaluating when nothing has changed.
+/// Interval at which the loop re-evaluates the next step even though nothing has changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// Time that a restarted manager needs to read its log and learn the membership before it can
-/// conclude that it is not a voter.
+/// Time that a restarted manager needs to read its Raft log and learn who the voters are. Only
+/// after this time can the manager conclude that it is not a voter.
 pub(super) const SETTLE: Duration = Duration::from_secs(2);
 
 const REMOVED: &str =
@@ -29,15 +29,17 @@ impl Member {
     fn situation(&self) -> LifecycleState {
         let (me, certified) = (self.node_id(), self.identity().role);
         let manager = self.manager();
-        // Until a leader reports the role, the local log may already record a demotion.
+        // Until a leader reports this node's role, use the role in the local Raft log, which may
+        // already record a demotion.
         let of_log = || Some(manager.as_ref()?.raft.state().node(me)?.spec.role);
         let wanted = *self.lifecycle_inputs.wanted.lock();
         let consensus = match &manager {
             None if self.lifecycle_inputs.keeps_log.load(Ordering::Acquire) => RaftStatus::Leftover,
             None => RaftStatus::Stopped,
             Some(manager) => {
-                // A node that was demoted and promoted while unreachable is still a voter in its
-                // own log, but not in the leader's list.
+                // Check the leader's list of managers as well as the local log. A node that was
+                // demoted and promoted again while unreachable is still a voter according to its
+                // own log, but is missing from the leader's list.
                 let is_named = self.addresses.managers().iter().any(|manager| manager.node_id == me);
                 RaftStatus::Running { votes: is_named && manager.raft.voters().contains_key(&me) }
             }
@@ -124,8 +126,9 @@ impl Node {
         if starts {
             tracing::info!("node promoted to manager; starting raft");
             let raft = match self.open_raft(member, false).await {
-                // The locked Raft log is left over from before this node was demoted. The vote is
-                // stored separately, so the log can be deleted.
+                // The locked Raft log is left over from before this node was demoted. The node's
+                // last Raft vote must be kept, but it is stored separately, so the log can be
+                // deleted.
                 Err(StartError::Open(OpenError::Key(KeyError::Locked))) => {
                     self.delete_raft_log(member).await.map_err(internal)?;
                     self.open_raft(member, false).await

@@ -1,5 +1,5 @@
-//! Startup of a manager whose data directory is locked. It serves its API, changes nothing, and
-//! resumes once it receives the unlock key.
+//! Startup of a manager whose data directory is locked. The manager serves its API but changes
+//! nothing. It resumes its membership once it receives the unlock key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::api::{ApiError, LocalState};
 use crate::task_runner::{TaskRunnerHandle, TaskStore};
 
 /// Rate limit for unlock attempts, as (window, count). A 256-bit key cannot be guessed, so the
-/// limit only bounds the work that attempts cause.
+/// limit is not needed against guessing. It only bounds the work that the attempts cause.
 pub(super) const TRIES: (Duration, usize) = (Duration::from_secs(10), 10);
 
 /// A node's decrypted identity and data keys.
@@ -104,7 +104,8 @@ impl Node {
         resumed
     }
 
-    /// Removes the tasks of a node that will not resume: a clone, or a locked node that leaves.
+    /// Removes the tasks of a node that will not resume its membership. Such a node is either a
+    /// clone of another node, or a locked node that is leaving the cluster.
     pub(super) async fn end_tasks(&self, node: NodeId, store: Arc<dyn TaskStore>) {
         let controller = (self.0.controller)(node);
         let clock = self.0.clock.clone();

@@ -88,7 +88,7 @@ pub(super) struct Manager {
 }
 
 impl Manager {
-    /// Starts the manager's actors. They are idle until it becomes the leader.
+    /// Starts the manager's actors. The actors are idle until this manager becomes the leader.
     pub(super) fn start(parts: ManagerParts) -> Arc<Self> {
         let ManagerParts {
             node_id,
@@ -193,7 +193,8 @@ impl Manager {
 
     /// Handles a node's attachment request for its standalone containers.
     pub(super) async fn attach(&self, node: NodeId, request: &AttachRequest) -> AttachResponse {
-        // Another manager may have handled the node's previous request, so catch up first.
+        // Another manager may have handled the node's previous request. Catch up with the leader
+        // first, so that the local state includes that request's result.
         if let Err(error) = self.raft.read_index().await {
             return Outcome::Unavailable(error.to_string());
         }
@@ -245,8 +246,8 @@ impl Manager {
 
     /// Handles a node's request for a task's inputs.
     pub(super) async fn input(&self, node: NodeId, request: InputRequest) -> InputResponse {
-        // Secrets and configs are immutable, so a successful lookup is valid even in a stale state.
-        // Catch up with the leader only if the lookup fails.
+        // Secrets and configs are immutable, so a successful lookup is valid even if the local
+        // cluster state is stale. Catch up with the leader only if the lookup fails.
         if let Ok(input) = task::input(&self.raft.state(), node, request) {
             return Outcome::Done(input);
         }
@@ -313,7 +314,8 @@ async fn watch_leadership(
 async fn reconcile_voters(raft: RaftHandle, clock: Clock, addresses: PeerAddresses, time_scale: TimeScale) {
     let mut applied = raft.applied();
     loop {
-        // Also poll, because an address change or a failed voter removal produces no commit.
+        // Wake up on a timer as well as on commits, because an address change or a failed voter
+        // removal produces no commit.
         let idle_deadline = timer_slots::end_of(time_scale.of(VOTER_SYNC_IDLE_INTERVAL));
         match tokio::time::timeout_at(idle_deadline, applied.changed()).await {
             Ok(Ok(())) => tokio::time::sleep(time_scale.of(VOTER_SYNC_INTERVAL)).await,
@@ -332,7 +334,8 @@ async fn reconcile_voters(raft: RaftHandle, clock: Clock, addresses: PeerAddress
             } else if let Some(description) =
                 raft.state().node(*id).and_then(|node| node.description.as_ref())
             {
-                // Raft only has the address at which the manager joined.
+                // Use the address in the node's description. Raft only has the address at which the
+                // manager joined, which may be outdated.
                 addr.clone_from(&description.addr);
             }
         }
@@ -379,7 +382,8 @@ async fn replace_root(raft: &RaftHandle, term: u64, now: Timestamp) {
         Err(error) => return tracing::error!(%error, "failed to rotate the root CA"),
     };
     let expects = vec![Expect::SpecVersion(ObjectId::Cluster, cluster.meta.spec_version)];
-    // The former manager also has the join tokens, and must not join during the rotation.
+    // Replace the join tokens too. The former manager knows the current tokens, and must not use
+    // them to join during the rotation.
     let token = || JoinToken::generate(&cluster.root_ca.cert_der).map(|token| token.to_string());
     let (Ok(worker), Ok(manager)) = (token(), token()) else {
         return tracing::error!("failed to generate join tokens for the CA rotation");
@@ -392,8 +396,8 @@ async fn replace_root(raft: &RaftHandle, term: u64, now: Timestamp) {
     }
 }
 
-/// Keeps the endpoint's peer lists in line with the state. Removed nodes are banned and
-/// disconnected, and members' addresses are registered so that they can connect even during a flood
+/// Keeps the endpoint's peer lists in line with the cluster state. Removed nodes are banned and
+/// disconnected. Members' addresses are registered, so that members can connect even during a flood
 /// of unauthenticated peers.
 async fn watch_members(raft: RaftHandle, endpoint: Endpoint) {
     let mut applied = raft.applied();

@@ -210,8 +210,8 @@ impl Node {
         let _ = self.0.stopping.subscribe().wait_for(|stopping| *stopping).await;
     }
 
-    /// Spawns a role or membership change as a separate task, because the change may abort the
-    /// calling task.
+    /// Spawns a role or membership change as a separate task. The change may abort the calling
+    /// task, and would be cut short if it ran inside that task.
     fn spawn_on_actor_thread(&self, work: impl Future<Output = ()> + Send + 'static) {
         if !self.0.actor_thread.spawn(work) {
             tracing::error!("too many pending membership changes on this node");
@@ -254,7 +254,7 @@ struct Member {
     /// Inputs of the lifecycle loop, such as the desired role.
     lifecycle_inputs: Arc<LifecycleInputs>,
     lock: DataDirLock,
-    /// Held from the start of a disk write until the in-memory state matches it.
+    /// Held from the start of a disk write until the in-memory state matches what was written.
     writing: tokio::sync::Mutex<()>,
     /// Notified when a disk write fails.
     unwritten: Arc<Notify>,
@@ -312,8 +312,8 @@ impl Member {
     }
 }
 
-/// The member that handles incoming messages. The reference is weak because the member owns the
-/// endpoint, which owns the router.
+/// The member that handles incoming messages. The reference is weak to avoid a reference cycle: the
+/// member owns the endpoint, the endpoint owns the router, and the router owns this value.
 #[derive(Default)]
 struct RoutedMember(Mutex<Weak<Member>>);
 

@@ -1,8 +1,9 @@
 //! Verifies other nodes against the keys and roles in a manager's replicated state.
 //!
-//! A manager that was down or partitioned lacks the keys that others have renewed since, and can
-//! only learn them through Raft. Until it has caught up with a leader, it therefore accepts Raft
-//! peers by their certificate alone. All other requests always need a recorded key.
+//! A manager that was down or partitioned lacks the keys that other nodes have renewed in the
+//! meantime, and can only learn these keys through Raft. Until the manager has caught up with a
+//! leader, it therefore accepts Raft peers by their certificate alone. All other requests always
+//! need a key that is recorded in the replicated state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,11 +35,12 @@ impl PeerCheck {
         Self { raft, is_current: AtomicBool::new(false), rejected: Notify::new(), log: LogLimit::default() }
     }
 
-    /// Checks after each rejected peer whether the local state is outdated, by trying to catch up
-    /// with the leader.
+    /// Checks whether the local cluster state is outdated each time a peer has been rejected. The
+    /// check consists of trying to catch up with the leader.
     pub(super) async fn run(self: Arc<Self>, time_scale: TimeScale) {
         loop {
-            // The read needs a timeout: it cannot complete if the rejected peer is the leader.
+            // The read needs a timeout. If the rejected peer is the leader, its messages are
+            // refused, so the read can never complete.
             let read = tokio::time::timeout(time_scale.of(CONFIRM_TIMEOUT), self.raft.read_index());
             let is_current = read.await.is_ok_and(|result| result.is_ok());
             self.is_current.store(is_current, Ordering::Relaxed);

@@ -40,8 +40,8 @@ impl Member {
         self.node.0.data.save(&saved).await
     }
 
-    /// Retries failed writes until they succeed. A certificate that was renewed only in memory is
-    /// lost on exit, and the one on disk would expire.
+    /// Retries failed writes until they succeed. Without retries, a renewed certificate that exists
+    /// only in memory would be lost on exit, and the old certificate on disk would expire.
     pub(super) async fn retry_writes(member: Weak<Self>, unwritten: Arc<Notify>) {
         loop {
             unwritten.notified().await;

@@ -93,8 +93,9 @@ impl Node {
         let (dir, disk, unlock_key) =
             (self.0.data.raft(), self.0.storage.raft.as_ref(), member.lock.unlock_key());
         shoal_raft::retain_vote(&dir, disk, member.node_id(), unlock_key.as_ref()).await?;
-        // The vote must be retained first, because a worker starts without the unlock key and could
-        // no longer read it.
+        // Retain the vote before decrypting the node's private key. Once that key is in plaintext,
+        // the node starts as a worker, without the unlock key, and could no longer read the
+        // encrypted vote.
         member.unseal_identity().await?;
         shoal_raft::forget(&dir, disk).await
     }

@@ -48,7 +48,8 @@ impl Node {
             let mut managers = saved.managers.iter().filter_map(|manager| manager.addr.parse().ok());
             let towards = managers.find(|addr| route_source(*addr).is_some());
             let wanted = match (choose(configured, listen, towards), previous) {
-                // Even without a route, the node must keep managing its containers.
+                // Keep the previous address if no address can be detected. Even without a route to
+                // the managers, the node must keep managing its containers.
                 (Err(_), Some(current)) if configured.is_none() => return Ok(Location { current, previous }),
                 (wanted, _) => wanted?,
             };
@@ -65,7 +66,8 @@ impl Node {
         if location.previous != Some(location.current) {
             member.scope.spawn(Member::publish_address(Arc::downgrade(member), location));
         }
-        // A socket that is bound to one address cannot receive on another.
+        // Watch for address changes only when listening on all addresses. A socket that is bound to
+        // one address cannot receive on another address.
         if self.0.listen.lock().ip().is_unspecified() {
             member.scope.spawn(self.clone().watch_address(Arc::downgrade(member), location));
         }
@@ -80,12 +82,14 @@ impl Node {
                 continue;
             }
             let Some(saved) = member.upgrade().map(|member| member.saved.lock().clone()) else { return };
-            // A configured host name needs a blocking DNS lookup.
+            // Run on a blocking thread, because resolving a configured host name needs a blocking
+            // DNS lookup.
             let node = self.clone();
             let found =
                 tokio::task::spawn_blocking(move || node.locate(&saved, Some(location.current))).await;
             let Ok(Ok(Location { current: found, .. })) = found else { continue };
-            // Wait for two equal results: an interface is reconfigured in several steps.
+            // Accept a new address only once two checks in a row have found it. An interface is
+            // reconfigured in several steps, so the first result may be temporary.
             if before == Some(found) {
                 break found;
             }

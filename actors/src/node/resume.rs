@@ -302,7 +302,7 @@ mod tests {
             node.stop().await;
             drop(node);
 
-            // A full disk only delays the unlocked start.
+            // A full disk only delays the startup after an unlock. The unlock itself succeeds.
             let node = machine.start().await;
             machine.files.full.store(true, SeqCst);
             node.unlock(key(1)).await.unwrap();

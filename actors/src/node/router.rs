@@ -29,8 +29,8 @@ use crate::dispatcher::serve_session;
 use crate::peer_addresses::PeerAddresses;
 use crate::routing::peer_status;
 
-/// Maximum concurrent attach requests, as (total, per node). Each stays in memory until it is
-/// committed.
+/// Maximum concurrent attach requests, as (total, per node). The limit bounds memory use, because
+/// each request stays in memory until it is committed.
 const ATTACH_REQUESTS_MAX: (usize, usize) = (usize::MAX, 16);
 
 /// Handles all incoming calls and streams on a node.
@@ -75,7 +75,8 @@ fn require_manager_caller(
 }
 
 /// Checks the caller's key and role against the cluster's records. A certificate alone proves
-/// neither, because former managers have the CA key.
+/// neither the key nor the role, because former managers have the CA key and can issue any
+/// certificate.
 async fn authorize(member: &Member, from: &Caller, kind: Kind, body: &[u8]) -> Result<(), Rejection> {
     let leaves = |node| codec::decode::<MembershipRequest>(body).is_ok_and(|request| request.node_id == node);
     let role = match (kind, kind.protocol()) {
@@ -85,7 +86,8 @@ async fn authorize(member: &Member, from: &Caller, kind: Kind, body: &[u8]) -> R
             Role::Manager
         }
         (_, Protocol::Dispatch) => Role::Worker,
-        // The CA checks joins and renewals. The data plane must work without a current state.
+        // Joins and renewals are not checked here, because the CA checks them. The data plane is
+        // not checked, because it must work without an up-to-date cluster state.
         (_, Protocol::Join | Protocol::Gossip | Protocol::Mesh | Protocol::Overlay) => return Ok(()),
     };
     let (identity, key) =
@@ -109,8 +111,9 @@ async fn authorize(member: &Member, from: &Caller, kind: Kind, body: &[u8]) -> R
                 manager.peers.verify_raft_peer(node, &key)
             }
         }
-        // Only the leader accepts sessions, so there is no newer state to wait for. Non-members are
-        // let through so that the dispatcher can respond to them.
+        // Only the leader accepts sessions, and the leader already has the newest state, so there
+        // is no need to catch up. Non-members are let through so that the dispatcher can respond to
+        // them.
         (Kind::Session, _) => match manager.peers.verify(node, &key, role) {
             Err(PeerError::NotMember(_)) => Ok(()),
             result => result.inspect_err(|error| manager.peers.log_rejection(error)),
@@ -302,7 +305,8 @@ impl Handler for Router {
             }
             if kind == Kind::ContainerCall {
                 if let Some(member) = member {
-                    // Boxed, so that the future of every mesh connection stays small.
+                    // Box this future. Otherwise it would enlarge the enclosing future, which is
+                    // also created for every mesh connection.
                     Box::pin(member.serve_container_call(identity.node_id, tx, rx)).await;
                 }
                 return;

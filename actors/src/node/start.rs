@@ -112,8 +112,8 @@ impl Node {
         self.stop_with_host().await;
     }
 
-    /// Stops the node because the host and its containers are shutting down. The node gets no
-    /// restart grace period.
+    /// Stops the node because the host and its containers are shutting down. No restart is
+    /// announced, so the managers give the node no grace period before replacing its tasks.
     pub async fn stop_with_host(&self) {
         self.0.stopping.send_replace(true);
         let _guard = self.0.lifecycle.lock().await;
@@ -123,8 +123,8 @@ impl Node {
         self.0.endpoint.shutdown().await;
     }
 
-    /// Drops the node's state without notifying any peer. For callers that have already aborted all
-    /// its async tasks.
+    /// Drops the node's state without notifying any peer. This is meant for callers that have
+    /// already aborted all of the node's async tasks.
     pub fn abandon(&self) {
         drop(self.take_member());
     }

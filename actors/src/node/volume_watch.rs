@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 /// The volumes are listed at least this often, in case a change goes unnoticed.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
-/// Minimum pause between two listings. Combines bursts of changes.
+/// Minimum pause between two listings, so that one listing covers a whole burst of changes.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Publishes the result of each successful listing that differs from the previous one.

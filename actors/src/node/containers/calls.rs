@@ -23,7 +23,8 @@ use crate::api::ApiError;
 use crate::node::{Member, propose_error};
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval at which a busy node sends [`ContainerReply::Working`] as a keep-alive.
+/// Interval at which a node sends [`ContainerReply::Working`] as a keep-alive while it is still
+/// working on a call.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without a frame after which the other node counts as unreachable.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -114,7 +115,8 @@ impl Member {
         let manager = self.manager().ok_or(ApiError::NotManager)?;
         let ids = self.finish_on_node(node, ContainerCall::Attach(request), ATTACH_TIMEOUT).await?;
         manager.raft.read_index().await.map_err(propose_error)?;
-        // The node is untrusted, so accept only the IDs of attachments that belong to it.
+        // The node is untrusted, so ignore any ID in its reply that does not refer to one of that
+        // node's own attachments.
         let state = manager.raft.state();
         Ok(ids.iter().filter_map(|id| state.attachment(*id)).filter(|it| it.node == node).cloned().collect())
     }
@@ -164,8 +166,8 @@ impl Member {
             let addr = addr.ok_or_else(|| unavailable(away("its address is unknown")))?;
             let (peer, body) =
                 (Peer { node_id: Some(node), addr }, codec::encode(&call).map_err(unavailable)?);
-            // Send the call after opening the stream, because the opening frame is limited to a few
-            // kilobytes.
+            // Send the call separately, after the stream is open. The frame that opens a stream is
+            // limited to a few kilobytes, and a call can be larger.
             let opened =
                 self.node.0.endpoint.open(&peer, Kind::ContainerCall, Vec::new(), OPEN_TIMEOUT).await;
             let stream = opened.map_err(|error| unavailable(away(&error.to_string())))?;
@@ -182,7 +184,8 @@ impl Member {
         mut tx: FrameSender,
         mut rx: FrameReceiver,
     ) -> Option<()> {
-        // A certificate stays valid after a demotion, so check the current list of managers.
+        // A manager's certificate stays valid after a demotion, so also check that the caller is in
+        // the current list of managers.
         if !self.addresses.managers().iter().any(|manager| manager.node_id == from) {
             tracing::warn!(node = %from, "rejected container request from a node that is not a manager");
             return None;

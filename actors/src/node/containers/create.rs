@@ -23,8 +23,8 @@ const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 /// Timeout for the scheduler's decision.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum time to delay an error response while the record is removed. The delay lets the client
-/// reuse the container name immediately.
+/// Maximum time to delay an error response while the container's record is removed. Removing the
+/// record frees the container name, so the client can reuse the name as soon as it sees the error.
 const CLEANUP_WAIT: Duration = Duration::from_secs(2);
 
 /// The error for the client, and the change that removes or abandons the container's record.
@@ -84,7 +84,8 @@ impl Member {
         let volumes = volumes.into_iter().map(|volume| Write::ClusterVolumeCreate(Box::new(volume)));
         let create = ContainerChange::Create(Box::new(container.clone())).to(container);
         match self.commit(raft, None, volumes.chain([create]).collect()).await {
-            // The ID is random, so it can only exist because an earlier attempt was committed.
+            // The container ID is random, so a record with this ID can only exist because an
+            // earlier attempt of this proposal was committed.
             Err(ApiError::Rejected(ApplyError::Exists(ObjectId::Container(_)))) => {
                 self.commit(raft, None, vec![ContainerChange::Renew.to(container)]).await
             }

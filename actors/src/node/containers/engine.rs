@@ -15,8 +15,8 @@ use super::unavailable;
 use crate::api::ApiError;
 use crate::node::{Member, internal};
 
-/// Delays between retries of a step that needs a manager. Together they are long enough for a
-/// leader election.
+/// Delays between retries of a step that needs a manager. The sum of the delays is long enough for
+/// a new leader to be elected.
 const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(500), Duration::from_secs(2), Duration::from_secs(8)];
 /// Number of times to look for a container that must be removed but whose creation was never

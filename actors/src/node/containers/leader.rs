@@ -93,8 +93,8 @@ impl Member {
         term: u64,
         container: &Arc<ClusterContainer>,
     ) -> Result<(), CreateFailure> {
-        // A former leader with an outdated cluster state could start a copy that has already been
-        // replaced.
+        // Confirm that this manager is still the leader. A former leader with an outdated cluster
+        // state could otherwise start a copy that has already been replaced.
         if !raft.confirm_leadership(term).await {
             return Err(CreateFailure::Unknown("failed to confirm the leadership".into()));
         }

@@ -48,8 +48,8 @@ impl Member {
         }
     }
 
-    /// Reports all changes that happened before this call. Concurrent calls share a pass. Returns
-    /// the time until the next pass is due.
+    /// Reports all changes that happened before this call. Concurrent calls may share one reporting
+    /// pass instead of each running their own. Returns the time until the next pass is due.
     pub(super) async fn report_containers(&self) -> Result<Duration, ApiError> {
         let begun_before = self.containers.passes.load(Ordering::SeqCst);
         let mut last = self.containers.last_pass.lock().await;

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use crate::node::resolvers::ResolverQueue;
 
 /// How long attachments are polled at the short interval after an attach request, because the
-/// request may be granted late. `FAST_POLL_AT_START` is the same period after a daemon start, and
-/// covers requests from the previous run.
+/// request may be granted late. `FAST_POLL_AT_START` is the corresponding period after the daemon
+/// starts. It covers requests that were sent before the restart.
 const FAST_POLL_PERIOD: Duration = Duration::from_secs(600);
 const FAST_POLL_AT_START: Duration = Duration::from_secs(120);
 
@@ -23,7 +23,7 @@ const FAST_POLL_AT_START: Duration = Duration::from_secs(120);
 pub(crate) struct Held {
     /// The container ID. Empty until the container is created.
     pub(crate) container: String,
-    /// Whether host networking is set up for it.
+    /// Whether host networking is set up for the attachment.
     pub(crate) ready: bool,
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct Attached {
     /// Attachments known on this host.
     held: Mutex<BTreeMap<AttachmentId, Held>>,
     /// Until this time, the managers may have granted attachments that this node has not seen, so
-    /// the short interval applies.
+    /// attachments are polled at the short interval.
     start_fast_poll: Mutex<Instant>,
     /// Wakes the reconciliation loop.
     pub(crate) kick: Arc<Notify>,

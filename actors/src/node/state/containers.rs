@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 use shoal_core::model::ContainerId;
 use tokio::sync::{Notify, Semaphore};
 
-/// Maximum number of managers' requests that a node works on at once, including waiting ones.
+/// Maximum number of requests from managers that a node handles at once. Requests that are still
+/// waiting for their turn count towards the limit.
 const CALLS_MAX: usize = 1024;
 /// Maximum number of concurrent creations on the engine. Each creation may need a stream to a
 /// manager, and a worker can open only 16 such streams.
@@ -30,8 +31,8 @@ pub(crate) struct LocalContainers {
     pub(crate) kick: Arc<Notify>,
     /// Number of report passes that have begun.
     pub(crate) passes: AtomicU64,
-    /// The number of the last successful pass, and the time until the next pass. The lock is held
-    /// during a pass, so that an older observation does not overwrite a newer one.
+    /// The sequence number of the last successful report pass, and the time until the next pass.
+    /// The lock is held during a pass, so that an older observation does not overwrite a newer one.
     pub(crate) last_pass: tokio::sync::Mutex<(u64, Duration)>,
     locks: Mutex<BTreeMap<CopyKey, Arc<tokio::sync::Mutex<()>>>>,
     removed: Mutex<VecDeque<CopyKey>>,

@@ -9,10 +9,11 @@ use shoal_core::model::NodeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-/// Maximum number of concurrent requests per node. Each may export an image.
+/// Maximum number of concurrent requests per node. Each request may cause an image export.
 const REQUESTS_PER_NODE: usize = 3;
 const REQUESTS_MAX: usize = 16;
-/// Maximum wait for a permit. The node then tries the next manager.
+/// Maximum time that a request waits for a permit. If the wait times out, the requesting node tries
+/// the next manager.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Limits the concurrent image requests of each node, and of all nodes together.

@@ -33,8 +33,8 @@ impl DataDirLock {
     }
 }
 
-/// Progress of installing the current certificate. Both steps must finish before it is reported to
-/// the leader.
+/// Progress of installing the current certificate. Both steps must finish before the certificate is
+/// reported to the leader.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Installed {
     /// The certificate is stored on disk.
