@@ -54,7 +54,7 @@ pub struct Local {
 /// Options for creating a cluster.
 #[derive(Debug, Clone)]
 pub struct InitOptions {
-    /// New listen address as `host[:port]`. Defaults to the one the node was started with.
+    /// New listen address as `host[:port]`. Defaults to the address that the node was started with.
     pub listen: Option<String>,
     /// Address advertised to other nodes. Detected automatically if `None`.
     pub advertise: Option<String>,
@@ -73,7 +73,7 @@ pub struct JoinOptions {
     /// Manager addresses to contact, each as `host[:port]`.
     pub remotes: Vec<String>,
     pub token: String,
-    /// New listen address as `host[:port]`. Defaults to the one the node was started with.
+    /// New listen address as `host[:port]`. Defaults to the address that the node was started with.
     pub listen: Option<String>,
     /// Address advertised to other nodes. Detected automatically if `None`.
     pub advertise: Option<String>,
@@ -177,8 +177,8 @@ pub trait NodeApi: Send + Sync + 'static {
     async fn set_managers(&self, remotes: Vec<String>) -> Result<Vec<(NodeId, SocketAddr)>, ApiError>;
     /// Returns the local copy of the state immediately. It may be stale.
     fn state(&self) -> Result<State, ApiError>;
-    /// Performs a linearizable read. Falls back to the local state, marked as stale, if that takes
-    /// too long.
+    /// Performs a linearizable read. Falls back to the local state, marked as stale, if the read
+    /// takes too long.
     async fn read(&self) -> Result<(State, Freshness), ApiError>;
     /// Commits a command through the leader and returns its index once it is applied locally. Times
     /// out after 4.5 s by default.
@@ -201,7 +201,7 @@ pub trait NodeApi: Send + Sync + 'static {
     /// together with the container.
     ///
     /// The operation continues if the returned future is dropped. After an error, the record is
-    /// removed at once, or else by the leader after a timeout.
+    /// removed at once. If that removal fails, the leader removes the record after a timeout.
     async fn create_container(
         &self,
         _container: ClusterContainer,
@@ -225,7 +225,8 @@ pub trait NodeApi: Send + Sync + 'static {
     async fn log_engine_of(&self, node: NodeId) -> Result<EngineConnection, ApiError> {
         self.engine_of(node).await
     }
-    /// Looks up an image name in the engine of `node`, or in the managers' engines if it is `None`.
+    /// Looks up an image name in the engine of `node`, or in the managers' engines if `node` is
+    /// `None`.
     async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError>;
 
     fn leader(&self) -> Option<NodeId>;
@@ -236,8 +237,8 @@ pub trait NodeApi: Send + Sync + 'static {
     /// Fetches the external autoscaling metric of each service from its URL. URLs that return no
     /// number within 2 s are omitted.
     async fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BTreeMap<ServiceId, f64>;
-    /// Returns up to a month of metrics history for a service, node or task. It is read from the
-    /// node that stores it, which may be remote.
+    /// Returns up to a month of metrics history for a service, node or task. The history is read
+    /// from the node that stores it, which may be another node.
     async fn history(&self, plot: Plot) -> Result<Vec<Point>, ApiError>;
     /// Returns the managers that the leader (or this node) reached recently, for `node ls`.
     fn reachable_managers(&self) -> Vec<NodeId>;

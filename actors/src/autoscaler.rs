@@ -23,8 +23,8 @@ const SETTLE: Duration = Duration::from_millis(300);
 /// Timeout for fetching an external metric.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of queued wake requests. Each node sends one per second for each service that is
-/// scaled to zero and has waiting clients.
+/// Maximum number of queued wake requests. Each node sends one request per second for each service
+/// that is scaled to zero and has waiting clients.
 const WAITING_MAX: usize = 1_024;
 
 /// The addresses that a URL from a service's labels may resolve to.
@@ -41,7 +41,7 @@ impl Destinations {
     }
 }
 
-/// Fetches a number from a URL. Resolves to `None` if the response contains none.
+/// Fetches a number from a URL. Resolves to `None` if the response contains no number.
 pub type FetchMetric = Arc<dyn Fn(String, Destinations) -> BoxFuture<'static, Option<f64>> + Send + Sync>;
 
 /// External metrics, fetched from URLs every 15 s.
@@ -69,7 +69,7 @@ impl ExternalMetrics {
     }
 }
 
-/// Fetches all URLs concurrently. Those that return no number in time are omitted.
+/// Fetches all URLs concurrently. URLs that return no number in time are omitted.
 pub(crate) fn numbers(
     query: &FetchMetric,
     urls: impl Iterator<Item = (ServiceId, String)>,

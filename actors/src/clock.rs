@@ -31,7 +31,8 @@ struct Reading {
 }
 
 /// The clock for the leader's decisions. It starts at the wall clock's time and slews towards it
-/// instead of jumping, so that no delay that began in the current term ends early.
+/// gradually instead of jumping. A jump forward would cut short the delays that began in the
+/// current term.
 #[derive(Clone)]
 pub struct LeaderClock {
     wall: Clock,

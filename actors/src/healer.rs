@@ -22,8 +22,8 @@ use shoal_raft::RaftHandle;
 
 /// Timeout for one webhook call.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of attempts to deliver a webhook. The delay between them starts at `PAUSE` and
-/// doubles each time.
+/// Maximum number of attempts to deliver a webhook. The delay between attempts starts at `PAUSE`
+/// and doubles each time.
 const TRIES: u32 = 4;
 const PAUSE: Duration = Duration::from_secs(2);
 
@@ -81,7 +81,8 @@ async fn compare(
         let subject = Subject::Service(service.id);
         let begin = Timestamp(deployed_at.0.saturating_sub(COMPARISON_WINDOW.as_millis() as u64));
         let comparison = Comparison {
-            // The sample that contains the start of the update may include its errors.
+            // The sample that contains the start of the update may include errors caused by the
+            // update, so the earlier period ends one sample before the update.
             before: counts(node_metrics, subject, begin, deployed_at.minus(SAMPLE_INTERVAL)).await,
             since: counts(node_metrics, subject, deployed_at, now).await,
         };
@@ -97,7 +98,7 @@ async fn counts(
     to: Timestamp,
 ) -> ResponseCounts {
     let count = async |metric| {
-        // Enough points that no samples are merged.
+        // Request enough points so that no samples are merged.
         let plot = Plot { subject, metric, from, to, points_max: 1_000 };
         let points = node_metrics.read(plot).await.unwrap_or_default();
         points.iter().map(|point| f64::from(point.mean) * SAMPLE_INTERVAL.as_secs_f64()).sum()

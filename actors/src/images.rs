@@ -14,8 +14,8 @@ use shoal_wire::{Kind, codec};
 use crate::peer_addresses::PeerAddresses;
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a manager's response to an image request. It may have to query the engines of all
-/// managers first.
+/// Timeout for a manager's response to an image request. The manager may have to query the engines
+/// of all managers first.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]

@@ -62,7 +62,8 @@ impl Expander {
         expand: impl FnOnce() -> T + Send + 'static,
     ) -> Result<(T, Option<OwnedSemaphorePermit>), ControllerError> {
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
-        // The thread owns the permit because it outlives a cancelled step.
+        // The thread owns the permit because the thread keeps running, and using memory, even if
+        // the step is cancelled.
         self.unblock(move || (expand(), permit)).await
     }
 
@@ -81,7 +82,7 @@ impl Expander {
 
 impl Inputs {
     /// Returns the task with its templates expanded, and its secret and config files. No files are
-    /// fetched if `is_created` is set, because the container then already exists and has them.
+    /// fetched if `is_created` is set, because the container then already exists and has its files.
     pub(crate) async fn of<'a>(
         &self,
         task: &'a Task,

@@ -18,8 +18,8 @@ use crate::clock::Clock;
 use crate::metrics::definitions::LeaderMetrics;
 use shoal_raft::{ProposeError, RaftHandle};
 
-/// Steps without preconditions are batched into one command until it has this many writes or would
-/// exceed `COMMAND_BYTES`.
+/// Steps without preconditions are batched into one command until the command has this many writes
+/// or would exceed `COMMAND_BYTES`.
 const COMMAND_WRITES_MAX: usize = 512;
 const COMMAND_BYTES: usize = 256 << 10;
 /// Maximum number of concurrent proposals.
@@ -129,10 +129,10 @@ impl<D: Reconciler> LeaderActor<D> {
         ctx.run_later(after, move |actor, ctx| actor.catch_up(generation, ctx));
     }
 
-    /// Commits an empty command as a barrier and reconciles again once it is applied. A timed-out
-    /// proposal from this term may still commit, and planning without it would repeat the same
-    /// decision. Once the barrier is applied, that proposal has either been committed or never will
-    /// be.
+    /// Commits an empty command as a barrier and reconciles again once the barrier is applied. A
+    /// timed-out proposal from this term may still commit. A plan made before that commit would
+    /// repeat the same decision. Once the barrier is applied, that proposal has either been
+    /// committed or never will be.
     fn catch_up(&mut self, generation: u64, ctx: &mut Context<Self>) {
         let Some(leading) = self.leading.as_ref().filter(|l| l.generation == generation) else { return };
         let barrier = Command { term: Some(leading.term), at: (self.clock)(), ..Command::default() };
@@ -165,7 +165,7 @@ impl<D: Reconciler> LeaderActor<D> {
 }
 
 /// Batches steps without preconditions into commands. A step with preconditions gets its own
-/// command, so that its rejection does not affect the others.
+/// command, so that its rejection does not affect the other steps.
 fn commands(steps: Vec<Step>, term: u64, at: Timestamp) -> VecDeque<Command> {
     let mut commands: VecDeque<Command> = VecDeque::new();
     // The command being filled, and its size in bytes.

@@ -37,8 +37,9 @@ const ROUTE_PROPAGATION: Duration = Duration::from_millis(400);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval for polling a draining task's connections.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Timeout for a wake request. It covers committing the first task, not starting it. It is short
-/// because a failed leader never responds and is soon replaced.
+/// Timeout for a wake request. The leader responds once the first task is committed, before the
+/// task starts. The timeout is short because a failed leader never responds, and a retry can soon
+/// reach its replacement.
 const WAKE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A node's routing mesh and overlay networks.
@@ -54,8 +55,8 @@ pub trait Mesh: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(std::future::ready(Ok(())))
     }
-    /// Configures DNS for a task. If it specifies its own DNS servers, non-cluster names are
-    /// forwarded to them.
+    /// Configures DNS for a task. If the task specifies its own DNS servers, queries for
+    /// non-cluster names are forwarded to those servers.
     fn resolve(&self, _task: &Task) {}
     /// Configures DNS for a standalone container, or removes its configuration. Calls for one
     /// container must not overlap.
@@ -120,7 +121,7 @@ pub struct MeshParts {
 pub type MeshFactory = Arc<dyn Fn(MeshParts) -> Result<Arc<dyn Mesh>, String> + Send + Sync>;
 
 /// Returns the factory for the production mesh. Published ports are served by `threads` threads and
-/// bound to the addresses in `at`, or to all addresses if it is empty.
+/// bound to the addresses in `at`, or to all addresses if `at` is empty.
 #[must_use]
 pub fn real(threads: usize, at: Vec<IpAddr>, names: dns::Config) -> MeshFactory {
     Arc::new(move |parts: MeshParts| {
@@ -196,7 +197,7 @@ impl RealMesh {
     /// connections to this task, up to the drain timeout.
     async fn drain_direct(&self, task: &Task) {
         // Compare elapsed time instead of computing a deadline: the drain timeout comes from
-        // another node and could overflow an `Instant`.
+        // another node, and adding a very large timeout could overflow an `Instant`.
         let (started, most) = (tokio::time::Instant::now(), self.proxy.options(task.id).drain_direct());
         tokio::time::sleep(ROUTE_PROPAGATION).await;
         let Ok(found) = self.controller.inspect(task.id).await else { return };
@@ -380,8 +381,9 @@ impl Controller for ClusterController {
             let unready =
                 |why| ControllerError::Unavailable(format!("the task's networks are not ready: {why}"));
             if self.mesh.attach(task.id, &task.networks).await.is_err() {
-                // The bridge may have been removed since the container was created, by a user or by
-                // another node on the same engine that saw it empty. Recreate it.
+                // The bridge may have been removed since the container was created, either by a
+                // user or by another node that shares this engine and found the bridge empty.
+                // Recreate the bridge.
                 self.runtime.restore_networks(task).await?;
                 self.mesh.attach(task.id, &task.networks).await.map_err(unready)?;
             }

@@ -20,8 +20,8 @@ struct PeerAddressesState {
     manager_keys: BTreeMap<NodeId, NodeKeys>,
     leader: Option<NodeId>,
     membership: Option<Arc<dyn Membership>>,
-    /// The endpoint, which is given each new list of managers and accepts no other node as a
-    /// manager.
+    /// The endpoint is given each new list of managers. It accepts only the listed nodes as
+    /// managers.
     endpoint: Option<Endpoint>,
     /// Lookup counter, used to alternate between a node's two candidate addresses.
     turn: usize,
@@ -53,7 +53,8 @@ impl PeerAddresses {
         self.lock().membership = Some(membership);
     }
 
-    /// Replaces the list of managers, unless the new list is empty. Returns whether it changed.
+    /// Replaces the list of managers, unless the new list is empty. Returns whether the list
+    /// changed.
     pub fn set_managers(&self, managers: &[ManagerAddr]) -> bool {
         let managers: BTreeMap<_, _> = managers.iter().map(|m| (m.node_id, m.addr.clone())).collect();
         if managers.is_empty() {
@@ -91,7 +92,7 @@ impl PeerAddresses {
     }
 
     /// Returns whether the cluster lists `node` as a manager. If keys are recorded for `node`,
-    /// `key` must be one of them.
+    /// `key` must be one of the recorded keys.
     #[must_use]
     pub fn is_manager(&self, node: NodeId, key: &KeyDigest) -> bool {
         let inner = self.lock();

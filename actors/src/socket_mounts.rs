@@ -11,9 +11,10 @@ const WELL_KNOWN: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 /// Absolute paths of the unix sockets on which a node serves Docker's API.
 #[derive(Debug, Clone)]
 pub struct ApiSockets {
-    /// Sockets with the full API. Writable mounts get the first one.
+    /// Sockets with the full API. Writable mounts get the first socket in the list.
     pub full: Vec<PathBuf>,
-    /// Sockets of the cluster endpoint. Writable mounts of cluster containers get the first one.
+    /// Sockets of the cluster endpoint. Writable mounts of cluster containers get the first socket
+    /// in the list.
     pub cluster: Vec<PathBuf>,
     /// The socket that read-only mounts get.
     pub read_only: PathBuf,

@@ -55,8 +55,8 @@ pub struct DispatcherParts {
 
 /// Maximum number of trusted roots that a node may report.
 const ROOTS_MAX: usize = 4;
-/// Maximum total of a node's engine labels, plugins and generic resources. Each costs memory even
-/// if it is empty.
+/// Maximum total of a node's engine labels, plugins and generic resources. The number is limited
+/// because even an empty item uses memory.
 const DESCRIPTION_ITEMS_MAX: usize = 512;
 
 /// The stream of an open session.
@@ -66,8 +66,8 @@ struct Stream {
 }
 
 struct Leading {
-    /// Identifies this period of leadership, so that results of work started in an earlier one are
-    /// ignored.
+    /// Identifies this period of leadership, so that results of work started in an earlier period
+    /// are ignored.
     generation: u64,
     term: u64,
     dispatcher: Dispatcher,
@@ -100,8 +100,8 @@ pub struct DispatcherActor {
     /// The last number issued as a session ID or leadership generation.
     counter: u64,
     challenges: Challenges,
-    /// Nodes that recently announced a shutdown, and when. Followers track them too, because the
-    /// stopping node may be the leader.
+    /// Nodes that recently announced a shutdown, and when. Followers track these nodes too, because
+    /// the stopping node may be the leader, in which case a follower takes over.
     stopping: BTreeMap<NodeId, Instant>,
     /// Rate limit for logging rejected input.
     rejected: LogLimit,
@@ -314,7 +314,8 @@ impl DispatcherActor {
         let at = Instant::now();
         let late = at.saturating_duration_since(leading.next_tick);
         if self.parts.endpoint.keeps_alive() {
-            // The leader receives no packets from itself, so it counts as alive while it ticks.
+            // The leader receives no packets from itself, so each tick counts as a sign that the
+            // leader's own node is alive.
             let mut heard = self.parts.endpoint.heard(&mut leading.packets);
             heard.insert(self.parts.node_id, at);
             for (node, last_packet) in heard {
@@ -357,8 +358,8 @@ fn can_rotate(endpoint: &Endpoint, node: NodeId) -> bool {
     endpoint.node_version(node).is_none_or(|runs| runs >= Feature::CaRotation.since())
 }
 
-/// Validates a node description before it is stored. The address must be checked because it is sent
-/// to every node, once for each task on the described node.
+/// Validates a node description before it is stored. The node's address must be checked because the
+/// address is sent to every node, once for each task on the described node.
 pub(super) fn check_description(description: &NodeDescription) -> Result<(), &'static str> {
     if description.addr.parse::<SocketAddr>().is_err() {
         return Err("address must be IP:PORT");

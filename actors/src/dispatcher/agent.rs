@@ -71,8 +71,8 @@ pub struct Agent {
     /// This node's certificate issuer and trusted roots, once stored on disk. Changes are reported
     /// to the leader during a CA rotation.
     pub trust: watch::Receiver<Option<NodeTrust>>,
-    /// Whether `trust` is reported to the leader. Stays set after the first certificate renewal
-    /// request, because later leaders also need the result of that renewal.
+    /// Whether `trust` is reported to the leader. The flag is set by the first certificate renewal
+    /// request and then stays set, because later leaders also need the result of that renewal.
     pub reports_trust: bool,
     pub engine: watch::Receiver<Option<EngineHealth>>,
     /// This node's named volumes, or `None` until they have been listed.
@@ -96,7 +96,7 @@ pub struct AgentStatus {
     pub sessions: u64,
     /// The error of the last failed attempt. Cleared when a session opens.
     pub error: String,
-    /// Whether, since the last session, a manager presented a certificate from an unknown CA.
+    /// Whether a manager has presented a certificate from an unknown CA since the last session.
     pub is_outdated: bool,
 }
 
@@ -225,7 +225,8 @@ impl Agent {
 
     fn follow(&self, hint: Option<shoal_wire::v1::ManagerAddr>) -> Option<(NodeId, SocketAddr)> {
         let hint = hint?;
-        // The hint may name a manager that was promoted after this node last received the list.
+        // The hint may name a manager that was promoted after this node last received the list of
+        // managers.
         self.endpoint.add_manager(hint.node_id);
         self.addresses
             .addr_of(hint.node_id)
@@ -259,7 +260,7 @@ impl Agent {
         let mut deadline = Instant::now() + silence;
         // The stream first yields all reports that have not been acknowledged yet.
         let mut reports = self.runner.reports();
-        // Tasks received so far of a full assignment set that arrives in several parts.
+        // A full assignment set may arrive in several parts. These are the tasks received so far.
         let mut incomplete: Vec<Arc<Task>> = Vec::new();
         let controller = Arc::clone(&self.controller);
         let mut clearing = NetworkCleanup::new(move |removed| {
@@ -372,12 +373,13 @@ impl Agent {
                     let description = self.description.borrow().clone();
                     send(&mut tx, &FromNode::Described(description)).await
                 }
-                // The silence deadline is checked early, in a shared timer slot, because that is
-                // cheaper than a dedicated wake-up.
+                // Check for a silent leader in a shared timer slot at or before the deadline.
+                // Sharing a wake-up with other timers is cheaper than waking at the exact deadline.
                 () = tokio::time::sleep_until(timer_slots::not_after(deadline)) => {
                     let now = Instant::now();
                     let last_packet = match has_keep_alive && now < last_response + response_timeout {
-                        // A node exchanges almost no packets with itself.
+                        // A node exchanges almost no packets with itself, so a leader on this node
+                        // always counts as just heard.
                         true if manager == self.node_id => Some(now),
                         true => self.endpoint.heard(&mut packets).get(&manager).copied(),
                         false => None,

@@ -8,8 +8,8 @@ const DELAY_MIN: Duration = Duration::from_millis(20);
 const DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// Backoff state of a node's search for the leader. A manager that is not the leader responds with
-/// a hint that names the leader. Hints do not reset the backoff: during an election they still name
-/// the old leader, and nodes would flood the managers with retries.
+/// a hint that names the leader. Hints do not reset the backoff: during an election, hints still
+/// name the old leader, so without backoff the nodes would flood the managers with retries.
 #[derive(Debug)]
 pub(super) struct LeaderSearch {
     min_delay: Duration,

@@ -11,7 +11,7 @@ use shoal_wire::v1::{TaskUpdate, UpdateScope};
 /// hundred kilobytes.
 const PART_BYTES: usize = 1 << 20;
 
-/// Splits assignments into messages. Returns at least one, even if there are no tasks.
+/// Splits assignments into messages. Returns at least one message, even if there are no tasks.
 pub(super) fn split(assignments: Assignments) -> Vec<TaskUpdate> {
     match assignments {
         Assignments::Complete { tasks, .. } => {
@@ -31,7 +31,7 @@ pub(super) fn split(assignments: Assignments) -> Vec<TaskUpdate> {
     }
 }
 
-/// Splits tasks into messages of about `PART_BYTES`. Returns at least one.
+/// Splits tasks into messages of about `PART_BYTES`. Returns at least one message.
 fn cut(tasks: &[Arc<Task>], extent: UpdateScope) -> Vec<TaskUpdate> {
     let mut parts = Vec::new();
     let mut open = BundleBuilder::default();

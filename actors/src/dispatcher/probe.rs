@@ -52,7 +52,8 @@ pub(super) async fn probe_peer(endpoint: Endpoint, probe_request: ProbeRequest) 
                 endpoint.call(&peer, Kind::Probe, challenge.to_vec(), left)
             };
             let response = match call().await {
-                // A node that has restarted resets the connections to its previous process.
+                // A node that has restarted resets the connections that were made to its previous
+                // process, so try the call once more.
                 Err(CallError::Lost(_)) => call().await,
                 response => response,
             };

@@ -94,8 +94,8 @@ pub async fn serve_session(
     dispatcher.do_send(SessionClosed { node, session });
 }
 
-/// Decodes and validates a request before it is queued, because one worker can have many requests
-/// in the dispatcher's mailbox.
+/// Decodes and validates a request before it is queued. One worker can have many requests in the
+/// dispatcher's mailbox, so unchecked requests could use a lot of memory.
 fn decode_request(body: Vec<u8>) -> Result<SessionRequest, String> {
     let request: SessionRequest = codec::decode(&body).map_err(|error| error.to_string())?;
     check_description(&request.description).map_err(|why| format!("invalid node description: {why}"))?;

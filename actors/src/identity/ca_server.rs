@@ -23,13 +23,13 @@ use shoal_raft::{ProposeError, RaftHandle};
 
 const CSR_BYTES_MAX: usize = 8 << 10;
 const TEXT_BYTES_MAX: usize = 256;
-/// Time allowed for followers to apply a manager's new key before the manager uses it. If that
-/// manager is the leader, a follower without the key would reject the only node that can send it
-/// the update.
+/// Time allowed for followers to apply a manager's new key before the manager uses the key. The
+/// delay matters if that manager is the leader. A follower that does not know the key yet would
+/// reject the leader, which is the only node that can send the follower the new key.
 const KEY_PROPAGATION_TIME: Duration = Duration::from_millis(300);
 /// Rate limit window for join requests with unknown tokens. `BAD_TOKENS_MAX` holds the limits as
-/// (total, per host). A 128-bit secret cannot be guessed, but each lookup costs a request to the
-/// leader.
+/// (total, per host). A 128-bit secret cannot be guessed, so the purpose is to limit load: looking
+/// up an unknown token costs a request to the leader.
 const BAD_TOKEN_WINDOW: Duration = Duration::from_secs(10);
 const BAD_TOKENS_MAX: (usize, usize) = (500, 20);
 
@@ -50,7 +50,7 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
 struct PendingJoins(BTreeMap<IpAddr, BTreeMap<NodeId, Instant>>);
 
 impl PendingJoins {
-    /// Adds a node for this host. Returns `false` if the host already has too many.
+    /// Adds a node for this host. Returns `false` if the host already has too many pending joins.
     fn add(&mut self, host: IpAddr, node: NodeId, state: &State) -> bool {
         self.0.retain(|_, nodes| {
             nodes.retain(|id, since| match state.node(*id) {
@@ -103,8 +103,8 @@ impl CaServer {
         check_size("hostname", request.hostname.len(), TEXT_BYTES_MAX)?;
         let is_known =
             |state: &State| state.cluster().and_then(|known| role_of(known, &request.token)).is_some();
-        // The token may just have been rotated on another manager. Checking that involves the
-        // leader, so it is rate-limited.
+        // The token may just have been rotated on another manager. Checking for such a rotation
+        // takes a request to the leader, so requests with unknown tokens are rate-limited.
         if !is_known(&self.raft.state()) && !self.bad_tokens.lock().allows(from, Instant::now()) {
             return Err(JoinRejection::TooMany);
         }
@@ -169,7 +169,7 @@ impl CaServer {
             match self.admit(request, role, key, cluster.meta.spec_version).await {
                 Ok(true) => return Ok(joined),
                 Ok(false) => {}
-                // A manager is too old to record the key. A later renewal records it once all
+                // A manager is too old to record the key. A later renewal records the key once all
                 // managers are upgraded.
                 Err(JoinRejection::TooOld(_)) if records_key => records_key = false,
                 Err(rejection) => return Err(rejection),
@@ -258,8 +258,8 @@ impl CaServer {
         }
         let role = if is_injected(Bug::RoleNeverChanges) { identity.role } else { node.spec.role };
         if role == Role::Worker && (identity.role == Role::Manager || node.role == Role::Manager) {
-            // A node with a worker certificate discards its Raft log, so it must be removed from
-            // the voters first.
+            // A node with a worker certificate discards its Raft log, so the node must be removed
+            // from the voters before it gets that certificate.
             let gone = self.raft.remove_voter(id).await;
             gone.map_err(|error| {
                 JoinRejection::Unavailable(format!("failed to remove the node from the raft voters: {error}"))

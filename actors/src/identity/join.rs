@@ -80,7 +80,8 @@ pub async fn join(
                     failures.push(format!("{remote}: {rejection}"));
                 }
                 // An earlier attempt may have admitted this node without recording its key. Report
-                // a temporary failure, because the next join uses a new ID.
+                // a temporary failure, because the next join uses a new node ID and so avoids the
+                // conflict.
                 Err(rejection @ JoinRejection::IdInUse(_)) if !failures.is_empty() => {
                     return Err(JoinError::Unreachable(format!("{}; {rejection}", failures.join("; "))));
                 }
@@ -162,7 +163,8 @@ fn accept(key: NodeKey, joined: Joined, now: Timestamp) -> Result<(Credentials, 
             "the certificate was issued for a different node, role or cluster".into(),
         ));
     }
-    // Peers reject a certificate outside its validity period, even for renewal.
+    // Peers reject a certificate outside its validity period, even in a renewal request, so this
+    // node could not replace such a certificate.
     if !credentials.is_valid_at(now) {
         let reason = "the certificate is expired or not yet valid: the clocks of the manager and this node \
              differ by hours; synchronize both clocks, for example with NTP";

@@ -25,8 +25,8 @@ pub(super) struct Watched {
     pub(super) limit: f64,
 }
 
-/// Tracks the active alerts, because the threshold for keeping an alert is lower than for raising
-/// it.
+/// Tracks the active alerts. Each check must know which alerts are active, because the threshold
+/// for keeping an alert is lower than the threshold for raising a new alert.
 #[derive(Debug, Default)]
 pub(super) struct AlertWatch(BTreeMap<AlertId, Alert>);
 

@@ -16,7 +16,7 @@ use super::sampler::disk_usage;
 const RETENTION: Duration = Duration::from_secs(60);
 
 /// File in the data directory that stores the path of the engine's directory. The path is stored
-/// because an engine with a full disk may be unable to start and report it.
+/// because an engine with a full disk may be unable to start, and then cannot report the path.
 const ENGINE_DIRECTORY_FILE: &str = "engine-directory";
 
 /// Tracks disk usage. Each poll starts a new background measurement, unless the previous one is
@@ -45,8 +45,8 @@ impl DiskWatch {
             let (data, engine) = (self.data_directory.clone(), self.engine_directory.clone());
             let newest = Arc::clone(&self.newest);
             let is_measuring = Arc::clone(&self.is_measuring);
-            // Use a detached thread, because the runtime would wait for its own threads at
-            // shutdown.
+            // Use a detached thread, because the async runtime waits for its own threads at
+            // shutdown, and a measurement may hang.
             let asking = std::thread::Builder::new().name("disks".to_owned()).spawn(move || {
                 let used = disk_usage(&directories(&data, engine));
                 *newest.lock() = used.map(|used| (Instant::now(), used));
@@ -60,8 +60,8 @@ impl DiskWatch {
     }
 }
 
-/// Returns the directories to measure. Stores the engine's path if it is known, and loads it
-/// otherwise.
+/// Returns the directories to measure. Stores the engine's path if it is known, and otherwise loads
+/// the path that was stored earlier.
 fn directories(data: &Path, engine: Option<PathBuf>) -> Vec<PathBuf> {
     let file = data.join(ENGINE_DIRECTORY_FILE);
     let stored = std::fs::read(&file).ok().map(|bytes| PathBuf::from(OsString::from_vec(bytes)));

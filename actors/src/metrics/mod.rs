@@ -25,8 +25,8 @@ pub use meter::MetricsCallback;
 pub(crate) use meter::{HostReader, MetricsReader};
 pub(crate) use recorder::{Recorder, until_next};
 
-/// Maximum number of time series stored on a node's disk. There is one for the node, one per task
-/// and, on a manager, one per service. Each takes up to 900 KiB.
+/// Maximum number of time series stored on a node's disk. There is one series for the node, one per
+/// task and, on a manager, one per service. Each series takes up to 900 KiB.
 const SERIES_MAX: usize = 512;
 
 /// Maximum number of points returned for one chart.

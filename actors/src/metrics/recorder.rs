@@ -19,8 +19,8 @@ use crate::peer_addresses::PeerAddresses;
 use crate::task_runner::{RunningTask, TaskRunnerHandle};
 
 /// Timeout for sending metrics to a manager. There is no retry, because the next sample replaces
-/// them. The timeout must expire before that sample is due, or an unreachable manager would make
-/// each node skip every second sample.
+/// the unsent metrics. The timeout must expire before the next sample is due. Otherwise, an
+/// unreachable manager would make each node skip every second sample.
 const SEND_TIMEOUT: Duration = REPORT_INTERVAL.saturating_sub(Duration::from_secs(1));
 
 /// Interval between scans of the history for trends.

@@ -7,8 +7,8 @@ use shoal_core::metrics::{Metric, REPORT_ITEMS_MAX, Sample};
 use shoal_core::model::TaskId;
 use shoal_net::mesh::PortStats;
 
-/// Traffic counters of a service or task. Except for `open`, they only grow until the port is
-/// published again.
+/// Traffic counters of a service or task. Except for `open`, the counters only grow. They are reset
+/// when the port is published again.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Counters {
     open: u64,
@@ -85,8 +85,8 @@ fn sample(before: &Counters, now: &Counters, elapsed: Duration) -> Sample {
     let responded = rate(before.responded, now.responded);
     let sample = Sample::default()
         .with(Metric::Connections, now.open as f32)
-        // A keep-alive connection carries many requests. A connection that is not parsed or gets no
-        // response counts as one request.
+        // A keep-alive connection carries many requests, so count its responses. A connection that
+        // is not parsed or gets no response counts as one request.
         .with(Metric::Requests, rate(before.accepted, now.accepted).max(responded))
         .with(Metric::Refused, rate(before.refused, now.refused))
         .with(Metric::Received, rate(before.received, now.received))

@@ -67,7 +67,8 @@ impl Routing {
         self.updated.notify_one();
     }
 
-    /// Restores the DNS servers of running tasks, which are unknown if the task cache was lost.
+    /// Restores the DNS servers of running tasks. This node does not know those servers if the task
+    /// cache was lost.
     pub(crate) fn adopt(&self, tasks: &[Arc<Task>]) {
         for task in tasks.iter().filter(|task| task.status.state == TaskState::Running) {
             self.mesh.resolve(task);

@@ -26,8 +26,8 @@ use crate::task_runner::TaskRunnerHandle;
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Interval between rounds while no peer needs probing.
 const IDLE_ROUND: Duration = Duration::from_secs(1);
-/// First Shoal version that returns a [`PeerStatus`]. Older versions reject the request, which
-/// still proves that they are alive.
+/// First Shoal version that returns a [`PeerStatus`]. Older versions reject the request, but the
+/// rejection still proves that the peer is alive.
 const STATUS_SINCE: ShoalVersion = ShoalVersion::new(0, 2);
 
 pub(crate) struct Prober {

@@ -33,7 +33,7 @@ pub(super) struct Entry {
     timer: Option<SpawnHandle>,
     /// Whether the task was restored from disk and has not completed a step since.
     restored: bool,
-    /// Whether the task was restored from disk and no manager has sent it since.
+    /// Whether the task was restored from disk and no manager has sent the task since the restore.
     pub(super) is_unconfirmed: bool,
     /// The runner's uptime when the entry was created.
     pub(super) known_since: Duration,
@@ -115,8 +115,8 @@ impl TaskRunnerActor {
         self.drive_all(&ids, ctx);
     }
 
-    /// Applies assignment changes. All are recorded before any task advances, so that their order
-    /// cannot affect the volume guard.
+    /// Applies assignment changes. All changes are recorded before any task advances, so that the
+    /// order of the changes cannot affect the volume guard.
     fn reassign(
         &mut self,
         tasks: Vec<Arc<Task>>,
@@ -299,7 +299,8 @@ impl TaskRunnerActor {
         for (_, id) in ended.into_iter().take(excess) {
             if let Some(entry) = self.tasks.get_mut(&id) {
                 entry.local.discard = true;
-                // Defer this, because the caller is in the middle of driving a task.
+                // Wake the task with a message instead of driving it here, because the caller is in
+                // the middle of driving a task.
                 ctx.notify(Wake(id));
             }
         }

@@ -96,7 +96,8 @@ impl Handler<LeaseGranted> for TaskRunnerActor {
     fn handle(&mut self, LeaseGranted(requested_at): LeaseGranted, ctx: &mut Self::Context) {
         let leased = self.guards.leased.clone();
         // Enforce the old lease first: if the daemon was paused, this grant may be handled before
-        // the old lease's expiry timer fires.
+        // the old lease's expiry timer fires. The grant would then hide that the old lease had
+        // expired.
         for id in &leased {
             self.enforce_lease(*id, ctx);
         }

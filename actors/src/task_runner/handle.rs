@@ -86,7 +86,7 @@ impl TaskRunnerHandle {
         self.addr.send(Leave).await.map_err(|_| RunnerStopped)
     }
 
-    /// Adds or updates the tasks in `changed`, and stops and removes those in `removed`.
+    /// Adds or updates the tasks in `changed`, and stops and removes the tasks in `removed`.
     ///
     /// # Errors
     /// Returns an error if the runner has stopped.
@@ -113,7 +113,7 @@ impl TaskRunnerHandle {
     /// Waits until a task needs the lease and returns the number for the next lease request. The
     /// number is the runner's uptime in milliseconds. A granted lease starts at that time.
     pub async fn lease_request(&self) -> u64 {
-        // `self` keeps the sender alive.
+        // The wait cannot fail, because `self` keeps the sender alive.
         let _ = self.shared.needs_lease.subscribe().wait_for(|is_needed| *is_needed).await;
         u64::try_from(self.shared.uptime().as_millis()).unwrap_or(u64::MAX)
     }

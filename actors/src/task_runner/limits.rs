@@ -28,8 +28,8 @@ pub struct Limits {
 impl Limits {
     /// Returns limits for a host with the given number of CPUs.
     ///
-    /// Creating a container mostly waits for the engine's disk, while starting one is CPU-bound, so
-    /// more concurrent starts only add contention.
+    /// Creating a container mostly waits for the engine's disk, so many creations can run at once.
+    /// Starting a container is CPU-bound, so more concurrent starts would only add contention.
     #[must_use]
     pub fn for_cpus(cpu_count: usize) -> Self {
         let starts = cpu_count.saturating_mul(2).clamp(4, 32);

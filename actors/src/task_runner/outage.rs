@@ -26,7 +26,8 @@ impl Handler<EngineUnavailable> for TaskRunnerActor {
         Box::pin(scan.into_actor(self).map(move |stopped, runner, ctx| {
             let now = runner.now();
             for (id, local) in before {
-                // A step that finished during the scan may have started the container.
+                // A step that finished during the scan may have started the container, so skip any
+                // task whose local state has changed.
                 let Some(entry) = runner.tasks.get_mut(&id).filter(|entry| entry.local == local) else {
                     continue;
                 };

@@ -1,9 +1,9 @@
 //! Write-behind cache for task records: changes are batched for a few milliseconds and written
 //! together.
 //!
-//! Only the report of a terminal status waits for its write. Otherwise a node could report that a
-//! task has ended, crash, and then resume the task. Anything else lost in a crash is recovered from
-//! the containers and the managers' assignments.
+//! Only a terminal status must be on disk before it is reported. Without that rule, a node could
+//! report that a task has ended, crash, and then resume the task. Anything else lost in a crash is
+//! recovered from the containers and the managers' assignments.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

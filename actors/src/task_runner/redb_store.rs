@@ -18,7 +18,8 @@ use super::{Change, StoreError, StoredTask, TaskStore};
 /// Maps a task ID to a format version byte followed by the encoded record.
 const TASKS: TableDefinition<'_, u128, &[u8]> = TableDefinition::new("tasks");
 const RECORD_VERSION: u8 = 1;
-/// Size of redb's page cache. It is small because a node has few tasks and reads them once.
+/// Size of redb's page cache. It is small because a node has few tasks and reads their records only
+/// once.
 const CACHE_BYTES: usize = 256 << 10;
 
 /// Task store backed by a redb file. Reads and writes run on the blocking thread pool.
@@ -120,7 +121,7 @@ fn read_all(database: &Database) -> Result<Vec<StoredTask>, redb::Error> {
     let mut tasks = Vec::new();
     for entry in table.iter()? {
         let (key, value) = entry?;
-        // Records from another version can be skipped, because the managers resend the task.
+        // Records in another format version can be skipped, because the managers resend the task.
         match decode(value.value()) {
             Ok(stored) => tasks.push(stored),
             Err(reason) => {

@@ -18,7 +18,8 @@ use super::messages::{StepDone, StepProgress};
 
 /// Minimum interval between progress reports of an image pull.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for draining the connections of an unhealthy task, which may never close.
+/// Timeout for draining the connections of an unhealthy task, because those connections may never
+/// close.
 pub(super) const UNHEALTHY_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for starting a container. Like the two timeouts below, it is a fallback for a runtime
 /// that fails to time out its own calls.

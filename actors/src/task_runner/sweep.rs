@@ -1,4 +1,4 @@
-//! Removes orphaned containers, which carry this node's label but belong to no task. They result
+//! Removes orphaned containers, which carry this node's label but belong to no task. Orphans result
 //! from a lost data directory or a cancelled step.
 //!
 //! Sweeps begin after the first complete set of assignments, so that a restart without managers

@@ -8,8 +8,9 @@
 //! slot    step 4 | 14 values of 4, spare after the last metric | checksum 4
 //! ```
 //!
-//! Sizes are in bytes and numbers are little-endian. Slots are padded to 64 bytes so that none
-//! crosses a disk page and adding a metric does not change the format.
+//! Sizes are in bytes and numbers are little-endian. Slots are padded to 64 bytes so that no slot
+//! crosses a disk page boundary. The padding also leaves room to add a metric without changing the
+//! format.
 
 use shoal_core::metrics::{Metric, SAMPLE_INTERVAL, Sample, Subject};
 use shoal_core::model::{NodeId, ServiceId, TaskId, Timestamp};
@@ -162,8 +163,9 @@ pub(super) fn decode_slot(subject: Subject, step: u64, slot: &[u8]) -> Option<Sa
     Some(Sample::from_values(values))
 }
 
-/// Computes a slot's checksum. It covers the subject, so a reused series does not need to be
-/// cleared: the old slots fail the check.
+/// Computes a slot's checksum. The checksum includes the subject. A series that is reused for
+/// another subject therefore does not need to be cleared, because the old subject's slots fail the
+/// check.
 fn slot_check(subject: Subject, content: &[u8]) -> u32 {
     check(encode_subject(subject).iter().chain(content))
 }

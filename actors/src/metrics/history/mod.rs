@@ -62,19 +62,19 @@ impl History {
     }
 
     /// Stores one sample per subject for time `at`. If the file is full, a new subject evicts the
-    /// least recently written series, unless that was written within 10 minutes. Returns the number
-    /// of samples dropped for lack of space.
+    /// least recently written series, unless that series was written within 10 minutes. Returns the
+    /// number of samples dropped for lack of space.
     ///
-    /// Each 15-second step keeps only its last sample. Sample in the middle of a step (at 7 s, 22 s
-    /// and so on), because near a boundary a late timer puts two samples in one step and none in
-    /// the next.
+    /// Each 15-second step keeps only its last sample. Callers should take samples in the middle of
+    /// a step (at 7 s, 22 s and so on). Near a step boundary, a late timer would put two samples in
+    /// one step and none in the next.
     ///
     /// # Errors
     /// Returns the first I/O error, such as a full disk. The other samples are still written, and
     /// later calls may succeed.
     pub fn write(&mut self, at: Timestamp, samples: &[(Subject, Sample)]) -> io::Result<usize> {
-        // After the node was suspended all series look old. Write existing subjects first so that
-        // new ones do not evict them.
+        // After the node was suspended, all series look old enough to evict. Write existing
+        // subjects first so that new subjects do not evict their series.
         let (known, new): (Vec<&(Subject, Sample)>, Vec<_>) =
             samples.iter().partition(|(subject, _)| self.find(*subject).is_some());
         let (mut rejected, mut done) = (0, Ok(()));
@@ -112,8 +112,8 @@ impl History {
         })
     }
 
-    /// Returns the index of the subject's series. For a new subject, returns an unused index or
-    /// that of the least recently written series, or `None` if all series are still in use.
+    /// Returns the index of the subject's series. For a new subject, returns an unused index or the
+    /// index of the least recently written series, or `None` if all series are still in use.
     fn series_index_for(&self, subject: Subject, at: Timestamp) -> Option<usize> {
         if let Some((position, _)) = self.find(subject) {
             return Some(position);
@@ -121,7 +121,8 @@ impl History {
         if self.series.len() < self.series_max {
             return Some(self.series.len());
         }
-        // A timestamp far in the future also counts as old, because the clock was wrong.
+        // A timestamp far in the future also counts as old, because it must have been written while
+        // the clock was wrong.
         let age = |position: &usize| {
             self.series[*position].map_or(u64::MAX, |series| series.newest.0.abs_diff(at.0))
         };
@@ -129,7 +130,7 @@ impl History {
     }
 
     /// Reads a metric between `from` and `to` as at most `points_max` (minimum 2) points of equal
-    /// duration. Points without samples are omitted, and the first may begin slightly before
+    /// duration. Points without samples are omitted, and the first point may begin slightly before
     /// `from`.
     ///
     /// The resolution is 15 seconds for the 24 hours up to the subject's newest sample, and 5
@@ -148,16 +149,17 @@ impl History {
     ) -> io::Result<Vec<Point>> {
         let Some((position, newest)) = self.find(subject) else { return Ok(Vec::new()) };
         // Add some slack, because a query for the last day may be built just before the newest
+        // sample is written. That query then starts slightly more than a day before the newest
         // sample.
         let day_ms = FINE.slots * FINE.step_ms + COARSE.step_ms;
         let ring = if newest.0.saturating_sub(from.0) <= day_ms { FINE } else { COARSE };
         let last = ring.step(newest.min(to));
         let first = ring.step(from).max((ring.step(newest) + 1).saturating_sub(ring.slots));
         // Align points to multiples of their duration so that a scrolling chart keeps its shape.
-        // This may need one extra point.
+        // The alignment may need one extra point, so leave room for that point.
         let least = (last + 1).saturating_sub(first).div_ceil(points_max.max(2) as u64 - 1).max(1);
-        // Use a duration that divides a day or is whole days, to get round times such as 14:05 and
-        // 14:10.
+        // Use a duration that divides a day evenly or is a whole number of days, to get round times
+        // such as 14:05 and 14:10.
         let is_round = |length: &u64| {
             let ms = length * ring.step_ms;
             DAY_MS.is_multiple_of(ms) || ms.is_multiple_of(DAY_MS)

@@ -11,8 +11,8 @@ use shoal_core::model::Timestamp;
 use super::layout::{COARSE, FINE, FINE_PER_COARSE, Ring, SLOT_BYTES, decode_slot, encode_slot};
 use super::summary::merge;
 
-/// Maximum number of slots per read (64 KiB). A month takes about ten reads, and a worker's memory
-/// use stays low.
+/// Maximum number of slots per read (64 KiB). The limit keeps a worker's memory use low, while a
+/// month of history still takes only about ten reads.
 const SLOTS_PER_READ: u64 = 1024;
 
 /// The rings of the series at index `position` in the file.
@@ -24,8 +24,8 @@ pub(super) struct Rings<'a> {
 
 impl Rings<'_> {
     /// Writes a sample and updates its 5-minute aggregate. The aggregate is computed from the file
-    /// on every write, so it survives restarts and a task that ran for one minute is still visible
-    /// a month later.
+    /// on every write, so a restart does not lose a partial aggregate. It also means that a task
+    /// that ran for one minute is still visible a month later.
     pub(super) fn write(&self, at: Timestamp, sample: &Sample) -> io::Result<()> {
         self.write_slot(&FINE, FINE.step(at), sample)?;
         let coarse = COARSE.step(at);

@@ -63,8 +63,8 @@ impl Summary {
     }
 }
 
-/// Merges samples into one for the 5-minute ring. A metric that none of them has stays missing, not
-/// zero.
+/// Merges samples into one for the 5-minute ring. A metric that is missing from every sample stays
+/// missing instead of becoming zero.
 pub(super) fn merge(samples: &[Sample]) -> Sample {
     Metric::ALL.into_iter().fold(Sample::default(), |merged, metric| {
         let measured = samples.iter().filter_map(|sample| sample.get(metric));

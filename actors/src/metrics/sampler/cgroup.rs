@@ -58,8 +58,8 @@ fn dir(cgroups: &str, own_cgroups: &str, controller: &str) -> Option<CgroupDir> 
 /// there is no ID.
 ///
 /// Deeper cgroups are created by the container itself, for example by systemd. The main process may
-/// have moved into one of them, but the container's usage must include them all. Higher cgroups are
-/// shared with other processes, possibly the whole host.
+/// have moved into one of these deeper cgroups, but the container's usage must include all of them.
+/// Higher cgroups are shared with other processes, possibly the whole host.
 fn container(path: &str) -> Option<&str> {
     let is_id = |window: &[u8]| window.iter().all(u8::is_ascii_hexdigit);
     let id = path.as_bytes().windows(ID_LENGTH).rposition(is_id)?;

@@ -1,8 +1,8 @@
 //! Samples the resource usage of the host and its tasks from kernel files, without using the
 //! container engine.
 //!
-//! Containers are measured through their cgroup. Tasks without one, such as plain processes, are
-//! measured through their process tree.
+//! Containers are measured through their cgroup. Tasks without a cgroup, such as plain processes,
+//! are measured through their process tree.
 
 mod cgroup;
 mod host;
@@ -61,7 +61,7 @@ impl Sampler {
     /// Tasks whose process has exited are omitted.
     ///
     /// CPU usage is averaged since the previous sample, so the first sample of a host or process
-    /// has none. Blocks for a few milliseconds.
+    /// has no CPU usage. Blocks for a few milliseconds.
     pub(super) fn sample(
         &mut self,
         tasks: &[(TaskId, u32)],

@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::Usage;
 use super::kernel_files::{KernelFiles, cpu_time, number};
 
-/// Maximum number of host processes to scan, at about 15 µs each. Above it nothing is measured,
-/// because a partial sum would look like low load.
+/// Maximum number of host processes to scan, at about 15 µs each. If the host has more processes,
+/// nothing is measured, because a partial sum would look like low load.
 pub(super) const PROCESSES_MAX: usize = 4096;
 
 /// A process's parent, group and session IDs, and its CPU time.
@@ -17,7 +17,8 @@ struct Process {
     parent: u32,
     group: u32,
     session: u32,
-    /// Includes exited children, so that a tree's total does not drop when they exit.
+    /// Includes the CPU time of exited children, so that a tree's total does not drop when a child
+    /// exits.
     cpu_time: Duration,
 }
 
@@ -41,8 +42,8 @@ pub(super) fn usages(files: &mut KernelFiles, mains: Vec<u32>) -> BTreeMap<u32, 
         return usages;
     };
     let mut main_of: BTreeMap<u32, u32> = mains.into_iter().map(|pid| (pid, pid)).collect();
-    // One ascending pass is enough: parents and group leaders have lower PIDs, unless PIDs wrapped
-    // around.
+    // One ascending pass is enough. Parents and group leaders have lower PIDs than their children
+    // and members, so they are visited first, unless PIDs wrapped around.
     for pid in pids {
         let process = files.read(&format!("proc/{pid}/stat")).and_then(|text| parse(&text));
         let Some(Process { parent, group, session, cpu_time }) = process else {

@@ -271,8 +271,8 @@ fn unacknowledged_reports_are_resent_in_new_session() {
         assert_eq!(first.reports.len(), 3);
         node.runner.ack(first.mark);
         assert_eq!(node.runner.reports().take(100), None);
-        // If a manager has older statuses than were acknowledged, as after a leader change, the
-        // reports are resent.
+        // After a leader change, a manager may have older statuses than the acknowledged statuses.
+        // The runner then resends its reports.
         node.runner.set_complete(tasks(1..=3)).await.unwrap();
         assert_eq!(node.runner.reports().take(100).unwrap().reports.len(), 3);
     });
