@@ -45,15 +45,15 @@ pub unsafe extern "C" fn getrandom(buf: *mut u8, len: usize, flags: u32) -> isiz
     len as isize
 }
 
-/// Overrides libc's `syscall` to intercept `getrandom`. The original is variadic, but on x86-64 a
-/// definition with six arguments has the same calling convention.
+/// Overrides libc's `syscall` to intercept `getrandom`. The libc function is variadic, but on
+/// x86-64 a definition with six fixed arguments has the same calling convention.
 ///
 /// # Safety
 /// The arguments must be valid for system call `n`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn syscall(n: i64, a: i64, b: i64, c: i64, d: i64, e: i64, f: i64) -> i64 {
     if n == libc::SYS_getrandom && b > 0 && SEED.try_with(|seed| seed.get().is_some()).unwrap_or(false) {
-        // SAFETY: the arguments are those of getrandom.
+        // SAFETY: `n` selects getrandom, so the caller guarantees valid arguments for getrandom.
         return unsafe { getrandom(a as *mut u8, b as usize, c as u32) } as i64;
     }
     // SAFETY: forwards the caller's arguments unchanged.
@@ -146,8 +146,9 @@ pub fn in_virtual_time<T>(work: impl Future<Output = T>) -> T {
     })
 }
 
-/// Runs `work` on a new thread with seeded randomness and virtual clocks. A new thread is needed
-/// because hash keys and thread-local RNGs are seeded once per thread.
+/// Runs `work` on a new thread with seeded randomness and virtual clocks. Hash keys and
+/// thread-local RNGs are seeded only once per thread, so a reused thread would keep its earlier
+/// random state.
 pub fn pinned<T: Send + 'static>(
     seed: u64,
     work: impl FnOnce() -> T + Send + 'static,

@@ -42,7 +42,7 @@ const STOP_MAX: Duration = Duration::from_secs(20);
 struct Life {
     node: Node,
     scope: Scope,
-    /// Task that drives the node's actors. Aborting it drops them.
+    /// Task that drives the node's actors. Aborting this task drops the actors.
     driver: actix_rt::task::JoinHandle<()>,
 }
 
@@ -53,7 +53,8 @@ impl Life {
         self.scope.abort();
         self.node.abandon();
         drop(self.node);
-        // The runtime drops aborted tasks when it polls them next.
+        // The runtime drops an aborted task only when it next polls the task, so sleep briefly to
+        // let the runtime do that.
         tokio::time::sleep(Duration::from_micros(1)).await;
     }
 }
@@ -270,8 +271,8 @@ impl Host {
         }
     }
 
-    /// Unlocks the node after a random delay by trying each of `keys`. Does nothing if it is not
-    /// locked.
+    /// Unlocks the node after a random delay by trying each of `keys`. Does nothing if the node is
+    /// not locked.
     ///
     /// # Errors
     /// Returns an error if no key matches, or if unlocking fails or times out.
@@ -281,7 +282,8 @@ impl Host {
         };
         self.trace.note(Some(self.number), "is locked");
         tokio::time::sleep(Duration::from_millis(self.random() % LOCKED_MS_MAX)).await;
-        // Try every key: a node that was down during a key rotation still uses an older one.
+        // Try every key, because a node that was down during a key rotation is still locked with an
+        // older key.
         let mut left = keys.borrow().clone();
         while let Some(key) = left.pop() {
             match timeout(self.fabric.time_scale().of(START_MAX), node.unlock(key.clone())).await {
@@ -322,8 +324,8 @@ impl Host {
         }
     }
 
-    /// Returns a function that pauses or resumes the node. It has no effect once the node has
-    /// restarted.
+    /// Returns a function that pauses or resumes the node. The function has no effect once the node
+    /// has restarted.
     pub fn holder(&self) -> impl Fn(bool) + 'static {
         let scope = self.life.as_ref().map(|life| life.scope.clone());
         let (fabric, trace, host) = (self.fabric.clone(), self.trace.clone(), self.number);
@@ -359,7 +361,8 @@ impl Host {
         self.fabric.hold(address(self.number), false);
         life.scope.hold(false);
         let stopped = timeout(self.fabric.time_scale().of(STOP_MAX), life.node.stop()).await;
-        // Aborted tasks end when the runtime polls them next.
+        // An aborted task ends only when the runtime next polls it, so sleep briefly before
+        // checking which tasks are still running.
         tokio::time::sleep(Duration::from_millis(1)).await;
         let left = life.scope.running();
         self.trace.event(EventKind::Down { host: self.number, killed: false });

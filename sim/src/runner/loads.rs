@@ -30,8 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Autoscaling target in requests per second per task.
 const TARGET_RATE_PER_TASK: f32 = 100.0;
 const REPLICAS: (u64, u64) = (2, 12);
-/// Time that the autoscaler has to settle. After that, the replica count of a service under steady
-/// load must not change.
+/// Time that the autoscaler is given to settle. After this time, the replica count of a service
+/// under steady load must not change.
 const SETTLED: Duration = Duration::from_secs(900);
 
 /// Results of a load simulation.
@@ -110,7 +110,7 @@ fn newest(nodes: &Nodes) -> Option<State> {
 }
 
 /// Updates the `WORSE` and `SAME` services to the new image, unless they were already updated. The
-/// proposal fails without a leader, so call this repeatedly.
+/// update fails while the cluster has no leader, so call this function repeatedly.
 async fn deploy_revision(nodes: &Nodes, state: &State) {
     let mut command = Command { at: clock()(), ..Command::default() };
     let services = [load::WORSE, load::SAME].into_iter().filter_map(|name| state.service_named(name));

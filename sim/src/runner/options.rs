@@ -106,8 +106,8 @@ pub struct Weights {
     pub brownout: u32,
     pub shorthanded: u32,
     pub reboot: u32,
-    /// Probability in percent that an eligible run contains a `Fault::MembershipChurn`. It occurs
-    /// at most once per run.
+    /// Probability in percent that an eligible run contains a `Fault::MembershipChurn`. This fault
+    /// occurs at most once per run.
     pub membership_churn: u32,
 }
 
@@ -153,8 +153,8 @@ impl Weights {
     }
 }
 
-/// Probability that a run with short-lived certificates continues past their expiry. Kept low
-/// because such runs take several times as long.
+/// Probability that a run with short-lived certificates continues until those certificates have
+/// expired. The probability is low because such runs take several times as long as other runs.
 const OUTLIVES: f64 = 0.06;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -183,8 +183,9 @@ pub struct Options {
     pub latency: (Duration, Duration),
     /// Minimum and maximum latency of a durable write.
     pub sync: (Duration, Duration),
-    /// Certificate lifetime. It is longer than any fault of the run, so no node misses its renewal.
-    /// Short lifetimes are never combined with clock faults.
+    /// Certificate lifetime. The lifetime is longer than any fault of the run, so a fault cannot
+    /// keep a node from renewing its certificate in time. Short lifetimes are never combined with
+    /// clock faults.
     pub cert_life: Duration,
     /// Whether the recovered cluster keeps running until all initial certificates have expired, and
     /// then restarts every node.
@@ -229,8 +230,8 @@ impl Options {
         let everything = profile == Profile::Everything;
         let calm = profile == Profile::Calm;
         let (weights, short_lived_certs) = (Weights::of(profile), rng.random_bool(0.5) && !focused);
-        // Each option chosen by `in_half` uses its own RNG, so it does not affect the other random
-        // choices.
+        // Each option chosen by `in_half` uses its own RNG, so choosing the option does not change
+        // the other random choices made from the seed.
         let in_half =
             |salt: u64| profile.is(Profile::Disks) && ChaCha8Rng::seed_from_u64(seed ^ salt).random_bool(0.5);
         Self {

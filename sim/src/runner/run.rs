@@ -121,7 +121,7 @@ impl Checkers {
                 leading.insert(*host, leadership.term);
             }
             report("leaders", self.leaders.observe(*host, leadership.is_me.then_some(leadership.term)));
-            // Reading the state is expensive, so only do it when the applied index has changed.
+            // Reading the state is expensive, so only read it when the applied index has changed.
             let applied = *raft.applied().borrow();
             applied_by.insert(*host, applied);
             if self.now.get(host).is_none_or(|state| state.applied() != applied) {
@@ -255,7 +255,8 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
         let checking = async {
             while !over.get() {
                 let calm = fault_free_since.get().filter(|_| newcomers.borrow().is_empty());
-                // A node that has lost its membership is unreachable until it rejoins.
+                // A node that has lost its membership is unreachable until it rejoins. Add a
+                // `Fault::Wipe` for each such node, so that the checkers treat its host as faulty.
                 let lost: Vec<Fault> = newcomers.borrow().keys().map(|host| Fault::Wipe(*host)).collect();
                 let faults = [&faults.borrow()[..], &lost[..]].concat();
                 let drains = ingresses

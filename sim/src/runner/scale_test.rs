@@ -146,7 +146,7 @@ async fn managers(fabric: &Fabric, trace: &Trace) -> anyhow::Result<(Vec<Host>, 
         listen: None,
         advertise: None,
         spec,
-        // Only stub nodes take tasks.
+        // Drain the manager, so that tasks are assigned only to stub nodes.
         availability: Availability::Drain,
         force_new_cluster: false,
         unlock_key: None,

@@ -233,7 +233,7 @@ fn take(
 async fn receive(rx: &mut FrameReceiver) -> Option<ToNode> {
     loop {
         let frame = rx.recv().await.ok().flatten()?;
-        // Routes are skipped: stub nodes carry no traffic.
+        // Skip frames with routes, because stub nodes carry no traffic.
         if frame.kind == Kind::ToNode {
             return codec::decode(&frame.body).ok();
         }

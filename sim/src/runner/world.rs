@@ -25,7 +25,8 @@ use crate::transport::network_faults::NetworkConditions;
 
 /// Timeout for each init or join while forming a cluster.
 const FORM_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for leaving the cluster. A node that exceeds it is still treated as a member.
+/// Timeout for leaving the cluster. A node that does not leave within this time is still treated as
+/// a member.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Delay between nodes in a rolling restart.
 const ROLLING_RESTART_INTERVAL: Duration = Duration::from_millis(1_500);
@@ -42,7 +43,7 @@ pub type Nodes = Rc<RefCell<BTreeMap<usize, Node>>>;
 #[derive(Debug, Clone, Copy)]
 pub struct Newcomer {
     pub role: Role,
-    /// Earliest time at which it may rejoin.
+    /// Earliest time at which the host may rejoin the cluster.
     pub from: Instant,
 }
 
@@ -134,14 +135,16 @@ impl World {
             rejected => rejected,
         };
         if let Err(error) = started {
-            // Only a corrupt disk justifies a failed start. In that case, replace the machine.
+            // A node may fail to start only if its disk was corrupted. If the disk was corrupted,
+            // replace the machine.
             anyhow::ensure!(self.corrupted.remove(&number), error);
             self.trace.note(Some(number), format!("{error:#}"));
             host.kill().await;
             host.wipe();
             host.start().await?;
         } else if self.corrupted.remove(&number) {
-            // The corruption was harmless, so the node is still a member.
+            // The node started, so any disk corruption was harmless. The node is still a member and
+            // does not need to rejoin.
             self.newcomers.borrow_mut().remove(&number);
         }
         if let Some(node) = host.node() {
@@ -215,7 +218,7 @@ impl World {
         let newest = nodes.values().filter_map(Node::raft).max_by_key(|raft| raft.state().applied());
         newest.is_some_and(|raft| {
             let state = raft.state();
-            // A voter that is being demoted does not count.
+            // A voter that is being demoted does not count, because it is about to lose its vote.
             let is_kept = |id| state.node(id).is_some_and(|node| node.spec.role == Role::Manager);
             raft.voters().into_keys().filter(|id| is_kept(*id)).count() >= VOTERS_MIN
         })
@@ -525,7 +528,8 @@ impl World {
         if !self.may_lose_one() {
             return;
         }
-        // Postpone the rejoin until the node has left.
+        // Keep the host from rejoining while its node is still leaving. The actual rejoin time is
+        // set below, once the node has left.
         let most = self.options.time_scale.of(LEAVE_TIMEOUT);
         self.lose(host, most * 2);
         let (newcomers, trace) = (Rc::clone(&self.newcomers), self.trace.clone());
@@ -555,8 +559,8 @@ impl World {
         Ok(())
     }
 
-    /// Reapplies all active faults, because ending one fault may have undone another of the same
-    /// kind.
+    /// Reapplies all active faults. Ending one fault may also have undone the effect of another
+    /// fault of the same kind that is still active.
     fn reapply_faults(&self) {
         let faults = self.faults.borrow().clone();
         faults.iter().for_each(|fault| self.apply_fault(fault));

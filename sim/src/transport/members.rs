@@ -1,4 +1,5 @@
-//! A membership model that replaces gossip, whose cost is quadratic in the number of nodes.
+//! A membership model that replaces gossip, because the cost of real gossip is quadratic in the
+//! number of nodes.
 //!
 //! Nodes that can reach each other share one view, and changes to a node's entry take effect in a
 //! later round. An unreachable node is declared dead after roughly the time that phi-accrual
@@ -33,7 +34,7 @@ const FALSE_DEATH_PROBABILITY: f64 = 0.01;
 type PartitionId = u64;
 
 struct Process {
-    /// The entry that the node advertises, which may be false.
+    /// The membership entry that the node advertises. The entry may contain false information.
     advertised: Member,
     cluster: ClusterId,
     gossip_group: PartitionId,
@@ -137,8 +138,8 @@ impl Members {
         }
     }
 
-    /// Makes the node at `addr` advertise the false address `elsewhere`. It cannot forge its
-    /// identity or role, which come from its certificate.
+    /// Makes the node at `addr` advertise the false address `elsewhere`. The node cannot forge its
+    /// identity or role, because both come from its certificate.
     pub fn advertise_address(&self, addr: SocketAddr, elsewhere: SocketAddr) {
         if let Some(process) = self.lock().processes.get_mut(&addr) {
             process.advertised.addr = elsewhere;
@@ -183,8 +184,8 @@ impl State {
         self.gossip_group(now);
     }
 
-    /// Groups the processes that are connected in both directions, directly or through others. A
-    /// paused process is isolated.
+    /// Groups the processes that can reach each other in both directions, either directly or
+    /// through other processes. A paused process is isolated from all other processes.
     fn regroup(&mut self) {
         let addrs: Vec<(SocketAddr, ClusterId, bool)> =
             self.processes.iter().map(|(addr, p)| (*addr, p.cluster, p.held)).collect();
@@ -268,7 +269,8 @@ impl State {
                         Member { alive, ..known.member }
                     })
                     .collect();
-                // Reuse the allocation of an unchanged view, because comparing pointers is cheaper.
+                // Reuse the allocation of an unchanged view, so that views can be compared by
+                // pointer, which is cheaper than comparing their contents.
                 self.views
                     .get(&process.gossip_group)
                     .filter(|before| ***before == *now)

@@ -1,6 +1,6 @@
 //! A host's simulated routing mesh. It selects backends like the real mesh but only counts
-//! connections instead of carrying data. This shows which tasks receive traffic and whether a task
-//! is stopped with connections open.
+//! connections instead of carrying data. The counts show which tasks receive traffic and whether a
+//! task is stopped while it still has open connections.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +38,7 @@ struct MeshState {
     stopped: bool,
 }
 
-/// The simulated mesh of one node process. A restart creates a new one.
+/// The simulated mesh of one node process. Restarting the node creates a new mesh.
 #[derive(Clone, Default)]
 pub struct SimMesh {
     inner: Arc<Mutex<MeshState>>,
@@ -94,8 +94,8 @@ impl SimMesh {
         self.fewer.notify_waiters();
     }
 
-    /// Records a violation if the task was not drained, or still has open connections before its
-    /// drain timeout. Called when the engine stops a task.
+    /// Called when the engine stops a task. Records a violation if the task was not drained, or if
+    /// the task still has open connections and its drain timeout has not yet expired.
     pub fn stops(&self, task: TaskId) {
         let mut inner = self.lock();
         let open = inner.open.get(&task).copied().unwrap_or_default();

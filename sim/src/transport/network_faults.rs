@@ -36,9 +36,11 @@ pub(crate) struct NetworkFaults {
     extra_latency: BTreeMap<(IpAddr, IpAddr), Duration>,
     /// Maximum random extra latency, by path. The variation causes packets to be reordered.
     jitter: BTreeMap<(IpAddr, IpAddr), Duration>,
-    /// Separate RNG for reordering, so that it does not affect packets on other paths.
+    /// Separate RNG for reordering, so that reordering on one path does not change the random
+    /// numbers drawn for packets on other paths.
     shuffle: ChaCha8Rng,
-    /// Partition side of each address. No packet crosses sides. Empty if there is no partition.
+    /// The side of the partition that each address is on. No packet passes between different sides.
+    /// Empty if there is no partition.
     sides: BTreeMap<IpAddr, u8>,
     /// Incremented whenever reachability changes.
     version: u64,
@@ -140,7 +142,8 @@ impl NetworkFaults {
         self.rng.random_range(least..=most) + extra_latency.unwrap_or_default() + self.sample_jitter(from, to)
     }
 
-    /// Samples the extra latency on a reordering path. It is zero for about half of the packets.
+    /// Samples the extra latency on a path that reorders packets. The extra latency is zero for
+    /// about half of the packets.
     fn sample_jitter(&mut self, from: IpAddr, to: IpAddr) -> Duration {
         let most = if self.jitter.is_empty() { None } else { self.jitter.get(&(from, to)).copied() };
         match most {

@@ -18,7 +18,8 @@ use crate::report::trace::Trace;
 use crate::transport::in_flight::{self, InFlightQueue};
 use crate::transport::network_faults::NetworkFaults;
 
-/// Capacity of a socket's receive queue. Further packets are dropped, as in a kernel.
+/// Capacity of a socket's receive queue. Packets that arrive while the queue is full are dropped,
+/// as a kernel would drop them.
 const SOCKET_PACKETS_MAX: usize = 4096;
 
 struct Packet {
@@ -115,7 +116,7 @@ impl Network {
         self.changed.notify_one();
     }
 
-    /// Delivers all due packets. Returns the arrival time of the next one.
+    /// Delivers all packets that are due. Returns the arrival time of the next packet.
     fn deliver(&self) -> Option<Instant> {
         let now = Instant::now();
         let mut wakers = Vec::new();

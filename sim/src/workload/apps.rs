@@ -1,8 +1,9 @@
-//! Simulated applications: services with volumes or a failure policy. Each has a fixed name, so
-//! that it can be removed and deployed again.
+//! Simulated applications: services with volumes or a failure policy. Each application has a fixed
+//! name, so that it can be removed and deployed again.
 //!
-//! A container's mount paths and environment variables mark the guarantees that it expects. The
-//! checkers read these markers, so they do not depend on the code under test.
+//! A container's mount paths and environment variables mark the guarantees that the container
+//! expects. The checkers read these markers, so that the checks do not depend on the code under
+//! test.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,7 @@ pub const AT_MOST_ONE_ENV: &str = "AT_MOST_ONE=1";
 /// Name of a volume that exists on one host before the cluster is formed.
 pub const LEGACY_VOLUME: &str = "legacy";
 /// Name of a volume that exists on two hosts before the cluster is formed, so an operator has to
-/// choose a copy.
+/// choose which of the two copies to use.
 pub const TWIN_VOLUME: &str = "twin";
 pub const DB_VOLUME: &str = "db";
 
@@ -90,7 +91,7 @@ impl App {
     }
 
     /// Returns the maximum replica count. Applications whose volume must belong to a single slot
-    /// are limited to one.
+    /// are limited to one replica.
     #[must_use]
     pub const fn replicas_max(self) -> u64 {
         match self {

@@ -27,7 +27,8 @@ use crate::workload::containers::Promises;
 use crate::workload::operations::{Action, Operation};
 use crate::workload::reader::Reader;
 
-/// Maximum number of concurrent operations. Further ones are skipped.
+/// Maximum number of concurrent operations. An operation that is due while this many are running is
+/// skipped.
 const CONCURRENCY_MAX: usize = 16;
 const REJOIN_INTERVAL: Duration = Duration::from_millis(500);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(40);
@@ -209,7 +210,7 @@ impl Workload {
     }
 
     async fn send_intruder(&self, seed: u64) {
-        // Only one intruder runs at a time, because all use the same host number.
+        // Only one intruder runs at a time, because all intruders use the same host number.
         if self.intruder_active.replace(true) {
             return;
         }

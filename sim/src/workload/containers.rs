@@ -1,5 +1,5 @@
-//! Clients of the cluster endpoint. They create cluster containers through any manager, and start,
-//! stop and remove them on their engines, as the API does.
+//! Clients of the cluster endpoint. The clients create cluster containers through any manager. Like
+//! the API, they start, stop and remove each container directly on its engine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -119,7 +119,7 @@ pub enum Promise {
     Exists { node: NodeId, is_movable: bool },
     /// The request has definitely failed.
     Absent,
-    /// The request has no definite result, or a client has removed one of the copies.
+    /// The request has no definite result, or a client has removed one of the container's copies.
     Unknown,
 }
 
@@ -157,7 +157,8 @@ impl Workload {
             Ok(Err(error)) => (Promise::Unknown, format!("unknown: {error}")),
             Err(_) => (Promise::Unknown, "unknown".to_owned()),
         };
-        // Another client may have removed the container before this one got its response.
+        // Another client may have removed the container before the creating client got its
+        // response.
         if !self.removed_containers.borrow().contains(&id) {
             self.promises.borrow_mut().insert(id, promise);
         }
@@ -195,8 +196,8 @@ impl Workload {
     }
 }
 
-/// Updates the record after an engine has performed `action`. If that fails, the container's node
-/// reports the change later.
+/// Updates the container's record in the cluster state after an engine has performed `action`. If
+/// the update fails, the container's node reports the change later.
 async fn follow_up(manager: &Node, container: &ClusterContainer, action: ContainerAction) {
     match (action, container.node) {
         (ContainerAction::Remove, _) => {

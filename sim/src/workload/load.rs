@@ -1,5 +1,5 @@
-//! Simulated client load on services, and the metrics that nodes report for it, which can be
-//! missing or false.
+//! Simulated client load on services, and the metrics that nodes report for that load. The metrics
+//! can be missing or false.
 
 use std::collections::BTreeMap;
 use std::f32::consts::TAU;
@@ -233,8 +233,8 @@ impl Loads {
         self.0.lock().calls.clone()
     }
 
-    /// Returns a host's simulated metrics source, queue length endpoint and webhook sender. Its
-    /// metrics history is stored in `dir`.
+    /// Returns a host's simulated metrics source, queue length endpoint and webhook sender. The
+    /// host's metrics history is stored in `dir`.
     #[must_use]
     pub fn measures(&self, host: usize, dir: &Path) -> MetricsConfig {
         let (asked, webhook_load) = (self.clone(), self.clone());

@@ -1,5 +1,5 @@
-//! A compromised worker that sends arbitrary messages. The cluster must not trust its claims about
-//! other nodes, and no process may crash.
+//! A compromised worker that sends arbitrary messages. The cluster must not trust the worker's
+//! claims about other nodes, and no process may crash.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ const LONG: usize = 100_000;
 /// Length of a string that fits in a worker's message to a manager, but is too long to be forwarded
 /// to other nodes.
 const OVERSIZED_LEN: usize = 60_000;
-/// Delay before sending a new node description, because managers rate-limit them.
+/// Delay before sending a new node description, because managers rate-limit description updates.
 const DESCRIPTION_INTERVAL: Duration = Duration::from_secs(3);
 /// Status message that marks a forged task report.
 pub const FORGED_MARKER: &str = "a lie";
@@ -106,7 +106,8 @@ impl Workload {
         }
     }
 
-    /// Starts an imposter unless one is already running, because all use the same address.
+    /// Starts an imposter unless another imposter is already running, because all imposters use the
+    /// same address.
     fn start_imposter(&self, manager: &Node) -> Option<Imposter> {
         if self.imposter_active.get() {
             return None;
@@ -117,9 +118,9 @@ impl Workload {
     }
 
     /// Repeatedly requests the worker's session with an older incarnation, like a delayed request
-    /// from a previous process. A single success is allowed, because the worker may have had no
-    /// session. The worker reconnects before the next attempt, unless the leader has declared it
-    /// down.
+    /// from a previous process. Records a violation only if every attempt succeeds. A single
+    /// success is allowed, because the worker may have had no session at that moment. The worker
+    /// reconnects before the next attempt, unless the leader has declared the worker down.
     async fn take_over_session(&self, worker: &Node, number: u64) {
         for _ in 0..TAKEOVERS {
             let Some(leader) = any_leader(&self.nodes, number) else { return };
@@ -168,8 +169,8 @@ impl Workload {
     }
 
     /// Returns messages that claim other nodes' volumes and renew leases with arbitrary numbers.
-    /// The worker's real volumes stay in the list: hiding them would only harm its own data, which
-    /// the cluster cannot prevent.
+    /// The messages still list the worker's real volumes. Hiding those volumes would harm only the
+    /// worker's own data, and the cluster cannot prevent such harm.
     fn false_storage_messages(&self, malicious: &Node) -> Vec<FromNode> {
         let engine = self.engines.iter().find(|engine| engine.host == host_of(malicious));
         let Some(engine) = engine.filter(|_| self.options.volumes) else { return Vec::new() };
@@ -213,8 +214,8 @@ impl Workload {
                 let _ = tx.send(Kind::FromNode, body).await;
             }
         }
-        // Forge probe results. If the leader accepted them, it would treat a dead node as alive but
-        // unreachable.
+        // Forge probe results. If the leader accepted the forged results, it would treat a dead
+        // node as alive but unreachable.
         let proof = malicious.endpoint().credentials().and_then(|own| life_proof::sign(&own, &[0; 16]));
         for (node, number) in state.nodes().flat_map(|node| (1..=5).map(|number| (node.id, number))) {
             let response = FromNode::Probed { number, node, proof: proof.clone() };
@@ -273,8 +274,8 @@ fn false_status(status: TaskStatus) -> TaskStatus {
     TaskStatus { state: TaskState::Failed, message: FORGED_MARKER.into(), ..status }
 }
 
-/// Returns random bytes, usually only a few. Half of the time the values are small, so that they
-/// can decode as enum variants and lengths.
+/// Returns random bytes, usually only a few. Half of the time the byte values are small, so that a
+/// decoder can accept them as enum variants and lengths.
 fn any_bytes(rng: &mut ChaCha8Rng) -> Vec<u8> {
     let length = if rng.random_bool(0.02) { LONG } else { rng.random_range(0..64) };
     let most = if rng.random_bool(0.5) { 8 } else { u8::MAX };

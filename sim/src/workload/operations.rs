@@ -1,5 +1,6 @@
-//! Client operations and their schedule, generated before a run starts. A `pick` field selects an
-//! object, modulo the number of objects that exist when the operation runs.
+//! Client operations and their schedule, generated before a run starts. A `pick` field is an index
+//! that selects an object. The index is taken modulo the number of objects that exist when the
+//! operation runs.
 
 use std::time::Duration;
 
@@ -32,7 +33,8 @@ const LOCKS_EVERY: u32 = 6;
 const ROOTS_EVERY: u32 = 25;
 /// Mean interval between standalone container operations, as a multiple of `change_every`.
 const RUNS_EVERY: u32 = 3;
-/// Number of applications deployed at the start, so that they run when the first fault begins.
+/// Number of applications deployed at the start of a run, so that applications are already running
+/// when the first fault begins.
 const FIRST_APPS: usize = 4;
 /// Maximum number of cluster containers that are created at the same moment.
 const PARALLEL_CREATES_MAX: usize = 6;
@@ -69,8 +71,8 @@ pub enum Shape {
     /// A job with short tasks. It is global if `on_all` is set, and otherwise runs `concurrent`
     /// tasks at a time.
     Job { concurrent: u64, on_all: bool },
-    /// A job scheduled every `every_s` seconds. `overlap` applies when a run is due before the
-    /// previous one has finished.
+    /// A job scheduled every `every_s` seconds. `overlap` decides what happens when a run is due
+    /// before the previous run has finished.
     Scheduled { every_s: u64, overlap: Overlap, on_all: bool },
     /// A service with volumes or a failure policy.
     App(App),
@@ -113,7 +115,8 @@ pub enum Revision {
     NotOn(usize),
     /// Rolls back to the previous spec.
     Rollback,
-    /// Attaches the service to networks, or detaches it from all if it has any.
+    /// Attaches the service to networks. If the service already has networks, detaches it from all
+    /// of them instead.
     Network(u64),
     /// Switches to a nonexistent image.
     MissingImage(u64),
@@ -195,10 +198,10 @@ pub enum Action {
     Unlock,
     /// Removes a standalone container or disconnects it from a network.
     RemoveOrDisconnectContainer { pick: u64 },
-    /// Starts a root CA rotation, even if one is in progress. With `back`, cancels the rotation and
-    /// keeps the current root instead.
+    /// Starts a root CA rotation, even if another rotation is in progress. If `back` is set,
+    /// cancels the rotation and keeps the current root instead.
     RotateRoot { back: bool },
-    /// Deploys an application, removing it first if it exists.
+    /// Deploys an application. If the application already exists, removes it first.
     Deploy { app: App, replicas: u64, rollout: Rollout },
     /// Drains a node, optionally with a deadline.
     Drain { pick: u64, deadline_s: Option<u64> },
@@ -239,8 +242,8 @@ pub fn generated(options: &Options) -> Vec<Operation> {
 fn with_volumes(options: &Options) -> Vec<Operation> {
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed ^ 0x766f);
     let first: Vec<App> = App::ALL.choose_multiple(&mut rng, FIRST_APPS).copied().collect();
-    // Later deployments mostly pick one of the initial applications, so they replace a running
-    // service.
+    // Later deployments mostly pick one of the initial applications, so that most deployments
+    // replace a running service.
     let mut apps = first.repeat(FIRST_APPS);
     apps.extend(App::ALL);
     let mut all = Vec::new();

@@ -1,5 +1,5 @@
-//! A client that writes through one manager and reads from all. A read marked as fresh must include
-//! every write acknowledged before it began.
+//! A client that writes through one manager and reads from all managers. A read marked as fresh
+//! must include every write that was acknowledged before the read began.
 
 use std::time::Duration;
 
@@ -42,7 +42,8 @@ impl Reader {
         }
     }
 
-    /// Sends a write to all managers, waits for the first acknowledgement, then reads from each.
+    /// Sends a write to all managers, waits for the first acknowledgement, then reads from each
+    /// manager.
     async fn round(&mut self, managers: Vec<(usize, Node)>) {
         let mut writes = JoinSet::new();
         for (_, node) in managers.clone() {
@@ -67,7 +68,8 @@ impl Reader {
     }
 }
 
-/// Returns a violation if a fresh read is older than the index acknowledged before it began.
+/// Returns a violation if a read marked as fresh has a lower log index than a write that was
+/// acknowledged before the read began.
 fn stale(host: usize, index: u64, freshness: &Freshness, acknowledged: u64) -> Option<String> {
     let is_stale = *freshness == Freshness::Fresh && index < acknowledged;
     is_stale.then(|| format!("a linearizable read on h{host} returned index {index}, but {acknowledged} was already acknowledged"))

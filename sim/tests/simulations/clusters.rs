@@ -210,7 +210,7 @@ fn root_rotation_reaches_all_nodes_despite_faults() {
         let before = root(&world);
         for round in 0..2 {
             // Start two rotations in quick succession. The second rotation starts when some nodes
-            // already have certificates from the first one.
+            // already have certificates from the first rotation.
             replace_root(&world).await;
             sleep(Duration::from_millis(250)).await;
             replace_root(&world).await;
@@ -286,7 +286,8 @@ fn nightly_job_runs_once_across_dst_changes_and_faults() {
                 assert_eq!((status.started, status.skipped_count, done), (1, 0, 2), "{status:?}");
             };
             is_done_once(&world);
-            // Advance to an hour after the run, when 02:30 repeats in October.
+            // Advance the clocks to an hour after the job ran. In October, 02:30 occurs for the
+            // second time at that point.
             let now = i64::try_from(clock()().0).unwrap() + ahead;
             set_clocks(&world, ahead + due + HOUR_MS - 5_000 - now);
             sleep(Duration::from_secs(20)).await;
@@ -297,8 +298,8 @@ fn nightly_job_runs_once_across_dst_changes_and_faults() {
     }
 }
 
-/// Log entries and frames must not repeat the spec for each task, or they would exceed their size
-/// limits.
+/// Log entries and frames must not contain a copy of the spec for each task, because the copies
+/// would make entries and frames exceed their size limits.
 #[test]
 #[ignore = "long simulation"]
 fn service_with_large_spec_runs_thousands_of_tasks() {

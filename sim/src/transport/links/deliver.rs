@@ -49,7 +49,8 @@ impl State {
         let now = Instant::now();
         let mut takes = self.network_faults.latency(from, at);
         let mut tries = 0;
-        // Each loss adds a retransmission delay. Partitions are checked on arrival.
+        // A lost message is not dropped. Instead, each loss adds a retransmission delay. Partitions
+        // are checked later, when the message arrives.
         while self.network_faults.sample_loss_and_duplication().0 {
             self.network_faults.lost += 1;
             takes += retry_delay(tries);
@@ -64,7 +65,7 @@ impl State {
         }
     }
 
-    /// Delivers all due messages. Returns the arrival time of the next one.
+    /// Delivers all messages that are due. Returns the arrival time of the next message.
     pub(super) fn deliver(&mut self) -> Option<Instant> {
         let now = Instant::now();
         while let Some(in_flight) = self.in_flight.arrived(now) {
@@ -76,8 +77,8 @@ impl State {
     pub(super) fn arrive(&mut self, mut in_flight: InFlightItem, now: Instant) {
         let Some((from, at)) = self.path(in_flight.connection, in_flight.to) else { return };
         let from_process = self.port_of(in_flight.connection, 1 - in_flight.to).is_some();
-        // A close is sent once. Other messages are retried until they arrive or their sender is
-        // gone.
+        // A close message is never retransmitted on a timer. Other messages are retransmitted until
+        // they arrive or the sending process is gone.
         let is_close = matches!(in_flight.message, Message::Close(_));
         let waits =
             matches!(in_flight.message, Message::ConnectRequest) && !self.is_responding(in_flight.connection);
@@ -112,8 +113,8 @@ impl State {
         }
     }
 
-    /// Returns whether the dialed address responds. There is no response while its process is down,
-    /// paused or without a certificate, and the dial is then retried.
+    /// Returns whether the dialed address responds. The address does not respond while its process
+    /// is down, is paused or has no certificate. The connection request is then retried.
     pub(super) fn is_responding(&self, connection: u64) -> bool {
         let port =
             self.connections.get(&connection).and_then(|connection| self.port_at(&connection.ends[1].addr));
@@ -298,8 +299,8 @@ impl State {
         }
         let Some(streaming) = state.streams.get_mut(&stream) else { return };
         if streaming.opener != to && stream > state.ends[to].announced {
-            // As in QUIC, data on a new stream implicitly opens all earlier streams, even if none
-            // of their data has arrived.
+            // As in QUIC, data on a new stream implicitly opens all earlier streams, even if no
+            // data has arrived on those streams yet.
             let from = std::mem::replace(&mut state.ends[to].announced, stream) + 1;
             let before = state.streams.range(from..=stream).filter(|(_, s)| s.opener != to);
             state.ends[to].accepted.extend(before.map(|(number, _)| *number));
@@ -353,7 +354,7 @@ impl State {
         self.forget_connection(connection);
     }
 
-    /// Handles a close received from the peer.
+    /// Handles a close message received from the peer.
     pub(super) fn over(&mut self, connection: u64, side: Side, why: Closed) {
         if let Some(state) = self.connections.get_mut(&connection) {
             state.ends[side].received += 1;
@@ -375,7 +376,7 @@ impl State {
         self.end(connection, side, Closed::Broken("closed".into()));
     }
 
-    /// Closes the connection's end at `side` if no handles or streams use it anymore.
+    /// Closes the connection's end at `side` if no handles or streams use that end anymore.
     pub(super) fn release_handle(&mut self, connection: u64, side: Side) {
         let Some(state) = self.connections.get(&connection) else { return };
         if state.ends[side].handles == 0 && !state.is_used(side) {

@@ -103,7 +103,8 @@ impl Transport for LinkTransport {
                 streams: BTreeMap::new(),
                 next_stream: 0,
             };
-            // The pending dial holds a handle until the caller gets its own.
+            // The pending dial holds a handle to keep the connection alive until the caller gets
+            // its own handle.
             connection.ends[0].handles = 1;
             state.connections.insert(id, connection);
             state.send(id, 1, Message::ConnectRequest);

@@ -38,7 +38,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 const WINDOW_BYTES: usize = 1 << 20;
 /// Maximum number of cached certificate verification results.
 const VERIFIED_MAX: usize = 8_192;
-/// Initial retransmission delay. It doubles with each attempt.
+/// Initial retransmission delay. The delay doubles with each attempt.
 const RETRY_AFTER: Duration = Duration::from_millis(25);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
@@ -84,7 +84,8 @@ struct End {
     /// Certificates presented by the peer.
     certificates: Option<Vec<u8>>,
     closed: Option<Closed>,
-    /// The close message that this end sent, if any. It is resent in reply to later messages.
+    /// The close message that this end sent, if any. The close message is sent again in reply to
+    /// messages that arrive later.
     sent_close: Option<Closed>,
     accepted: VecDeque<u32>,
     /// Number of live handles to this end.
@@ -92,7 +93,7 @@ struct End {
     /// Tasks waiting to accept a stream, open a stream or complete the dial.
     wakers: Vec<Waker>,
     streams_open: usize,
-    /// Highest ID of the peer's streams known at this end.
+    /// Highest stream ID that this end has seen among the streams opened by the peer.
     announced: u32,
     received: u64,
     received_at: Instant,
@@ -131,7 +132,8 @@ struct ConnectionState {
     protocol: Protocol,
     dial: Dial,
     ends: [End; 2],
-    /// Result of the handshake. The dialling side reads it once the response arrives.
+    /// Result of the handshake. The dialling side reads the result once the response to its
+    /// connection request arrives.
     outcome: Option<Result<(), CallError>>,
     streams: BTreeMap<u32, StreamState>,
     next_stream: u32,

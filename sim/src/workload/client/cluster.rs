@@ -97,7 +97,8 @@ impl Client {
             return;
         };
         let key = locked.then(|| UnlockKey::random(&mut *self.rng.borrow_mut()));
-        // Record the key first: the proposal may commit even if no response arrives.
+        // Record the key before proposing it, because the proposal may commit even if no response
+        // arrives.
         self.unlock_keys.borrow_mut().extend(key.clone());
         let expects = vec![Expect::SpecVersion(ObjectId::Cluster, cluster.meta.spec_version)];
         let writes = vec![Write::Cluster(Box::new((**cluster).clone())), Write::UnlockKey(key)];
@@ -118,7 +119,7 @@ impl Client {
     }
 
     /// Sets all nodes to active availability and gives every service with a nonexistent image a
-    /// valid one. Returns true if there was nothing to do.
+    /// valid image. Returns true if there was nothing to do.
     pub async fn activate_all(&self, node: &Node) -> bool {
         let Ok(state) = node.state() else { return false };
         let without_image: Vec<_> =
@@ -136,8 +137,8 @@ impl Client {
         inactive.is_empty() && without_image.is_empty()
     }
 
-    /// Removes the nodes for which `is_gone` returns true, once they are down. Managers are demoted
-    /// first and removed by a later call.
+    /// Removes the nodes for which `is_gone` returns true, once those nodes are down. A manager is
+    /// only demoted at first, and a later call then removes it.
     pub async fn remove_gone(&self, node: &Node, is_gone: impl Fn(&shoal_core::model::Node) -> bool) {
         let Ok(state) = node.state() else { return };
         let gone: Vec<_> = state.nodes().filter(|other| is_gone(other)).cloned().collect();

@@ -3,8 +3,8 @@
 /// Replica count and image of a service, or `None` if it does not exist.
 pub(super) type ServiceSummary = Option<(u64, String)>;
 
-/// The states that a service may be in, given the responses to clients. Its `Debug` output appears
-/// in violation messages.
+/// The states that a service may be in, given the responses that clients have received. The `Debug`
+/// output of this type appears in violation messages.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Expectation {
     pub(super) name: String,
@@ -13,14 +13,14 @@ pub(super) struct Expectation {
     /// Unacknowledged changes that may have been applied, each with the spec version it was based
     /// on.
     pub(super) uncertain: Vec<(u64, ServiceSummary)>,
-    /// All replica counts and images that the service has had, tracked only if it can roll back
-    /// automatically.
+    /// All replica counts and images that the service has had. They are tracked only if the service
+    /// can roll back automatically.
     pub(super) was: Option<Vec<ServiceSummary>>,
 }
 
 impl Expectation {
     /// Returns a violation if `outcome` contradicts the known spec versions. A spec version is the
-    /// log index of the change that created it.
+    /// log index of the change that created the spec.
     pub(super) fn contradicts(&self, base: u64, outcome: Outcome) -> Option<String> {
         let newest = self.kept.0;
         match outcome {
@@ -41,12 +41,14 @@ impl Expectation {
     pub(super) fn allows(&self, summary: &ServiceSummary) -> bool {
         let is_rolling_back =
             summary.as_ref().zip(self.was.as_ref()).is_some_and(|((replicas, image), was)| {
-                // A rollback keeps a replica count that was changed during the rollout, so match
-                // replica count and image separately.
+                // A rollback keeps a replica count that was changed during the rollout. The service
+                // can thus combine a new count with an old image, so match count and image
+                // separately.
                 let was = || was.iter().flatten();
                 was().any(|(count, _)| count == replicas) && was().any(|(_, old)| old == image)
             });
-        // A service that is known to be removed must not reappear.
+        // A rollback explains the state only if the service may still exist. A service that is
+        // known to be removed must not reappear.
         if is_rolling_back
             && (self.kept.1.is_some() || self.uncertain.iter().any(|(_, uncertain)| uncertain.is_some()))
         {

@@ -44,7 +44,8 @@ const SERVICES_MAX: usize = 8;
 /// Clients never reduce the number of managers below this.
 const MANAGERS_MIN: usize = 3;
 const MANAGERS_MAX: usize = 5;
-/// CPU reservation of a heavy task. Only one fits on a host, which has eight CPUs.
+/// CPU reservation of a heavy task. Each host has eight CPUs, so only one heavy task fits on a
+/// host.
 const HEAVY_NANO_CPUS: u64 = 5_000_000_000;
 const HOST_PORT_FIRST: u16 = 8_000;
 
@@ -55,7 +56,8 @@ struct Memory {
     named: u64,
     /// Join tokens replaced by the latest acknowledged rotation.
     revoked_tokens: Option<JoinTokens>,
-    /// Highest log index that any client has seen. No later response may be older.
+    /// Highest log index that any client has seen. A fresh read that begins later must not return a
+    /// lower index.
     seen: u64,
     /// IDs of all `Shape::Heavy` services ever requested.
     heavy: Vec<ServiceId>,
@@ -127,8 +129,8 @@ impl Client {
     }
 
     /// Returns whether a service of this shape may be created. Two heavy services might not fit in
-    /// the cluster, so a new one is denied while an earlier one may still exist. The check uses the
-    /// clients' records, because a manager's state may be stale.
+    /// the cluster, so a new heavy service is denied while an earlier heavy service may still
+    /// exist. The check uses the clients' records, because a manager's state may be stale.
     fn may_create(&self, shape: Shape) -> bool {
         let memory = self.memory.borrow();
         let is_gone = |expectation: &Expectation| {
@@ -227,8 +229,8 @@ impl Client {
         outcome
     }
 
-    /// Reads the state and checks that a fresh read is not older than any index seen before it
-    /// began.
+    /// Reads the state. If the read is marked as fresh, checks that its log index is at least the
+    /// highest index that clients had seen before the read began.
     async fn read(&self, node: &Node) {
         let before = self.memory.borrow().seen;
         let answer = tokio::time::timeout(self.call_timeout, node.read()).await;

@@ -28,7 +28,7 @@ const SECRET_EVERY: u64 = 3;
 pub(super) struct Named {
     pub(super) name: String,
     pub(super) number: u64,
-    /// An existing secret to use. If `None`, some services create their own.
+    /// An existing secret to use. If `None`, some services create their own secret.
     pub(super) secret: Option<ContentId>,
 }
 
@@ -72,8 +72,8 @@ impl Client {
         let now = Some(summary(&spec));
         let text = format!("create {name}: {shape:?} of {replicas}");
         let service = Service::new(id, spec);
-        // Record the service before proposing, because it may appear in the state before the
-        // response arrives.
+        // Record the service before proposing its creation, because the service may appear in the
+        // state before the response arrives.
         let rolls_back_update = matches!(rollout, Rollout::Monitored { rolls_back: true, .. });
         let was = rolls_back_update.then(|| vec![now.clone()]);
         let expectation =
@@ -135,7 +135,8 @@ impl Client {
         match outcome {
             Outcome::Done(index) => {
                 forget(expectation);
-                // Changes based on the same or an older spec version can no longer be applied.
+                // This change created a newer spec version. Unacknowledged changes that are based
+                // on `base` or an older version can therefore no longer be applied.
                 expectation.uncertain.retain(|(other, _)| *other > base);
                 if index > expectation.kept.0 {
                     expectation.kept = (index, new.clone());
@@ -315,8 +316,8 @@ impl Client {
     }
 
     /// Repeatedly scales a service up and down, while concurrently pausing and reactivating nodes.
-    /// The service ends up scaled up. An assignment to a node that changed concurrently is rejected
-    /// and must be retried elsewhere.
+    /// The service ends up scaled up. If a node changes while a task is being assigned to it, the
+    /// assignment is rejected and must be retried on another node.
     pub(super) async fn scale_while_pausing_nodes(&self, node: &Node, number: u64, rounds: u64) {
         let pausing = async {
             for round in 0..rounds * 2 {

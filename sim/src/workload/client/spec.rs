@@ -98,7 +98,8 @@ pub(super) fn spec(name: &str, number: u64, replicas: u64, shape: Shape, rollout
         Shape::Deaf => task.container.image = format!("{DEAF}1"),
         Shape::App(app) => {
             // Most applications ignore the stop signal and therefore stop slowly. A replacement
-            // that starts too early then overlaps with them, which the checkers detect.
+            // that starts too early then runs at the same time as the old container, and the
+            // checkers detect this overlap.
             task.container.image = match app {
                 App::Backup => format!("{ENDS}0:1"),
                 _ if number.is_multiple_of(3) => task.container.image,

@@ -33,9 +33,9 @@ fn suggested_volume(message: &str) -> Option<&str> {
 }
 
 impl Client {
-    /// Makes the first change to the cluster object, which enables volume records, and sometimes
-    /// overrides failure delays. The delays never change afterwards, so the checkers know which
-    /// delay applied to each decision.
+    /// Makes the first change to the cluster object. This change enables volume records and
+    /// sometimes overrides failure delays. The delays never change afterwards, so the checkers know
+    /// which delay applied to each decision.
     pub async fn configure_cluster(&self, node: &Node) {
         let Ok(state) = node.state() else { return };
         let mut writes =
@@ -57,8 +57,8 @@ impl Client {
         tokio::time::sleep(REPORT_TIME).await;
     }
 
-    /// Creates the application's service. An existing one is removed first, without waiting for its
-    /// containers to stop.
+    /// Creates the application's service. If the service already exists, removes it first, without
+    /// waiting for its containers to stop.
     pub(super) async fn deploy(&self, node: &Node, state: &State, app: App, replicas: u64, rollout: Rollout) {
         if let Some(service) = state.service_named(&app.name()) {
             self.remove_service(node, service).await;
@@ -89,8 +89,9 @@ impl Client {
         }
     }
 
-    /// Runs the `shoal volume pin` hint of a pending task, as an operator would. Does so only if
-    /// the volume's node has been removed or several hosts have the volume.
+    /// Runs the `shoal volume pin` command that a pending task's status suggests, as an operator
+    /// would. The command is run only if the volume's node has been removed or several hosts have
+    /// the volume.
     pub async fn resolve_volumes(&self, node: &Node, engines: &[Engine]) {
         let Ok(state) = node.state() else { return };
         if state.nodes().any(|it| it.status.state != NodeState::Ready) {
