@@ -1,9 +1,9 @@
 //! Serves DNS inside the network namespace of a standalone container, ahead of its engine's
 //! resolver.
 //!
-//! The engine's resolver cannot be relied on to forward queries to Shoal's DNS server. Its upstream
-//! servers are fixed when the container is created, and it answers a shared alias with only the
-//! containers on its host.
+//! The engine's resolver cannot be relied on to forward queries to Shoal's DNS server. The
+//! resolver's upstream servers are fixed when the container is created. Also, when several
+//! containers share an alias, the resolver returns only the containers on its own host.
 
 use std::fs::File;
 use std::io;
@@ -48,8 +48,8 @@ impl Namespace {
     }
 }
 
-/// The listeners and redirect rules in one container. They are removed on drop, which blocks
-/// briefly.
+/// The listeners and redirect rules in one container. Dropping this value removes them and blocks
+/// the calling thread briefly.
 pub(super) struct Interception {
     pub(super) path: PathBuf,
     rules: Option<Socket>,

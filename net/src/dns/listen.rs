@@ -172,7 +172,8 @@ async fn serve_datagrams(shared: &Arc<Shared>, listen_address: &ListenAddress, s
             Step::Drop => {}
             // Drop the response if the send buffer is full, which UDP permits.
             Step::Send(reply) => drop(socket.try_send_to(&reply, from)),
-            // The permit `taken` bounds the number of these tasks.
+            // Each forwarding task holds a permit, `taken`, which limits how many such tasks run at
+            // once.
             Step::Forward(question, taken) => {
                 let (shared, socket) = (Arc::clone(shared), Arc::clone(&socket));
                 let namespace = listen_address.namespace.clone();

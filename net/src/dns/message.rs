@@ -14,8 +14,8 @@ use shoal_core::model::AttachmentId;
 
 /// Size of a DNS message header.
 pub(super) const HEAD_BYTES: usize = 12;
-/// Maximum size of a UDP response, regardless of what the client advertises. Larger ones may be
-/// fragmented and lost.
+/// Maximum size of a UDP response, regardless of what the client advertises. Larger responses may
+/// be fragmented and lost.
 const UDP_BYTES_MAX: u16 = 1232;
 /// Maximum number of resource records in a query.
 const RECORDS_MAX: u16 = 8;

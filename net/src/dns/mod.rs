@@ -207,8 +207,8 @@ impl Shared {
             return Step::Send(question.failure(ResponseCode::Refused));
         };
         // The counter rotates the order of the returned addresses. It is hashed because resolvers
-        // alternate A and AAAA queries: with a plain counter and an even number of tasks, half of
-        // them would never come first.
+        // alternate A and AAAA queries, so each query type would see only every second counter
+        // value. With an even number of tasks, half of the tasks would then never be listed first.
         let count_so_far = self.turn.fetch_add(1, Ordering::Relaxed);
         let turn = BuildHasherDefault::<DefaultHasher>::new().hash_one(count_so_far);
         let container = listen_address.container(&table, from.ip());
@@ -275,9 +275,10 @@ impl DnsServer {
         Ok(server)
     }
 
-    /// Sets the gateway addresses to listen on. Each one only serves clients in its own network.
+    /// Sets the gateway addresses to listen on. Each gateway only serves clients in its own
+    /// network.
     ///
-    /// An address that is not assigned to an interface yet is served as soon as it is.
+    /// If an address is not assigned to an interface yet, serving starts once it is assigned.
     pub fn set_addresses(&self, gateways: BTreeMap<IpAddr, Arc<NetworkInfo>>) {
         let mut listeners = self.listeners.lock();
         let own = listeners.follow(&self.shared, gateways);

@@ -16,7 +16,8 @@ use tokio::time::Instant;
 const SERVERS_MAX: usize = 3;
 /// Maximum number of bytes read from the file.
 const FILE_BYTES_MAX: u64 = 64 << 10;
-/// Minimum interval between checks for changes, and the age at which the file is reread regardless.
+/// Two intervals: the minimum time between checks for changes to the file, and the time after which
+/// the file is reread even if it appears unchanged.
 const RELOAD_INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
 /// Detects changes to the file: (inode, mtime seconds, mtime nanoseconds, size).

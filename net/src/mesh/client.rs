@@ -29,10 +29,11 @@ use crate::{CallError, Peer};
 
 /// Connect timeout when other tasks are left to try.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Connect timeout for the last remaining task. If its accept queue is full, the kernel retransmits
-/// the SYN after 1 s and 3 s.
+/// Connect timeout for the last remaining task. If the task's accept queue is full, the kernel
+/// retransmits the SYN after 1 s and 3 s. This timeout leaves time for both retransmissions.
 pub(super) const LAST_CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long clients of a service without tasks wait if no leader can confirm that one is starting.
+/// How long a client waits when its service has no tasks and no leader is available to confirm that
+/// a task is starting.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of failed attempts per connection.
 const TRIES_MAX: usize = 8;
@@ -335,8 +336,8 @@ pub(super) async fn find<L: Local>(
                 RouteOwner::Service(service) if route.backends.is_empty() => {
                     retry.wait_for_first_backend(&mut changed, &shared.wake_requests, service).await
                 }
-                // The container may already have restarted without its node having reported it yet,
-                // so retry.
+                // The container may already have restarted, and its node may not have reported the
+                // restart yet. Retry in case the container reappears in the route.
                 RouteOwner::Container(_) if route.backends.is_empty() => {
                     retry.draining = true;
                     false
@@ -425,7 +426,7 @@ async fn connect<L: Local>(
 }
 
 /// Returns the address of a task on this node. A cluster container is reached through the port that
-/// its engine publishes, because its own address can change with every start.
+/// its engine publishes, because the container's own address can change with every start.
 async fn local_address(
     shared: &Shared,
     route: &Route,

@@ -113,8 +113,8 @@ async fn read(from: &mut ReadHalf<'_>) -> io::Result<Option<(Buffer, usize)>> {
     }
 }
 
-/// Propagates a half-close to `stream`. Skipped for the second direction, since the socket is
-/// closed next.
+/// Propagates a half-close to `stream`. Does nothing if the other direction has already finished,
+/// because the whole socket is about to be closed anyway.
 fn finish(stream: &WriteHalf<'_>, over: &AtomicBool) {
     if !over.swap(true, Ordering::Relaxed) {
         let stream: &TcpStream = stream.as_ref();
@@ -147,8 +147,8 @@ struct Rest {
     is_over: bool,
 }
 
-/// Tracks the HTTP exchanges on a connection, so that it can move to another task between two of
-/// them.
+/// Tracks the HTTP exchanges on a connection, so that the connection can move to another task
+/// between two exchanges.
 #[derive(Debug, Default)]
 pub(super) struct Watch {
     followed: Mutex<Followed>,
@@ -269,8 +269,9 @@ impl Watch {
     }
 }
 
-/// Awaits a write of data read from `from`. Fails early if the client resets, because the receiver
-/// may block indefinitely. Data that a task sent before a reset is still delivered.
+/// Awaits a write of data read from `from`. Fails early if the client resets its connection,
+/// because the write could otherwise block indefinitely on a receiver that does not read. In
+/// contrast, data that a task sent before resetting is still delivered.
 async fn pass<T, E>(
     from: &ReadHalf<'_>,
     side: Side,
@@ -311,8 +312,9 @@ async fn between(
         }
         let Some((buffer, count)) = read(&mut from).await.map_err(|_| ())? else { break };
         let bytes = &buffer.0[..count];
-        // Parse a request before sending it, since it starts an exchange. Parse a response
-        // afterwards, since it may end one.
+        // Parse a request before sending it, because the request starts an exchange. Parse a
+        // response only after sending it, because the response may end the exchange and so allow
+        // the connection to move.
         if side == Side::Client {
             watch.on_request_bytes(bytes);
         }
@@ -376,8 +378,8 @@ async fn from_stream(
     Ok(())
 }
 
-/// Resolves when the connection must leave its task: immediately on abort, otherwise once it is
-/// idle.
+/// Resolves when the connection must leave its task. On an abort, that is immediately. Otherwise,
+/// this waits until the connection is idle.
 async fn leave(
     counted: &mut ConnectionGuard,
     watch: &Watch,
@@ -497,7 +499,8 @@ pub(super) async fn far(
     mut counted: ConnectionGuard,
     counters: Arc<PortCounters>,
 ) {
-    // Exchanges are only counted here. Moving the connection is up to the client's node.
+    // This node only counts the exchanges. The client's node decides whether to move the
+    // connection.
     let (none, watch, over) = (AtomicU64::default(), Watch::default(), AtomicBool::new(false));
     let _open = Open::new(&counters);
     watch.count_for(Some(Arc::clone(&counters)));

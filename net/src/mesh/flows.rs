@@ -18,8 +18,8 @@ const FAILURE_COOLDOWN: Duration = Duration::from_secs(2);
 const DRAINED_RETENTION: Duration = Duration::from_secs(600);
 /// Startup period during which a newly added task may not be listening yet.
 const STARTUP_PERIOD: Duration = Duration::from_secs(10);
-/// How long a task counts as new, during which keep-alive connections migrate to it. It is long
-/// because a task without a health check may be slow to start listening.
+/// How long a task counts as new. Keep-alive connections migrate to the task during this period.
+/// The period is long because a task without a health check may be slow to start listening.
 const REBALANCE_PERIOD: Duration = Duration::from_secs(120);
 /// Minimum number of tracked tasks before stale entries are pruned.
 const PRUNE_AT: usize = 1024;
@@ -191,7 +191,8 @@ impl Flows {
         let mut inner = self.lock();
         if inner.tasks.len() >= inner.prune_at.max(PRUNE_AT) {
             inner.tasks.retain(|_, flow| flow.matters());
-            // Doubling the threshold amortizes the cost when most entries are still needed.
+            // Double the threshold, so that pruning does not run on every call when most entries
+            // are still needed.
             inner.prune_at = inner.tasks.len() * 2;
         }
         let closing = inner.closing;

@@ -1,5 +1,6 @@
-//! Passively parses HTTP/1 traffic to detect when a connection is between two exchanges. At that
-//! point, it can move to another task without either end noticing.
+//! Passively parses HTTP/1 traffic to detect when a connection is between two exchanges (an
+//! exchange is a request and its response). At that point, the connection can move to another task
+//! without either end noticing.
 //!
 //! Any traffic that is not clearly HTTP/1 is treated as opaque and stays with its task.
 
@@ -184,8 +185,8 @@ pub(super) struct Exchanges {
     responses: Direction,
     /// The methods of requests whose responses are not complete.
     waiting: VecDeque<Method>,
-    /// Whether either side declared this exchange the last. The task's close is then part of the
-    /// response.
+    /// Whether either side declared that the connection closes after this exchange. If so, the task
+    /// closing the connection counts as part of the response.
     last: bool,
     /// Whether the client has sent any data.
     started: bool,

@@ -18,8 +18,8 @@ use super::{Shared, copy, stats, udp};
 use crate::transport::server::{RESPONSE_TIMEOUT, bounded};
 use crate::{FrameReceiver, FrameSender};
 
-/// How long to wait for a missing route. The calling node may learn of a task's start before this
-/// one.
+/// How long to wait for a missing route. The calling node may learn that a task has started before
+/// this node receives the task's route.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves a stream on which another node connects to a local task.
@@ -89,7 +89,8 @@ async fn connect(
     let route = route(shared, from, &request).await?;
     let counted = shared.flows.enter(request.task).map_err(|_| ConnectFailure::Draining)?;
     let permit = shared.permits.connection(Source::Node(from)).ok_or_else(|| {
-        // Closing the mesh acquires all permits.
+        // The mesh acquires all permits when it shuts down. A missing permit may therefore mean
+        // that the mesh is closing, not that the connection limit was reached.
         if shared.flows.is_closing() {
             ConnectFailure::Draining
         } else {

@@ -289,8 +289,8 @@ async fn accept(
     let accept_one = async || match listener.accept().await {
         Ok((stream, from)) => {
             add(&counters.accepted, 1);
-            // Take the permit before spawning, so that a shutdown that waits for all permits cannot
-            // miss this client.
+            // Take the permit before spawning the client's handler. Shutdown waits for all permits
+            // to be released, so it would miss a client that did not hold a permit yet.
             let Some(permit) = shared.permits.connection(from.ip().into()) else {
                 add(&counters.refused, 1);
                 return client::reset(&stream);
@@ -303,7 +303,7 @@ async fn accept(
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
         }
     };
-    // Created once, to avoid registering a new waiter for each client.
+    // Create the shutdown future once, to avoid registering a new waiter for each client.
     let mut closes = pin!(closes(&mut closing));
     loop {
         tokio::select! {
@@ -335,9 +335,9 @@ pub(super) fn step(code: u32, yes: u8, no: u8, value: u32) -> SockFilter {
 
 /// Attaches a filter that drops SYN packets.
 ///
-/// Closing a listener resets connections that have not been accepted, so the accept queue must
-/// drain first. A client whose SYN was dropped retransmits it and is refused once the port is
-/// closed.
+/// Closing a listener resets connections that have not been accepted, so the accept queue must be
+/// emptied first. Dropping SYNs keeps new connections out of that queue. A client whose SYN was
+/// dropped retransmits the SYN and is refused once the port is closed.
 fn drop_syns(listener: &TcpListener) -> io::Result<()> {
     /// The offset of the TCP flags byte, the mask for SYN and ACK, and the value for a plain SYN.
     const FLAGS: (u32, u32, u32) = (13, 0x12, 0x02);

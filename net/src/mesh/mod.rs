@@ -3,8 +3,9 @@
 //! Each client connection goes to the next available task: directly to a local container, or over a
 //! stream to the task's node. A failed connect is transparently retried on another task.
 //!
-//! A task that is about to stop is drained: it rejects new connections and stops once the open ones
-//! have finished. Its own node decides this, so no other node can delay the stop.
+//! A task that is about to stop is drained: new connections are rejected, and the task stops once
+//! its open connections have finished. The node that runs the task decides when draining is over,
+//! so no other node can delay the stop.
 
 mod client;
 mod copy;
@@ -53,7 +54,7 @@ pub use wake::Leader;
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of connections from other nodes that wait for a route, in total and per node.
 const AWAITED_ROUTES_MAX: (usize, usize) = (8_192, 1_024);
-/// Minimum age of a task's cached address before a failed connect can evict it.
+/// Minimum time that a task's address stays cached before a failed connect can evict the address.
 const ADDRESS_AGE_MIN: Duration = Duration::from_secs(1);
 /// How long to wait for aborted connections to close their sockets.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(200);
@@ -123,7 +124,8 @@ impl Shared {
         Ok(addr)
     }
 
-    /// Evicts a task's cached address after a failed connect, unless it was looked up recently.
+    /// Evicts a task's cached address after a failed connect, unless the address was looked up
+    /// recently.
     fn evict_stale_address(&self, task: TaskId) {
         let mut known = self.known.lock();
         if known.get(&task).is_some_and(|(_, seen)| seen.elapsed() >= ADDRESS_AGE_MIN) {
@@ -200,8 +202,8 @@ impl Proxy {
         }
     }
 
-    /// Stops new traffic to a local task and waits for its connections to finish. Aborts those that
-    /// remain after the drain timeout.
+    /// Stops new traffic to a local task and waits for its connections to finish. Aborts the
+    /// connections that are still open after the drain timeout.
     pub async fn drain(&self, task: &Task) {
         let most = self.options(task.id).drain;
         let (idle, open) = self.shared.flows.drain(task.id);
@@ -242,7 +244,7 @@ impl Proxy {
         rx: FrameReceiver,
     ) -> BoxFuture<'static, ()> {
         let shared = Arc::clone(&self.shared);
-        // Not awaited, to avoid waking the caller's thread for each stream.
+        // The spawned handler is not awaited, to avoid waking the caller's thread for each stream.
         self.threads.next().spawn(inbound::serve(shared, from, body, tx, rx));
         Box::pin(std::future::ready(()))
     }
@@ -260,7 +262,7 @@ impl Proxy {
     }
 
     /// Shuts down gracefully: stops accepting clients, completes requests in progress and closes
-    /// idle connections. Aborts any that remain after `most`.
+    /// idle connections. Aborts any connections that are still open after the timeout `most`.
     pub async fn close(&self, most: Duration) {
         let ports = {
             let mut listeners = self.listeners.lock();

@@ -1,8 +1,8 @@
 //! Limits on concurrent TCP connections and UDP flows, so that clients cannot use up the sockets
 //! that Raft needs.
 //!
-//! At the limit, the source with the most connections loses one, so no single client or node can
-//! lock out others.
+//! At the limit, a connection is evicted from the source that has the most connections. No single
+//! client or node can therefore lock out the others.
 //!
 //! A UDP flow can be started with one spoofed packet. A flow only becomes established when its
 //! client sends again after a response, which a spoofer never receives. Unestablished flows are
@@ -107,7 +107,7 @@ impl Permits {
         self.open.available_permits() == self.open_max
     }
 
-    /// Waits until all connections have closed, admitting no new ones meanwhile.
+    /// Waits until all connections have closed. No new connections are admitted during the wait.
     pub(super) async fn empty(&self) {
         let all = u32::try_from(self.open_max).unwrap_or(u32::MAX);
         let _ = self.open.acquire_many(all).await;
@@ -118,7 +118,8 @@ impl Permits {
         self.connections.evicted() + self.held.lock().evicted
     }
 
-    /// Takes a connection permit, if necessary by evicting a connection of a source that has more.
+    /// Takes a connection permit. At the limit, makes room by evicting a connection from a source
+    /// that has more connections than `source`.
     pub(super) fn connection(&self, source: Source) -> Option<ConnectionPermit> {
         let open = Arc::clone(&self.open).try_acquire_owned().ok()?;
         Some(ConnectionPermit { fair: self.connections.take(source)?, _open: open })

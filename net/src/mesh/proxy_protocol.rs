@@ -1,5 +1,5 @@
 //! PROXY protocol version 2 headers, which pass the client's address to a backend. The mesh only
-//! writes them and never trusts incoming ones.
+//! writes these headers. It never trusts a header that a client sends.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -96,8 +96,8 @@ fn send(
     };
     let to = match client {
         SocketAddr::V4(to) => SockAddr::from(to),
-        // A raw IPv6 socket interprets the port as a protocol number. Clear it, but keep the scope
-        // ID.
+        // A raw IPv6 socket interprets the port as a protocol number. Clear the port, but keep the
+        // scope ID.
         SocketAddr::V6(mut to) => {
             to.set_port(0);
             SockAddr::from(to)

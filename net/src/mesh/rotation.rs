@@ -7,9 +7,9 @@ use parking_lot::Mutex;
 use shoal_core::mesh::SelectionCause;
 use tokio::time::Instant;
 
-/// Minimum average interval between moves of keep-alive connections to another task, since each
-/// move costs a new connection. When requests arrive faster, a connection sends several to one task
-/// before it moves.
+/// Minimum average interval between moves of keep-alive connections to another task. Moves are
+/// limited because each move opens a new connection. When requests arrive faster than this rate, a
+/// connection sends several requests to the same task before it moves.
 const MOVE_INTERVAL: Duration = Duration::from_millis(2);
 const MOVE_BURST: u32 = 1_000;
 

@@ -45,8 +45,8 @@ impl Pipe {
 
 /// Moves up to `most` available bytes from `from` to `to`.
 ///
-/// Returns the count, which is 0 at EOF, or `None` if no data was available. No pipe is held while
-/// waiting for input.
+/// Returns the number of bytes moved, which is 0 at EOF, or `None` if no data was available. No
+/// pipe is held while waiting for input.
 pub(super) async fn pass(from: &TcpStream, to: &TcpStream, most: u64) -> io::Result<Option<u64>> {
     let pipe = Pipe::take()?;
     let most = usize::try_from(most).unwrap_or(usize::MAX).min(PIPE_BYTES);

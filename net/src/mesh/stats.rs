@@ -115,7 +115,7 @@ pub struct MeshStats {
     pub cut: u64,
     /// Stalled connections aborted to free buffer memory for others.
     pub unread: u64,
-    /// Connections and flows evicted at the limit in favor of other sources.
+    /// Connections and flows that were evicted at the limit to make room for other sources.
     pub evicted: u64,
     /// Connections and flows to local tasks that preserved the client's source address.
     pub kept: u64,

@@ -1,8 +1,8 @@
 //! Preserves client source addresses by connecting to local tasks from transparent sockets.
 //!
-//! The task's replies are then addressed to a non-local IP. An nftables rule matches them to the
-//! transparent socket and marks them for local delivery. If the host does not support this, or the
-//! task's replies take another route, the host's own address is used instead.
+//! The task's replies are then addressed to a non-local IP. An nftables rule matches the replies to
+//! the transparent socket and marks them for local delivery. If the host does not support this, or
+//! the task's replies take another route, the mesh connects from the host's own address instead.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,8 +72,8 @@ pub(super) struct TransparentProxy {
     pub(super) kept: AtomicU64,
 }
 
-/// A UDP socket bound to the client's address. Only one may exist per pair of client and container
-/// address, because otherwise one socket would receive the replies for both.
+/// A UDP socket bound to the client's address. Only one such socket may exist per pair of client
+/// and container address. If there were two, one of them would receive the replies meant for both.
 #[derive(Debug)]
 pub(super) struct TransparentSocket {
     pub(super) socket: UdpSocket,
@@ -187,7 +187,8 @@ impl TransparentProxy {
     }
 
     /// Returns whether `ip` belongs to this host. Clients and other nodes can claim any source
-    /// address, and binding a local one would steal ports from the host's own programs.
+    /// address. Binding to a claimed address that belongs to this host would take ports away from
+    /// the host's own programs.
     fn is_own(&self, ip: IpAddr) -> bool {
         let mut own = self.own.lock();
         if own.as_ref().is_none_or(|(read, _)| read.elapsed() >= ADDRESS_RELOAD_INTERVAL) {
@@ -212,7 +213,7 @@ impl TransparentProxy {
         !self.flows.lock().is_empty()
     }
 
-    /// Removes the kernel rules. The next connection that needs them reinstalls them.
+    /// Removes the kernel rules. They are reinstalled when a connection next needs them.
     pub(super) async fn remove(&self) {
         let mut last = self.put_back.lock().await;
         *last = None;

@@ -28,8 +28,8 @@ use crate::transport::{Rx, Tx};
 
 /// Idle timeout for an established flow.
 const IDLE_MAX: Duration = Duration::from_secs(180);
-/// Idle timeout until the client has sent again after a reply. It is shorter because a single
-/// spoofed packet can create a flow.
+/// Idle timeout for a flow whose client has not yet sent another datagram after a reply. It is
+/// shorter than `IDLE_MAX` because a single spoofed packet can create such a flow.
 const NEW_FLOW_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Idle timeout and maximum remaining lifetime, in that order, of a flow whose task is draining.
 const DRAINING_TIMEOUTS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
@@ -170,8 +170,8 @@ pub(super) async fn serve(
     }
 }
 
-/// Queues a datagram for its flow, or returns it if there is no open flow. If the queue is full,
-/// the datagram is dropped and counted.
+/// Queues a datagram for its flow. If there is no open flow, returns the datagram to the caller. If
+/// the queue is full, the datagram is dropped and counted.
 fn enqueue(
     flows: &BTreeMap<(SocketAddr, Option<IpAddr>), Queue>,
     key: (SocketAddr, Option<IpAddr>),

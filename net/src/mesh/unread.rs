@@ -20,8 +20,9 @@ const MEMORY_DIVISOR: u64 = 4;
 /// Partially received datagrams may use `1 / DATAGRAMS_DIVISOR` of host memory.
 pub(super) const DATAGRAMS_DIVISOR: u64 = 16;
 
-/// Limits the number of connections blocked on a socket write. QUIC buffers up to [`STREAM_BYTES`]
-/// for each one, so the connection blocked for the longest is aborted when the limit is reached.
+/// Limits the number of connections blocked on a socket write, because QUIC buffers up to
+/// [`STREAM_BYTES`] for each blocked connection. When the limit is reached, the connection that has
+/// been blocked the longest is aborted.
 #[derive(Debug)]
 pub(super) struct UnreadLimit {
     limit: Arc<EvictingLimit>,

@@ -1,10 +1,10 @@
-//! UDP sockets from a flow to a local task. They use the client's source address and fall back to
-//! the host's if no replies arrive.
+//! UDP sockets from a flow to a local task. A flow sends from the client's source address, and
+//! falls back to the host's address if no replies arrive.
 //!
 //! A successful send does not prove that replies can get back. The only sign of a broken return
 //! path is a client that keeps sending without a reply. However, some tasks never reply and need
-//! the source address to distinguish clients. So if the host's address gets no reply either, the
-//! flow switches back to the client's.
+//! the source address to distinguish clients. So if sending from the host's address gets no reply
+//! either, the flow switches back to the client's address.
 
 use std::cell::RefCell;
 use std::io;
@@ -23,8 +23,8 @@ use crate::limits::{EvictablePermit, EvictingLimit, evicted};
 
 /// How long a flow can send without getting a reply before it switches to the other source address.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Factor by which the wait before trying the host's address grows each time that address gets no
-/// reply.
+/// Each time the host's address gets no reply, the wait before trying that address again is
+/// multiplied by this factor.
 const BACKOFF_FACTOR: u32 = 30;
 
 /// State machine that selects a flow's source address.
@@ -92,7 +92,7 @@ const PORTS_DIVISOR: usize = 4;
 /// Size of the default Linux ephemeral port range.
 const PORTS: usize = 28_232;
 
-/// Limits the flows that use the host's address, since each occupies an ephemeral port.
+/// Limits the flows that use the host's address, since each such flow occupies an ephemeral port.
 #[derive(Debug, Default)]
 pub(super) struct HostPorts(OnceLock<Arc<EvictingLimit>>);
 
@@ -114,7 +114,8 @@ struct HostSocket {
     port: EvictablePermit,
 }
 
-/// A flow's sockets to a task. After a switch both sockets stay open to receive late replies.
+/// A flow's sockets to a task. After the flow switches its source address, both sockets stay open
+/// so that late replies to the previous address are still received.
 pub(super) struct Upstream {
     clients: Arc<TransparentProxy>,
     task: TaskId,
@@ -158,7 +159,8 @@ impl Upstream {
             self.turn().await;
         }
         let Some(socket) = self.socket(self.probe.source) else { return };
-        // An ICMP refusal of an earlier datagram fails this send without transmitting, so retry.
+        // If an earlier datagram was refused with an ICMP error, this send reports that error and
+        // transmits nothing. Retry the send in that case.
         if let Err(error) = socket.send(datagram).await
             && error.kind() == io::ErrorKind::ConnectionRefused
         {
@@ -238,8 +240,8 @@ impl Upstream {
 /// Returns a pending datagram and its sender without blocking.
 fn try_receive(socket: &UdpSocket) -> io::Result<(Bytes, SocketAddr)> {
     thread_local! {
-        /// Receive buffer shared by all flows on this thread, because one per flow could add up to
-        /// gigabytes.
+        /// Receive buffer shared by all flows on this thread, because a separate buffer for each
+        /// flow could add up to gigabytes.
         static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; DATAGRAM_BYTES_MAX]);
     }
     BUFFER.with_borrow_mut(|buffer| {

@@ -16,8 +16,8 @@ use tokio::time::{Instant, timeout};
 pub(super) const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Retry interval while the leader is unreachable.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// Time to wait for a new client's first byte. A port scanner has disconnected by then, so a silent
-/// client is assumed to wait for the server's greeting.
+/// Time to wait for a new client's first byte. A port scanner will have disconnected by then. A
+/// client that is still connected but silent is assumed to be waiting for the server's greeting.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a keep-alive connection waits for its next request after the service has scaled to
 /// zero.

@@ -62,8 +62,8 @@ struct Flow {
     name: Vec<u8>,
 }
 
-/// Stale TCP connection attempts that are in their grace period, by flow name, with the time of the
-/// scan that first found each.
+/// Stale TCP connection attempts that are in their grace period. Maps each attempt's flow name to
+/// the time of the scan that first found the attempt.
 #[derive(Debug, Default)]
 pub(super) struct Handshakes(BTreeMap<Vec<u8>, Instant>);
 
@@ -96,7 +96,8 @@ pub(super) fn forget(
     handshakes: &mut Handshakes,
     is_stale: impl Fn(IpAddr, IpAddr) -> bool,
 ) -> io::Result<usize> {
-    // A failed scan leaves `handshakes` empty, so that it is not repeated forever.
+    // A failed scan leaves `handshakes` empty. Otherwise the pending handshakes would make the
+    // caller repeat the failing scan forever.
     let earlier = std::mem::take(handshakes);
     let until = Instant::now() + PASS_TIMEOUT;
     let socket = open()?;

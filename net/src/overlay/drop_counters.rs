@@ -55,7 +55,8 @@ impl DropReason {
 
 type Counts = [u64; DropReason::ALL.len()];
 
-/// Cumulative counts across table replacements, each of which resets the kernel's counters.
+/// Cumulative drop counts. They are kept here because replacing the nftables table resets the
+/// kernel's counters.
 #[derive(Debug, Default)]
 struct Tally {
     /// Sum of the counts of previous tables.

@@ -63,9 +63,9 @@ impl Kernel {
         self.set_routes(routes, recheck)
     }
 
-    /// Returns whether Shoal's table is unchanged since it was written. Listing is slow with many
-    /// services, so it runs only to take a baseline and when the host-wide generation ID has
-    /// changed or is unavailable.
+    /// Returns whether Shoal's table is unchanged since it was written. Listing the table is slow
+    /// with many services. The table is therefore listed only to record a baseline for later
+    /// comparisons, and when the host-wide generation ID has changed or is unavailable.
     fn rules_unchanged(&mut self) -> bool {
         let now = generation();
         let is_same = now == self.generation;

@@ -3,8 +3,9 @@
 //!
 //! On each host, a network is a bridge created by the container engine. This module routes the
 //! network's remote addresses into a TUN device, whose packets travel over QUIC to the right node.
-//! It also maintains the NAT rules from virtual IPs to tasks. Rules and routes have dedicated
-//! tables, are updated atomically and are restored if removed. They persist across daemon restarts.
+//! This module also maintains the NAT rules from virtual IPs to tasks. Rules and routes have
+//! dedicated tables, are updated atomically and are restored if removed. They persist across daemon
+//! restarts.
 
 mod conntrack;
 mod drop_counters;
@@ -55,8 +56,8 @@ const SLOW_UPDATE_THRESHOLD: Duration = Duration::from_millis(20);
 const UPDATE_PAUSE_MAX: Duration = Duration::from_millis(250);
 /// Maximum time that a task waits for its networks to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
-/// MTU of the TUN device, equal to that of the bridges. The tunnel carries packets of any size, so
-/// it need not be smaller.
+/// MTU of the TUN device, equal to the MTU of the bridges. The tunnel carries packets of any size,
+/// so the MTU does not need to leave room for tunnel headers.
 const MTU: u16 = 1500;
 
 pub struct Config {
@@ -418,8 +419,8 @@ fn keep(inner: &Arc<OverlayState>) {
         drop(desired);
         // Changes on other nodes do not require reconfiguring the bridges.
         let is_ready = !recheck && containers == prepared && known == here.networks;
-        // Sync the firewall before the first task starts, because a dropped packet may be
-        // retransmitted only much later.
+        // Sync the firewall before the first task starts. Otherwise the firewall could drop the
+        // task's first packets, which may be retransmitted only much later.
         if here.networks.is_empty() {
             firewall.error = None;
         } else if recheck || known.is_empty() {
@@ -434,7 +435,8 @@ fn keep(inner: &Arc<OverlayState>) {
         }
         let result = if number == 0 || is_ready { Ok(()) } else { ready(inner, &here, &mut unready) };
         let started = Instant::now();
-        // Updates are all-or-nothing, so exclude networks whose bridge is not ready.
+        // A kernel update is all-or-nothing, so one network whose bridge is not ready could make it
+        // fail for all networks. Exclude such networks.
         here.exclude(&unready);
         prepared = containers;
         let result = match result {
@@ -465,8 +467,8 @@ fn keep(inner: &Arc<OverlayState>) {
         }
         followed = number;
         inner.done.send_replace(done);
-        // With thousands of tasks each update is slow. Pausing batches the changes that arrive
-        // meanwhile.
+        // With thousands of tasks, each update is slow. Pause after a slow update, so that the
+        // changes that arrive meanwhile are applied together in the next update.
         let took = started.elapsed();
         if took > SLOW_UPDATE_THRESHOLD {
             std::thread::sleep(took.min(UPDATE_PAUSE_MAX));
@@ -474,8 +476,9 @@ fn keep(inner: &Arc<OverlayState>) {
     }
 }
 
-/// Returns the delay until a separate conntrack scan for pending handshakes. Returns `None` if
-/// there are none, or if the full check after `next_check` scans them soon enough.
+/// Returns the delay until a separate conntrack scan for pending handshakes. Returns `None` if no
+/// handshakes are pending, or if the full check that is due after `next_check` will scan them soon
+/// enough.
 fn handshake_scan_delay(has_handshakes: bool, next_check: Duration) -> Option<Duration> {
     (has_handshakes && HANDSHAKE_GRACE < next_check).then_some(HANDSHAKE_GRACE)
 }
@@ -484,8 +487,8 @@ fn handshake_scan_delay(has_handshakes: bool, next_check: Duration) -> Option<Du
 struct Flows {
     /// The table as of the previous call to `follow`.
     known: Arc<OverlayTable>,
-    /// Remaining conntrack scans. Scans are repeated because a datagram in flight during a rule
-    /// change can create its flow slightly later.
+    /// Number of conntrack scans still to run. Scans are repeated because a datagram that is in
+    /// flight during a rule change can create its conntrack entry just after the first scan.
     scans_left: u8,
     handshakes: Handshakes,
 }
@@ -498,8 +501,8 @@ impl Default for Flows {
 }
 
 impl Flows {
-    /// Deletes the conntrack entries of backends removed from `table`. The rules only redirect new
-    /// flows.
+    /// Deletes the conntrack entries of backends removed from `table`. Updating the rules is not
+    /// enough, because the rules only choose a backend for new flows.
     fn follow(&mut self, table: &Arc<OverlayTable>) {
         if !Arc::ptr_eq(&self.known, table) {
             if table.lacks_backend_of(&self.known) {
@@ -523,8 +526,8 @@ impl Flows {
     }
 }
 
-/// Collects the networks and addresses on this host: those of attached tasks, plus those that the
-/// table assigns to this host and whose bridge exists.
+/// Collects the networks and addresses on this host. These include the addresses of attached tasks.
+/// They also include addresses that the table assigns to this host, if the network's bridge exists.
 fn here(inner: &OverlayState, desired: &DesiredState) -> LocalNetworks {
     let round_robin_offset = inner.shared.here.as_u128() as u16;
     let mut here = LocalNetworks {

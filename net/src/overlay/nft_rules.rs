@@ -215,8 +215,8 @@ fn postrouting_rules(here: &LocalNetworks) -> String {
     let mut text =
         "  chain postrouting {\n    type nat hook postrouting priority 90; policy accept;\n".to_owned();
     for Family { keyword, v4, .. } in &FAMILIES {
-        // Masquerade when a task reaches itself through a virtual IP, or its reply would bypass
-        // NAT.
+        // Masquerade when a task reaches itself through a virtual IP. Otherwise the task would see
+        // its own address as the source, and its reply would bypass NAT.
         let _ =
             writeln!(text, "    ct status dnat {keyword} saddr . {keyword} daddr @{keyword}_self masquerade");
         if !here.bridge_filter {
@@ -241,8 +241,9 @@ fn postrouting_rules(here: &LocalNetworks) -> String {
     text + "  }\n"
 }
 
-/// Builds the input rules for internal networks. They may only reach the DNS server on their host
-/// and reply to connections that the host opened, such as those of published ports.
+/// Builds the input rules for internal networks. On the host, tasks in these networks may only
+/// reach the DNS server and reply to connections that the host opened, such as connections for
+/// published ports.
 fn input_from_internal(here: &LocalNetworks) -> String {
     let mut text = String::new();
     for (bridge, network) in here.internal_bridges() {
@@ -292,7 +293,8 @@ fn forwarded(here: &LocalNetworks) -> String {
                 writeln!(text, "    iifname \"{bridge}\" {keyword} saddr != {subnet}{link_local} {foreign}");
         }
     }
-    // The engine has similar rules, but a firewall reload removes them.
+    // The engine has similar rules for internal networks, but a firewall reload removes the
+    // engine's rules, so Shoal adds its own.
     for (bridge, _) in here.internal_bridges() {
         let leaves = format!("iifname \"{bridge}\" oifname != \"{bridge}\" oifname != \"{DEVICE}\"");
         let _ = writeln!(text, "    {leaves} {}", reject(DropReason::Leaving));

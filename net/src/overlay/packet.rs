@@ -30,8 +30,8 @@ pub(super) fn ends(bytes: &[u8]) -> Option<Endpoints> {
             if length < header.len() {
                 return None;
             }
-            // Only the first fragment has ports, so fragments are hashed without them to stay in
-            // one flow.
+            // Only the first fragment of a packet contains the ports. Hash every fragment without
+            // ports, so that all fragments get the same flow hash.
             let fragment = u16::from_be_bytes([header[6], header[7]]) & 0x3fff != 0;
             let ports = if fragment { None } else { packet.get(length..length + 4) };
             Some(Endpoints {

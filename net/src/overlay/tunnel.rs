@@ -28,8 +28,9 @@ use crate::{Endpoint, FrameReceiver, FrameSender, Peer};
 
 /// Number of outgoing streams per peer.
 const STREAMS: usize = 8;
-/// Maximum number of incoming streams per peer, each of which can buffer a partial packet. Higher
-/// than `STREAMS`, because abandoned streams may still be open alongside their replacements.
+/// Maximum number of incoming streams per peer. Each stream can buffer a partial packet. The limit
+/// is higher than `STREAMS`, because abandoned streams may still be open alongside their
+/// replacements.
 const STREAMS_MAX: usize = 4 * STREAMS;
 /// Maximum number of queued batches per stream. Further packets are dropped.
 const WAITING_MAX: usize = 64;

@@ -33,9 +33,9 @@ fn filter_rules(listing: &str) -> Vec<(String, bool)> {
     rules
 }
 
-/// Returns a `raw` table rule that accepts packets from the tunnel. It replaces the engine's
-/// `trusted_host_interfaces` option on bridges created without it: options cannot be changed, and
-/// recreating a bridge would disconnect its containers.
+/// Returns a `raw` table rule that accepts packets from the tunnel. The rule stands in for the
+/// engine's `trusted_host_interfaces` option on bridges created without that option. The options of
+/// an existing bridge cannot be changed, and recreating the bridge would disconnect its containers.
 fn raw_rule() -> String {
     format!("PREROUTING -i {TUNNEL_DEVICE} -j ACCEPT")
 }
@@ -77,7 +77,8 @@ impl Table {
     fn set(&self, rule: &str, needed: bool) -> Result<(), String> {
         let copies = self.listing.lines().filter(|line| line.strip_prefix("-A ") == Some(rule)).count();
         match (needed, copies) {
-            // The check prevents duplicates if this iptables version prints the rule differently.
+            // Check with `-C` before inserting. This iptables version may print the rule
+            // differently, so the rule can exist even though it was not found in the listing.
             (true, 0) => self.run("-C", rule).or_else(|_| self.run("-I", rule)),
             (true, _) => Ok(()),
             (false, _) => (0..copies).try_for_each(|_| self.run("-D", rule)),
@@ -89,8 +90,9 @@ impl Table {
 fn table_needing_raw_rule(mut read: impl FnMut() -> Option<Table>) -> Option<Table> {
     let needs_rule = |raw: &Table| !raw.listing.contains(&raw_rule()) && drops_tunnel_packets(&raw.listing);
     read().filter(needs_rule)?;
-    // When a container stops, the engine deletes its accept rule before its drop rule. In between,
-    // the bridge looks like one without the option.
+    // When a container stops, the engine deletes the container's accept rule before its drop rule.
+    // In between, the bridge appears to lack the `trusted_host_interfaces` option. Wait and read
+    // the table again to rule out that temporary state.
     std::thread::sleep(RECHECK_DELAY);
     read().filter(needs_rule)
 }
@@ -104,7 +106,8 @@ pub(super) fn sync() -> Result<(), String> {
             results
                 .extend(filter_rules(&filter.listing).iter().map(|(rule, needed)| filter.set(rule, *needed)));
         }
-        // Once added, the rule stays: the bridge's next container needs it too.
+        // Once added, the rule is kept, because the next container on the bridge needs the rule
+        // too.
         if let Some(raw) = table_needing_raw_rule(|| Table::read(tool, "raw")) {
             results.push(raw.set(&raw_rule(), true));
         }

@@ -1,7 +1,8 @@
 //! Allows overlay traffic and container DNS through the host's firewalls.
 //!
 //! An accept in Shoal's own table does not override a drop in another table, so each firewall needs
-//! its own exceptions. They match only Shoal's interfaces, and no other rule is changed or deleted.
+//! its own exceptions. The exceptions match only Shoal's interfaces. No other rule is changed or
+//! deleted.
 
 mod iptables;
 mod nftables;

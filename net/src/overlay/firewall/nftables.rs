@@ -23,7 +23,8 @@ impl Chain<'_> {
     /// Returns `input` or `forward` if this is a firewall chain that Shoal may modify.
     fn hook(&self) -> Option<&str> {
         let (family, table) = self.table.split_once(' ')?;
-        // A native rule in one of these tables would make it unreadable for iptables.
+        // Adding a native nftables rule to a table that iptables manages would make that table
+        // unreadable for iptables.
         let is_iptables = family != "inet"
             && matches!(table, "filter" | "mangle" | "security")
             && matches!(self.name, "INPUT" | "FORWARD");
@@ -55,7 +56,7 @@ impl Chain<'_> {
     }
 
     /// Returns the commands that replace Shoal's rules in this chain with `exceptions`. Returns no
-    /// commands if the chain already has that number of Shoal rules.
+    /// commands if the chain already has exactly as many Shoal rules as there are `exceptions`.
     fn commands(&self, exceptions: &[String]) -> Vec<String> {
         let Self { table, name, lines } = self;
         let handles: Vec<_> =
