@@ -21,8 +21,8 @@ pub(super) const SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
 
 const TABLE: &str = "shoal";
 const CHAIN: &str = "dns";
-/// Priority of the redirect chain. It runs before the engine's own NAT rules, which have priority
-/// -100.
+/// Priority of the redirect chain. It runs before the engine's own NAT rules, which have
+/// priority -100.
 const PRIORITY: i32 = -110;
 
 // From `linux/netfilter/nf_tables.h`. Attribute numbers are named where they are used.
