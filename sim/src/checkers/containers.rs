@@ -79,8 +79,7 @@ impl Containers {
                     ));
                 }
             }
-            // An abandoned copy of a container may leave an empty volume behind. Such a volume does
-            // not count as holding data.
+            // An abandoned copy of a container may leave an empty volume behind.
             let may_have_data = is_promised(copy) || copy.state != ContainerState::Created;
             for volume in record.spec.volumes.iter().filter(|_| may_have_data) {
                 let first = *self.volumes.entry(volume.clone()).or_insert(host);

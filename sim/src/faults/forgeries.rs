@@ -2,8 +2,8 @@
 //! `docs/internals/worker-input.md`.
 //!
 //! The intruder sends these requests just before its removal, so damage to its own node does not
-//! matter. Forged metrics only affect services that use autoscaling or self-healing, so they are
-//! tested in `workload/load.rs`.
+//! matter. Testing forged metrics requires services that use autoscaling or self-healing, so those
+//! forgeries are covered in `workload/load.rs`.
 
 use std::time::Duration;
 

@@ -36,8 +36,8 @@ pub(crate) struct NetworkFaults {
     extra_latency: BTreeMap<(IpAddr, IpAddr), Duration>,
     /// Maximum random extra latency, by path. The variation causes packets to be reordered.
     jitter: BTreeMap<(IpAddr, IpAddr), Duration>,
-    /// Separate RNG for reordering, so that reordering on one path does not change the random
-    /// numbers drawn for packets on other paths.
+    /// Separate RNG for reordering, so that reordering does not change the random numbers drawn for
+    /// packets on paths that do not reorder.
     shuffle: ChaCha8Rng,
     /// The side of the partition that each address is on. No packet passes between different sides.
     /// Empty if there is no partition.

@@ -77,8 +77,8 @@ impl State {
     pub(super) fn arrive(&mut self, mut in_flight: InFlightItem, now: Instant) {
         let Some((from, at)) = self.path(in_flight.connection, in_flight.to) else { return };
         let from_process = self.port_of(in_flight.connection, 1 - in_flight.to).is_some();
-        // A close message is never retransmitted on a timer. Other messages are retransmitted until
-        // they arrive or the sending process is gone.
+        // A close message that is blocked by a network fault is dropped. Other messages are
+        // retransmitted until they arrive or the sending process is gone.
         let is_close = matches!(in_flight.message, Message::Close(_));
         let waits =
             matches!(in_flight.message, Message::ConnectRequest) && !self.is_responding(in_flight.connection);
