@@ -379,7 +379,7 @@ impl Agent {
                     let now = Instant::now();
                     let last_packet = match has_keep_alive && now < last_response + response_timeout {
                         // A node exchanges almost no packets with itself, so a leader on this node
-                        // always counts as just heard.
+                        // counts as just heard while it still responds to heartbeats.
                         true if manager == self.node_id => Some(now),
                         true => self.endpoint.heard(&mut packets).get(&manager).copied(),
                         false => None,
