@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waiting_until_empty_ends_only_after_all_connections_close() {
+    async fn empty_resolves_only_after_all_connections_close() {
         let permits = Permits::new(16);
         assert_eq!((permits.open_max, permits.flows.available_permits()), (6, 4));
         let one = permits.connection(ip(1).into()).unwrap();

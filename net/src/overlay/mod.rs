@@ -674,7 +674,7 @@ mod tests {
     }
 
     #[test]
-    fn handshake_scan_does_not_replace_a_check_or_retry_that_is_due() {
+    fn handshake_scan_is_scheduled_only_if_it_precedes_the_next_check() {
         assert_eq!(handshake_scan_delay(true, POLL_INTERVAL), Some(HANDSHAKE_GRACE));
         assert_eq!(handshake_scan_delay(false, POLL_INTERVAL), None);
         assert_eq!(handshake_scan_delay(true, RETRY_AFTER), None);

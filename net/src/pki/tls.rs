@@ -20,7 +20,7 @@ use crate::pki::ca::ca_digest;
 use crate::pki::identity::Credentials;
 use crate::transport::Proof;
 
-/// Returns the current wall-clock time.
+/// A function that returns the current wall-clock time.
 pub(crate) type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;
 
 /// Failure to set up TLS.

@@ -105,7 +105,7 @@ impl App {
         matches!(self, Self::Singleton | Self::Ledger)
     }
 
-    /// Adds the mounts, labels and markers of the application.
+    /// Adds the application's mounts, labels and environment variables.
     pub(super) fn configure(self, container: &mut ContainerSpec, labels: &mut BTreeMap<String, String>) {
         let volume = |name: &str, target: &str| mount(MountKind::Volume, name, target);
         container.mounts.extend(match self {

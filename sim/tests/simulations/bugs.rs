@@ -116,7 +116,7 @@ fn container_checkers_detect_injected_bugs() {
 
 #[test]
 #[ignore = "long simulation"]
-fn load_checkers_detect_trust_in_false_metrics() {
+fn load_checkers_detect_actions_based_on_forged_metrics() {
     for (bug, violation) in [
         ("worker-load-uncapped", "service \"quiet\" was scaled"),
         ("worker-errors-unconfirmed", "self-healing acted on service \"same\""),

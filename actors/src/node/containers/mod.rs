@@ -1,4 +1,4 @@
-//! The I/O for cluster containers. The decisions are in [`shoal_core::containers`].
+//! Performs I/O for cluster containers. The decision logic is in [`shoal_core::containers`].
 //!
 //! - `create`: a manager handles a client's create request.
 //! - `leader`: the leader creates rescheduled containers and removes obsolete copies.

@@ -47,7 +47,7 @@ impl Chain<'_> {
             Some("input") => ["udp", "tcp"]
                 .map(|protocol| format!("iifname {bridges} {protocol} dport {GATEWAY_PORT} ct status dnat"))
                 .into(),
-            // Shoal's own table drops traffic between different bridges.
+            // This is safe, because Shoal's own table drops traffic between different bridges.
             Some(_) => [(&bridges, &tunnel), (&tunnel, &bridges), (&bridges, &bridges)]
                 .map(|(from, to)| format!("iifname {from} oifname {to}"))
                 .into(),

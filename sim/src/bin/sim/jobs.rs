@@ -13,7 +13,7 @@ use shoal_sim::runner::plan::Plan;
 use crate::outcome::{EXIT_CRASHED, Outcome};
 
 /// Poll interval for child process exits.
-const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A simulation running in a child process.
 pub(crate) struct Job<T> {
@@ -90,7 +90,7 @@ pub(crate) fn any<T>(jobs: &mut Vec<Job<T>>) -> anyhow::Result<Option<Ended<T>>>
                 return Ok(Some(finish(jobs.swap_remove(at), status.code())));
             }
         }
-        std::thread::sleep(REQUEST_INTERVAL);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(None)
 }

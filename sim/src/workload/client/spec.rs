@@ -150,7 +150,7 @@ pub(super) fn spec(name: &str, number: u64, replicas: u64, shape: Shape, rollout
     if update.as_ref().is_some_and(|update| update.order == UpdateOrder::StartFirst) {
         task.container.env.push(START_FIRST_ENV.to_owned());
     }
-    // Every other service publishes a port that the cluster assigns.
+    // Odd-numbered services publish a cluster-assigned port, unless they use a host port.
     if shape != Shape::HostPort && number % 2 == 1 {
         endpoint.ports.push(PortConfig { target_port: 80, ..PortConfig::default() });
     }
