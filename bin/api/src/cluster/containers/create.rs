@@ -168,7 +168,7 @@ pub(crate) async fn explain_request(call: Call) -> Result<HttpResponse, HttpErro
     if let (Some(name), Ok(node)) = (&draft.name, scheduler.choose_node(state, &container)) {
         check_name_on_engine(&call.context, node, name).await?;
     }
-    let explained = v1::ContainerExplanation { warnings, ..explanation(state, &container) };
+    let explained = v1::ContainerExplanation { warnings, ..explanation(state, &mut scheduler, &container) };
     Ok(snapshot.mark(body::json(StatusCode::OK, &explained)))
 }
 
@@ -193,11 +193,15 @@ pub(crate) async fn explain_existing(context: &Context, wanted: &str) -> Result<
     let record = find(context, wanted).await?.record.ok_or_else(|| {
         HttpError::invalid(format!("container {wanted} was not created through the cluster endpoint"))
     })?;
-    Ok(snapshot.mark(body::json(StatusCode::OK, &explanation(&snapshot.state, &record))))
+    let explained = explanation(&snapshot.state, &mut Scheduler::new(&snapshot.state), &record);
+    Ok(snapshot.mark(body::json(StatusCode::OK, &explained)))
 }
 
-fn explanation(state: &State, container: &ClusterContainer) -> v1::ContainerExplanation {
-    let mut scheduler = Scheduler::new(state);
+fn explanation(
+    state: &State,
+    scheduler: &mut Scheduler,
+    container: &ClusterContainer,
+) -> v1::ContainerExplanation {
     let nodes = scheduler.explain_container(state, container);
     let (node, message) = match container.node.map_or_else(|| scheduler.choose_node(state, container), Ok) {
         Ok(node) => (node_name(state, node), container.message.clone()),
