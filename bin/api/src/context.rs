@@ -100,6 +100,11 @@ impl Context {
         f(&mut *self.rng.lock())
     }
 
+    /// Returns a random ID in the engine's format: 64 hexadecimal digits.
+    pub(super) fn random_engine_id(&self) -> String {
+        self.with_rng(|rng| (0..4).map(|_| format!("{:016x}", rng.next_u64())).collect())
+    }
+
     /// Reads the state with linearizable consistency if possible, and otherwise marks it as stale.
     pub(super) async fn read(&self) -> Result<Snapshot, HttpError> {
         match tokio::time::timeout(READ_TIMEOUT, self.api.read()).await {

@@ -185,7 +185,7 @@ async fn register_exec(
     if remote_id.len() > ID_CHARS || !is_hex(&remote_id) {
         return Err(remote::invalid("malformed exec ID"));
     }
-    let id: String = context.with_rng(|rng| (0..4).map(|_| format!("{:016x}", rng.next_u64())).collect());
+    let id = context.random_engine_id();
     context.execs.remember(&id, RemoteExec { node, id: remote_id, container: container.to_owned() });
     Ok(body::json(StatusCode::CREATED, &json!({ "Id": id })))
 }

@@ -9,7 +9,7 @@ mod find;
 mod inspect;
 mod json;
 mod list;
-mod settings;
+pub(super) mod settings;
 mod view;
 
 use std::sync::Arc;

@@ -14,7 +14,7 @@ use super::view::is_system_label;
 use crate::error::HttpError;
 
 /// Maximum length of a container or volume name.
-const NAME_BYTES_MAX: usize = 255;
+pub(in crate::cluster) const NAME_BYTES_MAX: usize = 255;
 const NANOS_PER_CORE: u64 = 1_000_000_000;
 /// The engine's default CPU weight, which stands for one core.
 const SHARES_PER_CORE: u64 = 1024;
@@ -22,7 +22,7 @@ const SHARES_PER_CORE: u64 = 1024;
 const SHARES_MAX: u64 = 1 << 18;
 
 /// Returns whether an engine accepts `name` for a container or a local volume.
-pub(super) fn is_name(name: &str) -> bool {
+pub(in crate::cluster) fn is_name(name: &str) -> bool {
     (2..=NAME_BYTES_MAX).contains(&name.len())
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))

@@ -15,6 +15,7 @@ use shoal_core::model::{ClusterVolume, Node, NodeId, is_engine_id};
 use shoal_core::storage;
 use shoal_core::store::{State, Write};
 
+use super::containers::settings::{NAME_BYTES_MAX, is_name};
 use super::engines::{self, LIST_TIMEOUT};
 use super::fleet::{
     self, Fleet, Object, call, is_manager, remove_respellings, shares_engine, string_map, text,
@@ -33,7 +34,6 @@ const FILTERS: [&str; 5] = ["dangling", "driver", "label", "name", "node"];
 const LOCAL: &str = "local";
 /// The label by which Docker marks a volume with a generated name.
 const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
-const NAME_LEN_MAX: usize = 255;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -68,12 +68,6 @@ fn missing(name: &str) -> HttpError {
 
 fn driver(record: &ClusterVolume) -> &str {
     if record.driver.is_empty() { LOCAL } else { &record.driver }
-}
-
-fn is_valid_name(name: &str) -> bool {
-    (2..=NAME_LEN_MAX).contains(&name.len())
-        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
 }
 
 /// Returns whether `live`, a volume on the engine of `node`, is the recorded one.
@@ -312,10 +306,10 @@ pub(super) async fn inspect(context: &Context, wanted: &str) -> Result<HttpRespo
 async fn validate(context: &Context, state: &State, volume: &ClusterVolume) -> Result<(), HttpError> {
     let (name, driver) = (&volume.name, driver(volume));
     let invalid = |problem: String| Err(HttpError::invalid(format!("create {name}: {problem}")));
-    if !is_valid_name(name) {
+    if !is_name(name) {
         return invalid(format!(
             "{name:?} includes invalid characters for a local volume name, only \
-             \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed. The name must be 2 to {NAME_LEN_MAX} \
+             \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed. The name must be 2 to {NAME_BYTES_MAX} \
              characters long"
         ));
     }
@@ -371,7 +365,7 @@ pub(super) async fn create(context: &Context, request: Request) -> Result<HttpRe
         ..ClusterVolume::default()
     };
     if name.is_empty() {
-        volume.name = context.with_rng(|rng| (0..4).map(|_| format!("{:016x}", rng.next_u64())).collect());
+        volume.name = context.random_engine_id();
         volume.labels.insert(ANONYMOUS_LABEL.to_owned(), String::new());
     }
     validate(context, &fleet.state, &volume).await?;
