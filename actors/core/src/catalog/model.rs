@@ -1,0 +1,204 @@
+//! The objects of the catalog.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{NetworkId, NodeId, Secret, TaskId};
+
+/// The discovery indexes at which an object was created and last changed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Indexes {
+    pub create: u64,
+    pub modify: u64,
+}
+
+/// A member of the cluster, or an external node that a client has registered.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CatalogNode {
+    /// Unique in the catalog, ignoring case.
+    pub name: String,
+    /// A UUID. Empty for an external node that was registered without one.
+    pub id: String,
+    /// `None` for an external node.
+    pub member: Option<NodeId>,
+    /// An IP address or a host name.
+    pub address: String,
+    pub tagged_addresses: BTreeMap<String, String>,
+    pub meta: BTreeMap<String, String>,
+    pub indexes: Indexes,
+}
+
+/// The weights of an instance in SRV records, by health.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Weights {
+    pub passing: u16,
+    pub warning: u16,
+}
+
+impl Default for Weights {
+    fn default() -> Self {
+        Self { passing: 1, warning: 1 }
+    }
+}
+
+/// An alternative address of an instance.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaggedAddress {
+    pub address: String,
+    pub port: u16,
+}
+
+/// The part of an instance that a client specifies.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceDefinition {
+    /// Unique on the instance's node.
+    pub id: String,
+    pub name: String,
+    pub tags: Vec<String>,
+    /// An IP address or a host name. Empty means the node's address.
+    pub address: String,
+    pub port: u16,
+    pub tagged_addresses: BTreeMap<String, TaggedAddress>,
+    pub meta: BTreeMap<String, String>,
+    pub weights: Weights,
+    pub enable_tag_override: bool,
+}
+
+/// How an instance entered the catalog.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Origin {
+    /// A published port of this task or cluster container. Clients cannot change the instance.
+    Managed(TaskId),
+    /// The agent API. The instance's node runs its checks.
+    Agent,
+    /// The catalog API. Nothing runs its checks.
+    Catalog,
+}
+
+/// The address of a managed instance for clients in one of its overlay networks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OverlayAddress {
+    pub network: NetworkId,
+    pub address: IpAddr,
+    pub port: u16,
+}
+
+/// One instance of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Instance {
+    /// Name of the [`CatalogNode`].
+    pub node: String,
+    pub service: ServiceDefinition,
+    pub origin: Origin,
+    /// The task or container that registered its own address. The instance ends with it.
+    pub registered_by: Option<TaskId>,
+    pub overlay_addresses: Vec<OverlayAddress>,
+    /// Peer datacenters to use, in order, if the service has no healthy local instance.
+    pub failover: Vec<String>,
+    pub indexes: Indexes,
+}
+
+/// The state of a check, from best to worst.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Health {
+    Passing,
+    Warning,
+    #[default]
+    Critical,
+}
+
+/// The request of an HTTP check.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HttpCheck {
+    pub url: String,
+    /// Empty means `GET`.
+    pub method: String,
+    pub headers: Vec<(String, Secret)>,
+    pub body: Secret,
+    pub tls_skip_verify: bool,
+    pub tls_server_name: String,
+}
+
+/// The source of a check's status.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CheckKind {
+    /// Set by the catalog API, or derived from the state of a node or task.
+    #[default]
+    Passive,
+    /// Critical for as long as maintenance mode is on.
+    Maintenance,
+    /// Critical unless a client updates it within this duration.
+    Ttl(Duration),
+    Http {
+        request: Box<HttpCheck>,
+        interval: Duration,
+        timeout: Duration,
+    },
+    /// Connects to `host:port`.
+    Tcp {
+        address: String,
+        interval: Duration,
+        timeout: Duration,
+    },
+}
+
+/// The definition of a check.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckSpec {
+    /// Unique on the check's node.
+    pub id: String,
+    pub name: String,
+    pub notes: String,
+    /// The instance on the same node that the check belongs to. Empty for a node-level check.
+    pub service_id: String,
+    pub kind: CheckKind,
+    /// Removes the instance when the check has been critical for this long.
+    pub deregister_after: Option<Duration>,
+}
+
+/// The result of a check.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckStatus {
+    pub health: Health,
+    /// A short description. It never contains a response body.
+    pub output: String,
+}
+
+/// A health check of a node or an instance.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Check {
+    /// Name of the [`CatalogNode`].
+    pub node: String,
+    pub spec: CheckSpec,
+    pub status: CheckStatus,
+    /// Name and tags of the instance's service. Empty for a node-level check.
+    pub service_name: String,
+    pub service_tags: Vec<String>,
+    /// The networks that the node may probe, after it has resolved the target's host name.
+    pub allowed_targets: Vec<ipnet::IpNet>,
+    /// The overlay network in which the target is resolved and probed, if any.
+    pub network: Option<NetworkId>,
+    pub indexes: Indexes,
+}
+
+/// An instance with its node, the node's checks and its own checks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceEntry {
+    pub node: Arc<CatalogNode>,
+    pub instance: Arc<Instance>,
+    pub checks: Vec<Arc<Check>>,
+}
+
+/// An instance, checks, or both, as a client registers them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Registration {
+    pub service: Option<ServiceDefinition>,
+    /// Each check with its initial status.
+    pub checks: Vec<(CheckSpec, CheckStatus)>,
+    /// Whether to remove the instance's checks that are not listed.
+    pub replace_checks: bool,
+}

@@ -1,0 +1,1 @@
+//! Peering between independent clusters, each of which is one datacenter.
