@@ -1,6 +1,7 @@
 //! Signs and verifies messages with the key of a node's certificate.
 
 use ring::signature::{ED25519, Ed25519KeyPair, UnparsedPublicKey};
+use rustls::pki_types::CertificateDer;
 use shoal_core::model::Timestamp;
 use shoal_wire::v1::NodeSignature;
 
@@ -19,6 +20,19 @@ pub(crate) fn sign(credentials: &Credentials, context: &[u8], message: &[u8]) ->
     Some(NodeSignature { certificate: credentials.certificates().to_vec(), signature })
 }
 
+/// Returns the certificate chain whose key made the signature. Does not verify the chain.
+pub(crate) fn signing_chain(
+    context: &[u8],
+    message: &[u8],
+    signed: &NodeSignature,
+) -> Option<Vec<CertificateDer<'static>>> {
+    let certificates = split(&signed.certificate).ok()?;
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificates.first()?).ok()?;
+    let key = UnparsedPublicKey::new(&ED25519, &parsed.public_key().subject_public_key.data);
+    key.verify(&signing_input(context, message), &signed.signature).ok()?;
+    Some(certificates)
+}
+
 /// Verifies the signature and returns the signer's identity if the signer belongs to the same
 /// cluster as `own`. Skips chain verification if the signer's certificate equals `good`, a
 /// certificate that was verified earlier.
@@ -30,11 +44,8 @@ pub(crate) fn signer(
     good: Option<&[u8]>,
     now: Timestamp,
 ) -> Option<Identity> {
-    let certificates = split(&signed.certificate).ok()?;
+    let certificates = signing_chain(context, message, signed)?;
     let certificate = certificates.first()?;
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    let key = UnparsedPublicKey::new(&ED25519, &parsed.public_key().subject_public_key.data);
-    key.verify(&signing_input(context, message), &signed.signature).ok()?;
     if good != Some(&signed.certificate) {
         tls::verify_client(own, &certificates, now).ok()?;
     }

@@ -61,6 +61,17 @@ fn roots(credentials: &Credentials) -> Result<Arc<RootCertStore>, Error> {
     Ok(Arc::new(roots))
 }
 
+/// Builds a store with only the roots of one peer cluster. They must never be added to the store of
+/// [`roots`]: the subject of a certificate names its role and cluster, so the peer's CA could then
+/// issue itself a manager certificate for this cluster.
+fn peer_roots(certificates: &[Vec<u8>]) -> Result<Arc<RootCertStore>, Error> {
+    let mut roots = RootCertStore::empty();
+    for root in certificates {
+        roots.add(CertificateDer::from(&root[..]))?;
+    }
+    Ok(Arc::new(roots))
+}
+
 fn alpn(protocols: &[Protocol]) -> Vec<Vec<u8>> {
     protocols.iter().flat_map(|p| p.alpn()).map(|name| name.as_bytes().to_vec()).collect()
 }
@@ -99,16 +110,19 @@ pub(crate) fn client(
     Ok(QuicClientConfig::try_from(config)?)
 }
 
-/// Builds the client configuration for joining, when only the digest of the root certificate is
-/// known.
-pub(crate) fn joiner(pin: [u8; 32], clock: &Clock) -> Result<QuicClientConfig, TlsError> {
+/// Builds a client configuration without a certificate, for joining or for calling a peer cluster.
+pub(crate) fn anonymous(
+    proof: &Proof,
+    protocol: Protocol,
+    clock: &Clock,
+) -> Result<QuicClientConfig, TlsError> {
     let mut config =
         rustls::ClientConfig::builder_with_details(provider(), Arc::new(WallClock(clock.clone())))
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(PinnedRoot { pin, provider: provider() }))
+            .with_custom_certificate_verifier(server_verifier(proof)?)
             .with_no_client_auth();
-    finish(&mut config, Protocol::Join);
+    finish(&mut config, protocol);
     Ok(QuicClientConfig::try_from(config)?)
 }
 
@@ -120,6 +134,15 @@ fn unix(now: Timestamp) -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_millis(now.0))
 }
 
+fn server_verifier(proof: &Proof) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
+    let roots = match proof {
+        Proof::Certificate(credentials) => roots(credentials)?,
+        Proof::PeerRoots(roots) => peer_roots(roots)?,
+        Proof::Pinned(pin) => return Ok(Arc::new(PinnedRoot { pin: *pin, provider: provider() })),
+    };
+    Ok(WebPkiServerVerifier::builder_with_provider(roots, provider()).build()?)
+}
+
 /// Verifies a server's certificate chain as the TLS handshake would.
 pub(crate) fn verify_server(
     proof: &Proof,
@@ -127,12 +150,7 @@ pub(crate) fn verify_server(
     chain: &[CertificateDer<'_>],
     now: Timestamp,
 ) -> Result<(), TlsError> {
-    let verifier: Arc<dyn ServerCertVerifier> = match proof {
-        Proof::Certificate(credentials) => {
-            WebPkiServerVerifier::builder_with_provider(roots(credentials)?, provider()).build()?
-        }
-        Proof::Pinned(pin) => Arc::new(PinnedRoot { pin: *pin, provider: provider() }),
-    };
+    let verifier = server_verifier(proof)?;
     let (first, rest) = chain.split_first().ok_or_else(|| Error::General("no certificate".into()))?;
     verifier.verify_server_cert(first, rest, &server_name(name)?, &[], unix(now))?;
     Ok(())
@@ -161,6 +179,11 @@ fn verify_with(
 /// Returns whether `chain` verifies against the roots in `own`.
 pub(crate) fn is_trusted(own: &Credentials, chain: &[CertificateDer<'_>], now: Timestamp) -> bool {
     verify_client(own, chain, now).is_ok()
+}
+
+/// Returns whether `chain` verifies against the roots of a peer cluster.
+pub(crate) fn is_trusted_by_peer(roots: &[Vec<u8>], chain: &[CertificateDer<'_>], now: Timestamp) -> bool {
+    peer_roots(roots).is_ok_and(|roots| verify_with(roots, chain, now).is_ok())
 }
 
 /// Returns whether `root` signed `certificate` directly.

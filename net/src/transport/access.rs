@@ -14,6 +14,10 @@ use crate::transport::STREAMS_MAX;
 /// `role` is `None` for a caller without a certificate.
 #[must_use]
 pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool {
+    if matches!(protocol, Protocol::Peer) {
+        // A peer has no role. Its connections are served by the `peer` module, not by this table.
+        return false;
+    }
     if matches!(kind, Kind::Hello) {
         // Every connection starts with a hello. Without a certificate, only joining is possible.
         return role.is_some() || matches!(protocol, Protocol::Join);
@@ -31,6 +35,8 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::Session
         | Kind::Attach
         | Kind::ContainerRecords
+        | Kind::Discovery
+        | Kind::Feed
         | Kind::Input
         | Kind::Image
         | Kind::ImageContent
@@ -47,11 +53,17 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::RaftSnapshot
         | Kind::Propose
         | Kind::ReadIndex
+        | Kind::SessionRenew
         | Kind::AddVoter
         | Kind::RemoveVoter
         | Kind::Engine
         | Kind::ContainerCall
         | Kind::History => matches!(role, Some(Role::Manager)),
+        Kind::PeerRedeem
+        | Kind::PeerAuthenticate
+        | Kind::PeerHeartbeat
+        | Kind::PeerExports
+        | Kind::PeerRequest => false,
         // These are frames within a session and cannot start an exchange.
         Kind::ToNode | Kind::FromNode | Kind::Routes => false,
     }
@@ -63,7 +75,7 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
 #[must_use]
 pub const fn is_answered_by_managers(protocol: Protocol) -> bool {
     match protocol {
-        Protocol::Join | Protocol::Raft | Protocol::Control | Protocol::Dispatch => true,
+        Protocol::Join | Protocol::Raft | Protocol::Control | Protocol::Dispatch | Protocol::Peer => true,
         Protocol::Gossip | Protocol::Mesh | Protocol::Overlay => false,
     }
 }
@@ -87,6 +99,10 @@ pub(crate) const CALL_RATE_WINDOW: Duration = Duration::from_secs(10);
 pub const fn calls_max(kind: Kind) -> Option<usize> {
     match kind {
         Kind::Renew | Kind::Stopping | Kind::Metrics => Some(20),
+        // Each stream carries many requests, which managers limit per client.
+        Kind::Discovery => Some(50),
+        // Each stream starts with the whole catalog.
+        Kind::Feed => Some(50),
         // Sent once per connection, and the number of connections is limited too.
         Kind::Reauthenticate => Some(500),
         Kind::Session | Kind::Attach | Kind::Image | Kind::ImageContent => Some(200),
@@ -151,6 +167,26 @@ pub const fn allowance(role: Option<Role>, protocol: Protocol) -> ConnectionLimi
     ConnectionLimits { streams, frame_bytes, unread_bytes }
 }
 
+/// The limits of an authenticated connection from a peer cluster. Each blocking query has a stream,
+/// and the largest request is a value of the key-value store.
+pub(crate) const PEER_LIMITS: ConnectionLimits =
+    ConnectionLimits { streams: 2_048, frame_bytes: 768 << 10, unread_bytes: Some(PEER_UNREAD_BYTES) };
+/// Maximum bytes that QUIC buffers at either end of a connection between clusters.
+pub(crate) const PEER_UNREAD_BYTES: u32 = 2 << 20;
+
+/// Returns the maximum sizes of the request and the response of an exchange between clusters, or
+/// `None` if a peer may not send `kind`.
+#[must_use]
+pub const fn peer_bytes_max(kind: Kind) -> Option<(usize, usize)> {
+    const SMALL: usize = allowance(None, Protocol::Peer).frame_bytes;
+    match kind {
+        Kind::PeerRedeem | Kind::PeerAuthenticate | Kind::PeerHeartbeat => Some((SMALL, SMALL)),
+        Kind::PeerExports => Some((0, 4 << 20)),
+        Kind::PeerRequest => Some((PEER_LIMITS.frame_bytes, 4 << 20)),
+        _ => None,
+    }
+}
+
 /// Maximum bytes that QUIC buffers at either end of a gossip connection.
 pub(crate) const GOSSIP_UNREAD_BYTES: u32 = 512 << 10;
 
@@ -193,6 +229,19 @@ mod tests {
                     allowed(None, protocol, *kind),
                     open,
                     "an anonymous peer should only be able to join ({kind:?} on {protocol:?})"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn members_and_peer_clusters_share_no_message_kind() {
+        for kind in Kind::ALL {
+            assert_eq!(peer_bytes_max(*kind).is_some(), kind.protocol() == Protocol::Peer, "{kind:?}");
+            for role in [None, Some(Role::Worker), Some(Role::Manager)] {
+                assert!(
+                    !allowed(role, Protocol::Peer, *kind),
+                    "{role:?} should not be able to send {kind:?}"
                 );
             }
         }

@@ -5,6 +5,7 @@ pub mod access;
 pub(crate) mod arrivals;
 pub(crate) mod endpoint;
 pub(crate) mod frame;
+pub mod peer;
 pub(crate) mod pool;
 pub(crate) mod quic;
 pub mod relay;
@@ -60,6 +61,9 @@ pub enum Proof {
     Certificate(Arc<Credentials>),
     /// Presents no certificate and requires the server's root certificate to have this digest.
     Pinned([u8; 32]),
+    /// Presents no certificate and verifies the server against only these roots of a peer cluster,
+    /// in DER format.
+    PeerRoots(Vec<Vec<u8>>),
 }
 
 /// Maximum number of open streams per side of a connection. Further opens wait. The mesh uses one

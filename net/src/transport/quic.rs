@@ -159,6 +159,11 @@ fn client_config(
             config
         }
         Protocol::Raft | Protocol::Control => transport(IDLE_TIMEOUT, Some(KEEP_ALIVE), Congestion::Standard),
+        Protocol::Peer => {
+            let mut config = transport(IDLE_TIMEOUT, None, Congestion::Standard);
+            config.receive_window(VarInt::from_u32(access::PEER_UNREAD_BYTES));
+            config
+        }
         Protocol::Mesh if window == Window::Small => {
             let mut config = transport(IDLE_TIMEOUT, Some(KEEP_ALIVE), Congestion::Standard);
             config.stream_receive_window(VarInt::from_u32(SMALL_STREAM_BYTES));
@@ -216,7 +221,7 @@ impl Quic {
         let unreachable = |error: &dyn std::fmt::Display| CallError::Unreachable(error.to_string());
         let crypto = match &dial.proof {
             Proof::Certificate(credentials) => tls::client(credentials, dial.protocol, &self.clock),
-            Proof::Pinned(pin) => tls::joiner(*pin, &self.clock),
+            Proof::Pinned(_) | Proof::PeerRoots(_) => tls::anonymous(&dial.proof, dial.protocol, &self.clock),
         };
         // The leader also has a session with itself, which needs no frequent liveness checks.
         let is_own = match (&dial.proof, dial.expected) {

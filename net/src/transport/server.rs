@@ -22,6 +22,7 @@ use crate::pki::manager_keys::KeyCheck;
 use crate::transport::access;
 use crate::transport::endpoint::EndpointState;
 use crate::transport::frame::{Frame, FrameReceiver, FrameSender};
+use crate::transport::peer::PeerConnection;
 use crate::transport::pool::Opened;
 use crate::transport::stats::count;
 use crate::transport::{Connection, IncomingConnection, PresentedCertificate, Stream, Tx};
@@ -96,6 +97,13 @@ pub trait Handler: Send + Sync + 'static {
         rx: FrameReceiver,
     ) -> BoxFuture<'static, ()>;
 
+    /// Authenticates a connection from another cluster. The connection counts as unauthenticated
+    /// until the future completes, and the future has a time limit. To serve the connection, the
+    /// handler must move it to another task. Dropping it closes it.
+    fn peer(&self, _connection: PeerConnection) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
     /// Checks whether `key` belongs to the manager `node`. Called before sending a request that
     /// only managers may respond to, and for incoming connections between managers.
     fn check_manager(&self, _node: NodeId, _key: &KeyDigest) -> KeyCheck {
@@ -133,6 +141,7 @@ pub(crate) const fn is_stream(kind: Kind) -> bool {
             | Kind::Image
             | Kind::ImageContent
             | Kind::ContainerCall
+            | Kind::Discovery
     )
 }
 
@@ -165,7 +174,18 @@ async fn serve(inner: Arc<EndpointState>, incoming: IncomingConnection) {
         met = authenticate(&inner, incoming) => met,
         () = ticket.evicted() => return count(&inner.counters.shed_callers_total),
     };
-    let Some((connection, protocol, caller)) = met else { return };
+    let (connection, protocol, caller) = match met {
+        None => return,
+        Some(Accepted::Node(connection, protocol, caller)) => (connection, protocol, caller),
+        Some(Accepted::PeerCluster(connection)) => {
+            return tokio::select! {
+                biased;
+                () = inner.handler.peer(connection) => {}
+                () = tokio::time::sleep(ANONYMOUS_LIFETIME_MAX) => {}
+                () = ticket.evicted() => {}
+            };
+        }
+    };
     // A caller without a certificate keeps its admission ticket and still counts as
     // unauthenticated.
     let ticket = match caller.role() {
@@ -222,11 +242,16 @@ async fn serve(inner: Arc<EndpointState>, incoming: IncomingConnection) {
     connection.close(close::DONE, why);
 }
 
+enum Accepted {
+    /// A member, or a node that wants to join.
+    Node(Arc<dyn Connection>, Protocol, Caller),
+    /// A caller that claims to be another cluster. It never becomes a [`Caller`], so it cannot reach
+    /// the handlers for members.
+    PeerCluster(PeerConnection),
+}
+
 /// Completes the TLS handshake, then identifies and authorizes the peer.
-async fn authenticate(
-    inner: &EndpointState,
-    incoming: IncomingConnection,
-) -> Option<(Arc<dyn Connection>, Protocol, Caller)> {
+async fn authenticate(inner: &EndpointState, incoming: IncomingConnection) -> Option<Accepted> {
     let handshake = tokio::time::timeout(HELLO_TIMEOUT, incoming.handshake).await;
     let connection = match handshake.unwrap_or_else(|_| Err("timed out".into())) {
         Ok(connection) => connection,
@@ -241,6 +266,9 @@ async fn authenticate(
         connection.close(close::NOT_ALLOWED, "unknown protocol");
         return None;
     };
+    if protocol == Protocol::Peer && connection.presented() == PresentedCertificate::Nothing {
+        return Some(Accepted::PeerCluster(PeerConnection::new(connection)));
+    }
     let (identity, addr) = (identity_of(&*connection), connection.remote());
     let mut caller = Caller { identity, key: key_of(&*connection), addr, version: ShoalVersion::EARLIEST };
     if let Err((code, why)) = admit(inner, &*connection, protocol, &mut caller).await {
@@ -251,7 +279,7 @@ async fn authenticate(
         connection.close(code, why);
         return None;
     }
-    Some((connection, protocol, caller))
+    Some(Accepted::Node(connection, protocol, caller))
 }
 
 /// Reads the request frame that starts a stream, or returns `None` on failure or timeout. A request

@@ -3,7 +3,8 @@
 /// A protocol between nodes. Each protocol uses separate connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Protocol {
-    /// Joining and certificate renewal. The only protocol open to callers without a certificate.
+    /// Joining and certificate renewal. The only protocol between members that is open to callers
+    /// without a certificate.
     Join,
     /// Consensus between managers.
     Raft,
@@ -17,11 +18,22 @@ pub enum Protocol {
     Mesh,
     /// Overlay network packets.
     Overlay,
+    /// Requests from the managers of another cluster. They present no client certificate, and no
+    /// member may use this protocol.
+    Peer,
 }
 
 impl Protocol {
-    pub const ALL: [Self; 7] =
-        [Self::Join, Self::Raft, Self::Control, Self::Dispatch, Self::Gossip, Self::Mesh, Self::Overlay];
+    pub const ALL: [Self; 8] = [
+        Self::Join,
+        Self::Raft,
+        Self::Control,
+        Self::Dispatch,
+        Self::Gossip,
+        Self::Mesh,
+        Self::Overlay,
+        Self::Peer,
+    ];
 
     /// Returns the ALPN names, which include the major version, newest first.
     #[must_use]
@@ -34,6 +46,7 @@ impl Protocol {
             Self::Gossip => &["shoal-gossip/1"],
             Self::Mesh => &["shoal-mesh/1"],
             Self::Overlay => &["shoal-overlay/1"],
+            Self::Peer => &["shoal-peer/1"],
         }
     }
 
@@ -100,6 +113,9 @@ kinds! {
     AddVoter = 34 in Control,
     /// `v1::MembershipRequest` → `v1::MembershipResponse`. Removes a manager from the Raft voters.
     RemoveVoter = 35 in Control,
+    /// `v1::SessionRenewRequest` → `v1::SessionRenewResponse`. Renews a session of the key-value
+    /// store on the leader.
+    SessionRenew = 39 in Control,
     /// A node's session with the leader. The stream starts with `v1::SessionRequest`, followed by
     /// `v1::ToNode` frames from the leader and `v1::FromNode` frames from the node.
     Session = 48 in Dispatch,
@@ -133,6 +149,12 @@ kinds! {
     /// `v1::RecordsRequest` → `v1::RecordsResponse`. Lists the caller's cluster containers, or
     /// reports their state. Served by any manager.
     ContainerRecords = 61 in Dispatch,
+    /// A stream of catalog and key-value requests. After the empty first frame, the caller sends
+    /// `v1::DiscoveryCall` frames and receives `v1::DiscoveryReply` frames. Served by any manager.
+    Discovery = 62 in Dispatch,
+    /// `v1::FeedRequest` → a stream of `v1::FeedUpdate`. Keeps a node's copy of the catalog up to
+    /// date. Served by any manager.
+    Feed = 63 in Dispatch,
     /// A stream or datagram that carries a message of the `chitchat` gossip library.
     Gossip = 64 in Gossip,
     /// `v1::LivenessChallenge` → `v1::NodeSignature`. Checks that a node is alive. Since version
@@ -155,6 +177,19 @@ kinds! {
     /// A one-way stream of overlay packets. Each has a `u32` length prefix, followed by its virtio
     /// header and the IP packet.
     Packets = 96 in Overlay,
+    /// `v1::RedeemRequest` → `v1::RedeemResponse`. Creates a peering with a token. It is the only
+    /// exchange on its connection.
+    PeerRedeem = 112 in Peer,
+    /// `v1::NodeSignature` → `v1::AuthenticateResponse`. Proves that the caller is a manager of a
+    /// peer. It must precede the following kinds.
+    PeerAuthenticate = 113 in Peer,
+    /// `v1::PeerHeartbeat` → `v1::PeerHeartbeat`. Exchanges the roots and managers of both clusters.
+    PeerHeartbeat = 114 in Peer,
+    /// `()` → a stream of `v1::ExportUpdate`. Subscribes to the services exported to the caller.
+    PeerExports = 115 in Peer,
+    /// `v1::PeerRequest` → `v1::PeerResponse`. Reads or writes exported services and keys. Ending
+    /// the stream cancels the request.
+    PeerRequest = 116 in Peer,
 }
 
 #[cfg(test)]

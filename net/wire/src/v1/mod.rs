@@ -3,22 +3,31 @@
 mod attach;
 mod containers;
 mod control;
+mod discovery;
 mod dispatch;
+mod feed;
 mod input;
 mod join;
 mod mesh;
 mod metrics;
+mod peer;
 
 pub use attach::{AttachRequest, AttachResponse};
 pub use containers::{ContainerCall, ContainerReply, CreateCall, RecordsRequest, RecordsResponse};
 pub use control::{
     MembershipRequest, MembershipResponse, Outcome, ProposeRequest, ProposeResponse, ReadIndexResponse,
+    SessionRenewRequest, SessionRenewResponse,
 };
+pub use discovery::{DiscoveryCall, DiscoveryReply};
 pub use dispatch::{
     Assignments, FromNode, Instance, LivenessChallenge, ManagerAddr, NodeSignature, SessionReply,
     SessionRequest, TaskReport, TaskUpdate, ToNode, UpdateScope,
 };
+pub use feed::{FeedRequest, FeedUpdate};
 pub use input::{InputRequest, InputResponse};
 pub use join::{Hello, JoinRejection, JoinRequest, JoinResponse, Joined, RenewRequest};
 pub use mesh::{ConnectRequest, PeerStatus, WakeRequest, WakeResponse, connect_status};
 pub use metrics::{NodeMetrics, Plot};
+pub use peer::{
+    AuthenticateResponse, ExportUpdate, PeerHeartbeat, PeerRequest, PeerResponse, RedeemRequest, RedeemResponse,
+};

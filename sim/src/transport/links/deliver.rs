@@ -206,13 +206,13 @@ impl State {
         let expected = dial.expected;
         self.verify(&dial.proof, expected, &server, client_now).map_err(Some)?;
         let client = match &dial.proof {
-            Proof::Pinned(_) => Ok(()),
+            Proof::Pinned(_) | Proof::PeerRoots(_) => Ok(()),
             Proof::Certificate(client) => self.verify_caller(&server, client, server_now),
         };
         let state = self.connections.get_mut(&connection).ok_or(None)?;
         state.ends[0].presented = PresentedCertificate::Identity(*server.identity());
         state.ends[1].presented = match &dial.proof {
-            Proof::Pinned(_) => PresentedCertificate::Nothing,
+            Proof::Pinned(_) | Proof::PeerRoots(_) => PresentedCertificate::Nothing,
             Proof::Certificate(client) => PresentedCertificate::Identity(*client.identity()),
         };
         state.ends[0].certificates = Some(server.certificates().to_vec());
@@ -237,6 +237,7 @@ impl State {
         let root = match proof {
             Proof::Certificate(credentials) => credentials.root().to_vec(),
             Proof::Pinned(pin) => pin.to_vec(),
+            Proof::PeerRoots(roots) => roots.concat(),
         };
         let key = ([root, expected.name().into_bytes()].concat(), server.certificates().to_vec());
         self.remember(key, || verify_server(proof, expected, server, now))
