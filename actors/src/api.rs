@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use shoal_core::attach::AttachRequest;
+use shoal_core::auth::Grants;
 use shoal_core::metrics::{MetricsCache, Plot, Point};
 use shoal_core::model::{
     Attachment, Availability, ClusterContainer, ClusterId, ClusterSpec, ClusterVolume, CreateRequest,
@@ -13,9 +14,11 @@ use shoal_core::model::{
 };
 use shoal_core::store::{ApplyError, Command, Event, State};
 use shoal_net::mesh::MeshStats;
+use shoal_net::pki::peer::PeerToken;
 use tokio::sync::broadcast;
 
 use crate::engine::EngineConnection;
+use crate::peering::PeerStatus;
 
 /// This node's cluster membership state, using Docker's terms.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -228,6 +231,16 @@ pub trait NodeApi: Send + Sync + 'static {
     /// Looks up an image name in the engine of `node`, or in the managers' engines if `node` is
     /// `None`.
     async fn find_image(&self, name: &str, node: Option<NodeId>) -> Result<Option<EngineImage>, ApiError>;
+
+    /// Redeems a peering token at its issuer and adds the issuer as a peer with these exports.
+    /// `None` keeps the exports of an existing peer.
+    async fn add_peer(&self, _token: PeerToken, _exports: Option<Arc<Grants>>) -> Result<(), ApiError> {
+        Err(ApiError::NotManager)
+    }
+    /// Returns this manager's view of the peer datacenters.
+    fn peer_statuses(&self) -> Vec<PeerStatus> {
+        Vec::new()
+    }
 
     fn leader(&self) -> Option<NodeId>;
     /// Returns this node's routing mesh ports and their traffic statistics.

@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use shoal_core::attach::AttachRequest;
+use shoal_core::auth::Grants;
 use shoal_core::metrics::{MetricsCache, Plot, Point};
 use shoal_core::model::{
     Attachment, ClusterContainer, ClusterVolume, CreateRequest, EngineImage, NodeId, ServiceId, UnlockKey,
 };
 use shoal_core::store::{Command, State};
 use shoal_net::mesh::MeshStats;
+use shoal_net::pki::peer::PeerToken;
 use shoal_net::transport::Window;
 
 use super::relocation::resolve_all;
@@ -22,6 +24,7 @@ use crate::api::{
 };
 use crate::autoscaler::{self, Destinations};
 use crate::engine::EngineConnection;
+use crate::peering::PeerStatus;
 
 const READ_FRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -141,6 +144,15 @@ impl NodeApi for Node {
             Some(node) => Ok(member.inspect_image(node, name).await?.map(|found| found.image)),
             None => Ok(member.find_on_managers(name).await),
         }
+    }
+
+    async fn add_peer(&self, token: PeerToken, exports: Option<Arc<Grants>>) -> Result<(), ApiError> {
+        let peering = self.require_manager()?.peering.clone();
+        self.on_actor_thread(async move { peering.add(token, exports).await }).await
+    }
+
+    fn peer_statuses(&self) -> Vec<PeerStatus> {
+        self.manager().map(|manager| manager.peering.statuses()).unwrap_or_default()
     }
 
     fn leader(&self) -> Option<NodeId> {
