@@ -1,0 +1,177 @@
+//! `/shoal/v1/peers`: peering with other datacenters.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use shoal_actors::peering::PeerStatus;
+use shoal_api_types::v1;
+use shoal_core::auth::Grants;
+use shoal_core::peering::{self, Invitation, PeerWrite, PeeringError, Profile};
+use shoal_core::store::{ObjectId, State, Write};
+use shoal_core::{catalog, units};
+use shoal_net::pki::peer::{ParsePeerTokenError, PeerToken, secret_digest};
+
+use crate::body::{self, HttpResponse};
+use crate::clock;
+use crate::context::Context;
+use crate::decode::decode;
+use crate::error::HttpError;
+
+const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
+const TOKEN_LIFETIMES: std::ops::RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(7 * 24 * 3600);
+
+impl From<PeeringError> for HttpError {
+    fn from(error: PeeringError) -> Self {
+        match error {
+            PeeringError::NotFound(_) => Self::not_found(error.to_string()),
+            _ => Self::conflict(error.to_string()),
+        }
+    }
+}
+
+/// `GET /shoal/v1/peers`
+pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    let (peers, statuses) = (snapshot.state.peers(), context.api.peer_statuses());
+    let names: BTreeSet<&str> = peers.names().chain(peers.invitations().map(|it| &*it.name)).collect();
+    let json = |name| peer_json(&snapshot.state, &statuses, name);
+    let peers: Vec<_> = names.into_iter().filter_map(json).collect();
+    Ok(snapshot.mark(body::json(StatusCode::OK, &peers)))
+}
+
+/// `GET /shoal/v1/peers/{name}`
+pub(crate) async fn inspect(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    let peer = peer_json(&snapshot.state, &context.api.peer_statuses(), name);
+    let peer = peer.ok_or_else(|| PeeringError::NotFound(name.to_owned()))?;
+    Ok(snapshot.mark(body::json(StatusCode::OK, &peer)))
+}
+
+/// `POST /shoal/v1/peers/{name}/token`
+pub(crate) async fn create_token(
+    context: &Context,
+    name: &str,
+    bytes: &[u8],
+) -> Result<HttpResponse, HttpError> {
+    let request: v1::PeerTokenRequest = decode(bytes, "")?;
+    let exports = request.exports.as_deref().map(parse_exports).transpose()?;
+    let lifetime = request.expires_in.as_deref().map_or(Ok(TOKEN_LIFETIME), parse_lifetime)?;
+    let state = context.read().await?.state;
+    let datacenter = catalog::datacenter(&state);
+    if !catalog::is_datacenter_name(name) {
+        return Err(HttpError::invalid(format!(
+            "invalid datacenter name {name:?}: expected the value of the other cluster's label shoal.datacenter"
+        )));
+    }
+    if name == datacenter {
+        return Err(HttpError::conflict(format!(
+            "this cluster is also named {name}: change the label shoal.datacenter of one cluster"
+        )));
+    }
+    let token = Profile::of(&state).and_then(|profile| PeerToken::generate(datacenter, &profile));
+    let token = token.ok_or_else(|| HttpError::internal("failed to generate a peering token"))?;
+    let description = format!("created a peering token for {name}{}", describe(exports.as_deref()));
+    let expires_at = clock::now().plus(lifetime);
+    let invitation =
+        Invitation { name: name.to_owned(), digest: secret_digest(&token.secret), exports, expires_at };
+    commit(context, PeerWrite::Invite(invitation), description).await?;
+    let response = v1::PeerTokenResponse {
+        token: token.reveal(),
+        datacenter: datacenter.to_owned(),
+        expires_at: clock::text(expires_at),
+    };
+    Ok(body::json(StatusCode::OK, &response))
+}
+
+/// `POST /shoal/v1/peers/{name}`
+pub(crate) async fn add(context: &Context, name: &str, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
+    let request: v1::AddPeerRequest = decode(bytes, "")?;
+    let exports = request.exports.as_deref().map(parse_exports).transpose()?;
+    let token: Result<PeerToken, ParsePeerTokenError> = request.token.unwrap_or_default().trim().parse();
+    let token = token.map_err(|error| HttpError::field("Token", error.to_string()))?;
+    // The issuer chooses the name in the token. Without this check, it could take over the exports
+    // and the failover traffic of another peer.
+    if token.datacenter != name {
+        let problem = format!("the token was issued by datacenter {}, not {name:?}", token.datacenter);
+        return Err(HttpError::field("Token", problem));
+    }
+    let description = format!("added peer {name}{}", describe(exports.as_deref()));
+    context.api.add_peer(token, exports).await?;
+    context.record_audit_entry(ObjectId::Cluster, description).await;
+    inspect(context, name).await
+}
+
+/// `POST /shoal/v1/peers/{name}/exports`
+pub(crate) async fn set_exports(
+    context: &Context,
+    name: &str,
+    bytes: &[u8],
+) -> Result<HttpResponse, HttpError> {
+    let request: v1::PeerExportsRequest = decode(bytes, "")?;
+    let missing = || HttpError::field("Exports", "missing value: expected a list of grants");
+    let exports = parse_exports(&request.exports.ok_or_else(missing)?)?;
+    let description = format!("changed peer {name}{}", describe(Some(&exports)));
+    commit(context, PeerWrite::Export { name: name.to_owned(), exports }, description).await?;
+    inspect(context, name).await
+}
+
+/// `DELETE /shoal/v1/peers/{name}`
+pub(crate) async fn remove(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+    commit(context, PeerWrite::Remove(name.to_owned()), format!("removed peer {name}")).await?;
+    Ok(body::json(StatusCode::OK, &serde_json::Map::new()))
+}
+
+async fn commit(context: &Context, write: PeerWrite, description: String) -> Result<(), HttpError> {
+    // Even a rejected write would prevent a downgrade of the cluster.
+    context.read().await?.state.peers().check(&write, clock::now())?;
+    context.propose_described(Write::Peer(Box::new(write)), ObjectId::Cluster, description).await
+}
+
+fn parse_exports(grants: &[String]) -> Result<Arc<Grants>, HttpError> {
+    let exports = grants.join(",").parse::<Grants>();
+    let exports = exports.and_then(|exports| peering::check_exports(&exports).map(|()| Arc::new(exports)));
+    exports.map_err(|problem| HttpError::field("Exports", problem))
+}
+
+fn parse_lifetime(text: &str) -> Result<Duration, HttpError> {
+    let lifetime = units::parse_duration(text).filter(|lifetime| TOKEN_LIFETIMES.contains(lifetime));
+    lifetime.ok_or_else(|| {
+        HttpError::field("ExpiresIn", format!("invalid duration {text:?}: expected 1s to 168h"))
+    })
+}
+
+fn describe(exports: Option<&Grants>) -> String {
+    match exports {
+        None => String::new(),
+        Some(exports) if exports.0.is_empty() => ", exporting nothing".into(),
+        Some(exports) => format!(", exporting {exports}"),
+    }
+}
+
+/// Describes a peer or an unexpired token. Returns `None` if there is neither.
+fn peer_json(state: &State, statuses: &[PeerStatus], name: &str) -> Option<v1::PeerDatacenter> {
+    let texts = |exports: &Arc<Grants>| exports.0.iter().map(ToString::to_string).collect();
+    let token = state.peers().invitations().find(|it| it.name == name && clock::now() < it.expires_at);
+    let pending = v1::PeerDatacenter {
+        name: name.to_owned(),
+        state: "pending".into(),
+        exports: token.and_then(|token| token.exports.as_ref()).map(texts).unwrap_or_default(),
+        token_expires_at: token.map(|token| clock::text(token.expires_at)),
+        ..v1::PeerDatacenter::default()
+    };
+    let Some(peer) = state.peers().get(name) else { return token.map(|_| pending) };
+    let status = statuses.iter().find(|status| status.name == name).cloned().unwrap_or_default();
+    Some(v1::PeerDatacenter {
+        cluster_id: peer.profile.cluster_id.to_string(),
+        state: if status.is_alive { "connected" } else { "unreachable" }.into(),
+        message: if status.is_alive { String::new() } else { status.contact.error },
+        round_trip_ms: status.contact.connected.map(|(_, time)| time.as_secs_f64() * 1e3),
+        managers: peer.profile.addrs().map(|addr| addr.to_string()).collect(),
+        exports: texts(&peer.exports),
+        imported_services: status.imported_services,
+        ..pending
+    })
+}
