@@ -41,6 +41,7 @@ pub mod dispatcher;
 pub mod dns;
 pub mod dry_run;
 pub mod failure_policy;
+pub mod feed;
 pub mod heal;
 pub mod image;
 pub mod injected_bugs;

@@ -3,6 +3,7 @@
 //! Names are scoped to networks, and a container sees only the names in its own networks. Queries
 //! for other names are forwarded to upstream DNS servers.
 
+mod consul;
 mod local;
 mod parse;
 mod response;
@@ -10,6 +11,8 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+pub use consul::{ConsulAnswer, ConsulQuery, ConsulTarget, ConsulZone};
 pub use local::ContainerResolver;
+pub(crate) use parse::is_host_name;
 pub use response::{Answer, QueryKind, SrvTarget};
 pub use table::{NameTable, Scope};

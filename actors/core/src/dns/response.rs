@@ -25,6 +25,8 @@ pub enum QueryKind {
     Srv,
     /// Reverse lookup of an address.
     Ptr,
+    /// The start of a zone. Only `.consul` has one.
+    Soa,
     /// All available records.
     Any,
     /// Any other type. Shoal has no such records.
@@ -32,12 +34,12 @@ pub enum QueryKind {
 }
 
 impl QueryKind {
-    fn matches_family(self, address: &IpAddr) -> bool {
+    pub(super) fn matches_family(self, address: &IpAddr) -> bool {
         match self {
             Self::A => address.is_ipv4(),
             Self::Aaaa => address.is_ipv6(),
             Self::Any => true,
-            Self::Srv | Self::Ptr | Self::Other => false,
+            Self::Srv | Self::Ptr | Self::Soa | Self::Other => false,
         }
     }
 }
@@ -178,7 +180,7 @@ fn addresses(backend: &Backend, network: NetworkId) -> impl Iterator<Item = &IpA
 }
 
 /// Rotates `all` by `turn` for round-robin, then truncates it to `most` items.
-fn rotate_and_truncate<T>(all: &mut Vec<T>, turn: u64, most: usize) {
+pub(super) fn rotate_and_truncate<T>(all: &mut Vec<T>, turn: u64, most: usize) {
     if let Some(first) = turn.checked_rem(all.len() as u64) {
         all.rotate_left(usize::try_from(first).unwrap_or_default());
     }
@@ -196,7 +198,7 @@ impl NameTable {
         if let Some(found) = self.find(scope, &name) {
             return match kind {
                 QueryKind::A | QueryKind::Aaaa | QueryKind::Any => found.addresses(scope, kind, turn),
-                QueryKind::Srv | QueryKind::Ptr | QueryKind::Other => Answer::Empty,
+                QueryKind::Srv | QueryKind::Ptr | QueryKind::Soa | QueryKind::Other => Answer::Empty,
             };
         }
         let Some(port) = PortName::of(&name) else { return Answer::NotClusterName };
@@ -209,6 +211,16 @@ impl NameTable {
             }
             Some(Some(_)) => Answer::Empty,
         }
+    }
+
+    /// Returns the addresses of `name` in a network. For a service, they include those of its tasks.
+    #[must_use]
+    pub fn lookup(&self, network: NetworkId, name: &str) -> Vec<IpAddr> {
+        let addresses = |name: &str| match self.answer(&Scope::one(network), name, QueryKind::Any, 0) {
+            Answer::Addresses(addresses) => addresses,
+            _ => Vec::new(),
+        };
+        [addresses(&format!("tasks.{name}")), addresses(name)].concat()
     }
 
     /// Returns the service or standalone container that owns `name` in `scope`. Task names belong

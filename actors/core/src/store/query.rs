@@ -272,6 +272,16 @@ impl State {
         self.networks.values()
     }
 
+    /// Returns whether no network was written between the two states, in constant time.
+    pub(crate) fn shares_networks(&self, other: &Self) -> bool {
+        self.networks.ptr_eq(&other.networks)
+    }
+
+    /// Returns whether no service was written between the two states, in constant time.
+    pub(crate) fn shares_services(&self, other: &Self) -> bool {
+        self.services.ptr_eq(&other.services)
+    }
+
     #[must_use]
     pub fn attachment(&self, id: AttachmentId) -> Option<&Arc<Attachment>> {
         self.attachments.get(&id)

@@ -1,0 +1,167 @@
+use std::time::Duration;
+
+use super::*;
+use crate::discovery::Mutation;
+use crate::feed::checks::WRITES_MAX;
+
+/// A runner on node 1, whose probes return `result` and whose writes go to a real catalog.
+struct Harness {
+    lab: Lab,
+    runner: CheckRunner,
+    now: Duration,
+    result: CheckStatus,
+    has_quorum: bool,
+    probes: usize,
+    writes: usize,
+}
+
+fn status(health: Health, output: &str) -> CheckStatus {
+    CheckStatus { health, output: output.into() }
+}
+
+impl Harness {
+    fn new(kind: CheckKind, deregister_after: Option<Duration>) -> Self {
+        let mut harness = Self {
+            lab: Lab::new(),
+            runner: CheckRunner::default(),
+            now: Duration::ZERO,
+            result: status(Health::Passing, "ok"),
+            has_quorum: true,
+            probes: 0,
+            writes: 0,
+        };
+        let checks = vec![CheckSpec { kind, deregister_after, ..CheckSpec::default() }];
+        harness.client(&Mutation::AgentRegister(registration(Some(definition("web", "web", "")), checks)));
+        harness
+    }
+
+    fn client(&mut self, mutation: &Mutation) {
+        self.lab.allow(&operator(1), mutation);
+        self.feed();
+    }
+
+    fn feed(&mut self) {
+        self.runner.set_checks(view_of(&self.lab, &Imports::new()).checks(node_id(1)), self.now);
+    }
+
+    fn pass(&mut self) {
+        self.client(&update("service:web", Health::Passing));
+        self.runner.refresh("service:web", Some(status(Health::Passing, "")), self.now);
+    }
+
+    fn perform(&mut self, action: CheckAction) {
+        match action {
+            CheckAction::Probe(id, _) => {
+                self.probes += 1;
+                self.runner.probed(&id, self.result.clone(), self.now);
+            }
+            CheckAction::Write(id, mutation) => {
+                self.writes += 1;
+                if self.has_quorum {
+                    self.lab.allow(&runner(1), &mutation);
+                }
+                self.runner.written(&id, self.has_quorum, self.now);
+                self.feed();
+            }
+        }
+    }
+
+    /// Lets time pass, and returns the health of the instance.
+    fn wait(&mut self, seconds: u64) -> Option<Health> {
+        let end = self.now + Duration::from_secs(seconds);
+        while let Some(at) = self.runner.next_poll_at().filter(|at| *at <= end) {
+            self.now = self.now.max(at);
+            self.runner.poll(self.now).into_iter().for_each(|action| self.perform(action));
+        }
+        self.now = end;
+        self.lab.health("web").pop()
+    }
+}
+
+fn probe() -> CheckKind {
+    http("http://127.0.0.1/")
+}
+
+#[test]
+fn only_changed_probe_results_are_written() {
+    let mut harness = Harness::new(probe(), None);
+    assert_eq!((harness.wait(50), harness.probes, harness.writes), (Some(Health::Passing), 11, 1));
+    harness.result = status(Health::Critical, "refused");
+    assert_eq!((harness.wait(5), harness.writes), (Some(Health::Critical), 2));
+    harness.result = status(Health::Critical, "timeout");
+    assert_eq!((harness.wait(59), harness.writes), (Some(Health::Critical), 2));
+    assert_eq!((harness.wait(100), harness.writes), (Some(Health::Critical), 3));
+}
+
+#[test]
+fn failed_write_is_retried_with_backoff() {
+    let mut harness = Harness::new(probe(), None);
+    harness.has_quorum = false;
+    assert_eq!((harness.wait(20), harness.writes), (Some(Health::Critical), 7));
+    harness.has_quorum = true;
+    assert_eq!(harness.wait(4), Some(Health::Passing));
+}
+
+#[test]
+fn ttl_expires_only_without_refreshes() {
+    let mut harness = Harness::new(ttl(), None);
+    for _ in 0..5 {
+        harness.pass();
+        assert_eq!((harness.wait(29), harness.writes), (Some(Health::Passing), 0));
+    }
+    assert_eq!((harness.wait(1), harness.writes), (Some(Health::Critical), 1));
+    assert_eq!(harness.runner.next_poll_at(), None);
+}
+
+#[test]
+fn refresh_is_restored_after_an_expiry_has_overtaken_it() {
+    let mut harness = Harness::new(ttl(), None);
+    harness.pass();
+    harness.now += Duration::from_secs(30);
+    let expiry = harness.runner.poll(harness.now).remove(0);
+    harness.pass();
+    harness.perform(expiry);
+    assert_eq!([harness.wait(0), harness.wait(1)], [Some(Health::Critical), Some(Health::Passing)]);
+}
+
+#[test]
+fn ttl_does_not_expire_while_the_client_retries_without_quorum() {
+    let mut harness = Harness::new(ttl(), None);
+    harness.pass();
+    for _ in 0..5 {
+        assert_eq!(harness.wait(20), Some(Health::Passing));
+        harness.runner.refresh("service:web", None, harness.now);
+    }
+    assert_eq!(harness.wait(30), Some(Health::Critical));
+}
+
+#[test]
+fn instance_is_removed_after_being_critical_without_interruption() {
+    let mut harness = Harness::new(probe(), Some(Duration::from_secs(60)));
+    for (health, seconds) in [(Health::Critical, 50), (Health::Warning, 5), (Health::Critical, 64)] {
+        harness.result = status(health, "");
+        assert_eq!(harness.wait(seconds), Some(health));
+    }
+    assert_eq!(harness.wait(1), None);
+}
+
+#[test]
+fn result_of_a_replaced_definition_is_ignored() {
+    let mut harness = Harness::new(probe(), None);
+    let outdated = harness.runner.poll(harness.now).remove(0);
+    harness.client(&agent("web", "web", "", vec![http("http://127.0.0.1/new")]));
+    harness.perform(outdated);
+    assert!(matches!(harness.runner.poll(harness.now)[..], [CheckAction::Probe(..)]));
+}
+
+#[test]
+fn concurrent_writes_are_limited() {
+    let mut harness = Harness::new(ttl(), None);
+    harness.client(&agent("db", "db", "", vec![ttl(); 2 * WRITES_MAX]));
+    harness.now += Duration::from_secs(30);
+    let first = harness.runner.poll(harness.now);
+    assert_eq!((first.len(), harness.runner.next_poll_at()), (WRITES_MAX, None));
+    first.into_iter().for_each(|action| harness.perform(action));
+    harness.wait(0);
+    assert_eq!(harness.writes, 2 * WRITES_MAX + 1);
+}
