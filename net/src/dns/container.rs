@@ -68,12 +68,13 @@ impl Interception {
         let (udp, tcp, rules) = namespace.enter(|| {
             let _inside = runtime.enter();
             let at = SocketAddr::from((SERVER, 0));
-            let (udp, tcp) = (listen::bind_udp(at)?, listen::bind_tcp(at)?);
+            let (udp, tcp) = (listen::bind_udp(at)?, crate::bind_tcp(at)?);
             let rules = redirect::install(udp.local_addr()?.port(), tcp.local_addr()?.port())?;
             Ok((udp, tcp, rules))
         })?;
         let namespace = Some(Arc::new(namespace));
-        let listen_address = ListenAddress { address: SERVER.into(), network: None, namespace };
+        let listen_address =
+            ListenAddress { address: SERVER.into(), network: None, namespace, is_consul_only: false };
         let task = runtime.spawn(listen::serve_sockets(shared, listen_address, udp, tcp)).abort_handle();
         Ok(Self { path: path.to_owned(), rules: Some(rules), task })
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::model::NetworkInfo;
-use socket2::{Domain, Socket, Type};
+use socket2::Type;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinSet};
@@ -17,8 +17,8 @@ use tokio::time::timeout;
 use super::forward::{forward, read_message, write_message};
 use super::stats::{AddressStats, count};
 use super::{ListenAddress, Shared, Step, Transport};
+use crate::host::bind::{bind_tcp, socket};
 
-const BACKLOG: i32 = 256;
 /// Initial and maximum delay between attempts to bind an address.
 const BIND_RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(15));
 /// Pause after a failed accept or receive, so that the loop does not spin.
@@ -39,12 +39,33 @@ pub(super) struct Listeners {
     gateway_port: u16,
     outside: Option<(IpAddr, u16)>,
     at: BTreeMap<IpAddr, ActiveListener>,
+    consul_addresses: Vec<SocketAddr>,
+    consul_tasks: Vec<AbortHandle>,
 }
 
 impl Listeners {
     /// `outside` is the address and port for clients outside the cluster's networks.
-    pub(super) fn new(handle: Handle, gateway_port: u16, outside: Option<(IpAddr, u16)>) -> Self {
-        Self { handle: Some(handle), gateway_port, outside, at: BTreeMap::new() }
+    pub(super) fn new(
+        handle: Handle,
+        gateway_port: u16,
+        outside: Option<(IpAddr, u16)>,
+        consul_addresses: Vec<SocketAddr>,
+    ) -> Self {
+        let (at, consul_tasks) = Default::default();
+        Self { handle: Some(handle), gateway_port, outside, at, consul_addresses, consul_tasks }
+    }
+
+    /// Starts or stops the listeners that serve only the `.consul` zone.
+    pub(super) fn serve_consul(&mut self, shared: &Arc<Shared>, is_enabled: bool) {
+        let Some(handle) = self.handle.as_ref().filter(|_| is_enabled) else {
+            return self.consul_tasks.drain(..).for_each(|task| task.abort());
+        };
+        for at in &self.consul_addresses[self.consul_tasks.len()..] {
+            let address =
+                ListenAddress { address: at.ip(), network: None, namespace: None, is_consul_only: true };
+            let serve = serve(Arc::clone(shared), address, at.port(), Arc::default());
+            self.consul_tasks.push(handle.spawn(serve).abort_handle());
+        }
     }
 
     /// Starts and stops listeners so that exactly `gateways` and the outside address are served.
@@ -71,8 +92,10 @@ impl Listeners {
                     (None, Some((_, port))) => port,
                     _ => self.gateway_port,
                 };
-                let (listen_address, error) =
-                    (ListenAddress { address, network, namespace: None }, Arc::default());
+                let (listen_address, error) = (
+                    ListenAddress { address, network, namespace: None, is_consul_only: false },
+                    Arc::default(),
+                );
                 let serve = serve(Arc::clone(shared), listen_address.clone(), port, Arc::clone(&error));
                 ActiveListener { listen_address, task: handle.spawn(serve).abort_handle(), error }
             });
@@ -92,6 +115,7 @@ impl Listeners {
     /// Stops all listeners permanently.
     pub(super) fn end(&mut self) {
         self.handle = None;
+        self.consul_tasks.drain(..).for_each(|task| task.abort());
         for (_, listening) in std::mem::take(&mut self.at) {
             listening.task.abort();
         }
@@ -127,31 +151,10 @@ async fn bind_with_retry(at: SocketAddr, error: &Mutex<String>) -> (UdpSocket, T
     crate::host::bind::bind_with_retry(BIND_RETRY, error, bind, describe).await
 }
 
-/// Creates a socket that can bind to `at` before that address is assigned to an interface.
-fn socket(at: SocketAddr, kind: Type) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(at), kind, None)?;
-    socket.set_nonblocking(true)?;
-    if at.is_ipv6() {
-        socket.set_only_v6(true)?;
-        socket.set_freebind_v6(true)?;
-    } else {
-        socket.set_freebind_v4(true)?;
-    }
-    Ok(socket)
-}
-
 pub(super) fn bind_udp(at: SocketAddr) -> io::Result<UdpSocket> {
     let socket = socket(at, Type::DGRAM)?;
     socket.bind(&at.into())?;
     UdpSocket::from_std(socket.into())
-}
-
-pub(super) fn bind_tcp(at: SocketAddr) -> io::Result<TcpListener> {
-    let socket = socket(at, Type::STREAM)?;
-    socket.set_reuse_address(true)?;
-    socket.bind(&at.into())?;
-    socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
 }
 
 async fn serve_datagrams(shared: &Arc<Shared>, listen_address: &ListenAddress, socket: UdpSocket) {

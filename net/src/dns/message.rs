@@ -9,7 +9,7 @@ use hickory_server::proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_server::proto::serialize::binary::BinEncoder;
 use hickory_server::server::Request;
 use hickory_server::zone_handler::MessageResponseBuilder;
-use shoal_core::dns::{Answer, NameTable, QueryKind, Scope};
+use shoal_core::dns::{Answer, ConsulQuery, ConsulZone, NameTable, QueryKind, Scope};
 use shoal_core::model::AttachmentId;
 
 /// Size of a DNS message header.
@@ -52,6 +52,19 @@ pub(super) enum Reply {
     Forward,
 }
 
+/// The contents of a response.
+pub(super) struct Sections<'a> {
+    pub(super) code: ResponseCode,
+    pub(super) is_authoritative: bool,
+    /// Whether the caller has left out records.
+    pub(super) is_truncated: bool,
+    pub(super) answers: &'a [&'a Record],
+    pub(super) authority: &'a [Record],
+    pub(super) additional: &'a [&'a Record],
+    /// Maximum size over UDP, regardless of what the client advertises.
+    pub(super) udp_bytes_max: u16,
+}
+
 /// Parses and validates a DNS message.
 pub(super) fn read(bytes: &[u8], from: SocketAddr, transport: Transport) -> Read {
     let Some((head, _)) = bytes.split_first_chunk::<HEAD_BYTES>() else { return Read::Malformed };
@@ -92,6 +105,10 @@ impl Question {
         self.request.as_slice()
     }
 
+    pub(super) fn name(&self) -> &Name {
+        &self.name
+    }
+
     /// Returns the query's source address.
     pub(super) fn client_ip(&self) -> IpAddr {
         self.request.src().ip()
@@ -111,6 +128,7 @@ impl Question {
     pub(super) fn answer(
         &self,
         table: &NameTable,
+        consul: &ConsulZone,
         scope: &Scope,
         container: Option<AttachmentId>,
         turn: u64,
@@ -120,14 +138,20 @@ impl Question {
             RecordType::AAAA => QueryKind::Aaaa,
             RecordType::SRV => QueryKind::Srv,
             RecordType::PTR => QueryKind::Ptr,
+            RecordType::SOA => QueryKind::Soa,
             RecordType::ANY => QueryKind::Any,
             _ => QueryKind::Other,
         };
         let (mut answers, mut more) = (Vec::new(), Vec::new());
         let mut code = ResponseCode::NoError;
         let name = self.name.to_ascii();
+        // The catalog's names come first, so that a container cannot take them with an alias.
+        if let Some(answer) = consul.answer(&name, ConsulQuery { kind, scope, names: table, turn }) {
+            return Reply::Known(super::consul::response(self, answer));
+        }
         let target = container.and_then(|container| table.link_target(container, scope, &name));
-        match table.answer(scope, target.unwrap_or(&name), kind, turn) {
+        let gateway = consul.gateway(scope, &name, kind);
+        match gateway.unwrap_or_else(|| table.answer(scope, target.unwrap_or(&name), kind, turn)) {
             Answer::NotClusterName => return Reply::Forward,
             Answer::NoSuchName => code = ResponseCode::NXDomain,
             Answer::Empty => {}
@@ -155,32 +179,54 @@ impl Question {
         self.reply(code, false, &[], &[])
     }
 
-    fn reply(&self, code: ResponseCode, authoritative: bool, answers: &[Record], more: &[Record]) -> Vec<u8> {
+    fn reply(
+        &self,
+        code: ResponseCode,
+        is_authoritative: bool,
+        answers: &[Record],
+        more: &[Record],
+    ) -> Vec<u8> {
+        let sections = Sections {
+            code,
+            is_authoritative,
+            is_truncated: false,
+            answers: &answers.iter().collect::<Vec<_>>(),
+            authority: &[],
+            additional: &more.iter().collect::<Vec<_>>(),
+            udp_bytes_max: UDP_BYTES_MAX,
+        };
+        self.encode(&sections).0
+    }
+
+    /// Encodes a response. Also returns whether all of its records fit.
+    pub(super) fn encode(&self, sections: &Sections<'_>) -> (Vec<u8>, bool) {
         let mut metadata = Metadata::response_from_request(&self.request.metadata);
-        metadata.response_code = code;
-        metadata.authoritative = authoritative;
+        metadata.response_code = sections.code;
+        metadata.authoritative = sections.is_authoritative;
+        metadata.truncation = sections.is_truncated;
         metadata.recursion_available = true;
         let mut edns = Edns::new();
-        edns.set_max_payload(UDP_BYTES_MAX);
+        edns.set_max_payload(sections.udp_bytes_max);
         let mut builder = MessageResponseBuilder::from_message_request(&self.request);
         if self.request.edns.is_some() {
             builder.edns(&edns);
         }
-        let none = || std::iter::empty::<&Record>();
-        let response = builder.build(metadata, answers, none(), none(), more);
+        let (answers, additional) = (sections.answers.iter().copied(), sections.additional.iter().copied());
+        let response = builder.build(metadata, answers, sections.authority, std::iter::empty(), additional);
         let mut bytes = Vec::with_capacity(512);
         let mut encoder = BinEncoder::new(&mut bytes);
         encoder.set_max_size(match self.transport {
-            Transport::Udp => self.request.max_payload().min(UDP_BYTES_MAX),
+            Transport::Udp => self.request.max_payload().min(sections.udp_bytes_max),
             Transport::Tcp => u16::MAX,
         });
-        match response.destructive_emit(&mut encoder) {
-            Ok(_) => bytes,
-            Err(error) => {
-                tracing::debug!(name = %self.name, %error, "failed to encode DNS response");
-                self.bare(ResponseCode::ServFail)
-            }
+        if let Err(error) = response.destructive_emit(&mut encoder) {
+            tracing::debug!(name = %self.name, %error, "failed to encode DNS response");
+            return (self.bare(ResponseCode::ServFail), false);
         }
+        let count = |at: usize| usize::from(u16::from_be_bytes([bytes[at], bytes[at + 1]]));
+        let additional = sections.additional.len() + usize::from(self.request.edns.is_some());
+        let is_whole = (count(6), count(10)) == (sections.answers.len(), additional);
+        (bytes, is_whole)
     }
 
     /// Encodes a response that consists of only a header.
@@ -215,14 +261,14 @@ fn record(name: &Name, data: RData) -> Record {
     Record::from_rdata(name.clone(), TTL, data)
 }
 
-fn data(address: IpAddr) -> RData {
+pub(super) fn data(address: IpAddr) -> RData {
     match address {
         IpAddr::V4(address) => RData::A(address.into()),
         IpAddr::V6(address) => RData::AAAA(address.into()),
     }
 }
 
-fn absolute(name: &str) -> Option<Name> {
+pub(super) fn absolute(name: &str) -> Option<Name> {
     let mut name = Name::from_ascii(name).ok()?;
     name.set_fqdn(true);
     Some(name)
@@ -237,7 +283,7 @@ pub(crate) fn fuzz(bytes: &[u8], table: &NameTable) {
         let Read::Question(question) = read(bytes, from, transport) else { continue };
         assert!(!question.is_answered_by(bytes), "a query should not be accepted as its own response");
         let replies = [
-            question.answer(table, &Scope::All, None, 1),
+            question.answer(table, &ConsulZone::default(), &Scope::All, None, 1),
             Reply::Known(question.failure(ResponseCode::ServFail)),
         ];
         for reply in replies {

@@ -5,6 +5,7 @@
 //! names, and this module handles the protocol. Other queries are forwarded unchanged. The server
 //! has its own thread, so DNS and other work do not delay each other.
 
+mod consul;
 mod container;
 mod forward;
 mod listen;
@@ -26,7 +27,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use hickory_server::proto::op::ResponseCode;
-use shoal_core::dns::{NameTable, Scope};
+use shoal_core::dns::{ConsulZone, NameTable, Scope};
 use shoal_core::model::{AttachmentId, NetworkInfo};
 
 use container::{Interception, Namespace};
@@ -58,6 +59,8 @@ pub struct Config {
     /// Optional listen address for clients outside the cluster's networks. They can resolve names
     /// in all networks.
     pub outside: Option<IpAddr>,
+    /// Listen addresses that serve only the `.consul` zone, and only while it exists.
+    pub consul: Vec<SocketAddr>,
     /// Path of the file that lists the host's upstream DNS servers.
     pub resolv_conf: PathBuf,
     /// Port of the upstream servers.
@@ -70,6 +73,7 @@ impl Default for Config {
             gateway_port: GATEWAY_PORT,
             outside_port: PORT,
             outside: None,
+            consul: Vec::new(),
             resolv_conf: RESOLV_CONF.into(),
             upstream_port: PORT,
         }
@@ -102,6 +106,7 @@ impl Default for Limits {
 
 struct Shared {
     table: RwLock<Arc<NameTable>>,
+    consul: RwLock<Arc<ConsulZone>>,
     /// The server's own listen addresses.
     own: RwLock<Arc<BTreeSet<IpAddr>>>,
     upstreams: Upstreams,
@@ -131,6 +136,8 @@ struct ListenAddress {
     /// The network namespace of the container that this address serves. For [`Config::outside`],
     /// both this field and `network` are `None`.
     namespace: Option<Arc<Namespace>>,
+    /// Whether this is one of the addresses in [`Config::consul`].
+    is_consul_only: bool,
 }
 
 impl ListenAddress {
@@ -150,7 +157,9 @@ impl ListenAddress {
         match (&self.namespace, &self.network) {
             (Some(inside), _) => Some(table.container_scope(inside.container)),
             (None, Some(network)) => network.contains(source).then(|| table.scope(source, network.id)),
-            (None, None) => (source == self.address || is_private(source)).then_some(Scope::All),
+            (None, None) if source != self.address && !is_private(source) => None,
+            (None, None) if self.is_consul_only => Some(Scope::Networks(BTreeSet::new())),
+            (None, None) => Some(Scope::All),
         }
     }
 }
@@ -212,11 +221,14 @@ impl Shared {
         let count_so_far = self.turn.fetch_add(1, Ordering::Relaxed);
         let turn = BuildHasherDefault::<DefaultHasher>::new().hash_one(count_so_far);
         let container = listen_address.container(&table, from.ip());
-        if let Reply::Known(reply) = question.answer(&table, &scope, container, turn) {
+        let consul = self.consul.read().clone();
+        if let Reply::Known(reply) = question.answer(&table, &consul, &scope, container, turn) {
             count(&self.stats.answered);
             return Step::Send(reply);
         }
-        if listen_address.network.as_ref().is_some_and(|network| !table.may_forward(from.ip(), network)) {
+        if listen_address.is_consul_only
+            || listen_address.network.as_ref().is_some_and(|network| !table.may_forward(from.ip(), network))
+        {
             count(&self.stats.refused);
             // Queries from an internal network are not forwarded. Unlike NXDOMAIN, SERVFAIL makes
             // the engine try the container's next DNS server.
@@ -250,10 +262,11 @@ impl DnsServer {
     }
 
     fn start_with_limits(config: Config, bounds: Limits) -> io::Result<Self> {
-        let Config { gateway_port, outside_port, outside, resolv_conf, upstream_port } = config;
+        let Config { gateway_port, outside_port, outside, consul, resolv_conf, upstream_port } = config;
         let thread = EventThread::start("names")?;
         let shared = Arc::new(Shared {
             table: RwLock::default(),
+            consul: RwLock::default(),
             own: RwLock::default(),
             upstreams: Upstreams::new(resolv_conf, upstream_port),
             preferred: RwLock::default(),
@@ -268,6 +281,7 @@ impl DnsServer {
             thread.runtime().clone(),
             gateway_port,
             outside.map(|address| (address, outside_port)),
+            consul,
         ));
         let server =
             Self { shared, listeners, containers: Mutex::default(), thread: Mutex::new(Some(thread)) };
@@ -311,6 +325,14 @@ impl DnsServer {
     /// Replaces the name table.
     pub fn set_table(&self, table: Arc<NameTable>) {
         *self.shared.table.write() = table;
+    }
+
+    /// Changes the `.consul` zone, and opens or closes its listeners accordingly.
+    pub fn update_consul(&self, change: impl FnOnce(&mut ConsulZone)) {
+        let mut listeners = self.listeners.lock();
+        let mut zone = self.shared.consul.write();
+        change(Arc::make_mut(&mut zone));
+        listeners.serve_consul(&self.shared, zone.view.datacenter().is_some());
     }
 
     /// Forwards external queries from `clients` to `servers` instead of the host's DNS servers. An

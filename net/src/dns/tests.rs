@@ -6,6 +6,7 @@ use std::time::Duration;
 use hickory_server::proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_server::proto::rr::{Name, RData, RecordType};
 use proptest::prelude::*;
+use shoal_core::feed::{InstanceKey, InstanceRecord, Key, Record, Update, View};
 use shoal_core::mesh::{Backend, Backends, Options, Route, RouteNetwork, RouteOwner};
 use shoal_core::model::{
     NetworkId, NetworkInfo, NodeId, Pool, PortConfig, PortMode, Protocol, ServiceId, Slot, TaskId,
@@ -101,6 +102,7 @@ impl TestServer {
             gateway_port: PORT,
             outside_port: PORT,
             outside: None,
+            consul: vec![(ip(number, 2), PORT).into()],
             resolv_conf: path,
             upstream_port: PORT,
         };
@@ -728,4 +730,69 @@ async fn container_queries_are_intercepted_until_server_stops() {
     }
     server.stop();
     assert_eq!(tcp("box.").await, from_engine("box."));
+}
+
+/// Returns a catalog in which the service `db` has `count` instances.
+fn catalog(count: u8) -> View {
+    let instance = |host: u8| {
+        let key = InstanceKey { service: "db".into(), id: host.to_string(), ..InstanceKey::default() };
+        let address = format!("10.0.0.{host}");
+        let record = InstanceRecord { address, port: 5432, weight: Some(1), ..InstanceRecord::default() };
+        (Key::Instance(key), Record::Instance(record))
+    };
+    let records = (0..count).map(instance).chain([(Key::Datacenter, Record::Text("dc1".into()))]);
+    let mut view = View::default();
+    view.apply(Update {
+        changes: records.map(|(key, it)| (key, Some(Arc::new(it)))).collect(),
+        completes: None,
+    });
+    view
+}
+
+#[tokio::test]
+async fn consul_listener_serves_only_its_zone_and_only_while_it_exists() {
+    let served = TestServer::new(71, &[]).await;
+    served.server.update_consul(|zone| zone.view = catalog(1));
+    served.is_up(ip(71, 2)).await;
+    let host = Client::new(ip(71, 5), ip(71, 2)).await;
+    for client in [&host, &served.client().await] {
+        let found = client.answer("db.service.consul.", RecordType::A).await;
+        assert_eq!((addresses(&found), found.answers[0].ttl), (vec![[10, 0, 0, 0].into()], 0));
+        let missing = client.answer("web.service.consul.", RecordType::A).await;
+        assert_eq!(missing.metadata.response_code, ResponseCode::NXDomain);
+        assert_eq!(missing.authorities[0].record_type(), RecordType::SOA);
+    }
+    assert_eq!(host.answer("web.", RecordType::A).await.metadata.response_code, ResponseCode::ServFail);
+    served.server.update_consul(|zone| zone.view = View::default());
+    let closed = async {
+        while TcpStream::connect((ip(71, 2), PORT)).await.is_ok() {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    timeout(TEST_TIMEOUT, closed).await.expect("the listener should close");
+}
+
+#[tokio::test]
+async fn truncated_consul_response_keeps_the_address_of_each_target() {
+    let served = TestServer::new(72, &[]).await;
+    served.server.update_consul(|zone| zone.view = catalog(200));
+    let client = served.client().await;
+    for size in [None, Some(1232), Some(8192), Some(u16::MAX)] {
+        let mut message = asked(7, "_db._tcp.service.consul.", RecordType::SRV);
+        if let Some(size) = size {
+            let mut edns = Edns::new();
+            edns.set_max_payload(size);
+            message.set_edns(edns);
+        }
+        let bytes = client.query(&message.to_vec().unwrap()).await.unwrap();
+        let limit = usize::from(size.unwrap_or(512).min(8192));
+        assert!((limit - 100..=limit).contains(&bytes.len()), "{} of {limit} bytes", bytes.len());
+        let response = Message::from_vec(&bytes).unwrap();
+        assert!(response.metadata.truncation && response.edns.is_some() == size.is_some());
+        assert_eq!(response.answers.len(), response.additionals.len());
+    }
+    let mut stream = served.tcp().await;
+    write_message(&mut stream, &question(7, "db.service.consul.", RecordType::SRV)).await.unwrap();
+    let response = Message::from_vec(&read_message(&mut stream).await.unwrap()).unwrap();
+    assert_eq!((response.answers.len(), response.metadata.truncation), (200, false));
 }

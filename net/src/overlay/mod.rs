@@ -17,7 +17,7 @@ mod packet;
 mod tunnel;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -43,6 +43,10 @@ use tunnel::Shared;
 
 #[cfg(fuzzing)]
 pub(crate) use tunnel::fuzz;
+
+/// Port on which the Consul API is served at gateways. Kernel rules redirect containers' port 8500
+/// traffic to it, which lets the host's firewall tell that traffic apart.
+pub const CONSUL_GATEWAY_PORT: u16 = 15_850;
 
 /// How often to check that rules and routes are still in the kernel.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -110,6 +114,8 @@ struct DesiredState {
     tasks: BTreeMap<TaskId, Vec<TaskNetwork>>,
     /// All networks that appear in routes.
     networks: BTreeMap<NetworkId, Arc<NetworkInfo>>,
+    /// The networks whose gateways serve the Consul API.
+    consul_networks: BTreeSet<NetworkId>,
     table: Arc<OverlayTable>,
     /// Whether routes have arrived from the leader. Until then, the rules from the previous run
     /// stay in place.
@@ -254,6 +260,13 @@ impl Overlay {
                 desired.networks.insert(membership.network.id, Arc::clone(&membership.network));
             }
         });
+    }
+
+    /// Sets the networks whose containers can reach the Consul API and its DNS port at the gateway.
+    pub fn set_consul_networks(&self, networks: BTreeSet<NetworkId>) {
+        if self.0.desired().consul_networks != networks {
+            self.0.change(|desired| desired.consul_networks = networks);
+        }
     }
 
     /// Prepares this host for a task or standalone container on the given networks. Their bridges
@@ -533,6 +546,7 @@ fn here(inner: &OverlayState, desired: &DesiredState) -> LocalNetworks {
     let mut here = LocalNetworks {
         bridge_filter: host::bridge_filter(),
         round_robin_offset,
+        consul_networks: desired.consul_networks.clone(),
         ..LocalNetworks::default()
     };
     for membership in desired.tasks.values().flatten() {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use shoal_core::model::{BRIDGE_PREFIX, NetworkId, NetworkInfo};
 use shoal_core::overlay::OverlayTable;
 
+use super::CONSUL_GATEWAY_PORT;
 use super::drop_counters::DropReason;
 use crate::dns::GATEWAY_PORT;
 use crate::host::rtnetlink::{Route, Target};
@@ -21,6 +22,16 @@ pub(super) const TABLE: u32 = 5300;
 /// Name of Shoal's nftables table.
 pub(super) const RULES: &str = "shoal";
 
+/// A protocol, a port of a gateway, and the local port that it is redirected to.
+type Redirect = (&'static str, u16, u16);
+
+const DNS_REDIRECTS: [Redirect; 2] = [("udp", 53, GATEWAY_PORT), ("tcp", 53, GATEWAY_PORT)];
+const CONSUL_REDIRECTS: [Redirect; 3] =
+    [("udp", 8600, GATEWAY_PORT), ("tcp", 8600, GATEWAY_PORT), ("tcp", 8500, CONSUL_GATEWAY_PORT)];
+/// The protocols and local ports that traffic to a gateway can be redirected to.
+pub(super) const GATEWAY_PORTS: [(&str, u16); 3] =
+    [("udp", GATEWAY_PORT), ("tcp", GATEWAY_PORT), ("tcp", CONSUL_GATEWAY_PORT)];
+
 /// The networks and addresses present on this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct LocalNetworks {
@@ -28,6 +39,8 @@ pub(super) struct LocalNetworks {
     pub(super) networks: BTreeMap<NetworkId, Arc<NetworkInfo>>,
     /// Addresses of local tasks and their networks.
     pub(super) addresses: BTreeMap<IpAddr, NetworkId>,
+    /// The networks whose gateways serve the Consul API.
+    pub(super) consul_networks: BTreeSet<NetworkId>,
     /// Whether bridged traffic passes through netfilter.
     pub(super) bridge_filter: bool,
     /// Whether the tunnel device to other hosts is in use.
@@ -191,15 +204,15 @@ fn reject(why: DropReason) -> String {
 fn prerouting_rules(here: &LocalNetworks) -> String {
     let mut text =
         "  chain prerouting {\n    type nat hook prerouting priority -110; policy accept;\n".to_owned();
-    // Redirect DNS queries from the gateway's port 53 to another port, so that the host's port 53
-    // stays free for publishing.
+    // Redirect the gateway's ports to other ports, so that the host's own stay free for publishing.
     for (bridge, network) in here.bridges() {
+        let consul = CONSUL_REDIRECTS.iter().filter(|_| here.consul_networks.contains(&network.id));
         for pool in &network.pools {
             let keyword = if pool.gateway.is_ipv4() { "ip" } else { "ip6" };
-            for protocol in ["udp", "tcp"] {
+            for (protocol, from, to) in DNS_REDIRECTS.iter().chain(consul.clone()) {
                 let _ = writeln!(
                     text,
-                    "    iifname \"{bridge}\" {keyword} daddr {} {protocol} dport 53 redirect to :{GATEWAY_PORT}",
+                    "    iifname \"{bridge}\" {keyword} daddr {} {protocol} dport {from} redirect to :{to}",
                     pool.gateway
                 );
             }
@@ -242,8 +255,8 @@ fn postrouting_rules(here: &LocalNetworks) -> String {
 }
 
 /// Builds the input rules for internal networks. On the host, tasks in these networks may only
-/// reach the DNS server and reply to connections that the host opened, such as connections for
-/// published ports.
+/// reach the gateway's redirected ports and reply to connections that the host opened, such as
+/// connections for published ports.
 fn input_from_internal(here: &LocalNetworks) -> String {
     let mut text = String::new();
     for (bridge, network) in here.internal_bridges() {
@@ -253,9 +266,9 @@ fn input_from_internal(here: &LocalNetworks) -> String {
         let _ = writeln!(text, "{from} icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept");
         for gateway in network.pools.iter().map(|pool| pool.gateway) {
             let keyword = if gateway.is_ipv4() { "ip" } else { "ip6" };
-            for protocol in ["udp", "tcp"] {
-                let dns = format!("{keyword} daddr {gateway} {protocol} dport {GATEWAY_PORT} ct status dnat");
-                let _ = writeln!(text, "{from} {dns} accept");
+            for (protocol, port) in GATEWAY_PORTS {
+                let to = format!("{keyword} daddr {gateway} {protocol} dport {port} ct status dnat");
+                let _ = writeln!(text, "{from} {to} accept");
             }
         }
         let _ = writeln!(text, "{from} {}", reject(DropReason::Leaving));
@@ -358,6 +371,7 @@ mod tests {
             bridge_filter,
             device: true,
             round_robin_offset: 0,
+            consul_networks: BTreeSet::new(),
         }
     }
 
@@ -380,6 +394,21 @@ mod tests {
         let text = rules(&LocalNetworks { round_robin_offset: 3, ..here(false) }, &table).whole();
         assert!(text.contains("map { 0 : 10.1.0.4, 1 : 10.1.0.3 }"), "{text}");
         assert!(text.contains("ct status dnat ip saddr 10.1.0.0/16 oifname \"shl-"), "{text}");
+    }
+
+    #[test]
+    fn consul_ports_are_redirected_only_in_networks_with_grants() {
+        let text = |network| {
+            let here = LocalNetworks { consul_networks: BTreeSet::from([info(network).id]), ..internal() };
+            rules(&here, &OverlayTable::default()).whole()
+        };
+        for rule in ["tcp dport 8500 redirect to :15850", "udp dport 8600 redirect to :15353"] {
+            assert!(
+                text(1).contains(&format!("ip daddr 10.1.0.1 {rule}")) && !text(2).contains(rule),
+                "{rule}"
+            );
+        }
+        assert!(text(1).contains("ip daddr 10.1.0.1 tcp dport 15850 ct status dnat accept"));
     }
 
     #[test]

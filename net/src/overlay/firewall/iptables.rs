@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use shoal_core::model::{BRIDGE_PREFIX, TUNNEL_DEVICE};
 
-use crate::dns::GATEWAY_PORT;
 use crate::host::tools::run;
+use crate::overlay::nft_rules::GATEWAY_PORTS;
 
 const TOOLS: [&str; 2] = ["iptables", "ip6tables"];
 /// Time for the engine to finish changing the rules of a container.
@@ -19,10 +19,10 @@ fn filter_rules(listing: &str) -> Vec<(String, bool)> {
     // for this address family.
     let has_engine_rules = listing.lines().any(|line| line == "-A FORWARD -j DOCKER-USER");
     let mut rules = Vec::new();
-    for protocol in ["udp", "tcp"] {
-        // Only queries to the container's own gateway are redirected to this port.
-        let dns = format!("-p {protocol} -m {protocol} --dport {GATEWAY_PORT} -m conntrack --ctstate DNAT");
-        rules.push((format!("INPUT -i {bridges} {dns} -j ACCEPT"), true));
+    for (protocol, port) in GATEWAY_PORTS {
+        // Only packets to the container's own gateway are redirected to this port.
+        let to = format!("-p {protocol} -m {protocol} --dport {port} -m conntrack --ctstate DNAT");
+        rules.push((format!("INPUT -i {bridges} {to} -j ACCEPT"), true));
     }
     for (chain, needed) in [("DOCKER-USER", has_engine_rules), ("FORWARD", !has_engine_rules)] {
         rules.push((format!("{chain} -i {bridges} -o {TUNNEL_DEVICE} -j ACCEPT"), needed));

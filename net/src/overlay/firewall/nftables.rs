@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 
 use shoal_core::model::{BRIDGE_PREFIX, TUNNEL_DEVICE};
 
-use crate::dns::GATEWAY_PORT;
 use crate::host::tools::run;
-use crate::overlay::nft_rules::RULES;
+use crate::overlay::nft_rules::{GATEWAY_PORTS, RULES};
 
 const COMMENT: &str = "comment \"shoal overlay\"";
 const FIREWALLD: &str = "inet firewalld";
@@ -44,8 +43,8 @@ impl Chain<'_> {
         let bridges = format!("\"{BRIDGE_PREFIX}*\"");
         let tunnel = format!("\"{TUNNEL_DEVICE}\"");
         match self.hook().filter(|_| may_deny) {
-            Some("input") => ["udp", "tcp"]
-                .map(|protocol| format!("iifname {bridges} {protocol} dport {GATEWAY_PORT} ct status dnat"))
+            Some("input") => GATEWAY_PORTS
+                .map(|(protocol, port)| format!("iifname {bridges} {protocol} dport {port} ct status dnat"))
                 .into(),
             // This is safe, because Shoal's own table drops traffic between different bridges.
             Some(_) => [(&bridges, &tunnel), (&tunnel, &bridges), (&bridges, &bridges)]
@@ -156,7 +155,7 @@ mod tests {
     #[test]
     fn exceptions_are_added_only_to_chains_that_deny_traffic() {
         assert!(changes("ip filter", "input", "drop", &[]).starts_with("insert rule ip filter input "));
-        assert_eq!(changes(FIREWALLD, "filter_INPUT", "accept", &["jump zones"]).lines().count(), 2);
+        assert_eq!(changes(FIREWALLD, "filter_INPUT", "accept", &["jump zones"]).lines().count(), 3);
         assert_eq!(changes("inet filter", "input", "accept", &["counter"]), "");
         for table in ["ip filter", "ip6 mangle", "inet shoal", "ip docker-bridges", "bridge filter"] {
             assert_eq!(changes(table, "INPUT", "drop", &[]), "", "{table}");
@@ -166,9 +165,9 @@ mod tests {
     #[test]
     fn incomplete_exceptions_are_replaced_without_touching_other_rules() {
         let own = format!("udp dport 15353 accept {COMMENT}");
-        assert_eq!(changes("inet host", "in", "drop", &[&own, &own, "reject"]), "");
+        assert_eq!(changes("inet host", "in", "drop", &[&own, &own, &own, "reject"]), "");
         let repair = changes("inet host", "in", "drop", &[&own, "reject"]);
         assert!(repair.starts_with("delete rule inet host in handle 7\ninsert "), "{repair}");
-        assert_eq!(repair.lines().count(), 3);
+        assert_eq!(repair.lines().count(), 4);
     }
 }
