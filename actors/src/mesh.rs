@@ -10,8 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::dns::{ContainerResolver, NameTable};
+use shoal_core::feed::View;
 use shoal_core::image::ImageSource;
-use shoal_core::mesh::{Route, RouteChange, RouteOwner, Routes};
+use shoal_core::mesh::{Exclusions, Route, RouteChange, RouteOwner, Routes};
 use shoal_core::model::{
     AttachmentId, ContainerStatus, NetworkId, NodeDescription, NodeId, ServiceId, Task, TaskId, TaskNetwork,
     VolumeScope,
@@ -46,6 +47,14 @@ const WAKE_TIMEOUT: Duration = Duration::from_millis(500);
 pub trait Mesh: Send + Sync + 'static {
     /// Applies a route update from [`Routing`](crate::routing::Routing).
     fn set_routes(&self, routes: Routes);
+    /// Replaces the catalog behind the `.consul` zone and the gateways' Consul ports.
+    fn set_catalog(&self, _view: &View) {}
+    /// Removes the nodes and tasks that this node has found dead from the `.consul` zone.
+    fn set_exclusions(&self, _exclusions: &Exclusions) {}
+    /// Returns the addresses of a name in an overlay network.
+    fn lookup(&self, _network: NetworkId, _name: &str) -> Vec<IpAddr> {
+        Vec::new()
+    }
     /// Sets up host networking for a task or standalone container that is about to start in these
     /// networks.
     fn attach<'a>(
@@ -231,6 +240,19 @@ impl Mesh for RealMesh {
         self.names.set_table(Arc::new(known.1.clone()));
         self.proxy.follow(&changes);
         self.overlay.follow(&changes);
+    }
+
+    fn set_catalog(&self, view: &View) {
+        self.overlay.set_consul_networks(view.networks().map(|(id, _)| id).collect());
+        self.names.update_consul(|zone| zone.view = view.clone());
+    }
+
+    fn set_exclusions(&self, exclusions: &Exclusions) {
+        self.names.update_consul(|zone| zone.exclusions = exclusions.clone());
+    }
+
+    fn lookup(&self, network: NetworkId, name: &str) -> Vec<IpAddr> {
+        self.known.lock().1.lookup(network, name)
     }
 
     fn attach<'a>(

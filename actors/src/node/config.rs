@@ -13,6 +13,7 @@ use shoal_raft::disk::Disk;
 
 use crate::autoscaler::FetchMetric;
 use crate::clock::Clock;
+use crate::discovery::ProbeCheck;
 use crate::engine::EngineConnector;
 use crate::healer::SendWebhook;
 use crate::mesh::MeshFactory;
@@ -58,6 +59,8 @@ pub struct NodeConfig {
     pub engine: Option<Arc<dyn EngineConnector>>,
     /// The API sockets that are mounted into a task in place of the engine's socket.
     pub api_sockets: Option<ApiSockets>,
+    /// Runs the catalog's HTTP and TCP checks. If `None`, they are critical.
+    pub probe: Option<ProbeCheck>,
     /// Metrics configuration. If `None`, no metrics are collected.
     pub measures: Option<MetricsConfig>,
     /// Multiplier for heartbeats and timeouts. Must be the same on all nodes of the cluster.

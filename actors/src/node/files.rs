@@ -17,6 +17,7 @@ use shoal_net::pki::identity::{CA_FILE, CERT_FILE, Credentials, IdentityError, K
 use shoal_wire::codec;
 use shoal_wire::v1::ManagerAddr;
 
+use crate::discovery::agent::{CATALOG_FILE, CatalogCache};
 use crate::routing::{ROUTES_FILE, RouteCache};
 use crate::task_runner::RedbTaskStore;
 use shoal_raft::disk::corrupt::{self, IDENTITY_REMEDY};
@@ -118,6 +119,10 @@ impl Files {
 
     pub(super) fn route_cache(&self, node: NodeId) -> RouteCache {
         RouteCache { disk: Arc::clone(&self.disk), node }
+    }
+
+    pub(super) fn catalog_cache(&self, node: NodeId) -> CatalogCache {
+        CatalogCache { disk: Arc::clone(&self.disk), node }
     }
 
     /// Returns the key for QUIC stateless resets. It is generated on the first start and survives
@@ -235,6 +240,7 @@ impl Files {
         ignore_not_found(std::fs::remove_file(self.tasks()))?;
         corrupt::list(&self.root).try_for_each(|path| ignore_not_found(std::fs::remove_file(path)))?;
         self.disk.remove(ROUTES_FILE).await?;
+        self.disk.remove(CATALOG_FILE).await?;
         for name in [KEY_FILE, CERT_FILE, CA_FILE] {
             self.disk.remove(&in_identity(name)).await?;
         }

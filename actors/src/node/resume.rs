@@ -201,6 +201,7 @@ mod tests {
                 mesh: None,
                 engine: None,
                 api_sockets: None,
+                probe: None,
                 measures: None,
                 time_scale: TimeScale::DEFAULT,
             };

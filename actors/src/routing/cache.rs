@@ -1,16 +1,14 @@
-//! The last known routes on disk: a SHA-256 checksum followed by the encoded routes.
+//! The last known routes on disk.
 
 use std::io;
 use std::sync::Arc;
 
-use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use serde::{Deserialize, Serialize};
 use shoal_core::mesh::Route;
 use shoal_core::model::NodeId;
-use shoal_wire::codec;
-
 use shoal_raft::disk::Disk;
-use shoal_raft::disk::corrupt::quarantine_on;
+
+use crate::cache_file;
 
 pub(crate) const ROUTES_FILE: &str = "routes.bin";
 
@@ -30,43 +28,19 @@ impl RouteCache {
     /// Loads the cached routes, or returns `None` if there is no usable cache. A corrupt file is
     /// renamed to `routes.bin.corrupt`.
     pub(super) async fn load(&self) -> Option<Vec<Arc<Route>>> {
-        let bytes = match self.disk.read(ROUTES_FILE).await {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
-            Err(error) => {
-                tracing::warn!(%error, file = ROUTES_FILE, "failed to read the route cache");
-                return None;
-            }
-        };
-        match decode(&bytes) {
-            Ok(Stored::V1 { node, routes }) => (node == self.node).then_some(routes),
-            Err(cause) => {
-                if let Err(error) = quarantine_on(&*self.disk, ROUTES_FILE, bytes, &cause).await {
-                    tracing::warn!(%error, file = ROUTES_FILE, "failed to move the corrupt route cache aside");
-                }
-                None
-            }
-        }
+        let Stored::V1 { node, routes } = cache_file::load(&*self.disk, ROUTES_FILE).await?;
+        (node == self.node).then_some(routes)
     }
 
     /// Writes the routes to disk and returns their encoded size in bytes.
     pub(super) async fn save(&self, routes: Vec<Arc<Route>>) -> io::Result<usize> {
-        let content = codec::encode(&Stored::V1 { node: self.node, routes }).map_err(io::Error::other)?;
-        self.disk.replace(ROUTES_FILE, [digest(&SHA256, &content).as_ref(), &content].concat()).await?;
-        Ok(content.len())
+        cache_file::save(&*self.disk, ROUTES_FILE, Stored::V1 { node: self.node, routes }).await
     }
-}
-
-fn decode(bytes: &[u8]) -> Result<Stored, String> {
-    let (checksum, content) = bytes.split_at_checked(SHA256_OUTPUT_LEN).ok_or("file is truncated")?;
-    if digest(&SHA256, content).as_ref() != checksum {
-        return Err("checksum mismatch".into());
-    }
-    codec::decode_record(content).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
 mod tests {
+    use ring::digest::SHA256_OUTPUT_LEN;
     use shoal_core::mesh::{Backends, Options, RouteOwner};
     use shoal_core::model::ServiceId;
 

@@ -15,6 +15,7 @@ use shoal_core::model::{Task, TaskState};
 use shoal_core::time_scale::TimeScale;
 use tokio::sync::Notify;
 
+use crate::cache_file::SAVE_BYTES_PER_SECOND;
 use crate::mesh::Mesh;
 
 pub(crate) use cache::{ROUTES_FILE, RouteCache};
@@ -22,8 +23,6 @@ pub(crate) use prober::{Prober, peer_status};
 
 /// Delay that batches route changes into one cache write.
 const SAVE_DELAY: Duration = Duration::from_millis(250);
-/// Maximum average write rate of the route cache. Each write replaces the whole file.
-const SAVE_BYTES_PER_SECOND: f64 = 512.0 * 1024.0;
 const SAVE_RETRY_MAX: Duration = Duration::from_secs(30);
 /// Timeout for the final write when the node stops.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -83,6 +82,9 @@ impl Routing {
         }
         for node in before.difference(&exclusions.nodes) {
             tracing::info!(%node, "no longer avoiding the peer's backends");
+        }
+        if *routes.exclusions() != exclusions {
+            self.mesh.set_exclusions(&exclusions);
         }
         if let Some(update) = routes.exclude(exclusions) {
             self.mesh.set_routes(update);
