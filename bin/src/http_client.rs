@@ -80,7 +80,7 @@ async fn connect(host: &str, port: u16, destinations: Destinations) -> Result<Tc
 
 /// Returns the TLS configuration with the system's root certificates, or those in `SSL_CERT_FILE`
 /// and `SSL_CERT_DIR`. They are loaded on first use, and only a success is cached.
-async fn tls_config() -> Result<Arc<ClientConfig>, String> {
+pub(crate) async fn tls_config() -> Result<Arc<ClientConfig>, String> {
     static CONFIG: OnceCell<Arc<ClientConfig>> = OnceCell::const_new();
     let load = || {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -108,13 +108,29 @@ async fn open(
     if !is_https {
         return Ok(MaybeHttpsStream::Http(stream));
     }
+    handshake(stream, tls_config().await?, host).await
+}
+
+/// Performs a TLS handshake with the server `host` on an open connection.
+pub(crate) async fn handshake(
+    stream: TokioIo<TcpStream>,
+    config: Arc<ClientConfig>,
+    host: &str,
+) -> Result<MaybeHttpsStream<TokioIo<TcpStream>>, String> {
+    let uri = format!("https://{host}").parse().map_err(|_| format!("invalid TLS server name {host:?}"))?;
     // Give the connector the checked connection, so that it does not resolve the host again.
     let mut stream = Some(stream);
     let connected = service_fn(move |_: Uri| {
         std::future::ready(stream.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)))
     });
-    let handshake = HttpsConnector::from((connected, tls_config().await?)).call(uri.clone());
+    let handshake = HttpsConnector::from((connected, config)).call(uri);
     handshake.await.map_err(|error| format!("TLS handshake with {host} failed: {error}"))
+}
+
+/// Returns the path and query. Unlike `path_and_query`, it has the slash that `http://host?query`
+/// lacks.
+pub(crate) fn origin_form(uri: &Uri) -> String {
+    uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()))
 }
 
 async fn send(
@@ -131,10 +147,8 @@ async fn send(
         hyper::client::conn::http1::handshake(stream).await.map_err(|error| text(&error))?;
     // The connection task ends when `sender` is dropped.
     tokio::spawn(connection);
-    // Unlike `path_and_query`, `path` adds the slash that `http://host?query` lacks.
-    let path = uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
     let authority = uri.authority().map_or(host, |authority| authority.as_str());
-    let mut request = request.uri(path).header(HOST, authority);
+    let mut request = request.uri(origin_form(&uri)).header(HOST, authority);
     if !body.is_empty() {
         request = request.header(CONTENT_TYPE, "application/json");
     }
@@ -161,7 +175,7 @@ fn number(response: &[u8]) -> Option<f64> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
     use rustls::ServerConfig;
     use rustls::pki_types::PrivateKeyDer;
@@ -236,7 +250,7 @@ mod tests {
         serving.await.unwrap();
     }
 
-    fn authority(name: &str) -> CertifiedIssuer<'static, KeyPair> {
+    pub(crate) fn authority(name: &str) -> CertifiedIssuer<'static, KeyPair> {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
@@ -250,7 +264,7 @@ mod tests {
     }
 
     /// Starts a server for `localhost` that accepts both HTTP and HTTPS, and returns its port.
-    async fn start_server(issuer: &CertifiedIssuer<'static, KeyPair>) -> u16 {
+    pub(crate) async fn start_server(issuer: &CertifiedIssuer<'static, KeyPair>) -> u16 {
         const TLS_HANDSHAKE: u8 = 22;
         let key = KeyPair::generate().unwrap();
         let certificate =

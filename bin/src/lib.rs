@@ -8,5 +8,6 @@ mod heap;
 mod http_client;
 pub mod logs;
 pub mod priority;
+mod probes;
 mod process_logs;
 pub mod task_cache;
