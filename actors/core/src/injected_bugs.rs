@@ -222,6 +222,23 @@ bugs! {
     ContainerVolumeNotPinned = "container-volume-not-pinned",
     /// The previous copy of a rescheduled or abandoned container is never removed.
     ObsoleteCopyForgotten = "obsolete-copy-forgotten",
+    // The key-value store.
+    /// A compare-and-set succeeds although the key has changed.
+    CasIndexIgnored = "cas-index-ignored",
+    /// A session acquires a lock that another session holds.
+    LockHolderIgnored = "lock-holder-ignored",
+    /// A key can be locked immediately after the session of its holder has ended.
+    LockDelayIgnored = "lock-delay-ignored",
+    /// A session expires after its TTL, while clients rely on twice that time.
+    SessionExpiresAtTtl = "session-expires-at-ttl",
+    /// A session ends as soon as its node is down.
+    SessionGraceIgnored = "session-grace-ignored",
+    /// A manager that is not the leader acknowledges a renewal by itself (etcd's leases).
+    RenewalNotForwarded = "renewal-not-forwarded",
+    /// The index of a prefix decreases when its newest key is deleted (Consul before tombstones).
+    TombstonesIgnored = "tombstones-ignored",
+    /// A write does not wake the blocking queries of its key.
+    WatchNotWoken = "watch-not-woken",
     // Input from workers.
     /// Metrics that a worker reports for the tasks of other nodes are accepted.
     ForeignMetricsAccepted = "foreign-metrics-accepted",

@@ -117,6 +117,8 @@ pub enum Feature {
     UnitSyntax,
     Containers,
     Placement,
+    /// The service catalog, the key-value store, tokens and peers.
+    Catalog,
 }
 
 /// The nodes that must support a feature before it is used.
@@ -154,6 +156,7 @@ impl Feature {
             Self::Placement => {
                 ("placement strategies and affinities", ShoalVersion::new(0, 2), Readers::Managers)
             }
+            Self::Catalog => ("the catalog and the key-value store", ShoalVersion::new(0, 2), Readers::Nodes),
             Self::NodeConditions => ("node conditions", ShoalVersion::new(0, 2), Readers::Nodes),
             Self::CaRotation => ("CA rotations", ShoalVersion::new(0, 1), Readers::Nodes),
         }
@@ -246,6 +249,9 @@ fn is_in_use(state: &State, write: &Write, feature: Feature) -> bool {
     if feature == Feature::Containers {
         return state.containers().len() + state.obsolete_containers().len() + state.cluster_volumes().len()
             > 0;
+    }
+    if feature == Feature::Catalog && state.discovery_index() > 1 {
+        return true;
     }
     let Write::ServiceSpec(id, _) = write else { return false };
     let mut specs = state.service(*id).into_iter().flat_map(|it| it.previous_spec.iter().chain([&it.spec]));

@@ -1,6 +1,8 @@
 //! `apply`, the only way to change the state. It gives the same result on every manager.
 
+mod catalog;
 mod containers;
+mod kv;
 mod networks;
 mod services;
 mod tasks;
@@ -12,11 +14,15 @@ use serde::{Deserialize, Serialize};
 
 use super::addresses::vips_of;
 use super::{Command, Event, EventKind, Expect, ObjectId, State, Write};
+use crate::catalog::CatalogError;
+use crate::auth::TokenError;
 use crate::injected_bugs::{Bug, is_injected};
+use crate::kv::{KvError, Results};
 use crate::model::{
     AuditEntry, Availability, CHANGES_MAX, CLUSTER_CHANGES_MAX, Content, ContentId, ContentKind, ContentSpec,
     Meta, NetworkId, Node, NodeId, NodeState, NodeStatus, Protocol, Service, ServiceId, Slot, Timestamp,
 };
+use crate::peering::PeeringError;
 use crate::version::TooOld;
 
 /// The reason a command was rejected. None of its writes were applied.
@@ -88,12 +94,22 @@ pub enum ApplyError {
     VolumeInUse { volume: String, user: String },
     #[error("address {0} is already in use or reserved: choose another address")]
     AddressTaken(std::net::IpAddr),
+    #[error(transparent)]
+    Kv(#[from] KvError),
+    #[error(transparent)]
+    Peering(#[from] PeeringError),
+    #[error(transparent)]
+    Token(#[from] TokenError),
+    #[error(transparent)]
+    Catalog(#[from] CatalogError),
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Applied {
     /// The changes, in order.
     pub events: Vec<Event>,
+    /// The results of the command's key-value transaction, if it has one.
+    pub results: Results,
 }
 
 struct Applying<'a> {
@@ -101,6 +117,9 @@ struct Applying<'a> {
     index: u64,
     at: Timestamp,
     events: Vec<Event>,
+    results: Results,
+    /// The discovery index of this command's changes.
+    next_discovery_index: u64,
 }
 
 impl State {
@@ -122,20 +141,36 @@ impl State {
         for expect in &command.expects {
             self.check(expect)?;
         }
+        // A key-value write is atomic by itself. A clone would make each one copy a path of the map.
+        if matches!(command.writes[..], [Write::Kv(_)]) {
+            return self.apply_writes(index, command, None);
+        }
         // Write to a cheap, structurally shared clone, and keep it only if all writes succeed.
         let mut next = self.clone();
+        let applied = next.apply_writes(index, command, Some(self))?;
+        *self = next;
+        Ok(applied)
+    }
+
+    /// `before` is a copy of the state. Only a command with key-value writes can do without it.
+    fn apply_writes(&mut self, index: u64, command: Command, before: Option<&Self>) -> Result<Applied, ApplyError> {
+        let only_kv = command.writes.iter().all(|write| matches!(write, Write::Kv(_)));
         let mut applying = Applying {
-            state: &mut next,
+            next_discovery_index: self.discovery_index() + 1,
+            state: self,
             index,
             at: command.at,
-            events: Vec::with_capacity(command.writes.len()),
+            events: Vec::new(),
+            results: Results::default(),
         };
         for write in command.writes {
             applying.write(write)?;
         }
-        let events = applying.events;
-        *self = next;
-        Ok(Applied { events })
+        if let Some(before) = before.filter(|_| !only_kv) {
+            applying.update_catalog(before);
+            applying.end_invalid_sessions();
+        }
+        Ok(Applied { events: applying.events, results: applying.results })
     }
 
     /// Returns the state as it would be after these writes, for planning ahead. Rejected writes
@@ -188,6 +223,12 @@ impl Applying<'_> {
         self.events.push(Event { index: self.index, at: self.at, object, kind });
     }
 
+    /// Raises the discovery index, at most once per command, and returns it.
+    fn discovery_index(&mut self) -> u64 {
+        self.state.discovery_changes = self.next_discovery_index - 1;
+        self.next_discovery_index
+    }
+
     fn fresh(&self) -> Meta {
         Meta { spec_version: self.index, revision: self.index, created_at: self.at, updated_at: self.at }
     }
@@ -218,6 +259,8 @@ impl Applying<'_> {
                 self.event(ObjectId::Cluster, kind);
                 Ok(())
             }
+            Write::Token(write) => Ok(self.state.tokens.apply(write)?),
+            Write::Peer(write) => Ok(self.state.peers.apply(*write, self.at)?),
             Write::NodeCreate(node) => self.node_create(*node),
             Write::NodeSpec(id, spec) => {
                 if spec.availability != Availability::Drain {
@@ -398,6 +441,8 @@ impl Applying<'_> {
                 self.node_change(node, EventKind::StatusChanged, |_| ())
             }
             Write::Container(write) => self.container(write),
+            Write::Catalog(write) => self.catalog(write),
+            Write::Kv(write) => self.kv(write),
             Write::ClusterVolumeCreate(volume) => {
                 self.cluster_volume_create(*volume);
                 Ok(())

@@ -7,6 +7,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::ContainerWrite;
+use crate::auth::TokenWrite;
+use crate::catalog::CatalogWrite;
+use crate::kv::KvWrite;
 use crate::labels::MIN_VERSION;
 use crate::model::{
     AttachmentId, AuditEntry, Cluster, ClusterVolume, ContainerId, Content, ContentId, KeyDigest,
@@ -15,6 +18,7 @@ use crate::model::{
     Service, ServiceId, ServiceSpec, Slot, StopRecord, Task, TaskId, TaskState, TaskStatus, Timestamp,
     UnlockKey, UpdateFailure, UpdateStatus, VolumeCopy,
 };
+use crate::peering::PeerWrite;
 use crate::version::{Feature, ShoalVersion};
 
 /// Identifies an object in the state.
@@ -209,6 +213,14 @@ pub enum Write {
     ClusterVolumeCreate(Box<ClusterVolume>),
     /// Removes the record of a volume. Rejected while a cluster container mounts it.
     ClusterVolumeRemove(String),
+    /// Changes the key-value store or its sessions.
+    Kv(KvWrite),
+    /// Changes the peer datacenters.
+    Peer(Box<PeerWrite>),
+    /// Creates or revokes an API token.
+    Token(TokenWrite),
+    /// Changes the registered entries of the catalog.
+    Catalog(CatalogWrite),
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -255,12 +267,14 @@ impl Write {
             {
                 Some(Feature::Healing)
             }
+            Self::Peer(_) | Self::Token(_) => Some(Feature::Catalog),
             Self::Scale(..) => Some(Feature::Autoscaling),
             Self::TaskReplace(..) => Some(Feature::Healing),
             Self::NodeKey { .. } | Self::NodeKeysReset => Some(Feature::NodeKeys),
             Self::Container(_) | Self::ClusterVolumeCreate(_) | Self::ClusterVolumeRemove(_) => {
                 Some(Feature::Containers)
             }
+            Self::Kv(_) | Self::Catalog(_) => Some(Feature::Catalog),
             Self::AuditEntry(..) | Self::TaskStopped(..) => Some(Feature::Changes),
             Self::NodeVolumes { .. } | Self::VolumePin(_) => Some(Feature::Volumes),
             Self::Rollout(..) | Self::TaskLike(..) | Self::TaskOfPrevious(_) => Some(Feature::Canaries),
@@ -366,6 +380,10 @@ impl Write {
             Self::ClusterVolumeRemove(name) => FIXED + name.len(),
             Self::Cluster(_)
             | Self::ClusterVolumeCreate(_)
+            | Self::Peer(_)
+            | Self::Token(_)
+            | Self::Kv(_)
+            | Self::Catalog(_)
             | Self::NodeCreate(_)
             | Self::NodeSpec(..)
             | Self::NodeDescription(..)

@@ -9,13 +9,17 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::addresses::{attachment_addresses, vips_of};
 use super::{ObjectId, State};
+use crate::catalog::CatalogRecord;
+use crate::auth::Token;
 use crate::injected_bugs::{Bug, is_injected};
+use crate::kv;
 use crate::model::{
     Attachment, BundleError, ChangeLog, Cluster, ClusterContainer, ClusterVolume, Content, Network,
     NetworkId, NetworkInfo, Node, NodeId, NodeKeys, NodeTrust, Preemption, Rollout, RootRotation,
     ScaleStatus, ScheduleStatus, Service, ServiceId, Slot, StopRecord, Task, TaskBundle, TaskId, TaskSpec,
     Timestamp, UnlockKey, Volume,
 };
+use crate::peering::{Invitation, Peer};
 
 #[derive(Serialize, Deserialize)]
 struct Image {
@@ -134,6 +138,13 @@ pub enum Extra {
     Container(Arc<ClusterContainer>),
     ObsoleteContainer(Arc<ClusterContainer>),
     ClusterVolume(Arc<ClusterVolume>),
+    /// The number of commands that have raised the discovery index.
+    DiscoveryChanges(u64),
+    Kv(kv::Record),
+    Peer(Arc<Peer>),
+    PeerInvitation(Arc<Invitation>),
+    Token(Arc<Token>),
+    Catalog(CatalogRecord),
 }
 
 impl State {
@@ -174,7 +185,17 @@ impl State {
             .chain(self.obsolete_containers().cloned().map(Extra::ObsoleteContainer))
             .chain(self.cluster_volumes().cloned().map(Extra::ClusterVolume));
         let of_cluster = unlock_key.into_iter().chain(root).chain(changes);
-        contents.chain(of_services).chain(of_cluster).chain(of_tasks).chain(containers).collect()
+        let mut extras: Vec<_> =
+            contents.chain(of_services).chain(of_cluster).chain(of_tasks).chain(containers).collect();
+        if self.discovery_changes > 0 {
+            extras.push(Extra::DiscoveryChanges(self.discovery_changes));
+        }
+        extras.extend(self.catalog.records().map(Extra::Catalog));
+        extras.extend(self.tokens.iter().cloned().map(Extra::Token));
+        extras.extend(self.kv.records().map(Extra::Kv));
+        extras.extend(self.peers.iter().cloned().map(Extra::Peer));
+        extras.extend(self.peers.invitations().cloned().map(Extra::PeerInvitation));
+        extras
     }
 
     /// Restores the data returned by `extras`.
@@ -217,6 +238,12 @@ impl State {
                 Extra::ClusterVolume(volume) => {
                     drop(self.containers.volumes.insert(volume.name.clone(), volume))
                 }
+                Extra::DiscoveryChanges(changes) => self.discovery_changes = changes,
+                Extra::Catalog(record) => Arc::make_mut(&mut self.catalog).restore(record),
+                Extra::Kv(record) => self.kv.restore(record),
+                Extra::Token(token) => self.tokens.insert(token),
+                Extra::Peer(peer) => self.peers.restore_peer(peer),
+                Extra::PeerInvitation(invitation) => self.peers.restore_invitation(invitation),
                 Extra::RootKeyExposed(at) => self.root_key_exposed = Some(at),
             }
         }

@@ -9,11 +9,15 @@ use serde::{Deserialize, Serialize};
 use super::ObjectId;
 use super::addresses::{addresses_of, holds};
 use super::containers::Containers;
+use crate::auth::Tokens;
+use crate::catalog::Catalog;
+use crate::kv::Kv;
 use crate::model::{
     Attachment, AttachmentId, ChangeLog, Cluster, Content, ContentId, ContentKind, Network, NetworkId,
     NetworkInfo, Node, NodeId, NodeKeys, NodeTrust, Preemption, Rollout, RootRotation, ScaleStatus,
     ScheduleStatus, Service, ServiceId, Slot, StopRecord, Task, TaskId, Timestamp, UnlockKey, Volume,
 };
+use crate::peering::Peers;
 use crate::version::ShoalVersion;
 
 /// The replicated state of a cluster.
@@ -65,6 +69,12 @@ pub struct State {
     pub(super) drains: OrdMap<NodeId, Timestamp>,
     pub(super) node_keys: OrdMap<NodeId, NodeKeys>,
     pub(super) containers: Containers,
+    /// Number of commands that have changed the key-value store, the sessions or the catalog.
+    pub(super) discovery_changes: u64,
+    pub(super) kv: Kv,
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) peers: Peers,
+    pub(super) tokens: Tokens,
     // This field and the following ones are derived indexes, which are rebuilt on load.
     pub(super) contents_by_name: OrdMap<(ContentKind, String), ContentId>,
     pub(super) services_by_name: OrdMap<String, ServiceId>,
@@ -101,10 +111,38 @@ impl State {
         self.needs
     }
 
+    #[must_use]
+    pub fn tokens(&self) -> &Tokens {
+        &self.tokens
+    }
+
+    #[must_use]
+    pub fn peers(&self) -> &Peers {
+        &self.peers
+    }
+
     /// Returns the state with its minimum version raised to at least `release`.
     #[must_use]
     pub fn needing(self, release: ShoalVersion) -> Self {
         Self { needs: self.needs.max(release), ..self }
+    }
+
+    /// Returns the index of the last change to the key-value store, the sessions or the catalog. It
+    /// starts at 1. The Raft index cannot serve this purpose, because commands share log entries.
+    #[must_use]
+    pub fn discovery_index(&self) -> u64 {
+        self.discovery_changes + 1
+    }
+
+    /// Returns the stored catalog. It has no managed instances while the Consul API is off.
+    #[must_use]
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    #[must_use]
+    pub fn kv(&self) -> &Kv {
+        &self.kv
     }
 
     pub(super) fn index_task(&mut self, task: &Task) {
