@@ -6,10 +6,14 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use openraft::error::{InitializeError, RaftError};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use shoal_core::kv::Results;
 use shoal_core::model::NodeId;
 use shoal_core::store::{Command, Event, State};
 use shoal_wire::Kind;
 use tokio::sync::{broadcast, watch};
+use tokio::time::Instant;
 
 use super::config::RaftConfig;
 use super::error::{MembershipError, ProposeError, StartError};
@@ -72,6 +76,30 @@ impl RaftHandle {
         self.consensus.propose(command).await
     }
 
+    /// Like [`Self::propose`], but returns the results of the command's key-value transaction.
+    ///
+    /// # Errors
+    /// Also returns [`ProposeError::NotAppliedLocally`] if this manager has received the committed
+    /// command as part of a snapshot, which contains no results.
+    pub async fn propose_with_output(&self, command: Command) -> Result<Results, ProposeError> {
+        self.consensus.propose_with_output(command).await
+    }
+
+    /// Sends one request to the leader, which must be another manager.
+    ///
+    /// # Errors
+    /// Returns the reason if there is no such leader, or if it changes or fails before it responds.
+    pub async fn call_leader<Q: Serialize, A: DeserializeOwned + Send + 'static>(
+        &self,
+        kind: Kind,
+        request: &Q,
+        deadline: Instant,
+    ) -> Result<A, String> {
+        let leader = self.consensus.leader().filter(|leader| *leader != self.consensus.me);
+        let leader = leader.ok_or_else(|| self.consensus.no_leader(""))?;
+        self.consensus.call_leader(leader, kind, request, deadline).await.map_err(|again| again.reason)
+    }
+
     /// Waits until the local state includes every write committed before this call, as confirmed by
     /// a quorum. Takes at most 1.5 s.
     ///
@@ -93,6 +121,12 @@ impl RaftHandle {
     #[must_use]
     pub fn has_followed_leader(&self) -> bool {
         self.consensus.reachability.has_seen_leader()
+    }
+
+    /// Returns the time since the last contact with a leader, which is zero on the leader.
+    #[must_use]
+    pub fn leader_silence(&self) -> Duration {
+        if self.leads().is_some() { Duration::ZERO } else { self.consensus.reachability.leader_silence() }
     }
 
     /// Returns a snapshot of the local state.

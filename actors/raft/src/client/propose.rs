@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use shoal_core::injected_bugs::{Bug, is_injected};
+use shoal_core::kv::Results;
 use shoal_core::model::NodeId;
 use shoal_core::store::{ApplyError, Command};
 use shoal_core::version::{self, ShoalVersion};
@@ -26,6 +27,18 @@ const PAUSE: Duration = Duration::from_millis(20);
 impl Consensus {
     /// Commits a command and returns its index once it has been applied locally.
     pub(crate) async fn propose(&self, command: Command) -> Result<u64, ProposeError> {
+        self.propose_as(self.proposal_ids.next(), command).await
+    }
+
+    /// Commits a command and returns the results of its local application.
+    pub(crate) async fn propose_with_output(&self, command: Command) -> Result<Results, ProposeError> {
+        let id = self.proposal_ids.next();
+        let output = self.view.outputs.register(id);
+        let index = self.propose_as(id, command).await?;
+        output.take().ok_or(ProposeError::NotAppliedLocally { index })
+    }
+
+    async fn propose_as(&self, id: u128, command: Command) -> Result<u64, ProposeError> {
         let deadline = Instant::now() + self.timing.time_scale.of(TIMEOUT);
         let bytes: Bytes =
             codec::encode(&command).map_err(|e| ProposeError::Unavailable(e.to_string()))?.into();
@@ -40,7 +53,7 @@ impl Consensus {
         // A command with `term` set is "fenced": only the leader of that term may commit it, so it
         // is never forwarded or retried.
         let fenced = command.term.is_some() && !is_injected(Bug::StaleTermAccepted);
-        let request = ProposeRequest { id: self.proposal_ids.next(), command };
+        let request = ProposeRequest { id, command };
         let mut unknown_outcome = false;
         let index = loop {
             let attempt = match self.leader() {

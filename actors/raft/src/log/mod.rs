@@ -7,6 +7,7 @@ pub(crate) mod index;
 pub mod inspect;
 pub(crate) mod key;
 pub(crate) mod key_ring;
+pub(crate) mod outputs;
 pub(crate) mod replay;
 pub(crate) mod snapshot;
 pub(crate) mod state_machine;

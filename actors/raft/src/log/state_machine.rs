@@ -14,6 +14,7 @@ use shoal_core::store::{Event, State};
 use tokio::sync::{broadcast, watch};
 
 use crate::client::batch::Batch;
+use crate::log::outputs::Outputs;
 use crate::log::snapshot::{self, Replicated, SnapshotError, SnapshotStore};
 use crate::stats::Counters;
 use crate::types::{
@@ -32,6 +33,7 @@ pub(crate) struct View {
     dedup_digest: AtomicU64,
     pub(crate) applied: watch::Sender<u64>,
     pub(crate) events: broadcast::Sender<Arc<[Event]>>,
+    pub(crate) outputs: Outputs,
 }
 
 impl View {
@@ -42,6 +44,7 @@ impl View {
             dedup_digest: AtomicU64::default(),
             applied: watch::Sender::new(0),
             events: broadcast::Sender::new(EVENT_BACKLOG),
+            outputs: Outputs::default(),
         }
     }
 
@@ -132,8 +135,11 @@ impl StateMachine {
             // Most commands come from the leader itself and have `term` set. They are never
             // retried, so they need no entry in the deduplication table.
             let may_be_retried = command.term.is_none();
-            let applied = state.apply(log_id.index, log_id.leader_id.term, command);
-            let outcome = (log_id.index, applied.map(|applied| events.extend(applied.events)));
+            let applied = state.apply(log_id.index, log_id.leader_id.term, command).map(|applied| {
+                events.extend(applied.events);
+                self.view.outputs.offer(id, applied.results);
+            });
+            let outcome = (log_id.index, applied);
             if may_be_retried {
                 dedup.insert(id, outcome.clone());
             }

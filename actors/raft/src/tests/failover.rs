@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use shoal_core::store::Command;
+use shoal_core::auth::Principal;
+use shoal_core::kv::{KvWrite, Op, Value, Verb};
+use shoal_core::store::{Command, Write};
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, id, marker};
@@ -21,6 +23,21 @@ async fn write_on_any_manager_is_applied_before_returning() {
         assert!(read >= index, "{read} {index}");
         assert!(cluster.markers(n % 3 + 1).contains(&n));
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_proposer_receives_the_results_of_its_transaction() {
+    let cluster = Cluster::of(3).await;
+    let transactions = (0..12).map(async |flags: u64| {
+        let verbs = [Verb::Set(Value { bytes: Default::default(), flags }), Verb::Get, Verb::Delete];
+        let ops = verbs.map(|verb| Op { key: "key".into(), verb }).into();
+        let writes = vec![Write::Kv(KvWrite::Transaction { ops, owner: Principal::Administrator })];
+        let command = Command { writes, ..Command::default() };
+        let results = cluster.nodes[&(flags % 3 + 1)].propose_with_output(command).await.unwrap();
+        assert_eq!(results.into_entries()[1].value.flags, flags);
+    });
+    futures_util::future::join_all(transactions).await;
     cluster.stop().await;
 }
 
