@@ -1,6 +1,10 @@
 //! Messages between managers.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
+use shoal_core::auth::Principal;
+use shoal_core::kv::{Session, SessionId};
 use shoal_core::model::NodeId;
 use shoal_core::store::{ApplyError, Command};
 
@@ -43,3 +47,14 @@ pub struct MembershipRequest {
 
 /// Log index of the membership entry that includes the change.
 pub type MembershipResponse = Outcome<u64>;
+
+/// Request for the leader to restart the TTL of a session of the key-value store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionRenewRequest {
+    pub id: SessionId,
+    /// The client, as authenticated by the calling manager.
+    pub by: Principal,
+}
+
+/// The renewed session, or `None` if the client has no such session.
+pub type SessionRenewResponse = Outcome<Option<Arc<Session>>>;

@@ -1,0 +1,128 @@
+//! Runs the timers of sessions and lock delays on the leader, and renews sessions from any manager.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use shoal_core::auth::Principal;
+use shoal_core::discovery::RequestError;
+use shoal_core::injected_bugs::{Bug, is_injected};
+use shoal_core::kv::{Session, SessionId, Timers};
+use shoal_core::store::{Command, Write};
+use shoal_core::time_scale::TimeScale;
+use shoal_net::runtime::task_scope::Scope;
+use shoal_raft::RaftHandle;
+use shoal_wire::Kind;
+use shoal_wire::v1::{Outcome, SessionRenewRequest, SessionRenewResponse};
+use tokio::time::{Instant, sleep};
+
+use crate::clock::Clock;
+
+/// Interval at which the leader checks its timers while there are any.
+const TICK: Duration = Duration::from_millis(50);
+/// Maximum number of sessions and lock delays that one command ends.
+const WRITES_MAX: usize = 1024;
+/// Timeout for a renewal, including retries.
+const RENEW_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A manager's part in the lifetime of sessions.
+pub(crate) struct Sessions {
+    raft: RaftHandle,
+    time_scale: TimeScale,
+    started_at: Instant,
+    /// The last term that this manager has led, with its timers. They are kept if the manager loses
+    /// and regains its quorum within the term, because an earlier proposal can still commit.
+    timers: Mutex<(u64, Timers)>,
+}
+
+impl Sessions {
+    pub(crate) fn start(raft: RaftHandle, clock: Clock, time_scale: TimeScale, scope: &Scope) -> Arc<Self> {
+        let sessions =
+            Arc::new(Self { raft, time_scale, started_at: Instant::now(), timers: Mutex::default() });
+        scope.spawn(Arc::clone(&sessions).run(clock));
+        sessions
+    }
+
+    /// Renews a session through the leader. Returns `None` if the session does not exist or belongs
+    /// to another principal. Otherwise, its TTL has restarted no earlier than this call began.
+    pub(crate) async fn renew(
+        &self,
+        id: SessionId,
+        by: &Principal,
+    ) -> Result<Option<Arc<Session>>, RequestError> {
+        if is_injected(Bug::RenewalNotForwarded) && self.raft.leads().is_none() {
+            return Ok(self.raft.state().kv().session(id).cloned());
+        }
+        let request = SessionRenewRequest { id, by: by.clone() };
+        let deadline = Instant::now() + self.time_scale.of(RENEW_TIMEOUT);
+        loop {
+            let response = match self.raft.leads() {
+                Some(_) => self.renew_as_leader(&request).await,
+                None => {
+                    let response = self.raft.call_leader(Kind::SessionRenew, &request, deadline).await;
+                    response.unwrap_or_else(Outcome::Unavailable)
+                }
+            };
+            let reason = match response {
+                Outcome::Done(session) => return Ok(session),
+                Outcome::NotLeader(_) => "the leader is changing".to_owned(),
+                Outcome::Rejected(error) => error.to_string(),
+                Outcome::Unavailable(reason) | Outcome::Conflict(reason) => reason,
+            };
+            if Instant::now() >= deadline {
+                return Err(RequestError::Unavailable(format!("failed to renew the session: {reason}")));
+            }
+            sleep(self.time_scale.of(TICK)).await;
+        }
+    }
+
+    /// Renews a session if a quorum confirms that this manager is the leader. Any later leader then
+    /// starts its timers after the request began.
+    pub(crate) async fn renew_as_leader(&self, request: &SessionRenewRequest) -> SessionRenewResponse {
+        let Some(term) = self.raft.leads() else { return Outcome::NotLeader(None) };
+        if !self.raft.confirm_leadership(term).await {
+            return Outcome::NotLeader(None);
+        }
+        let response = self.with_timers(term, |timers, now| {
+            // The state is read under the lock. Otherwise, the session could end and its timer
+            // could be removed in between, and the renewal would succeed.
+            let state = self.raft.state();
+            match state.kv().session(request.id).filter(|session| session.is_usable_by(&request.by)) {
+                Some(_) if !timers.renew(request.id, now) => {
+                    Outcome::Unavailable("the session is ending".into())
+                }
+                session => Outcome::Done(session.cloned()),
+            }
+        });
+        response.unwrap_or(Outcome::NotLeader(None))
+    }
+
+    /// Calls `action` with the timers of `term` and the current time, unless a later term has begun.
+    fn with_timers<T>(&self, term: u64, action: impl FnOnce(&mut Timers, Duration) -> T) -> Option<T> {
+        let mut timers = self.timers.lock();
+        if timers.0 < term {
+            *timers = (term, Timers::default());
+        }
+        (timers.0 == term).then(|| action(&mut timers.1, self.started_at.elapsed()))
+    }
+
+    async fn run(self: Arc<Self>, clock: Clock) {
+        let (mut leadership, mut applied) = (self.raft.leadership(), self.raft.applied());
+        loop {
+            let Ok(term) = leadership.wait_for(|now| now.is_me).await.map(|now| now.term) else { return };
+            applied.mark_unchanged();
+            let due = self.with_timers(term, |timers, now| timers.due(&self.raft.state(), now));
+            let writes: Vec<_> = due.into_iter().flatten().take(WRITES_MAX).map(Write::Kv).collect();
+            if !writes.is_empty() {
+                let command = Command { term: Some(term), at: clock(), writes, ..Command::default() };
+                if let Err(error) = self.raft.propose(command).await {
+                    tracing::debug!(%error, "failed to end expired sessions; retrying");
+                }
+            }
+            sleep(self.time_scale.of(TICK)).await;
+            if !Timers::are_needed(self.raft.state().kv()) && applied.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
