@@ -43,7 +43,7 @@ pub struct Grant {
 }
 
 /// A list of grants, written with commas between them.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Grants(pub Vec<Grant>);
 
 /// An API token. The state stores only the digest of its secret.
@@ -67,8 +67,7 @@ pub enum Credential {
     Token(Secret),
     /// The node itself, which reports the results of its checks.
     Node,
-    /// A client of the Docker API. Accepted only from the manager that serves the request, or from
-    /// another manager.
+    /// A client of the Docker API. Accepted only on the manager that serves the request.
     Administrator,
 }
 

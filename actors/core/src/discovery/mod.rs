@@ -1,8 +1,16 @@
 //! Requests to the catalog and the key-value store. The Consul API, workers and peer datacenters
 //! all use these types, so a request is authorized and evaluated in one place.
 
+mod authorize;
+mod evaluate;
 mod request;
 mod response;
+#[cfg(test)]
+mod tests;
+mod topic;
 
+pub use authorize::{authorize_ops, authorize_remote, filter_remote};
+pub use evaluate::{QueryResult, Sources, evaluate, plan_session, plan_session_end, transaction_bytes};
 pub use request::{Blocking, Consistency, Mutation, Operation, Query, Request, Source};
 pub use response::{Body, RequestError, Response};
+pub use topic::{Changes, Topic};

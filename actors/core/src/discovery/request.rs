@@ -33,6 +33,7 @@ pub enum Source {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "requests are short-lived, and a box would slow down writes")]
 pub enum Operation {
     Read { query: Query, consistency: Consistency, blocking: Option<Blocking> },
     Write(Mutation),
@@ -82,6 +83,9 @@ pub enum Query {
     Datacenters,
     /// `Status`.
     Status,
+    /// `Service`. If no local instance passes, it has the instances of the service's first failover
+    /// datacenter in which one passes.
+    ServiceWithFailover(String),
 }
 
 /// A write. Unless a variant names its [`Body`](super::Body), the response has none.

@@ -108,6 +108,10 @@ impl<T> Label<T> {
         self.stored(labels).unwrap_or_else(|| self.default_value())
     }
 
+    pub(crate) const fn default_text(&self) -> &'static str {
+        self.default
+    }
+
     pub(crate) fn default_value(&self) -> T
     where
         T: Default,

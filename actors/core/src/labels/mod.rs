@@ -37,4 +37,6 @@ pub use rollout::{RolloutSettings, StepSize, StrategyKind, rollout_label_warning
 pub(crate) use scale::is_published;
 pub use scale::{ExternalMetric, ScaleOptions};
 pub use service::ServiceSettings;
-pub use validate::{container_label_warning, validate_cluster, validate_cluster_container, validate_node};
+pub use validate::{
+    container_label_warning, validate_cluster, validate_cluster_container, validate_network, validate_node,
+};

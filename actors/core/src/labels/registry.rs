@@ -9,6 +9,7 @@ use jiff::tz::TimeZone;
 use super::label::Since::{Gate, Version};
 use super::values::{self, text};
 use super::{Entry, Label, Overlap, Scope, StepSize, StrategyKind};
+use crate::auth::Grants;
 use crate::failure_policy::FailurePolicy;
 use crate::mesh::Balance;
 use crate::model::{Device, Expression, Gpus};
@@ -217,6 +218,26 @@ registry! {
         SILENCE: () = "shoal.silence",
             Service | Node, values::ALERT_KINDS, Version(0, 2);
     }
+    "Service catalog" => {
+        /// Makes every node serve the Consul API and the `.consul` DNS zone, and lists tasks and
+        /// cluster containers with published ports in the catalog.
+        CONSUL_API: bool = "shoal.consul-api",
+            Cluster, values::BOOLEAN, Gate(Feature::Catalog), default "false";
+        /// The cluster's name in the catalog, in DNS and for its peers.
+        DATACENTER: String = "shoal.datacenter",
+            Cluster, values::DATACENTER, Gate(Feature::Catalog), default "dc1";
+        /// The peer datacenters to use, in order, while the service has no healthy local instance.
+        FAILOVER: Vec<String> = "shoal.failover",
+            Service | ClusterContainer, values::DATACENTERS, Gate(Feature::Catalog);
+        /// The services, keys, nodes and addresses that the network's containers may use in the
+        /// Consul API without a token.
+        GRANTS: Grants = "shoal.grants",
+            Network, values::GRANTS, Version(0, 2);
+        /// The name under which the network's containers reach the Consul API on port 8500, and its
+        /// DNS on port 8600. Needs `shoal.grants`.
+        CONSUL_HOST: String = "shoal.consul-host",
+            Network, values::HOST_NAME, Version(0, 2);
+    }
     "Host access" => {
         /// Runs the container in privileged mode. Needs the permission `privileged`.
         PRIVILEGED: bool = "shoal.privileged",
@@ -249,6 +270,9 @@ registry! {
         /// `shoal swarm update --rotate-ca`.
         ROTATE_CA: bool = "shoal.rotate-ca",
             Cluster, values::ROTATION, Version(0, 1), default "manual";
+        /// The shortest TTL that a session of the key-value store may have.
+        SESSION_TTL_MIN: Duration = "shoal.session-ttl-min",
+            Cluster, values::SESSION_TTL, Gate(Feature::Catalog), default "10s";
         /// Minimum Shoal version of nodes. Raising it finalizes an upgrade and cannot be undone.
         /// Set by `shoal swarm update --min-version`.
         MIN_VERSION: ShoalVersion = "shoal.release",

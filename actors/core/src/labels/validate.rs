@@ -24,6 +24,14 @@ pub fn validate_cluster(labels: &Labels, before: &Labels) -> Result<(), LabelErr
     validate(Scope::Cluster, labels.iter().filter(|(key, value)| before.get(*key) != Some(*value)))
 }
 
+/// Validates the labels of a new network.
+///
+/// # Errors
+/// Returns an error if a value is invalid, or a key looks like a setting but would have no effect.
+pub fn validate_network(labels: &Labels) -> Result<(), LabelError> {
+    validate(Scope::Network, labels)
+}
+
 /// Validates the labels of a cluster container.
 ///
 /// # Errors

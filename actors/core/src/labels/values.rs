@@ -11,6 +11,8 @@ use super::job::{self, Overlap};
 use super::legacy;
 use super::rollout::{self, StepSize, StrategyKind};
 use crate::alerts::AlertKind;
+use crate::auth::Grants;
+use crate::catalog::is_datacenter_name;
 use crate::failure_policy::FailurePolicy;
 use crate::mesh::{Balance, bind_address};
 use crate::model::limits::{DURATION_MAX, EXPRESSIONS_MAX, MEMORY_BYTES_MAX, PLACEMENTS_MAX, REPLICAS_MAX};
@@ -22,6 +24,7 @@ use crate::version::ShoalVersion;
 
 /// Maximum number of bind addresses and ranges per port.
 const ADDRESSES_MAX: usize = 16;
+const FAILOVER_MAX: usize = 8;
 const NANOSECOND: Duration = Duration::from_nanos(1);
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -88,6 +91,8 @@ pub(super) const DRAIN_TIMEOUT: ValueType<Duration> =
     duration("up to 3600 seconds without a fraction, such as 45s or 2m", |text| {
         duration_in(text, Duration::ZERO..=HOUR).filter(|time| time.subsec_nanos() == 0)
     });
+pub(super) const SESSION_TTL: ValueType<Duration> =
+    duration("a duration from 1s to 1h", |text| duration_in(text, Duration::from_secs(1)..=HOUR));
 pub(super) const LATENCY: ValueType<Duration> =
     duration("a duration up to 1 hour, such as 250ms", |text| duration_in(text, NANOSECOND..=HOUR));
 pub(super) const HOLD_TIME: ValueType<Duration> =
@@ -193,6 +198,20 @@ pub(super) const DEVICES: ValueType<Vec<Device>> =
 pub(super) const AFFINITIES: ValueType<Vec<Expression>> =
     detailed("a list such as service==db,service!=~web*", |text| {
         list(text, "affinities", EXPRESSIONS_MAX, affinity)
+    });
+pub(super) const GRANTS: ValueType<Grants> =
+    detailed("up to 64 grants, such as service:db:write,key:app/*:read", str::parse);
+pub(super) const HOST_NAME: ValueType<String> = simple("host name", "a host name, such as consul", |text| {
+    crate::dns::is_host_name(text).then(|| text.to_ascii_lowercase())
+});
+pub(super) const DATACENTER: ValueType<String> = simple(
+    "datacenter",
+    "up to 63 lowercase letters, digits, - and _, other than addr, node, query and service",
+    |text| is_datacenter_name(text).then(|| text.to_owned()),
+);
+pub(super) const DATACENTERS: ValueType<Vec<String>> =
+    detailed("up to 8 datacenters, such as dc2,dc3", |text| {
+        list(text, "datacenters", FAILOVER_MAX, |name| DATACENTER.parse(name))
     });
 pub(super) const ALERT_KINDS: ValueType<()> =
     detailed("a list of memory, disk, restarts or refused", |text| {

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use serde_json::Value;
+use shoal_core::labels::validate_network;
 use shoal_core::model::limits::{ALIASES_BYTES_MAX, LABELS_BYTES_MAX, PLACEMENTS_MAX};
 use shoal_core::model::{
     EngineNetwork, Network, NetworkAttachment, NetworkId, NetworkSpec, Node, NodeId, NodeState, Pool,
@@ -81,6 +82,7 @@ pub(crate) fn network_spec(json: NetworkCreate) -> Result<NetworkSpec, HttpError
         pools: pools(json.ipam.unwrap_or_default(), ipv6)?,
     };
     small("Labels, Options", &spec, LABELS_BYTES_MAX)?;
+    validate_network(&spec.labels)?;
     Ok(spec)
 }
 

@@ -1,0 +1,173 @@
+//! Identifies the client of a request from its credential and location.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+
+use super::{Caller, Credential, Denied, Grants, Principal};
+use crate::discovery::Source;
+use crate::labels::GRANTS;
+use crate::model::{Network, NetworkId, NodeId, TaskId, TaskNetwork, Timestamp};
+use crate::store::State;
+
+/// The party that passed a request to this manager, as authenticated by the transport.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Sender {
+    /// This manager itself.
+    Manager(NodeId),
+    /// Another node. It is not trusted.
+    Worker(NodeId),
+    /// The peer datacenter with this name. Its requests have the grants that are exported to it.
+    Peer(String),
+}
+
+/// The unverified identity of a client.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Claim {
+    sender: Sender,
+    proof: Proof,
+    source: Source,
+}
+
+/// A [`Credential`] without its secret.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Proof {
+    Anonymous,
+    TokenDigest([u8; 32]),
+    Node,
+    Administrator,
+}
+
+impl Claim {
+    /// Creates a claim. `digest` computes the SHA-256 digest of a token's secret.
+    pub fn new(
+        sender: Sender,
+        credential: &Credential,
+        source: Source,
+        digest: fn(&[u8]) -> [u8; 32],
+    ) -> Self {
+        let proof = match credential {
+            Credential::Anonymous => Proof::Anonymous,
+            Credential::Token(secret) => Proof::TokenDigest(digest(&secret.0)),
+            Credential::Node => Proof::Node,
+            Credential::Administrator => Proof::Administrator,
+        };
+        Self { sender, proof, source }
+    }
+
+    /// Verifies the claim.
+    ///
+    /// # Errors
+    /// Returns an error if the credential is missing or invalid, or the sender may not use it.
+    pub fn authenticate(&self, state: &State, now: Timestamp) -> Result<Caller, Denied> {
+        let node = match &self.sender {
+            Sender::Peer(name) => return peer(state, name),
+            Sender::Worker(node) if state.node(*node).is_none() => {
+                return Err(Denied::Forbidden(format!("node {node} is not a member of this cluster")));
+            }
+            Sender::Manager(node) | Sender::Worker(node) => *node,
+        };
+        let location = Location::of(state, node, self.source);
+        let (principal, grants) = match self.proof {
+            Proof::Administrator if self.sender == Sender::Manager(node) => {
+                (Principal::Administrator, Arc::new(Grants::all()))
+            }
+            Proof::Administrator => {
+                return Err(Denied::Forbidden("administrators must connect to a manager".into()));
+            }
+            _ if !crate::catalog::is_enabled(state) => {
+                return Err(Denied::Forbidden("the Consul API is turned off in this cluster".into()));
+            }
+            Proof::Node => (Principal::Node(node), Arc::default()),
+            Proof::TokenDigest(digest) => {
+                let token = state.tokens().with_digest(&digest);
+                let token = token.filter(|token| token.expires_at.is_none_or(|at| now < at));
+                let token = token.ok_or(Denied::InvalidToken)?;
+                (Principal::Token(token.name.clone()), Arc::clone(&token.grants))
+            }
+            Proof::Anonymous => {
+                let network =
+                    location.network.and_then(|id| state.network(id)).ok_or(Denied::NoCredential)?;
+                let grants = network_grants(network).ok_or(Denied::NoCredential)?;
+                (Principal::Network(network.id), Arc::new(grants))
+            }
+        };
+        let Location { network, container, addresses } = location;
+        Ok(Caller { principal, grants, node: Some(node), network, container, addresses })
+    }
+
+    /// Returns the time at which the credential expires, if it does.
+    #[must_use]
+    pub fn expires_at(&self, state: &State) -> Option<Timestamp> {
+        let Proof::TokenDigest(digest) = &self.proof else { return None };
+        state.tokens().with_digest(digest)?.expires_at
+    }
+}
+
+/// Returns the grants of a network's containers, or `None` if they have none.
+#[must_use]
+pub fn network_grants(network: &Network) -> Option<Grants> {
+    GRANTS.stored(&network.spec.labels).filter(|grants| !grants.0.is_empty())
+}
+
+/// Returns whether a principal may have lost grants between two states. The labels of a network
+/// cannot change, and it cannot be removed while it has containers.
+#[must_use]
+pub fn may_revoke(old: &State, new: &State) -> bool {
+    let exports = |state: &State, name| state.peers().get(name).map(|peer| Arc::clone(&peer.exports));
+    new.tokens().revokes_any_of(old.tokens())
+        || old.peers().names().any(|name| exports(old, name) != exports(new, name))
+        || crate::catalog::is_enabled(old) != crate::catalog::is_enabled(new)
+}
+
+fn peer(state: &State, name: &str) -> Result<Caller, Denied> {
+    let unknown = || Denied::Forbidden(format!("datacenter {name} is not a peer"));
+    Ok(Caller {
+        principal: Principal::Peer(name.to_owned()),
+        grants: Arc::clone(&state.peers().get(name).ok_or_else(unknown)?.exports),
+        node: None,
+        network: None,
+        container: None,
+        addresses: Vec::new(),
+    })
+}
+
+/// The verified part of a [`Source`].
+#[derive(Default)]
+struct Location {
+    network: Option<NetworkId>,
+    container: Option<TaskId>,
+    addresses: Vec<IpAddr>,
+}
+
+impl Location {
+    fn of(state: &State, node: NodeId, source: Source) -> Self {
+        match source {
+            Source::Host => Self { addresses: host_addresses(state, node), ..Self::default() },
+            // The host's loopback addresses do not belong to a remote client.
+            Source::Remote(address) if address.to_canonical().is_loopback() => Self::default(),
+            Source::Remote(address) => Self { addresses: vec![address.to_canonical()], ..Self::default() },
+            Source::Overlay(network, address) => {
+                Self::of_container(state, node, network, address.to_canonical()).unwrap_or_default()
+            }
+        }
+    }
+
+    /// Finds the container among those of `node`, so that a worker cannot use the grants of a
+    /// network in which it has no container.
+    fn of_container(state: &State, node: NodeId, network: NetworkId, address: IpAddr) -> Option<Self> {
+        let is_source = |it: &TaskNetwork| it.network.id == network && it.addresses.contains(&address);
+        let tasks = state.attached_on(node).map(|task| (task.id, &task.networks));
+        let standalone = state.attachments_of_node(node).map(|it| (it.id.as_task(), &it.networks));
+        let (id, networks) = tasks.chain(standalone).find(|(_, networks)| networks.iter().any(is_source))?;
+        let addresses = networks.iter().flat_map(|it| it.addresses.iter().copied()).collect();
+        Some(Self { network: Some(network), container: Some(id), addresses })
+    }
+}
+
+/// Returns the addresses that belong to every process on a node's host.
+fn host_addresses(state: &State, node: NodeId) -> Vec<IpAddr> {
+    let description = state.node(node).and_then(|node| node.description.as_ref());
+    let advertised = description.and_then(|it| it.addr.parse::<SocketAddr>().ok()).map(|addr| addr.ip());
+    let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+    advertised.into_iter().chain(loopback).collect()
+}

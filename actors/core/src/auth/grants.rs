@@ -1,0 +1,216 @@
+//! The text form of grants, and the checks against them.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+
+use super::{Access, Caller, Denied, Grant, Grants, NamePattern, Principal, Resource};
+
+/// Maximum number of grants in a list. Every object in a result is compared with all of them.
+const GRANTS_MAX: usize = 64;
+/// Maximum length of a grant's text form, in bytes.
+const GRANT_BYTES_MAX: usize = 512;
+
+impl NamePattern {
+    #[must_use]
+    pub fn matches(&self, name: &str) -> bool {
+        match self {
+            Self::Exact(exact) => name == exact,
+            Self::Prefix(prefix) => name.starts_with(prefix),
+        }
+    }
+
+    /// Returns whether the pattern matches every name that starts with `prefix`.
+    #[must_use]
+    pub fn covers(&self, prefix: &str) -> bool {
+        matches!(self, Self::Prefix(own) if prefix.starts_with(own))
+    }
+
+    fn parse(text: &str) -> Result<Self, &'static str> {
+        let name = text.strip_suffix('*').unwrap_or(text);
+        if text.is_empty() || name.contains(|c: char| c == '*' || c.is_control()) {
+            return Err("a name, or a prefix followed by *");
+        }
+        Ok(if name == text { Self::Exact(name.into()) } else { Self::Prefix(name.into()) })
+    }
+}
+
+impl Grants {
+    /// Returns write access to everything.
+    #[must_use]
+    pub fn all() -> Self {
+        let any = || NamePattern::Prefix(String::new());
+        let resources = [
+            Resource::Service(any()),
+            Resource::Key(any()),
+            Resource::Node(any()),
+            Resource::Address(Ipv4Net::default().into()),
+            Resource::Address(Ipv6Net::default().into()),
+        ];
+        Self(resources.map(|resource| Grant { resource, access: Access::Write }).into())
+    }
+
+    /// Returns the resources that are granted with at least this access.
+    pub fn resources(&self, access: Access) -> impl Iterator<Item = &Resource> {
+        self.0.iter().filter(move |grant| grant.access >= access).map(|grant| &grant.resource)
+    }
+
+    /// Returns the key patterns that are granted with at least this access.
+    pub fn keys(&self, access: Access) -> impl Iterator<Item = &NamePattern> {
+        self.resources(access).filter_map(|resource| match resource {
+            Resource::Key(pattern) => Some(pattern),
+            _ => None,
+        })
+    }
+
+    /// Returns the address ranges that may be registered and checked.
+    pub fn address_ranges(&self) -> impl Iterator<Item = IpNet> {
+        self.resources(Access::Write).filter_map(|resource| match resource {
+            Resource::Address(range) => Some(*range),
+            _ => None,
+        })
+    }
+
+    #[must_use]
+    pub fn allows_service(&self, name: &str, access: Access) -> bool {
+        self.resources(access).any(|it| matches!(it, Resource::Service(pattern) if pattern.matches(name)))
+    }
+
+    #[must_use]
+    pub fn allows_node(&self, name: &str, access: Access) -> bool {
+        self.resources(access).any(|it| matches!(it, Resource::Node(pattern) if pattern.matches(name)))
+    }
+
+    #[must_use]
+    pub fn allows_key(&self, key: &str, access: Access) -> bool {
+        self.keys(access).any(|pattern| pattern.matches(key))
+    }
+
+    /// Returns whether every key that starts with `prefix` is allowed.
+    #[must_use]
+    pub fn allows_tree(&self, prefix: &str, access: Access) -> bool {
+        self.keys(access).any(|pattern| pattern.covers(prefix))
+    }
+}
+
+/// The `require_*` methods return [`Denied::Forbidden`] with the missing grant.
+impl Caller {
+    #[must_use]
+    pub fn is_administrator(&self) -> bool {
+        self.principal == Principal::Administrator
+    }
+
+    pub fn require_service(&self, name: &str, access: Access) -> Result<(), Denied> {
+        require(self.grants.allows_service(name, access), format_args!("service:{name}:{access}"))
+    }
+
+    pub fn require_node(&self, name: &str, access: Access) -> Result<(), Denied> {
+        require(self.grants.allows_node(name, access), format_args!("node:{name}:{access}"))
+    }
+
+    pub fn require_key(&self, key: &str, access: Access) -> Result<(), Denied> {
+        require(self.grants.allows_key(key, access), format_args!("key:{key}:{access}"))
+    }
+
+    pub fn require_tree(&self, prefix: &str, access: Access) -> Result<(), Denied> {
+        require(self.grants.allows_tree(prefix, access), format_args!("key:{prefix}*:{access}"))
+    }
+
+    /// Requires that the address is the caller's own, or is in a granted range.
+    pub fn require_address(&self, address: IpAddr) -> Result<(), Denied> {
+        let address = address.to_canonical();
+        let is_allowed = self.addresses.contains(&address)
+            || self.grants.address_ranges().any(|range| range.contains(&address));
+        require(is_allowed, format_args!("address:{}:write", IpNet::from(address)))
+    }
+}
+
+fn require(is_allowed: bool, grant: fmt::Arguments<'_>) -> Result<(), Denied> {
+    if is_allowed { Ok(()) } else { Err(Denied::Forbidden(format!("missing grant {grant}"))) }
+}
+
+impl FromStr for Grant {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text.len() > GRANT_BYTES_MAX {
+            return Err(format!("invalid grant: expected at most {GRANT_BYTES_MAX} bytes"));
+        }
+        parse_grant(text).map_err(|expected| format!("invalid grant {text:?}: expected {expected}"))
+    }
+}
+
+/// Parses a grant, or returns the expected form.
+fn parse_grant(text: &str) -> Result<Grant, &'static str> {
+    const FORM: &str = "KIND:PATTERN:ACCESS, such as key:app/*:write";
+    // Keys and IPv6 addresses may contain colons.
+    let (kind, rest) = text.split_once(':').ok_or(FORM)?;
+    let (pattern, access) = rest.rsplit_once(':').filter(|_| !text.contains(',')).ok_or(FORM)?;
+    let access = match access {
+        "read" => Access::Read,
+        "write" => Access::Write,
+        _ => return Err("the access read or write"),
+    };
+    let resource = match kind {
+        "service" => Resource::Service(NamePattern::parse(pattern)?),
+        "key" => Resource::Key(NamePattern::parse(pattern)?),
+        "node" => Resource::Node(NamePattern::parse(pattern)?),
+        "address" if access == Access::Read => return Err("the access write for an address"),
+        "address" => {
+            let range = pattern.parse().or_else(|_| pattern.parse::<IpAddr>().map(IpNet::from));
+            Resource::Address(range.map_err(|_| "an IP address, or a range such as 10.0.0.0/8")?.trunc())
+        }
+        _ => return Err("the kind service, key, node or address"),
+    };
+    Ok(Grant { resource, access })
+}
+
+impl FromStr for Grants {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let grants = text.split(',').map(str::trim).filter(|grant| !grant.is_empty());
+        if grants.clone().count() > GRANTS_MAX {
+            return Err(format!("invalid grants: expected at most {GRANTS_MAX}"));
+        }
+        grants.map(str::parse).collect::<Result<_, _>>().map(Self)
+    }
+}
+
+impl fmt::Display for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Read => "read",
+            Self::Write => "write",
+        })
+    }
+}
+
+impl fmt::Display for NamePattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Exact(name) => f.write_str(name),
+            Self::Prefix(prefix) => write!(f, "{prefix}*"),
+        }
+    }
+}
+
+impl fmt::Display for Grant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let access = self.access;
+        match &self.resource {
+            Resource::Service(pattern) => write!(f, "service:{pattern}:{access}"),
+            Resource::Key(pattern) => write!(f, "key:{pattern}:{access}"),
+            Resource::Node(pattern) => write!(f, "node:{pattern}:{access}"),
+            Resource::Address(range) => write!(f, "address:{range}:{access}"),
+        }
+    }
+}
+
+impl fmt::Display for Grants {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.iter().map(Grant::to_string).collect::<Vec<_>>().join(","))
+    }
+}

@@ -1,0 +1,204 @@
+//! Evaluates queries against the state, and plans the creation and removal of sessions.
+
+use std::sync::Arc;
+
+use super::{Body, Query, RequestError, filter_remote};
+use crate::auth::{Access, Caller, Denied};
+use crate::catalog::{self, Health, ServiceEntry};
+use crate::kv::{self, Entry, KvWrite, Op, Session, SessionId, SessionSpec, Verb};
+use crate::labels::FAILOVER;
+use crate::model::{Node, NodeId};
+use crate::peering::{self, Imports};
+use crate::store::State;
+
+/// Maximum estimated size of the keys and values in a result. It fits into one message.
+const RESULT_BYTES_MAX: usize = 15 << 20;
+/// Estimated size of an entry without its key and value.
+const ENTRY_BYTES: usize = 64;
+/// Estimated size of a node, instance, check or session.
+const OBJECT_BYTES: usize = 256;
+
+/// The result of a query.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct QueryResult {
+    /// The discovery index at which the result last changed.
+    pub index: u64,
+    pub body: Arc<Body>,
+    /// The peer datacenter whose instances the result contains, after a failover.
+    pub failover: Option<String>,
+}
+
+/// Everything that a manager needs to evaluate queries.
+#[derive(Clone, Copy)]
+pub struct Sources<'a> {
+    pub state: &'a State,
+    pub imports: &'a Imports,
+    pub leader: Option<NodeId>,
+}
+
+/// Returns the part of a query's result that the caller may read.
+///
+/// # Errors
+/// Returns an error if the caller may not read the requested key, or the result is too large.
+pub fn evaluate(sources: Sources<'_>, caller: &Caller, query: &Query) -> Result<QueryResult, RequestError> {
+    let (state, kv) = (sources.state, sources.state.kv());
+    let is_readable = |entry: &&Arc<Entry>| caller.grants.allows_key(&entry.key, Access::Read);
+    let is_visible = |session: &&Arc<Session>| {
+        session.is_usable_by(&caller.principal) || caller.grants.allows_node(&session.spec.node, Access::Read)
+    };
+    let (index, body) = match query {
+        Query::Key(key) => {
+            caller.require_key(key, Access::Read)?;
+            (kv.key_index(key), Body::Entries(kv.entry(key).cloned().into_iter().collect()))
+        }
+        Query::Tree(prefix) => {
+            (kv.tree_index(prefix), Body::Entries(kv.tree(prefix).filter(is_readable).cloned().collect()))
+        }
+        Query::Keys { prefix, separator } => {
+            let names = kv::key_names(kv.tree(prefix).filter(is_readable), prefix, separator);
+            (kv.tree_index(prefix), Body::Names(names))
+        }
+        Query::Session(id) => {
+            let session = kv.session(*id).filter(is_visible);
+            (kv.session_index(*id), Body::Sessions(session.cloned().into_iter().collect()))
+        }
+        Query::Sessions { node } => {
+            let is_on_node = |it: &&Arc<Session>| {
+                node.as_ref().is_none_or(|node| node.eq_ignore_ascii_case(&it.spec.node))
+            };
+            let sessions = kv.sessions().filter(is_on_node).filter(is_visible);
+            (kv.sessions_index(), Body::Sessions(sessions.cloned().collect()))
+        }
+        Query::Datacenters => {
+            let names = [catalog::datacenter(state)].into_iter().chain(state.peers().names());
+            (state.discovery_index(), Body::Names(names.map(str::to_owned).collect()))
+        }
+        Query::Status => (state.discovery_index(), status(state, sources.leader)),
+        Query::ServiceWithFailover(name) => return service_with_failover(sources, caller, name),
+        Query::Nodes | Query::Node(_) | Query::Services { .. } | Query::Service(_) | Query::Checks => {
+            catalog::read(state, caller, query).unwrap_or((1, Body::None))
+        }
+    };
+    if matches!(body, Body::Entries(_) | Body::Names(_)) {
+        check_size(body.bytes())?;
+    }
+    Ok(QueryResult { index: index.max(1), body: Arc::new(body), failover: None })
+}
+
+fn status(state: &State, leader: Option<NodeId>) -> Body {
+    let address = |node: &Arc<Node>| Some(node.manager.as_ref()?.addr.clone());
+    Body::Status {
+        leader: leader.and_then(|leader| state.node(leader)).and_then(address),
+        managers: state.nodes().filter_map(address).collect(),
+    }
+}
+
+/// Returns the local instances if one of them passes. Otherwise returns those of the first failover
+/// datacenter in which one passes. The index is always the local one, so that it never decreases.
+fn service_with_failover(
+    sources: Sources<'_>,
+    caller: &Caller,
+    name: &str,
+) -> Result<QueryResult, RequestError> {
+    let local = evaluate(sources, caller, &Query::Service(name.to_owned()))?;
+    let passes = |entries: &[ServiceEntry]| entries.iter().any(|entry| entry.health() == Health::Passing);
+    // A peer has no node, and must not receive the instances of a third datacenter.
+    if caller.node.is_none() || matches!(&*local.body, Body::Service(entries) if passes(entries)) {
+        return Ok(local);
+    }
+    let datacenters = failover_of(sources.state, name);
+    let Some((datacenter, entries)) = peering::failover(sources.imports, &datacenters, name) else {
+        return Ok(local);
+    };
+    let body = filter_remote(caller, Arc::new(Body::Service(entries.to_vec())));
+    let is_readable = matches!(&*body, Body::Service(entries) if !entries.is_empty());
+    Ok(if is_readable { QueryResult { body, failover: Some(datacenter.to_owned()), ..local } } else { local })
+}
+
+/// Returns the failover datacenters of a service. A service without tasks has only its label.
+fn failover_of(state: &State, name: &str) -> Vec<String> {
+    let entries = state.catalog().entries(name);
+    let of_instance = entries.iter().map(|entry| &entry.instance.failover).find(|list| !list.is_empty());
+    let of_service = || FAILOVER.stored(&state.service_named(name)?.spec.labels);
+    of_instance.cloned().or_else(of_service).unwrap_or_default()
+}
+
+/// Estimates the size of the values that a transaction reads from this state, in bytes.
+///
+/// # Errors
+/// Returns an error if it exceeds the limit for a result.
+pub fn transaction_bytes(state: &State, ops: &[Op]) -> Result<usize, RequestError> {
+    ops.iter().try_fold(0, |bytes, op| {
+        let read = match op.verb {
+            Verb::Get => state.kv().entry(&op.key).map_or(0, entry_bytes),
+            Verb::GetTree => state.kv().tree(&op.key).map(entry_bytes).sum(),
+            _ => 0,
+        };
+        check_size(bytes + read)
+    })
+}
+
+fn entry_bytes(entry: &Arc<Entry>) -> usize {
+    ENTRY_BYTES + entry.key.len() + entry.value.bytes.0.len()
+}
+
+fn check_size(bytes: usize) -> Result<usize, RequestError> {
+    if bytes > RESULT_BYTES_MAX {
+        let limit = RESULT_BYTES_MAX >> 20;
+        return Err(RequestError::TooLarge(format!("the result exceeds {limit} MiB: use a longer prefix")));
+    }
+    Ok(bytes)
+}
+
+/// Returns the write that creates a session for the caller.
+///
+/// # Errors
+/// Returns an error if the settings are invalid, or the caller may not write any key.
+pub fn plan_session(
+    state: &State,
+    caller: &Caller,
+    id: SessionId,
+    mut spec: SessionSpec,
+) -> Result<KvWrite, RequestError> {
+    if caller.grants.keys(Access::Write).next().is_none() {
+        return Err(Denied::Forbidden("creating a session requires write access to a key".into()).into());
+    }
+    if spec.node.is_empty()
+        && let Some(node) = caller.node.and_then(|node| state.catalog().member(node))
+    {
+        spec.node.clone_from(&node.name);
+    }
+    kv::validate_session(state, &spec)?;
+    Ok(KvWrite::SessionCreate { id, spec: Box::new(spec), owner: caller.principal.clone() })
+}
+
+/// Returns the write that destroys a session, or `None` if it does not exist.
+///
+/// # Errors
+/// Returns an error if the session belongs to another principal.
+pub fn plan_session_end(state: &State, caller: &Caller, id: SessionId) -> Result<Option<KvWrite>, Denied> {
+    match state.kv().session(id) {
+        None => Ok(None),
+        Some(session) if session.is_usable_by(&caller.principal) => Ok(Some(KvWrite::SessionEnd(id))),
+        Some(_) => Err(Denied::Forbidden("the session belongs to another client".into())),
+    }
+}
+
+impl Body {
+    /// Estimates the encoded size in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let objects = match self {
+            Self::Entries(entries) => return entries.iter().map(entry_bytes).sum(),
+            Self::Names(names) => return names.iter().map(|name| name.len() + 4).sum(),
+            Self::None | Self::Status { .. } => 0,
+            Self::Sessions(sessions) => sessions.len(),
+            Self::Nodes(nodes) => nodes.len(),
+            Self::Node { instances, checks, .. } => 1 + instances.len() + checks.len(),
+            Self::Services(services) => services.len(),
+            Self::Service(entries) => entries.iter().map(|entry| 2 + entry.checks.len()).sum(),
+            Self::Checks(checks) => checks.len(),
+        };
+        objects * OBJECT_BYTES
+    }
+}
