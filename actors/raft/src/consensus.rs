@@ -58,6 +58,8 @@ pub(super) struct Consensus {
     pub(super) scope: Scope,
     pub(super) proposer: Proposer,
     pub(super) reads: Reads,
+    /// The reads that wait for the leader's read index while this node is a follower.
+    pub(super) forwarded_reads: Reads,
     pub(super) proposal_ids: ProposalIds,
     pub(super) permits: Semaphore,
     pub(super) appends: Semaphore,

@@ -65,6 +65,7 @@ impl Consensus {
             .enter(Raft::new(config.node_id, settings, Factory(Arc::clone(&net)), log, machine))
             .await
             .map_err(|fatal| StartError::Stopped(fatal.to_string()))?;
+        let (forwarded_reads, read_queue) = Reads::new();
         let consensus = Arc::new(Self {
             me: config.node_id,
             addr: config.addr,
@@ -74,6 +75,7 @@ impl Consensus {
             proposals_max: PROPOSALS_MAX,
             proposer: Proposer::start(raft.clone(), &scope, Arc::clone(&counters), PROPOSALS_MAX),
             reads: Reads::start(raft.clone(), &scope),
+            forwarded_reads,
             proposal_ids,
             raft,
             view,
@@ -97,6 +99,7 @@ impl Consensus {
         scope.spawn(election_timeout::elections(Arc::clone(&consensus)));
         scope.spawn(slow_disk_heartbeat::heartbeat(Arc::clone(&consensus)));
         scope.spawn(compaction::compact(Arc::clone(&consensus)));
+        scope.spawn(Arc::clone(&consensus).forward_reads(read_queue));
         Ok(consensus)
     }
 }

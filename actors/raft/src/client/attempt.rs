@@ -2,6 +2,7 @@
 
 /// A failed attempt that is safe to retry. Proposals are deduplicated by ID, and reads and voter
 /// changes are idempotent.
+#[derive(Clone)]
 pub(crate) struct Retryable {
     pub(crate) reason: String,
     /// Whether the attempt may have taken effect despite the failure.

@@ -1,5 +1,6 @@
 //! Linearizable reads with Raft's read index: the leader confirms its leadership with a quorum.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_wire::Kind;
@@ -7,6 +8,7 @@ use shoal_wire::v1::Outcome;
 use tokio::time::{Instant, timeout_at};
 
 use crate::client::attempt::{Attempt, Retryable};
+use crate::client::read_queue::ReadQueue;
 use crate::consensus::Consensus;
 use crate::error::ProposeError;
 
@@ -20,15 +22,10 @@ impl Consensus {
         let index = loop {
             let attempt = match self.leader() {
                 Some(leader) if leader == self.me => self.local_read_index(deadline).await,
-                Some(leader) => match self.call_leader(leader, Kind::ReadIndex, &(), deadline).await {
-                    Ok(Outcome::Done(index)) => Ok(index),
-                    Ok(Outcome::NotLeader(_)) => Err(Ok(Retryable::no_effect(""))),
-                    Ok(Outcome::Unavailable(why) | Outcome::Conflict(why)) => {
-                        Err(Ok(Retryable::no_effect(why)))
-                    }
-                    Ok(Outcome::Rejected(error)) => Err(Err(ProposeError::Rejected(error))),
-                    Err(again) => Err(Ok(again)),
-                },
+                Some(_) => {
+                    let late = |_| Err(Ok(Retryable::no_effect("the leader did not respond")));
+                    timeout_at(deadline, self.forwarded_reads.index()).await.unwrap_or_else(late)
+                }
                 None => Err(Ok(Retryable::no_effect(""))),
             };
             let reason = match attempt {
@@ -42,6 +39,24 @@ impl Consensus {
             }
         };
         self.wait_applied(index, deadline).await
+    }
+
+    /// Serves a follower's queue of reads.
+    pub(crate) async fn forward_reads(self: Arc<Self>, queue: ReadQueue) {
+        queue.run(|| self.remote_read_index()).await;
+    }
+
+    async fn remote_read_index(&self) -> Attempt<ProposeError> {
+        let deadline = Instant::now() + self.timing.time_scale.of(READ_TIMEOUT);
+        let Some(leader) = self.leader().filter(|leader| *leader != self.me) else {
+            return Err(Ok(Retryable::no_effect("")));
+        };
+        match self.call_leader(leader, Kind::ReadIndex, &(), deadline).await.map_err(Ok)? {
+            Outcome::Done(index) => Ok(index),
+            Outcome::NotLeader(_) => Err(Ok(Retryable::no_effect(""))),
+            Outcome::Unavailable(why) | Outcome::Conflict(why) => Err(Ok(Retryable::no_effect(why))),
+            Outcome::Rejected(error) => Err(Err(ProposeError::Rejected(error))),
+        }
     }
 
     /// Like [`Self::read_index`], but succeeds only if this node is the leader of `term`.
