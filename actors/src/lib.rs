@@ -17,6 +17,7 @@
 //! - [`autoscaler`] and [`healer`] are the leader's metrics-driven loops.
 //! - [`identity`] issues and renews certificates.
 //! - [`mesh`] and [`routing`] serve published ports and overlay networks.
+//! - [`peering`] connects to other datacenters.
 //! - [`metrics`] collects resource metrics and stores their history.
 //!
 //! # Example
@@ -40,7 +41,9 @@
 
 pub mod api;
 pub mod autoscaler;
+mod cache_file;
 pub mod clock;
+pub mod discovery;
 pub mod dispatcher;
 pub mod engine;
 pub mod healer;
@@ -53,6 +56,7 @@ pub mod metrics;
 pub mod node;
 pub mod orchestrator;
 pub mod peer_addresses;
+pub mod peering;
 pub mod routing;
 pub mod scheduler;
 mod socket_mounts;

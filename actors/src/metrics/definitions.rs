@@ -12,6 +12,7 @@ use prometheus_client::registry::{Registry, Unit};
 use shoal_core::plan::Plan;
 
 use crate::api::{ApiError, CreateError, CreatedContainer};
+use crate::discovery::DiscoveryMetrics;
 
 /// Prometheus metrics of one leader reconciler.
 #[derive(Clone)]
@@ -178,6 +179,7 @@ pub struct ActorMetrics {
     pub container_reconciler: LeaderMetrics,
     pub dispatcher: DispatcherMetrics,
     pub containers: ContainerMetrics,
+    pub(crate) discovery: DiscoveryMetrics,
 }
 
 impl Default for ActorMetrics {
@@ -188,8 +190,9 @@ impl Default for ActorMetrics {
         let dispatcher = DispatcherMetrics::register(&mut registry);
         let container_reconciler = LeaderMetrics::register(&mut registry, "container_reconciler");
         let containers = ContainerMetrics::register(&mut registry);
+        let discovery = DiscoveryMetrics::register(&mut registry);
         let registry = Arc::new(parking_lot::Mutex::new(registry));
-        Self { registry, scheduler, orchestrator, container_reconciler, dispatcher, containers }
+        Self { registry, scheduler, orchestrator, container_reconciler, dispatcher, containers, discovery }
     }
 }
 

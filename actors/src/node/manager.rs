@@ -19,7 +19,7 @@ use shoal_core::store::{ApplyError, Command, Expect, ObjectId, Write};
 use shoal_core::task;
 use shoal_core::time_scale::TimeScale;
 use shoal_core::voters::{self, VoterChange};
-use shoal_net::limits::RateLimiter;
+use shoal_net::limits::{ConcurrencyLimit, RateLimiter};
 use shoal_net::pki::ca::JoinToken;
 use shoal_net::pki::next_root::next_root;
 use shoal_net::runtime::task_scope::Scope;
@@ -33,12 +33,16 @@ use tokio::sync::Semaphore;
 use super::peer_check::PeerCheck;
 use crate::autoscaler::Waker;
 use crate::clock::{Clock, LeaderClock};
+use crate::discovery::agent::Feed;
+use crate::discovery::sessions::Sessions;
+use crate::discovery::{Server, ServerParts};
 use crate::dispatcher::{DispatcherActor, DispatcherParts, NodeStopping, serve_session};
 use crate::identity::CaServer;
 use crate::leader::{LeaderActor, SetLeading, StopActor, feed};
 use crate::metrics::definitions::ActorMetrics;
 use crate::orchestrator::OrchestratorActor;
 use crate::peer_addresses::PeerAddresses;
+use crate::peering::Peering;
 use crate::scheduler::SchedulerActor;
 use shoal_raft::{ProposeError, RaftActor, RaftHandle, Stop};
 
@@ -52,6 +56,9 @@ const CREATES_MAX: usize = 1024;
 const REPORT_WINDOW: Duration = Duration::from_secs(10);
 const REPORT_WRITES_MAX: usize = 1000;
 const COMMIT_COST: usize = 4;
+/// Maximum number of streams with forwarded requests, as (total, per node). A node needs one, but
+/// the stream of a restarted daemon stays open until it times out.
+const DISCOVERY_STREAMS_MAX: (usize, usize) = (usize::MAX, 4);
 
 /// Dependencies for starting a manager.
 pub(super) struct ManagerParts {
@@ -73,6 +80,15 @@ pub(super) struct Manager {
     pub(super) raft: RaftHandle,
     pub(super) ca: CaServer,
     pub(super) peers: Arc<PeerCheck>,
+    /// The connections with other datacenters.
+    pub(super) peering: Peering,
+    /// The sessions of the key-value store.
+    pub(super) sessions: Arc<Sessions>,
+    /// Serves the catalog and the key-value store.
+    pub(super) discovery: Arc<Server>,
+    pub(super) discovery_streams: Arc<ConcurrencyLimit<NodeId>>,
+    /// Streams the catalog to nodes.
+    pub(super) feed: Feed,
     /// Wakes services that are scaled to zero.
     pub(super) waker: Waker,
     /// Permits for creating cluster containers.
@@ -105,6 +121,8 @@ impl Manager {
             has_known_leader,
         } = parts;
         let rng = |purpose: u64| ChaCha12Rng::seed_from_u64(seed ^ (purpose << 56));
+        let peering = Peering::start(raft.clone(), endpoint.clone(), clock.clone(), time_scale, &scope);
+        let sessions = Sessions::start(raft.clone(), clock.clone(), time_scale, &scope);
         let mut secret = [0; 32];
         rng(3).fill_bytes(&mut secret);
         let leader_clock = LeaderClock::new(clock.clone());
@@ -149,10 +167,24 @@ impl Manager {
         let peers = Arc::new(PeerCheck::new(raft.clone()));
         scope.spawn(Arc::clone(&peers).run(time_scale));
         let ca = CaServer::new(raft.clone(), clock.clone());
+        let discovery = ServerParts {
+            raft: raft.clone(),
+            clock: clock.clone(),
+            sessions: Arc::clone(&sessions),
+            peering: peering.clone(),
+            metrics: metrics.discovery.clone(),
+            rng: Mutex::new(rng(5)),
+            time_scale,
+        };
         Arc::new(Self {
+            discovery: Arc::new(Server::start(discovery, &scope)),
+            feed: Feed::start(raft.clone(), peering.imports(), &scope),
+            discovery_streams: Arc::new(ConcurrencyLimit::new(DISCOVERY_STREAMS_MAX)),
             raft,
             ca,
             peers,
+            peering,
+            sessions,
             waker,
             creates: Arc::new(Semaphore::new(CREATES_MAX)),
             report_writes: Mutex::new(RateLimiter::new(REPORT_WINDOW, (usize::MAX, REPORT_WRITES_MAX))),

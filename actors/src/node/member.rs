@@ -23,6 +23,8 @@ use super::state::{Attached, DataDirLock, ImagePermits, Installed, LocalContaine
 use super::volume_watch::watch_volumes;
 use super::{Member, Node, internal};
 use crate::api::{ApiError, LocalState};
+use crate::discovery::agent::Checks;
+use crate::discovery::{AgentInfo, Forwarder};
 use crate::dispatcher::{Agent, ClusterUpdate};
 use crate::images::{ClusterImages, TransferStats};
 use crate::inputs::{Expander, Inputs};
@@ -198,6 +200,13 @@ impl Member {
             installed: Mutex::new(Installed { is_written: true, is_shown: false }),
             trust,
             saved: Mutex::new(saved),
+            forwarder: Forwarder::new(
+                inner.endpoint.clone(),
+                addresses.clone(),
+                inner.time_scale,
+                scope.clone(),
+            ),
+            checks: Checks::new(inner.probe.clone(), mesh.clone()),
             addr,
             addresses,
             membership,
@@ -224,6 +233,7 @@ impl Member {
             scope,
         });
         member.scope.spawn(run);
+        member.start_consul_agent();
         if let Some(routing) = &member.routing {
             let prober = Prober {
                 node: identity.node_id,
@@ -336,6 +346,7 @@ impl Member {
         if !is_injected(Bug::AsyncTasksLeaked) {
             self.scope.abort();
         }
+        self.node.0.agent_info.send_replace(AgentInfo::default());
     }
 }
 

@@ -12,6 +12,7 @@ mod autolock;
 mod certificate;
 mod config;
 mod containers;
+mod discovery;
 mod duplicate;
 mod engine_relay;
 mod engine_watch;
@@ -73,6 +74,8 @@ use self::state::{
 };
 use crate::api::{ApiError, LocalState};
 use crate::clock::Clock;
+use crate::discovery::agent::Checks;
+use crate::discovery::{AgentInfo, Forwarder, ProbeCheck};
 use crate::dispatcher::AgentHandle;
 use crate::engine::EngineConnector;
 use crate::images::TransferStats;
@@ -104,6 +107,7 @@ struct NodeParts {
     mesh: Option<MeshFactory>,
     engine: Option<Arc<dyn EngineConnector>>,
     api_sockets: Option<ApiSockets>,
+    probe: Option<ProbeCheck>,
     measures: Option<MetricsConfig>,
     time_scale: TimeScale,
     actor_thread: ActorThread,
@@ -125,6 +129,7 @@ struct NodeParts {
     locked_start: Mutex<Option<LockedStart>>,
     unlock_attempts: Mutex<RateLimiter<()>>,
     member: Mutex<Option<Arc<Member>>>,
+    agent_info: watch::Sender<AgentInfo>,
 }
 
 impl Node {
@@ -241,6 +246,9 @@ struct Member {
     routing: Option<Arc<Routing>>,
     attached: Attached,
     containers: LocalContainers,
+    /// Sends catalog and key-value requests to a manager while this node is a worker.
+    forwarder: Forwarder,
+    checks: Arc<Checks>,
     image_permits: ImagePermits,
     image_transfers: Arc<TransferStats>,
     /// The metrics history and cache, or `None` if metrics are disabled.
@@ -289,11 +297,17 @@ impl Member {
     }
 
     fn take_manager(&self) -> Option<Arc<Manager>> {
+        self.publish_role(false);
         self.manager.lock().take()
     }
 
     fn set_manager(&self, manager: Option<Arc<Manager>>) {
+        self.publish_role(manager.is_some());
         *self.manager.lock() = manager;
+    }
+
+    fn publish_role(&self, is_manager: bool) {
+        self.node.0.agent_info.send_modify(|info| info.is_manager = is_manager);
     }
 
     /// Returns whether the member is stopping or has stopped.

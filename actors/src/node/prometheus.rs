@@ -17,6 +17,7 @@ use shoal_net::mesh::{LATENCY_BUCKETS_US, LatencyHistogram, PortStats};
 use shoal_net::overlay::PeerStats;
 
 use super::{Node, NodeParts};
+use crate::peering::PeerStatus;
 
 pub(super) struct NodeCollector(pub(super) std::sync::Weak<NodeParts>);
 
@@ -81,6 +82,8 @@ impl Collector for NodeCollector {
         images(&mut out, &node)?;
         gossip(&mut out, &node)?;
         raft(&mut out, &node)?;
+        discovery(&mut out, &node)?;
+        peering(&mut out, &node)?;
         let corrupt = shoal_raft::disk::corrupt::list(node.0.data.root()).count();
         out.gauge(
             "shoal_node_corrupt_files",
@@ -163,6 +166,60 @@ fn transport(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
         "Number of gossip messages fully or partly rejected because they were invalid or the \
          member limit was reached",
         stats.gossip_rejected_total,
+    )
+}
+
+type DatacenterMetricFn = fn(&PeerStatus) -> u64;
+
+/// Metrics of the peer datacenters, labeled by name.
+const DATACENTER_METRICS: [(&str, &str, MetricType, DatacenterMetricFn); 5] = [
+    ("shoal_peer_up", "Whether the peer datacenter responds to heartbeats", MetricType::Gauge, |peer| {
+        u64::from(peer.is_alive)
+    }),
+    (
+        "shoal_peer_round_trip_microseconds",
+        "Duration of the last heartbeat exchange with the peer datacenter, or 0 without a connection",
+        MetricType::Gauge,
+        |peer| peer.contact.connected.map_or(0, |(_, time)| time.as_micros().try_into().unwrap_or(u64::MAX)),
+    ),
+    (
+        "shoal_peer_imported_instances",
+        "Number of service instances that the peer datacenter exports to this cluster",
+        MetricType::Gauge,
+        |peer| peer.imported_instances as u64,
+    ),
+    (
+        "shoal_peer_forwarded_requests",
+        "Number of requests forwarded to the peer datacenter",
+        MetricType::Counter,
+        |peer| peer.forwarded_requests,
+    ),
+    (
+        "shoal_peer_served_requests",
+        "Number of requests received from the peer datacenter",
+        MetricType::Counter,
+        |peer| peer.served_requests,
+    ),
+];
+
+fn peering(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let Some(manager) = node.manager() else { return Ok(()) };
+    let peers = manager.peering.statuses();
+    for (name, help, kind, value) in DATACENTER_METRICS.into_iter().filter(|_| !peers.is_empty()) {
+        let mut encoder = out.0.encode_descriptor(name, help, None, kind)?;
+        for peer in &peers {
+            let labels = [("datacenter", peer.name.as_str())];
+            let series = encoder.encode_family(&labels)?;
+            match kind {
+                MetricType::Counter => ConstCounter::new(value(peer)).encode(series)?,
+                _ => ConstGauge::new(i64::try_from(value(peer)).unwrap_or(i64::MAX)).encode(series)?,
+            }
+        }
+    }
+    out.counter(
+        "shoal_peer_rejected_callers",
+        "Number of callers from other clusters that failed to authenticate or to redeem a token",
+        manager.peering.rejected_callers(),
     )
 }
 
@@ -484,6 +541,21 @@ fn raft(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
         stats.rpcs_failed,
     )?;
     store(out, &raft.state())
+}
+
+fn discovery(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let Some(manager) = node.manager() else { return Ok(()) };
+    let state = manager.raft.state();
+    let (usage, (_, instances, checks)) = (state.kv().usage(), state.catalog().counts());
+    let gauges = [
+        ("shoal_discovery_watches", "Number of open blocking queries", manager.discovery.open_watches()),
+        ("shoal_catalog_instances", "Number of service instances in the catalog", instances),
+        ("shoal_catalog_checks", "Number of health checks in the catalog", checks),
+        ("shoal_kv_keys", "Number of keys in the key-value store", usage.keys),
+        ("shoal_kv_bytes", "Size of the key-value store", usage.bytes),
+        ("shoal_kv_sessions", "Number of sessions of the key-value store", usage.sessions),
+    ];
+    gauges.into_iter().try_for_each(|(name, help, value)| out.gauge(name, help, value as u64))
 }
 
 fn engine(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {

@@ -11,6 +11,7 @@ use shoal_core::task::BoxFuture;
 use shoal_core::version::ShoalVersion;
 use shoal_net::limits::ConcurrencyLimit;
 use shoal_net::pki::life_proof;
+use shoal_net::transport::peer::PeerConnection;
 use shoal_net::{
     CallError, Caller, Endpoint, FrameReceiver, FrameSender, Handler, Identity, KeyCheck, PacketWatch, Peer,
     Rejection,
@@ -27,6 +28,7 @@ use super::manager::Manager;
 use super::{Member, RoutedMember};
 use crate::dispatcher::serve_session;
 use crate::peer_addresses::PeerAddresses;
+use crate::peering::Evaluate;
 use crate::routing::peer_status;
 
 /// Maximum concurrent attach requests, as (total, per node). The limit bounds memory use, because
@@ -89,6 +91,7 @@ async fn authorize(member: &Member, from: &Caller, kind: Kind, body: &[u8]) -> R
         // Joins and renewals are not checked here, because the CA checks them. The data plane is
         // not checked, because it must work without an up-to-date cluster state.
         (_, Protocol::Join | Protocol::Gossip | Protocol::Mesh | Protocol::Overlay) => return Ok(()),
+        (_, Protocol::Peer) => return Err(reject("members may not use the protocol between clusters")),
     };
     let (identity, key) =
         from.identity.zip(from.key).ok_or_else(|| reject("a client certificate is required"))?;
@@ -143,6 +146,19 @@ impl Handler for Router {
             (false, true) => KeyCheck::Unknown,
             (false, false) => KeyCheck::Rejected,
         }
+    }
+
+    fn peer(&self, connection: PeerConnection) -> BoxFuture<'static, ()> {
+        let manager = self.member().and_then(|member| member.manager());
+        let parts = manager.map(|manager| (manager.peering.clone(), Arc::clone(&manager.discovery)));
+        Box::pin(async move {
+            let Some((peering, discovery)) = parts else { return };
+            let evaluate: Evaluate = Arc::new(move |name, operation| {
+                let discovery = Arc::clone(&discovery);
+                Box::pin(async move { discovery.serve_peer(&name, operation).await })
+            });
+            peering.accept(connection, evaluate).await;
+        })
     }
 
     fn is_impostor(&self, node: NodeId, key: &KeyDigest) -> bool {
@@ -253,6 +269,12 @@ impl Handler for Router {
                     let response = manager.input(identity.node_id, request).await;
                     codec::encode(&response).map_err(|error| reject(error.to_string()))
                 }
+                (Kind::SessionRenew, _) => {
+                    let (manager, _) = require_manager_caller(manager, &from)?;
+                    let request = codec::decode(&body).map_err(|error| reject(error.to_string()))?;
+                    let response = manager.sessions.renew_as_leader(&request).await;
+                    codec::encode(&response).map_err(|error| reject(error.to_string()))
+                }
                 (_, Protocol::Raft | Protocol::Control) => {
                     let (manager, identity) = require_manager_caller(manager, &from)?;
                     manager.raft.handle(identity.node_id, kind, body).await.map_err(reject)
@@ -308,6 +330,18 @@ impl Handler for Router {
                     // Box this future. Otherwise it would enlarge the enclosing future, which is
                     // also created for every mesh connection.
                     Box::pin(member.serve_container_call(identity.node_id, tx, rx)).await;
+                }
+                return;
+            }
+            if kind == Kind::Discovery {
+                if let Some(manager) = member.and_then(|member| member.manager()) {
+                    Box::pin(manager.serve_discovery(identity.node_id, tx, rx)).await;
+                }
+                return;
+            }
+            if kind == Kind::Feed {
+                if let Some(manager) = member.and_then(|member| member.manager()) {
+                    Box::pin(manager.feed.serve(identity.node_id, &body, tx, rx)).await;
                 }
                 return;
             }

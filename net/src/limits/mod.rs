@@ -39,7 +39,7 @@ pub struct Permit<K: Ord> {
     source: K,
 }
 
-impl<K: Ord + Copy> ConcurrencyLimit<K> {
+impl<K: Ord + Clone> ConcurrencyLimit<K> {
     /// Creates a limit of `all` permits in total and `each` per source.
     #[must_use]
     pub const fn new((all, each): (usize, usize)) -> Self {
@@ -54,7 +54,7 @@ impl<K: Ord + Copy> ConcurrencyLimit<K> {
             return None;
         }
         now.all += 1;
-        now.each.insert(source, its + 1);
+        now.each.insert(source.clone(), its + 1);
         Some(Permit { limit: Arc::clone(self), source })
     }
 

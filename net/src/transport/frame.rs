@@ -163,7 +163,8 @@ pub struct FrameReceiver {
 }
 
 impl FrameReceiver {
-    pub(crate) fn new(stream: Box<dyn Rx>) -> Self {
+    #[must_use]
+    pub fn new(stream: Box<dyn Rx>) -> Self {
         Self::bounded(stream, MESSAGE_BYTES_MAX)
     }
 

@@ -27,6 +27,8 @@ async fn send(endpoint: &Endpoint, to: &Peer, kind: Kind) -> Result<(), CallErro
             | Kind::Image
             | Kind::ImageContent
             | Kind::ContainerCall
+            | Kind::Discovery
+            | Kind::Feed
     ) {
         let (mut tx, mut rx) = endpoint.open(to, kind, vec![1], WAIT).await?;
         tx.send(Kind::FromNode, vec![7]).await.map_err(|e| CallError::Lost(e.to_string()))?;
@@ -50,11 +52,15 @@ fn may(role: Role, kind: Kind) -> bool {
         Kind::Hello | Kind::ToNode | Kind::FromNode | Kind::Routes => false,
         // Allowed for members, but fails here because the body is not the caller's signature.
         Kind::Reauthenticate => false,
+        // Only other clusters may send these kinds.
+        _ if kind.protocol() == Protocol::Peer => false,
         Kind::Join
         | Kind::Renew
         | Kind::Session
         | Kind::Attach
         | Kind::ContainerRecords
+        | Kind::Discovery
+        | Kind::Feed
         | Kind::Input
         | Kind::Image
         | Kind::ImageContent
@@ -86,7 +92,7 @@ pub async fn each_role_can_send_only_allowed_kinds(test_net: Arc<dyn TestNetwork
             if result.is_ok() { allowed += 1 } else { denied += 1 }
         }
     }
-    assert_eq!((allowed, denied), (16 + 26, 2 * Kind::ALL.len() - 42));
+    assert_eq!((allowed, denied), (18 + 29, 2 * Kind::ALL.len() - 47));
 }
 
 pub async fn call_rate_limit_is_per_node_and_kind(test_net: Arc<dyn TestNetwork>) {
@@ -460,5 +466,5 @@ pub async fn banned_node_cannot_reconnect_after_disconnect(test_net: Arc<dyn Tes
     tokio::time::sleep(Duration::from_millis(100)).await;
     manager.set_banned(BTreeSet::from([NodeId::from_u128(2)]));
     assert!(send(&caller, &to, Kind::Session).await.is_err());
-    assert_eq!(Protocol::ALL.len(), 7);
+    assert_eq!(Protocol::ALL.len(), 8);
 }

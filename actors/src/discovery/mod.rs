@@ -1,0 +1,74 @@
+//! Serves requests to the catalog and the key-value store. A manager evaluates them, and a worker
+//! forwards them to a manager.
+
+pub(crate) mod agent;
+mod forward;
+mod metrics;
+pub(crate) mod mux;
+mod quota;
+mod server;
+pub(crate) mod sessions;
+mod watches;
+mod write;
+
+pub use agent::ProbeCheck;
+pub(crate) use forward::Forwarder;
+pub(crate) use metrics::DiscoveryMetrics;
+pub(crate) use server::{Server, ServerParts};
+
+use std::net::IpAddr;
+
+use async_trait::async_trait;
+use shoal_core::discovery::{Request, RequestError, Response};
+use shoal_core::model::{NetworkId, NodeId};
+use tokio::sync::watch;
+
+/// The interface between the Consul API and the node.
+#[async_trait]
+pub trait Discovery: Send + Sync + 'static {
+    /// Authorizes and evaluates a request. Dropping the future cancels a read. A write may still
+    /// take effect.
+    ///
+    /// # Errors
+    /// Returns the reason that the request failed. Only after [`RequestError::Unavailable`] can a
+    /// write have taken effect.
+    async fn request(&self, request: Request) -> Result<Response, RequestError>;
+
+    /// Subscribes to the node's description. The channel stays open when the node leaves or joins a
+    /// cluster.
+    fn agent(&self) -> watch::Receiver<AgentInfo>;
+}
+
+/// Returns the digest under which the state stores a token's secret.
+#[must_use]
+pub fn token_digest(secret: &[u8]) -> [u8; 32] {
+    let mut digest = [0; 32];
+    digest.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, secret).as_ref());
+    digest
+}
+
+/// The node in its role as a Consul agent. The default value describes a node outside a cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AgentInfo {
+    /// Whether the cluster has the Consul API turned on.
+    pub is_enabled: bool,
+    pub datacenter: String,
+    /// The node's name in the catalog.
+    pub node_name: String,
+    pub node_id: NodeId,
+    /// The node's advertised address.
+    pub address: Option<IpAddr>,
+    pub is_manager: bool,
+    /// The overlay networks in which the node serves the API.
+    pub networks: Vec<ApiNetwork>,
+}
+
+/// An overlay network that has grants.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ApiNetwork {
+    pub id: NetworkId,
+    /// The address at which the node's containers reach the API.
+    pub gateway: IpAddr,
+    /// The name that resolves to `gateway` in the network.
+    pub host_name: Option<String>,
+}

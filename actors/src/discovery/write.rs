@@ -1,0 +1,132 @@
+//! Authorizes and commits writes on a manager.
+
+use std::time::Duration;
+
+use rand::Rng as _;
+use shoal_core::auth::{Caller, Claim};
+use shoal_core::catalog;
+use shoal_core::discovery::{self, Body, Mutation, RequestError};
+use shoal_core::kv::{KvWrite, Op, SessionId, SessionSpec, Verb};
+use shoal_core::store::{ApplyError, Command, Write};
+use shoal_raft::ProposeError;
+
+use super::quota::{CATALOG_WRITE_COST, write_cost};
+use super::server::Server;
+
+/// The cost of creating or ending a session, as a number of writes to keys.
+const SESSION_OPERATIONS: usize = 8;
+
+impl Server {
+    pub(super) async fn write(
+        &self,
+        claim: &Claim,
+        caller: &Caller,
+        mutation: Mutation,
+    ) -> Result<Body, RequestError> {
+        match mutation {
+            Mutation::Key(op) if op.verb.is_write() => {
+                let ops = vec![op];
+                discovery::authorize_ops(caller, &ops)?;
+                self.quotas.pace_write(&caller.principal, cost_of(&ops)).await?;
+                let write = KvWrite::Transaction { ops, owner: caller.principal.clone() };
+                self.commit(vec![Write::Kv(write)]).await.map(|()| Body::None)
+            }
+            Mutation::Key(op) => self.transact(claim, caller, vec![op]).await.map(|_| Body::None),
+            Mutation::Transaction(ops) => self.transact(claim, caller, ops).await,
+            Mutation::SessionCreate(spec) => self.create_session(caller, spec).await,
+            Mutation::SessionRenew(id) => {
+                let session = self.parts.sessions.renew(id, &caller.principal).await?;
+                Ok(Body::Sessions(session.into_iter().collect()))
+            }
+            Mutation::SessionDestroy(id) => self.destroy_session(caller, id).await.map(|()| Body::None),
+            mutation => self.change_catalog(claim, caller, &mutation).await.map(|()| Body::None),
+        }
+    }
+
+    async fn transact(&self, claim: &Claim, caller: &Caller, ops: Vec<Op>) -> Result<Body, RequestError> {
+        discovery::authorize_ops(caller, &ops)?;
+        // Large results are rejected and delayed in advance, because an error must have no effect.
+        let bytes = || discovery::transaction_bytes(&self.state(), &ops);
+        let bytes = self.quotas.pace_evaluation(&caller.principal, bytes).await??;
+        self.quotas.pace_response(&caller.principal, bytes).await?;
+        let results = if ops.iter().any(|op| op.verb.is_write()) {
+            self.quotas.pace_write(&caller.principal, cost_of(&ops)).await?;
+            let write = KvWrite::Transaction { ops, owner: caller.principal.clone() };
+            let _permit = self.quotas.proposal().await?;
+            let command = self.command(vec![Write::Kv(write)]);
+            self.parts.raft.propose_with_output(command).await.map_err(request_error)?
+        } else {
+            self.catch_up().await?;
+            discovery::authorize_ops(&self.verify(claim)?, &ops)?;
+            self.state().kv().read(&ops)?
+        };
+        Ok(Body::Entries(results.into_entries()))
+    }
+
+    async fn create_session(&self, caller: &Caller, spec: SessionSpec) -> Result<Body, RequestError> {
+        self.catch_up().await?;
+        let id = SessionId(self.parts.rng.lock().random_range(1..=u128::MAX));
+        let write = discovery::plan_session(&self.state(), caller, id, spec)?;
+        self.quotas.pace_write(&caller.principal, write_cost(SESSION_OPERATIONS, 0)).await?;
+        self.commit(vec![Write::Kv(write)]).await?;
+        let session = self.state().kv().session(id).cloned();
+        let lost = || RequestError::Unavailable("failed to read the new session".into());
+        Ok(Body::Sessions(vec![session.ok_or_else(lost)?]))
+    }
+
+    async fn destroy_session(&self, caller: &Caller, id: SessionId) -> Result<(), RequestError> {
+        self.catch_up().await?;
+        let Some(write) = discovery::plan_session_end(&self.state(), caller, id)? else { return Ok(()) };
+        self.quotas.pace_write(&caller.principal, write_cost(SESSION_OPERATIONS, 0)).await?;
+        self.commit(vec![Write::Kv(write)]).await
+    }
+
+    async fn change_catalog(
+        &self,
+        claim: &Claim,
+        caller: &Caller,
+        mutation: &Mutation,
+    ) -> Result<(), RequestError> {
+        let plan = || catalog::plan(&self.state(), &self.verify(claim)?, mutation);
+        self.catch_up().await?;
+        // Refreshing a TTL check changes nothing, so it does not count against the write rate.
+        if plan()?.is_empty() {
+            return Ok(());
+        }
+        self.quotas.pace_write(&caller.principal, CATALOG_WRITE_COST).await?;
+        // The state may have changed during the delay.
+        let writes = plan()?;
+        if writes.is_empty() { Ok(()) } else { self.commit(writes).await }
+    }
+
+    async fn commit(&self, writes: Vec<Write>) -> Result<(), RequestError> {
+        let _permit = self.quotas.proposal().await?;
+        self.parts.raft.propose(self.command(writes)).await.map(drop).map_err(request_error)
+    }
+
+    fn command(&self, writes: Vec<Write>) -> Command {
+        Command { at: (self.parts.clock)(), writes, ..Command::default() }
+    }
+}
+
+fn cost_of(ops: &[Op]) -> Duration {
+    let bytes = |op: &Op| match &op.verb {
+        Verb::Set(value) | Verb::Cas(value, _) | Verb::Lock(value, _) | Verb::Unlock(value, _) => {
+            op.key.len() + value.bytes.0.len()
+        }
+        _ => op.key.len(),
+    };
+    write_cost(ops.len(), ops.iter().map(bytes).sum())
+}
+
+fn request_error(error: ProposeError) -> RequestError {
+    match error {
+        ProposeError::Rejected(ApplyError::Kv(error)) => error.into(),
+        ProposeError::Rejected(ApplyError::Catalog(error)) => error.into(),
+        ProposeError::Rejected(error) => RequestError::Invalid(error.to_string()),
+        ProposeError::TooLarge { .. } => RequestError::TooLarge(error.to_string()),
+        ProposeError::Overloaded(_) => RequestError::Quota(error.to_string()),
+        ProposeError::NoLeader(reason) => RequestError::Unavailable(reason),
+        other => RequestError::Unavailable(other.to_string()),
+    }
+}
