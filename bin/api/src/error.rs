@@ -139,6 +139,8 @@ impl From<ApplyError> for HttpError {
             ApplyError::StaleTerm { .. } => {
                 Self::unavailable(format!("the leader changed during the request, try again: {error}"))
             }
+            ApplyError::Peering(error) => error.into(),
+            ApplyError::Token(error) => error.into(),
             ApplyError::NoSuchNetwork(_) => Self::not_found(error.to_string()),
             ApplyError::InvalidContainerId => Self::bad_gateway(error.to_string()),
             ApplyError::NetworkNameTaken(_)
@@ -157,7 +159,10 @@ impl From<ApplyError> for HttpError {
             | ApplyError::ContentInUse { .. } => {
                 Self::invalid(format!("rpc error: code = InvalidArgument desc = {error}"))
             }
-            ApplyError::NodeRemoved(_) | ApplyError::TooOld(_) => Self::conflict(error.to_string()),
+            ApplyError::NodeRemoved(_)
+            | ApplyError::TooOld(_)
+            | ApplyError::Kv(_)
+            | ApplyError::Catalog(_) => Self::conflict(error.to_string()),
         }
     }
 }

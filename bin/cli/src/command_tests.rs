@@ -108,3 +108,14 @@ async fn forced_run_of_a_scheduled_job_starts_before_the_schedule_is_shown() {
     outcome.unwrap();
     assert_eq!(paths[1..], ["/tasks", "/services/s/update", "/tasks", "/tasks", "/shoal/v1/schedules"]);
 }
+
+#[tokio::test]
+async fn kv_commands_fail_on_a_missing_key_or_a_false_condition() {
+    let (outcome, paths) = run("kv get app/a", |_, _| None).await;
+    assert_eq!(outcome.unwrap_err().to_string(), "key app/a not found");
+    assert_eq!(paths, ["/shoal/v1/consul/v1/kv/app/a"]);
+    assert!(run("kv ls app/", |_, _| None).await.0.is_ok());
+    assert!(run("kv put --cas 3 a 1", |_, _| Some(json!(true))).await.0.is_ok());
+    let (outcome, _) = run("kv put --cas 3 a 1", |_, _| Some(json!(false))).await;
+    assert!(outcome.unwrap_err().to_string().contains("modify index is not 3"));
+}

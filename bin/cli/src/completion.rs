@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap_complete::CompletionCandidate;
 use clap_complete::env::Shells;
 use serde::de::DeserializeOwned;
-use shoal_api_types::v1::{Container, Volume};
+use shoal_api_types::v1::{ApiToken, Container, PeerDatacenter, Volume};
 use shoal_api_types::{Network, Node, Service};
 
 use crate::client::Client;
@@ -44,6 +44,14 @@ pub(crate) fn networks() -> Vec<CompletionCandidate> {
 
 pub(crate) fn volumes() -> Vec<CompletionCandidate> {
     named("/shoal/v1/volumes", |volume: &Volume| &volume.name)
+}
+
+pub(crate) fn tokens() -> Vec<CompletionCandidate> {
+    named("/shoal/v1/tokens", |token: &ApiToken| &token.name)
+}
+
+pub(crate) fn peers() -> Vec<CompletionCandidate> {
+    named("/shoal/v1/peers", |peer: &PeerDatacenter| &peer.name)
 }
 
 pub(crate) fn containers() -> Vec<CompletionCandidate> {

@@ -57,8 +57,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser as _};
 
 use self::commands::{
-    container, content, exec, history, man, network, node, plan, port, service, stack, swarm, system, top,
-    ui, up, volume,
+    container, content, discovery, exec, history, man, network, node, peer, plan, port, service, stack,
+    swarm, system, token, top, ui, up, volume,
 };
 use args::{Cli, CliCommand, Connection, StackCommand};
 pub use client::{Client, ClientError};
@@ -145,6 +145,10 @@ async fn run_subcommand(cli: Cli) -> Outcome {
         CliCommand::Swarm(subcommand) => swarm::run(&connect(&connection)?, subcommand).await,
         CliCommand::Node(subcommand) => node::run(&connect(&connection)?, subcommand).await,
         CliCommand::Network(subcommand) => network::run(&connect(&connection)?, subcommand).await,
+        CliCommand::Catalog(subcommand) => discovery::catalog(&connect(&connection)?, subcommand).await,
+        CliCommand::Kv(subcommand) => discovery::kv(&connect(&connection)?, subcommand).await,
+        CliCommand::Token(subcommand) => token::run(&connect(&connection)?, subcommand).await,
+        CliCommand::Peer(subcommand) => peer::run(&connect(&connection)?, subcommand).await,
         CliCommand::Volume(subcommand) => volume::run(&connect(&connection)?, subcommand).await,
         CliCommand::Secret(subcommand) => content::run(&connect(&connection)?, "secrets", subcommand).await,
         CliCommand::Config(subcommand) => content::run(&connect(&connection)?, "configs", subcommand).await,

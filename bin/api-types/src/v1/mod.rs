@@ -24,9 +24,11 @@ mod managers;
 #[cfg(test)]
 mod openapi;
 mod overview;
+mod peers;
 mod plan;
 mod ports;
 mod schedules;
+mod tokens;
 mod volume;
 
 pub use containers::{Container, ContainerPort};
@@ -37,6 +39,7 @@ pub use explain::{
 pub use history::{Change, History, MetricPoint};
 pub use managers::ManagersRequest;
 pub use overview::{Gauge, NodeOverview, Overview, Problem, ServiceOverview, TaskSlots};
+pub use peers::{AddPeerRequest, PeerDatacenter, PeerExportsRequest, PeerTokenRequest, PeerTokenResponse};
 pub use plan::{
     AppliedService, ApplyResponse, Batch, CallResponse, DrainedNode, FieldChange, Forecast, ObjectChange,
     Plan, PlanRequest, PlanResponse, PlannedCall, QuorumLoss, RunningCounts, ScalingDecision,
@@ -44,6 +47,7 @@ pub use plan::{
 };
 pub use ports::{PublishedPort, PublishedPorts};
 pub use schedules::{Schedule, ScheduledRun, SkippedRuns};
+pub use tokens::{ApiToken, CreateTokenRequest, CreateTokenResponse};
 pub use volume::{PinRequest, PinResponse, UnpinResponse, Volume, VolumeCopy, VolumePin};
 
 /// Adds the derives and Serde options that all response structs share.

@@ -5,9 +5,10 @@ use utoipa::ToSchema;
 use utoipa::openapi::{Components, ComponentsBuilder};
 
 use super::{
-    ApplyResponse, Container, ContainerExplanation, ErrorResponse, Explanation, History, ManagersRequest,
-    Overview, PinRequest, PinResponse, Plan, PlanRequest, PlanResponse, PublishedPorts, Schedule,
-    ServiceAddresses, UnpinResponse, Volume,
+    AddPeerRequest, ApiToken, ApplyResponse, Container, ContainerExplanation, CreateTokenRequest,
+    CreateTokenResponse, ErrorResponse, Explanation, History, ManagersRequest, Overview, PeerDatacenter,
+    PeerExportsRequest, PeerTokenRequest, PeerTokenResponse, PinRequest, PinResponse, Plan, PlanRequest,
+    PlanResponse, PublishedPorts, Schedule, ServiceAddresses, UnpinResponse, Volume,
 };
 use crate::Peer;
 
@@ -279,11 +280,124 @@ fn operations(schemas: &mut Schemas) -> Vec<Operation> {
     ]
 }
 
+fn peer_operations(schemas: &mut Schemas) -> Vec<Operation> {
+    const INVALID: (u16, &str) = (400, "The request is invalid.");
+    const NO_PEER: (u16, &str) = (404, "The peer does not exist.");
+    let name = required(json!({
+        "name": "name", "in": "path", "description": "The peer's datacenter name.", "schema": {"type": "string"},
+    }));
+    let peer = schemas.one::<PeerDatacenter>();
+    let operation = |method, path, id, summary, errors| Operation {
+        method,
+        path,
+        id,
+        summary,
+        parameters: vec![name.clone()],
+        request: None,
+        response: peer.clone(),
+        errors,
+    };
+    vec![
+        Operation {
+            parameters: Vec::new(),
+            response: schemas.list::<PeerDatacenter>(),
+            ..operation("get", "/peers", "listPeers", "List the peer datacenters", &[NOT_A_MANAGER][..])
+        },
+        operation(
+            "get",
+            "/peers/{name}",
+            "inspectPeer",
+            "Inspect a peer datacenter",
+            &[NO_PEER, NOT_A_MANAGER],
+        ),
+        Operation {
+            request: Some(schemas.one::<PeerTokenRequest>()),
+            response: schemas.one::<PeerTokenResponse>(),
+            ..operation(
+                "post",
+                "/peers/{name}/token",
+                "createPeerToken",
+                "Create a single-use token with which a datacenter becomes a peer",
+                &[INVALID, (409, "The name is this cluster's, or there are too many tokens."), NOT_A_MANAGER],
+            )
+        },
+        Operation {
+            request: Some(schemas.one::<AddPeerRequest>()),
+            ..operation(
+                "post",
+                "/peers/{name}",
+                "addPeer",
+                "Peer with the datacenter that created a token",
+                &[INVALID, (409, "One of the clusters rejected the peering."), NOT_A_MANAGER],
+            )
+        },
+        Operation {
+            request: Some(schemas.one::<PeerExportsRequest>()),
+            ..operation(
+                "post",
+                "/peers/{name}/exports",
+                "setPeerExports",
+                "Replace the services and keys that a peer may access",
+                &[INVALID, NO_PEER, NOT_A_MANAGER],
+            )
+        },
+        Operation {
+            response: json!({"type": "object"}),
+            ..operation(
+                "delete",
+                "/peers/{name}",
+                "removePeer",
+                "Remove a peer and its unused token",
+                &[NO_PEER, NOT_A_MANAGER],
+            )
+        },
+    ]
+}
+
+fn token_operations(schemas: &mut Schemas) -> Vec<Operation> {
+    const MISSING: &[(u16, &str)] = &[(404, "The token does not exist."), NOT_A_MANAGER];
+    let name = required(json!({
+        "name": "name", "in": "path", "description": "The token's name.", "schema": {"type": "string"},
+    }));
+    let named = |method, id, summary, response| Operation {
+        method,
+        path: "/tokens/{name}",
+        id,
+        summary,
+        parameters: vec![name.clone()],
+        request: None,
+        response,
+        errors: MISSING,
+    };
+    vec![
+        Operation {
+            path: "/tokens",
+            parameters: Vec::new(),
+            errors: &[NOT_A_MANAGER],
+            ..named("get", "listTokens", "List the tokens for the Consul API", schemas.list::<ApiToken>())
+        },
+        Operation {
+            path: "/tokens",
+            parameters: Vec::new(),
+            request: Some(schemas.one::<CreateTokenRequest>()),
+            errors: &[
+                (400, "The request is invalid."),
+                (409, "The name is taken, there are too many tokens, or a node is too old."),
+                NOT_A_MANAGER,
+            ],
+            ..named("post", "createToken", "Create a token", schemas.one::<CreateTokenResponse>())
+        },
+        named("get", "inspectToken", "Inspect a token", schemas.one::<ApiToken>()),
+        named("delete", "removeToken", "Revoke a token", json!({"type": "object"})),
+    ]
+}
+
 fn document() -> Value {
     let mut schemas = Schemas::default();
     let error = schemas.one::<ErrorResponse>();
     let mut paths = json!({});
-    for operation in operations(&mut schemas) {
+    let groups = [operations, peer_operations, token_operations];
+    for operation in groups.into_iter().flat_map(|group| group(&mut schemas)) {
         paths[format!("/shoal/v1{}", operation.path)][operation.method] = operation.to_json(&error);
     }
     json!({

@@ -12,6 +12,7 @@ pub(super) mod names;
 pub(super) mod networks;
 pub(super) mod nodes;
 pub(super) mod overview;
+pub(super) mod peers;
 pub(super) mod plans;
 pub(super) mod ports;
 pub(super) mod prune;
@@ -20,6 +21,7 @@ pub(super) mod services;
 pub(super) mod swarm;
 pub(super) mod system;
 pub(super) mod tasks;
+pub(super) mod tokens;
 pub(super) mod volumes;
 
 use super::error::HttpError;

@@ -19,7 +19,7 @@ use crate::error::HttpError;
 use crate::handlers::containers::Host;
 use crate::handlers::{
     container_list, containers, contents, events, explain, forward, history, logs, names, networks, nodes,
-    overview, plans, ports, prune, schedules, services, swarm, system, tasks, volumes,
+    overview, peers, plans, ports, prune, schedules, services, swarm, system, tasks, tokens, volumes,
 };
 use crate::proxy;
 use crate::query::Query;
@@ -221,6 +221,31 @@ fn shoal_routes(routes: Routes) -> Routes {
         .route("/shoal/v1/history", get(async |c: Call| history::list(&c.context, &c.query).await))
         .route("/shoal/v1/overview", get(async |c: Call| overview::show(&c.context)))
         .route("/shoal/v1/names", get(async |c: Call| names::list(&c.context, &c.query).await))
+        .route("/shoal/v1/peers", get(async |c: Call| peers::list(&c.context).await))
+        .route(
+            "/shoal/v1/peers/{name}",
+            get(async |c: Call| peers::inspect(&c.context, c.path.segment(3)).await)
+                .post(async |c: Call| peers::add(&c.context, c.path.segment(3), &c.body).await)
+                .delete(async |c: Call| peers::remove(&c.context, c.path.segment(3)).await),
+        )
+        .route(
+            "/shoal/v1/peers/{name}/token",
+            post(async |c: Call| peers::create_token(&c.context, c.path.segment(3), &c.body).await),
+        )
+        .route(
+            "/shoal/v1/peers/{name}/exports",
+            post(async |c: Call| peers::set_exports(&c.context, c.path.segment(3), &c.body).await),
+        )
+        .route(
+            "/shoal/v1/tokens",
+            get(async |c: Call| tokens::list(&c.context).await)
+                .post(async |c: Call| tokens::create(&c.context, &c.body).await),
+        )
+        .route(
+            "/shoal/v1/tokens/{name}",
+            get(async |c: Call| tokens::inspect(&c.context, c.path.segment(3)).await)
+                .delete(async |c: Call| tokens::remove(&c.context, c.path.segment(3)).await),
+        )
         .route("/shoal/v1/volumes", get(async |c: Call| volumes::list(&c.context).await))
         .route(
             "/shoal/v1/volumes/{name}",

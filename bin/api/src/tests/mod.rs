@@ -33,5 +33,6 @@ mod stacks;
 mod stop_and_limits;
 mod streams;
 mod tls;
+mod tokens;
 mod untrusted_input;
 mod volumes;

@@ -5,9 +5,11 @@
 
 mod container;
 mod content;
+mod discovery;
 mod local;
 mod network;
 mod node;
+mod peer;
 mod plan;
 mod service;
 mod settings;
@@ -22,9 +24,11 @@ use clap::{Args, Parser, Subcommand};
 
 pub use container::{ContainerCommand, PlanContainerCommand, RunArgs};
 pub use content::{ContentCommand, ContentCreate};
+pub use discovery::{CatalogCommand, KvCommand, ReadArgs, TokenCommand, WriteArgs};
 pub use local::{DemoServerArgs, DownArgs, TopArgs, UiArgs, UpArgs};
 pub use network::{NetworkCommand, NetworkCreate};
 pub use node::{Availability, NodeCommand, NodeUpdate, Role};
+pub use peer::{PeerCommand, PeerExports};
 pub use plan::{
     ApplyArgs, NodeNames, PlanArgs, PlanCommand, PlanFlags, PlanNodeCommand, PlanServiceCommand,
     PlanStackCommand,
@@ -142,6 +146,18 @@ pub enum CliCommand {
     /// Manage configs, whose content both tasks and users can read.
     #[command(subcommand)]
     Config(ContentCommand),
+    /// Show the services, nodes and health checks in the service catalog.
+    #[command(subcommand)]
+    Catalog(CatalogCommand),
+    /// Read and write the key-value store.
+    #[command(subcommand)]
+    Kv(KvCommand),
+    /// Manage the tokens for the Consul API.
+    #[command(subcommand)]
+    Token(TokenCommand),
+    /// Manage peering with other datacenters.
+    #[command(subcommand)]
+    Peer(PeerCommand),
     /// Run a command in a task's container on any node.
     Exec(ExecArgs),
     /// Show the published ports of a node.

@@ -11,7 +11,7 @@ use crate::parse;
 #[derive(Debug, Subcommand)]
 pub enum SwarmCommand {
     /// Initialize a cluster on this node.
-    Init(InitArgs),
+    Init(Box<InitArgs>),
     /// Join a cluster as a worker or manager, depending on the token.
     Join(JoinArgs),
     /// Show or rotate a join token.
@@ -41,7 +41,7 @@ pub enum SwarmCommand {
         force: bool,
     },
     /// Update the cluster's settings.
-    Update(SwarmUpdate),
+    Update(Box<SwarmUpdate>),
     /// Unlock a locked manager. The key is read from stdin.
     Unlock,
     /// Show or rotate the key that unlocks managers after a restart.
@@ -128,6 +128,15 @@ pub struct SwarmUpdate {
     /// default.
     #[arg(long, value_name = "FRACTION", allow_negative_numbers = true)]
     pub placement_overcommit: Option<String>,
+    /// Serve the Consul API and the .consul DNS zone on every node (the flag alone means true).
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    pub consul_api: Option<bool>,
+    /// The cluster's name in the service catalog and for its peers, or default.
+    #[arg(long, value_name = "NAME")]
+    pub datacenter: Option<String>,
+    /// Shortest TTL that a session of the key-value store may have: a duration, or default.
+    #[arg(long, value_name = "DURATION")]
+    pub session_ttl_min: Option<String>,
     /// Number of stopped tasks to keep per slot.
     #[arg(long, value_name = "N")]
     pub task_history_limit: Option<i64>,

@@ -4,7 +4,8 @@ use serde_json::{Value, json};
 use shoal_api_types::v1::ManagersRequest;
 use shoal_api_types::{InitRequest, JoinRequest, Peer, Swarm, SwarmSpec, SystemInfo};
 use shoal_core::labels::{
-    ALLOW, FAILURE_DELAY, MIN_VERSION, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, ROTATE_CA,
+    ALLOW, CONSUL_API, DATACENTER, FAILURE_DELAY, MIN_VERSION, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY,
+    ROTATE_CA, SESSION_TTL_MIN,
 };
 
 use crate::args::{InitArgs, JoinArgs, SwarmCommand, SwarmUpdate};
@@ -93,7 +94,12 @@ pub(crate) fn settings(spec: &mut Value, flags: &SwarmUpdate) {
         };
         set_label(spec, ROTATE_CA.key, value);
     }
+    if let Some(is_on) = flags.consul_api {
+        set_label(spec, CONSUL_API.key, &is_on.to_string());
+    }
     for (key, value) in [
+        (DATACENTER.key, &flags.datacenter),
+        (SESSION_TTL_MIN.key, &flags.session_ttl_min),
         (FAILURE_DELAY.key, &flags.failure_delay),
         (PLACEMENT_STRATEGY.key, &flags.placement_strategy),
         (PLACEMENT_OVERCOMMIT.key, &flags.placement_overcommit),

@@ -1,0 +1,99 @@
+//! `/shoal/v1/tokens`: the tokens for the Consul API.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use shoal_actors::discovery::token_digest;
+use shoal_api_types::v1;
+use shoal_core::auth::{self, Grants, Token, TokenError, TokenWrite};
+use shoal_core::store::{ObjectId, Write};
+use shoal_core::units;
+
+use crate::body::{self, HttpResponse};
+use crate::clock;
+use crate::context::Context;
+use crate::decode::decode;
+use crate::error::HttpError;
+
+const LIFETIMES: std::ops::RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(87_600 * 3600);
+
+impl From<TokenError> for HttpError {
+    fn from(error: TokenError) -> Self {
+        match error {
+            TokenError::NotFound(_) => Self::not_found(error.to_string()),
+            _ => Self::conflict(error.to_string()),
+        }
+    }
+}
+
+/// `GET /shoal/v1/tokens`
+pub(crate) async fn list(context: &Context) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    let tokens: Vec<_> = snapshot.state.tokens().iter().map(|token| token_json(token)).collect();
+    Ok(snapshot.mark(body::json(StatusCode::OK, &tokens)))
+}
+
+/// `GET /shoal/v1/tokens/{name}`
+pub(crate) async fn inspect(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+    let snapshot = context.read().await?;
+    let token = snapshot.state.tokens().named(name).ok_or_else(|| TokenError::NotFound(name.to_owned()))?;
+    let token = token_json(token);
+    Ok(snapshot.mark(body::json(StatusCode::OK, &token)))
+}
+
+/// `POST /shoal/v1/tokens`
+pub(crate) async fn create(context: &Context, bytes: &[u8]) -> Result<HttpResponse, HttpError> {
+    let request: v1::CreateTokenRequest = decode(bytes, "")?;
+    let name = request.name.unwrap_or_default();
+    auth::check_token_name(&name).map_err(|problem| HttpError::field("Name", problem))?;
+    let grants = parse_grants(&request.grants.unwrap_or_default())?;
+    let lifetime = request.expires_in.as_deref().map(parse_lifetime).transpose()?;
+    let description = format!("created token {name} with the grants {grants}");
+    let (secret, created_at) = (context.random_engine_id(), clock::now());
+    let expires_at = lifetime.map(|lifetime| created_at.plus(lifetime));
+    let digest = token_digest(secret.as_bytes());
+    let token = Token { name: name.clone(), digest, grants: Arc::new(grants), created_at, expires_at };
+    let write = Write::Token(TokenWrite::Create(Box::new(token)));
+    context.propose_described(write, ObjectId::Cluster, description).await?;
+    let response = v1::CreateTokenResponse { name, secret, expires_at: expires_at.map(clock::text) };
+    Ok(body::json(StatusCode::OK, &response))
+}
+
+/// `DELETE /shoal/v1/tokens/{name}`
+pub(crate) async fn remove(context: &Context, name: &str) -> Result<HttpResponse, HttpError> {
+    // Even a rejected write would prevent a downgrade of the cluster.
+    if context.read().await?.state.tokens().named(name).is_none() {
+        return Err(TokenError::NotFound(name.to_owned()).into());
+    }
+    let write = Write::Token(TokenWrite::Remove(name.to_owned()));
+    context.propose_described(write, ObjectId::Cluster, format!("removed token {name}")).await?;
+    Ok(body::json(StatusCode::OK, &serde_json::Map::new()))
+}
+
+fn parse_grants(texts: &[String]) -> Result<Grants, HttpError> {
+    let grants: Grants =
+        texts.join(",").parse().map_err(|problem: String| HttpError::field("Grants", problem))?;
+    if grants.0.is_empty() {
+        return Err(HttpError::field("Grants", "missing value: expected a grant such as key:app/*:write"));
+    }
+    Ok(grants)
+}
+
+fn parse_lifetime(text: &str) -> Result<Duration, HttpError> {
+    let lifetime = units::parse_duration(text).filter(|lifetime| LIFETIMES.contains(lifetime));
+    lifetime.ok_or_else(|| {
+        HttpError::field("ExpiresIn", format!("invalid duration {text:?}: expected 1s to 87600h"))
+    })
+}
+
+fn token_json(token: &Token) -> v1::ApiToken {
+    v1::ApiToken {
+        name: token.name.clone(),
+        grants: token.grants.0.iter().map(ToString::to_string).collect(),
+        created_at: clock::text(token.created_at),
+        expires_at: token.expires_at.map(clock::text),
+        expired: token.expires_at.is_some_and(|at| at <= clock::now()),
+    }
+}
