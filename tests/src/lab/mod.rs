@@ -13,9 +13,11 @@ mod lock;
 mod namespace;
 mod network;
 mod node;
+mod process;
 mod processes;
 mod reset;
 mod systemd;
+mod wan;
 
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
@@ -33,8 +35,10 @@ pub use self::image::NAMES as IMAGES;
 pub use self::namespace::Namespace;
 pub use self::network::{address, address_v6};
 pub use self::node::{NODE_PORT, binary};
+pub use self::process::Process;
 pub use self::processes::{ContainerProcess, container_processes};
 pub use self::systemd::Systemd;
+pub use self::wan::Wan;
 use crate::{requirements, sh};
 
 /// Default timeout for a `docker` command.
@@ -218,6 +222,13 @@ impl Lab {
     /// Partitions the network into the given groups of hosts.
     pub fn split(&self, groups: &[&[usize]]) -> Result<()> {
         self.switch.split(groups)
+    }
+
+    /// Moves the hosts in `far` behind a link with this round-trip time. The lab is discarded after
+    /// the scenario. [`Self::split`] and [`Self::block`] do not apply across the link.
+    pub fn wan(&mut self, far: &[usize], round_trip: Duration) -> Result<Wan> {
+        self.discard_after_use();
+        self.switch.wan(far, round_trip)
     }
 
     /// Blocks all traffic between two hosts.

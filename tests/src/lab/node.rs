@@ -142,6 +142,11 @@ impl Host {
         Ok(())
     }
 
+    /// Sends a signal such as `KILL` to the node, without waiting for its effect.
+    pub fn signal_node(&self, signal: &str) -> Result<()> {
+        self.inside().signal(signal, &self.node_pid_file())
+    }
+
     /// Suspends or resumes the node, to simulate CPU starvation.
     pub fn freeze_node(&self, freeze: bool) -> Result<()> {
         self.inside().suspend(freeze, &self.node_pid_file(), self.node.as_ref())
@@ -178,7 +183,12 @@ impl Host {
     /// Returns the node's private memory in bytes: its resident heap, stacks and modified data.
     /// Unlike the mapped program and libraries, the kernel cannot share or drop these pages.
     pub fn node_private_memory(&self) -> Result<u64> {
-        self.memory(&self.node_pid_file(), "RssAnon:")
+        self.private_memory("node")
+    }
+
+    /// Like [`Self::node_private_memory`], for the process in `NAME.pid` in the host's directory.
+    pub fn private_memory(&self, name: &str) -> Result<u64> {
+        self.memory(&self.dir().join(format!("{name}.pid")), "RssAnon:")
     }
 
     /// Measures the node's CPU usage over `watched`, as a fraction of one core.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use serde_json::Value;
 use shoal_tests::cluster::{Cluster, Peer};
-use shoal_tests::lab::Lab;
+use shoal_tests::lab::{Lab, Process};
 use shoal_tests::prometheus::Page;
 use shoal_tests::runner::Scenario;
 use shoal_tests::{http, requirements, wait};
@@ -186,18 +186,11 @@ pub(super) fn with_prometheus(
     let config = host.dir().join("prometheus.yml");
     std::fs::write(&config, format!("global: {{scrape_interval: 1s}}\nscrape_configs:\n{jobs}"))?;
     let flag = |name: &str, path: &Path| format!("--{name}={}", path.display());
-    let command = [
-        program.display().to_string(),
-        flag("config.file", &config),
-        flag("storage.tsdb.path", &host.dir().join("prometheus")),
-        "--web.listen-address=127.0.0.1:9090".to_owned(),
-    ];
-    let pid = host.dir().join("prometheus.pid");
-    let mut running = host.inside().spawn(&command, &host.dir().join("prometheus.log"), &pid)?;
-    let result = verify(&|path| host.http("127.0.0.1:9090", path)?.json());
-    host.inside().signal("KILL", &pid)?;
-    running.wait()?;
-    result
+    let (config, storage) =
+        (flag("config.file", &config), flag("storage.tsdb.path", &host.dir().join("prometheus")));
+    let command = [&*program.to_string_lossy(), &config, &storage, "--web.listen-address=127.0.0.1:9090"];
+    let _running = Process::start(host, "prometheus", &command)?;
+    verify(&|path| host.http("127.0.0.1:9090", path)?.json())
 }
 
 fn verify(request: &dyn Fn(&str) -> Result<Value>) -> Result<()> {
