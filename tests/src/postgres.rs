@@ -19,8 +19,12 @@ use crate::{requirements, sh};
 /// Tag of the PostgreSQL test image. Like the official image, it initializes
 /// `/var/lib/postgresql/data` if that is empty.
 pub const IMAGE: &str = "postgres:lab";
+/// Tag of an image with Debian's PostgreSQL, Patroni and HAProxy. Its `apt-get` does nothing, so a
+/// Dockerfile that installs these packages can be built without a network.
+pub const PATRONI_BASE_IMAGE: &str = "patroni-base:lab";
 
 const BUILD_SCRIPT: &str = include_str!("postgres-image.sh");
+const PATRONI_BUILD_SCRIPT: &str = include_str!("patroni-image.sh");
 const TIMEOUT: Duration = Duration::from_secs(3);
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of rows written before reconnecting. Connections are kept short because a service update
@@ -29,6 +33,17 @@ const ROWS_PER_CONNECTION: usize = 10;
 
 /// Builds [`IMAGE`] and imports it into the engines of these hosts.
 pub fn import_image(lab: &Lab, hosts: &[usize]) -> Result<()> {
+    import(lab, hosts, BUILD_SCRIPT, &["--change", "USER postgres", "--change", r#"CMD ["/start"]"#], IMAGE)
+}
+
+/// Builds [`PATRONI_BASE_IMAGE`] and imports it into the engine of `host`.
+pub fn import_patroni_base_image(lab: &Lab, host: usize) -> Result<()> {
+    requirements::command("patroni", "patroni and python3-consul")?;
+    requirements::command("haproxy", "haproxy")?;
+    import(lab, &[host], PATRONI_BUILD_SCRIPT, &[], PATRONI_BASE_IMAGE)
+}
+
+fn import(lab: &Lab, hosts: &[usize], script: &str, flags: &[&str], tag: &str) -> Result<()> {
     let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let installed: Option<PathBuf> =
         versions.map(|entry| entry.path()).filter(|dir| dir.join("bin/postgres").exists()).max();
@@ -36,13 +51,12 @@ pub fn import_image(lab: &Lab, hosts: &[usize]) -> Result<()> {
     let dir = tempfile::tempdir_in(lab.dir())?;
     let mut build = Command::new("bash");
     sh::run_checked(
-        build.args(["-c", BUILD_SCRIPT, "postgres-image"]).arg(installed).current_dir(&dir),
+        build.args(["-c", script, "postgres-image"]).arg(installed).current_dir(&dir),
         DOCKER_TIMEOUT,
     )?;
-    let changes = ["USER postgres", r#"CMD ["/start"]"#].map(|it| ["--change", it]);
     for &host in hosts {
         let mut import = lab::docker(&lab.host(host).engine_socket());
-        import.arg("import").args(changes.as_flattened()).arg(dir.path().join("image.tar")).arg(IMAGE);
+        import.arg("import").args(flags).arg(dir.path().join("image.tar")).arg(tag);
         sh::run_checked(&mut import, DOCKER_TIMEOUT)?;
     }
     Ok(())

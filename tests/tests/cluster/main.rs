@@ -8,6 +8,7 @@
 mod autolock;
 mod balancing;
 mod ca_rotation;
+mod catalog;
 mod cleanup;
 mod clients;
 mod conditions;
@@ -15,6 +16,7 @@ mod corruption;
 mod daemon_downtime;
 mod dashboard;
 mod database;
+mod datacenters;
 mod disks;
 mod docs;
 mod drain;
@@ -39,6 +41,7 @@ mod package;
 mod placement;
 mod plans;
 mod ports;
+mod postgres_ha;
 mod proxies;
 mod quorum;
 mod rejections;
@@ -74,9 +77,9 @@ const STOP_MAX: Duration = Duration::from_secs(20);
 
 fn main() -> ExitCode {
     // Start the longest scenarios first, so that the labs finish at about the same time.
-    let upgrades = upgrades::scenarios();
+    let long = [upgrades::scenarios(), postgres_ha::scenarios()].concat();
     let scenarios = [
-        &upgrades,
+        &long,
         database::SCENARIOS,
         one_host::SCENARIOS,
         proxies::SCENARIOS,
@@ -103,6 +106,8 @@ fn main() -> ExitCode {
         disks::SCENARIOS,
         restarts::SCENARIOS,
         ca_rotation::SCENARIOS,
+        datacenters::SCENARIOS,
+        catalog::SCENARIOS,
         members::SCENARIOS,
         conditions::SCENARIOS,
         health::SCENARIOS,
