@@ -690,11 +690,17 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("container options with a notation", bytes(&with_notation())),
         ("propose node keys", bytes(&ProposeRequest { id: 17, command: node_key_writes() })),
         ("node keys in a snapshot", bytes(&Extra::NodeKeys(node(2), node_keys()))),
+        ("catalog writes", bytes(&catalog_command())),
+        ("catalog in a snapshot", bytes(&catalog_state().extras())),
         ("manager keys", bytes(&ToNode::ManagerKeys(vec![(node(2), node_keys())]))),
         ("propose container writes", bytes(&container_writes())),
         ("container calls", bytes(&container_calls())),
         ("container replies", bytes(&container_replies())),
         ("container records", bytes(&(RecordsRequest::List, container_report()))),
+        ("peering", peering()),
+        ("tokens and forwarded requests", tokens_and_requests()),
+        ("feed", feed()),
+        ("key-value store", key_value_store()),
     ]
 }
 
@@ -841,6 +847,47 @@ fn volume_extras() -> Vec<Extra> {
     ]
 }
 
+fn catalog_command() -> Command {
+    use shoal_core::catalog::*;
+    let (node, id) = (|| "ext".to_owned(), || "db".to_owned());
+    let instance = Instance {
+        node: node(),
+        service: ServiceDefinition { id: id(), name: id(), port: 5432, meta: labels(), ..Default::default() },
+        origin: Origin::Catalog,
+        registered_by: None,
+        overlay_addresses: Vec::new(),
+        failover: vec!["dc2".into()],
+        indexes: Indexes::default(),
+    };
+    let (interval, timeout) = (Duration::from_secs(5), Duration::from_secs(1));
+    let kind = CheckKind::Http { request: Box::default(), interval, timeout };
+    let spec = CheckSpec { id: id(), service_id: id(), kind, ..CheckSpec::default() };
+    let status = CheckStatus { health: Health::Warning, output: "slow".into() };
+    let writes = [
+        CatalogWrite::RemoveCheck { node: node(), id: id() },
+        CatalogWrite::RemoveInstance { node: node(), id: id() },
+        CatalogWrite::RemoveNode(node()),
+        CatalogWrite::PutNode(Box::new(CatalogNode { name: node(), ..CatalogNode::default() })),
+        CatalogWrite::PutInstance(Box::new(instance)),
+        CatalogWrite::PutCheck(Box::new(Check { node: node(), spec, ..Check::default() })),
+        CatalogWrite::SetStatus { node: node(), id: id(), status },
+    ];
+    Command { writes: writes.map(Write::Catalog).into(), ..Command::default() }
+}
+
+fn catalog_state() -> State {
+    let mut state = State::default();
+    state.apply(1, 1, catalog_command()).unwrap();
+    state
+}
+
+#[test]
+fn catalog_round_trips_through_the_snapshot_encoding() {
+    let state = catalog_state();
+    let restored = State::default().with_extras(codec::decode(&bytes(&state.extras())).unwrap());
+    assert_eq!((restored.catalog(), restored.catalog().counts()), (state.catalog(), (1, 1, 1)));
+}
+
 fn unlock_keys() -> Command {
     let writes = vec![Write::UnlockKey(Some(UnlockKey::new([7; 32]))), Write::UnlockKey(None)];
     Command { writes, ..Command::default() }
@@ -938,6 +985,155 @@ fn route_patch() -> Routes {
     let changed = vec![(backend(5), true)];
     let patch = (RouteOwner::Service(ServiceId::from_u128(6)), changed, vec![TaskId::from_u128(3)]);
     codec::decode(&[vec![2], bytes(&vec![patch])].concat()).unwrap()
+}
+
+/// Encodes the writes, snapshot records and messages of peering.
+fn peering() -> Vec<u8> {
+    use shoal_core::peering::{Invitation, PeerWrite, Profile, ProfileManager, RemoteError};
+    let manager = ProfileManager { id: node(1), addr: ([10, 0, 0, 1], 2377).into(), keys: Some(node_keys()) };
+    let profile = Profile {
+        cluster_id: ClusterId::from_u128(2),
+        version: 3,
+        roots: vec![vec![4]],
+        managers: vec![manager],
+    };
+    let (name, shared) = (|| "west".to_owned(), Arc::new(profile.clone()));
+    let exports = Arc::new("key:a/*:read".parse().unwrap());
+    let invite = PeerWrite::Invite(Invitation {
+        name: name(),
+        digest: [5; 32],
+        exports: None,
+        expires_at: Timestamp(6),
+    });
+    let writes = [
+        invite.clone(),
+        PeerWrite::Redeem { name: name(), digest: [5; 32], profile: Arc::clone(&shared) },
+        PeerWrite::Remove(name()),
+        PeerWrite::Add { name: name(), profile: Arc::clone(&shared), exports: None },
+        PeerWrite::Profile(shared),
+        PeerWrite::Export { name: name(), exports },
+        invite,
+    ];
+    let command = Command { writes: writes.map(|it| Write::Peer(Box::new(it))).into(), ..Command::default() };
+    let mut state = State::default();
+    state.apply(1, 1, command.clone()).unwrap();
+    let heartbeat = PeerHeartbeat { profile: profile.clone(), has_leader: true };
+    let redeem =
+        RedeemRequest { secret: Secret(vec![7]), datacenter: name(), profile, proof: node_signature() };
+    let update = ExportUpdate { services: vec![("web".into(), Vec::new())], is_complete: true };
+    let failed: PeerResponse = Err(RemoteError::Conditions(vec![(1, "stale".into())]));
+    bytes(&(command, state.extras(), heartbeat, redeem, update, failed))
+}
+
+fn tokens_and_requests() -> Vec<u8> {
+    use shoal_core::auth::{Credential, Denied, Grants, Token, TokenWrite};
+    use shoal_core::discovery::{Blocking, Consistency, Operation, Query, Request, Source};
+    let token = Token {
+        name: "app".into(),
+        digest: [1; 32],
+        grants: Arc::new(Grants::all()),
+        created_at: Timestamp(2),
+        expires_at: Some(Timestamp(3)),
+    };
+    let writes = [TokenWrite::Create(Box::new(token.clone())), TokenWrite::Remove("app".into())];
+    let blocking = Some(Blocking { index: 4, wait: Duration::from_secs(5) });
+    let request = Request {
+        credential: Credential::Token(Secret(vec![6])),
+        source: Source::Overlay(NetworkId::from_u128(7), [10, 0, 0, 8].into()),
+        datacenter: Some("west".into()),
+        operation: Operation::Read {
+            query: Query::Key("a".into()),
+            consistency: Consistency::Stale,
+            blocking,
+        },
+    };
+    let calls = [DiscoveryCall::Request(9, Box::new(request)), DiscoveryCall::Cancel(9), DiscoveryCall::Ping];
+    let replies = [DiscoveryReply::Response(9, Err(Denied::InvalidToken.into())), DiscoveryReply::Pong];
+    bytes(&(writes.map(Write::Token), Extra::Token(Arc::new(token)), calls, replies))
+}
+
+/// Encodes the writes, snapshot records and messages of the key-value store. Also checks that the
+/// records restore the store.
+fn key_value_store() -> Vec<u8> {
+    use shoal_core::auth::Principal;
+    use shoal_core::kv::{Behavior, KvWrite, Op, SessionId, SessionSpec, Value, Verb};
+    let (value, owner) = (|| Value { bytes: Secret(vec![1]), flags: 2 }, || Principal::Token("app".into()));
+    let (ended, id) = (SessionId(3), SessionId(4));
+    let spec = Box::new(SessionSpec {
+        node: "ext".into(),
+        checks: vec!["db".into()],
+        ttl: Some(Duration::from_secs(10)),
+        lock_delay: Duration::from_secs(5),
+        behavior: Behavior::Delete,
+        ..SessionSpec::default()
+    });
+    let verbs = [
+        ("a", Verb::Cas(value(), 0)),
+        ("a", Verb::CheckIndex(3)),
+        ("a", Verb::Lock(value(), id)),
+        ("a", Verb::CheckSession(id)),
+        ("a", Verb::Unlock(value(), id)),
+        ("a", Verb::Set(value())),
+        ("a", Verb::Get),
+        ("b", Verb::GetTree),
+        ("b", Verb::CheckNotExists),
+        ("b", Verb::Delete),
+        ("b", Verb::DeleteTree),
+        ("b", Verb::DeleteCas(6)),
+        ("b", Verb::Lock(value(), ended)),
+    ];
+    let writes = [
+        KvWrite::SessionCreate { id: ended, spec: spec.clone(), owner: owner() },
+        KvWrite::SessionCreate { id, spec, owner: owner() },
+        KvWrite::Transaction {
+            ops: verbs.map(|(key, verb)| Op { key: key.into(), verb }).into(),
+            owner: owner(),
+        },
+        KvWrite::SessionEnd(ended),
+        KvWrite::LockDelayEnd(id),
+    ];
+    let command = Command { writes: writes.map(Write::Kv).into(), ..Command::default() };
+    let mut state = catalog_state();
+    state.apply(2, 1, command.clone()).unwrap();
+    let mut extras = state.extras();
+    extras.retain(|extra| matches!(extra, Extra::Kv(_)));
+    assert_eq!(State::default().with_extras(codec::decode(&bytes(&extras)).unwrap()).kv(), state.kv());
+    let renewed: SessionRenewResponse = Outcome::Done(state.kv().session(id).cloned());
+    bytes(&(command, extras, SessionRenewRequest { id, by: owner() }, renewed))
+}
+
+fn feed() -> Vec<u8> {
+    use shoal_core::catalog::OverlayAddress;
+    use shoal_core::feed::{GrantedNetwork, InstanceKey, InstanceRecord, Key, Record};
+    use shoal_wire::v1::{FeedRequest, FeedUpdate};
+
+    let (node, network, address) = (NodeId::from_u128(1), NetworkId::from_u128(2), [10, 0, 0, 1].into());
+    let key =
+        InstanceKey { peer: Some("dc2".into()), service: "db".into(), node: "n".into(), id: "i".into() };
+    let instance = InstanceRecord {
+        address: "192.0.2.1".into(),
+        is_node_address: true,
+        port: 3,
+        overlay_addresses: vec![OverlayAddress { network, address, port: 4 }],
+        tags: vec!["v1".into()],
+        weight: Some(5),
+        member: Some(node),
+        workload: Some(TaskId::from_u128(6)),
+        failover: vec!["dc3".into()],
+    };
+    let granted = GrantedNetwork { gateways: vec![address], host_name: Some("consul".into()) };
+    let changes = [
+        (Key::Datacenter, Some(Record::Text("dc1".into()))),
+        (Key::Peer("dc2".into()), None),
+        (Key::Network(network), Some(Record::Network(granted))),
+        (Key::Failover("db".into()), Some(Record::Failover(vec!["dc2".into()]))),
+        (Key::Node("n".into()), None),
+        (Key::Instance(key), Some(Record::Instance(instance))),
+        (Key::Member(node), None),
+        (Key::Check(node, "c".into()), Some(Record::Check(Arc::default()))),
+    ];
+    let changes = changes.map(|(key, record)| (key, record.map(Arc::new))).into();
+    bytes(&(FeedRequest { min_index: 7 }, FeedUpdate { changes, completes: Some(8) }))
 }
 
 fn node_signature() -> NodeSignature {

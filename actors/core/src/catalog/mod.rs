@@ -1,8 +1,71 @@
 //! The service catalog: nodes, service instances and their health checks.
+//!
+//! Members and managed instances are derived from the cluster state at the end of each command.
+//! Clients add other entries through [`plan()`], which enforces the security rules, and query both
+//! kinds through [`read()`].
 
+mod derive;
+mod indexes;
 mod model;
+mod plan;
+mod read;
+mod rules;
+mod settings;
+mod store;
+#[cfg(test)]
+pub(crate) mod tests;
+mod validate;
+mod workload;
+mod write;
 
+use std::borrow::Cow;
+
+pub(crate) use derive::{after_command, derive_all};
+pub use indexes::{CatalogTopic, changes};
 pub use model::{
     CatalogNode, Check, CheckKind, CheckSpec, CheckStatus, Health, HttpCheck, Indexes, Instance, Origin,
     OverlayAddress, Registration, ServiceDefinition, ServiceEntry, TaggedAddress, Weights,
 };
+pub use plan::plan;
+pub use read::{read, topic};
+pub use settings::{reject_script_checks, service_environment};
+pub use store::{Catalog, CatalogRecord};
+pub use validate::{OUTPUT_BYTES_MAX, is_datacenter_name};
+pub use write::{CatalogError, CatalogWrite};
+
+use crate::labels::{CONSUL_API, DATACENTER};
+use crate::store::State;
+
+/// ID of the check that every member has. It is critical while the node is down.
+pub const SERF_HEALTH: &str = "serfHealth";
+/// ID of the check that exists while a node is in maintenance mode.
+pub const NODE_MAINTENANCE: &str = "_node_maintenance";
+/// Followed by an instance's ID, the ID of the check that exists while it is in maintenance mode.
+pub const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
+/// Followed by an instance's ID, the ID of the check through which the cluster reports on it.
+const DERIVED_PREFIX: &str = "_shoal:";
+
+/// Returns whether the Consul API is turned on, and the state contains the managed instances.
+#[must_use]
+pub fn is_enabled(state: &State) -> bool {
+    state.cluster().is_some_and(|cluster| CONSUL_API.stored(&cluster.spec.labels) == Some(true))
+}
+
+/// Returns the name of this cluster as a datacenter.
+#[must_use]
+pub fn datacenter(state: &State) -> &str {
+    let name = state.cluster().and_then(|cluster| cluster.spec.labels.get(DATACENTER.key));
+    name.map(String::as_str).filter(|name| is_datacenter_name(name)).unwrap_or(DATACENTER.default_text())
+}
+
+/// Returns the catalog with its managed instances. While the Consul API is off, they are derived
+/// on each call.
+#[must_use]
+pub fn view(state: &State) -> Cow<'_, Catalog> {
+    if is_enabled(state) {
+        return Cow::Borrowed(state.catalog());
+    }
+    let mut catalog = derive_all(state, true);
+    catalog.stamp(state.catalog(), state.discovery_index());
+    Cow::Owned(catalog)
+}

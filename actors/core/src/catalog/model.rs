@@ -202,3 +202,72 @@ pub struct Registration {
     /// Whether to remove the instance's checks that are not listed.
     pub replace_checks: bool,
 }
+
+impl Instance {
+    #[must_use]
+    pub fn is_managed(&self) -> bool {
+        matches!(self.origin, Origin::Managed(_))
+    }
+
+    /// Returns the address and port for a client in `network`. An empty address means the node's.
+    #[must_use]
+    pub fn address_in(&self, network: Option<NetworkId>) -> (String, u16) {
+        match self.overlay_addresses.iter().find(|it| Some(it.network) == network) {
+            Some(overlay) => (overlay.address.to_string(), overlay.port),
+            None => (self.service.address.clone(), self.service.port),
+        }
+    }
+
+    /// Returns the task or container that the instance ends with.
+    #[must_use]
+    pub fn workload(&self) -> Option<TaskId> {
+        match self.origin {
+            Origin::Managed(id) => Some(id),
+            Origin::Agent | Origin::Catalog => self.registered_by,
+        }
+    }
+
+    pub(super) fn key(&self) -> super::store::Key {
+        super::store::key(&self.node, &self.service.id)
+    }
+}
+
+impl CheckKind {
+    /// Returns whether the check's node determines the status.
+    #[must_use]
+    pub fn is_run_by_node(&self) -> bool {
+        matches!(self, Self::Ttl(_) | Self::Http { .. } | Self::Tcp { .. })
+    }
+}
+
+impl Check {
+    /// Returns the check through which the cluster reports on an instance.
+    pub(super) fn derived(instance: &Instance, health: Health, output: &str) -> Self {
+        let spec = CheckSpec {
+            id: format!("{}{}", super::DERIVED_PREFIX, instance.service.id),
+            name: "Shoal status".into(),
+            service_id: instance.service.id.clone(),
+            ..CheckSpec::default()
+        };
+        let status = CheckStatus { health, output: output.to_owned() };
+        Self { node: instance.node.clone(), spec, status, ..Self::default() }
+    }
+
+    /// Returns the IP address or host name that an HTTP or TCP check connects to.
+    #[must_use]
+    pub fn target_host(&self) -> Option<&str> {
+        super::validate::target_host(&self.spec.kind)
+    }
+
+    pub(super) fn is_derived(&self) -> bool {
+        self.spec.id.starts_with(super::DERIVED_PREFIX)
+    }
+}
+
+impl ServiceEntry {
+    /// Returns the worst status of the checks. An instance without checks is passing.
+    #[must_use]
+    pub fn health(&self) -> Health {
+        self.checks.iter().map(|check| check.status.health).max().unwrap_or(Health::Passing)
+    }
+}

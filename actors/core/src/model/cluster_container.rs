@@ -107,6 +107,8 @@ pub struct ClusterContainerSpec {
     pub reschedule_request: Option<CreateRequest>,
     /// The platform of `resolved_image`. `None` stands for that of the manager that has the image.
     pub platform: Option<Platform>,
+    /// The `SERVICE_*` entries of the environment, which describe the container in the catalog.
+    pub service_environment: Vec<String>,
 }
 
 /// A `POST /containers/create` request for the engine of the chosen node.

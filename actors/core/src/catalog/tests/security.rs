@@ -1,0 +1,228 @@
+use Health::{Critical, Passing};
+
+use super::*;
+use crate::labels::ServiceSettings;
+
+#[test]
+fn script_checks_are_rejected_in_services() {
+    for name in ["SERVICE_CHECK_SCRIPT", "SERVICE_80_CHECK_CMD", "SERVICE_check_script"] {
+        let spec = service(1, "web", vec![], &[&format!("{name}=true")]).spec;
+        assert_eq!(ServiceSettings::parse(&spec).unwrap_err().label, name);
+        let mut spec = service(1, "web", vec![], &[]).spec;
+        spec.labels.insert(name.into(), "true".into());
+        assert_eq!(ServiceSettings::parse(&spec).unwrap_err().label, name);
+    }
+}
+
+#[test]
+fn every_change_of_an_instance_needs_its_service_grant() {
+    let mut lab = Lab::new();
+    lab.allow(&operator(1), &agent("db", "", "", vec![ttl()]));
+    let check = |id: &str, service_id: &str| {
+        vec![CheckSpec { id: id.into(), service_id: service_id.into(), kind: ttl(), ..CheckSpec::default() }]
+    };
+    for mutation in [
+        agent("db", "other", "", vec![]),
+        agent("mine", "db", "", vec![]),
+        Mutation::AgentRegister(registration(None, check("extra", "db"))),
+        Mutation::AgentRegister(registration(Some(definition("mine", "", "")), check("service:db", ""))),
+        Mutation::AgentDeregisterService("db".into()),
+        Mutation::AgentDeregisterCheck("service:db".into()),
+        update("service:db", Passing),
+        maintenance(Some("db"), true),
+        deregister("h1", "db", ""),
+    ] {
+        lab.deny(&host(1, "service:mine:write,service:db:read"), &mutation, "service:db:write");
+    }
+}
+
+#[test]
+fn node_level_changes_need_a_node_grant() {
+    let mut lab = Lab::new();
+    lab.allow(&operator(1), &external_service("ext", "10.9.9.9", "db", ""));
+    lab.apply(new_container(1, 1, "app", vec![], &[]));
+    let (caller, address) = lab.inside(1, "service:*:write");
+    let check = vec![CheckSpec { id: "x".into(), kind: ttl(), ..CheckSpec::default() }];
+    for mutation in [
+        maintenance(None, true),
+        Mutation::AgentRegister(registration(None, check)),
+        external("new", &address, Registration::default()),
+        external_service("new", "10.9.9.9", "db", ""),
+        external_service("ext", &address, "db", "second"),
+        deregister("ext", "db", ""),
+        deregister("ext", "", ""),
+    ] {
+        lab.deny(&caller, &mutation, "missing grant node:");
+    }
+}
+
+#[test]
+fn checks_probe_only_own_or_granted_addresses() {
+    let mut lab = Lab::new();
+    lab.apply(new_container(1, 1, "app", vec![], &[]));
+    let (caller, address) = lab.inside(1, "service:app:write");
+    let probe = |url: &str| agent("app", "", &address, vec![http(url)]);
+    for host in
+        ["169.254.169.254", "127.0.0.1:2375", "[::ffff:127.0.0.1]:80", &format!("{address}@192.0.2.1")]
+    {
+        lab.deny(&caller, &probe(&format!("http://{host}/")), "missing grant address:");
+    }
+    lab.allow(&caller, &probe("http://example.com/"));
+    let check = lab.state.catalog().check("h1", "service:app").unwrap();
+    assert_eq!(check.allowed_targets, [ipnet::IpNet::from(caller.addresses[0])]);
+    let (granted, _) = lab.inside(1, "service:app:write,address:172.16.0.0/12:write");
+    lab.allow(&granted, &probe("http://172.16.0.1/"));
+}
+
+#[test]
+fn instances_have_only_own_or_granted_addresses() {
+    let mut lab = Lab::new();
+    lab.apply(new_container(1, 1, "app", vec![], &[]));
+    let (caller, address) = lab.inside(1, "service:app:write,node:*:write");
+    for own in [&address, "c1", "192.0.2.1", ""] {
+        lab.allow(&caller, &agent("app", "", own, vec![]));
+    }
+    for foreign in ["192.0.2.2", "127.0.0.1", "localhost", "example.com", "db"] {
+        lab.deny(&caller, &agent("app", "", foreign, vec![]), "missing grant address:");
+        lab.deny(&caller, &external_service("ext", foreign, "app", ""), "missing grant address:");
+    }
+}
+
+#[test]
+fn registration_cannot_join_a_managed_service() {
+    let mut lab = Lab::new();
+    lab.deploy(service(1, "web", vec![port(8080, 80)], &[]));
+    lab.apply(vec![Write::ServiceCreate(Box::new(service(2, "idle", vec![port(8081, 80)], &[])))]);
+    lab.apply(new_container(3, 1, "redis", vec![port(0, 6379)], &[]));
+    lab.apply(new_container(4, 1, "other", vec![], &[]));
+    let (stranger, address) = lab.inside(4, "service:*:write");
+    for name in ["web", "WEB", "idle", "redis"] {
+        lab.deny(&operator(1), &agent(name, "", "", vec![]), "is managed");
+        lab.deny(&stranger, &external_service("ext", &address, name, ""), "is managed");
+    }
+    let (member, _) = lab.inside(1, "service:*:write,address:0.0.0.0/0:write");
+    lab.deny(&member, &agent("web", "", "10.9.9.9", vec![]), "is managed");
+}
+
+#[test]
+fn registration_that_precedes_a_service_gets_none_of_its_traffic() {
+    let mut lab = Lab::new();
+    lab.allow(&operator(1), &external_service("ext", "10.9.9.9", "web", ""));
+    lab.deploy(service(1, "web", vec![port(8080, 80)], &[]));
+    assert_eq!(lab.health("web"), [Critical, Passing]);
+    lab.deny(&operator(1), &deregister("ext", "", "_shoal:web"), "is managed");
+    lab.apply(vec![Write::ServiceRemove(ServiceId::from_u128(1))]);
+    assert_eq!(lab.health("web"), [Passing]);
+    // The default name of a container is an accident of its image, and disables nothing.
+    lab.apply(new_container(2, 1, "web", vec![port(0, 80)], &[]));
+    assert_eq!(lab.health("web"), [Passing; 2]);
+}
+
+#[test]
+fn registration_cannot_hide_a_managed_instance_or_a_member() {
+    let mut lab = Lab::new();
+    lab.apply(new_container(1, 1, "web", vec![port(0, 80)], &[]));
+    let check = |id: &str, service_id: &str| {
+        let spec =
+            CheckSpec { id: id.into(), service_id: service_id.into(), kind: ttl(), ..Default::default() };
+        Mutation::AgentRegister(registration(None, vec![spec]))
+    };
+    for mutation in [
+        agent("other", "h1:c1:80", "", vec![]),
+        Mutation::AgentDeregisterService("h1:c1:80".into()),
+        Mutation::AgentDeregisterCheck("_shoal:h1:c1:80".into()),
+        Mutation::AgentDeregisterCheck(SERF_HEALTH.into()),
+        maintenance(Some("h1:c1:80"), true),
+        check("failing", "h1:c1:80"),
+        check(SERF_HEALTH, ""),
+        deregister("h1", "", ""),
+    ] {
+        lab.deny(&operator(1), &mutation, "is managed");
+    }
+    lab.allow(&operator(1), &external("h1", "10.9.9.9", Registration::default()));
+    let member = CatalogNode::clone(lab.state.catalog().node("h1").unwrap());
+    assert_eq!(member.address, "192.0.2.1");
+    let node = CatalogNode { name: "copy".into(), ..member };
+    let copy = Mutation::CatalogRegister { node, skip_node_update: false, registration: Default::default() };
+    assert!(matches!(lab.request(&operator(1), &copy), Err(RequestError::Invalid(_))));
+}
+
+#[test]
+fn entries_of_another_node_cannot_be_changed() {
+    let mut lab = Lab::new();
+    lab.allow(&operator(2), &agent("db", "", "", vec![ttl()]));
+    for mutation in [
+        external_service("H2", "192.0.2.2", "db", "x"),
+        deregister("h2", "db", ""),
+        deregister("h2", "", "service:db"),
+    ] {
+        lab.deny(&operator(1), &mutation, "only on that node");
+    }
+    lab.allow(&Caller { principal: Principal::Administrator, ..operator(1) }, &deregister("h2", "db", ""));
+    lab.apply(new_container(1, 1, "app", vec![], &[]));
+    lab.apply(new_container(2, 2, "app", vec![], &[]));
+    let [(first, address), (second, other)] = [1, 2].map(|id| lab.inside(id, "service:app:write"));
+    lab.allow(&first, &external_service("one", &address, "app", ""));
+    lab.deny(&second, &external_service("one", &other, "app", ""), "node:one:write");
+    lab.deny(&second, &deregister("one", "", ""), "node:one:write");
+}
+
+#[test]
+fn node_reports_only_on_its_own_checks() {
+    let mut lab = Lab::new();
+    let deregister_after = Some(std::time::Duration::from_secs(60));
+    let check = CheckSpec { kind: http("http://127.0.0.1/"), deregister_after, ..CheckSpec::default() };
+    lab.allow(
+        &operator(1),
+        &Mutation::AgentRegister(registration(Some(definition("db", "", "")), vec![check])),
+    );
+    for (caller, id) in [(runner(2), "service:db"), (runner(1), SERF_HEALTH), (operator(1), "service:db")] {
+        assert!(matches!(lab.request(&caller, &update(id, Passing)), Err(RequestError::NotFound(_))));
+    }
+    lab.deny(&runner(1), &agent("new", "", "", vec![]), "missing grant");
+    let remove = Mutation::AgentDeregisterService("db".into());
+    lab.allow(&runner(1), &update("service:db", Passing));
+    lab.deny(&runner(1), &remove, "missing grant");
+    lab.allow(&runner(1), &update("service:db", Critical));
+    lab.allow(&runner(1), &remove);
+}
+
+#[test]
+fn worker_cannot_take_the_name_or_the_tasks_of_another_node() {
+    let mut lab = Lab::new();
+    lab.deploy(service(1, "web", vec![port(8080, 80)], &[]));
+    lab.apply(vec![Write::NodeDescription(node_id(2), description(2, "H1"))]);
+    assert_eq!(lab.state.catalog().node("h1").unwrap().member, Some(node_id(1)));
+    assert_eq!(lab.state.catalog().member(node_id(2)).unwrap().name, format!("H1-{}", node_id(2)));
+    let (task, address) = lab.inside(1, "service:web:write");
+    lab.deny(&Caller { node: Some(node_id(2)), ..task }, &agent("web", "", &address, vec![]), "is managed");
+}
+
+#[test]
+fn peer_cannot_change_the_catalog() {
+    let peer = Caller { principal: Principal::Peer("dc2".into()), node: None, ..operator(1) };
+    Lab::new().deny(&peer, &external_service("ext", "10.9.9.9", "db", ""), "peer");
+}
+
+#[test]
+fn reads_contain_only_granted_objects_and_no_check_targets() {
+    let mut lab = Lab::new();
+    lab.allow(&operator(1), &agent("open", "", "", vec![http("http://user:hidden@127.0.0.1/")]));
+    lab.allow(&operator(1), &agent("hidden", "", "", vec![ttl()]));
+    lab.allow(&operator(1), &external_service("hidden-node", "10.9.9.9", "hidden", ""));
+    let caller = host(1, "service:open:read");
+    let services = |node_meta| Query::Services { node_meta };
+    for (query, has_open) in [
+        (Query::Nodes, false),
+        (Query::Node(None), true),
+        (Query::Node(Some("hidden-node".into())), false),
+        (services(Vec::new()), true),
+        (services(vec![("rack".into(), "1".into())]), false),
+        (Query::Service("hidden".into()), false),
+        (Query::Service("open".into()), true),
+        (Query::Checks, true),
+    ] {
+        let text = format!("{:?}", lab.read(&caller, query));
+        assert!(!text.contains("hidden") && text.contains("open") == has_open, "{text}");
+    }
+}

@@ -1,0 +1,188 @@
+//! Changes to the registered objects of the catalog. [`plan`](super::plan()) has authorized them,
+//! but the state may have changed since, so they are checked for consistency again.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::validate::OUTPUT_BYTES_MAX;
+use super::{Catalog, CatalogNode, Check, CheckKind, CheckStatus, Instance};
+use crate::auth::Denied;
+use crate::discovery::RequestError;
+
+/// Maximum size of all registered objects.
+const BYTES_MAX: usize = 64 << 20;
+/// Estimated size of an object without its text, and of each of its strings.
+const OBJECT_BYTES: usize = 512;
+const STRING_BYTES: usize = 32;
+
+/// A change to the catalog. Removing a missing object has no effect.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CatalogWrite {
+    /// Creates or replaces an external node.
+    PutNode(Box<CatalogNode>),
+    /// Removes an external node with its instances and checks.
+    RemoveNode(String),
+    PutInstance(Box<Instance>),
+    RemoveInstance {
+        node: String,
+        id: String,
+    },
+    /// Creates or replaces a check. A check that the node already runs keeps its status.
+    PutCheck(Box<Check>),
+    RemoveCheck {
+        node: String,
+        id: String,
+    },
+    SetStatus {
+        node: String,
+        id: String,
+        status: CheckStatus,
+    },
+}
+
+/// The reason that a [`CatalogWrite`] was rejected.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum CatalogError {
+    #[error("Unknown node {0:?}")]
+    UnknownNode(String),
+    #[error("Unknown service ID {0:?}")]
+    UnknownInstance(String),
+    #[error("Unknown check ID {0:?}")]
+    UnknownCheck(String),
+    /// Holds the name or ID of a member or a managed instance.
+    #[error("{0:?} is managed by the cluster, and cannot be changed through the catalog")]
+    Managed(String),
+    #[error("the catalog is full: it holds at most {} MiB, deregister unused entries", BYTES_MAX >> 20)]
+    Full,
+}
+
+impl From<CatalogError> for RequestError {
+    fn from(error: CatalogError) -> Self {
+        match error {
+            CatalogError::Managed(_) => Denied::Forbidden(error.to_string()).into(),
+            CatalogError::Full => Self::Quota(error.to_string()),
+            _ => Self::NotFound(error.to_string()),
+        }
+    }
+}
+
+impl Catalog {
+    /// Applies a write, without setting indexes. After an error, the catalog must be discarded.
+    pub(crate) fn apply(&mut self, write: CatalogWrite) -> Result<(), CatalogError> {
+        let bytes_before = self.bytes;
+        match write {
+            CatalogWrite::PutNode(mut node) => {
+                self.require_external(&node.name)?;
+                // Instances and checks repeat the name, so it keeps its first spelling.
+                if let Some(old) = self.node(&node.name) {
+                    node.name.clone_from(&old.name);
+                }
+                self.put_node(CatalogNode { member: None, ..*node });
+            }
+            CatalogWrite::RemoveNode(name) => {
+                self.require_external(&name)?;
+                self.remove_node(&name);
+            }
+            CatalogWrite::PutInstance(instance) => {
+                self.require_registered(&instance.node, &instance.service.id)?;
+                self.put_instance(Instance { node: self.node_name(&instance.node)?, ..*instance });
+            }
+            CatalogWrite::RemoveInstance { node, id } => {
+                self.require_registered(&node, &id)?;
+                self.remove_instance(&node, &id);
+            }
+            CatalogWrite::PutCheck(check) => {
+                let (node, instance) = (self.node_name(&check.node)?, &check.spec.service_id);
+                if !instance.is_empty() && self.instance(&node, instance).is_none() {
+                    return Err(CatalogError::UnknownInstance(instance.clone()));
+                }
+                self.require_registered(&node, instance)?;
+                self.require_registered_check(&node, &check.spec.id)?;
+                self.define_check(Check { node, ..*check });
+            }
+            CatalogWrite::RemoveCheck { node, id } => {
+                self.require_registered_check(&node, &id)?;
+                self.remove_check(&node, &id);
+            }
+            CatalogWrite::SetStatus { node, id, status } => {
+                let check = self.check(&node, &id).filter(|check| check.spec.kind.is_run_by_node());
+                let check = Check::clone(check.ok_or(CatalogError::UnknownCheck(id))?);
+                self.put_check(Check { status, ..check });
+            }
+        }
+        if self.bytes > bytes_before.max(BYTES_MAX) { Err(CatalogError::Full) } else { Ok(()) }
+    }
+
+    fn node_name(&self, name: &str) -> Result<String, CatalogError> {
+        self.node(name).map(|node| node.name.clone()).ok_or_else(|| CatalogError::UnknownNode(name.into()))
+    }
+
+    fn require_external(&self, name: &str) -> Result<(), CatalogError> {
+        let is_member = self.node(name).is_some_and(|node| node.member.is_some());
+        if is_member { Err(CatalogError::Managed(name.into())) } else { Ok(()) }
+    }
+
+    fn require_registered(&self, node: &str, id: &str) -> Result<(), CatalogError> {
+        let is_managed = self.instance(node, id).is_some_and(|instance| instance.is_managed());
+        if is_managed { Err(CatalogError::Managed(id.into())) } else { Ok(()) }
+    }
+
+    fn require_registered_check(&self, node: &str, id: &str) -> Result<(), CatalogError> {
+        match self.check(node, id) {
+            None => Ok(()),
+            Some(_) if id == super::SERF_HEALTH => self.require_external(node),
+            Some(check) if check.is_derived() => Err(CatalogError::Managed(id.into())),
+            Some(check) => self.require_registered(node, &check.spec.service_id),
+        }
+    }
+}
+
+fn size<'a>(strings: impl IntoIterator<Item = &'a String>) -> usize {
+    strings.into_iter().map(|text| STRING_BYTES + text.len()).sum()
+}
+
+fn map_size(map: &BTreeMap<String, String>) -> usize {
+    size(map.keys().chain(map.values()))
+}
+
+impl CatalogNode {
+    pub(super) fn quota_bytes(&self) -> usize {
+        let text =
+            size([&self.name, &self.address]) + map_size(&self.tagged_addresses) + map_size(&self.meta);
+        if self.member.is_some() { 0 } else { OBJECT_BYTES + text }
+    }
+}
+
+impl Instance {
+    pub(super) fn quota_bytes(&self) -> usize {
+        if self.is_managed() {
+            return 0;
+        }
+        let service = &self.service;
+        let addresses = service.tagged_addresses.iter().flat_map(|(tag, it)| [tag, &it.address]);
+        let names = [&self.node, &service.id, &service.name, &service.address];
+        OBJECT_BYTES + size(names.into_iter().chain(&service.tags).chain(addresses)) + map_size(&service.meta)
+    }
+}
+
+impl Check {
+    pub(super) fn quota_bytes(&self) -> usize {
+        if self.is_derived() {
+            return 0;
+        }
+        let definition = match &self.spec.kind {
+            CheckKind::Http { request, .. } => {
+                let headers = request.headers.iter().map(|(name, value)| size([name]) + value.0.len());
+                size([&request.url, &request.tls_server_name]) + request.body.0.len() + headers.sum::<usize>()
+            }
+            CheckKind::Tcp { address, .. } => address.len(),
+            _ => 0,
+        };
+        // The largest output is reserved, so that a full catalog still accepts results.
+        let output =
+            if self.spec.kind.is_run_by_node() { OUTPUT_BYTES_MAX } else { self.status.output.len() };
+        let names = [&self.node, &self.spec.id, &self.spec.name, &self.spec.notes, &self.spec.service_id];
+        OBJECT_BYTES + size(names.into_iter().chain(&self.service_tags)) + definition + output
+    }
+}
