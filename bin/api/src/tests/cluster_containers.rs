@@ -165,6 +165,7 @@ async fn invalid_create_requests_return_docker_status_codes() {
         ("web", json!({"Image": "app"}), 409, "web"),
         ("-x", json!({"Image": "app"}), 400, "Invalid container name"),
         ("", json!({"Image": "app", "Env": ["constraint:node=h"]}), 400, "\"node=h\""),
+        ("", json!({"Image": "app", "Env": ["SERVICE_CHECK_CMD=true"]}), 400, "SERVICE_CHECK_CMD"),
         ("", json!({"Image": "app", "Env": ["constraint:node==h"]}), 500, "2 nodes"),
         ("", json!({"Image": "none"}), 404, "No such image: none:latest"),
         ("", json!({"Image": "own", "Env": ["constraint:node==host1"]}), 404, "No such image"),

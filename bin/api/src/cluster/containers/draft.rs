@@ -66,6 +66,7 @@ impl Draft {
         let (directives, labels) = settings::directives(&mut body)?;
         let spec = ClusterContainerSpec {
             image,
+            service_environment: settings::service_environment(&body, &labels)?,
             labels,
             expressions: directives.expressions,
             permissions: settings::permissions(state, &body["HostConfig"])?,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
+use shoal_core::catalog;
 use shoal_core::containers::Directives;
 use shoal_core::model::limits::{LABELS_BYTES_MAX, PORTS_MAX};
 use shoal_core::model::{ClusterVolume, NotAllowed, PortConfig, PortMode, Protocol, Resources};
@@ -52,6 +53,25 @@ pub(super) fn directives(request: &mut Value) -> Result<(Directives, BTreeMap<St
     }
     (request["Env"], request["Labels"]) = (json!(env), json!(labels));
     Ok((directives, labels))
+}
+
+/// Returns the environment entries that describe the container in the catalog.
+///
+/// # Errors
+/// 400 if the environment or the labels define a script check, or if the entries are too large.
+pub(super) fn service_environment(
+    request: &Value,
+    labels: &BTreeMap<String, String>,
+) -> Result<Vec<String>, HttpError> {
+    let env = catalog::service_environment(items(&request["Env"]).map(text));
+    catalog::reject_script_checks(&env, &[labels]).map_err(|error| HttpError::invalid(error.to_string()))?;
+    if env.iter().map(String::len).sum::<usize>() > LABELS_BYTES_MAX {
+        return Err(HttpError::field(
+            "Env",
+            format!("expected at most {LABELS_BYTES_MAX} bytes of SERVICE_* entries"),
+        ));
+    }
+    Ok(env)
 }
 
 /// Returns the host access permissions that the settings in `host` need.
