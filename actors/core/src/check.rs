@@ -4,6 +4,7 @@
 //! independently. Violations are returned as values.
 
 mod addresses;
+mod catalog;
 mod containers;
 mod converged;
 mod placement;
@@ -68,6 +69,8 @@ pub enum Violation {
     MisplacedContainer { container: ContainerId, node: NodeId, why: String },
     /// An index is inconsistent with the stored objects, or an attachment is invalid.
     Index(String),
+    /// The catalog differs from the cluster, or one of its indexes is wrong.
+    Catalog(String),
 }
 
 impl fmt::Display for Violation {
@@ -112,6 +115,7 @@ impl fmt::Display for Violation {
             Self::MisplacedContainer { container, node, why } => {
                 write!(f, "container {container} was placed on node {node}: {why}")
             }
+            Self::Catalog(why) => write!(f, "catalog: {why}"),
             Self::Index(what) => f.write_str(what),
         }
     }
@@ -127,6 +131,7 @@ pub fn check(state: &State) -> Vec<Violation> {
     ports::check_unique_allocation(state, &mut found);
     addresses::check_unique_allocation(state, &mut found);
     containers::check_consistency(state, &mut found);
+    catalog::check_consistency(state, &mut found);
     check_contents_exist(state, &mut found);
     found
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Violation, containers, placement};
+use super::{Violation, catalog, containers, placement};
 use crate::labels::COUNTED_MAX;
 use crate::model::{ServiceId, Slot, Task, TaskState, Timestamp};
 use crate::store::State;
@@ -37,6 +37,7 @@ pub fn check_transition(before: &State, after: &State) -> Vec<Violation> {
         }
     }
     containers::check_assignments(before, after, &mut found);
+    catalog::check_indexes(before, after, &mut found);
     check_replica_count(before, after, &mut found);
     check_jobs_run_once(before, after, &mut found);
     check_schedule_counts(before, after, &mut found);
