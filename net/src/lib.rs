@@ -45,6 +45,7 @@ pub mod runtime;
 pub mod transport;
 
 pub use host::addresses::{address_of_interface, own_addresses};
+pub use host::bind::{bind_tcp, bind_with_retry};
 pub use pki::identity::Identity;
 pub use pki::manager_keys::KeyCheck;
 pub use runtime::threads::{EventThread, Threads};

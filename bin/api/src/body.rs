@@ -138,8 +138,8 @@ pub async fn read_within(body: Body, most: usize) -> Result<Bytes, HttpError> {
     }
 }
 
-/// Reads and drops a request body, within the limits of [`read`].
-pub(super) async fn discard(body: Body) {
+/// Reads and drops a request body, up to 1 MiB and 30 s.
+pub async fn discard(body: Body) {
     let mut body = Limited::new(body, BODY_BYTES_MAX);
     let drain = async { while let Some(Ok(_)) = body.frame().await {} };
     let _ = tokio::time::timeout(BODY_TIMEOUT, drain).await;

@@ -23,7 +23,7 @@ pub fn is_same_origin_form(headers: &HeaderMap) -> bool {
 
 /// Returns whether a page on another site is calling the API. A foreign `Origin` alone does not
 /// prove this, because tools such as Portainer forward the headers of their users' browsers.
-pub(super) fn is_cross_site_call(headers: &HeaderMap) -> bool {
+pub fn is_cross_site_call(headers: &HeaderMap) -> bool {
     let crosses = text(headers, "sec-fetch-site").is_some_and(|site| !matches!(site, "same-origin" | "none"));
     // For WebSocket requests, browsers send only `Origin`.
     let is_socket = text(headers, UPGRADE.as_str()).is_some_and(|to| to.eq_ignore_ascii_case("websocket"));

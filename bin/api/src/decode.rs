@@ -14,7 +14,7 @@ const UNKNOWN_NAMED_MAX: usize = 8;
 ///
 /// # Errors
 /// Returns 400 with the name of the invalid field.
-pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8], root: &str) -> Result<T, HttpError> {
+pub fn decode<T: DeserializeOwned>(bytes: &[u8], root: &str) -> Result<T, HttpError> {
     if bytes.iter().all(u8::is_ascii_whitespace) {
         return Err(HttpError::invalid("missing request body: expected a JSON object"));
     }
@@ -57,7 +57,7 @@ fn join(root: &str, path: &str) -> String {
 
 /// Returns whether a value is equivalent to absent: null, false, zero, empty, or a collection of
 /// such values.
-pub(super) fn is_neutral(value: &Value) -> bool {
+pub fn is_neutral(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(set) => !set,

@@ -1,7 +1,8 @@
-//! The interface for routes that are defined outside this package, such as the dashboard's.
+//! The interface for routes that are defined outside this package, such as the dashboard's and
+//! the Consul API's.
 //!
-//! Routes in [`ServeOptions::dashboard`](crate::ServeOptions::dashboard) run behind the same path
-//! decoding and access checks as the API. They must reject cross-site requests themselves, with
+//! Routes in [`ServeOptions::extensions`](crate::ServeOptions::extensions) run behind the same
+//! path decoding and access checks as the API. They must reject cross-site requests themselves, with
 //! [`is_same_origin_form`]. Handlers can extract `Extension<Arc<Context>>`, [`RequestPath`] and [`Query`].
 //!
 //! ```
@@ -15,8 +16,8 @@
 //!     Ok(context.api.state()?.services().len().to_string())
 //! }
 //!
-//! let dashboard = Router::new().route("/ui/count", get(count));
-//! let options = ServeOptions { dashboard, ..ServeOptions::default() };
+//! let extensions = Router::new().route("/ui/count", get(count));
+//! let options = ServeOptions { extensions, ..ServeOptions::default() };
 //! ```
 
 use bytes::Bytes;
@@ -27,11 +28,12 @@ use shoal_api_types::ServiceUpdated;
 use shoal_core::model::{Node, Service, Timestamp};
 use shoal_core::store::State;
 
-pub use crate::body::{queued as streaming_body, read_within as read_body};
+pub use crate::body::{discard as discard_body, queued as streaming_body, read_within as read_body};
 pub use crate::clock::now;
 pub use crate::context::Context;
 use crate::convert::{NodeView, node_json, service_json};
-pub use crate::cross_site::is_same_origin_form;
+pub use crate::cross_site::{is_cross_site_call, is_same_origin_form};
+pub use crate::decode::{decode, is_neutral};
 pub use crate::error::HttpError;
 pub use crate::handlers::history::{object as history_object, subject as history_subject};
 pub use crate::handlers::logs::follow as follow_logs;
@@ -40,7 +42,7 @@ pub use crate::handlers::services::resolve as resolve_service;
 pub use crate::handlers::tasks::resolve as resolve_task;
 use crate::handlers::{nodes, services};
 pub use crate::proxy::{EngineOf, send_to};
-pub use crate::query::{Query, escape};
+pub use crate::query::{Query, escape, unescape};
 pub use crate::remote::read_field;
 pub use crate::route::RequestPath;
 

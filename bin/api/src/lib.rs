@@ -62,4 +62,4 @@ pub use metrics::serve_metrics;
 pub use proxy::EngineProxy;
 pub use rejections::Rejections;
 pub use server::{ServeOptions, serve};
-pub use tls::{TlsError, TlsFiles};
+pub use tls::{TlsError, TlsFiles, server_only_acceptor};

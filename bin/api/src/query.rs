@@ -151,7 +151,7 @@ impl Filters {
 ///
 /// # Errors
 /// 400 on a malformed escape or invalid UTF-8.
-pub(super) fn unescape(text: &str, plus: bool) -> Result<String, HttpError> {
+pub fn unescape(text: &str, plus: bool) -> Result<String, HttpError> {
     let is_escape =
         |after: &str| after.len() > 1 && after.bytes().take(2).all(|digit| digit.is_ascii_hexdigit());
     if !text.split('%').skip(1).all(is_escape) {

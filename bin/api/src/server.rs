@@ -52,9 +52,9 @@ pub struct ServeOptions {
     pub grace: Duration,
     /// Counters of rejected requests.
     pub rejections: Rejections,
-    /// The routes under `/ui`, built with [`extension`](crate::extension). The router must not have a
-    /// fallback. By default it is empty, and those paths respond with 404.
-    pub dashboard: Router,
+    /// The routes under `/ui` and `/shoal/v1/consul`, built with [`extension`](crate::extension). The
+    /// router must not have a fallback. By default it is empty, and those paths respond with 404.
+    pub extensions: Router,
 }
 
 impl Default for ServeOptions {
@@ -63,7 +63,7 @@ impl Default for ServeOptions {
             connections_max: 1024,
             grace: Duration::from_secs(3),
             rejections: Rejections::default(),
-            dashboard: Router::new(),
+            extensions: Router::new(),
         }
     }
 }
@@ -118,7 +118,7 @@ pub async fn serve(
         stop: stop.clone(),
     });
     let keeping = tokio::spawn(Arc::clone(&context.journal).keep(Arc::clone(&context.api)));
-    let service = route::service(options.dashboard);
+    let service = route::service(options.extensions);
     let mut loops = JoinSet::new();
     for listener in listeners {
         let connections_max = match listener.access {

@@ -1,4 +1,5 @@
-//! TLS for the TCP listeners. Clients must present a certificate from the configured CA.
+//! TLS for the TCP listeners. Clients of the Docker API must present a certificate from the
+//! configured CA.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,6 +8,7 @@ use std::sync::Arc;
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 
 /// Paths of the PEM files for a TLS listener.
@@ -57,15 +59,33 @@ pub(super) fn acceptor(files: &TlsFiles) -> Result<tokio_rustls::TlsAcceptor, Tl
         roots.add(certificate).map_err(|error| file_error(&files.ca, error))?;
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
         .build()
         .map_err(|error| TlsError::Config(error.to_string()))?;
-    let key = PrivateKeyDer::from_pem_file(&files.key).map_err(|error| file_error(&files.key, error))?;
+    acceptor_with(verifier, &files.cert, &files.key)
+}
+
+/// Builds a TLS acceptor without client certificates, for a protocol that has its own
+/// authentication.
+///
+/// # Errors
+/// Fails if a file is missing or malformed, or the key does not match the certificate.
+pub fn server_only_acceptor(cert: &Path, key: &Path) -> Result<tokio_rustls::TlsAcceptor, TlsError> {
+    acceptor_with(WebPkiClientVerifier::no_client_auth(), cert, key)
+}
+
+fn acceptor_with(
+    verifier: Arc<dyn ClientCertVerifier>,
+    cert: &Path,
+    key: &Path,
+) -> Result<tokio_rustls::TlsAcceptor, TlsError> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let key = PrivateKeyDer::from_pem_file(key).map_err(|error| file_error(key, error))?;
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| TlsError::Config(error.to_string()))?
         .with_client_cert_verifier(verifier)
-        .with_single_cert(certificates(&files.cert)?, key)
+        .with_single_cert(certificates(cert)?, key)
         .map_err(|error| TlsError::Config(error.to_string()))?;
     // Disable session resumption, which would skip certificate verification.
     config.session_storage = Arc::new(NoServerSessionStorage {});

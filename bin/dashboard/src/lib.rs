@@ -91,8 +91,8 @@ struct ErrorBody<'a> {
 /// ```
 /// use shoal_api::ServeOptions;
 ///
-/// let options = ServeOptions { dashboard: shoal_dashboard::router(), ..ServeOptions::default() };
-/// assert!(options.dashboard.has_routes());
+/// let options = ServeOptions { extensions: shoal_dashboard::router(), ..ServeOptions::default() };
+/// assert!(options.extensions.has_routes());
 /// ```
 pub fn router() -> Router {
     // Unlisted methods get a 404. This includes `HEAD`, which would otherwise open event streams.

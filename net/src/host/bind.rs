@@ -1,15 +1,22 @@
-//! Binds sockets whose address may be in use.
+//! Binds sockets whose address may be in use, or may not exist yet.
 
 use parking_lot::Mutex;
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
+
+use socket2::{Domain, Socket, Type};
+use tokio::net::TcpListener;
+
+/// Length of a listener's accept queue.
+const BACKLOG: i32 = 1024;
 
 /// Retries `bind` until it succeeds, with exponential backoff between the (initial, maximum) delays
 /// in `apart`.
 ///
 /// `describe` formats each failure, given the delay until the next attempt. `error` holds the
 /// latest such message and is cleared on success.
-pub(crate) async fn bind_with_retry<T>(
+pub async fn bind_with_retry<T>(
     apart: (Duration, Duration),
     error: &Mutex<String>,
     bind: impl Fn() -> io::Result<T>,
@@ -28,4 +35,29 @@ pub(crate) async fn bind_with_retry<T>(
         tokio::time::sleep(delay).await;
         delay = (delay * 2).min(apart.1);
     }
+}
+
+/// Creates a socket that can bind to `at` before that address is assigned to an interface.
+pub(crate) fn socket(at: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(at), kind, None)?;
+    socket.set_nonblocking(true)?;
+    if at.is_ipv6() {
+        socket.set_only_v6(true)?;
+        socket.set_freebind_v6(true)?;
+    } else {
+        socket.set_freebind_v4(true)?;
+    }
+    Ok(socket)
+}
+
+/// Listens on `at`, even if that address is not assigned to an interface yet.
+///
+/// # Errors
+/// Fails if the address is in use.
+pub fn bind_tcp(at: SocketAddr) -> io::Result<TcpListener> {
+    let socket = socket(at, Type::STREAM)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&at.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
 }

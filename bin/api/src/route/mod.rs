@@ -5,10 +5,10 @@
 //! 1. [`middleware::count_rejections`] records the outcome.
 //! 2. [`middleware::decode_path`] decodes the path, and checks and removes the API version.
 //! 3. [`middleware::check_access`] decides whether the listener allows the request.
-//! 4. The router selects a route in [`table`] or in the dashboard. On a cluster endpoint, the routes
+//! 4. The router selects a route in [`table`] or in an extension. On a cluster endpoint, the routes
 //!    in [`cluster::routes`] take precedence.
 //! 5. [`middleware::restore_request`] restores the URI that the client sent.
-//! 6. [`middleware::reject_cross_site`] protects the API. The dashboard has its own checks.
+//! 6. [`middleware::reject_cross_site`] protects the API. Extensions have their own checks.
 
 mod extract;
 mod middleware;
@@ -41,8 +41,8 @@ use crate::listen::Access;
 pub(crate) type ApiService = BoxCloneSyncService<Request, HttpResponse, Infallible>;
 
 /// Builds the service for all listeners.
-pub(crate) fn service(dashboard: Router) -> ApiService {
-    let routes = table::api().layer(from_fn(middleware::reject_cross_site)).merge(dashboard);
+pub(crate) fn service(extensions: Router) -> ApiService {
+    let routes = table::api().layer(from_fn(middleware::reject_cross_site)).merge(extensions);
     // These layers wrap the router, because `Router::layer` would run them after routing.
     let service = ServiceBuilder::new()
         .layer(from_fn(middleware::count_rejections))

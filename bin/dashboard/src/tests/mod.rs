@@ -21,7 +21,7 @@ use self::fake::Fake;
 use self::harness::Server;
 
 fn options() -> ServeOptions {
-    ServeOptions { dashboard: crate::router(), ..ServeOptions::default() }
+    ServeOptions { extensions: crate::router(), ..ServeOptions::default() }
 }
 
 /// Starts an API server with the dashboard mounted.
