@@ -33,6 +33,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "shoal-cli",
         ],
     ),
+    ("shoal-consul", &["shoal-api", "shoal-actors", "shoal-net", "shoal-core"]),
     ("shoal-dashboard", &["shoal-api", "shoal-api-types", "shoal-actors", "shoal-net", "shoal-core"]),
     (
         "shoal",
@@ -41,6 +42,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "shoal-api-types",
             "shoal-cli",
             "shoal-config",
+            "shoal-consul",
             "shoal-dashboard",
             "shoal-actors",
             "shoal-raft",

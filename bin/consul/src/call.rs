@@ -1,0 +1,213 @@
+//! A parsed request, and the steps that all handlers share.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, X_CONTENT_TYPE_OPTIONS};
+use hyper::{HeaderMap, Method, StatusCode};
+use serde::Serialize;
+use shoal_core::auth::Credential;
+use shoal_core::discovery::{
+    Blocking, Body, Consistency, Mutation, Operation, Query, Request, RequestError, Response, Source,
+};
+use shoal_core::model::Secret;
+
+use crate::ConsulApi;
+use crate::error::Error;
+use crate::filter::{Filter, Selectors};
+use crate::params::Params;
+
+pub(crate) type Reply = axum::response::Response;
+pub(crate) type Outcome = Result<Reply, Error>;
+
+pub(crate) const JSON: &str = "application/json";
+pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
+
+const TOKEN_BYTES_MAX: usize = 256;
+
+/// The kind of listener that accepted a connection.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Client {
+    /// The Docker API, which has authenticated the client.
+    Administrator,
+    /// One of the Consul API's own listeners.
+    At(Source),
+}
+
+impl Client {
+    /// Returns the credential of a request. As in Consul, `?token=` takes precedence over headers.
+    pub(crate) fn identify(
+        self,
+        params: &Params,
+        headers: &HeaderMap,
+    ) -> Result<(Credential, Source), Error> {
+        let Self::At(source) = self else { return Ok((Credential::Administrator, Source::Host)) };
+        let header =
+            || headers.get("x-consul-token").map(HeaderValue::as_bytes).filter(|token| !token.is_empty());
+        let bearer = || {
+            let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+            scheme.eq_ignore_ascii_case("bearer").then(|| token.trim().as_bytes())
+        };
+        let credential = match params.text("token").map(str::as_bytes).or_else(header).or_else(bearer) {
+            None => Credential::Anonymous,
+            Some(token) if token.len() <= TOKEN_BYTES_MAX => Credential::Token(Secret(token.to_vec())),
+            Some(_) => return Err(RequestError::from(shoal_core::auth::Denied::InvalidToken).into()),
+        };
+        Ok((credential, source))
+    }
+}
+
+pub(crate) struct Call<'a> {
+    pub(crate) api: &'a ConsulApi,
+    pub(crate) method: Method,
+    /// The decoded path.
+    pub(crate) path: &'a str,
+    /// The part of the path after the route, such as a key. It can contain slashes.
+    pub(crate) name: &'a str,
+    pub(crate) params: Params,
+    pub(crate) credential: Credential,
+    pub(crate) source: Source,
+    /// `None` for the local datacenter.
+    pub(crate) datacenter: Option<String>,
+    pub(crate) body: Bytes,
+}
+
+impl Call<'_> {
+    /// Returns the name from the path, or the error "Missing `what`".
+    pub(crate) fn require_name(&self, what: &str) -> Result<String, Error> {
+        if self.name.is_empty() {
+            Err(Error::invalid(format!("Missing {what}")))
+        } else {
+            Ok(self.name.to_owned())
+        }
+    }
+
+    pub(crate) fn filter(&self, selectors: Selectors) -> Result<Filter, Error> {
+        Filter::parse(self.params.first("filter").unwrap_or_default(), selectors).map_err(|problem| {
+            Error::failed(format!("Failed to create boolean expression evaluator: invalid filter: {problem}"))
+        })
+    }
+
+    async fn send(&self, operation: Operation) -> Result<Response, RequestError> {
+        let (credential, datacenter) = (self.credential.clone(), self.datacenter.clone());
+        self.api.discovery.request(Request { credential, source: self.source, datacenter, operation }).await
+    }
+
+    pub(crate) async fn write(&self, mutation: Mutation) -> Result<Response, RequestError> {
+        self.send(Operation::Write(mutation)).await
+    }
+
+    pub(crate) async fn read_with(
+        &self,
+        query: Query,
+        consistency: Consistency,
+        blocking: Option<Blocking>,
+    ) -> Result<Response, RequestError> {
+        self.send(Operation::Read { query, consistency, blocking }).await
+    }
+
+    /// Reads the state of any manager, so it works without quorum.
+    pub(crate) async fn read_stale(&self, query: Query) -> Result<Response, RequestError> {
+        self.read_with(query, Consistency::Stale, None).await
+    }
+
+    /// Reads with the consistency and blocking that the parameters specify.
+    pub(crate) async fn read(&self, query: Query) -> Result<Response, Error> {
+        let (consistency, blocking) = (self.params.consistency()?, self.params.blocking()?);
+        let Some(age_max) = self.params.max_stale()? else {
+            return Ok(self.read_with(query, consistency, blocking).await?);
+        };
+        let response = self.read_with(query.clone(), consistency, blocking).await?;
+        if response.last_contact <= age_max {
+            return Ok(response);
+        }
+        Ok(self.read_with(query, Consistency::Linearizable, None).await?)
+    }
+
+    /// Reads, and responds with the JSON that `encode` creates from the result and its datacenter.
+    pub(crate) async fn view(
+        &self,
+        query: Query,
+        encode: impl FnOnce(&Body, &str) -> Result<Bytes, Error>,
+    ) -> Outcome {
+        self.respond(&self.read(query).await?, encode)
+    }
+
+    /// Responds with the index headers of `response` and the JSON that `encode` creates.
+    pub(crate) fn respond(
+        &self,
+        response: &Response,
+        encode: impl FnOnce(&Body, &str) -> Result<Bytes, Error>,
+    ) -> Outcome {
+        let encode = || encode(&response.body, &response.datacenter);
+        let encoded = if self.params.has("index") {
+            self.api.cache.encode(&response.body, self.params.view(self.path), encode)?
+        } else {
+            encode()?
+        };
+        Ok(with_index(reply(StatusCode::OK, JSON, encoded), response))
+    }
+
+    pub(crate) fn encode(&self, value: &impl Serialize) -> Result<Bytes, Error> {
+        let encoded = if self.params.has("pretty") {
+            serde_json::to_string_pretty(value).map(|text| text + "\n")
+        } else {
+            serde_json::to_string(value)
+        };
+        encoded
+            .map(Bytes::from)
+            .map_err(|error| Error::failed(format!("failed to encode the response: {error}")))
+    }
+
+    pub(crate) fn json(&self, status: StatusCode, value: &impl Serialize) -> Outcome {
+        Ok(reply(status, JSON, self.encode(value)?))
+    }
+}
+
+pub(crate) fn reply(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Reply {
+    let mut reply = empty(status);
+    *reply.body_mut() = body.into().into();
+    set(&mut reply, CONTENT_TYPE, content_type);
+    if content_type != JSON {
+        // Raw values and errors contain text that clients chose, which a browser must not execute.
+        set(&mut reply, X_CONTENT_TYPE_OPTIONS, "nosniff");
+    }
+    reply
+}
+
+pub(crate) fn empty(status: StatusCode) -> Reply {
+    let mut reply = Reply::default();
+    *reply.status_mut() = status;
+    reply
+}
+
+pub(crate) fn boolean(value: bool) -> Reply {
+    reply(StatusCode::OK, JSON, if value { "true" } else { "false" })
+}
+
+pub(crate) fn set(reply: &mut Reply, name: HeaderName, value: &'static str) {
+    reply.headers_mut().insert(name, HeaderValue::from_static(value));
+}
+
+/// Sets a header, unless `value` contains characters that a header cannot.
+pub(crate) fn set_text(reply: &mut Reply, name: &'static str, value: &str) {
+    if let Ok(value) = HeaderValue::from_str(value) {
+        reply.headers_mut().insert(name, value);
+    }
+}
+
+/// Adds the headers that clients need for blocking queries.
+pub(crate) fn with_index(mut reply: Reply, response: &Response) -> Reply {
+    reply
+        .headers_mut()
+        .insert(const { HeaderName::from_static("x-consul-index") }, response.index.max(1).into());
+    with_leader(reply, response.has_leader, response.last_contact)
+}
+
+pub(crate) fn with_leader(mut reply: Reply, has_leader: bool, last_contact: Duration) -> Reply {
+    let has_leader = if has_leader { "true" } else { "false" };
+    set(&mut reply, const { HeaderName::from_static("x-consul-knownleader") }, has_leader);
+    let millis = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
+    reply.headers_mut().insert(const { HeaderName::from_static("x-consul-lastcontact") }, millis.into());
+    reply
+}

@@ -1,0 +1,81 @@
+//! Consul's HTTP API for the catalog, health checks, the key-value store and sessions.
+//!
+//! This package only translates. Each HTTP request becomes a [`shoal_core::discovery::Request`],
+//! which a manager authorizes and evaluates behind the [`Discovery`] trait. Status codes, headers
+//! and JSON are those of Consul 1.7.3. Unsupported features cause an error that names them.
+//!
+//! [`serve`] runs the API's own listeners, and [`ConsulApi::router`] mounts it in the Docker API.
+
+mod cache;
+mod call;
+mod error;
+mod filter;
+mod input;
+mod json;
+mod params;
+mod registration;
+mod routes;
+mod server;
+
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use axum::extract::Request;
+use axum::routing::any;
+use axum::{Extension, Router};
+use shoal_actors::discovery::{AgentInfo, Discovery};
+use shoal_api::extension::{Context, RequestPath};
+use tokio::sync::{Semaphore, watch};
+
+use self::cache::BodyCache;
+use self::call::Client;
+use self::error::Error;
+pub use self::server::{HostListener, serve};
+
+/// Maximum number of large request bodies in memory, from the host and from other clients each.
+/// Further requests wait.
+const LARGE_BODIES_MAX: usize = 64;
+
+/// The state that all listeners share.
+pub struct ConsulApi {
+    discovery: Arc<dyn Discovery>,
+    agent: watch::Receiver<AgentInfo>,
+    cache: BodyCache,
+    /// Permits for large request bodies. The host has its own, so that slow clients elsewhere cannot
+    /// block local programs.
+    host_bodies: Semaphore,
+    other_bodies: Semaphore,
+}
+
+impl ConsulApi {
+    #[must_use]
+    pub fn new(discovery: Arc<dyn Discovery>) -> Arc<Self> {
+        Arc::new(Self {
+            agent: discovery.agent(),
+            discovery,
+            cache: BodyCache::default(),
+            host_bodies: Semaphore::new(LARGE_BODIES_MAX),
+            other_bodies: Semaphore::new(LARGE_BODIES_MAX),
+        })
+    }
+
+    /// Returns the routes for [`shoal_api::ServeOptions::extensions`]. They serve `/v1/kv/KEY` as
+    /// `/shoal/v1/consul/v1/kv/KEY`, and so on, with the rights of an administrator. They work only
+    /// on managers, and also while the Consul API is turned off.
+    pub fn router(self: &Arc<Self>) -> Router {
+        let api = Arc::clone(self);
+        let handler = move |context: Extension<Arc<Context>>, path: RequestPath, request: Request| {
+            let api = Arc::clone(&api);
+            async move {
+                if let Err(error) = context.api.state() {
+                    return Error::from(shoal_api::extension::HttpError::from(error)).into_reply();
+                }
+                let path = format!("/{}", path.segments().get(3..).unwrap_or_default().join("/"));
+                routes::dispatch(&api, Client::Administrator, &path, request).await
+            }
+        };
+        Router::new().route("/shoal/v1/consul/{*path}", any(handler))
+    }
+}

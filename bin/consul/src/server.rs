@@ -1,0 +1,208 @@
+//! The listeners on the host and at the gateways of overlay networks. They exist only while the
+//! cluster has the API turned on.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
+use shoal_actors::discovery::AgentInfo;
+use shoal_core::discovery::Source;
+use shoal_core::model::NetworkId;
+use shoal_net::limits::LogLimit;
+use shoal_net::limits::admission::Admission;
+use shoal_net::limits::shares::FairLimit;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio_rustls::TlsAcceptor;
+
+use crate::{ConsulApi, routes};
+
+/// The port of the API at gateways. Containers connect to port 8500, which is redirected to it.
+pub(crate) const GATEWAY_PORT: u16 = shoal_net::overlay::CONSUL_GATEWAY_PORT;
+/// Maximum numbers of connections, as (total, per client address). Each blocking query occupies a
+/// connection, and all programs on the host have the same address.
+const HOST_CONNECTIONS_MAX: (usize, usize) = (4096, 4096);
+const OTHER_CONNECTIONS_MAX: (usize, usize) = (4096, 2048);
+/// Size of a connection's buffer, which limits the request line and headers.
+const BUFFER_BYTES_MAX: usize = 16 << 10;
+/// Timeout for reading request headers, which also limits idle time between requests.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Initial and maximum delay between attempts to bind an address.
+const BIND_RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(15));
+/// Delay after a failed accept, for example when out of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// An address of the host on which to serve the API.
+#[derive(Clone)]
+pub struct HostListener {
+    pub addr: SocketAddr,
+    /// The caller must provide this for every address other than loopback.
+    pub tls: Option<TlsAcceptor>,
+}
+
+/// The state that the listeners share.
+struct Server {
+    api: Arc<ConsulApi>,
+    /// The host has its own limit, so that other clients cannot lock out local programs.
+    host_connections: Arc<FairLimit<IpAddr>>,
+    other_connections: Arc<FairLimit<IpAddr>>,
+    handshakes: Admission,
+    rejected: LogLimit,
+}
+
+/// Serves the API on `hosts` and in the networks that have grants, for as long as it is turned on.
+/// An address that is in use is retried. Returns when `stop` becomes true or its sender is dropped.
+pub async fn serve(api: Arc<ConsulApi>, hosts: Vec<HostListener>, mut stop: watch::Receiver<bool>) {
+    let mut agent = api.agent.clone();
+    let server = Arc::new(Server {
+        api,
+        host_connections: Arc::new(FairLimit::new(HOST_CONNECTIONS_MAX)),
+        other_connections: Arc::new(FairLimit::new(OTHER_CONNECTIONS_MAX)),
+        handshakes: Admission::default(),
+        rejected: LogLimit::default(),
+    });
+    let mut tasks = JoinSet::new();
+    let mut running: BTreeMap<(SocketAddr, Option<NetworkId>), AbortHandle> = BTreeMap::new();
+    loop {
+        let wanted = listeners(&agent.borrow_and_update(), &hosts);
+        running.extract_if(.., |key, _| !wanted.contains_key(key)).for_each(|(_, task)| task.abort());
+        for (key, tls) in wanted {
+            running.entry(key).or_insert_with(|| tasks.spawn(Arc::clone(&server).listen(key.0, key.1, tls)));
+        }
+        tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => break,
+            Ok(()) = agent.changed() => {}
+            Some(_) = tasks.join_next() => {}
+        }
+    }
+    tasks.shutdown().await;
+}
+
+/// Returns the addresses to bind, each with its network if it is a gateway.
+fn listeners(
+    agent: &AgentInfo,
+    hosts: &[HostListener],
+) -> BTreeMap<(SocketAddr, Option<NetworkId>), Option<TlsAcceptor>> {
+    if !agent.is_enabled {
+        return BTreeMap::new();
+    }
+    let networks = agent.networks.iter();
+    let gateways =
+        networks.map(|network| ((SocketAddr::new(network.gateway, GATEWAY_PORT), Some(network.id)), None));
+    hosts.iter().map(|host| ((host.addr, None), host.tls.clone())).chain(gateways).collect()
+}
+
+impl Server {
+    /// Serves one address. Aborting the task also closes its connections.
+    async fn listen(self: Arc<Self>, addr: SocketAddr, network: Option<NetworkId>, tls: Option<TlsAcceptor>) {
+        let describe = |error: &io::Error, retry_in: Duration| {
+            tracing::warn!(%addr, %error, ?retry_in, "failed to bind the Consul API listener");
+            String::new()
+        };
+        let bind = || shoal_net::bind_tcp(addr);
+        let listener = shoal_net::bind_with_retry(BIND_RETRY, &Mutex::default(), bind, describe).await;
+        tracing::info!(%addr, "Consul API ready");
+        let mut connections = JoinSet::new();
+        loop {
+            let accepted = tokio::select! {
+                biased;
+                Some(_) = connections.join_next() => continue,
+                accepted = listener.accept() => accepted,
+            };
+            let (stream, peer) = match accepted {
+                Ok((stream, peer)) => (stream, peer.ip()),
+                Err(error) => {
+                    self.log_rejection(addr.ip(), &error.to_string());
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
+                    continue;
+                }
+            };
+            let source = match network {
+                Some(network) => Source::Overlay(network, peer),
+                None if peer.is_loopback() => Source::Host,
+                None => Source::Remote(peer),
+            };
+            connections.spawn(Arc::clone(&self).connection(stream, peer, source, tls.clone()));
+        }
+    }
+
+    fn log_rejection(&self, address: IpAddr, error: &str) {
+        if let Some(times) = self.rejected.should_log() {
+            tracing::warn!(%address, error, times, "failed to accept a Consul API connection");
+        }
+    }
+
+    async fn connection(
+        self: Arc<Self>,
+        stream: TcpStream,
+        peer: IpAddr,
+        source: Source,
+        tls: Option<TlsAcceptor>,
+    ) {
+        let limit = if source == Source::Host { &self.host_connections } else { &self.other_connections };
+        let Some(mut permit) = limit.take(peer) else {
+            return self.log_rejection(peer, "too many connections");
+        };
+        // The option only affects latency.
+        let _ = stream.set_nodelay(true);
+        let serving = async {
+            let Some(tls) = tls else { return self.http(stream, source).await };
+            match Box::pin(self.handshake(stream, peer, tls)).await {
+                Ok(stream) => self.http(stream, source).await,
+                Err(error) => self.log_rejection(peer, &error),
+            }
+        };
+        tokio::select! {
+            biased;
+            () = serving => {}
+            () = permit.evicted() => {}
+        }
+    }
+
+    async fn handshake(
+        &self,
+        stream: TcpStream,
+        peer: IpAddr,
+        tls: TlsAcceptor,
+    ) -> Result<Box<tokio_rustls::server::TlsStream<TcpStream>>, String> {
+        const BUSY: &str = "too many TLS handshakes";
+        let mut ticket = self.handshakes.enter(peer).ok_or(BUSY)?;
+        tokio::select! {
+            biased;
+            done = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)) => {
+                done.map_err(|_| "the TLS handshake timed out")?.map(Box::new).map_err(|error| error.to_string())
+            }
+            () = ticket.evicted() => Err(BUSY.to_owned()),
+        }
+    }
+
+    /// Serves requests until the client disconnects, which also cancels its blocking query.
+    async fn http(&self, stream: impl AsyncRead + AsyncWrite + Unpin, source: Source) {
+        let api = &*self.api;
+        let service = service_fn(move |request: hyper::Request<Incoming>| async move {
+            Ok::<_, Infallible>(routes::handle(api, source, request.map(Body::new)).await)
+        });
+        let serving = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEADER_TIMEOUT)
+            .max_buf_size(BUFFER_BYTES_MAX)
+            .title_case_headers(true)
+            .serve_connection(TokioIo::new(stream), service);
+        if let Err(error) = serving.await {
+            tracing::debug!(%error, "Consul API connection failed");
+        }
+    }
+}
