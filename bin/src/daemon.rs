@@ -15,6 +15,7 @@ use shoal_actors::node::{
     ApiSockets, ControllerFactory, MetricsConfig, MetricsSource, Node, NodeConfig as ActorsConfig, Storage,
 };
 use shoal_actors::task_runner::Limits;
+use shoal_consul::{ConsulApi, HostListener};
 use shoal_core::model::{ClusterSpec, NodeId};
 use shoal_core::task::Controller;
 use shoal_core::time_scale::TimeScale;
@@ -64,6 +65,7 @@ pub const WRITE_LOGS: &str = "write-logs";
 /// cannot be read.
 pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
     let mut signals = Signals::new()?;
+    let consul_listeners = consul_listeners(&config)?;
     let (dir, node, listeners) = tokio::select! {
         biased;
         // Startup may be waiting for disk space. Cancelling it is as safe as a crash.
@@ -77,7 +79,9 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
     for listener in &listeners {
         tracing::info!(api = %listener.addr(), "API ready");
     }
-    let options = ServeOptions { dashboard: shoal_dashboard::router(), ..ServeOptions::default() };
+    let consul = ConsulApi::new(Arc::new(node.clone()));
+    let extensions = shoal_dashboard::router().merge(consul.router());
+    let options = ServeOptions { extensions, ..ServeOptions::default() };
     let rejections = Box::new(options.rejections.clone());
     node.metrics().with_registry(|registry| registry.register_collector(rejections));
     // Serve the API on its own thread, so that API load cannot delay the work that other nodes
@@ -90,6 +94,7 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
         options,
         stopped.clone(),
     ));
+    let consul = front.runtime().spawn(shoal_consul::serve(consul, consul_listeners, stopped.clone()));
     let metrics = start_metrics(&config, &node, &front, stopped.clone()).await?;
     let join_task = actix_rt::spawn(enter(node.clone(), config.clone()));
     let trim_task = front.runtime().spawn(crate::heap::trim_periodically(node.clone()));
@@ -100,6 +105,7 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
         // Stop the API first, so that it accepts no requests that would not be carried out.
         let _ = stop.send(true);
         let _ = api.await;
+        let _ = consul.await;
         if let Some(metrics) = metrics {
             let _ = metrics.await;
         }
@@ -142,7 +148,11 @@ async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
         clock: clock.clone(),
     };
     let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
-    let names = shoal_net::dns::Config { outside: config.names, ..Default::default() };
+    let names = shoal_net::dns::Config {
+        outside: config.names,
+        consul: config.consul_dns.clone(),
+        ..Default::default()
+    };
     let actors = ActorsConfig {
         data_dir: config.data_dir.clone(),
         listen: config.listen,
@@ -160,6 +170,7 @@ async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
         mesh: Some(mesh::real(cpu_count, config.publish.clone(), names)),
         engine: Some(engine_connector(config)),
         api_sockets: api_sockets(config)?,
+        probe: Some(crate::probes::probe_check()),
         measures: Some(MetricsConfig {
             file: config.data_dir.join(METRICS_FILE),
             source: MetricsSource::Host { dir: config.data_dir.clone() },
@@ -283,6 +294,17 @@ async fn listeners(config: &NodeConfig) -> anyhow::Result<Vec<ApiListener>> {
         listeners.push(listener.dashboard_only());
     }
     Ok(listeners)
+}
+
+/// Loads the TLS files now, so that an error shows at startup and not when the API is turned on.
+fn consul_listeners(config: &NodeConfig) -> anyhow::Result<Vec<HostListener>> {
+    let files = config.consul_tls.as_ref();
+    let tls = files.map(|files| shoal_api::server_only_acceptor(&files.cert, &files.key)).transpose()?;
+    let listener = |&addr: &std::net::SocketAddr| HostListener {
+        addr,
+        tls: tls.clone().filter(|_| !addr.ip().is_loopback()),
+    };
+    Ok(config.consul_listen.iter().map(listener).collect())
 }
 
 async fn bind(listen: &ApiListen, flag: &str, tls: Option<&TlsFiles>) -> anyhow::Result<ApiListener> {

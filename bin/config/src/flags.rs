@@ -62,6 +62,14 @@ pub(super) struct Flags {
     /// networks [default: none].
     #[arg(long, value_name = "ADDR")]
     pub(super) names_address: Option<String>,
+    /// TCP listen address of the Consul API, if the cluster has it turned on (repeatable). Addresses
+    /// other than loopback use TLS with --api-cert and --api-key [default: 127.0.0.1:8500].
+    #[arg(long, value_name = "ADDR:PORT")]
+    pub(super) consul_listen: Vec<String>,
+    /// UDP and TCP listen address for DNS queries in the .consul domain, if the cluster has the
+    /// Consul API turned on (repeatable) [default: 127.0.0.1:8600].
+    #[arg(long, value_name = "ADDR:PORT")]
+    pub(super) consul_dns: Vec<String>,
     /// Initialize a new cluster, unless this node is already in one.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     pub(super) init: Option<String>,
@@ -115,6 +123,8 @@ impl Flags {
             "metrics" => one(&self.metrics),
             "publish-address" => self.publish_address.clone(),
             "names-address" => one(&self.names_address),
+            "consul-listen" => self.consul_listen.clone(),
+            "consul-dns" => self.consul_dns.clone(),
             "init" => one(&self.init),
             "join" => one(&self.join),
             "force-new-cluster" => one(&self.force_new_cluster),

@@ -25,7 +25,7 @@ const fn key(name: &'static str, shape: Shape) -> Key {
 }
 
 /// All settings. Each can be set by a flag, a variable or the file.
-pub(super) const KEYS: [Key; 23] = [
+pub(super) const KEYS: [Key; 25] = [
     key("data-dir", Shape::Text),
     key("listen", Shape::Text),
     key("advertise", Shape::Text),
@@ -39,6 +39,8 @@ pub(super) const KEYS: [Key; 23] = [
     key("metrics", Shape::Text),
     key("publish-address", Shape::List),
     key("names-address", Shape::Text),
+    key("consul-listen", Shape::List),
+    key("consul-dns", Shape::List),
     key("init", Shape::Switch),
     key("join", Shape::Text),
     key("force-new-cluster", Shape::Switch),

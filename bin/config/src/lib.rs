@@ -27,7 +27,7 @@ mod values;
 pub use data_dir::{DataDir, DataDirError};
 pub use error::ConfigError;
 pub use flags::command;
-pub use node_config::{ApiTls, LogFormat, NodeConfig, Start};
+pub use node_config::{ApiTls, ConsulTls, LogFormat, NodeConfig, Start};
 pub use redact::redact;
 pub use values::{ApiListen, Engine, JoinTarget};
 

@@ -42,6 +42,14 @@ pub struct ApiTls {
     pub key: PathBuf,
 }
 
+/// TLS files for the Consul API, whose clients authenticate with tokens.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConsulTls {
+    /// Certificate chain of the server.
+    pub cert: PathBuf,
+    pub key: PathBuf,
+}
+
 /// Cluster action to take at startup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Start {
@@ -82,6 +90,12 @@ pub struct NodeConfig {
     pub publish: Vec<IpAddr>,
     /// Host address of the DNS server for clients outside the cluster's networks.
     pub names: Option<IpAddr>,
+    /// TCP listen addresses of the Consul API. Never empty.
+    pub consul_listen: Vec<SocketAddr>,
+    /// Set if and only if `consul_listen` has an address other than loopback.
+    pub consul_tls: Option<ConsulTls>,
+    /// Listen addresses of the DNS server for `.consul`. Never empty.
+    pub consul_dns: Vec<SocketAddr>,
     /// Cluster action to take at startup.
     pub start: Start,
     /// Address pools for network subnets, used if this node initializes a cluster.
@@ -111,6 +125,9 @@ impl Default for NodeConfig {
             metrics: None,
             publish: Vec::new(),
             names: None,
+            consul_listen: vec![SocketAddr::from(([127, 0, 0, 1], 8500))],
+            consul_tls: None,
+            consul_dns: vec![SocketAddr::from(([127, 0, 0, 1], 8600))],
             start: Start::Idle,
             address_pools: AddressPools::default(),
             availability: Availability::Active,
@@ -165,7 +182,9 @@ impl NodeConfig {
         // An empty list selects the default, because a node without an API would lock the user out.
         let api = Some(listeners(layer, "api", &[])?).filter(|api| !api.is_empty()).unwrap_or(base.api);
         let cluster_api = listeners(layer, "cluster-api", &api)?;
-        let api_tls = api_tls(layer)?;
+        let consul_listen = addresses_or(layer, "consul-listen", base.consul_listen)?;
+        let consul_tls = consul_tls(layer)?;
+        let api_tls = api_tls(layer, consul_tls.is_some())?;
         Ok(Self {
             data_dir: one(layer, "data-dir", path)?.unwrap_or(base.data_dir),
             listen,
@@ -178,6 +197,9 @@ impl NodeConfig {
             metrics: one(layer, "metrics", values::addr)?,
             publish: many(layer, "publish-address", ip)?,
             names: one(layer, "names-address", ip)?,
+            consul_listen,
+            consul_tls,
+            consul_dns: addresses_or(layer, "consul-dns", base.consul_dns)?,
             start: start(layer)?,
             address_pools: address_pools(layer)?,
             availability: one(layer, "availability", availability)?.unwrap_or_default(),
@@ -286,8 +308,38 @@ fn listeners(layer: &Layer, name: &'static str, taken: &[ApiListen]) -> Result<V
     Ok(found)
 }
 
-fn api_tls(layer: &Layer) -> Result<Option<ApiTls>, ConfigError> {
-    let files = ["api-ca", "api-cert", "api-key"];
+/// Parses a list of socket addresses. An empty list selects `default`.
+fn addresses_or(
+    layer: &Layer,
+    name: &'static str,
+    default: Vec<SocketAddr>,
+) -> Result<Vec<SocketAddr>, ConfigError> {
+    Ok(Some(many(layer, name, values::addr)?).filter(|found| !found.is_empty()).unwrap_or(default))
+}
+
+fn consul_tls(layer: &Layer) -> Result<Option<ConsulTls>, ConfigError> {
+    let is_remote = |entry: &&Entry| values::addr(&entry.value).is_ok_and(|addr| !addr.ip().is_loopback());
+    let Some(Entry { source, .. }) = layer.list("consul-listen").iter().find(is_remote) else {
+        return Ok(None);
+    };
+    let reason = "an address other than loopback requires TLS because clients send tokens";
+    let file = |name| required_file(layer, name, source, reason);
+    Ok(Some(ConsulTls { cert: file("api-cert")?, key: file("api-key")? }))
+}
+
+/// Returns the TLS file `name`, which the listener at `source` needs for `reason`.
+fn required_file(
+    layer: &Layer,
+    name: &'static str,
+    source: &Source,
+    reason: &str,
+) -> Result<PathBuf, ConfigError> {
+    one(layer, name, path)?
+        .ok_or_else(|| ConfigError::invalid(source, reason, format!("specify a file with --{name}")))
+}
+
+fn api_tls(layer: &Layer, has_consul_tls: bool) -> Result<Option<ApiTls>, ConfigError> {
+    let files: &[_] = if has_consul_tls { &["api-ca"] } else { &["api-ca", "api-cert", "api-key"] };
     let mut addresses = layer.list("api").iter().chain(layer.list("cluster-api"));
     let tcp = addresses.find(|entry| entry.value.starts_with("tcp://")).or_else(|| layer.one("ui"));
     let Some(Entry { source, .. }) = tcp else {
@@ -299,17 +351,8 @@ fn api_tls(layer: &Layer) -> Result<Option<ApiTls>, ConfigError> {
         ));
     };
     let reason = "a TCP listener requires TLS because it gives clients control of the host";
-    let mut paths = Vec::with_capacity(files.len());
-    for name in files {
-        match one(layer, name, path)? {
-            Some(path) => paths.push(path),
-            None => {
-                return Err(ConfigError::invalid(source, reason, format!("specify a file with --{name}")));
-            }
-        }
-    }
-    let [ca, cert, key] = <[PathBuf; 3]>::try_from(paths).unwrap_or_default();
-    Ok(Some(ApiTls { ca, cert, key }))
+    let file = |name| required_file(layer, name, source, reason);
+    Ok(Some(ApiTls { ca: file("api-ca")?, cert: file("api-cert")?, key: file("api-key")? }))
 }
 
 fn start(layer: &Layer) -> Result<Start, ConfigError> {

@@ -55,6 +55,20 @@ fn default_cluster_socket_is_next_to_the_api_socket_or_in_the_data_dir() {
 }
 
 #[test]
+fn consul_api_requires_tls_beyond_loopback() {
+    let local = load(&["--consul-listen", "[::1]:1", "--consul-dns", "0.0.0.0:2"], &[], None).expect("valid");
+    assert_eq!((local.consul_listen[0].port(), local.consul_dns[0].port(), local.consul_tls), (1, 2, None));
+    let flags = ["--consul-listen", "0.0.0.0:8501", "--api-cert", "/c", "--api-key", "/k", "--api-ca", "/a"];
+    assert!(rejection(&flags[..2], &[], None).contains("--api-cert"));
+    assert!(rejection(&flags[..4], &[], None).contains("--api-key"));
+    let remote = load(&flags[..6], &[], None).expect("valid");
+    assert_eq!(remote.consul_tls, Some(ConsulTls { cert: "/c".into(), key: "/k".into() }));
+    assert_eq!(remote.api_tls, None);
+    // The Consul API does not verify client certificates, so a CA must not appear to protect it.
+    assert!(rejection(&flags, &[], None).contains("--api-ca"));
+}
+
+#[test]
 fn flags_override_environment_which_overrides_file() {
     let file = "listen = \"10.0.0.1:1\"\nname = \"file\"\nlog-level = \"warn\"\n";
     let env = [("SHOAL_LISTEN", "10.0.0.2:2"), ("SHOAL_NAME", "env")];

@@ -11,6 +11,9 @@ use crate::error::{CliError, Outcome};
 use crate::host::Host;
 use crate::output;
 
+const CONSUL_HTTP_PORT: u16 = 8500;
+const CONSUL_DNS_PORT: u16 = 8600;
+
 /// Starts any missing nodes and prints a summary. On Ctrl-C, nodes that were started keep running.
 pub(crate) async fn up(flags: &UpArgs) -> Outcome {
     tokio::select! {
@@ -133,6 +136,8 @@ fn node_flags(layout: &Layout, record: &ClusterRecord, index: usize) -> Vec<Stri
         ("--metrics", metrics_addr(record, index)),
         // The three nodes share this machine, so each publishes ports on its own address.
         ("--publish-address", ip(index)),
+        ("--consul-listen", addr(index, CONSUL_HTTP_PORT)),
+        ("--consul-dns", addr(index, CONSUL_DNS_PORT)),
         ("--name", Layout::name(index)),
     ]
     .into_iter()
@@ -201,6 +206,8 @@ async fn summary(layout: &Layout, record: &ClusterRecord, flags: &UpArgs) -> Out
         .map(|index| format!("http://{}/metrics", metrics_addr(record, index)))
         .collect();
     lines.push(("Metrics", metrics.join(" ")));
+    let consul: Vec<_> = (0..usize::from(NODES)).map(|index| addr(index, CONSUL_HTTP_PORT)).collect();
+    lines.push(("Consul API", format!("{} (after `{shoal} swarm update --consul-api`)", consul.join(" "))));
     match engine::client(&record.engine) {
         Some(_) => {
             lines.push(("Docker", format!("docker -H {host} service ls")));
@@ -246,6 +253,10 @@ mod tests {
         assert_eq!(config.listen.to_string(), "127.0.0.3:4000");
         assert_eq!(config.metrics.map(|m| m.port()), Some(9423));
         assert_eq!(config.name.as_deref(), Some("node3"));
+        assert_eq!(
+            format!("{:?}", [config.consul_listen[0], config.consul_dns[0]]),
+            "[127.0.0.3:8500, 127.0.0.3:8600]"
+        );
         assert_eq!(config.default_cluster_socket(), Some(layout.cluster_socket(2)));
     }
 
