@@ -11,6 +11,7 @@ mod failure_detection;
 mod false_down;
 mod healed;
 mod healing;
+pub mod kv;
 mod leader_terms;
 mod leaders;
 mod leftovers;

@@ -188,6 +188,12 @@ impl Host {
         self.life.as_ref().map(|life| &life.node)
     }
 
+    /// Returns the scope of the running node's tasks, which pauses with the node.
+    #[must_use]
+    pub fn scope(&self) -> Option<&Scope> {
+        self.life.as_ref().map(|life| &life.scope)
+    }
+
     fn random(&self) -> u64 {
         self.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(self.starts)
     }
@@ -246,6 +252,7 @@ impl Host {
             mesh: Some(self.mesh.factory()),
             engine: None,
             api_sockets: None,
+            probe: None,
             measures: self.measures.clone(),
             time_scale: self.fabric.time_scale(),
         };

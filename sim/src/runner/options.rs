@@ -33,12 +33,14 @@ pub enum Profile {
     Volumes,
     /// The faults of `Volumes`, with a workload of cluster containers.
     Containers,
+    /// The faults of `Volumes` and `Lossy`, with clients of the key-value store.
+    Kv,
     /// All of the above faults, including engine failures and clock skew.
     Everything,
 }
 
 impl Profile {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Calm,
         Self::Lossy,
         Self::Partitions,
@@ -47,6 +49,7 @@ impl Profile {
         Self::Churn,
         Self::Volumes,
         Self::Containers,
+        Self::Kv,
         Self::Everything,
     ];
 
@@ -61,6 +64,7 @@ impl Profile {
             Self::Churn => "churn",
             Self::Volumes => "volumes",
             Self::Containers => "containers",
+            Self::Kv => "kv",
             Self::Everything => "everything",
         }
     }
@@ -68,7 +72,7 @@ impl Profile {
     /// Returns whether this profile runs its own workload instead of the general workload.
     #[must_use]
     pub const fn has_own_workload(self) -> bool {
-        matches!(self, Self::Volumes | Self::Containers)
+        matches!(self, Self::Volumes | Self::Containers | Self::Kv)
     }
 
     const fn is(self, other: Self) -> bool {
@@ -114,11 +118,12 @@ pub struct Weights {
 impl Weights {
     fn of(profile: Profile) -> Self {
         let weight = |on: bool, weight: u32| if on { weight } else { 0 };
-        let volumes = profile.is(Profile::Volumes) || profile.is(Profile::Containers);
+        let volumes =
+            profile.is(Profile::Volumes) || profile.is(Profile::Containers) || profile.is(Profile::Kv);
         let crashes = profile.is(Profile::Crashes) || volumes;
         let cuts = profile.is(Profile::Partitions) || volumes;
         let disks = profile.is(Profile::Disks);
-        let lossy = profile.is(Profile::Lossy);
+        let lossy = profile.is(Profile::Lossy) || profile.is(Profile::Kv);
         let churn = profile.is(Profile::Churn);
         let everything = profile == Profile::Everything;
         Self {
@@ -232,8 +237,10 @@ impl Options {
         let (weights, short_lived_certs) = (Weights::of(profile), rng.random_bool(0.5) && !focused);
         // Each option chosen by `in_half` uses its own RNG, so choosing the option does not change
         // the other random choices made from the seed.
-        let in_half =
-            |salt: u64| profile.is(Profile::Disks) && ChaCha8Rng::seed_from_u64(seed ^ salt).random_bool(0.5);
+        let in_half = |salt: u64| {
+            (profile.is(Profile::Disks) || profile == Profile::Kv)
+                && ChaCha8Rng::seed_from_u64(seed ^ salt).random_bool(0.5)
+        };
         Self {
             seed,
             profile,

@@ -11,6 +11,7 @@ use shoal_core::model::Availability;
 use shoal_core::store::State;
 use tokio::time::{Instant, sleep};
 
+use crate::checkers::kv::unexpired_session;
 use crate::checkers::{
     AtMostOne, Bounded, Containers, Engines, FailureDelays, FalseDownChecker, Leaders, Logs, States, Trust,
     VolumeData, Watch, WorldSnapshot, broken_promises, healed,
@@ -22,6 +23,7 @@ use crate::faults::schedule::Fault;
 use crate::report::event::EventKind;
 use crate::report::trace::Trace;
 use crate::runner::host::Broken;
+use crate::runner::options::Profile;
 use crate::runner::plan::Plan;
 use crate::runner::world::{Nodes, World};
 use crate::storage::disk::SimDisk;
@@ -140,6 +142,9 @@ impl Checkers {
             }
         }
         self.now.retain(|host, _| nodes.borrow().contains_key(host));
+        if let Some(newest) = self.now.values().max_by_key(|state| state.applied()) {
+            workload.kv.borrow_mut().sessions.observe(newest);
+        }
         let (mut running, mut activity) = (Vec::new(), Activity::default());
         for (at, engine) in engines.iter().enumerate() {
             let here = engine.running();
@@ -220,6 +225,9 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
     if let Some(node) = any_manager(&world.nodes, 0).filter(|_| options.volumes || options.containers) {
         client.configure_cluster(&node).await;
     }
+    if let Some(node) = any_manager(&world.nodes, 0).filter(|_| options.profile == Profile::Kv) {
+        client.enable_consul_api(&node).await?;
+    }
     let formed = Instant::now();
     world.unlock_keys = client.unlock_keys();
     let workload = Workload::new(&world, client.clone(), trace.clone());
@@ -299,7 +307,7 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
     }
     let (sent, lost) = world.fabric.counts();
     let [done, rejected, unknown] = client.tally();
-    let figures = vec![
+    let mut figures = vec![
         ("faults", plan.faults.len() as u64),
         ("done", done),
         ("refused", rejected),
@@ -313,6 +321,10 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
         ("unserved", clients.tally[1]),
         ("healed_ms", u64::try_from(healed_after.as_millis()).unwrap_or(u64::MAX)),
     ];
+    if options.profile == Profile::Kv {
+        let kv = workload.kv.borrow();
+        figures.extend([("requests", kv.successes), ("locks", kv.sessions.acquisitions() as u64)]);
+    }
     Ok(Report { verdict, figures })
 }
 
@@ -379,7 +391,7 @@ async fn heal(workload: &Workload, world: &mut World, broken: &Cell<bool>) -> Ve
                 active = client.activate_all(&node).await;
             }
         } else {
-            match healed(&world.hosts) {
+            match healed(&world.hosts).or_else(|| unexpired_session(&newest(world)?)) {
                 None if outlives => {
                     outlives = false;
                     let until = Instant::now() + world.options.cert_life;

@@ -9,6 +9,7 @@ use anyhow::{Context as _, bail};
 use shoal_actors::api::{InitOptions, JoinOptions, NodeApi as _};
 use shoal_actors::node::Node;
 use shoal_core::model::{Availability, ClusterSpec, Role, UnlockKey};
+use shoal_net::runtime::task_scope::Scope;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -39,6 +40,9 @@ pub type UnlockKeys = Rc<RefCell<Vec<UnlockKey>>>;
 /// The running nodes, by host number.
 pub type Nodes = Rc<RefCell<BTreeMap<usize, Node>>>;
 
+/// The task scope of each host's latest node, by host number.
+pub type Scopes = Rc<RefCell<BTreeMap<usize, Scope>>>;
+
 /// A host whose node has lost its membership and must rejoin.
 #[derive(Debug, Clone, Copy)]
 pub struct Newcomer {
@@ -55,6 +59,7 @@ pub struct World {
     pub fabric: Fabric,
     pub hosts: Vec<Host>,
     pub nodes: Nodes,
+    pub scopes: Scopes,
     pub newcomers: Newcomers,
     /// When the last fault ended, or `None` while a fault is active.
     pub fault_free_since: Rc<Cell<Option<Instant>>>,
@@ -87,6 +92,7 @@ impl World {
             fabric,
             hosts: Vec::new(),
             nodes: Nodes::default(),
+            scopes: Scopes::default(),
             newcomers: Newcomers::default(),
             fault_free_since: Rc::default(),
             turning: Rc::default(),
@@ -147,8 +153,9 @@ impl World {
             // does not need to rejoin.
             self.newcomers.borrow_mut().remove(&number);
         }
-        if let Some(node) = host.node() {
+        if let Some((node, scope)) = host.node().zip(host.scope()) {
             self.nodes.borrow_mut().insert(number, node.clone());
+            self.scopes.borrow_mut().insert(number, scope.clone());
         }
         Ok(())
     }

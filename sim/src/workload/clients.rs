@@ -13,6 +13,7 @@ use shoal_actors::node::Node;
 use shoal_core::model::{ContainerId, Node as NodeObject, Role};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::checkers::kv::KvHistory;
 use crate::engine::containers::Engine;
 use crate::faults::intruder::Intruder;
 use crate::report::event::EventKind;
@@ -20,7 +21,7 @@ use crate::report::trace::Trace;
 use crate::runner::host::Host;
 use crate::runner::options::Options;
 use crate::runner::plan::Plan;
-use crate::runner::world::{Newcomers, Nodes, World, joining};
+use crate::runner::world::{Newcomers, Nodes, Scopes, World, joining};
 use crate::transport::fabric::Fabric;
 use crate::workload::client::{Client, host_of, pick};
 use crate::workload::containers::Promises;
@@ -69,6 +70,7 @@ pub async fn run_operations(plan: &Plan, workload: &Workload, formed: Instant, b
 #[derive(Clone)]
 pub struct Workload {
     pub(crate) nodes: Nodes,
+    pub(super) scopes: Scopes,
     /// Container engines of the hosts, in host order.
     pub(crate) engines: Rc<[Engine]>,
     newcomers: Newcomers,
@@ -76,6 +78,8 @@ pub struct Workload {
     pub(crate) trace: Trace,
     pub(super) broken: Rc<RefCell<Vec<String>>>,
     pub(crate) promises: Rc<RefCell<Promises>>,
+    pub(crate) kv: Rc<RefCell<KvHistory>>,
+    fault_free_since: Rc<Cell<Option<Instant>>>,
     /// The cluster containers that a client has removed from an engine.
     pub(super) removed_containers: Rc<RefCell<BTreeSet<ContainerId>>>,
     pub(super) options: Rc<Options>,
@@ -91,12 +95,15 @@ impl Workload {
     pub fn new(world: &World, client: Client, trace: Trace) -> Self {
         Self {
             nodes: Rc::clone(&world.nodes),
+            scopes: Rc::clone(&world.scopes),
             engines: world.hosts.iter().map(|host| host.engine.clone()).collect(),
             newcomers: Rc::clone(&world.newcomers),
             client,
             trace,
             broken: Rc::default(),
             promises: Rc::default(),
+            kv: Rc::default(),
+            fault_free_since: Rc::clone(&world.fault_free_since),
             removed_containers: Rc::default(),
             options: Rc::new(world.options.clone()),
             fabric: world.fabric.clone(),
@@ -113,7 +120,13 @@ impl Workload {
         broken.extend(
             self.client.take_violations().into_iter().map(|violation| format!("clients: {violation}")),
         );
+        broken.extend(self.kv.borrow_mut().take_violations());
         broken
+    }
+
+    /// Returns whether no fault has been active since `time`, and all hosts are members.
+    pub(super) fn is_calm_since(&self, time: Instant) -> bool {
+        self.fault_free_since.get().is_some_and(|since| since <= time) && self.newcomers.borrow().is_empty()
     }
 
     /// Returns whether an `Action::MaliciousWorker` attack is running, which may interrupt the
@@ -138,6 +151,7 @@ impl Workload {
             Action::ChangeContainer { pick, what } => {
                 self.change_container(operation.manager_pick, *pick, *what).await
             }
+            Action::Kv(action) => self.use_kv(*action, operation.manager_pick).await,
             Action::WriteAndRead { rounds } => {
                 let mut reader = Reader::new(operation.manager_pick);
                 reader.run(&self.nodes, *rounds).await;

@@ -4,6 +4,7 @@ pub mod apps;
 pub mod client;
 pub mod clients;
 pub mod containers;
+pub mod kv;
 pub mod load;
 pub mod malicious_worker;
 pub mod operations;

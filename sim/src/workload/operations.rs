@@ -13,6 +13,7 @@ use shoal_core::model::{Availability, Role};
 use crate::runner::options::{Options, Profile};
 use crate::workload::apps::App;
 use crate::workload::containers::{ContainerAction, NETWORK_PICK, NewContainer};
+use crate::workload::kv::KvAction;
 
 /// Maximum number of replicas per service.
 pub(crate) const REPLICAS_MAX: u64 = 6;
@@ -211,6 +212,8 @@ pub enum Action {
     CreateContainer(NewContainer),
     /// Starts, stops or removes a cluster container.
     ChangeContainer { pick: u64, what: ContainerAction },
+    /// Runs a client of the key-value store, with `manager_pick` as its seed.
+    Kv(KvAction),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -234,6 +237,9 @@ pub fn generated(options: &Options) -> Vec<Operation> {
     }
     if options.containers {
         all.extend(with_containers(options));
+    }
+    if options.profile == Profile::Kv {
+        all.extend(with_kv(options));
     }
     all.sort_by_key(|operation| operation.at);
     all
@@ -305,6 +311,24 @@ fn with_containers(options: &Options) -> Vec<Operation> {
             }
         };
         all.extend(actions.into_iter().map(|action| Operation { at, manager_pick: rng.random(), action }));
+    });
+    all
+}
+
+fn with_kv(options: &Options) -> Vec<Operation> {
+    let mut rng = ChaCha8Rng::seed_from_u64(options.seed ^ 0x6b76);
+    let mut all = Vec::new();
+    every(options.change_every / 4, options.chaos, &mut rng, |at, rng| {
+        let pick = rng.random();
+        let action = match rng.random_range(0..40) {
+            0..=14 => Action::Kv(KvAction::Change),
+            15..=25 => Action::Kv(KvAction::Lock),
+            26..=34 => Action::Kv(KvAction::Watch),
+            35..=37 => Action::Kv(KvAction::TiedSession),
+            38 => Action::SetRole { pick, role: if rng.random() { Role::Manager } else { Role::Worker } },
+            _ => Action::Create { replicas: 2, shape: Shape::Plain, rollout: Rollout::Unspecified },
+        };
+        all.push(Operation { at, manager_pick: rng.random(), action });
     });
     all
 }

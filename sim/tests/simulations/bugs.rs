@@ -116,6 +116,23 @@ fn container_checkers_detect_injected_bugs() {
 
 #[test]
 #[ignore = "long simulation"]
+fn kv_checkers_detect_injected_bugs() {
+    for (bug, violation) in [
+        ("cas-index-ignored", "is not linearizable"),
+        ("lock-holder-ignored", "has two holders"),
+        ("lock-delay-ignored", "during the lock delay"),
+        ("session-expires-at-ttl", "ended early"),
+        ("session-grace-ignored", "ended early"),
+        ("renewal-not-forwarded", "ended early"),
+        ("tombstones-ignored", "indexes: "),
+        ("watch-not-woken", "missed a change"),
+    ] {
+        assert_detected("kv-locks-and-watches", bug, violation);
+    }
+}
+
+#[test]
+#[ignore = "long simulation"]
 fn load_checkers_detect_actions_based_on_forged_metrics() {
     for (bug, violation) in [
         ("worker-load-uncapped", "service \"quiet\" was scaled"),

@@ -3,8 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use shoal_actors::api::NodeApi as _;
+use shoal_actors::discovery::token_digest;
 use shoal_actors::node::Node;
+use shoal_core::auth::{Token, TokenWrite};
+use shoal_core::labels::{CONSUL_API, SESSION_TTL_MIN};
 use shoal_core::model::{Availability, Cluster, JoinTokens, NodeSpec, Role, UnlockKey};
 use shoal_core::store::{Expect, ObjectId, RootChange, State, Write};
 use shoal_net::pki::ca::JoinToken;
@@ -15,6 +19,7 @@ use super::spec::is_absent;
 use super::{Client, MANAGERS_MAX, MANAGERS_MIN, pick};
 use crate::checkers::host_number;
 use crate::runner::host::clock;
+use crate::workload::kv::TOKEN;
 
 impl Client {
     pub(super) async fn set_availability(
@@ -104,6 +109,28 @@ impl Client {
         let writes = vec![Write::Cluster(Box::new((**cluster).clone())), Write::UnlockKey(key)];
         let text = if locked { "enable autolock with a new key" } else { "disable autolock" };
         self.propose(node, text, expects, writes).await;
+    }
+
+    /// Turns on the Consul API, allows short TTLs and creates the clients' token.
+    ///
+    /// # Errors
+    /// Returns an error if the change is not committed.
+    pub async fn enable_consul_api(&self, node: &Node) -> anyhow::Result<()> {
+        let mut cluster = Cluster::clone(node.state()?.cluster().context("the state has no cluster")?);
+        let labels = [(CONSUL_API.key, "true"), (SESSION_TTL_MIN.key, "1s")];
+        cluster.spec.labels.extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        let token = Token {
+            name: "clients".into(),
+            digest: token_digest(TOKEN.as_bytes()),
+            grants: Arc::new("key:*:write".parse().map_err(anyhow::Error::msg)?),
+            created_at: clock()(),
+            expires_at: None,
+        };
+        let writes =
+            vec![Write::Cluster(Box::new(cluster)), Write::Token(TokenWrite::Create(Box::new(token)))];
+        let outcome = self.propose(node, "turn on the Consul API", Vec::new(), writes).await;
+        anyhow::ensure!(matches!(outcome, Outcome::Done(_)), "failed to turn on the Consul API");
+        Ok(())
     }
 
     /// Replaces the cluster object, unless it has changed since it was read.

@@ -191,6 +191,7 @@ impl Client {
             | Action::OldToken
             | Action::Intruder { .. }
             | Action::WriteAndRead { .. }
+            | Action::Kv(_)
             | Action::CreateContainer(_)
             | Action::ChangeContainer { .. }
             | Action::RunContainer { .. }
