@@ -142,6 +142,7 @@ pub(crate) const fn is_stream(kind: Kind) -> bool {
             | Kind::ImageContent
             | Kind::ContainerCall
             | Kind::Discovery
+            | Kind::Feed
     )
 }
 
