@@ -15,37 +15,86 @@ use nix::sched::{CloneFlags, setns};
 use shoal_core::model::AttachmentId;
 use socket2::{Domain, Socket, Type};
 use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 
 use super::redirect::{self, SERVER};
 use super::{ListenAddress, Shared, listen};
 
+type Job = Box<dyn FnOnce() + Send>;
+
+/// The one thread that opens sockets in the namespaces of all containers. It runs nothing else, so
+/// no other work can end up in a container's network. It exits when the last handle is dropped.
+///
+/// Jobs run in order. Each belongs to a forwarded query, so the limit on a container's forwarded
+/// queries is also its maximum share of the queue.
+#[derive(Debug, Clone)]
+pub(super) struct NamespaceThread(mpsc::Sender<Job>);
+
+impl NamespaceThread {
+    /// Starts the thread with a queue of `capacity` jobs.
+    pub(super) fn start(capacity: usize) -> io::Result<Self> {
+        let (sender, mut jobs) = mpsc::channel::<Job>(capacity);
+        std::thread::Builder::new().name("names-sockets".into()).spawn(move || {
+            let host = File::open("/proc/thread-self/ns/net");
+            while let Some(job) = jobs.blocking_recv() {
+                job();
+                // Staying would keep the namespace of a removed container alive. A failure is
+                // harmless, because every job selects its own namespace.
+                if let Ok(host) = &host {
+                    let _ = enter(host);
+                }
+            }
+        })?;
+        Ok(Self(sender))
+    }
+}
+
 /// The network namespace of a running container.
 #[derive(Debug)]
 pub(super) struct Namespace {
     pub(super) container: AttachmentId,
-    file: File,
+    file: Arc<File>,
+    thread: NamespaceThread,
 }
 
 impl Namespace {
-    /// Runs `open` in the namespace. Sockets that it creates stay in that namespace. A temporary
-    /// thread is used, so that no other work runs in the namespace by accident.
-    fn enter<T: Send>(&self, open: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    pub(super) fn open(container: AttachmentId, path: &Path, thread: NamespaceThread) -> io::Result<Self> {
+        Ok(Self { container, file: Arc::new(File::open(path)?), thread })
+    }
+
+    /// Runs `open`, which must not block, in the namespace. Sockets that it creates stay there.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        open: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (file, (sender, result)) = (Arc::clone(&self.file), oneshot::channel());
+        let job = Box::new(move || drop(sender.send(enter(&file).and_then(|()| open()))));
+        // If the thread has exited, the job is dropped and `result` fails.
+        let _ = self.thread.0.send(job).await;
+        result.await.map_err(io::Error::other)?
+    }
+
+    /// Like [`Self::run`], but on a temporary thread, so that slow work does not delay queries.
+    fn run_blocking<T: Send>(&self, open: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().spawn_scoped(scope, || {
-                setns(&self.file, CloneFlags::CLONE_NEWNET)?;
-                open()
-            })?;
+            let work = || enter(&self.file).and_then(|()| open());
+            let thread = std::thread::Builder::new().spawn_scoped(scope, work)?;
             thread.join().map_err(|_| io::Error::other("thread panicked in a network namespace"))?
         })
     }
 
     /// Opens a non-blocking socket that can reach the engine's resolver.
-    pub(super) fn socket(&self, kind: Type) -> io::Result<Socket> {
-        let socket = self.enter(|| Socket::new(Domain::IPV4, kind.nonblocking(), None))?;
+    pub(super) async fn socket(&self, kind: Type) -> io::Result<Socket> {
+        let socket = self.run(move || Socket::new(Domain::IPV4, kind.nonblocking(), None)).await?;
         socket.bind(&SocketAddr::from((SERVER, 0)).into())?;
         Ok(socket)
     }
+}
+
+/// Moves the calling thread into a network namespace.
+fn enter(namespace: &File) -> io::Result<()> {
+    Ok(setns(namespace, CloneFlags::CLONE_NEWNET)?)
 }
 
 /// The listeners and redirect rules in one container. Dropping this value removes them and blocks
@@ -64,8 +113,8 @@ impl Interception {
         container: AttachmentId,
         path: &Path,
     ) -> io::Result<Self> {
-        let namespace = Namespace { container, file: File::open(path)? };
-        let (udp, tcp, rules) = namespace.enter(|| {
+        let namespace = Namespace::open(container, path, shared.namespace_thread.clone())?;
+        let (udp, tcp, rules) = namespace.run_blocking(|| {
             let _inside = runtime.enter();
             let at = SocketAddr::from((SERVER, 0));
             let (udp, tcp) = (listen::bind_udp(at)?, listen::bind_tcp(at)?);

@@ -79,11 +79,11 @@ async fn query_upstreams(shared: &Shared, question: &Question) -> Option<Vec<u8>
 async fn query_engine(namespace: &Namespace, question: &Question) -> io::Result<Vec<u8>> {
     match question.transport() {
         Transport::Udp => {
-            let socket = UdpSocket::from_std(namespace.socket(Type::DGRAM)?.into())?;
+            let socket = UdpSocket::from_std(namespace.socket(Type::DGRAM).await?.into())?;
             query_udp(socket, ENGINE.into(), question).await
         }
         Transport::Tcp => {
-            let socket = TcpSocket::from_std_stream(namespace.socket(Type::STREAM)?.into());
+            let socket = TcpSocket::from_std_stream(namespace.socket(Type::STREAM).await?.into());
             query_tcp(socket.connect(ENGINE.into()).await?, question).await
         }
     }

@@ -29,7 +29,7 @@ use hickory_server::proto::op::ResponseCode;
 use shoal_core::dns::{NameTable, Scope};
 use shoal_core::model::{AttachmentId, NetworkInfo};
 
-use container::{Interception, Namespace};
+use container::{Interception, Namespace, NamespaceThread};
 use listen::Listeners;
 use message::{Question, Read, Reply, Transport};
 use resolv::Upstreams;
@@ -111,6 +111,7 @@ struct Shared {
     bounds: Limits,
     forwards: Arc<ConcurrencyLimit<Client>>,
     connections: Arc<ConcurrencyLimit<Client>>,
+    namespace_thread: NamespaceThread,
     turn: AtomicU64,
     stats: stats::Counters,
 }
@@ -261,6 +262,7 @@ impl DnsServer {
             bounds,
             forwards: Arc::new(ConcurrencyLimit::new(bounds.forwards)),
             connections: Arc::new(ConcurrencyLimit::new(bounds.connections)),
+            namespace_thread: NamespaceThread::start(bounds.forwards.0)?,
             turn: AtomicU64::new(0),
             stats: stats::Counters::default(),
         });

@@ -693,27 +693,77 @@ proptest! {
     }
 }
 
-/// The test's thread acts as the container by entering a new network namespace, which requires
-/// root.
+const THREAD_NAMESPACE: &str = "/proc/thread-self/ns/net";
+
+/// Moves the test's thread into a new network namespace, in which it acts as a container. Returns
+/// `false` without root.
+fn enter_new_namespace(test: &str) -> bool {
+    if let Err(error) = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET) {
+        println!("skipped: {test} needs root ({error})");
+        return false;
+    }
+    crate::host::tools::run("ip", &["link", "set", "lo", "up"], "").unwrap();
+    true
+}
+
+async fn container_client() -> Client {
+    let socket = UdpSocket::bind("0.0.0.0:0").await.unwrap();
+    socket.connect(redirect::ENGINE).await.unwrap();
+    Client(socket)
+}
+
+#[tokio::test]
+async fn one_thread_opens_sockets_in_all_namespaces() {
+    let (thread, mut used) = (NamespaceThread::start(1).unwrap(), Vec::new());
+    for id in [1, 2].map(AttachmentId::from_u128) {
+        if !enter_new_namespace("one_thread_opens_sockets_in_all_namespaces") {
+            return;
+        }
+        let namespace = Namespace::open(id, Path::new(THREAD_NAMESPACE), thread.clone()).unwrap();
+        let observe = || Ok((std::thread::current().id(), std::fs::read_link(THREAD_NAMESPACE)?));
+        let (thread_id, entered) = namespace.run(observe).await.unwrap();
+        assert_eq!(entered, std::fs::read_link(THREAD_NAMESPACE).unwrap());
+        used.push(thread_id);
+    }
+    assert_eq!(used[0], used[1]);
+}
+
+#[tokio::test]
+async fn container_at_its_forwarding_limit_does_not_block_others() {
+    let limits = Limits { forwards: (3, 2), ..Limits::default() };
+    let (server, mut clients) =
+        (DnsServer::start_with_limits(Config::default(), limits).unwrap(), Vec::new());
+    for (id, engine) in [(1, Upstream::Silent), (2, Upstream::Answers)] {
+        if !enter_new_namespace("container_at_its_forwarding_limit_does_not_block_others") {
+            return;
+        }
+        upstream_at(redirect::ENGINE.into(), engine).await;
+        server.serve_container(AttachmentId::from_u128(id), Some(Path::new(THREAD_NAMESPACE))).unwrap();
+        clients.push(container_client().await);
+    }
+    let bytes = question(1, "example.com.", RecordType::A);
+    for _ in 0..10 {
+        clients[0].0.send(&bytes).await.unwrap();
+    }
+    let rejected = clients[0].answer("example.com.", RecordType::A).await;
+    assert_eq!(rejected.metadata.response_code, ResponseCode::ServFail);
+    assert_eq!(clients[1].query(&bytes).await.unwrap(), upstream_response(&bytes, Upstream::Answers));
+}
+
 #[tokio::test]
 async fn container_queries_are_intercepted_until_server_stops() {
     let server = DnsServer::start(Config::default()).unwrap();
-    if let Err(error) = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET) {
-        println!("skipped: container_queries_are_intercepted_until_server_stops needs root ({error})");
+    if !enter_new_namespace("container_queries_are_intercepted_until_server_stops") {
         return;
     }
-    crate::host::tools::run("ip", &["link", "set", "lo", "up"], "").unwrap();
     upstream_at(redirect::ENGINE.into(), Upstream::Answers).await;
     let id = AttachmentId::from_u128(7);
     let own = Route { owner: RouteOwner::Container(id), ..route(90, "box", None, 1) };
     server.set_table(table([own, route(91, "hidden", None, 1)]));
-    server.serve_container(id, Some(Path::new("/proc/thread-self/ns/net"))).unwrap();
+    server.serve_container(id, Some(Path::new(THREAD_NAMESPACE))).unwrap();
 
-    let udp = async |name: &str| {
-        let socket = UdpSocket::bind("0.0.0.0:0").await.unwrap();
-        socket.connect(redirect::ENGINE).await.unwrap();
-        Client(socket).query(&question(7, name, RecordType::A)).await.unwrap()
-    };
+    let udp =
+        async |name: &str| container_client().await.query(&question(7, name, RecordType::A)).await.unwrap();
     let tcp = async |name: &str| {
         let mut stream = TcpStream::connect(redirect::ENGINE).await.unwrap();
         write_message(&mut stream, &question(7, name, RecordType::A)).await.unwrap();
