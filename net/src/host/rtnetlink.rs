@@ -11,7 +11,7 @@ use netlink_packet_core::{
     NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::link::{
-    InfoBridgePort, InfoPortData, InfoPortKind, LinkAttribute, LinkInfo, LinkMessage,
+    InfoBridgePort, InfoPortData, InfoPortKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -178,6 +178,17 @@ impl Rtnetlink {
         self.request(message, NLM_F_ACK | flags, |_| {})
     }
 
+    /// Returns whether the device is administratively down.
+    pub(crate) fn is_down(&self, device: &str) -> io::Result<bool> {
+        let (mut request, mut is_down) = (LinkMessage::default(), false);
+        request.header.index = if_nametoindex(device)?;
+        self.request(Message::GetLink(request), NLM_F_ACK, |message| {
+            is_down |=
+                matches!(message, Message::NewLink(link) if !link.header.flags.contains(LinkFlags::Up));
+        })?;
+        Ok(is_down)
+    }
+
     /// Lists the routes in `table`, skipping kinds that Shoal never creates. A missing table counts
     /// as empty.
     pub(crate) fn routes(&self, family: AddressFamily, table: u32) -> io::Result<BTreeSet<Route>> {
@@ -322,7 +333,6 @@ fn proxied(device: &str, address: IpAddr) -> io::Result<NeighbourMessage> {
 
 #[cfg(test)]
 mod tests {
-    use netlink_packet_route::link::LinkFlags;
     use nix::sched::{CloneFlags, unshare};
 
     use super::*;

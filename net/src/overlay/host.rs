@@ -215,8 +215,43 @@ pub(super) fn exists(device: &str) -> bool {
     Path::new("/proc/sys/net/ipv4/conf").join(device).exists()
 }
 
+/// Returns whether the network device exists and accepts routes. The engine creates a bridge in the
+/// down state and sets it up only after it has written its firewall rules. Until then, adding a
+/// route fails with `ENETDOWN`.
+pub(super) fn is_up(device: &str) -> bool {
+    exists(device) && !Rtnetlink::open().and_then(|kernel| kernel.is_down(device)).unwrap_or(false)
+}
+
 /// Returns whether bridged traffic passes through netfilter (`bridge-nf-call-iptables`).
 pub(super) fn bridge_filter() -> bool {
     let flag = std::fs::read_to_string("/proc/sys/net/bridge/bridge-nf-call-iptables");
     flag.is_ok_and(|flag| flag.trim() == "1")
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::errno::Errno;
+    use nix::sched::{CloneFlags, unshare};
+
+    use super::*;
+    use crate::host::rtnetlink::Target;
+
+    #[test]
+    fn bridge_is_up_only_once_it_accepts_routes() {
+        if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
+            println!("skipped: bridge_is_up_only_once_it_accepts_routes needs root ({error})");
+            return;
+        }
+        let route =
+            Route { destination: "10.1.0.3/32".parse().unwrap(), target: Target::Device("br0".into()) };
+        let add_route = || Rtnetlink::open().unwrap().replace_route(&route, TABLE);
+        assert!(!is_up("br0"));
+        run("ip", &["link", "add", "br0", "type", "bridge"], "").unwrap();
+        assert_eq!(add_route().unwrap_err().raw_os_error(), Some(Errno::ENETDOWN as i32));
+        assert!(exists("br0") && !is_up("br0"));
+        // The bridge has no ports and therefore no carrier, as before its first container starts.
+        run("ip", &["link", "set", "br0", "up"], "").unwrap();
+        add_route().unwrap();
+        assert!(is_up("br0"));
+    }
 }

@@ -527,7 +527,7 @@ impl Flows {
 }
 
 /// Collects the networks and addresses on this host. These include the addresses of attached tasks.
-/// They also include addresses that the table assigns to this host, if the network's bridge exists.
+/// They also include addresses that the table assigns to this host, if the network's bridge is up.
 fn here(inner: &OverlayState, desired: &DesiredState) -> LocalNetworks {
     let round_robin_offset = inner.shared.here.as_u128() as u16;
     let mut here = LocalNetworks {
@@ -545,7 +545,7 @@ fn here(inner: &OverlayState, desired: &DesiredState) -> LocalNetworks {
             continue;
         }
         let Some(network) = desired.networks.get(&membership.network) else { continue };
-        let there = bridges.entry(network.id).or_insert_with(|| host::exists(&network.bridge()));
+        let there = bridges.entry(network.id).or_insert_with(|| host::is_up(&network.bridge()));
         if *there {
             here.networks.entry(network.id).or_insert_with(|| Arc::clone(network));
             here.addresses.insert(address, network.id);
@@ -563,10 +563,10 @@ fn ready(
 ) -> Result<(), String> {
     for network in here.networks.values() {
         let bridge = network.bridge();
-        let prepared = if host::exists(&bridge) {
+        let prepared = if host::is_up(&bridge) {
             host::prepare_bridge(&bridge, here.bridge_filter, network.has_ipv6())
         } else {
-            Err(format!("bridge {bridge} does not exist"))
+            Err(format!("bridge {bridge} does not exist or is down"))
         };
         if let Err(why) = prepared {
             unready.insert(network.id, format!("network {}: {why}", network.name));
