@@ -17,7 +17,7 @@ impl Reconciler for Scheduler {
     const NAME: &'static str = "scheduler";
 
     fn from_state(state: &State, _: Timestamp) -> Self {
-        Self::new(state)
+        Self::indexed(state)
     }
 
     fn observe(&mut self, state: &State, event: &Event) {

@@ -302,11 +302,16 @@ fn place_one_container() {
     let mut state = cluster(1000);
     let writes = (0..30_000).map(|number| container(number, Some(node_id(number % 1000)), None)).collect();
     state.apply(2, 0, Command { writes, ..Command::default() }).expect("the containers should be valid");
-    let scheduler = Scheduler::new(&state);
+    let scheduler = Scheduler::indexed(&state);
     println!("one container onto 1,000 nodes with 30,000 containers");
-    for affinity in
-        [None, Some("container==app-web-77"), Some("container==*-web-2999*"), Some("tier==tier-7")]
-    {
+    let affinities = [
+        "container==app-web-77",
+        "container==*-web-2999*",
+        "tier==tier-7",
+        "tier==/-7$/",
+        "container==/-2999/",
+    ];
+    for affinity in [None].into_iter().chain(affinities.map(Some)) {
         let mut state = state.clone();
         let command = Command { writes: vec![container(30_000, None, affinity)], ..Command::default() };
         let events = state.apply(3, 0, command).expect("the container should be valid").events;

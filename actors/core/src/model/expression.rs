@@ -13,7 +13,7 @@ const REGEX_BYTES_MAX: usize = 16 << 10;
 /// Maximum nesting depth of a regular expression.
 const REGEX_DEPTH_MAX: u32 = 16;
 
-/// What an expression is matched against.
+/// The kind of object that an expression is matched against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ExpressionKind {
     /// The name, ID or labels of a node.
@@ -96,8 +96,8 @@ impl Expression {
         Pattern(match compile(&self.value) {
             Some(Ok(regex)) => Matcher::Regex(regex),
             _ => match self.value.strip_prefix("(?i)") {
-                Some(glob) => Matcher::LowercaseGlob(glob.to_ascii_lowercase()),
-                None => Matcher::Glob(&self.value),
+                Some(glob) => Matcher::LowercaseGlob(glob.split('*').map(str::to_ascii_lowercase).collect()),
+                None => Matcher::Glob(self.value.split('*').collect()),
             },
         })
     }
@@ -140,9 +140,10 @@ pub struct Pattern<'a>(Matcher<'a>);
 
 #[derive(Debug, Clone)]
 enum Matcher<'a> {
-    Glob(&'a str),
+    /// The parts before, between and after the wildcards.
+    Glob(Vec<&'a str>),
     /// Ignores the case of ASCII letters, as regular expressions do.
-    LowercaseGlob(String),
+    LowercaseGlob(Vec<String>),
     Regex(Regex),
 }
 
@@ -160,20 +161,32 @@ impl Pattern<'_> {
     /// Returns the only text that matches, if the pattern has no wildcard.
     #[must_use]
     pub fn literal(&self) -> Option<&str> {
-        match self.0 {
-            Matcher::Glob(glob) if !glob.contains('*') => Some(glob),
+        match &self.0 {
+            Matcher::Glob(parts) if parts.len() == 1 => parts.first().copied(),
             _ => None,
+        }
+    }
+
+    /// Returns a text that every match starts with, which may be empty.
+    #[must_use]
+    pub fn prefix(&self) -> &str {
+        match &self.0 {
+            Matcher::Glob(parts) => parts.first().copied().unwrap_or_default(),
+            _ => "",
         }
     }
 }
 
-fn matches_glob(glob: &str, candidate: &str) -> bool {
-    let Some((prefix, rest)) = glob.split_once('*') else { return glob == candidate };
-    let (middle, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
-    let inner = candidate.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(suffix));
-    inner.is_some_and(|inner| {
-        middle.split('*').try_fold(inner, |rest, part| Some(&rest[rest.find(part)? + part.len()..])).is_some()
-    })
+fn matches_glob(parts: &[impl AsRef<str>], candidate: &str) -> bool {
+    let [prefix, middle @ .., suffix] = parts else {
+        return parts.first().is_some_and(|literal| literal.as_ref() == candidate);
+    };
+    let inner = candidate.strip_prefix(prefix.as_ref()).and_then(|rest| rest.strip_suffix(suffix.as_ref()));
+    let Some(inner) = inner else { return false };
+    let Some((last, middle)) = middle.split_last() else { return true };
+    let rest = middle.iter().try_fold(inner, |rest, part| Some(rest.split_once(part.as_ref())?.1));
+    // For short texts, `contains` is much faster than a search for the position.
+    rest.is_some_and(|rest| rest.contains(last.as_ref()))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Scheduler;
+use super::affinity_index::AffinityIndex;
 use super::container_rules::capacity_demand;
 use super::decide::{Outcome, REASON_INTERVAL};
 use super::demand::Demand;
@@ -28,7 +29,7 @@ pub(super) struct HeldCopy {
     pub(super) slot: u32,
     /// The container's state is `Pending` until the proposed assignment is committed.
     pub(super) container: Arc<ClusterContainer>,
-    is_obsolete: bool,
+    pub(super) is_obsolete: bool,
 }
 
 /// The scheduler's view of the cluster containers.
@@ -36,6 +37,8 @@ pub(super) struct HeldCopy {
 pub(super) struct Containers {
     /// Reservations by container and generation.
     held: BTreeMap<(ContainerId, u32), HeldCopy>,
+    /// An index of `held`. See [`Scheduler::indexed`].
+    pub(super) index: Option<AffinityIndex>,
     /// The pending containers, and when the scheduler last recorded why each one is waiting.
     pending: BTreeMap<ContainerId, Option<Timestamp>>,
     retried_at: Option<Timestamp>,
@@ -44,6 +47,11 @@ pub(super) struct Containers {
 }
 
 impl Containers {
+    pub(super) fn build_index(&mut self) {
+        let index = self.index.insert(AffinityIndex::default());
+        self.held.values().for_each(|copy| index.insert(copy));
+    }
+
     /// Returns the node index of an assigned or proposed container.
     pub(super) fn slot_of(&self, container: &ClusterContainer) -> Option<u32> {
         self.held.get(&(container.id, container.generation)).map(|copy| copy.slot)
@@ -115,7 +123,7 @@ impl Scheduler {
     /// Runs `evaluate` as if the container had no reservation.
     fn without<T>(&mut self, container: &ClusterContainer, evaluate: impl FnOnce(&mut Self) -> T) -> T {
         let own = self.containers.held.remove(&(container.id, container.generation));
-        own.iter().for_each(|copy| self.table.release_container(copy.slot, &copy.container));
+        own.iter().for_each(|copy| self.release_copy(copy));
         let result = evaluate(self);
         own.into_iter().for_each(|copy| self.hold_copy(copy));
         result
@@ -154,7 +162,14 @@ impl Scheduler {
 
     fn hold_copy(&mut self, copy: HeldCopy) {
         self.table.hold_container(copy.slot, &copy.container);
+        self.containers.index.iter_mut().for_each(|index| index.insert(&copy));
         self.containers.held.insert((copy.container.id, copy.container.generation), copy);
+    }
+
+    /// Releases the reservation of a copy that was removed from `held`.
+    fn release_copy(&mut self, copy: &HeldCopy) {
+        self.table.release_container(copy.slot, &copy.container);
+        self.containers.index.iter_mut().for_each(|index| index.remove(copy));
     }
 
     /// Adds a container that is not tracked yet.
@@ -170,9 +185,9 @@ impl Scheduler {
     /// index of its proposed assignment, if it had one.
     pub(super) fn release_container(&mut self, id: ContainerId) -> Option<(u32, u32)> {
         let mut proposed = None;
-        for ((_, generation), copy) in self.containers.held.extract_if((id, 0)..=(id, u32::MAX), |_, _| true)
-        {
-            self.table.release_container(copy.slot, &copy.container);
+        let copies: Vec<_> = self.containers.held.extract_if((id, 0)..=(id, u32::MAX), |_, _| true).collect();
+        for ((_, generation), copy) in copies {
+            self.release_copy(&copy);
             if copy.container.state == ContainerState::Pending {
                 proposed = Some((generation, copy.slot));
             }
@@ -184,11 +199,9 @@ impl Scheduler {
     /// containers.
     pub(super) fn release_containers_on(&mut self, slot: u32) -> Vec<ContainerId> {
         self.containers.failures.forget(slot);
-        let release = |((id, _), copy): (_, HeldCopy)| {
-            self.table.release_container(slot, &copy.container);
-            id
-        };
-        self.containers.held.extract_if(.., |_, copy| copy.slot == slot).map(release).collect()
+        let copies: Vec<_> = self.containers.held.extract_if(.., |_, copy| copy.slot == slot).collect();
+        copies.iter().for_each(|(_, copy)| self.release_copy(copy));
+        copies.into_iter().map(|((id, _), _)| id).collect()
     }
 
     /// Counts a container that was removed before its node created it as a failure of that node. A

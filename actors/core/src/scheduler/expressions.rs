@@ -1,6 +1,7 @@
 //! Matches constraint expressions against nodes, and affinities against containers and tasks.
 
 use super::Scheduler;
+use super::affinity_index::Field;
 use super::attributes::{platform_of, value_of};
 use super::bits::Bits;
 use super::demand::Rule;
@@ -149,19 +150,39 @@ impl Scheduler {
             }
             scans_tasks = found.is_empty() && matcher.has_id && name.bytes().all(|it| it.is_ascii_hexdigit());
         } else {
-            for (slot, container) in self.containers.current() {
-                if !matched.get(slot)
-                    && !is_ignored(container.id.as_task())
-                    && matcher.matches_container(container)
-                {
-                    matched.set(slot, true);
-                }
-            }
+            self.match_containers(&matcher, &is_ignored, &mut matched);
         }
         if scans_tasks {
             self.held.iter().for_each(|(id, held)| add_task(&mut matched, *id, held));
         }
         Rule::of_expression(expression, self.table.select(|slot, _| expression.passes(matched.get(slot))))
+    }
+
+    /// Adds to `nodes` those that have a container that matches a label, or a pattern for its name.
+    fn match_containers(
+        &self,
+        matcher: &Matcher<'_>,
+        is_ignored: &impl Fn(TaskId) -> bool,
+        nodes: &mut Bits,
+    ) {
+        // A missing label counts as empty, and is not in the index.
+        let Some(index) = self.containers.index.as_ref().filter(|_| !matcher.pattern.matches("")) else {
+            for (slot, container) in self.containers.current() {
+                if !nodes.get(slot)
+                    && !is_ignored(container.id.as_task())
+                    && matcher.matches_container(container)
+                {
+                    nodes.set(slot, true);
+                }
+            }
+            return;
+        };
+        let fields = match matcher.key {
+            "container" if matcher.has_id => vec![Field::Name, Field::EngineId],
+            "container" => vec![Field::Name],
+            key => vec![Field::Label(key.to_owned())],
+        };
+        fields.iter().for_each(|field| index.find(field, &matcher.pattern, is_ignored, nodes));
     }
 }
 

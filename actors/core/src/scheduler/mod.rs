@@ -8,6 +8,7 @@
 //! commit, pass it to [`Scheduler::rejected`] or rebuild the scheduler with [`Scheduler::new`].
 //! Until then its tasks count as placed.
 
+mod affinity_index;
 mod attributes;
 mod bits;
 mod column;
@@ -74,6 +75,15 @@ impl Scheduler {
         }
         state.containers().for_each(|container| scheduler.add_container(container, false));
         state.obsolete_containers().for_each(|copy| scheduler.add_container(copy, true));
+        scheduler
+    }
+
+    /// Like [`Scheduler::new`], but also indexes the containers, which makes affinities with labels
+    /// and patterns faster. Building the index only pays off for many placements.
+    #[must_use]
+    pub fn indexed(state: &State) -> Self {
+        let mut scheduler = Self::new(state);
+        scheduler.containers.build_index();
         scheduler
     }
 

@@ -14,9 +14,9 @@ use crate::check::{Violation, check, check_transition};
 use crate::labels::{Labels, PLACEMENT_AFFINITY, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, PRIORITY};
 use crate::model::{
     Cluster, ClusterContainer, ClusterContainerSpec, ClusterId, ClusterSpec, ClusterVolume, ContainerId,
-    Digest, EngineImage, Expression, ExpressionKind, JoinTokens, Meta, Node, NodeDescription, NodeId,
-    NodeRestriction, Platform, ResolvedImage, Resources, RestrictionCause, RootCa, ServiceId, TaskSpec,
-    Timestamp, VolumeCopy, VolumeScope,
+    ContainerState, Digest, EngineImage, Expression, ExpressionKind, JoinTokens, Meta, Node, NodeDescription,
+    NodeId, NodeRestriction, Platform, ResolvedImage, Resources, RestrictionCause, RootCa, ServiceId,
+    TaskSpec, Timestamp, VolumeCopy, VolumeScope,
 };
 use crate::scheduler::Scheduler;
 use crate::store::{Command, ContainerChange, State, Write};
@@ -41,7 +41,7 @@ impl Lab {
             edit(number, &mut node);
             apply(&mut state, vec![Write::NodeCreate(Box::new(node))]);
         }
-        Self { scheduler: Scheduler::new(&state), state, now: NOW, last_id: 0 }
+        Self { scheduler: Scheduler::indexed(&state), state, now: NOW, last_id: 0 }
     }
 
     fn new(count: u128) -> Self {
@@ -538,7 +538,58 @@ fn checker_reports_assignment_beyond_capacity_or_to_a_taken_port() {
     }
 }
 
+const AFFINITIES: [&str; 12] = [
+    "@container==c1*",
+    "@container!=*2*",
+    "@container==/^r/",
+    "@container==(?i)C*",
+    "@container==000000000001*",
+    "@tier==a",
+    "@tier!=a*",
+    "@tier==*b",
+    "@tier==*",
+    "@tier==/^$/",
+    "@tier==/b/",
+    "@other==a",
+];
+
 proptest! {
+    #[test]
+    fn indexed_affinities_agree_with_a_scan_after_every_change(
+        steps in vec((0..10u8, any::<prop::sample::Index>()), 1..25),
+    ) {
+        let mut lab = Lab::new(4);
+        for (step, (action, pick)) in steps.into_iter().enumerate() {
+            let all: Vec<_> = lab.state.containers().cloned().collect();
+            let tier = labels(&[("tier", *pick.get(&["a", "ab", "b", ""]))]);
+            let tiered = ClusterContainerSpec { labels: tier, ..plain() };
+            let change = match (action, all.get(pick.index(all.len().max(1)))) {
+                (0, Some(it)) => ContainerChange::Remove.to(it),
+                (1, Some(it)) => ContainerChange::Rename(format!("r{step}")).to(it),
+                (2, Some(it)) => ContainerChange::Reschedule(String::new()).to(it),
+                (3, Some(it)) => ContainerChange::Spec(Arc::new(tiered)).to(it),
+                (4, Some(it)) if it.state == ContainerState::Creating => {
+                    ContainerChange::Created(format!("{:012x}{:052x}", it.id.as_u128(), 0)).to(it)
+                }
+                (5, _) => create(container(step as u128 + 1, plain())),
+                _ => create(container(step as u128 + 1, tiered)),
+            };
+            lab.write(vec![change]);
+            for step in lab.scheduler.decide(&lab.state, NOW).steps {
+                lab.write(step.writes);
+            }
+            let mut scanning = Scheduler::new(&lab.state);
+            for text in AFFINITIES {
+                // The probe is new or stands for the first container, which must not match itself.
+                let probe = container(*pick.get(&[1, 999]), matching(text));
+                let fits = |scheduler: &mut Scheduler| -> Vec<bool> {
+                    scheduler.explain_container(&lab.state, &probe).iter().map(|it| it.fits()).collect()
+                };
+                prop_assert_eq!(fits(&mut lab.scheduler), fits(&mut scanning), "{}", text);
+            }
+        }
+    }
+
     #[test]
     fn random_containers_get_valid_assignments_on_their_top_ranked_node(
         mut state in any_cluster(),
