@@ -33,6 +33,8 @@ pub struct ContainerReconciler {
     /// The revision of each unfinished create, and when this leader first saw that revision. The
     /// timestamp in the record is not used, because it comes from another manager's clock.
     renewed: BTreeMap<ContainerId, (u64, Timestamp)>,
+    /// Whether containers that cannot leave their node are checked again periodically.
+    rechecks: bool,
 }
 
 impl ContainerReconciler {
@@ -43,7 +45,13 @@ impl ContainerReconciler {
             since,
             due: nodes.map(|node| (node, Timestamp::default())).collect(),
             renewed: BTreeMap::new(),
+            rechecks: true,
         }
+    }
+
+    /// Creates a reconciler without periodic checks, which would keep a dry run from ending.
+    pub(crate) fn for_dry_run(state: &State, since: Timestamp) -> Self {
+        Self { rechecks: false, ..Self::new(state, since) }
     }
 
     pub fn observe(&mut self, state: &State, event: &Event) {
@@ -124,10 +132,10 @@ impl ContainerReconciler {
             Some(node.status.since).filter(|at| (self.since..=now).contains(at)).unwrap_or(self.since);
         let (mut lost, mut wake_times) = (Vec::new(), Vec::new());
         for container in state.containers_of_node(node.id) {
-            let message = if !is_down(node) || !is_reschedulable(container) {
+            let message = if !node.is_down() || !is_reschedulable(container) {
                 String::new()
             } else if let Some(obstacle) = obstacle(state, container, node.id) {
-                wake_times.push(now.plus(RECHECK_INTERVAL));
+                wake_times.extend(self.rechecks.then(|| now.plus(RECHECK_INTERVAL)));
                 format!("node {name} is down: {obstacle}")
             } else if let FailurePolicy::ReplaceAfter(delay) =
                 FailurePolicy::of_container(state, container, node)

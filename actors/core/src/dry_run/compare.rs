@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::effects::{ObjectChange, ServicePrediction, TaskChange, Wave};
 use super::world::World;
-use crate::model::{Service, ServiceId, Slot, Task, TaskState, UpdateState};
+use crate::model::{ClusterContainer, NodeState, Service, ServiceId, Slot, Task, TaskState, UpdateState};
 use crate::orchestrator::{hold_reason, outdated};
 use crate::storage::pinned_volumes;
 use crate::store::{ObjectId, State};
@@ -187,6 +187,33 @@ fn change(old: Option<&Arc<Task>>, new: Option<&Arc<Task>>) -> Option<TaskChange
             let status = &new.status;
             let why = if status.error.is_empty() { &status.message } else { &status.error };
             Some(TaskChange::Wait { from, why: why.clone() })
+        }
+    }
+}
+
+/// Returns the changes to cluster containers by name. Omits the containers that a client is still
+/// creating.
+pub(super) fn containers(before: &State, after: &State) -> BTreeMap<String, TaskChange> {
+    let created = before.containers().filter(|old| old.state.exists() || old.generation > 0);
+    created.filter_map(|old| container_change(before, after, old).map(|it| (old.name.clone(), it))).collect()
+}
+
+fn container_change(before: &State, after: &State, old: &ClusterContainer) -> Option<TaskChange> {
+    let Some(new) = after.container(old.id) else { return Some(TaskChange::Stop { on: old.node }) };
+    match (old.node, new.node) {
+        (None, None) => None,
+        (None, Some(on)) => Some(TaskChange::Start { on }),
+        (from, None) => Some(TaskChange::Wait { from, why: new.message.clone() }),
+        (Some(from), Some(to)) if from != to => Some(TaskChange::Move { from, to }),
+        (_, Some(on)) => {
+            let node = after.node(on).filter(|node| node.status.state == NodeState::Down)?;
+            before.node(on).filter(|node| node.status.state != NodeState::Down)?;
+            let why = if new.message.is_empty() {
+                format!("node {} is down: the container has no reschedule policy", node.name())
+            } else {
+                new.message.clone()
+            };
+            Some(TaskChange::Stay { on, why })
         }
     }
 }

@@ -17,7 +17,7 @@ pub enum ObjectChange {
     Unchanged,
 }
 
-/// The predicted change to a slot's task.
+/// The predicted change to a slot's task, or to a cluster container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TaskChange {
     Start {
@@ -107,7 +107,11 @@ pub struct Prediction {
     pub objects: BTreeMap<ObjectId, ObjectChange>,
     /// Affected services, sorted by name.
     pub services: Vec<ServicePrediction>,
-    /// Time until the last task changes, counting only configured delays and monitor periods.
+    /// The cluster containers, by name, that are rescheduled, stay on a lost node or are removed
+    /// with their node.
+    pub containers: BTreeMap<String, TaskChange>,
+    /// Time until the last task or container changes, counting only configured delays and monitor
+    /// periods.
     pub duration: Duration,
     /// Whether the simulation ran to completion. Large updates with small batches are cut off.
     pub is_complete: bool,
@@ -122,6 +126,7 @@ impl Prediction {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.services.is_empty()
+            && self.containers.is_empty()
             && self.objects.values().all(|object_change| *object_change == ObjectChange::Unchanged)
     }
 }

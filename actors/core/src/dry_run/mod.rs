@@ -5,8 +5,8 @@
 //! instantly and keep running. Because this is the code that the leader runs, the prediction
 //! matches its behavior except for randomness and host failures.
 //!
-//! Cluster containers keep their reservations, and pending ones are assigned. The containers of a
-//! failed node are not rescheduled.
+//! The leader's reconciler for cluster containers runs too, so the containers of a failed or removed
+//! node are rescheduled and compete with tasks for the remaining capacity.
 //!
 //! Which of several identical tasks goes to which node depends on their random IDs. The number of
 //! tasks per node does not, unless the service uses the random strategy.
@@ -52,9 +52,11 @@ pub fn prediction(
     let mut world = World::new(state.clone(), now);
     world.run(rng);
     let mut baseline: BTreeMap<ServiceId, ServicePrediction> = BTreeMap::new();
+    let mut container_baseline = BTreeMap::new();
     if !world.is_untouched() {
         // Record the activity that would occur without the change, to exclude it from the result.
         baseline = compare::services(state, state, &world).into_iter().map(|it| (it.id, it)).collect();
+        container_baseline = compare::containers(state, world.state());
         world = World::new(state.clone(), now);
     }
     let objects = world.change(writes)?;
@@ -65,6 +67,7 @@ pub fn prediction(
         return Ok(Prediction {
             objects,
             services,
+            containers: BTreeMap::new(),
             duration,
             is_complete: true,
             minority: Some(minority),
@@ -77,9 +80,11 @@ pub fn prediction(
         service.object_change != ObjectChange::Unchanged
             || !baseline.get(&service.id).is_some_and(|other| other.has_same_task_changes(service))
     });
+    let mut containers = compare::containers(state, world.state());
+    containers.retain(|name, change| container_baseline.get(name) != Some(&*change));
     let duration = world.elapsed();
     let objects = compare::objects(state, &planned, objects);
-    Ok(Prediction { objects, services, duration, is_complete, minority: None, planned })
+    Ok(Prediction { objects, services, containers, duration, is_complete, minority: None, planned })
 }
 
 /// Returns the number of live managers and of all managers if there is no quorum. The cluster then

@@ -10,7 +10,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::*;
 use crate::model::{
-    Availability, ClusterContainer, ClusterContainerSpec, ContainerId, Mount, MountKind, Node,
+    Availability, ClusterContainer, ClusterContainerSpec, ContainerId, CreateRequest, Mount, MountKind, Node,
     NodeDescription, PortConfig, Resources, Service, ServiceMode, ServiceSpec, Slot, Task, TaskSpec,
     TaskState, TaskStatus, UpdateConfig, UpdateOrder,
 };
@@ -530,4 +530,65 @@ fn prediction_accounts_for_cluster_container_reservations() {
     assert_eq!(changes().filter(|change| **change == TaskChange::Start { on: n(2) }).count(), 2);
     assert_eq!(changes().filter(|change| matches!(change, TaskChange::Wait { .. })).count(), 1);
     assert!(prediction.is_complete && prediction.duration.is_zero());
+}
+
+/// Returns two nodes with 8 CPUs each. The first has the containers `fixed`, which has no
+/// reschedule policy, `pinned`, which has a local volume, and `small` and `large`.
+fn cluster_with_containers() -> Cluster {
+    let mut cluster = Cluster::new(2, Vec::new());
+    for (number, (name, cpus)) in (1..).zip([("fixed", 0), ("pinned", 0), ("small", 1), ("large", 6)]) {
+        let spec = Arc::new(ClusterContainerSpec {
+            resources: Resources { nano_cpus: cpus * CPU, ..Resources::default() },
+            reschedule_request: (name != "fixed").then(CreateRequest::default),
+            volumes: (name == "pinned").then(|| "data".to_owned()).into_iter().collect(),
+            ..ClusterContainerSpec::default()
+        });
+        let (id, name) = (ContainerId::from_u128(number), name.to_owned());
+        let container = ClusterContainer { id, name, spec, ..ClusterContainer::default() };
+        let changes = [
+            ContainerChange::Create(Box::new(container.clone())),
+            ContainerChange::Assign(n(1)),
+            ContainerChange::Created(number.to_string().repeat(64)),
+        ];
+        cluster.write(changes.map(|change| change.to(&container)).into());
+    }
+    cluster
+}
+
+#[test]
+fn dry_run_of_node_loss_reschedules_containers_after_the_failure_delay() {
+    let cluster = cluster_with_containers();
+    let prediction = cluster.predict(vec![mark_node_down(n(1), cluster.now)]).unwrap();
+    let moved = TaskChange::Move { from: n(1), to: n(2) };
+    let stays = |why: &str| TaskChange::Stay { on: n(1), why: format!("node h1 is down: {why}") };
+    let expected = [
+        ("fixed", stays("the container has no reschedule policy")),
+        ("pinned", stays("volume data is on that node")),
+        ("small", moved.clone()),
+        ("large", moved),
+    ];
+    assert_eq!(prediction.containers, BTreeMap::from(expected.map(|(name, it)| (name.to_owned(), it))));
+    assert_eq!((prediction.duration, prediction.is_complete), (Duration::from_secs(10), true));
+}
+
+#[test]
+fn rescheduled_container_is_predicted_to_wait_if_tasks_hold_the_capacity() {
+    let mut cluster = cluster_with_containers();
+    let mut web = service(1, 1);
+    Arc::make_mut(&mut web.spec.task).resources.reservations.nano_cpus = 4 * CPU;
+    cluster.write(vec![Write::ServiceCreate(Box::new(web))]);
+    cluster.settle();
+    let containers = cluster.predict(vec![mark_node_down(n(1), cluster.now)]).unwrap().containers;
+    assert_eq!(containers["small"], TaskChange::Move { from: n(1), to: n(2) });
+    let TaskChange::Wait { from, why } = &containers["large"] else { panic!("{containers:?}") };
+    assert!(*from == Some(n(1)) && why.contains("insufficient resources"), "{why}");
+}
+
+#[test]
+fn dry_run_omits_containers_that_the_change_does_not_affect() {
+    let mut cluster = cluster_with_containers();
+    let drain = cluster.predict(vec![cluster.availability(1, Availability::Drain)]).unwrap();
+    assert_eq!(drain.containers, BTreeMap::new());
+    cluster.write(vec![mark_node_down(n(1), cluster.now)]);
+    assert!(cluster.predict(Vec::new()).unwrap().is_empty());
 }

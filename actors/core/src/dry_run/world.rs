@@ -6,11 +6,15 @@ use std::time::Duration;
 use rand::RngCore;
 
 use super::history::{History, is_serving};
-use crate::model::{NodeState, ServiceId, Slot, Task, TaskId, TaskState, TaskStatus, Timestamp};
+use crate::containers::ContainerReconciler;
+use crate::model::{
+    ClusterContainer, ContainerState, NodeState, ServiceId, Slot, Task, TaskId, TaskState, TaskStatus,
+    Timestamp,
+};
 use crate::orchestrator::Orchestrator;
 use crate::plan::Plan;
 use crate::scheduler::Scheduler;
-use crate::store::{ApplyError, Command, Event, EventKind, Expect, ObjectId, State, Write};
+use crate::store::{ApplyError, Command, ContainerChange, Event, EventKind, Expect, ObjectId, State, Write};
 
 /// Work limit of a simulation: the total number of tasks that the orchestrator may examine.
 /// Updating thousands of tasks one at a time is expensive, because each step examines all of them.
@@ -21,10 +25,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(3600);
 pub(super) struct World {
     state: State,
     orchestrator: Orchestrator,
+    containers: ContainerReconciler,
     scheduler: Scheduler,
     started_at: Timestamp,
     now: Timestamp,
-    /// When a task last changed.
+    /// When a task last changed, or a container was last rescheduled.
     moved: Timestamp,
     /// Tasks whose state the simulated nodes may need to advance.
     busy: BTreeSet<TaskId>,
@@ -56,6 +61,7 @@ impl World {
     pub(super) fn new(state: State, now: Timestamp) -> Self {
         Self {
             orchestrator: Orchestrator::new(&state, now),
+            containers: ContainerReconciler::for_dry_run(&state, now),
             scheduler: Scheduler::new(&state),
             started_at: now,
             now,
@@ -77,7 +83,7 @@ impl World {
         self.is_untouched && self.now == self.started_at
     }
 
-    /// Returns the time from the start to the last task change.
+    /// Returns the time from the start to the last change of a task or container.
     pub(super) fn elapsed(&self) -> Duration {
         self.moved.since(self.started_at)
     }
@@ -89,10 +95,12 @@ impl World {
     /// Commits the user's change. Returns the affected objects.
     pub(super) fn change(&mut self, writes: Vec<Write>) -> Result<BTreeSet<ObjectId>, ApplyError> {
         let events = self.commit(Vec::new(), writes)?;
+        // The change may allow a container to leave a node that was already down.
+        self.containers = ContainerReconciler::for_dry_run(&self.state, self.now);
         Ok(events.into_iter().map(|event| event.object).collect())
     }
 
-    /// Runs the orchestrator, scheduler and nodes until the cluster settles. Returns `false` if it
+    /// Runs the reconcilers, scheduler and nodes until the cluster settles. Returns `false` if it
     /// hits the work limit first.
     pub(super) fn run(&mut self, rng: &mut dyn RngCore) -> bool {
         let mut looks = 0;
@@ -102,17 +110,22 @@ impl World {
             self.dirty.clear();
             let plan = self.orchestrator.decide(&self.state, self.now, rng);
             let mut moves = self.orchestrate(plan);
+            let plan = self.containers.decide(&self.state, self.now);
+            let containers_at = plan.wake_at;
+            moves |= self.orchestrate(plan);
             let plan = self.scheduler.decide(&self.state, self.now);
             let reasons_at = plan.wake_at;
             moves |= self.place(plan);
             moves |= self.run_nodes();
+            moves |= self.run_engines();
             if moves {
                 continue;
             }
             // Ignore the timers of scheduled jobs. They are unrelated to the change and may fire
             // every minute.
             let counts = |id| !self.state.service(id).is_some_and(|service| service.spec.is_scheduled());
-            let wake_at = self.orchestrator.next_wake(counts).into_iter().chain(reasons_at).min();
+            let wake_at =
+                self.orchestrator.next_wake(counts).into_iter().chain(reasons_at).chain(containers_at).min();
             let Some(next) = wake_at.filter(|at| at.since(self.now) <= PAUSE_MAX) else { return true };
             self.now = next.max(Timestamp(self.now.0 + 1));
             self.dirty.extend(self.histories.keys());
@@ -120,8 +133,8 @@ impl World {
         false
     }
 
-    /// Commits the orchestrator's plan. Rejected steps are planned again when their services are
-    /// next reconciled.
+    /// Commits a reconciler's plan. Rejected steps are planned again when their objects are next
+    /// reconciled.
     fn orchestrate(&mut self, plan: Plan) -> bool {
         let mut made: BTreeMap<ServiceId, Vec<Slot>> = BTreeMap::new();
         let moves = !plan.is_empty();
@@ -164,6 +177,22 @@ impl World {
         !reports.is_empty() && self.commit(Vec::new(), reports).is_ok()
     }
 
+    /// Creates the assigned containers and removes the obsolete copies on all ready nodes.
+    fn run_engines(&mut self) -> bool {
+        let is_on_ready_node = |container: &ClusterContainer| {
+            let node = container.node.and_then(|id| self.state.node(id));
+            node.is_some_and(|node| node.status.state == NodeState::Ready)
+        };
+        let assigned = self.state.unfinished_containers().filter(|it| it.state == ContainerState::Creating);
+        // Engine IDs must differ in their first digits.
+        let created = assigned.filter(|it| is_on_ready_node(it)).map(|it| {
+            ContainerChange::Created(format!("{0:032x}{0:032x}", it.id.as_u128().reverse_bits())).to(it)
+        });
+        let obsolete = self.state.obsolete_containers().filter(|it| is_on_ready_node(it));
+        let writes: Vec<Write> = created.chain(obsolete.map(|it| ContainerChange::Cleared.to(it))).collect();
+        !writes.is_empty() && self.commit(Vec::new(), writes).is_ok()
+    }
+
     fn commit(&mut self, expects: Vec<Expect>, writes: Vec<Write>) -> Result<Vec<Event>, ApplyError> {
         let before = self.state.clone();
         let command = Command { term: None, at: self.now, expects, writes };
@@ -171,6 +200,7 @@ impl World {
         self.is_untouched &= events.is_empty();
         for event in &events {
             self.orchestrator.observe(&self.state, event);
+            self.containers.observe(&self.state, event);
             self.scheduler.observe(&self.state, event);
         }
         self.record(&before, &events);
@@ -186,6 +216,12 @@ impl World {
                 // A node's status affects whether its tasks can advance and count as running, but
                 // causes no task events.
                 ObjectId::Node(id) => tasks.extend(before.tasks_of_node(id).map(|task| task.id)),
+                ObjectId::Container(id)
+                    if event.kind == EventKind::SpecChanged
+                        && self.state.container(id).is_some_and(|it| it.generation > 0) =>
+                {
+                    self.moved = self.now;
+                }
                 _ => {}
             }
         }

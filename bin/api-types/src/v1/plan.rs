@@ -84,9 +84,13 @@ responses! {
         pub objects: Vec<ObjectChange>,
         /// The affected services, sorted by name.
         pub services: Vec<ServiceForecast>,
+        /// The cluster containers that would be rescheduled, stay on a lost node or be removed with
+        /// their node, sorted by name.
+        pub containers: Vec<TaskChange>,
         /// Number of affected tasks by action.
         pub tasks: TaskCounts,
-        /// Time until the last task changes, counting only configured delays and monitor periods.
+        /// Time until the last task or container changes, counting only configured delays and
+        /// monitor periods.
         pub seconds: f64,
         /// Whether the simulation ran to completion. It stops early for very long updates.
         #[serde(rename = "IsWhole")]
@@ -151,9 +155,9 @@ responses! {
         pub remaining_tasks: usize,
     }
 
-    /// The predicted outcome for a task.
+    /// The predicted outcome for a task or a cluster container.
     pub struct TaskChange {
-        /// The task's name, such as `web.1`.
+        /// The name of the task, such as `web.1`, or of the container.
         pub name: String,
         /// `start`, `stop`, `replace`, `move`, `wait` or `stay`.
         #[serde(rename = "Does")]

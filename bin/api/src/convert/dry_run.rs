@@ -189,13 +189,8 @@ fn object_json(
     v1::ObjectChange { kind, name, action, fields, allocations: given(object, before, after) }
 }
 
-fn task_json(
-    service: &ServicePrediction,
-    slot: Slot,
-    change: &TaskChange,
-    name: &dyn Fn(NodeId) -> String,
-) -> v1::TaskChange {
-    let node_label = |node: Option<NodeId>| node.map(name).unwrap_or_default();
+fn change_json(name: String, change: &TaskChange, node_name: &dyn Fn(NodeId) -> String) -> v1::TaskChange {
+    let node_label = |node: Option<NodeId>| node.map(node_name).unwrap_or_default();
     let (action, from, to, reason) = match change {
         TaskChange::Start { on } => ("start", None, Some(*on), ""),
         TaskChange::Stop { on } => ("stop", *on, None, ""),
@@ -205,13 +200,23 @@ fn task_json(
         TaskChange::Stay { on, why } => ("stay", Some(*on), Some(*on), why.as_str()),
     };
     v1::TaskChange {
-        name: slot.of(&service.name),
+        name,
         action: action.to_owned(),
         from: node_label(from),
         to: node_label(to),
         reason: reason.to_owned(),
-        volumes: service.volumes.get(&slot).cloned().unwrap_or_default(),
+        volumes: Vec::new(),
     }
+}
+
+fn task_json(
+    service: &ServicePrediction,
+    slot: Slot,
+    change: &TaskChange,
+    name: &dyn Fn(NodeId) -> String,
+) -> v1::TaskChange {
+    let volumes = service.volumes.get(&slot).cloned().unwrap_or_default();
+    v1::TaskChange { volumes, ..change_json(slot.of(&service.name), change, name) }
 }
 
 fn service_json(service: &ServicePrediction, name: &dyn Fn(NodeId) -> String) -> v1::ServiceForecast {
@@ -254,12 +259,16 @@ pub(crate) fn dry_run_json(before: &State, prediction: &Prediction) -> v1::Forec
     let name = |node: NodeId| node_name(node, before, after);
     let objects =
         prediction.objects.iter().filter(|(_, object_change)| **object_change != ObjectChange::Unchanged);
+    let containers = prediction.containers.iter();
     v1::Forecast {
         has_changes: !prediction.is_empty(),
         objects: objects
             .map(|(object, object_change)| object_json(*object, *object_change, before, after))
             .collect(),
         services: prediction.services.iter().map(|service| service_json(service, &name)).collect(),
+        containers: containers
+            .map(|(container, change)| change_json(container.clone(), change, &name))
+            .collect(),
         tasks: task_counts(prediction),
         seconds: prediction.duration.as_secs_f64(),
         is_complete: prediction.is_complete,

@@ -1,7 +1,8 @@
 //! Tests for creating, saving and applying plans, and for rejecting stale or altered ones.
 
 use serde_json::{Value, json};
-use shoal_core::model::{NodeId, NodeState, Role};
+use shoal_core::model::{ClusterContainer, ClusterContainerSpec, CreateRequest, NodeId, NodeState, Role};
+use shoal_core::store::ContainerChange;
 
 use super::fake::{Fake, OWN};
 use super::harness::{Reply, Server};
@@ -166,6 +167,31 @@ async fn node_loss_can_be_simulated_but_not_applied() {
     assert!(fake.now().nodes().all(|node| node.status.state == NodeState::Ready));
     let unknown = plan(&server, json!([]), &json!({ "Lost": ["host9"] })).await;
     assert_eq!((unknown.status, unknown.message().as_str()), (404, "node host9 not found"));
+}
+
+#[tokio::test]
+async fn plans_of_node_loss_and_removal_list_the_containers_of_the_node() {
+    let (fake, server) = two_nodes().await;
+    for (number, name, reschedule_request) in [(1, "db", None), (2, "web", Some(CreateRequest::default()))] {
+        let spec = ClusterContainerSpec { reschedule_request, ..Default::default() }.into();
+        let id = shoal_core::model::ContainerId::from_u128(number);
+        let container = ClusterContainer { id, name: name.into(), spec, ..Default::default() };
+        let changes = [
+            ContainerChange::Create(Box::new(container.clone())),
+            ContainerChange::Assign(OTHER),
+            ContainerChange::Created(number.to_string().repeat(64)),
+        ];
+        fake.apply(changes.map(|change| change.to(&container)).into());
+    }
+    let removal = json!([{ "Method": "DELETE", "Path": "/nodes/host2?force=true" }]);
+    for (calls, lost, db) in [(json!([]), json!(["host2"]), "stay"), (removal, json!([]), "stop")] {
+        let response = plan(&server, calls, &json!({ "Lost": lost })).await.json();
+        let containers = &response["Forecast"]["Containers"];
+        assert_eq!(containers[0]["Does"], db, "{response}");
+        let web =
+            json!({"Name": "web", "Does": "move", "From": "host2", "To": "host1", "Why": "", "Volumes": []});
+        assert_eq!(containers[1], web, "{response}");
+    }
 }
 
 #[tokio::test]

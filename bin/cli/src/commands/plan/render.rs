@@ -65,6 +65,9 @@ pub(super) fn render(prediction: &Forecast, all: bool, colored: bool) -> String 
         }
         show_tasks(&mut page, service, all);
     }
+    for container in &prediction.containers {
+        page.line(0, &container.action, &format!("container {}  {}", container.name, way(container)));
+    }
     let summary = format!("\n{}\n{}", sum(prediction, objects.len()), loads(prediction));
     page.text + &crate::output::strip_controls(&summary)
 }
@@ -106,16 +109,20 @@ fn display_value(value: &str) -> &str {
     if value.is_empty() { "none" } else { value }
 }
 
-fn show_tasks(page: &mut Page, service: &ServiceForecast, all: bool) {
-    let tasks = &service.tasks;
-    let way = |task: &TaskChange| match (task.action.as_str(), task.from.as_str(), task.to.as_str()) {
+/// Formats the nodes that a task or container leaves and moves to, or the reason why it cannot.
+fn way(task: &TaskChange) -> String {
+    match (task.action.as_str(), task.from.as_str(), task.to.as_str()) {
         ("move", from, to) => format!("{from} -> {to}{}", volumes(task)),
         ("stay", on, _) => format!("stays on {on}: {}", task.reason),
         ("wait", "", _) => format!("waiting: {}", task.reason),
         ("wait", from, _) => format!("{from} -> waiting: {}", task.reason),
         ("stop", from, _) => from.to_owned(),
         (_, _, to) => format!("{to}{}", volumes(task)),
-    };
+    }
+}
+
+fn show_tasks(page: &mut Page, service: &ServiceForecast, all: bool) {
+    let tasks = &service.tasks;
     if all || tasks.len() <= TASKS_MAX {
         let name_of = |task: &TaskChange| {
             let name = task.name.as_str();
@@ -197,6 +204,11 @@ fn sum(prediction: &Forecast, objects: usize) -> String {
     } else {
         format!("tasks: {}", output.join(", "))
     };
+    let containers = match prediction.containers.len() {
+        0 => String::new(),
+        1 => "; 1 container is affected".to_owned(),
+        more => format!("; {more} containers are affected"),
+    };
     let objects = match objects {
         0 => String::new(),
         1 => "1 object changes; ".to_owned(),
@@ -204,7 +216,8 @@ fn sum(prediction: &Forecast, objects: usize) -> String {
     };
     let seconds = prediction.seconds;
     let time = if seconds >= 1.0 {
-        format!("; takes at least {seconds:.0} s with the services' settings")
+        let owner = if prediction.containers.is_empty() { "services'" } else { "current" };
+        format!("; takes at least {seconds:.0} s with the {owner} settings")
     } else {
         String::new()
     };
@@ -217,7 +230,7 @@ fn sum(prediction: &Forecast, objects: usize) -> String {
         }
         None => String::new(),
     };
-    format!("Plan: {objects}{tasks}{time}.{minority}")
+    format!("Plan: {objects}{tasks}{containers}{time}.{minority}")
 }
 
 #[cfg(test)]
@@ -276,6 +289,15 @@ mod tests {
         let text = render(&prediction, false, false);
         let tasks = "    ~ web.1  h1 (volume data)\n    = web.2  stays on h2: node h2 is drained\n";
         assert!(text.contains(tasks) && text.contains("tasks: 1 replaced, 1 stay;"), "{text}");
+    }
+
+    #[test]
+    fn plan_lists_affected_containers() {
+        let containers =
+            [task("db", "stay", "h1", "h1", "node h1 is down"), task("web", "move", "h1", "h2", "")];
+        let expected = "= container db  stays on h1: node h1 is down\n> container web  h1 -> h2\n\n\
+             Plan: no task changes; 2 containers are affected.\n";
+        assert_eq!(render(&json!({"Changes": true, "Containers": containers}), false, false), expected);
     }
 
     #[test]
