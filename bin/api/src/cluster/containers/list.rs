@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::{Method, StatusCode};
-use shoal_core::model::{Node, NodeId, SHORT_ID_LEN, Task, is_engine_id};
+use shoal_core::model::{ClusterContainer, Node, NodeId, SHORT_ID_LEN, Task, is_engine_id};
 use shoal_core::store::State;
 
 use super::filter::Selection;
@@ -45,7 +45,7 @@ pub(super) async fn list(call: Call) -> Result<HttpResponse, HttpError> {
     let context = &call.context;
     let selection = Selection::parse(context, &context.api.state()?, &call.query).await?;
     let (entries, is_fresh) = collect(context, &call.path, &selection).await?;
-    let summaries: Vec<Summary> = entries.into_iter().map(|entry| entry.summary).collect();
+    let summaries: Vec<&Summary> = entries.iter().map(|entry| &entry.summary).collect();
     let mut response = body::json(StatusCode::OK, &summaries);
     if !is_fresh {
         stale::mark(response.headers_mut(), "no response from the leader");
@@ -78,14 +78,24 @@ pub(super) async fn collect(
     }
     let mut entries = merge(&before, &state, replies);
     selection.retain(&state, &mut entries);
-    entries.sort_by_key(|entry| Reverse(entry.created_at));
+    // Entries are large. This sorts their keys and then moves each entry once.
+    entries.sort_by_cached_key(|entry| Reverse(entry.created_at));
     entries.truncate(selection.limit.unwrap_or(usize::MAX));
     Ok((entries, matches!(read, Ok(Ok(snapshot)) if snapshot.is_fresh())))
 }
 
 /// Merges the `replies`. `before` is the cluster state from before the engines were queried.
 fn merge(before: &State, state: &State, replies: Vec<(Arc<Node>, Reply)>) -> Vec<Entry> {
-    let mut merger = Merger { state, tasks: HashMap::new(), seen: HashSet::new(), entries: Vec::new() };
+    let records =
+        state.containers().filter_map(|record| Some((record.engine_id.get(..SHORT_ID_LEN)?, record)));
+    let count = state.containers().len();
+    let mut merger = Merger {
+        state,
+        records: records.collect(),
+        tasks: HashMap::new(),
+        seen: HashSet::with_capacity(count),
+        entries: Vec::with_capacity(count),
+    };
     for task in state.tasks().filter(|task| is_engine_id(forward::container_id(task))) {
         merger.tasks.entry(&forward::container_id(task)[..SHORT_ID_LEN]).or_default().push(task);
     }
@@ -113,9 +123,7 @@ fn merge(before: &State, state: &State, replies: Vec<(Arc<Node>, Reply)>) -> Vec
     }
     for task in state.tasks().filter(|task| !responsive.contains(&task.node_id) && state.is_running(task)) {
         let found = Found::of_task(task);
-        if is_engine_id(&found.id)
-            && state.containers_with_id_prefix(&found.id[..SHORT_ID_LEN]).next().is_none()
-        {
+        if is_engine_id(&found.id) && !merger.records.contains_key(&found.id[..SHORT_ID_LEN]) {
             merger.fill_in(found, false);
         }
     }
@@ -124,6 +132,8 @@ fn merge(before: &State, state: &State, replies: Vec<(Arc<Node>, Reply)>) -> Vec
 
 struct Merger<'a> {
     state: &'a State,
+    /// The cluster containers by their short ID, which is unique.
+    records: HashMap<&'a str, &'a Arc<ClusterContainer>>,
     /// The tasks by the short ID of their container.
     tasks: HashMap<&'a str, Vec<&'a Arc<Task>>>,
     seen: HashSet<String>,
@@ -134,7 +144,7 @@ impl Merger<'_> {
     /// Identifies a container that `node` reports. Returns `None` if it must be hidden.
     fn identify(&self, node: NodeId, summary: &Summary) -> Option<Found> {
         let id = Some(&summary.id).filter(|id| is_engine_id(id))?;
-        if let Some(record) = self.state.containers_with_id_prefix(&id[..SHORT_ID_LEN]).next() {
+        if let Some(record) = self.records.get(&id[..SHORT_ID_LEN]) {
             return (record.node == Some(node) && record.engine_id == *id).then(|| Found::of_record(record));
         }
         if let Some(tasks) = self.tasks.get(&id[..SHORT_ID_LEN]) {

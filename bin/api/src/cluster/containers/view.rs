@@ -1,4 +1,4 @@
-//! What clients see of a container: the engine's description, corrected by the cluster state.
+//! The clients' view of a container: the engine's description, corrected by the cluster state.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -144,8 +144,9 @@ struct HostConfig {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct NetworkSettings {
+    /// The endpoints are boxed, because even a map with one entry allocates space for eleven.
     #[serde(deserialize_with = "or_default")]
-    pub(super) networks: BTreeMap<String, Endpoint>,
+    pub(super) networks: BTreeMap<String, Box<Endpoint>>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -241,7 +242,7 @@ impl Summary {
                     .map_or(0, |pool| pool.subnet.prefix_len()),
                 ..Endpoint::default()
             };
-            summary.network_settings.networks.insert(membership.network.name.to_string(), endpoint);
+            summary.network_settings.networks.insert(membership.network.name.to_string(), Box::new(endpoint));
         }
         summary
     }
