@@ -48,6 +48,7 @@ mod read_only;
 mod rejections;
 mod remote;
 mod route;
+mod scheduler;
 mod server;
 mod stale;
 pub mod status;

@@ -13,7 +13,6 @@ use shoal_core::containers::Directives;
 use shoal_core::model::{
     ClusterContainer, ClusterContainerSpec, Expression, NodeId, NodeRestriction, RestrictionCause,
 };
-use shoal_core::scheduler::Scheduler;
 use tokio::sync::mpsc;
 
 use super::fleet::{Fleet, shares_engine};
@@ -52,7 +51,9 @@ async fn choose_node(context: &Context, expressions: Vec<Expression>) -> Result<
     }
     let spec =
         Arc::new(ClusterContainerSpec { expressions, restrictions, ..ClusterContainerSpec::default() });
-    let chosen = Scheduler::new(&state).choose_node(&state, &ClusterContainer { spec, ..Default::default() });
+    let chosen = crate::scheduler::build(&state)
+        .await?
+        .choose_node(&state, &ClusterContainer { spec, ..Default::default() });
     chosen.map_err(|reason| HttpError::internal(format!("failed to place the build: {reason}")))
 }
 

@@ -6,16 +6,16 @@ use hyper::StatusCode;
 use shoal_api_types::v1;
 use shoal_core::model::{Service, TaskId};
 use shoal_core::orchestrator::hold_reason;
-use shoal_core::scheduler::{BranchTasks, Explanation, Filter, NodeVerdict, Scheduler, Score};
+use shoal_core::scheduler::{BranchTasks, Explanation, Filter, NodeVerdict, Score};
 use shoal_core::storage::pinned_volumes;
 use shoal_core::store::State;
 
 use super::services;
 use crate::body::{self, HttpResponse};
-use crate::clock;
 use crate::context::Context;
 use crate::error::HttpError;
 use crate::query::Query;
+use crate::{clock, scheduler};
 
 /// `GET /shoal/v1/explain?service`: for each group of equivalent pending tasks, lists every node
 /// with its rejection reasons or its score. If no task is pending, evaluates a hypothetical new
@@ -27,7 +27,7 @@ pub(crate) async fn service(context: &Context, query: &Query) -> Result<HttpResp
     let snapshot = context.read().await?;
     let state = &snapshot.state;
     let service = services::resolve(state, name)?;
-    let (mut scheduler, now) = (Scheduler::new(state), clock::now());
+    let (mut scheduler, now) = (scheduler::build(state).await?, clock::now());
     let mut explained = scheduler.explain_waiting(state, &service, now);
     if explained.is_empty() {
         explained.push(Explanation { tasks: Vec::new(), nodes: scheduler.explain(state, &service, now) });
