@@ -101,7 +101,7 @@ impl NewContainer {
     }
 }
 
-/// What a client does to an existing container.
+/// A client's action on an existing container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ContainerAction {
     Start,
@@ -112,7 +112,7 @@ pub enum ContainerAction {
     RemoveOnEngine,
 }
 
-/// What the clients know about a container that they have requested.
+/// The expected state of a requested container, based on the responses to the clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Promise {
     /// The container was created on this node, and no client has removed it.
