@@ -1,9 +1,9 @@
 //! Engine requests with a raw JSON body. The client library would drop the fields that it does not
 //! know, and always uses its own API version.
 
-use std::fmt::Write as _;
 use std::io;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use shoal_core::task::CreateFailure;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -57,12 +57,6 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Value, CreateFailure> {
 
 /// Percent-encodes a path segment or query value.
 pub(super) fn escape(text: &str) -> String {
-    text.bytes().fold(String::new(), |mut escaped, byte| {
-        if byte.is_ascii_alphanumeric() || b"._-".contains(&byte) {
-            escaped.push(byte.into());
-        } else {
-            let _ = write!(escaped, "%{byte:02X}");
-        }
-        escaped
-    })
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'_').remove(b'-');
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
