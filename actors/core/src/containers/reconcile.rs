@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use crate::failure_policy::{COLD_START_GRACE, FailurePolicy};
 use crate::model::{
-    AuditEntry, ClusterContainer, ContainerId, ExpressionKind, Node, NodeId, NodeState, RestrictionCause,
-    Timestamp,
+    AuditEntry, ClusterContainer, ContainerId, ExpressionKind, Node, NodeId, RestrictionCause, Timestamp,
 };
 use crate::plan::{Plan, Step};
 use crate::scheduler::constraint_filter;
@@ -59,14 +58,14 @@ impl ContainerReconciler {
         match event.object {
             ObjectId::Node(node) => drop(mark(node)),
             ObjectId::Cluster => {
-                for node in state.nodes().filter(|node| is_down(node)) {
+                for node in state.nodes().filter(|node| node.is_down()) {
                     mark(node.id);
                 }
             }
             ObjectId::Container(id) => {
                 for copy in state.container(id).into_iter().chain(state.obsolete_copies_of(id)) {
                     let Some(node) = copy.node else { continue };
-                    if state.node(node).is_none_or(|node| is_down(node)) || !copy.message.is_empty() {
+                    if state.node(node).is_none_or(|node| node.is_down()) || !copy.message.is_empty() {
                         mark(node);
                     }
                 }
@@ -162,10 +161,6 @@ impl ContainerReconciler {
         reschedule(&lost, &format!("node {name} is down"), &still_down, plan);
         wake_times.into_iter().min()
     }
-}
-
-fn is_down(node: &Node) -> bool {
-    node.status.state == NodeState::Down
 }
 
 /// Returns whether the container has the `on-node-failure` policy and its original create request

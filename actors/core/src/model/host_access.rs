@@ -14,7 +14,7 @@ pub const LOCAL_URLS: &str = "local-urls";
 pub const PERMISSIONS: [&str; 7] = ["privileged", "devices", "gpus", "ipc", "pid", LOCAL_URLS, "all"];
 
 /// A host device to expose in a container.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Device {
     /// Path on the host.
     pub host: String,
@@ -113,12 +113,16 @@ impl<'a> Permissions<'a> {
     /// # Errors
     /// Returns the first missing permission.
     pub fn check(self, task: &TaskSpec) -> Result<(), NotAllowed> {
-        let needed =
-            HostAccess::from_labels(&task.container.labels).unwrap_or_default().required_permissions();
-        needed
-            .into_iter()
-            .find(|permission| !self.allows(permission))
-            .map_or(Ok(()), |permission| Err(NotAllowed(permission)))
+        self.grant(&HostAccess::from_labels(&task.container.labels).unwrap_or_default()).map(drop)
+    }
+
+    /// Returns the permissions that `access` needs.
+    ///
+    /// # Errors
+    /// Returns the first missing permission.
+    pub fn grant(self, access: &HostAccess) -> Result<Vec<&'static str>, NotAllowed> {
+        let grant = |name| self.allows(name).then_some(name).ok_or(NotAllowed(name));
+        access.required_permissions().into_iter().map(grant).collect()
     }
 }
 

@@ -178,6 +178,12 @@ impl Node {
         self.description.as_ref().map_or("", |d| d.hostname.as_str())
     }
 
+    /// Returns whether neither the leader nor its peers can reach the node.
+    #[must_use]
+    pub fn is_down(&self) -> bool {
+        self.status.state == NodeState::Down
+    }
+
     /// Returns whether new tasks may be placed on the node.
     #[must_use]
     pub fn is_schedulable(&self) -> bool {
