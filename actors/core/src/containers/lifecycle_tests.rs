@@ -160,6 +160,23 @@ fn names_ports_and_engine_ids_are_unique() {
 }
 
 #[test]
+fn node_cannot_report_the_id_of_a_task_for_a_new_container() {
+    let mut world = World::new();
+    let container = Some(ContainerStatus { container_id: engine_id('a'), ..ContainerStatus::default() });
+    let task = Task {
+        node_id: Some(THERE),
+        status: TaskStatus { state: TaskState::Running, container, ..TaskStatus::default() },
+        ..Task::new(TaskId::from_u128(1), ServiceId::default(), "db", Slot::Replica(1), Arc::default())
+    };
+    world.write(Write::TaskCreate(Arc::new(task))).unwrap();
+    world.change([create(WEB, "web", movable()), Assign(HERE)]);
+    for forged in [engine_id('a'), "a".repeat(12) + &"b".repeat(52)] {
+        assert_eq!(world.try_change(WEB, Created(forged)), Err(ApplyError::InvalidContainerId));
+    }
+    world.change([Created(engine_id('b'))]);
+}
+
+#[test]
 fn local_volume_is_pinned_to_its_node_once_a_container_was_created() {
     let mut world = World::new();
     world.change([create(WEB, "web", with_volume()), Assign(THERE), Remove]);

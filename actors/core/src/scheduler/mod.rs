@@ -222,10 +222,16 @@ impl Scheduler {
 
     fn sync_node(&mut self, state: &State, id: NodeId) {
         if let Some(node) = state.node(id) {
+            let known = self.table.slot(id).and_then(|slot| self.table.node(slot));
+            let known_version = known.map(|known| known.meta.spec_version);
             if self.table.put(node) {
                 for task in state.tasks_of_node(id) {
                     self.sync_task(state, task.id);
                 }
+            }
+            // A resized container advances the version. `state` can be ahead of the events, so the
+            // new version must not be used with the old reservations.
+            if known_version != Some(node.meta.spec_version) {
                 let obsolete = state.obsolete_containers().filter(|copy| copy.node == Some(id));
                 for container in state.containers_of_node(id).chain(obsolete) {
                     self.sync_container(state, container.id);

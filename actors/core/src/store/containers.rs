@@ -35,13 +35,14 @@ pub enum ContainerChange {
     /// Records that the manager that creates the container is still working on it.
     Renew,
     /// Records the ID that the engine has given to the container. Rejected if the container is
-    /// missing, or if the ID is malformed or resembles that of another container.
+    /// missing, or if the ID is malformed or resembles that of another container or task.
     Created(String),
     /// Sets the state of an existing container, as reported by its node.
     Report(ContainerState, ContainerHealth),
     /// Rejected if the container is missing or the name is taken.
     Rename(String),
     /// Replaces the spec after a change of resource limits. Rejected if the container is missing.
+    /// A changed reservation also advances the spec version of the container's node.
     Spec(Arc<ClusterContainerSpec>),
     /// Removes a container that is known not to exist on its node.
     Remove,
@@ -134,8 +135,7 @@ impl State {
     /// Returns a container's state in lowercase, or `unreachable` if its node is down.
     #[must_use]
     pub fn container_status(&self, container: &ClusterContainer) -> &'static str {
-        let is_down =
-            |id| self.node(id).is_none_or(|node| node.status.state == crate::model::NodeState::Down);
+        let is_down = |id| self.node(id).is_none_or(|node| node.is_down());
         match container.state {
             _ if container.node.is_some_and(is_down) => "unreachable",
             ContainerState::Pending => "pending",

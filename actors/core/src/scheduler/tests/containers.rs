@@ -435,6 +435,28 @@ fn committed_resize_fails_its_check_if_another_container_took_the_capacity() {
     }
 }
 
+#[test]
+fn resize_rejects_an_assignment_that_was_planned_before_it() {
+    let mut lab = Lab::new(1);
+    assert_eq!(lab.run(memory(500)), Ok(1));
+    lab.create(memory(1000), None);
+    let step = lab.scheduler.decide(&lab.state, NOW).steps.remove(0);
+    lab.change(1, ContainerChange::Spec(Arc::new(memory(1500))));
+    let command = Command { expects: step.expects, writes: step.writes, ..Command::default() };
+    assert!(lab.state.apply(lab.state.applied() + 1, 1, command).is_err());
+}
+
+#[test]
+fn scheduler_reads_a_resize_together_with_the_version_of_its_node() {
+    let mut lab = Lab::new(1);
+    assert_eq!(lab.run(memory(500)), Ok(1));
+    let resize = ContainerChange::Spec(Arc::new(memory(1500))).to(&lab.get(1));
+    let events = apply(&mut lab.state, vec![resize]).events;
+    let of_node = events.iter().find(|event| matches!(event.object, crate::store::ObjectId::Node(_)));
+    lab.scheduler.observe(&lab.state, of_node.unwrap());
+    assert!(lab.eligible(memory(1000)).is_empty());
+}
+
 /// Returns the spec of a container of the Compose service `web`.
 fn replica(number: &str, one_off: &str, spec: ClusterContainerSpec) -> ClusterContainerSpec {
     let pairs = [("project", "app"), ("service", "web"), ("container-number", number), ("oneoff", one_off)];

@@ -52,6 +52,9 @@ impl Applying<'_> {
                 }
             }
             (ContainerChange::Spec(spec), Some(container)) => {
+                if spec.resources != container.spec.resources {
+                    self.invalidate_placements(container.node);
+                }
                 self.put_container(ClusterContainer { spec, ..container }, EventKind::SpecChanged);
             }
             (ContainerChange::Remove, Some(container)) => self.container_remove(&container),
@@ -70,6 +73,22 @@ impl Applying<'_> {
         self.touch(&mut container.meta, kind != EventKind::StatusChanged);
         self.event(ObjectId::Container(container.id), kind);
         self.state.containers.put(Arc::new(container));
+    }
+
+    /// Advances a node's spec version, so that `Expect::Placeable` rejects the assignments that the
+    /// scheduler has planned with the node's previous free capacity.
+    fn invalidate_placements(&mut self, node: Option<NodeId>) {
+        let Some(mut node) = node.and_then(|id| self.state.node(id)).cloned() else { return };
+        self.touch(&mut Arc::make_mut(&mut node).meta, true);
+        self.event(ObjectId::Node(node.id), EventKind::StatusChanged);
+        self.state.nodes.insert(node.id, node);
+    }
+
+    /// Returns whether the ID of a cluster container or of a task's container starts with `prefix`.
+    fn is_engine_id_taken(&self, prefix: &str) -> bool {
+        let mut of_tasks = self.state.tasks().filter_map(|task| task.status.container.as_ref());
+        self.state.containers_with_id_prefix(prefix).next().is_some()
+            || of_tasks.any(|container| container.container_id.starts_with(prefix))
     }
 
     fn check_container_name(&self, name: &str) -> Result<(), ApplyError> {
@@ -125,9 +144,7 @@ impl Applying<'_> {
             return Err(ApplyError::OutOfSequence(ObjectId::Container(container.id)));
         }
         // The ID comes from a worker, which must not receive the requests for another container.
-        if !is_engine_id(&engine_id)
-            || self.state.containers_with_id_prefix(&engine_id[..SHORT_ID_LEN]).next().is_some()
-        {
+        if !is_engine_id(&engine_id) || self.is_engine_id_taken(&engine_id[..SHORT_ID_LEN]) {
             return Err(ApplyError::InvalidContainerId);
         }
         for name in &container.spec.volumes {
