@@ -125,23 +125,25 @@ pub(crate) async fn update(
 ) -> Result<HttpResponse, HttpError> {
     let version = query.version("node")?;
     let spec = node_spec(decode(bytes, "Spec")?)?;
-    for _ in 1..UPDATE_ATTEMPTS_MAX {
-        match try_update(context, id, version, spec.clone()).await {
+    for _ in 0..UPDATE_ATTEMPTS_MAX {
+        let (node, expects) = check_update(context, id, version, &spec).await?;
+        match context.propose(expects, vec![Write::NodeSpec(node, spec.clone())]).await {
             // A demotion also conflicts with changes to other managers, which the client cannot
             // know about. The next attempt repeats the quorum check.
             Err(error) if error == HttpError::out_of_sequence() => {}
-            result => return result,
+            result => return result.map(|_| body::empty(StatusCode::OK)),
         }
     }
-    try_update(context, id, version, spec).await
+    Err(HttpError::out_of_sequence())
 }
 
-async fn try_update(
+/// Checks an update against the current state. Returns the node's ID and the preconditions.
+async fn check_update(
     context: &Context,
     id: &str,
     version: u64,
-    spec: NodeSpec,
-) -> Result<HttpResponse, HttpError> {
+    spec: &NodeSpec,
+) -> Result<(NodeId, Vec<Expect>), HttpError> {
     let snapshot = context.read().await?;
     let node = resolve(context, &snapshot.state, id)?;
     if node.meta.spec_version != version {
@@ -158,8 +160,7 @@ async fn try_update(
                 .map(|other| Expect::SpecVersion(ObjectId::Node(other.id), other.meta.spec_version)),
         );
     }
-    context.propose(expects, vec![Write::NodeSpec(node.id, spec)]).await?;
-    Ok(body::empty(StatusCode::OK))
+    Ok((node.id, expects))
 }
 
 fn managers(state: &State) -> impl Iterator<Item = &Arc<Node>> {

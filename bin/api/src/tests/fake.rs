@@ -45,6 +45,7 @@ struct Inner {
     state: State,
     index: u64,
     next_id: u128,
+    reads: usize,
     local: Local,
     faults: Faults,
     reconciles: bool,
@@ -79,6 +80,7 @@ impl Fake {
             state: State::default(),
             index: 0,
             next_id: 1000,
+            reads: 0,
             local,
             faults: Faults::default(),
             reconciles: true,
@@ -185,6 +187,11 @@ impl Fake {
     /// Modifies the node's local state.
     pub(super) fn local(&self, change: impl FnOnce(&mut Local)) {
         change(&mut self.inner.lock().local);
+    }
+
+    /// Returns the number of reads that would have contacted the leader.
+    pub(super) fn reads(&self) -> usize {
+        self.inner.lock().reads
     }
 
     pub(super) fn now(&self) -> State {
@@ -336,6 +343,7 @@ impl NodeApi for Fake {
     }
 
     async fn read(&self) -> Result<(State, Freshness), ApiError> {
+        self.inner.lock().reads += 1;
         let stale = self.inner.lock().faults.stale;
         let freshness = if stale { Freshness::Stale("no quorum for 3 s".into()) } else { Freshness::Fresh };
         Ok((self.state()?, freshness))

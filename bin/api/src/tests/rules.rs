@@ -383,6 +383,17 @@ async fn demotion_that_would_lose_quorum_is_rejected() {
 }
 
 #[tokio::test]
+async fn node_update_with_an_outdated_version_is_not_retried() {
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    let spec = server.call("GET", "/nodes/host1", "").await.json()["Spec"].to_string();
+    let before = fake.reads();
+    let reply = server.call("POST", "/nodes/host1/update?version=999", &spec).await;
+    assert!(reply.message().contains("out of sequence"), "{reply:?}");
+    assert_eq!(fake.reads() - before, 1);
+}
+
+#[tokio::test]
 async fn concurrent_demotions_succeed_until_one_manager_is_left() {
     let fake = Fake::manager();
     let server = Server::start(&fake, None).await;
