@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
+use crate::case_insensitive;
 use crate::error::HttpError;
 
 /// The top-level fields of a create request.
@@ -27,16 +28,13 @@ const LEGACY_FIELDS: &str = "CpuShares CpusetCpus Memory MemorySwap VolumeDriver
 pub(super) fn fold(value: &mut Value, fields: &str) -> Result<(), HttpError> {
     let Value::Object(object) = value else { return Ok(()) };
     let mut seen = BTreeSet::new();
-    for (key, value) in std::mem::take(object) {
-        if !key.is_ascii() || !seen.insert(key.to_ascii_lowercase()) {
-            let key: String = key.chars().take(64).collect();
-            return Err(HttpError::invalid(format!(
-                "invalid field {key:?}: expected an ASCII name that occurs once, regardless of case"
-            )));
-        }
-        let known = fields.split(' ').find(|field| field.eq_ignore_ascii_case(&key));
-        object.insert(known.map_or(key, str::to_owned), value);
+    if let Some(key) = object.keys().find(|key| !key.is_ascii() || !seen.insert(key.to_ascii_lowercase())) {
+        let key: String = key.chars().take(64).collect();
+        return Err(HttpError::invalid(format!(
+            "invalid field {key:?}: expected an ASCII name that occurs once, regardless of case"
+        )));
     }
+    *object = case_insensitive::fold(std::mem::take(object), &fields.split(' ').collect::<Vec<_>>());
     Ok(())
 }
 
