@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{Method, Request, StatusCode};
-use shoal_core::model::{Node, NodeId, NodeState};
+use shoal_core::model::{Node, NodeId};
 use shoal_core::store::State;
 
 use crate::body::{self, ENGINE_BYTES_MAX};
@@ -41,7 +41,7 @@ pub(crate) fn engine_of(context: &Context, node: NodeId) -> Result<EngineOf, Htt
     }
     match context.api.state()?.node(node) {
         None => Err(HttpError::unavailable(format!("node {node} is no longer in the cluster"))),
-        Some(known) if known.status.state == NodeState::Down => {
+        Some(known) if known.is_down() => {
             Err(HttpError::unavailable(format!("node {} is down", known.name())))
         }
         Some(_) => Ok(EngineOf::Node(node)),

@@ -12,7 +12,7 @@ use hyper::{Method, StatusCode};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-use shoal_core::model::{Node, NodeId, NodeState};
+use shoal_core::model::{Node, NodeId};
 use shoal_core::store::State;
 use tokio::time::Instant;
 
@@ -56,25 +56,28 @@ struct Entry {
     expires_at: Instant,
 }
 
-/// The [`Facts`] of each node's engine, and the lowest API version that was advertised in place of
-/// the local engine's.
+/// The [`Facts`] of each node's engine.
 #[derive(Default)]
-pub(crate) struct FactsCache(Mutex<BTreeMap<NodeId, Entry>>, Mutex<Option<ApiVersion>>);
+pub(crate) struct FactsCache {
+    entries: Mutex<BTreeMap<NodeId, Entry>>,
+    /// The lowest API version that was advertised in place of the local engine's.
+    lowest_advertised: Mutex<Option<ApiVersion>>,
+}
 
 impl FactsCache {
     /// Records that another engine has made this endpoint advertise `version`.
     pub(super) fn lower_to(&self, version: ApiVersion) {
-        let mut lowest = self.1.lock();
+        let mut lowest = self.lowest_advertised.lock();
         *lowest = Some(lowest.map_or(version, |lowest| lowest.min(version)));
     }
 
     /// Returns whether another engine may have made a client negotiate a version below `version`.
     pub(super) fn was_lowered_below(&self, version: ApiVersion) -> bool {
-        self.1.lock().is_some_and(|lowest| lowest < version)
+        self.lowest_advertised.lock().is_some_and(|lowest| lowest < version)
     }
 
     pub(super) fn get(&self, node: NodeId) -> Facts {
-        self.0.lock().get(&node).map(|entry| entry.facts.clone()).unwrap_or_default()
+        self.entries.lock().get(&node).map(|entry| entry.facts.clone()).unwrap_or_default()
     }
 }
 
@@ -85,7 +88,7 @@ fn engine_version(node: &Node) -> &str {
 async fn refresh(context: &Context, node: &Node) {
     let version = engine_version(node);
     let is_current = |entry: &Entry| entry.version == version && entry.expires_at > Instant::now();
-    if is_down(node) || context.engine_facts.0.lock().get(&node.id).is_some_and(is_current) {
+    if node.is_down() || context.engine_facts.entries.lock().get(&node.id).is_some_and(is_current) {
         return;
     }
     let get = async |target| parse::<Value>(call(context, node.id, Method::GET, target, LIST_TIMEOUT).await);
@@ -100,12 +103,12 @@ async fn refresh(context: &Context, node: &Node) {
         _ => (context.engine_facts.get(node.id), RETRY_DELAY),
     };
     let entry = Entry { facts, version: version.to_owned(), expires_at: Instant::now() + ttl };
-    context.engine_facts.0.lock().insert(node.id, entry);
+    context.engine_facts.entries.lock().insert(node.id, entry);
 }
 
 /// Returns whether two nodes are known to use the same engine.
 pub(super) fn shares_engine(context: &Context, a: NodeId, b: NodeId) -> bool {
-    let entries = context.engine_facts.0.lock();
+    let entries = context.engine_facts.entries.lock();
     let fingerprint = |node| entries.get(&node)?.facts.fingerprint.as_ref();
     a == b || fingerprint(a).is_some_and(|first| Some(first) == fingerprint(b))
 }
@@ -114,8 +117,11 @@ pub(super) fn is_manager(node: &Node) -> bool {
     node.manager.is_some()
 }
 
-pub(super) fn is_down(node: &Node) -> bool {
-    node.status.state == NodeState::Down
+/// Returns a manager whose engine failed to respond to a lookup. It may have the object, so a
+/// worker's claim to the name must not be accepted.
+pub(super) fn silent_manager(replies: &[(Arc<Node>, Reply)]) -> Option<&Arc<Node>> {
+    let is_silent = |reply: &Reply| !reply.as_ref().is_ok_and(|(status, _)| !status.is_server_error());
+    replies.iter().find(|(node, reply)| is_manager(node) && is_silent(reply)).map(|(node, _)| node)
 }
 
 /// One node for each engine: this manager, then the other managers, then the workers.
@@ -131,8 +137,8 @@ impl<'a> Fleet<'a> {
         let mut nodes: Vec<_> =
             state.nodes().filter(|node| engine_version(node) != "process").cloned().collect();
         join_all(nodes.iter().map(|node| refresh(context, node))).await;
-        context.engine_facts.0.lock().retain(|id, _| state.node(*id).is_some());
-        nodes.sort_by_key(|node| (Some(node.id) != own, is_down(node), !is_manager(node)));
+        context.engine_facts.entries.lock().retain(|id, _| state.node(*id).is_some());
+        nodes.sort_by_key(|node| (Some(node.id) != own, node.is_down(), !is_manager(node)));
         let mut seen = BTreeSet::new();
         nodes.retain(|node| context.engine_facts.get(node.id).fingerprint.is_none_or(|it| seen.insert(it)));
         Self { context, state: state.clone(), nodes }

@@ -17,9 +17,7 @@ use shoal_runtime_docker::BRIDGE_LABEL;
 
 use super::COMPOSE_PREFIX;
 use super::engines::{self, LIST_TIMEOUT};
-use super::fleet::{
-    self, Failures, Fleet, Object, call, is_down, is_manager, remove_respellings, string_map, text,
-};
+use super::fleet::{self, Failures, Fleet, Object, call, is_manager, remove_respellings, string_map, text};
 use super::objects::{Target, split_node};
 use super::shapes;
 use crate::body::{self, HttpResponse};
@@ -280,7 +278,7 @@ pub(super) async fn prune(context: &Context, target: &Target) -> Result<HttpResp
     let filter = PruneFilter::read(&target.query()?)?;
     let snapshot = context.read().await?;
     let mut deleted = prune::cluster_networks(context, &filter, &snapshot).await?;
-    let fleet = Fleet::of(context, &snapshot.state).await.only(|node| !is_down(node));
+    let fleet = Fleet::of(context, &snapshot.state).await.only(|node| !node.is_down());
     let results = fleet
         .nodes
         .iter()

@@ -35,6 +35,28 @@ pub(super) static NETWORK: LazyLock<Value> = LazyLock::new(|| {
     })
 });
 
+/// The response to `/system/df`. API version 1.52 has moved the lists into the `…Usage` objects.
+pub(super) static DISK_USAGE: LazyLock<Value> = LazyLock::new(|| {
+    let mount = json!({
+        "Type": "", "Name": "", "Source": "", "Destination": "", "Driver": "", "Mode": "", "RW": false,
+    });
+    let container = json!({
+        "Id": "", "Names": [""], "Image": "", "ImageID": "", "Command": "", "Created": 0, "SizeRw": 0,
+        "SizeRootFs": 0, "State": "", "Status": "", "Labels": {"*": ""}, "Mounts": [mount],
+    });
+    let cache = json!({
+        "ID": "", "Parent": "", "Parents": [""], "Type": "", "Description": "", "InUse": false,
+        "Shared": false, "Size": 0, "CreatedAt": "time", "LastUsedAt": "time", "UsageCount": 0,
+    });
+    let usage = |item: &Value| json!({"ActiveCount": 0, "TotalCount": 0, "Reclaimable": 0, "TotalSize": 0, "Items": [item]});
+    json!({
+        "LayersSize": 0, "BuilderSize": 0, "Images": [*IMAGE], "Volumes": [*VOLUME],
+        "Containers": [container], "BuildCache": [cache], "ImageUsage": usage(&IMAGE),
+        "VolumeUsage": usage(&VOLUME), "ContainerUsage": usage(&container),
+        "BuildCacheUsage": usage(&cache),
+    })
+});
+
 /// If `node` is a worker, makes `entry` match `shape`: removes fields that are not in `shape`, sets
 /// values of the wrong type to null, and caps timestamps at the current time.
 pub(super) fn conform(node: &Node, entry: &mut Object, shape: &Value) {
@@ -58,7 +80,9 @@ fn conform_value(value: &mut Value, shape: &Value) {
         (Value::String(_), Value::String(_)) | (Value::Bool(_), Value::Bool(_)) => {}
         (Value::Number(_), Value::Number(number)) if number.is_i64() => {}
         (Value::Array(_), Value::Array(items)) => {
-            items.iter_mut().for_each(|it| conform_value(it, &shape[0]))
+            items.iter_mut().for_each(|it| conform_value(it, &shape[0]));
+            // Clients dereference the items of a list without checking them.
+            items.retain(|it| !it.is_null());
         }
         (Value::Object(_), Value::Object(fields)) => conform_fields(fields, shape),
         _ => *value = Value::Null,

@@ -11,10 +11,10 @@ use shoal_core::scheduler::container_strategy;
 use shoal_core::store::State;
 
 use super::events::owner::{self, Owner};
-use super::fleet::{self, Fleet, Object, is_down, is_manager, remove_respellings, text};
+use super::fleet::{self, Fleet, Object, is_manager, text};
 use super::images::catalog::Catalog;
 use super::objects::Target;
-use super::volumes;
+use super::{shapes, volumes};
 use crate::body::{self, ENGINE_BYTES_MAX, HttpResponse};
 use crate::context::Context;
 use crate::convert::docker_names::node_state;
@@ -28,6 +28,10 @@ use crate::route::ApiVersion;
 const API_FLOOR: ApiVersion = ApiVersion::of(1, 41);
 /// Time that an engine has for measuring its disk usage.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The lists in `/system/df` that are merged by name or ID, each with the object that has the list
+/// from API version 1.52.
+const USAGE_LISTS: [(&str, &str); 3] =
+    [("Images", "ImageUsage"), ("Volumes", "VolumeUsage"), ("Containers", "ContainerUsage")];
 const COUNTS: [&str; 4] = ["Containers", "ContainersRunning", "ContainersPaused", "ContainersStopped"];
 
 /// Returns the highest API version that all engines support. `own` is this node's version.
@@ -87,7 +91,7 @@ pub(super) async fn info(context: &Context, target: &Target) -> Result<HttpRespo
         json.insert(field.into(), (counts.map(u64::from).sum::<u64>() + recorded as u64).into());
     }
     json.insert("Images".into(), images.merge(&images, &Filters::default()).len().into());
-    let hosts = state.nodes().filter(|node| !is_down(node)).filter_map(|node| node.description.as_ref());
+    let hosts = state.nodes().filter(|node| !node.is_down()).filter_map(|node| node.description.as_ref());
     let (cpus, memory) = hosts.fold((0i128, 0i128), |(cpus, memory), host| {
         (cpus + i128::from(host.resources.nano_cpus), memory + i128::from(host.resources.memory_bytes))
     });
@@ -149,7 +153,7 @@ pub(super) async fn disk_usage(context: &Context, target: &Target) -> Result<Htt
     let (mut total, mut images, mut volumes) = (Value::Null, Vec::new(), Vec::new());
     let (mut containers, mut ids, mut failures) = (Vec::new(), BTreeSet::new(), fleet::Failures::default());
     for (node, reply) in
-        fleet.only(|node| !is_down(node)).ask(Method::GET, target.as_str(), USAGE_TIMEOUT).await
+        fleet.only(|node| !node.is_down()).ask(Method::GET, target.as_str(), USAGE_TIMEOUT).await
     {
         let mut usage: Object = match fleet::parse(reply) {
             Ok(usage) => usage,
@@ -158,43 +162,54 @@ pub(super) async fn disk_usage(context: &Context, target: &Target) -> Result<Htt
                 continue;
             }
         };
-        remove_respellings(&mut usage, &["Images", "Volumes", "Containers"]);
-        let mut take = |field: &str| -> Vec<Object> {
-            usage.remove(field).and_then(|list| serde_json::from_value(list).ok()).unwrap_or_default()
-        };
-        images.push((node.clone(), take("Images")));
-        volumes.push((node.clone(), take("Volumes")));
-        for mut container in take("Containers") {
-            remove_respellings(&mut container, &["Id", "Names", "Image"]);
-            let name = container.get("Names").and_then(|names| names[0].as_str()).unwrap_or_default();
-            match owner::of(
-                context,
-                &fleet.state,
-                &node,
-                text(&container, "Id"),
-                name.trim_start_matches('/'),
-            ) {
-                Owner::Foreign => continue,
-                Owner::Record(record) => {
-                    drop(container.insert("Image".into(), record.spec.image.clone().into()))
-                }
-                Owner::Other => {}
-            }
-            containers.extend(ids.insert(text(&container, "Id").to_owned()).then_some(container));
-        }
+        shapes::conform(&node, &mut usage, &shapes::DISK_USAGE);
+        let [of_images, of_volumes, of_containers] = USAGE_LISTS.map(|names| take_list(&mut usage, names));
+        images.push((node.clone(), of_images));
+        volumes.push((node.clone(), of_volumes));
+        let genuine = of_containers.into_iter().filter_map(|it| verified(&fleet, &node, it));
+        containers.extend(genuine.filter(|it| ids.insert(text(it, "Id").to_owned())));
         add(&mut total, usage.into());
     }
     failures.check("measure the disk usage of some nodes")?;
     let catalog = Catalog::new(images);
     let volumes = volumes::merge(&fleet, volumes).into_values().map(|(_, mut volume)| {
         // Clients expect this field.
-        volume.entry("UsageData").or_insert_with(|| json!({ "Size": 0, "RefCount": 0 }));
+        if !volume.get("UsageData").is_some_and(Value::is_object) {
+            volume.insert("UsageData".into(), json!({ "Size": 0, "RefCount": 0 }));
+        }
         volume
     });
-    total["Volumes"] = volumes.collect();
-    total["Images"] = catalog.merge(&catalog, &Filters::default()).into();
-    total["Containers"] = containers.into();
+    let lists = [catalog.merge(&catalog, &Filters::default()), volumes.collect(), containers];
+    for ((field, summary), list) in USAGE_LISTS.into_iter().zip(lists) {
+        total[field] = list.into();
+        if total[summary].get("Items").is_some() {
+            total[summary]["Items"] = total[field].clone();
+        }
+    }
     Ok(body::json(StatusCode::OK, &total))
+}
+
+/// Removes a list from an engine's disk usage, from both places that can have it.
+fn take_list(usage: &mut Object, (field, summary): (&str, &str)) -> Vec<Object> {
+    let items = usage.get_mut(summary).and_then(|summary| summary.get_mut("Items")).map(Value::take);
+    let list = items.filter(Value::is_array).or_else(|| usage.remove(field));
+    list.and_then(|list| serde_json::from_value(list).ok()).unwrap_or_default()
+}
+
+/// Corrects a container that `node` reports. Returns `None` if it belongs to another node.
+fn verified(fleet: &Fleet<'_>, node: &Node, mut container: Object) -> Option<Object> {
+    let name = container.get("Names").and_then(|names| names[0].as_str()).unwrap_or_default();
+    let mut name = name.trim_start_matches('/').to_owned();
+    match owner::of(fleet.context, &fleet.state, node, text(&container, "Id"), &name) {
+        Owner::Foreign => return None,
+        Owner::Record(record) => {
+            container.insert("Image".into(), record.spec.image.clone().into());
+            name.clone_from(&record.name);
+        }
+        Owner::Other => {}
+    }
+    container.insert("Names".into(), json!([format!("/{name}")]));
+    Some(container)
 }
 
 /// Adds the numbers and appends the lists in `part` to those in `total`.
@@ -202,8 +217,8 @@ fn add(total: &mut Value, part: Value) {
     match (total, part) {
         (total @ Value::Null, part) => *total = part,
         (Value::Number(total), Value::Number(part)) => {
-            *total =
-                total.as_i64().unwrap_or_default().saturating_add(part.as_i64().unwrap_or_default()).into();
+            let part = part.as_i64().unwrap_or_default().max(0);
+            *total = total.as_i64().unwrap_or_default().saturating_add(part).into();
         }
         (Value::Array(total), Value::Array(part)) => total.extend(part),
         (Value::Object(total), Value::Object(part)) => {

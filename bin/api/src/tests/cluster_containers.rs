@@ -17,17 +17,17 @@ use shoal_core::store::ObjectId;
 use super::fake::{Fake, OWN};
 use super::harness::{Reply, Server, filters};
 
-const WORKER: NodeId = NodeId::from_u128(2);
+pub(super) const WORKER: NodeId = NodeId::from_u128(2);
 
 /// An engine that responds by method and path prefix, and otherwise with 404.
 #[derive(Clone, Default)]
-struct Engine {
+pub(super) struct Engine {
     responses: Arc<Mutex<Vec<(String, u16, Value)>>>,
     requests: Arc<Mutex<Vec<(String, Value)>>>,
 }
 
 impl Engine {
-    fn start(socket: &Path) -> Self {
+    pub(super) fn start(socket: &Path) -> Self {
         let (engine, listener) = (Self::default(), tokio::net::UnixListener::bind(socket).unwrap());
         let shared = engine.clone();
         let service = service_fn(move |request: hyper::Request<Incoming>| {
@@ -54,7 +54,7 @@ impl Engine {
         engine
     }
 
-    fn on(&self, request: &str, status: u16, json: Value) {
+    pub(super) fn on(&self, request: &str, status: u16, json: Value) {
         self.responses.lock().push((request.to_owned(), status, json));
     }
 
@@ -64,16 +64,16 @@ impl Engine {
     }
 }
 
-struct Fixture {
-    fake: Arc<Fake>,
+pub(super) struct Fixture {
+    pub(super) fake: Arc<Fake>,
     server: Server,
-    own: Engine,
-    worker: Engine,
-    dir: tempfile::TempDir,
+    pub(super) own: Engine,
+    pub(super) worker: Engine,
+    pub(super) dir: tempfile::TempDir,
 }
 
 impl Fixture {
-    async fn new() -> Self {
+    pub(super) async fn new() -> Self {
         let (fake, dir) = (Fake::native_manager(), tempfile::tempdir().unwrap());
         let sockets = ["own", "worker"].map(|name| dir.path().join(name));
         let [own, worker] = sockets.each_ref().map(|socket| Engine::start(socket));
@@ -85,22 +85,22 @@ impl Fixture {
         Self { fake, server, own, worker, dir }
     }
 
-    async fn post(&self, path: &str, body: Value) -> Reply {
+    pub(super) async fn post(&self, path: &str, body: Value) -> Reply {
         self.server.call("POST", path, &body.to_string()).await
     }
 
-    async fn get(&self, path: &str) -> Reply {
+    pub(super) async fn get(&self, path: &str) -> Reply {
         self.server.call("GET", path, "").await
     }
 
-    async fn create(&self, name: &str, body: Value) -> Arc<ClusterContainer> {
+    pub(super) async fn create(&self, name: &str, body: Value) -> Arc<ClusterContainer> {
         let reply = self.post(&format!("/containers/create?name={name}"), body).await;
         assert_eq!(reply.status, 201, "{}", reply.message());
         Arc::clone(self.fake.now().container_named(name).unwrap())
     }
 
     /// Creates a container on the worker. Returns its ID.
-    async fn on_worker(&self, name: &str) -> String {
+    pub(super) async fn on_worker(&self, name: &str) -> String {
         let labels = json!({"com.docker.compose.project": "vote"});
         let body = json!({"Image": "app", "Env": ["constraint:node==host2"], "Labels": labels});
         let id = self.create(name, body).await.engine_id.clone();
@@ -251,27 +251,6 @@ async fn container_on_unreachable_node_stays_listed_until_it_is_force_removed() 
         assert!(history.contains("removed container web"), "{history}");
     }
     assert_eq!(fixture.get("/shoal/v1/history?service=we").await.status, 404);
-}
-
-#[tokio::test]
-async fn create_warns_if_another_manager_has_a_different_image_of_that_name() {
-    let (fixture, other) = (Fixture::new().await, NodeId::from_u128(3));
-    let socket = fixture.dir.path().join("other");
-    let engine = Engine::start(&socket);
-    fixture.fake.add_node(other, "host3", Role::Manager, NodeState::Ready);
-    fixture.fake.set_engine(other, &socket);
-    let warnings = async |byte| {
-        engine.on("GET /images/app", 200, json!({"Id": Digest([byte; 32]).to_string()}));
-        fixture.post("/containers/create", json!({"Image": "app"})).await.json()["Warnings"].to_string()
-    };
-    assert_eq!(warnings(7).await, "[]");
-    // The comparison is skipped if it is slow.
-    for _ in 0..20 {
-        if warnings(8).await.contains("manager host3 has a different image") {
-            return;
-        }
-    }
-    panic!("the response should have a warning");
 }
 
 #[tokio::test]
@@ -476,5 +455,9 @@ async fn unrecorded_volume_is_never_replaced_by_another_of_its_name() {
     fixture.own.on("GET /volumes/unsure", 500, json!({}));
     assert_eq!(fixture.post("/containers/create", mounting("unsure", &[])).await.status, 503);
     assert_eq!(fixture.fake.now().cluster_volumes().count(), 0);
+    assert_eq!(fixture.post("/containers/create", mounting("new", &[])).await.status, 503);
+    assert_eq!(fixture.post("/volumes/create", json!({"Name": "new"})).await.status, 503);
+    let report = shoal_core::store::Write::NodeVolumes { node: WORKER, added: vec![], removed: vec![] };
+    fixture.fake.apply(vec![report]);
     fixture.create("third", mounting("new", &[])).await;
 }

@@ -1,6 +1,7 @@
 //! Black-box tests of the HTTP API, using real sockets and a fake node.
 
 mod allocator;
+mod cluster_claims;
 mod cluster_containers;
 mod cluster_objects;
 mod containers;

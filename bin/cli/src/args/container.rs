@@ -70,7 +70,7 @@ pub struct RunArgs {
     /// CPUs to reserve.
     #[arg(long, value_name = "CPUS", value_parser = parse::cpus)]
     pub cpus: Option<i64>,
-    /// CPU shares. A value up to the largest node's CPU count reserves that many CPUs.
+    /// CPU shares. A value up to the CPU count of a manager or two nodes reserves that many CPUs.
     #[arg(long, short, value_name = "N")]
     pub cpu_shares: Option<u32>,
     /// Publish a port: [[ADDRESS:]HOST_PORT:]PORT[/PROTOCOL] (repeatable).

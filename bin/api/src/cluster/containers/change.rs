@@ -11,7 +11,6 @@ use http_body_util::{BodyExt as _, Limited};
 use hyper::{Method, Request, Response, StatusCode};
 use serde_json::Value;
 use shoal_core::model::{ClusterContainer, ClusterContainerSpec};
-use shoal_core::scheduler::Scheduler;
 use shoal_core::store::{ApplyError, ContainerChange, ObjectId, State};
 
 use super::filter::Selection;
@@ -19,6 +18,7 @@ use super::find::Found;
 use super::{host_of, json, list, settings};
 use crate::body::{self, BoxError, HttpResponse};
 use crate::cluster::engines;
+use crate::cluster::fleet::Failures;
 use crate::context::Context;
 use crate::error::HttpError;
 use crate::handlers::{containers, forward};
@@ -104,13 +104,14 @@ pub(super) async fn update(
     let mut spec = ClusterContainerSpec::clone(&record.spec);
     spec.resources = settings::resources(&state, &mut update, &spec.resources);
     let resized = Some(spec.resources.clone()).filter(|resources| *resources != record.spec.resources);
-    let check_capacity = |state: &State| match &resized {
-        Some(resources) => {
-            Scheduler::new(state).check_resize(state, record, resources).map_err(HttpError::internal)
-        }
+    let check_capacity = async |state: &State| match &resized {
+        Some(resources) => crate::scheduler::build(state)
+            .await?
+            .check_resize(state, record, resources)
+            .map_err(HttpError::internal),
         None => Ok(()),
     };
-    check_capacity(&state)?;
+    check_capacity(&state).await?;
     if let Some(stored) = &mut spec.reschedule_request {
         let mut create = json::create_request(&stored.body.0)?;
         json::fold_at(&mut create, "/HostConfig", UPDATE_FIELDS)?;
@@ -125,7 +126,8 @@ pub(super) async fn update(
     }
     let on_engine = async {
         // Another update or an assignment may have taken the capacity before it was reserved.
-        check_capacity(&context.read().await?.state)?;
+        // Assignments that are still in flight are rejected by the store.
+        check_capacity(&context.read().await?.state).await?;
         on_engine.await
     };
     let changes = (ContainerChange::Spec(Arc::new(spec)), ContainerChange::Spec(Arc::clone(&record.spec)));
@@ -234,8 +236,9 @@ pub(super) async fn prune(call: Call) -> Result<HttpResponse, HttpError> {
     let mut removals = BTreeMap::<_, Vec<_>>::new();
     for list::Entry { found, summary, .. } in entries {
         let (context, target) = (Arc::clone(&call.context), format!("/containers/{}", found.id));
-        let of_node = removals.entry(found.node).or_default();
-        of_node.push(async move { remove(context, found, target, false).await.map(|_| summary) });
+        let node = found.node;
+        let removal = async move { (node, remove(context, found, target, false).await.map(|_| summary)) };
+        removals.entry(node).or_default().push(removal);
     }
     let (mut deleted, mut reclaimed) = (Vec::new(), 0i64);
     // Each node has its own queue, so that a slow one delays no other.
@@ -245,12 +248,19 @@ pub(super) async fn prune(call: Call) -> Result<HttpResponse, HttpError> {
     }
     let deadline = tokio::time::Instant::now() + PRUNE_TIMEOUT;
     let late = |_| HttpError::unavailable("failed to prune the containers of some nodes: timed out");
-    while let Some(result) = tokio::time::timeout_at(deadline, queues.next()).await.map_err(late)? {
-        // Like an engine, skip a container that has started or disappeared in the meantime.
-        let Ok(summary) = result else { continue };
-        reclaimed = reclaimed.saturating_add(summary.size_rw.unwrap_or(0).max(0));
-        deleted.push(summary.id);
+    let (state, mut failures) = (call.context.api.state()?, Failures::default());
+    while let Some((node, result)) = tokio::time::timeout_at(deadline, queues.next()).await.map_err(late)? {
+        match (result, node.and_then(|node| state.node(node))) {
+            (Ok(summary), _) => {
+                reclaimed = reclaimed.saturating_add(summary.size_rw.unwrap_or(0).max(0));
+                deleted.push(summary.id);
+            }
+            // Like an engine, skip a container that has started or disappeared in the meantime.
+            (Err(HttpError { status: StatusCode::NOT_FOUND | StatusCode::CONFLICT, .. }), _) | (_, None) => {}
+            (Err(error), Some(node)) => failures.add(node, error),
+        }
     }
+    failures.check("prune some containers")?;
     let deleted = Some(deleted).filter(|deleted| !deleted.is_empty());
     Ok(body::json(
         StatusCode::OK,

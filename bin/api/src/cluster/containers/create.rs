@@ -17,12 +17,12 @@ use super::draft::{Draft, no_such_image};
 use super::find::find;
 use super::{addresses, detached, node_name, sync};
 use crate::body::{self, HttpResponse};
-use crate::cluster::{engines, images};
+use crate::cluster::engines;
 use crate::context::Context;
 use crate::error::HttpError;
 use crate::handlers::{explain, forward};
 use crate::route::Call;
-use crate::{names, remote};
+use crate::{names, remote, scheduler};
 
 /// Number of generated names to try. Later attempts append a random number to the name.
 const NAME_ATTEMPTS: u32 = 5;
@@ -41,11 +41,9 @@ pub(super) async fn create(call: Call) -> Result<HttpResponse, HttpError> {
     let context = call.context;
     detached(async move {
         addresses::take_over(&context, &state, &draft.spec).await?;
-        let (image, resolved) = (draft.spec.image.clone(), draft.spec.resolved_image);
-        let conflicts = images::tags::conflicts(&context, &state, &image, resolved);
-        let (created, conflicts) = tokio::join!(place(&context, draft), conflicts);
-        let CreatedContainer { container, mut warnings } = created?;
-        warnings.extend(conflicts);
+        let (image, of_image) = (draft.spec.image.clone(), draft.warning.clone());
+        let CreatedContainer { container, mut warnings } = place(&context, draft).await?;
+        warnings.extend(of_image);
         let node = container.node.map(|node| node_name(&state, node)).unwrap_or_default();
         let access = container.spec.permissions.iter().map(|name| format!(", {name}")).collect::<String>();
         let name = &container.name;
@@ -98,7 +96,8 @@ async fn place(context: &Context, mut draft: Draft) -> Result<CreatedContainer, 
             }
             CreateError::Unplaceable(message) if draft.image_holders().is_some() => {
                 draft.assume_pulled();
-                match Scheduler::new(&state).choose_node(&state, &draft.container(context, container.name)) {
+                let mut scheduler = scheduler::build(&state).await?;
+                match scheduler.choose_node(&state, &draft.container(context, container.name)) {
                     Ok(_) => no_such_image(&draft.spec.image),
                     Err(_) => HttpError::internal(message),
                 }
@@ -156,7 +155,8 @@ pub(crate) async fn explain_request(call: Call) -> Result<HttpResponse, HttpErro
         .apply(state.applied() + 1, 0, Command { writes, ..Command::default() })
         .map_err(rejection)?;
 
-    let (mut scheduler, mut warnings) = (Scheduler::new(state), Vec::new());
+    let (mut scheduler, mut warnings) =
+        (scheduler::build(state).await?, Vec::from_iter(draft.warning.take()));
     if let Some(holders) = draft.image_holders()
         && scheduler.choose_node(state, &container).is_err()
     {
@@ -193,7 +193,8 @@ pub(crate) async fn explain_existing(context: &Context, wanted: &str) -> Result<
     let record = find(context, wanted).await?.record.ok_or_else(|| {
         HttpError::invalid(format!("container {wanted} was not created through the cluster endpoint"))
     })?;
-    let explained = explanation(&snapshot.state, &mut Scheduler::new(&snapshot.state), &record);
+    let mut scheduler = scheduler::build(&snapshot.state).await?;
+    let explained = explanation(&snapshot.state, &mut scheduler, &record);
     Ok(snapshot.mark(body::json(StatusCode::OK, &explained)))
 }
 

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use shoal_core::image::Reference;
 use shoal_core::model::limits::SERVICE_BYTES_MAX;
 use shoal_core::model::{
-    ClusterContainer, ClusterContainerSpec, ClusterVolume, ContainerId, CreateRequest, ExpressionKind,
+    ClusterContainer, ClusterContainerSpec, ClusterVolume, ContainerId, CreateRequest, ExpressionKind, Node,
     NodeId, NodeRestriction, Platform, PortConfig, ResolvedImage, Resources, RestrictionCause, Secret,
 };
 use shoal_core::store::State;
@@ -20,6 +20,7 @@ use super::find::find;
 use super::json::{self, items, text};
 use super::settings::{self, Storage};
 use crate::cluster::engines::{self, LIST_TIMEOUT};
+use crate::cluster::fleet::{is_manager, silent_manager};
 use crate::cluster::{images, networks, volumes};
 use crate::context::Context;
 use crate::error::HttpError;
@@ -45,6 +46,8 @@ pub(super) struct Draft {
     /// The volumes that the cluster does not have yet.
     pub(super) volumes: Vec<ClusterVolume>,
     pub(super) request: CreateRequest,
+    /// Set if the image may not be the one that the client expects.
+    pub(super) warning: Option<String>,
 }
 
 impl Draft {
@@ -72,14 +75,15 @@ impl Draft {
             resources: settings::resources(state, &mut body["HostConfig"], &Resources::default()),
             ..ClusterContainerSpec::default()
         };
-        let mut resolver = Resolver { context, state, spec, body, is_rescheduled: directives.reschedule };
+        let mut resolver =
+            Resolver { context, state, spec, body, is_rescheduled: directives.reschedule, warning: None };
         let exposed = resolver.image().await?;
         let ports = settings::ports(&mut resolver.body, &exposed)?;
         resolver.image_affinities().await;
         resolver.networks().await.map_err(not_a_missing_image)?;
         resolver.dependencies().await.map_err(not_a_missing_image)?;
         let volumes = resolver.storage().await?;
-        let Resolver { mut spec, body, .. } = resolver;
+        let Resolver { mut spec, body, warning, .. } = resolver;
         let request = CreateRequest {
             api_version: version.map(|version| version.to_string()).unwrap_or_default(),
             platform: query.get("platform").unwrap_or_default().to_owned(),
@@ -89,7 +93,7 @@ impl Draft {
             return Err(HttpError::too_large(SERVICE_BYTES_MAX));
         }
         spec.reschedule_request = directives.reschedule.then(|| request.clone());
-        Ok(Self { name, spec, ports, volumes, request })
+        Ok(Self { name, spec, ports, volumes, request, warning })
     }
 
     /// Returns a pending record with a new ID.
@@ -117,6 +121,7 @@ struct Resolver<'a> {
     spec: ClusterContainerSpec,
     body: Value,
     is_rescheduled: bool,
+    warning: Option<String>,
 }
 
 /// Turns a 404 into a 400, because clients respond to any 404 by pulling the image.
@@ -154,7 +159,10 @@ impl Resolver<'_> {
     /// Resolves the image. Returns its exposed ports if the request needs them.
     async fn image(&mut self) -> Result<Vec<String>, HttpError> {
         let needs_ports = settings::uses_exposed_ports(&self.body);
-        if let Some(image) = self.context.api.find_image(&self.spec.image, None).await? {
+        if let Some((image, warning)) =
+            images::newest::find(self.context, self.state, &self.spec.image).await?
+        {
+            self.warning = warning;
             self.spec.resolved_image = Some(ResolvedImage::Engine(image));
             if !needs_ports && !has_several_platforms(self.state) {
                 return Ok(Vec::new());
@@ -167,17 +175,45 @@ impl Resolver<'_> {
             self.spec.platform = (!architecture.is_empty()).then_some(Platform { os, architecture });
             return Ok(exposed_ports(&image).filter(|_| needs_ports).collect());
         }
-        let target = format!("/images/{}/json", escape(&Reference::parse(&self.spec.image).exact()));
+        self.image_on_workers(needs_ports).await
+    }
+
+    /// Restricts the container to the nodes that claim to have its image, which is never copied to
+    /// other nodes. Returns the image's exposed ports if `needs_ports` is set.
+    async fn image_on_workers(&mut self, needs_ports: bool) -> Result<Vec<String>, HttpError> {
+        let name = self.spec.image.clone();
+        let target = format!("/images/{}/json", escape(&Reference::parse(&name).exact()));
         let replies = engines::gather(self.context, self.state, Method::GET, &target, LIST_TIMEOUT).await;
-        let (mut holders, mut exposed) = (Vec::new(), BTreeSet::new());
-        for (node, reply) in replies {
-            let Ok((StatusCode::OK, bytes)) = reply else { continue };
-            let Ok(image) = remote::parse(&bytes, IMAGE_VALUES_MAX) else { continue };
-            holders.push(node.id);
-            exposed.extend(exposed_ports(&image).filter(|_| needs_ports).take(WORKER_PORTS_MAX));
+        let silent = silent_manager(&replies).filter(|_| !self.is_constrained()).cloned();
+        let parse = |(node, reply): (_, engines::Reply)| match reply {
+            Ok((StatusCode::OK, bytes)) => Some((node, remote::parse(&bytes, IMAGE_VALUES_MAX).ok()?)),
+            _ => None,
+        };
+        let mut holders: Vec<(Arc<Node>, Value)> = replies.into_iter().filter_map(parse).collect();
+        if holders.iter().any(|(node, _)| is_manager(node)) {
+            // The first lookup has missed this manager.
+            holders.retain(|(node, _)| is_manager(node));
+        } else if let Some((worker, _)) = holders.first() {
+            if let Some(manager) = silent {
+                return Err(HttpError::unavailable(format!(
+                    "failed to find image {name}: manager {} did not respond; pull the image, or accept \
+                     a worker's copy with constraint:node=={}",
+                    manager.name(),
+                    worker.id
+                )));
+            }
+            self.warning = (!self.is_constrained()).then(|| {
+                format!("image {name} exists only on workers: using an unverified copy; pull or build it")
+            });
         }
-        self.restrict(RestrictionCause::Image, holders);
-        Ok(exposed.into_iter().collect())
+        self.restrict(RestrictionCause::Image, holders.iter().map(|(node, _)| node.id));
+        let exposed = holders.iter().flat_map(|(_, image)| exposed_ports(image).take(WORKER_PORTS_MAX));
+        Ok(exposed.filter(|_| needs_ports).collect())
+    }
+
+    /// Returns whether the client has selected nodes with a hard constraint.
+    fn is_constrained(&self) -> bool {
+        self.spec.expressions.iter().any(|it| it.kind == ExpressionKind::Constraint && !it.is_soft)
     }
 
     async fn image_affinities(&mut self) {
@@ -280,15 +316,13 @@ impl Resolver<'_> {
         let storage = Storage::of(&self.body["HostConfig"])?;
         check_count(storage.volumes.len(), "volumes")?;
         self.spec.has_writable_mount = storage.is_writable;
-        let is_constrained =
-            self.spec.expressions.iter().any(|it| it.kind == ExpressionKind::Constraint && !it.is_soft);
-        if let Some(path) = storage.host_path.filter(|_| !is_constrained) {
+        if let Some(path) = storage.host_path.filter(|_| !self.is_constrained()) {
             self.restrict(RestrictionCause::BindMount(path), self.context.api.local().node_id);
         }
         let (recorded, unknown): (Vec<_>, Vec<_>) =
             storage.volumes.into_values().partition(|it| self.state.cluster_volume(&it.name).is_some());
         self.spec.volumes.extend(recorded.into_iter().map(|volume| volume.name));
-        // What nodes claim about their images and volumes is not the client's choice.
+        // Image and volume restrictions come from the nodes' reports, not from the client.
         let is_chosen = |cause: &_| !matches!(cause, RestrictionCause::Image | RestrictionCause::Volume(_));
         let selects_node = self.spec.expressions.iter().any(|it| !it.is_soft)
             || !self.spec.dependencies.is_empty()

@@ -12,6 +12,7 @@ use shoal_core::store::{ObjectId, State};
 
 use super::settings::is_name;
 use crate::cluster::engines::{self, LIST_TIMEOUT, Reply};
+use crate::cluster::fleet::{is_manager, silent_manager};
 use crate::context::Context;
 use crate::error::HttpError;
 use crate::handlers::forward::{self, Target};
@@ -117,6 +118,16 @@ pub(super) async fn find(context: &Context, wanted: &str) -> Result<Found, HttpE
         let replies = engines::gather(context, &state, Method::GET, &target, LIST_TIMEOUT).await;
         let others = replies.iter().filter_map(|(node, reply)| unmanaged(&state, node.id, name, reply));
         matches.extend(others.filter(|found| !is_prefix || found.name == name));
+        let is_on_worker =
+            |found: &Found| replies.iter().any(|(node, _)| Some(node.id) == found.node && !is_manager(node));
+        if let Some(manager) = silent_manager(&replies)
+            && matches.iter().any(|found| found.name == name && is_on_worker(found))
+        {
+            return Err(HttpError::unavailable(format!(
+                "failed to find container {name}: manager {} did not respond; use NODE/{name} or the ID",
+                manager.name()
+            )));
+        }
     }
     if matches.len() > 1 {
         return Err(HttpError::conflict(format!(

@@ -88,7 +88,9 @@ async fn container(
             return detached(change::remove(Arc::clone(context), found, target, query.flag("force"))).await;
         }
         ("POST", ["rename"]) => return detached(change::rename(Arc::clone(context), found, request)).await,
-        ("POST", ["update"]) => return detached(change::update(Arc::clone(context), found, request)).await,
+        ("POST", ["update"]) => {
+            return detached(Box::pin(change::update(Arc::clone(context), found, request))).await;
+        }
         ("POST", ["exec"]) => {
             let (parts, incoming) = request.into_parts();
             let exec = json::object(&body::read(incoming).await?, "Privileged")?;

@@ -6,11 +6,12 @@ use std::net::IpAddr;
 use serde_json::{Map, Value, json};
 use shoal_core::containers::Directives;
 use shoal_core::model::limits::{LABELS_BYTES_MAX, PORTS_MAX};
-use shoal_core::model::{ClusterVolume, NotAllowed, PortConfig, PortMode, Protocol, Resources};
+use shoal_core::model::{ClusterVolume, Device, Gpus, HostAccess, PortConfig, PortMode, Protocol, Resources};
 use shoal_core::store::State;
 
 use super::json::{is_set, items, strings, text};
 use super::view::is_system_label;
+use crate::cluster::fleet::is_manager;
 use crate::error::HttpError;
 
 /// Maximum length of a container or volume name.
@@ -60,27 +61,39 @@ pub(super) fn directives(request: &mut Value) -> Result<(Directives, BTreeMap<St
 /// 403 if the cluster does not grant one of them.
 pub(super) fn permissions(state: &State, host: &Value) -> Result<Vec<String>, HttpError> {
     let has_items = |field: &str| items(&host[field]).next().is_some();
-    let requested = [
-        ("privileged", is_set(&host["Privileged"])),
-        ("devices", has_items("Devices") || has_items("DeviceCgroupRules")),
-        ("gpus", has_items("DeviceRequests")),
-        ("ipc", host["IpcMode"] == "host"),
-        ("pid", host["PidMode"] == "host"),
-    ];
-    let grant = |(name, _): (&'static str, bool)| {
-        let granted = state.permissions().allows(name).then(|| name.to_owned());
-        granted.ok_or_else(|| HttpError::forbidden(NotAllowed(name).to_string()))
+    // Permissions depend only on the kinds of access, so the devices and GPUs are not parsed.
+    let has_devices = has_items("Devices") || has_items("DeviceCgroupRules");
+    let access = HostAccess {
+        privileged: is_set(&host["Privileged"]),
+        devices: has_devices.then(Device::default).into_iter().collect(),
+        gpus: has_items("DeviceRequests").then_some(Gpus::All),
+        host_ipc: host["IpcMode"] == "host",
+        host_pid: host["PidMode"] == "host",
+        ..HostAccess::default()
     };
-    requested.into_iter().filter(|(_, is_requested)| *is_requested).map(grant).collect()
+    let granted =
+        state.permissions().grant(&access).map_err(|error| HttpError::forbidden(error.to_string()))?;
+    Ok(granted.into_iter().map(str::to_owned).collect())
+}
+
+/// Returns the largest number of cores that a manager or at least two nodes have. The count of a
+/// single worker is not trusted, because it would change the meaning of requests for other nodes.
+fn cores_max(state: &State) -> u64 {
+    let (mut largest, mut confirmed) = (0, 0);
+    for node in state.nodes() {
+        let cpus = node.description.as_ref().map_or(0, |it| it.resources.nano_cpus);
+        confirmed = confirmed.max(if is_manager(node) { cpus } else { cpus.min(largest) });
+        largest = largest.max(cpus);
+    }
+    confirmed / NANOS_PER_CORE
 }
 
 /// Returns `current`, updated with the CPU and memory settings in `host`. A `CpuShares` value up to
-/// the largest node's CPU count is read as a number of cores to reserve. In that case it is
-/// replaced in `host` with the equivalent CPU weight.
+/// [`cores_max`] is read as a number of cores to reserve. In that case it is replaced in `host` with
+/// the equivalent CPU weight.
 pub(super) fn resources(state: &State, host: &mut Value, current: &Resources) -> Resources {
     let amount = |field: &str| host[field].as_u64().filter(|amount| *amount > 0);
-    let largest = state.nodes().filter_map(|node| Some(node.description.as_ref()?.resources.nano_cpus)).max();
-    let cores = amount("CpuShares").filter(|cores| *cores <= largest.unwrap_or(0) / NANOS_PER_CORE);
+    let cores = amount("CpuShares").filter(|cores| *cores <= cores_max(state));
     let nano_cpus = amount("NanoCpus").max(cores.map(|cores| cores * NANOS_PER_CORE));
     let resources = Resources {
         nano_cpus: nano_cpus.unwrap_or(current.nano_cpus),

@@ -4,6 +4,7 @@
 //! that name or ID. It is copied to a manager only if the client explicitly selects that worker.
 
 pub(super) mod catalog;
+pub(super) mod newest;
 pub(super) mod removal;
 pub(super) mod tags;
 
@@ -20,7 +21,7 @@ use shoal_core::store::State;
 
 use self::catalog::Catalog;
 pub(super) use self::tags::adopt;
-use super::engines;
+use super::engines::{self, LIST_TIMEOUT, Reply};
 use super::fleet::{self, Fleet, is_manager};
 use super::objects::Target;
 use crate::body::{self, HttpResponse};
@@ -52,22 +53,30 @@ fn is_id_of(name: &str, id: Digest) -> bool {
 
 /// Returns the engines that have an image, with its ID on each.
 async fn copies(fleet: &Fleet<'_>, name: &str) -> Vec<(Arc<Node>, Digest)> {
-    let found = fleet.get::<Inspected>(&inspect_path(name)).await.into_iter();
-    let found = found.filter_map(|(node, image)| Some((node, image.id.parse().ok()?)));
+    holding(name, fleet.ask(Method::GET, &inspect_path(name), LIST_TIMEOUT).await)
+}
+
+/// Reads the engines' responses to an inspection of `name`.
+fn holding(name: &str, replies: Vec<(Arc<Node>, Reply)>) -> Vec<(Arc<Node>, Digest)> {
+    let id = |reply| fleet::parse::<Inspected>(reply).ok()?.id.parse().ok();
+    let found = replies.into_iter().filter_map(|(node, reply)| Some((node, id(reply)?)));
     let is_id = Reference::parse(name).is_id();
     found.filter(|(node, id)| is_manager(node) || !is_id || is_id_of(name, *id)).collect()
 }
 
-/// Returns the most trusted engine that has an image.
+/// Returns the most trusted engine that has an image. Workers are asked only if every manager has
+/// responded that it does not have the image.
 async fn source(fleet: &Fleet<'_>, name: &str) -> Option<(Arc<Node>, Digest)> {
-    let own = fleet.context.api.local().node_id;
-    for rank in 0..3 {
-        let group = fleet.only(|node| u8::from(Some(node.id) != own) + u8::from(!is_manager(node)) == rank);
-        if let Some(found) = copies(&group, name).await.into_iter().next() {
+    let (own, mut is_certain) = (fleet.context.api.local().node_id, true);
+    for is_own in [true, false] {
+        let managers = fleet.only(|node| is_manager(node) && (Some(node.id) == own) == is_own);
+        let replies = managers.ask(Method::GET, &inspect_path(name), LIST_TIMEOUT).await;
+        is_certain &= fleet::silent_manager(&replies).is_none();
+        if let Some(found) = holding(name, replies).into_iter().next() {
             return Some(found);
         }
     }
-    None
+    copies(&fleet.only(|node| is_certain && !is_manager(node)), name).await.into_iter().next()
 }
 
 /// Returns the nodes that have an image whose ID, name or repository matches `expression`.
@@ -204,7 +213,7 @@ pub(super) async fn tag(
             fleet.only(|node| !is_manager(node)).ask(Method::POST, target.as_str(), tags::TIMEOUT).await
         {
             match fleet::success(reply) {
-                Err(error) if error.status != StatusCode::NOT_FOUND && !fleet::is_down(&node) => {
+                Err(error) if error.status != StatusCode::NOT_FOUND && !node.is_down() => {
                     failures.add(&node, error);
                 }
                 _ => {}

@@ -14,7 +14,7 @@ use super::tags::TIMEOUT;
 use super::{is_id_of, source};
 use crate::body::{self, HttpResponse};
 use crate::cluster::engines::PRUNE_TIMEOUT;
-use crate::cluster::fleet::{self, Failures, Fleet, Object, call, is_down, is_manager, string_map, text};
+use crate::cluster::fleet::{self, Failures, Fleet, Object, call, is_manager, string_map, text};
 use crate::cluster::objects::Target;
 use crate::context::Context;
 use crate::error::HttpError;
@@ -82,7 +82,7 @@ pub(in crate::cluster) async fn remove(
     target: &Target,
 ) -> Result<HttpResponse, HttpError> {
     let (fleet, force) =
-        (Fleet::current(context).await?.only(|node| !is_down(node)), target.query()?.flag("force"));
+        (Fleet::current(context).await?.only(|node| !node.is_down()), target.query()?.flag("force"));
     let query = target.0.query().unwrap_or_default();
     let Some((first, id)) = source(&fleet, name).await else {
         let mut failures = Failures::default();
@@ -139,7 +139,7 @@ pub(in crate::cluster) async fn prune(context: &Context, target: &Target) -> Res
     if let Some(value) = filters.values("dangling").find(|it| !matches!(*it, "true" | "1" | "false" | "0")) {
         return Err(HttpError::invalid(format!("invalid filter 'dangling={value}': expected true or false")));
     }
-    let fleet = Fleet::of(context, &context.read().await?.state).await.only(|node| !is_down(node));
+    let fleet = Fleet::of(context, &context.read().await?.state).await.only(|node| !node.is_down());
     let results = fleet.nodes.iter().map(|node| {
         tokio::time::timeout(PRUNE_TIMEOUT, prune_engine(&fleet, node.id, target, &filters, &filter))
     });

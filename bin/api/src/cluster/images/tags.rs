@@ -15,13 +15,12 @@ use http_body_util::BodyExt as _;
 use hyper::header::CONTENT_LENGTH;
 use hyper::{Method, StatusCode};
 use shoal_core::image::{ImageArchive, ImageOffer, Reference, TransferLimits};
-use shoal_core::model::{Digest, NodeId, ResolvedImage, SHORT_ID_LEN};
-use shoal_core::store::State;
+use shoal_core::model::{Digest, NodeId, SHORT_ID_LEN};
 use shoal_core::task::BoxFuture;
 use shoal_runtime_docker::DockerController;
 
 use super::catalog::{self, Catalog, Image};
-use super::{Inspected, copies, inspect_path};
+use super::{copies, inspect_path};
 use crate::body::HttpResponse;
 use crate::cluster::engines;
 use crate::cluster::fleet::{self, Fleet, call, is_manager, shares_engine};
@@ -32,8 +31,6 @@ use crate::query::escape;
 
 /// Timeout for inspecting, tagging or removing an image.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for which a create waits to learn what its image name means on the other managers.
-const CONFLICT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Repository for an image that has lost its name but is still needed. Without a tag, the engine
 /// would delete it.
 const SUPERSEDED: &str = "shoal-superseded";
@@ -74,37 +71,6 @@ pub(super) async fn supersede(fleet: &Fleet<'_>, holder: NodeId, names: &[String
             }
         }
     }
-}
-
-/// Returns a warning for each manager on which `name` is not the `resolved` image, as happens when
-/// a manager was unreachable while the name moved. Which tag is newer is unknown, because the
-/// classic image store does not set `LastTagTime` for a pull or load.
-pub(in crate::cluster) async fn conflicts(
-    context: &Context,
-    state: &State,
-    name: &str,
-    resolved: Option<ResolvedImage>,
-) -> Vec<String> {
-    let reference = Reference::parse(name);
-    let Some(ResolvedImage::Engine(image)) = resolved else { return Vec::new() };
-    if reference.is_id() || name.contains('@') {
-        return Vec::new();
-    }
-    let target = inspect_path(&reference.exact());
-    let others: Vec<_> =
-        state.nodes().filter(|node| is_manager(node) && node.id != image.node).cloned().collect();
-    let replies = engines::gather_from(context, state, others, Method::GET, &target, CONFLICT_TIMEOUT).await;
-    let mut warnings = Vec::new();
-    for (node, reply) in replies {
-        if fleet::parse::<Inspected>(reply).is_ok_and(|other| other.id != image.id.to_string()) {
-            warnings.push(format!(
-                "image {name} may be outdated: manager {} has a different image of that name; build or \
-                 pull it again",
-                node.name()
-            ));
-        }
-    }
-    warnings
 }
 
 async fn untag(fleet: &Fleet<'_>, node: NodeId, name: &str) -> Result<(), HttpError> {

@@ -1,12 +1,12 @@
 //! `/volumes` on the cluster endpoint: the recorded volumes, merged with those of the engines.
 
+mod lookup;
 pub(super) mod removal;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use axum::extract::Request;
-use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -15,6 +15,8 @@ use shoal_core::model::{ClusterVolume, Node, NodeId, is_engine_id};
 use shoal_core::storage;
 use shoal_core::store::{State, Write};
 
+pub(super) use self::lookup::holders;
+use self::lookup::{copies, find};
 use super::containers::settings::{NAME_BYTES_MAX, is_name};
 use super::engines::{self, LIST_TIMEOUT};
 use super::fleet::{
@@ -188,106 +190,6 @@ pub(super) async fn list(context: &Context, target: &Target) -> Result<HttpRespo
     Ok(snapshot.mark(body::json(StatusCode::OK, &json!({ "Volumes": volumes, "Warnings": warnings }))))
 }
 
-/// An engine's description of a volume, or the reason why there is none.
-type Described = (Arc<Node>, Result<Object, HttpError>);
-
-async fn describe(fleet: &Fleet<'_>, name: &str) -> Vec<Described> {
-    let replies = fleet.ask(Method::GET, &path(name), LIST_TIMEOUT).await;
-    replies.into_iter().map(|(node, reply)| (node, fleet::parse(reply))).collect()
-}
-
-fn is_silent((_, live): &Described) -> bool {
-    live.as_ref().is_err_and(|error| error.status != StatusCode::NOT_FOUND)
-}
-
-/// An engine that does not respond has the volume if its node has reported it before.
-fn has_volume(state: &State, name: &str, described: &Described) -> bool {
-    let was_reported = state.volume(name).is_some_and(|volume| volume.copies.contains_key(&described.0.id));
-    described.1.as_ref().is_ok_and(|live| text(live, "Name") == name) || is_silent(described) && was_reported
-}
-
-/// Returns the engines that have a volume.
-async fn copies(fleet: &Fleet<'_>, name: &str) -> Vec<Described> {
-    describe(fleet, name).await.into_iter().filter(|it| has_volume(&fleet.state, name, it)).collect()
-}
-
-/// Returns the nodes where a container can mount the unrecorded volume `name`, including those that
-/// are unreachable. Local volumes of one name have different data, so only the most trusted engine
-/// counts, unless the request `selects_node` in another way.
-///
-/// # Errors
-/// 409 if several engines rank equally, 503 if an engine that is likely to have the volume does not
-/// respond. A new, empty volume would hide it.
-pub(super) async fn holders(
-    context: &Context,
-    state: &State,
-    name: &str,
-    selects_node: bool,
-) -> Result<BTreeSet<NodeId>, HttpError> {
-    let (fleet, own) = (Fleet::of(context, state).await, context.api.local().node_id);
-    let mut replies = describe(&fleet, name).await;
-    if let Some((node, live)) = replies.iter_mut().find(|it| Some(it.0.id) == own && is_silent(it)) {
-        *live = fleet::parse(engines::fetch(context, node.id, Method::GET, &path(name), Bytes::new()).await);
-    }
-    let (mut found, others): (Vec<_>, Vec<_>) =
-        replies.into_iter().partition(|it| has_volume(state, name, it));
-    // A generated name always refers to a volume that exists on exactly one engine.
-    let is_generated = is_engine_id(name);
-    let is_likely = |node: &Node| Some(node.id) == own || is_generated && found.is_empty();
-    if let Some((node, _)) = others.iter().find(|it| is_silent(it) && is_likely(&it.0)) {
-        return Err(HttpError::unavailable(format!(
-            "failed to find volume {name}: node {} did not respond; try again, or run `docker volume \
-             create {name}` for an empty one",
-            node.name()
-        )));
-    }
-    let is_shared = |(_, live): &Described| {
-        live.as_ref().is_ok_and(|live| {
-            let (driver, options) = (text(live, "Driver").to_owned(), string_map(live, "Options"));
-            !ClusterVolume { driver, options, ..ClusterVolume::default() }.is_local()
-        })
-    };
-    if (is_generated || !selects_node) && !found.iter().all(is_shared) {
-        let rank = |(node, _): &Described| (Some(node.id) != own, !is_manager(node));
-        let best = found.iter().map(rank).min();
-        found.retain(|it| Some(rank(it)) == best);
-        if let [(first, _), _, ..] = &found[..] {
-            return Err(HttpError::conflict(format!(
-                "{} nodes have different volumes named {name}: remove all but one, or select a node, \
-                 as in constraint:node=={}",
-                found.len(),
-                first.name()
-            )));
-        }
-    }
-    Ok(found.iter().flat_map(|(node, _)| fleet.users_of(node.id)).map(|node| node.id).collect())
-}
-
-/// Describes the volume that a name refers to.
-///
-/// # Errors
-/// 503 if only unreachable nodes have it.
-async fn find(fleet: &Fleet<'_>, name: &str) -> Result<Option<Object>, HttpError> {
-    let asked = match fleet.state.cluster_volume(name) {
-        Some(record) if !record.is_created => return Ok(Some(record_json(record, None))),
-        Some(record) => {
-            fleet.only(|node| record.node.is_none_or(|it| shares_engine(fleet.context, it, node.id)))
-        }
-        None => fleet.only(|_| true),
-    };
-    let (mut lists, mut failures) = (Vec::new(), fleet::Failures::default());
-    for (node, live) in copies(&asked, name).await {
-        match live {
-            Ok(live) => lists.push((node, vec![live])),
-            Err(error) => failures.add(&node, error),
-        }
-    }
-    match merge(fleet, lists).remove(name) {
-        Some((_, json)) => Ok(Some(json)),
-        None => failures.check(&format!("inspect volume {name}")).map(|()| None),
-    }
-}
-
 /// `GET /volumes/{name}`
 pub(super) async fn inspect(context: &Context, wanted: &str) -> Result<HttpResponse, HttpError> {
     let snapshot = context.read().await?;
@@ -383,6 +285,8 @@ pub(super) async fn create(context: &Context, request: Request) -> Result<HttpRe
             )));
         }
         return Ok(body::json(StatusCode::CREATED, &existing));
+    } else if !name.is_empty() && !is_engine_id(name) {
+        lookup::existing(&fleet, name).await?;
     }
     let name = volume.name.clone();
     context.propose(Vec::new(), vec![Write::ClusterVolumeCreate(Box::new(volume))]).await?;

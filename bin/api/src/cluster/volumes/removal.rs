@@ -14,7 +14,7 @@ use shoal_core::store::Write;
 use super::{ANONYMOUS_LABEL, LOCAL, List, copies, is_copy_of, missing, path, record_json, used_names};
 use crate::body::{self, HttpResponse};
 use crate::cluster::engines::PRUNE_TIMEOUT;
-use crate::cluster::fleet::{self, Failures, Fleet, Object, call, is_down, shares_engine, string_map, text};
+use crate::cluster::fleet::{self, Failures, Fleet, Object, call, shares_engine, string_map, text};
 use crate::cluster::objects::{Target, split_node};
 use crate::context::Context;
 use crate::error::HttpError;
@@ -171,7 +171,7 @@ pub(in crate::cluster) async fn prune(context: &Context, target: &Target) -> Res
     let is_old_client = target.version().is_some_and(|version| version < ANONYMOUS_ONLY_SINCE)
         && !context.engine_facts.was_lowered_below(ANONYMOUS_ONLY_SINCE);
     let includes_named = is_old_client || filters.values("all").any(|value| matches!(value, "true" | "1"));
-    let fleet = Fleet::of(context, &context.read().await?.state).await.only(|node| !is_down(node));
+    let fleet = Fleet::of(context, &context.read().await?.state).await.only(|node| !node.is_down());
     let selection =
         Selection { filter: PruneFilter::new(filters)?, includes_named, used: used_names(&fleet.state) };
     let results = fleet
