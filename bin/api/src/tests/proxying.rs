@@ -138,6 +138,41 @@ async fn request_body_is_streamed() {
     read_until(&mut client, "ok").await;
 }
 
+/// Starts an exec whose engine sends output together with its response. Returns the client's
+/// connection, positioned after the response headers.
+async fn start_exec(server: &Server, engine: &mut MockEngine, agent: &str) -> UnixStream {
+    let mut client = server.connect().await;
+    let request = format!(
+        "POST /exec/x/start HTTP/1.1\r\nHost: d\r\nUser-Agent: {agent}\r\nConnection: Upgrade\r\n\
+         Upgrade: tcp\r\n\r\n"
+    );
+    client.write_all(request.as_bytes()).await.unwrap();
+    engine.respond("HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\noutput").await;
+    read_until(&mut client, "\r\n\r\n").await;
+    client
+}
+
+#[tokio::test]
+async fn hijacked_output_is_delayed_only_for_python_clients() {
+    let mut engine = MockEngine::start();
+    let server = Server::start(&Fake::inactive(), Some(&engine.socket())).await;
+    for agent in ["docker-sdk-python/7.1.0", "docker-compose/1.29.2 docker-py/5.0.3 Linux/6.1"] {
+        // A paused clock does not advance by itself while a blocking task runs. The task's timeout
+        // ends a test that would otherwise hang.
+        let (_release, released) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || released.recv_timeout(Duration::from_secs(60)));
+        tokio::time::pause();
+        let mut python = start_exec(&server, &mut engine, agent).await;
+        // A later client receives its output first, without any time passing.
+        let mut other = start_exec(&server, &mut engine, "Docker-Client/28.5.2 (linux)").await;
+        read_until(&mut other, "output").await;
+        let early = python.try_read(&mut [0; 16]).map_err(|error| error.kind());
+        assert_eq!(early, Err(std::io::ErrorKind::WouldBlock), "{agent}");
+        tokio::time::resume();
+        assert_eq!(read_until(&mut python, "output").await, "output");
+    }
+}
+
 #[tokio::test]
 async fn hijacked_connection_forwards_bytes_and_half_close() {
     let mut engine = MockEngine::start();
