@@ -1,19 +1,27 @@
 //! The Docker CLI on one manager and three workers.
 
 use anyhow::{Result, ensure};
-use shoal_tests::cluster::{Cluster, Peer};
+use shoal_tests::cluster::{Cluster, Peer, Role};
 use shoal_tests::lab::Lab;
 
-use super::{Client, await_empty, ensure_contains, ensure_on, eventually, host_memory, placed};
+use super::{Client, await_empty, ensure_contains, ensure_on, eventually, host_memory, placed, tls};
 
 pub(super) fn run(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let cluster = Cluster::form(lab, peer, 1, 3)?;
+    tls::start_node(lab.host_mut(1))?;
+    let mut cluster = Cluster::new(lab, peer);
+    cluster.init(1)?;
+    for host in 2..=4 {
+        cluster.start(host)?;
+        cluster.join(host, Role::Worker, 1)?;
+    }
+    cluster.await_ready(1, 4)?;
     let (client, lab) = (Client::on(&cluster, 1), &*cluster.lab);
     let info = client.run("docker info")?;
     ["Nodes: 4", "spread", "h1", "h4"].iter().try_for_each(|text| ensure_contains(&info, text))?;
     client.prints("docker info --format '{{.MemTotal}}'", &(4 * host_memory(lab)?).to_string())?;
     containers_spread(client, lab)?;
     streams_reach_worker(client)?;
+    tls::streams_reach_worker(Client::on(&cluster, 4))?;
     image_affinity_selects_node(client, lab)?;
     built_image_reaches_worker(client)?;
     await_empty(client, lab)

@@ -4,6 +4,7 @@
 mod cli;
 mod parallel;
 mod search;
+mod tls;
 mod voting;
 
 use std::path::Path;

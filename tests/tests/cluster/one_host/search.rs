@@ -5,6 +5,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use shoal_tests::cluster::{Cluster, Peer, Role};
 use shoal_tests::lab::Lab;
+use shoal_tests::prometheus::Page;
 use shoal_tests::requirements;
 
 use super::{
@@ -13,6 +14,8 @@ use super::{
 };
 
 const REMOVE_ALL: &str = "docker rm -f $(docker ps -aq)";
+/// An address in the subnet of the application's network.
+const STATIC_ADDRESS: &str = "10.88.0.200";
 
 pub(super) fn run(lab: &mut Lab, peer: Peer) -> Result<()> {
     let compose = compose_command(&requirements::client(CURRENT_COMPOSE)?, "../app");
@@ -36,11 +39,14 @@ pub(super) fn run(lab: &mut Lab, peer: Peer) -> Result<()> {
     pinned_container_waits(&cluster, leader, &up)?;
 
     let leader = cluster.leader(1)?;
-    cluster.lab.host_mut(leader).stop_node()?;
+    allocated_ports_work_without_quorum(&mut cluster, leader)?;
     let client = Client::on(&cluster, leader % 3 + 1);
     eventually("a command to succeed without the old leader", || client.run("docker run --rm busybox true"))?;
     cluster.restart(leader)?;
     let client = Client::on(&cluster, leader % 3 + 1);
+    eventually("the other containers' removal", || {
+        client.run("docker ps -aq --filter name=port | xargs -r docker rm -f")
+    })?;
     eventually("the project's removal", || client.run(&format!("{compose} down -v")))?;
     await_empty(client, cluster.lab)
 }
@@ -100,6 +106,14 @@ fn await_searches(client: Client, lab: &Lab) -> Result<()> {
 fn container_leaves_failed_node(cluster: &Cluster, leader: usize) -> Result<()> {
     let (client, lab, failed) = (Client::on(cluster, leader), &*cluster.lab, leader % 3 + 1);
     let (_, name) = placed(lab, "search")?.swap_remove(failed - 1);
+    client.run(&format!(
+        "docker run -d --name fixed --network app_back --ip {STATIC_ADDRESS} -p 80 \
+         --label shoal.failure.delay=1s -e reschedule:on-node-failure -e constraint:node==~h{failed} \
+         busybox httpd -f -h /www"
+    ))?;
+    ensure_on(lab, "fixed", &[failed])?;
+    let port = allocated_port(client, "fixed")?;
+    await_fixed(client, &port)?;
     lab.cut(failed)?;
     eventually("the container to run on another node", || {
         let state =
@@ -109,14 +123,66 @@ fn container_leaves_failed_node(cluster: &Cluster, leader: usize) -> Result<()> 
     })?;
     await_searches(client, lab)?;
     client.prints("docker ps -aq --filter name=search | wc -l", "3")?;
+    await_fixed(client, &port)?;
 
     lab.heal(failed)?;
-    eventually("the returning node to remove its obsolete copy", || {
-        let hosts = hosts_of(lab, &name)?;
-        ensure!(hosts.len() == 1 && hosts != [failed], "copies on hosts {hosts:?}");
+    eventually("the returning node to remove its obsolete copies", || {
+        for name in [&name, "fixed"] {
+            let hosts = hosts_of(lab, name)?;
+            ensure!(hosts.len() == 1 && hosts != [failed], "copies of {name} on hosts {hosts:?}");
+        }
         Ok(())
     })?;
-    cluster.await_ready(leader, 4).map(drop)
+    cluster.await_ready(leader, 4)?;
+    // The removal of the obsolete copy must not release the address or the port.
+    await_fixed(client, &port)?;
+    client.run("docker rm -f fixed").map(drop)
+}
+
+fn allocated_port(client: Client, container: &str) -> Result<String> {
+    client.run(&format!("docker port {container} 80 | sed -n '1s/.*://p'"))
+}
+
+/// Waits until the container `fixed` responds at its static address, its name and its allocated
+/// `port`.
+fn await_fixed(client: Client, port: &str) -> Result<()> {
+    let script = format!(
+        "docker exec app-front-1 timeout 3 wget -qO- http://{STATIC_ADDRESS}/ http://fixed/
+         timeout 3 busybox wget -qO- http://10.77.0.4:{port}/"
+    );
+    eventually("the static address and the allocated port", || client.prints(&script, "hello\nhello\nhello"))
+}
+
+/// Stops the leader and a second manager, and restores the quorum without the leader.
+fn allocated_ports_work_without_quorum(cluster: &mut Cluster, leader: usize) -> Result<()> {
+    let (survivor, follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let (client, mut requests) = (Client::on(cluster, survivor), Vec::new());
+    for host in [survivor, 4] {
+        let flags = format!("--name port{host} -P --expose 80 -e constraint:node==h{host}");
+        client.run(&format!("docker run -d {flags} busybox httpd -f -h /www"))?;
+        let port = allocated_port(client, &format!("port{host}"))?;
+        requests.extend(
+            [survivor, 4].map(|at| format!("timeout 3 busybox wget -qO- http://10.77.0.{at}:{port}/")),
+        );
+    }
+    let (script, pages) = (requests.join("\n"), ["hello"; 4].join("\n"));
+    eventually("the allocated ports", || client.prints(&script, &pages))?;
+
+    cluster.kill(follower)?;
+    cluster.lab.host_mut(leader).stop_node()?;
+    // The old leader has a search container, so the nodes probe it once they route on their own.
+    for host in [survivor, 4] {
+        eventually("routing without a leader", || {
+            let metrics = Page::parse(&cluster.lab.host(host).metrics()?.text());
+            ensure!(metrics.sum("shoal_gossip_unreachable_peers") >= Some(1.0), "h{host} reaches all peers");
+            Ok(())
+        })?;
+    }
+    eventually("the ports without a quorum", || Client::on(cluster, survivor).prints(&script, &pages))?;
+    cluster.kill(4)?;
+    cluster.restart(4)?;
+    eventually("the ports after a restart", || Client::on(cluster, survivor).prints(&script, &pages))?;
+    cluster.restart(follower)
 }
 
 fn pinned_container_waits(cluster: &Cluster, manager: usize, up: &str) -> Result<()> {

@@ -21,3 +21,5 @@ services:
 networks:
   back:
     driver: overlay
+    ipam:
+      config: [{subnet: 10.88.0.0/24}]
