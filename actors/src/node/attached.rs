@@ -141,11 +141,12 @@ impl Member {
     pub(super) async fn release_attachment(&self, id: AttachmentId) {
         self.attached.held().remove(&id);
         self.attached.resolvers.push(id, None);
-        if let Some(plain) = self.attached.controller.standalone() {
-            plain.release_attachment(id).await;
-        }
+        // Detach first. The overlay reports an error if the bridge of an attachment disappears.
         if let Some(mesh) = &self.mesh {
             mesh.detach(id.as_task());
+        }
+        if let Some(plain) = self.attached.controller.standalone() {
+            plain.release_attachment(id).await;
         }
     }
 
