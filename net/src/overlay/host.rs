@@ -12,7 +12,7 @@ use shoal_core::model::BRIDGE_PREFIX;
 use super::drop_counters::RefusedPacketCounts;
 use super::generation;
 use super::nft_rules::{RULES, Rules, TABLE};
-use crate::host::rtnetlink::{FAMILIES, Route, Rtnetlink};
+use crate::host::rtnetlink::{FAMILIES, Route, Rtnetlink, Target};
 use crate::host::tools::run;
 
 /// Tracks the kernel state that this process has installed.
@@ -134,10 +134,18 @@ impl Kernel {
             let _ = kernel.delete_route(route, TABLE);
         }
         let known = std::mem::take(&mut self.routes);
+        let mut installed = wanted.clone();
         for route in wanted.difference(&known) {
-            kernel.replace_route(route, TABLE).map_err(|error| format!("{route}: {error}"))?;
+            let Err(error) = kernel.replace_route(route, TABLE) else { continue };
+            // The engine may have removed the bridge during this update, which must not fail the
+            // other networks. A later update reports the bridge if it is still needed.
+            if !matches!(&route.target, Target::Device(name) if name.starts_with(BRIDGE_PREFIX) && !is_up(name))
+            {
+                return Err(format!("{route}: {error}"));
+            }
+            installed.remove(route);
         }
-        self.routes.clone_from(wanted);
+        self.routes = installed;
         Ok(())
     }
 
@@ -234,7 +242,6 @@ mod tests {
     use nix::sched::{CloneFlags, unshare};
 
     use super::*;
-    use crate::host::rtnetlink::Target;
 
     #[test]
     fn bridge_is_up_only_once_it_accepts_routes() {
@@ -253,5 +260,24 @@ mod tests {
         run("ip", &["link", "set", "br0", "up"], "").unwrap();
         add_route().unwrap();
         assert!(is_up("br0"));
+    }
+
+    #[test]
+    fn missing_bridge_does_not_block_other_routes() {
+        if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
+            println!("skipped: missing_bridge_does_not_block_other_routes needs root ({error})");
+            return;
+        }
+        let [first, second] = [1, 2].map(|number| Route {
+            destination: format!("10.{number}.0.3/32").parse().unwrap(),
+            target: Target::Device(format!("{BRIDGE_PREFIX}{number}")),
+        });
+        let (mut kernel, wanted) = (Kernel::default(), BTreeSet::from([first.clone(), second.clone()]));
+        for (number, expected) in [(2, BTreeSet::from([second])), (1, wanted.clone())] {
+            run("ip", &["link", "add", &format!("{BRIDGE_PREFIX}{number}"), "up", "type", "bridge"], "")
+                .unwrap();
+            kernel.set_routes(&wanted, false).unwrap();
+            assert_eq!(Rtnetlink::open().unwrap().routes(first.family(), TABLE).unwrap(), expected);
+        }
     }
 }
