@@ -88,8 +88,8 @@ async fn invalid_log_parameters_are_rejected_by_name() {
         let rejected = server.call("GET", &format!("/services/web/logs?{query}"), "").await;
         assert!(rejected.status == 400 && rejected.message().contains(wanted), "{query}: {rejected:?}");
     }
-    assert_eq!(server.call("GET", "/services/db/logs?stdout=1", "").await.status, 404);
-    assert_eq!(server.call("GET", "/tasks/db/logs?stdout=1", "").await.status, 404);
+    assert_eq!(server.call("GET", "/services/missing/logs?stdout=1", "").await.status, 404);
+    assert_eq!(server.call("GET", "/tasks/missing/logs?stdout=1", "").await.status, 404);
 }
 
 #[tokio::test]
