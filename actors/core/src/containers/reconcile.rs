@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use crate::failure_policy::{COLD_START_GRACE, FailurePolicy};
 use crate::model::{
-    AuditEntry, ClusterContainer, ContainerId, ExpressionKind, Node, NodeId, NodeState, RestrictionCause,
-    Timestamp,
+    AuditEntry, ClusterContainer, ContainerId, ExpressionKind, Node, NodeId, RestrictionCause, Timestamp,
 };
 use crate::plan::{Plan, Step};
 use crate::scheduler::constraint_filter;
@@ -33,6 +32,8 @@ pub struct ContainerReconciler {
     /// The revision of each unfinished create, and when this leader first saw that revision. The
     /// timestamp in the record is not used, because it comes from another manager's clock.
     renewed: BTreeMap<ContainerId, (u64, Timestamp)>,
+    /// Whether containers that cannot leave their node are checked again periodically.
+    rechecks: bool,
 }
 
 impl ContainerReconciler {
@@ -43,7 +44,13 @@ impl ContainerReconciler {
             since,
             due: nodes.map(|node| (node, Timestamp::default())).collect(),
             renewed: BTreeMap::new(),
+            rechecks: true,
         }
+    }
+
+    /// Creates a reconciler without periodic checks, which would keep a dry run from ending.
+    pub(crate) fn for_dry_run(state: &State, since: Timestamp) -> Self {
+        Self { rechecks: false, ..Self::new(state, since) }
     }
 
     pub fn observe(&mut self, state: &State, event: &Event) {
@@ -51,14 +58,14 @@ impl ContainerReconciler {
         match event.object {
             ObjectId::Node(node) => drop(mark(node)),
             ObjectId::Cluster => {
-                for node in state.nodes().filter(|node| is_down(node)) {
+                for node in state.nodes().filter(|node| node.is_down()) {
                     mark(node.id);
                 }
             }
             ObjectId::Container(id) => {
                 for copy in state.container(id).into_iter().chain(state.obsolete_copies_of(id)) {
                     let Some(node) = copy.node else { continue };
-                    if state.node(node).is_none_or(|node| is_down(node)) || !copy.message.is_empty() {
+                    if state.node(node).is_none_or(|node| node.is_down()) || !copy.message.is_empty() {
                         mark(node);
                     }
                 }
@@ -124,10 +131,10 @@ impl ContainerReconciler {
             Some(node.status.since).filter(|at| (self.since..=now).contains(at)).unwrap_or(self.since);
         let (mut lost, mut wake_times) = (Vec::new(), Vec::new());
         for container in state.containers_of_node(node.id) {
-            let message = if !is_down(node) || !is_reschedulable(container) {
+            let message = if !node.is_down() || !is_reschedulable(container) {
                 String::new()
             } else if let Some(obstacle) = obstacle(state, container, node.id) {
-                wake_times.push(now.plus(RECHECK_INTERVAL));
+                wake_times.extend(self.rechecks.then(|| now.plus(RECHECK_INTERVAL)));
                 format!("node {name} is down: {obstacle}")
             } else if let FailurePolicy::ReplaceAfter(delay) =
                 FailurePolicy::of_container(state, container, node)
@@ -154,10 +161,6 @@ impl ContainerReconciler {
         reschedule(&lost, &format!("node {name} is down"), &still_down, plan);
         wake_times.into_iter().min()
     }
-}
-
-fn is_down(node: &Node) -> bool {
-    node.status.state == NodeState::Down
 }
 
 /// Returns whether the container has the `on-node-failure` policy and its original create request
