@@ -1,10 +1,12 @@
 //! The virtual switch that connects the hosts and injects network faults.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::Result;
 
 use super::namespace::Namespace;
+use super::wan::Wan;
 
 /// The /24 prefix of every lab. Labs are isolated, so it cannot conflict with other labs or the
 /// machine.
@@ -50,7 +52,7 @@ impl Switch {
         let moved = crate::sh::run_checked(
             std::process::Command::new("nsenter")
                 .args(["--target", &switch, "--net", "--", "ip", "link", "set", "eth0", "netns", &there]),
-            std::time::Duration::from_secs(10),
+            Duration::from_secs(10),
         );
         moved?;
         self.inside.run(&["ip", "link", "set", &port, "master", "br0", "up"])?;
@@ -68,6 +70,11 @@ impl Switch {
     pub(super) fn cable(&self, number: usize, plugged: bool) -> Result<()> {
         let state = if plugged { "up" } else { "down" };
         self.inside.run(&["ip", "link", "set", &format!("vh{number}"), state]).map(drop)
+    }
+
+    /// Moves `far` hosts behind a link with this round-trip time.
+    pub(super) fn wan(&self, far: &[usize], round_trip: Duration) -> Result<Wan> {
+        Wan::start(&self.inside, far, round_trip)
     }
 
     /// Blocks all traffic between hosts in different groups.
