@@ -6,7 +6,7 @@ use rand::Rng as _;
 use shoal_core::auth::{Caller, Claim};
 use shoal_core::catalog;
 use shoal_core::discovery::{self, Body, Mutation, RequestError};
-use shoal_core::kv::{KvWrite, Op, SessionId, SessionSpec, Verb};
+use shoal_core::kv::{Kv, KvWrite, Op, SessionId, SessionSpec, Verb};
 use shoal_core::store::{ApplyError, Command, Write};
 use shoal_raft::ProposeError;
 
@@ -15,6 +15,10 @@ use super::server::Server;
 
 /// The cost of creating or ending a session, as a number of writes to keys.
 const SESSION_OPERATIONS: usize = 8;
+/// Number of keys in a deleted tree that cost as much as one write.
+const DELETIONS_PER_WRITE: usize = 4;
+/// Keys beyond this number are not charged, so that the cost of any transaction can be paid.
+const DELETIONS_MAX: usize = 1 << 17;
 
 impl Server {
     pub(super) async fn write(
@@ -50,7 +54,9 @@ impl Server {
         let bytes = self.quotas.pace_evaluation(&caller.principal, bytes).await??;
         self.quotas.pace_response(&caller.principal, bytes).await?;
         let results = if ops.iter().any(|op| op.verb.is_write()) {
-            self.quotas.pace_write(&caller.principal, cost_of(&ops)).await?;
+            let trees = || cost_of_trees(self.state().kv(), &ops);
+            let trees = self.quotas.pace_evaluation(&caller.principal, trees).await?;
+            self.quotas.pace_write(&caller.principal, cost_of(&ops) + trees).await?;
             let write = KvWrite::Transaction { ops, owner: caller.principal.clone() };
             let _permit = self.quotas.proposal().await?;
             let command = self.command(vec![Write::Kv(write)]);
@@ -90,12 +96,12 @@ impl Server {
         let plan = || catalog::plan(&self.state(), &self.verify(claim)?, mutation);
         self.catch_up().await?;
         // Refreshing a TTL check changes nothing, so it does not count against the write rate.
-        if plan()?.is_empty() {
+        if self.quotas.pace_evaluation(&caller.principal, plan).await??.is_empty() {
             return Ok(());
         }
         self.quotas.pace_write(&caller.principal, CATALOG_WRITE_COST).await?;
         // The state may have changed during the delay.
-        let writes = plan()?;
+        let writes = self.quotas.pace_evaluation(&caller.principal, plan).await??;
         if writes.is_empty() { Ok(()) } else { self.commit(writes).await }
     }
 
@@ -119,6 +125,13 @@ fn cost_of(ops: &[Op]) -> Duration {
     write_cost(ops.len(), ops.iter().map(bytes).sum())
 }
 
+/// Returns the cost of the trees that a transaction deletes. A failed operation restores them, so a
+/// client could otherwise make every manager delete the same large tree over and over.
+fn cost_of_trees(kv: &Kv, ops: &[Op]) -> Duration {
+    let keys = ops.iter().filter(|op| op.verb == Verb::DeleteTree).flat_map(|op| kv.tree(&op.key));
+    write_cost(keys.take(DELETIONS_MAX).count() / DELETIONS_PER_WRITE, 0)
+}
+
 fn request_error(error: ProposeError) -> RequestError {
     match error {
         ProposeError::Rejected(ApplyError::Kv(error)) => error.into(),
@@ -128,5 +141,25 @@ fn request_error(error: ProposeError) -> RequestError {
         ProposeError::Overloaded(_) => RequestError::Quota(error.to_string()),
         ProposeError::NoLeader(reason) => RequestError::Unavailable(reason),
         other => RequestError::Unavailable(other.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_core::auth::Principal;
+    use shoal_core::kv::Value;
+    use shoal_core::store::State;
+
+    use super::*;
+
+    #[test]
+    fn deleted_tree_is_charged_by_its_number_of_keys() {
+        let value = Value { bytes: Default::default(), flags: 0 };
+        let ops = (0..40).map(|number| Op { key: format!("a/{number}"), verb: Verb::Set(value.clone()) });
+        let write = KvWrite::Transaction { ops: ops.collect(), owner: Principal::Administrator };
+        let mut state = State::default();
+        state.apply(1, 1, Command { writes: vec![Write::Kv(write)], ..Command::default() }).unwrap();
+        let cost = |key: &str| cost_of_trees(state.kv(), &[Op { key: key.into(), verb: Verb::DeleteTree }]);
+        assert_eq!((cost("a/"), cost("b/")), (write_cost(40 / DELETIONS_PER_WRITE, 0), Duration::ZERO));
     }
 }
