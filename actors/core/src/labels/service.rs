@@ -12,7 +12,7 @@ use super::{
 use crate::failure_policy::starts_first;
 use crate::model::{Expression, ServiceSpec};
 use crate::scheduler::Strategy;
-use crate::{catalog, mesh, storage};
+use crate::{mesh, storage};
 
 /// Typed access to the `shoal.*` labels of a service.
 ///
@@ -39,8 +39,6 @@ impl<'a> ServiceSettings<'a> {
     /// Returns an error naming a label that is unknown, invalid or incompatible with the service.
     pub fn parse(spec: &'a ServiceSpec) -> Result<Self, LabelError> {
         validate(Scope::Service, &spec.labels)?;
-        let container = &spec.task.container;
-        catalog::reject_script_checks(&container.env, &[&container.labels, &spec.labels])?;
         JobOptions::from_submitted_labels(&spec.labels)?;
         JobOptions::check_mode(spec)?;
         mesh::apply_bind_address_labels(&spec.labels, &mut spec.endpoint.ports.clone())?;

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use hyper::{HeaderMap, StatusCode};
-use shoal_core::attach;
 use shoal_core::failure_policy::start_first_warning;
 use shoal_core::image::{self, Refresh};
 use shoal_core::labels::{
@@ -17,6 +16,7 @@ use shoal_core::model::{
 use shoal_core::orchestrator::{Promote, has_latest_spec, promote};
 use shoal_core::store::{Expect, ObjectId, State, Write};
 use shoal_core::version::{Feature, is_enabled};
+use shoal_core::{attach, catalog};
 
 use super::{pick, schedules};
 use crate::body::{self, HttpResponse};
@@ -137,6 +137,7 @@ pub(crate) async fn create(
         spec.name = generate_name(context, &context.api.state()?)?;
     }
     check_dns_conflicts(&state, None, &spec)?;
+    check_script_checks(context, None, &spec).await?;
     let image_warning = images::resolve(context, None, &mut spec, Refresh::Always).await?;
     let id = context.with_rng(|rng| ServiceId::random(rng));
     let service = Service::new(id, spec);
@@ -172,6 +173,26 @@ fn check_dns_conflicts(
     after: &ServiceSpec,
 ) -> Result<(), HttpError> {
     attach::hidden(state, before, after).map_or(Ok(()), |hidden| Err(HttpError::conflict(hidden.to_string())))
+}
+
+/// Rejects Registrator's script checks while the Consul API is on. While it is off, they may be
+/// meant for a real Registrator. A service that already has one can still be scaled and updated.
+async fn check_script_checks(
+    context: &Context,
+    before: Option<&ServiceSpec>,
+    after: &ServiceSpec,
+) -> Result<(), HttpError> {
+    let check = |spec: &ServiceSpec| {
+        let container = &spec.task.container;
+        catalog::reject_script_checks(&container.env, &[&container.labels, &spec.labels])
+    };
+    if let Err(error) = check(after)
+        && before.is_none_or(|before| check(before).is_ok())
+        && catalog::is_enabled(&context.read().await?.state)
+    {
+        return Err(HttpError::invalid(error.to_string()));
+    }
+    Ok(())
 }
 
 fn references_objects(json: &types::ServiceSpec) -> bool {
@@ -261,6 +282,7 @@ pub(crate) async fn update(
     check_same_kind(&service.spec, &spec)?;
     if !rollback {
         check_constraint_conflict(&service.spec, &spec)?;
+        check_script_checks(context, Some(&service.spec), &spec).await?;
     }
     check_dns_conflicts(&snapshot.state, Some(&service.spec), &spec)?;
     // A rollback may reference a secret or config that has since been removed.

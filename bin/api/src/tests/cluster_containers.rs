@@ -16,6 +16,7 @@ use shoal_core::store::ObjectId;
 
 use super::fake::{Fake, OWN};
 use super::harness::{Reply, Server, filters};
+use super::permissions::enable_consul_api;
 
 pub(super) const WORKER: NodeId = NodeId::from_u128(2);
 
@@ -165,7 +166,6 @@ async fn invalid_create_requests_return_docker_status_codes() {
         ("web", json!({"Image": "app"}), 409, "web"),
         ("-x", json!({"Image": "app"}), 400, "Invalid container name"),
         ("", json!({"Image": "app", "Env": ["constraint:node=h"]}), 400, "\"node=h\""),
-        ("", json!({"Image": "app", "Env": ["SERVICE_CHECK_CMD=true"]}), 400, "SERVICE_CHECK_CMD"),
         ("", json!({"Image": "app", "Env": ["constraint:node==h"]}), 500, "2 nodes"),
         ("", json!({"Image": "none"}), 404, "No such image: none:latest"),
         ("", json!({"Image": "own", "Env": ["constraint:node==host1"]}), 404, "No such image"),
@@ -177,6 +177,16 @@ async fn invalid_create_requests_return_docker_status_codes() {
         assert!(reply.status == status && reply.message().contains(text), "{body}: {}", reply.json());
     }
     assert_eq!(fixture.fake.now().containers().len(), 1);
+}
+
+#[tokio::test]
+async fn script_check_is_rejected_only_while_the_consul_api_is_on() {
+    let fixture = Fixture::new().await;
+    let body = json!({"Image": "app", "Env": ["SERVICE_CHECK_CMD=true"]});
+    fixture.create("old", body.clone()).await;
+    enable_consul_api(&Server::start(&fixture.fake, None).await).await;
+    let reply = fixture.post("/containers/create", body).await;
+    assert!(reply.status == 400 && reply.message().contains("SERVICE_CHECK_CMD"), "{reply:?}");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! The cluster's `--allow` list applies to every request that writes a service.
+//! The cluster's settings, such as its `--allow` list, apply to requests that write a service.
 
 use serde_json::{Value, json};
 
@@ -15,6 +15,11 @@ async fn update(server: &Server, path: &str, query: &str, change: impl FnOnce(&m
 
 async fn allow(server: &Server, permissions: &str) {
     let reply = update(server, "/swarm", "", |spec| spec["Labels"]["shoal.allow"] = permissions.into()).await;
+    assert_eq!(reply.status, 200, "{reply:?}");
+}
+
+pub(super) async fn enable_consul_api(server: &Server) {
+    let reply = update(server, "/swarm", "", |spec| spec["Labels"]["shoal.consul-api"] = "true".into()).await;
     assert_eq!(reply.status, 200, "{reply:?}");
 }
 
@@ -64,5 +69,25 @@ async fn loopback_and_link_local_urls_require_permission() {
     allow(&server, "local-urls").await;
     for labels in &local {
         assert_eq!(create(labels).await.status, 201);
+    }
+}
+
+#[tokio::test]
+async fn new_script_check_is_rejected_only_while_the_consul_api_is_on() {
+    let server = Server::start(&Fake::manager(), None).await;
+    let create = async |name: &str, env: &[&str]| {
+        let spec = json!({ "Name": name, "TaskTemplate": { "ContainerSpec": { "Image": "i", "Env": env } } });
+        server.call("POST", "/services/create", &spec.to_string()).await
+    };
+    assert_eq!(create("old", &["SERVICE_CHECK_SCRIPT=true"]).await.status, 201);
+    enable_consul_api(&server).await;
+    let scale = |spec: &mut Value| spec["Mode"]["Replicated"]["Replicas"] = 2.into();
+    assert_eq!(update(&server, "/services/old", "", scale).await.status, 200);
+
+    assert_eq!(create("plain", &[]).await.status, 201);
+    let add = |spec: &mut Value| spec["Labels"]["SERVICE_CHECK_SCRIPT"] = "true".into();
+    let updated = update(&server, "/services/plain", "", add).await;
+    for reply in [updated, create("new", &["SERVICE_CHECK_SCRIPT=true"]).await] {
+        assert!(reply.status == 400 && reply.message().contains("SERVICE_CHECK_SCRIPT"), "{reply:?}");
     }
 }

@@ -69,7 +69,7 @@ impl Draft {
         let (directives, labels) = settings::directives(&mut body)?;
         let spec = ClusterContainerSpec {
             image,
-            service_environment: settings::service_environment(&body, &labels)?,
+            service_environment: settings::service_environment(state, &body, &labels)?,
             labels,
             expressions: directives.expressions,
             permissions: settings::permissions(state, &body["HostConfig"])?,

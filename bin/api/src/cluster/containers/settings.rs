@@ -59,13 +59,18 @@ pub(super) fn directives(request: &mut Value) -> Result<(Directives, BTreeMap<St
 /// Returns the environment entries that describe the container in the catalog.
 ///
 /// # Errors
-/// 400 if the environment or the labels define a script check, or if the entries are too large.
+/// 400 if the entries are too large, or if the environment or the labels define a script check
+/// while the Consul API is on.
 pub(super) fn service_environment(
+    state: &State,
     request: &Value,
     labels: &BTreeMap<String, String>,
 ) -> Result<Vec<String>, HttpError> {
     let env = catalog::service_environment(items(&request["Env"]).map(text));
-    catalog::reject_script_checks(&env, &[labels]).map_err(|error| HttpError::invalid(error.to_string()))?;
+    if catalog::is_enabled(state) {
+        catalog::reject_script_checks(&env, &[labels])
+            .map_err(|error| HttpError::invalid(error.to_string()))?;
+    }
     if env.iter().map(String::len).sum::<usize>() > LABELS_BYTES_MAX {
         return Err(HttpError::field(
             "Env",
