@@ -130,20 +130,51 @@ pub(crate) struct Rejected {
     calls: LogLimit,
 }
 
-/// Returns whether `kind` opens a stream rather than a single call.
+/// Returns whether `kind` opens a stream rather than a single call. The match has no wildcard, so
+/// that a new kind cannot be forgotten.
 pub(crate) const fn is_stream(kind: Kind) -> bool {
-    matches!(
-        kind,
+    match kind {
         Kind::Session
-            | Kind::Connect
-            | Kind::Packets
-            | Kind::Engine
-            | Kind::Image
-            | Kind::ImageContent
-            | Kind::ContainerCall
-            | Kind::Discovery
-            | Kind::Feed
-    )
+        | Kind::Connect
+        | Kind::Packets
+        | Kind::Engine
+        | Kind::Image
+        | Kind::ImageContent
+        | Kind::ContainerCall
+        | Kind::Discovery
+        | Kind::Feed => true,
+        Kind::Hello
+        | Kind::Join
+        | Kind::Renew
+        | Kind::Reauthenticate
+        | Kind::RaftAppend
+        | Kind::RaftVote
+        | Kind::RaftSnapshot
+        | Kind::Propose
+        | Kind::ReadIndex
+        | Kind::AddVoter
+        | Kind::RemoveVoter
+        | Kind::SessionRenew
+        | Kind::ToNode
+        | Kind::FromNode
+        | Kind::Routes
+        | Kind::Attach
+        | Kind::Stopping
+        | Kind::Input
+        | Kind::Metrics
+        | Kind::Wake
+        | Kind::ContainerRecords
+        | Kind::Gossip
+        | Kind::Probe
+        | Kind::Instance
+        | Kind::History => false,
+        // The `peer` module serves these.
+        Kind::PeerRedeem
+        | Kind::PeerAuthenticate
+        | Kind::PeerHeartbeat
+        | Kind::PeerExports
+        | Kind::PeerRequest => false,
+    }
 }
 
 pub(crate) fn identity_of(connection: &dyn Connection) -> Option<Identity> {
