@@ -276,6 +276,21 @@ fn input_from_internal(here: &LocalNetworks) -> String {
     text
 }
 
+/// Builds the input rules that limit the Consul API at a gateway to that gateway's network. The
+/// kernel accepts packets for any local address on every interface.
+fn input_to_consul(here: &LocalNetworks) -> String {
+    let mut text = String::new();
+    for (bridge, network) in here.bridges().filter(|(_, network)| here.consul_networks.contains(&network.id))
+    {
+        for gateway in network.pools.iter().map(|pool| pool.gateway) {
+            let keyword = if gateway.is_ipv4() { "ip" } else { "ip6" };
+            let to = format!("{keyword} daddr {gateway} tcp dport {CONSUL_GATEWAY_PORT}");
+            let _ = writeln!(text, "    iifname != \"{bridge}\" {to} {}", reject(DropReason::Entering));
+        }
+    }
+    text
+}
+
 fn forwarded(here: &LocalNetworks) -> String {
     let mut text = String::new();
     let mut dead = String::new();
@@ -289,7 +304,7 @@ fn forwarded(here: &LocalNetworks) -> String {
         text,
         "  chain input {{\n    type filter hook input priority -10; policy accept;\n{dead}{}  }}\n  chain forward \
          {{\n    type filter hook forward priority -10; policy accept;\n{dead}",
-        input_from_internal(here)
+        input_to_consul(here) + &input_from_internal(here)
     );
     let (crossing, foreign) = (reject(DropReason::CrossNetwork), reject(DropReason::Foreign));
     for (bridge, network) in here.bridges() {
@@ -409,6 +424,9 @@ mod tests {
             );
         }
         assert!(text(1).contains("ip daddr 10.1.0.1 tcp dport 15850 ct status dnat accept"));
+        let from_elsewhere =
+            format!("iifname != \"{}\" ip daddr 10.1.0.1 tcp dport 15850 counter", info(1).bridge());
+        assert!(text(1).contains(&from_elsewhere) && !text(2).contains(&from_elsewhere));
     }
 
     #[test]
