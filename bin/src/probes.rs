@@ -74,7 +74,11 @@ impl Target<'_> {
     async fn connect(&self, host: &str, port: u16) -> Result<TcpStream, String> {
         let mut addresses: Vec<_> = self.addresses.iter().map(|ip| SocketAddr::new(*ip, port)).collect();
         if addresses.is_empty() {
-            let resolved = lookup_host((host.trim_matches(['[', ']']), port)).await;
+            let name = host.trim_matches(['[', ']']);
+            if self.check.is_confined && name.parse::<IpAddr>().is_err() {
+                return Err(format!("failed to resolve {host}: it is not a name in the client's network"));
+            }
+            let resolved = lookup_host((name, port)).await;
             addresses.extend(resolved.map_err(|error| format!("failed to resolve {host}: {error}"))?);
         }
         let allowed = &self.check.allowed_targets;
@@ -266,6 +270,16 @@ mod tests {
             let tcp =
                 check(CheckKind::Tcp { address: format!("{host}:{port}"), interval: LONG, timeout: LONG });
             assert_eq!(probe(&tcp, &overlay).await.health, health, "{host} {overlay:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn confined_check_does_not_resolve_names_on_the_host() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        for (host, health) in [("localhost", Health::Critical), ("127.0.0.1", Health::Passing)] {
+            let tcp = CheckKind::Tcp { address: format!("{host}:{port}"), interval: LONG, timeout: LONG };
+            assert_eq!(probe(&Check { is_confined: true, ..check(tcp) }, &[]).await.health, health);
         }
     }
 

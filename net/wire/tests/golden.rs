@@ -855,6 +855,7 @@ fn catalog_command() -> Command {
         service: ServiceDefinition { id: id(), name: id(), port: 5432, meta: labels(), ..Default::default() },
         origin: Origin::Catalog,
         registered_by: None,
+        owner: None,
         overlay_addresses: Vec::new(),
         failover: vec!["dc2".into()],
         indexes: Indexes::default(),
@@ -1010,7 +1011,7 @@ fn peering() -> Vec<u8> {
         PeerWrite::Redeem { name: name(), digest: [5; 32], profile: Arc::clone(&shared) },
         PeerWrite::Remove(name()),
         PeerWrite::Add { name: name(), profile: Arc::clone(&shared), exports: None },
-        PeerWrite::Profile(shared),
+        PeerWrite::Profile { previous: shared.clone(), profile: shared },
         PeerWrite::Export { name: name(), exports },
         invite,
     ];

@@ -22,6 +22,16 @@ impl NamePattern {
         }
     }
 
+    /// Matches the name of a service or node. Names that differ only in case are the same object.
+    fn matches_ignoring_case(&self, name: &str) -> bool {
+        match self {
+            Self::Exact(exact) => name.eq_ignore_ascii_case(exact),
+            Self::Prefix(prefix) => {
+                name.get(..prefix.len()).is_some_and(|it| it.eq_ignore_ascii_case(prefix))
+            }
+        }
+    }
+
     /// Returns whether the pattern matches every name that starts with `prefix`.
     #[must_use]
     pub fn covers(&self, prefix: &str) -> bool {
@@ -75,12 +85,14 @@ impl Grants {
 
     #[must_use]
     pub fn allows_service(&self, name: &str, access: Access) -> bool {
-        self.resources(access).any(|it| matches!(it, Resource::Service(pattern) if pattern.matches(name)))
+        self.resources(access)
+            .any(|it| matches!(it, Resource::Service(pattern) if pattern.matches_ignoring_case(name)))
     }
 
     #[must_use]
     pub fn allows_node(&self, name: &str, access: Access) -> bool {
-        self.resources(access).any(|it| matches!(it, Resource::Node(pattern) if pattern.matches(name)))
+        self.resources(access)
+            .any(|it| matches!(it, Resource::Node(pattern) if pattern.matches_ignoring_case(name)))
     }
 
     #[must_use]

@@ -12,7 +12,8 @@ use super::store::Key;
 use super::validate::{META_MAX, is_meta_pair, is_name};
 use super::workload::Workload;
 use super::{
-    Catalog, CatalogNode, Check, CheckSpec, CheckStatus, Health, Instance, Origin, SERF_HEALTH, is_enabled,
+    Catalog, CatalogNode, Check, CheckSpec, CheckStatus, Health, Instance, MANAGER_SERVICE, Origin,
+    SERF_HEALTH, ServiceDefinition, is_enabled,
 };
 use crate::labels::LABEL_PREFIX;
 use crate::model::{Node, NodeId, NodeState, ServiceId, TaskId};
@@ -142,6 +143,10 @@ impl<'a> Derivation<'a> {
         self.catalog.put_node(new);
         if let Some(former) = former {
             self.copy_registrations(&previous, &former.name, &name);
+        }
+        match node.filter(|_| is_enabled(self.state)).and_then(|node| manager_instance(node, &name)) {
+            Some(instance) => self.catalog.put_instance(instance),
+            None => self.catalog.remove_instance(&name, MANAGER_SERVICE),
         }
         self.catalog.put_check(serf_health(name, is_down(self.state) == Some(true)));
     }
@@ -277,6 +282,22 @@ fn member(node: &Node, catalog: &Catalog) -> Option<CatalogNode> {
         address,
         meta: meta.take(META_MAX).map(|(key, value)| (key.clone(), value.clone())).collect(),
         ..CatalogNode::default()
+    })
+}
+
+/// Returns the instance through which clients find a manager, or `None` for a worker.
+fn manager_instance(node: &Node, name: &str) -> Option<Instance> {
+    let port = node.manager.as_ref()?.addr.parse::<SocketAddr>().ok()?.port();
+    let (id, node) = (MANAGER_SERVICE.to_owned(), name.to_owned());
+    Some(Instance {
+        node,
+        service: ServiceDefinition { name: id.clone(), id, port, ..ServiceDefinition::default() },
+        origin: Origin::Catalog,
+        registered_by: None,
+        owner: None,
+        overlay_addresses: Vec::new(),
+        failover: Vec::new(),
+        indexes: super::Indexes::default(),
     })
 }
 

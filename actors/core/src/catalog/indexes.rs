@@ -101,6 +101,17 @@ pub(super) fn differences<'a, K: Ord, V: PartialEq>(
 }
 
 impl Catalog {
+    /// Returns the nodes that `new` has changed or removed, and likewise the IDs of checks, each with
+    /// its node.
+    pub(crate) fn replaced_in<'a>(
+        &'a self,
+        new: &'a Self,
+    ) -> impl Iterator<Item = (&'a Arc<CatalogNode>, Option<&'a str>)> {
+        let nodes = differences(&self.nodes, &new.nodes).filter_map(|(_, old, _)| Some((old?, None)));
+        let checks = differences(&self.checks, &new.checks).filter_map(|(_, old, _)| old);
+        nodes.chain(checks.filter_map(|check| Some((self.node(&check.node)?, Some(check.spec.id.as_str())))))
+    }
+
     /// Returns the discovery index at which the topic last changed. It is at least 1.
     #[must_use]
     pub fn index(&self, topic: &CatalogTopic) -> u64 {

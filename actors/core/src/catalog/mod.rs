@@ -38,6 +38,8 @@ use crate::store::State;
 
 /// ID of the check that every member has. It is critical while the node is down.
 pub const SERF_HEALTH: &str = "serfHealth";
+/// Name and ID of the instance that every manager has, as Consul's servers do.
+const MANAGER_SERVICE: &str = "consul";
 /// ID of the check that exists while a node is in maintenance mode.
 pub const NODE_MAINTENANCE: &str = "_node_maintenance";
 /// Followed by an instance's ID, the ID of the check that exists while it is in maintenance mode.

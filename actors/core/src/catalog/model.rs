@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::auth::Principal;
 use crate::model::{NetworkId, NodeId, Secret, TaskId};
 
 /// The discovery indexes at which an object was created and last changed.
@@ -29,6 +30,9 @@ pub struct CatalogNode {
     pub address: String,
     pub tagged_addresses: BTreeMap<String, String>,
     pub meta: BTreeMap<String, String>,
+    /// The client that created it, and whose quota it counts against. `None` for the cluster and
+    /// administrators.
+    pub owner: Option<Principal>,
     pub indexes: Indexes,
 }
 
@@ -99,6 +103,9 @@ pub struct Instance {
     pub overlay_addresses: Vec<OverlayAddress>,
     /// Peer datacenters to use, in order, if the service has no healthy local instance.
     pub failover: Vec<String>,
+    /// The client that created it, and whose quota it counts against. `None` for the cluster and
+    /// administrators.
+    pub owner: Option<Principal>,
     pub indexes: Indexes,
 }
 
@@ -182,6 +189,12 @@ pub struct Check {
     pub allowed_targets: Vec<ipnet::IpNet>,
     /// The overlay network in which the target is resolved and probed, if any.
     pub network: Option<NetworkId>,
+    /// Whether the target's name may be resolved only in `network`. A lookup on the host would let
+    /// a container in an internal network send data to any name server.
+    pub is_confined: bool,
+    /// The client that created it, and whose quota it counts against. `None` for the cluster and
+    /// administrators.
+    pub owner: Option<Principal>,
     pub indexes: Indexes,
 }
 

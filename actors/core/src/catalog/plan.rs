@@ -15,8 +15,11 @@ use crate::store::{State, Write};
 
 /// Maximum number of instances that one container registers for itself.
 const WORKLOAD_INSTANCES_MAX: usize = 256;
-/// Maximum number of checks that a node runs for clients.
-const NODE_CHECKS_MAX: usize = 1024;
+/// Maximum number of checks that a node runs, as (total, per client).
+const NODE_CHECKS_MAX: (usize, usize) = (2048, 1024);
+/// Maximum number of instances and checks that one client has on one node. The cost of a change
+/// to a node grows with them.
+const NODE_OBJECTS_MAX: usize = 4096;
 
 type Planned = Result<(), RequestError>;
 
@@ -95,6 +98,32 @@ impl<'a> Planner<'a> {
         Ok(self.rules.require_owner(node, instance.map(Arc::as_ref))?)
     }
 
+    /// Returns the owner of the objects that the caller creates.
+    fn owner(&self) -> Option<Principal> {
+        Some(&self.rules.caller.principal).filter(|it| **it != Principal::Administrator).cloned()
+    }
+
+    /// Requires that the caller may add an instance or a check to the node.
+    fn require_room(&self, node: &CatalogNode) -> Planned {
+        let owner = self.owner();
+        let instances = self.result.instances_of_node(&node.name).map(|it| &it.owner);
+        let owners = instances.chain(self.result.checks_of_node(&node.name).map(|it| &it.owner));
+        if owner.is_some() && owners.filter(|it| **it == owner).count() >= NODE_OBJECTS_MAX {
+            return Err(too_many("instances and checks of this client on this node", NODE_OBJECTS_MAX));
+        }
+        Ok(())
+    }
+
+    /// Requires that the node may run one more check for `owner`.
+    fn require_runner(&self, node: &CatalogNode, owner: Option<&Principal>) -> Planned {
+        let running = || self.result.checks_of_node(&node.name).filter(|it| it.spec.kind.is_run_by_node());
+        let (total_max, own_max) = NODE_CHECKS_MAX;
+        if owner.is_some() && running().filter(|it| it.owner.as_ref() == owner).count() >= own_max {
+            return Err(too_many("checks on this node for this client", own_max));
+        }
+        if running().count() >= total_max { Err(too_many("checks on this node", total_max)) } else { Ok(()) }
+    }
+
     fn find_check(&self, node: &CatalogNode, id: &str) -> Result<&'a Check, CatalogError> {
         let check = self.rules.catalog.check(&node.name, id);
         check.map(Arc::as_ref).ok_or_else(|| CatalogError::UnknownCheck(id.to_owned()))
@@ -116,7 +145,8 @@ impl<'a> Planner<'a> {
         match old.filter(|_| is_kept) {
             Some(old) => self.register(old, Origin::Catalog, new),
             None => {
-                let node = CatalogNode { name: known.name.clone(), member: None, ..node.clone() };
+                let owner = old.map_or_else(|| self.owner(), |old| old.owner.clone());
+                let node = CatalogNode { name: known.name.clone(), member: None, owner, ..node.clone() };
                 self.put_node(&node)?;
                 self.register(&node, Origin::Catalog, new)
             }
@@ -196,8 +226,9 @@ impl<'a> Planner<'a> {
         let rules = &self.rules;
         rules.caller.require_service(&service.name, Access::Write)?;
         let old = rules.catalog.instance(&node.name, &service.id);
-        if let Some(old) = old {
-            rules.require_owner(node, Some(old))?;
+        match old {
+            Some(old) => rules.require_owner(node, Some(old))?,
+            None => self.require_room(node)?,
         }
         for host in service.tagged_addresses.values().map(|it| &it.address).chain([&service.address]) {
             rules.require_host(host)?;
@@ -214,6 +245,7 @@ impl<'a> Planner<'a> {
             registered_by: workload.map(|it| it.id),
             overlay_addresses: Vec::new(),
             failover: failover_of(&service.meta).transpose()?.unwrap_or_default(),
+            owner: old.map_or_else(|| self.owner(), |old| old.owner.clone()),
             indexes: Indexes::default(),
             service,
         };
@@ -232,26 +264,26 @@ impl<'a> Planner<'a> {
     fn put_check(&mut self, node: &CatalogNode, spec: CheckSpec, status: CheckStatus) -> Planned {
         self.require_owner(node, &spec.service_id)?;
         let old = self.result.check(&node.name, &spec.id);
-        if let Some(old) = old {
-            self.require_owner(node, &old.spec.service_id)?;
+        match old {
+            Some(old) => self.require_owner(node, &old.spec.service_id)?,
+            None => self.require_room(node)?,
         }
+        let owner = old.map_or_else(|| self.owner(), |old| old.owner.clone());
         if old.is_none_or(|old| old.spec.service_id != spec.service_id)
             && spec.kind != CheckKind::Maintenance
             && self.result.checks_of_instance(&node.name, &spec.service_id).count() >= CHECKS_MAX
         {
             return Err(too_many("checks of this instance or node", CHECKS_MAX));
         }
-        let running = || self.result.checks_of_node(&node.name).filter(|it| it.spec.kind.is_run_by_node());
-        if spec.kind.is_run_by_node()
-            && old.is_none_or(|old| !old.spec.kind.is_run_by_node())
-            && running().count() >= NODE_CHECKS_MAX
-        {
-            return Err(too_many("checks on this node", NODE_CHECKS_MAX));
+        if spec.kind.is_run_by_node() && old.is_none_or(|old| !old.spec.kind.is_run_by_node()) {
+            self.require_runner(node, owner.as_ref())?;
         }
         let allowed_targets = self.rules.allowed_targets(&spec.kind)?;
         let network = target_host(&spec.kind).and(self.rules.caller.network);
+        let is_confined = network.is_some() && self.rules.caller.grants.address_ranges().next().is_none();
+        let node = node.name.clone();
         let check =
-            Check { node: node.name.clone(), spec, status, allowed_targets, network, ..Check::default() };
+            Check { node, spec, status, allowed_targets, network, is_confined, owner, ..Check::default() };
         self.write(CatalogWrite::PutCheck(Box::new(check)))
     }
 

@@ -99,9 +99,13 @@ impl Reader<'_> {
     fn service(&self, name: &str) -> Vec<ServiceEntry> {
         let mut entries = self.catalog.entries(name);
         entries.retain(|entry| self.may_read_service(&entry.instance.service.name));
+        // All instances of a node share its checks, so each is copied only once.
+        let mut copies = BTreeMap::new();
         for entry in &mut entries {
             entry.instance = self.located(&entry.instance);
-            entry.checks.iter_mut().for_each(|check| *check = redacted(check));
+            for check in &mut entry.checks {
+                *check = Arc::clone(copies.entry(Arc::as_ptr(check)).or_insert_with(|| redacted(check)));
+            }
         }
         entries
     }

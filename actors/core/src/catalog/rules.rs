@@ -13,7 +13,7 @@ use ipnet::{IpNet, Ipv4Net};
 
 use super::validate::target_host;
 use super::workload::{Publication, Workload};
-use super::{Catalog, CatalogNode, CheckKind, Instance};
+use super::{Catalog, CatalogNode, CheckKind, Instance, MANAGER_SERVICE};
 use crate::auth::{Access, Caller, Denied};
 use crate::store::State;
 
@@ -114,6 +114,12 @@ impl<'a> Rules<'a> {
     /// of. A service without tasks keeps its names.
     pub(super) fn require_name(&self, instance: &Instance) -> Result<(), Denied> {
         let name = &instance.service.name;
+        // Clients send their tokens to the instances of this service.
+        if name.eq_ignore_ascii_case(MANAGER_SERVICE) {
+            return Err(Denied::Forbidden(format!(
+                "service {name:?} is managed by the cluster: choose another name"
+            )));
+        }
         if instance.registered_by.is_some() && self.workload.is_some_and(|it| it.belongs_to(name)) {
             return Ok(());
         }

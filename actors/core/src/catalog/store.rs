@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::indexes::TopicIndexes;
 use super::{CatalogNode, CatalogTopic, Check, Instance, ServiceEntry};
+use crate::auth::Principal;
 use crate::model::{NodeId, TaskId};
 
 /// The name of a node in lowercase, and the ID of an instance or check on it.
@@ -34,6 +35,8 @@ pub struct Catalog {
     pub(super) tags: OrdMap<(String, Option<String>), usize>,
     /// Size of the objects that count against the quota.
     pub(super) bytes: usize,
+    /// The part of `bytes` that each client owns.
+    pub(super) bytes_by_owner: OrdMap<Principal, usize>,
 }
 
 /// The snapshot form of a part of the catalog. Checks follow their instances.
@@ -156,6 +159,22 @@ impl Catalog {
         from.take_while(move |entry| entry.0 == id).filter_map(|entry| self.instances.get(&entry.1))
     }
 
+    fn charge(&mut self, owner: Option<&Principal>, bytes: usize) {
+        self.bytes += bytes;
+        if let Some(owner) = owner.filter(|_| bytes > 0) {
+            *self.bytes_by_owner.entry(owner.clone()).or_default() += bytes;
+        }
+    }
+
+    fn refund(&mut self, owner: Option<&Principal>, bytes: usize) {
+        self.bytes -= bytes;
+        let Some(owner) = owner else { return };
+        match self.bytes_by_owner.get_mut(owner) {
+            Some(used) if *used > bytes => *used -= bytes,
+            _ => drop(self.bytes_by_owner.remove(owner)),
+        }
+    }
+
     pub(super) fn put_node(&mut self, mut node: CatalogNode) {
         let old = self.node(&node.name);
         node.indexes = old.map(|old| old.indexes).unwrap_or_default();
@@ -169,14 +188,16 @@ impl Catalog {
         if let Some(id) = node.member {
             self.members.insert(id, name.clone());
         }
-        self.bytes += node.quota_bytes();
-        self.bytes -= self.nodes.insert(name, node).map_or(0, |old| old.quota_bytes());
+        self.charge(node.owner.as_ref(), node.quota_bytes());
+        if let Some(old) = self.nodes.insert(name, node) {
+            self.refund(old.owner.as_ref(), old.quota_bytes());
+        }
     }
 
     /// Removes a node with its instances and checks.
     pub(super) fn remove_node(&mut self, name: &str) {
         let Some(node) = self.nodes.remove(&name.to_ascii_lowercase()) else { return };
-        self.bytes -= node.quota_bytes();
+        self.refund(node.owner.as_ref(), node.quota_bytes());
         if let Some(id) = node.member {
             self.members.remove(&id);
         }
@@ -203,7 +224,7 @@ impl Catalog {
     fn insert_instance(&mut self, instance: Arc<Instance>) {
         let key = instance.key();
         self.take_instance(&key);
-        self.bytes += instance.quota_bytes();
+        self.charge(instance.owner.as_ref(), instance.quota_bytes());
         self.by_service.insert(service_key(&instance));
         self.by_workload.extend(instance.workload().map(|id| (id, key.clone())));
         for tag in tag_keys(&instance) {
@@ -214,7 +235,7 @@ impl Catalog {
 
     fn take_instance(&mut self, key: &Key) {
         let Some(instance) = self.instances.remove(key) else { return };
-        self.bytes -= instance.quota_bytes();
+        self.refund(instance.owner.as_ref(), instance.quota_bytes());
         self.by_service.remove(&service_key(&instance));
         if let Some(id) = instance.workload() {
             self.by_workload.remove(&(id, key.clone()));
@@ -262,14 +283,14 @@ impl Catalog {
 
     fn insert_check(&mut self, check: Arc<Check>) {
         self.remove_check(&check.node, &check.spec.id);
-        self.bytes += check.quota_bytes();
+        self.charge(check.owner.as_ref(), check.quota_bytes());
         self.checks_by_instance.insert((key(&check.node, &check.spec.service_id), check.spec.id.clone()));
         self.checks.insert(key(&check.node, &check.spec.id), check);
     }
 
     pub(super) fn remove_check(&mut self, node: &str, id: &str) {
         if let Some(check) = self.checks.remove(&key(node, id)) {
-            self.bytes -= check.quota_bytes();
+            self.refund(check.owner.as_ref(), check.quota_bytes());
             self.checks_by_instance.remove(&(key(node, &check.spec.service_id), id.to_owned()));
         }
     }

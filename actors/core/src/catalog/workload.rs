@@ -233,6 +233,7 @@ impl<'a> Workload<'a> {
             node: node.name.clone(),
             origin: Origin::Managed(self.id),
             registered_by: None,
+            owner: None,
             overlay_addresses: self.networks.iter().filter_map(overlay).collect(),
             failover: failover.or_else(|| failover_of(&service.meta)?.ok()).unwrap_or_default(),
             indexes: Indexes::default(),

@@ -7,11 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use super::validate::OUTPUT_BYTES_MAX;
 use super::{Catalog, CatalogNode, Check, CheckKind, CheckStatus, Instance};
-use crate::auth::Denied;
+use crate::auth::{Denied, Principal};
 use crate::discovery::RequestError;
 
 /// Maximum size of all registered objects.
 const BYTES_MAX: usize = 64 << 20;
+/// Maximum size of the objects that one client has created.
+const OWNER_BYTES_MAX: usize = 32 << 20;
 /// Estimated size of an object without its text, and of each of its strings.
 const OBJECT_BYTES: usize = 512;
 const STRING_BYTES: usize = 32;
@@ -55,13 +57,29 @@ pub enum CatalogError {
     Managed(String),
     #[error("the catalog is full: it holds at most {} MiB, deregister unused entries", BYTES_MAX >> 20)]
     Full,
+    #[error(
+        "catalog quota exceeded: a client can register at most {} MiB, deregister unused entries",
+        OWNER_BYTES_MAX >> 20
+    )]
+    OwnerFull,
+}
+
+impl CatalogWrite {
+    fn owner(&self) -> Option<&Principal> {
+        match self {
+            Self::PutNode(node) => node.owner.as_ref(),
+            Self::PutInstance(instance) => instance.owner.as_ref(),
+            Self::PutCheck(check) => check.owner.as_ref(),
+            _ => None,
+        }
+    }
 }
 
 impl From<CatalogError> for RequestError {
     fn from(error: CatalogError) -> Self {
         match error {
             CatalogError::Managed(_) => Denied::Forbidden(error.to_string()).into(),
-            CatalogError::Full => Self::Quota(error.to_string()),
+            CatalogError::Full | CatalogError::OwnerFull => Self::Quota(error.to_string()),
             _ => Self::NotFound(error.to_string()),
         }
     }
@@ -70,7 +88,10 @@ impl From<CatalogError> for RequestError {
 impl Catalog {
     /// Applies a write, without setting indexes. After an error, the catalog must be discarded.
     pub(crate) fn apply(&mut self, write: CatalogWrite) -> Result<(), CatalogError> {
-        let bytes_before = self.bytes;
+        let owner = write.owner().cloned();
+        let owned =
+            |it: &Self| owner.as_ref().and_then(|owner| it.bytes_by_owner.get(owner)).map_or(0, |it| *it);
+        let (bytes_before, owned_before) = (self.bytes, owned(self));
         match write {
             CatalogWrite::PutNode(mut node) => {
                 self.require_external(&node.name)?;
@@ -111,6 +132,9 @@ impl Catalog {
                 self.put_check(Check { status, ..check });
             }
         }
+        if owned(self) > owned_before.max(OWNER_BYTES_MAX) {
+            return Err(CatalogError::OwnerFull);
+        }
         if self.bytes > bytes_before.max(BYTES_MAX) { Err(CatalogError::Full) } else { Ok(()) }
     }
 
@@ -124,7 +148,8 @@ impl Catalog {
     }
 
     fn require_registered(&self, node: &str, id: &str) -> Result<(), CatalogError> {
-        let is_managed = self.instance(node, id).is_some_and(|instance| instance.is_managed());
+        let is_managed = self.instance(node, id).is_some_and(|instance| instance.is_managed())
+            || id == super::MANAGER_SERVICE && self.require_external(node).is_err();
         if is_managed { Err(CatalogError::Managed(id.into())) } else { Ok(()) }
     }
 
@@ -148,21 +173,24 @@ fn map_size(map: &BTreeMap<String, String>) -> usize {
 
 impl CatalogNode {
     pub(super) fn quota_bytes(&self) -> usize {
-        let text =
-            size([&self.name, &self.address]) + map_size(&self.tagged_addresses) + map_size(&self.meta);
-        if self.member.is_some() { 0 } else { OBJECT_BYTES + text }
+        if self.member.is_some() { 0 } else { OBJECT_BYTES + self.text_bytes() }
+    }
+
+    pub(crate) fn text_bytes(&self) -> usize {
+        size([&self.name, &self.address]) + map_size(&self.tagged_addresses) + map_size(&self.meta)
     }
 }
 
 impl Instance {
     pub(super) fn quota_bytes(&self) -> usize {
-        if self.is_managed() {
-            return 0;
-        }
+        if self.is_managed() { 0 } else { OBJECT_BYTES + self.text_bytes() }
+    }
+
+    pub(crate) fn text_bytes(&self) -> usize {
         let service = &self.service;
         let addresses = service.tagged_addresses.iter().flat_map(|(tag, it)| [tag, &it.address]);
         let names = [&self.node, &service.id, &service.name, &service.address];
-        OBJECT_BYTES + size(names.into_iter().chain(&service.tags).chain(addresses)) + map_size(&service.meta)
+        size(names.into_iter().chain(&service.tags).chain(addresses)) + map_size(&service.meta)
     }
 }
 
@@ -180,9 +208,14 @@ impl Check {
             _ => 0,
         };
         // The largest output is reserved, so that a full catalog still accepts results.
-        let output =
-            if self.spec.kind.is_run_by_node() { OUTPUT_BYTES_MAX } else { self.status.output.len() };
+        let unused = OUTPUT_BYTES_MAX.saturating_sub(self.status.output.len());
+        let reserved = if self.spec.kind.is_run_by_node() { unused } else { 0 };
+        OBJECT_BYTES + self.text_bytes() + definition + reserved
+    }
+
+    /// Returns the size of the text that clients can read.
+    pub(crate) fn text_bytes(&self) -> usize {
         let names = [&self.node, &self.spec.id, &self.spec.name, &self.spec.notes, &self.spec.service_id];
-        OBJECT_BYTES + size(names.into_iter().chain(&self.service_tags)) + definition + output
+        size(names.into_iter().chain(&self.service_tags)) + self.status.output.len()
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{Body, Query, RequestError, filter_remote};
 use crate::auth::{Access, Caller, Denied};
-use crate::catalog::{self, Health, ServiceEntry};
+use crate::catalog::{self, CatalogNode, Check, Health, Instance, ServiceEntry};
 use crate::kv::{self, Entry, KvWrite, Op, Session, SessionId, SessionSpec, Verb};
 use crate::labels::FAILOVER;
 use crate::model::{Node, NodeId};
@@ -13,9 +13,12 @@ use crate::store::State;
 
 /// Maximum estimated size of the keys and values in a result. It fits into one message.
 const RESULT_BYTES_MAX: usize = 15 << 20;
+/// Maximum estimated size of other results. They repeat a node and its checks for each instance, so
+/// they can be far larger than the catalog.
+const CATALOG_RESULT_BYTES_MAX: usize = 64 << 20;
 /// Estimated size of an entry without its key and value.
 const ENTRY_BYTES: usize = 64;
-/// Estimated size of a node, instance, check or session.
+/// Estimated size of a node, instance, check or session without its text.
 const OBJECT_BYTES: usize = 256;
 
 /// The result of a query.
@@ -43,6 +46,7 @@ pub struct Sources<'a> {
 pub fn evaluate(sources: Sources<'_>, caller: &Caller, query: &Query) -> Result<QueryResult, RequestError> {
     let (state, kv) = (sources.state, sources.state.kv());
     let is_readable = |entry: &&Arc<Entry>| caller.grants.allows_key(&entry.key, Access::Read);
+    let tree_index = |prefix: &str| kv.tree_index(prefix, |key| caller.grants.allows_key(key, Access::Read));
     let is_visible = |session: &&Arc<Session>| {
         session.is_usable_by(&caller.principal) || caller.grants.allows_node(&session.spec.node, Access::Read)
     };
@@ -52,11 +56,11 @@ pub fn evaluate(sources: Sources<'_>, caller: &Caller, query: &Query) -> Result<
             (kv.key_index(key), Body::Entries(kv.entry(key).cloned().into_iter().collect()))
         }
         Query::Tree(prefix) => {
-            (kv.tree_index(prefix), Body::Entries(kv.tree(prefix).filter(is_readable).cloned().collect()))
+            (tree_index(prefix), Body::Entries(kv.tree(prefix).filter(is_readable).cloned().collect()))
         }
         Query::Keys { prefix, separator } => {
             let names = kv::key_names(kv.tree(prefix).filter(is_readable), prefix, separator);
-            (kv.tree_index(prefix), Body::Names(names))
+            (tree_index(prefix), Body::Names(names))
         }
         Query::Session(id) => {
             let session = kv.session(*id).filter(is_visible);
@@ -75,12 +79,21 @@ pub fn evaluate(sources: Sources<'_>, caller: &Caller, query: &Query) -> Result<
         }
         Query::Status => (state.discovery_index(), status(state, sources.leader)),
         Query::ServiceWithFailover(name) => return service_with_failover(sources, caller, name),
+        // The index would reveal whether the service exists.
+        Query::Service(name) if !caller.grants.allows_service(name, Access::Read) => {
+            (1, Body::Service(Vec::new()))
+        }
         Query::Nodes | Query::Node(_) | Query::Services { .. } | Query::Service(_) | Query::Checks => {
             catalog::read(state, caller, query).unwrap_or((1, Body::None))
         }
     };
     if matches!(body, Body::Entries(_) | Body::Names(_)) {
         check_size(body.bytes())?;
+    } else if body.bytes() > CATALOG_RESULT_BYTES_MAX {
+        let limit = CATALOG_RESULT_BYTES_MAX >> 20;
+        return Err(RequestError::TooLarge(format!(
+            "the result exceeds {limit} MiB: deregister unused entries"
+        )));
     }
     Ok(QueryResult { index: index.max(1), body: Arc::new(body), failover: None })
 }
@@ -128,10 +141,13 @@ fn failover_of(state: &State, name: &str) -> Vec<String> {
 /// # Errors
 /// Returns an error if it exceeds the limit for a result.
 pub fn transaction_bytes(state: &State, ops: &[Op]) -> Result<usize, RequestError> {
-    ops.iter().try_fold(0, |bytes, op| {
+    ops.iter().enumerate().try_fold(0, |bytes, (position, op)| {
+        // A read also returns the values that earlier operations have written.
+        let earlier = ops[..position].iter().filter(|earlier| op.covers(&earlier.key));
+        let written: usize = earlier.map(|earlier| earlier.verb.value_bytes()).sum();
         let read = match op.verb {
-            Verb::Get => state.kv().entry(&op.key).map_or(0, entry_bytes),
-            Verb::GetTree => state.kv().tree(&op.key).map(entry_bytes).sum(),
+            Verb::Get => written + state.kv().entry(&op.key).map_or(0, entry_bytes),
+            Verb::GetTree => written + state.kv().tree(&op.key).map(entry_bytes).sum::<usize>(),
             _ => 0,
         };
         check_size(bytes + read)
@@ -188,17 +204,27 @@ impl Body {
     /// Estimates the encoded size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let objects = match self {
-            Self::Entries(entries) => return entries.iter().map(entry_bytes).sum(),
-            Self::Names(names) => return names.iter().map(|name| name.len() + 4).sum(),
+        let node = |it: &Arc<CatalogNode>| OBJECT_BYTES + it.text_bytes();
+        let instance = |it: &Arc<Instance>| OBJECT_BYTES + it.text_bytes();
+        let check = |it: &Arc<Check>| OBJECT_BYTES + it.text_bytes();
+        let all = |checks: &[Arc<Check>]| checks.iter().map(check).sum::<usize>();
+        let texts = |texts: &[String]| texts.iter().map(|text| text.len() + 4).sum::<usize>();
+        match self {
             Self::None | Self::Status { .. } => 0,
-            Self::Sessions(sessions) => sessions.len(),
-            Self::Nodes(nodes) => nodes.len(),
-            Self::Node { instances, checks, .. } => 1 + instances.len() + checks.len(),
-            Self::Services(services) => services.len(),
-            Self::Service(entries) => entries.iter().map(|entry| 2 + entry.checks.len()).sum(),
-            Self::Checks(checks) => checks.len(),
-        };
-        objects * OBJECT_BYTES
+            Self::Entries(entries) => entries.iter().map(entry_bytes).sum(),
+            Self::Names(names) => texts(names),
+            Self::Sessions(sessions) => {
+                sessions.iter().map(|it| OBJECT_BYTES + it.spec.name.len() + texts(&it.spec.checks)).sum()
+            }
+            Self::Nodes(nodes) => nodes.iter().map(node).sum(),
+            Self::Node { node: own, instances, checks } => {
+                own.iter().map(node).chain(instances.iter().map(instance)).sum::<usize>() + all(checks)
+            }
+            Self::Services(services) => services.iter().map(|(name, tags)| name.len() + texts(tags)).sum(),
+            Self::Service(entries) => {
+                entries.iter().map(|it| node(&it.node) + instance(&it.instance) + all(&it.checks)).sum()
+            }
+            Self::Checks(checks) => checks.iter().map(|it| node(&it.0) + check(&it.1)).sum(),
+        }
     }
 }

@@ -122,6 +122,7 @@ fn service_without_instances_fails_over_to_the_first_live_peer() {
         service: ServiceDefinition { name: "web".into(), ..ServiceDefinition::default() },
         origin: Origin::Catalog,
         registered_by: None,
+        owner: None,
         overlay_addresses: Vec::new(),
         failover: Vec::new(),
         indexes: Default::default(),
@@ -138,4 +139,31 @@ fn service_without_instances_fails_over_to_the_first_live_peer() {
     assert_eq!(failover(&caller("service:web:read")).as_deref(), Some("dc3"));
     assert_eq!(failover(&caller("service:db:read")), None);
     assert_eq!(failover(&Caller { node: None, ..caller("service:web:read") }), None);
+}
+
+#[test]
+fn index_reveals_nothing_about_keys_and_services_without_a_grant() {
+    let mut state = store(["app/a", "other/b", "other/c"], 1);
+    let ops = vec![op("other/c", Verb::Delete)];
+    apply(&mut state, Write::Kv(KvWrite::Transaction { ops, owner: Principal::Administrator }));
+    let index = |query| {
+        let sources = Sources { state: &state, imports: &Imports::new(), leader: None };
+        evaluate(sources, &caller("key:app/*:read"), &query).unwrap().index
+    };
+    for (prefix, expected) in [("", 2), ("other/b", 1), ("other/c", 1), ("absent", 1)] {
+        assert_eq!(index(Query::Tree(prefix.into())), expected, "{prefix}");
+        assert_eq!(index(Query::Keys { prefix: prefix.into(), separator: "/".into() }), expected, "{prefix}");
+    }
+    assert_eq!(index(Query::Service("db".into())), 1);
+}
+
+#[test]
+fn transaction_cannot_exceed_the_result_limit_with_its_own_writes() {
+    let set = op("a", Verb::Set(Value { bytes: Secret(vec![0; VALUE_BYTES_MAX]), flags: 0 }));
+    for (read, is_accepted) in
+        [(op("a", Verb::Get), false), (op("", Verb::GetTree), false), (op("b", Verb::Get), true)]
+    {
+        let ops = [vec![set.clone()], vec![read; 63]].concat();
+        assert_eq!(transaction_bytes(&State::default(), &ops).is_ok(), is_accepted);
+    }
 }

@@ -29,9 +29,17 @@ pub(super) struct LockDelay {
 /// A node, or one of its checks, that a session depends on.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Tie {
+    /// The name of an external node in lowercase. Empty for a member, whose name can change.
     pub(crate) node: String,
     pub(crate) member: Option<NodeId>,
     pub(crate) check: Option<String>,
+}
+
+impl Tie {
+    pub(crate) fn new(node: &str, member: Option<NodeId>, check: Option<String>) -> Self {
+        let node = if member.is_some() { String::new() } else { node.to_ascii_lowercase() };
+        Self { node, member, check }
+    }
 }
 
 impl LockDelay {
@@ -43,7 +51,7 @@ impl LockDelay {
 impl Session {
     pub(crate) fn ties(&self) -> impl Iterator<Item = Tie> {
         let checks = once(None).chain(self.spec.checks.iter().cloned().map(Some));
-        checks.map(|check| Tie { node: self.spec.node.clone(), member: self.member, check })
+        checks.map(|check| Tie::new(&self.spec.node, self.member, check))
     }
 
     fn usage(&self) -> Usage {
@@ -57,6 +65,10 @@ impl Kv {
     /// Returns the nodes and checks that sessions depend on, each with its sessions.
     pub(crate) fn ties(&self) -> impl Iterator<Item = (&Tie, &OrdSet<SessionId>)> {
         self.ties.iter()
+    }
+
+    pub(crate) fn tied_to(&self, tie: &Tie) -> Option<(&Tie, &OrdSet<SessionId>)> {
+        self.ties.get_key_value(tie)
     }
 
     pub(crate) fn create_session(&mut self, session: Session) -> Result<(), KvError> {
@@ -113,6 +125,7 @@ impl Kv {
 
     pub(super) fn start_lock_delay(&mut self, id: SessionId, delay: Arc<LockDelay>) {
         self.charge(&delay.owner, delay.usage());
+        self.delayed = self.delayed + delay.usage();
         self.delayed_keys.extend(delay.keys.iter().cloned());
         self.delays.insert(id, delay);
     }
@@ -120,6 +133,7 @@ impl Kv {
     pub(crate) fn end_lock_delay(&mut self, id: SessionId) {
         let Some(delay) = self.delays.remove(&id) else { return };
         self.refund(&delay.owner, delay.usage());
+        self.delayed = self.delayed - delay.usage();
         for key in &delay.keys {
             self.delayed_keys.remove(key);
         }

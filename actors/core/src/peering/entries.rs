@@ -22,6 +22,7 @@ pub(super) fn public_entry(entry: &ServiceEntry) -> ServiceEntry {
         service: entry.instance.service.clone(),
         origin: Origin::Catalog,
         registered_by: None,
+        owner: None,
         overlay_addresses: Vec::new(),
         failover: Vec::new(),
         indexes: entry.instance.indexes,
@@ -31,12 +32,12 @@ pub(super) fn public_entry(entry: &ServiceEntry) -> ServiceEntry {
 }
 
 pub(super) fn public_node(node: &CatalogNode) -> Arc<CatalogNode> {
-    Arc::new(CatalogNode { member: None, ..node.clone() })
+    Arc::new(CatalogNode { member: None, owner: None, ..node.clone() })
 }
 
 pub(super) fn public_check(check: &Check) -> Arc<Check> {
     let spec = CheckSpec { kind: CheckKind::Passive, deregister_after: None, ..check.spec.clone() };
-    Arc::new(Check { spec, allowed_targets: Vec::new(), network: None, ..check.clone() })
+    Arc::new(Check { spec, allowed_targets: Vec::new(), network: None, owner: None, ..check.clone() })
 }
 
 /// Returns the entries that a peer can reach, in their public form. An instance that a container

@@ -76,7 +76,7 @@ fn removal_revokes_the_peer_and_its_unused_token() {
         write(&mut state, change).unwrap();
     }
     write(&mut state, PeerWrite::Remove("west".into())).unwrap();
-    write(&mut state, PeerWrite::Profile(profile(7, 9, 9))).unwrap();
+    write(&mut state, PeerWrite::Profile { previous: profile(7, 1, 1), profile: profile(7, 9, 9) }).unwrap();
     assert!(write(&mut state, redeem("west", 2, profile(7, 1, 1))).is_err());
     assert_eq!(state.peers(), &Peers::default());
 }
@@ -111,9 +111,24 @@ fn only_a_newer_profile_of_the_same_cluster_is_stored() {
         (profile(8, 9, 2), profile(7, 5, 1)),
         (profile(7, 6, 2), profile(7, 6, 2)),
     ] {
-        write(&mut state, PeerWrite::Profile(sent)).unwrap();
+        write(&mut state, PeerWrite::Profile { previous: profile(7, 5, 1), profile: sent }).unwrap();
         assert_eq!(state.peers().get("west").unwrap().profile, stored);
     }
+}
+
+#[test]
+fn profile_that_was_sent_before_a_new_token_is_ignored() {
+    let mut state = state_of(1);
+    for change in [
+        invite("west", 1, None),
+        redeem("west", 1, profile(7, 1, 1)),
+        invite("west", 2, None),
+        redeem("west", 2, profile(7, 1, 2)),
+        PeerWrite::Profile { previous: profile(7, 1, 1), profile: profile(7, u64::MAX, 9) },
+    ] {
+        write(&mut state, change).unwrap();
+    }
+    assert_eq!(state.peers().get("west").unwrap().profile, profile(7, 1, 2));
 }
 
 #[test]
@@ -176,6 +191,7 @@ fn instance(service: &str, id: &str, address: &str) -> Instance {
         service: ServiceDefinition { name, id, address, port: 80, ..ServiceDefinition::default() },
         origin: Origin::Catalog,
         registered_by: None,
+        owner: None,
         overlay_addresses: Vec::new(),
         failover: Vec::new(),
         indexes: Indexes::default(),
@@ -351,4 +367,13 @@ fn remote_errors_are_bounded_and_attributed_to_the_peer() {
     assert!(matches!(denied, RequestError::Denied(Denied::Forbidden(_))), "{denied}");
     let message = accept(RemoteError::Invalid("\x1b[2J".repeat(10_000))).to_string();
     assert!(message.starts_with("datacenter west: ") && message.len() < 1_000 && !message.contains('\x1b'));
+}
+
+#[test]
+fn response_that_is_small_only_on_the_wire_is_rejected() {
+    let mut instance = instance("web", "1", "");
+    instance.service.tags = vec![String::new(); 1 << 20];
+    let body = Body::Service(vec![entry(instance, Vec::new())]);
+    let result = accept_response("west", &read(Query::Service("web".into())), Ok(response(body)));
+    assert!(matches!(result, Err(RequestError::TooLarge(_))));
 }

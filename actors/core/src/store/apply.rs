@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use super::addresses::vips_of;
 use super::{Command, Event, EventKind, Expect, ObjectId, State, Write};
-use crate::catalog::CatalogError;
 use crate::auth::TokenError;
+use crate::catalog::CatalogError;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::kv::{KvError, Results};
 use crate::model::{
@@ -153,7 +153,12 @@ impl State {
     }
 
     /// `before` is a copy of the state. Only a command with key-value writes can do without it.
-    fn apply_writes(&mut self, index: u64, command: Command, before: Option<&Self>) -> Result<Applied, ApplyError> {
+    fn apply_writes(
+        &mut self,
+        index: u64,
+        command: Command,
+        before: Option<&Self>,
+    ) -> Result<Applied, ApplyError> {
         let only_kv = command.writes.iter().all(|write| matches!(write, Write::Kv(_)));
         let mut applying = Applying {
             next_discovery_index: self.discovery_index() + 1,
@@ -168,7 +173,7 @@ impl State {
         }
         if let Some(before) = before.filter(|_| !only_kv) {
             applying.update_catalog(before);
-            applying.end_invalid_sessions();
+            applying.end_invalid_sessions(before);
         }
         Ok(Applied { events: applying.events, results: applying.results })
     }

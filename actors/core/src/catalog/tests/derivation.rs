@@ -21,6 +21,23 @@ fn task_is_listed_while_it_runs_and_passes_while_it_receives_traffic() {
 }
 
 #[test]
+fn managers_are_the_instances_of_the_service_consul() {
+    let mut lab = Lab::new();
+    let manager = || Write::NodeManager(node_id(1), Some(ManagerStatus { addr: "192.0.2.1:2377".into() }));
+    lab.apply(vec![manager()]);
+    assert_eq!(lab.entries(&operator(1), "consul")[0].instance.service.port, 2377);
+    lab.deny(&operator(1), &deregister("h1", "consul", ""), "managed by the cluster");
+    lab.deny(&operator(1), &agent("web", "consul", "", Vec::new()), "managed by the cluster");
+    lab.apply(vec![node_status(1, NodeState::Down)]);
+    assert_eq!(lab.health("consul"), [Critical]);
+    lab.apply(vec![Write::NodeManager(node_id(1), None)]);
+    assert_eq!(lab.health("consul"), []);
+    lab.apply(vec![manager()]);
+    lab.apply(vec![setting(false)]);
+    assert_eq!(lab.state.catalog().instances().len(), 0);
+}
+
+#[test]
 fn callers_in_a_shared_network_get_overlay_addresses() {
     let mut lab = Lab::new();
     lab.deploy(service(1, "web", vec![port(8080, 80)], &[]));

@@ -1,5 +1,6 @@
 mod derivation;
 mod property;
+mod quotas;
 mod registration;
 mod security;
 

@@ -1,16 +1,20 @@
 use Health::{Critical, Passing};
 
 use super::*;
-use crate::labels::ServiceSettings;
+use crate::catalog::reject_script_checks;
 
 #[test]
-fn script_checks_are_rejected_in_services() {
+fn script_settings_are_detected_and_never_become_checks_or_metadata() {
     for name in ["SERVICE_CHECK_SCRIPT", "SERVICE_80_CHECK_CMD", "SERVICE_check_script"] {
-        let spec = service(1, "web", vec![], &[&format!("{name}=true")]).spec;
-        assert_eq!(ServiceSettings::parse(&spec).unwrap_err().label, name);
-        let mut spec = service(1, "web", vec![], &[]).spec;
-        spec.labels.insert(name.into(), "true".into());
-        assert_eq!(ServiceSettings::parse(&spec).unwrap_err().label, name);
+        let entry = format!("{name}=false");
+        assert_eq!(reject_script_checks(&strings(&[&entry]), &[]).unwrap_err().label, name);
+        let mut lab = Lab::off();
+        lab.deploy(service(1, "web", vec![port(8080, 80)], &[&entry]));
+        lab.apply(vec![setting(true)]);
+        assert_eq!(lab.health("web"), [Passing]);
+        let listed = &lab.entries(&operator(1), "web")[0];
+        assert!(listed.instance.service.meta.is_empty());
+        assert!(listed.checks.iter().all(|check| !check.spec.kind.is_run_by_node()));
     }
 }
 
@@ -70,8 +74,10 @@ fn checks_probe_only_own_or_granted_addresses() {
     lab.allow(&caller, &probe("http://example.com/"));
     let check = lab.state.catalog().check("h1", "service:app").unwrap();
     assert_eq!(check.allowed_targets, [ipnet::IpNet::from(caller.addresses[0])]);
+    assert!(check.is_confined);
     let (granted, _) = lab.inside(1, "service:app:write,address:172.16.0.0/12:write");
     lab.allow(&granted, &probe("http://172.16.0.1/"));
+    assert!(!lab.state.catalog().check("h1", "service:app").unwrap().is_confined);
 }
 
 #[test]
@@ -96,7 +102,7 @@ fn registration_cannot_join_a_managed_service() {
     lab.apply(new_container(3, 1, "redis", vec![port(0, 6379)], &[]));
     lab.apply(new_container(4, 1, "other", vec![], &[]));
     let (stranger, address) = lab.inside(4, "service:*:write");
-    for name in ["web", "WEB", "idle", "redis"] {
+    for name in ["web", "WEB", "idle", "redis", "Consul"] {
         lab.deny(&operator(1), &agent(name, "", "", vec![]), "is managed");
         lab.deny(&stranger, &external_service("ext", &address, name, ""), "is managed");
     }
@@ -225,4 +231,13 @@ fn reads_contain_only_granted_objects_and_no_check_targets() {
         let text = format!("{:?}", lab.read(&caller, query));
         assert!(!text.contains("hidden") && text.contains("open") == has_open, "{text}");
     }
+}
+
+#[test]
+fn grant_covers_every_spelling_of_a_service() {
+    let mut lab = Lab::new();
+    lab.allow(&host(1, "service:DB:write"), &agent("DB", "other", "", vec![]));
+    let caller = host(1, "service:d*:write");
+    assert_eq!(lab.entries(&caller, "db").len(), 1);
+    lab.allow(&caller, &Mutation::AgentDeregisterService("other".into()));
 }

@@ -39,7 +39,7 @@ impl Applying<'_> {
 
     /// Ends the sessions whose node or check this command has removed, or whose check it has made
     /// critical. The sessions of a member that is down are left to the leader's timers.
-    pub(super) fn end_invalid_sessions(&mut self) {
+    pub(super) fn end_invalid_sessions(&mut self, before: &State) {
         let state = &*self.state;
         let has_removed_node = || {
             let mut events = self.events.iter();
@@ -48,8 +48,18 @@ impl Applying<'_> {
         if state.discovery_index() < self.next_discovery_index && !has_removed_node() {
             return;
         }
+        // Clients can create many ties and change the catalog at a high rate, so only a change to a
+        // member visits all ties.
+        let ties: Vec<_> = if self.events.iter().any(|event| matches!(event.object, ObjectId::Node(_))) {
+            state.kv.ties().collect()
+        } else {
+            let replaced = before.catalog().replaced_in(state.catalog());
+            let ties =
+                replaced.map(|(node, check)| Tie::new(&node.name, node.member, check.map(str::to_owned)));
+            ties.filter_map(|tie| state.kv.tied_to(&tie)).collect()
+        };
         let is_broken = |tie: &Tie| !is_down(state, tie.member) && problem(state, tie).is_some();
-        let broken = state.kv.ties().filter(|(tie, _)| is_broken(tie));
+        let broken = ties.into_iter().filter(|(tie, _)| is_broken(tie));
         let sessions: Vec<SessionId> = broken.flat_map(|(_, sessions)| sessions).copied().collect();
         for id in sessions {
             let index = self.discovery_index();
