@@ -19,7 +19,8 @@ pub(crate) use server::{Server, ServerParts};
 use std::net::IpAddr;
 
 use async_trait::async_trait;
-use shoal_core::discovery::{Request, RequestError, Response};
+use shoal_core::auth::Credential;
+use shoal_core::discovery::{Request, RequestError, Response, Source};
 use shoal_core::model::{NetworkId, NodeId};
 use tokio::sync::watch;
 
@@ -45,6 +46,30 @@ pub fn token_digest(secret: &[u8]) -> [u8; 32] {
     let mut digest = [0; 32];
     digest.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, secret).as_ref());
     digest
+}
+
+/// Distinguishes clients for limits that apply where their principal is not known.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ClientKey {
+    Administrator,
+    Node,
+    /// The digest of a token.
+    Token([u8; 32]),
+    /// The clients without a token in a network, or outside of any.
+    Anonymous(Option<NetworkId>),
+}
+
+impl ClientKey {
+    #[must_use]
+    pub fn of(credential: &Credential, source: Source) -> Self {
+        match (credential, source) {
+            (Credential::Administrator, _) => Self::Administrator,
+            (Credential::Node, _) => Self::Node,
+            (Credential::Token(secret), _) => Self::Token(token_digest(&secret.0)),
+            (Credential::Anonymous, Source::Overlay(network, _)) => Self::Anonymous(Some(network)),
+            (Credential::Anonymous, _) => Self::Anonymous(None),
+        }
+    }
 }
 
 /// The node in its role as a Consul agent. The default value describes a node outside a cluster.

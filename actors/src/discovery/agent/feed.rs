@@ -13,9 +13,13 @@ use shoal_raft::RaftHandle;
 use shoal_wire::v1::FeedRequest;
 use shoal_wire::{Kind, codec};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// Minimum interval between two derivations of the view, which batches changes.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(20);
+/// After a slow derivation, the pause is this multiple of its duration, because the actors that
+/// orchestrate run on the same thread.
+const PAUSE_FACTOR: u32 = 4;
 /// Maximum number of streams, as (total, per node). A node needs one, but the stream of a restarted
 /// daemon stays open until it times out.
 const STREAMS_MAX: (usize, usize) = (usize::MAX, 4);
@@ -49,8 +53,9 @@ impl Feed {
                     changed = applied.changed() => if changed.is_err() { return },
                     Ok(()) = imports.changed() => {}
                 }
+                let started = Instant::now();
                 publish(Arc::clone(&imports.borrow_and_update()));
-                tokio::time::sleep(UPDATE_INTERVAL).await;
+                tokio::time::sleep(UPDATE_INTERVAL.max(started.elapsed() * PAUSE_FACTOR)).await;
             }
         });
         Self { raft, view, streams: Arc::new(ConcurrencyLimit::new(STREAMS_MAX)) }

@@ -14,9 +14,12 @@ use shoal_wire::{Kind, codec};
 use tokio::sync::mpsc;
 
 use super::{REQUEST_BYTES_MAX, REQUESTS_MAX};
+use crate::discovery::ClientKey;
 
 /// Maximum estimated memory of the open requests on a stream.
 const OPEN_BYTES_MAX: usize = 32 << 20;
+/// The part of it that one client can use, so that it cannot block the session renewals of others.
+const CLIENT_BYTES_MAX: usize = 24 << 20;
 /// Estimated growth of a request during decoding. An empty string takes one byte in a frame.
 const DECODED_FACTOR: usize = 32;
 /// The stream is closed if the worker does not read a response within this time.
@@ -50,13 +53,16 @@ where
     // A write has no abort handle, so that it keeps its permits for as long as Raft has it.
     let mut open: BTreeMap<u64, Option<AbortHandle>> = BTreeMap::new();
     let mut open_bytes = 0;
+    let mut bytes_by_client: BTreeMap<ClientKey, usize> = BTreeMap::new();
     reply(DiscoveryReply::Pong)?;
     loop {
         let frame = tokio::select! {
             biased;
-            Some((id, bytes, result)) = running.next() => {
+            Some((id, client, bytes, result)) = running.next() => {
                 open.remove(&id);
                 open_bytes -= bytes;
+                let remaining = bytes_by_client.remove(&client).unwrap_or(bytes) - bytes;
+                bytes_by_client.extend((remaining > 0).then_some((client, remaining)));
                 if let Some(result) = result {
                     reply(DiscoveryReply::Response(id, result))?;
                 }
@@ -70,7 +76,10 @@ where
             DiscoveryCall::Request(id, _) if open.contains_key(&id) => return None,
             DiscoveryCall::Request(id, request) => {
                 let bytes = memory_of(&request, frame.body.len());
-                if open.len() >= REQUESTS_MAX || open_bytes + bytes > OPEN_BYTES_MAX {
+                let client = ClientKey::of(&request.credential, request.source);
+                let own = bytes_by_client.get(&client).unwrap_or(&0) + bytes;
+                if open.len() >= REQUESTS_MAX || open_bytes + bytes > OPEN_BYTES_MAX || own > CLIENT_BYTES_MAX
+                {
                     let message = "too many concurrent requests from this node: try again later";
                     reply(DiscoveryReply::Response(id, Err(RequestError::Quota(message.into()))))?;
                     continue;
@@ -78,8 +87,9 @@ where
                 let (abort, registration) = AbortHandle::new_pair();
                 open.insert(id, matches!(request.operation, Operation::Read { .. }).then_some(abort));
                 open_bytes += bytes;
+                bytes_by_client.insert(client, own);
                 let response = Abortable::new(Box::pin(handle(*request)), registration);
-                running.push(async move { (id, bytes, response.await.ok()) });
+                running.push(async move { (id, client, bytes, response.await.ok()) });
             }
         }
     }

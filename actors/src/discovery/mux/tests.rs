@@ -133,12 +133,15 @@ async fn frozen_manager_loses_open_requests_and_gets_no_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn open_requests_of_a_worker_are_bounded_in_memory() {
+async fn open_requests_of_a_worker_and_of_each_of_its_clients_are_bounded_in_memory() {
     let (manager, mut tx, _rx) = Manager::start();
-    for id in 0..20 {
-        send(&mut tx, id, read(&"k".repeat(100 << 10), 300)).await;
+    for (ids, credential, open) in [(0..20, Credential::Anonymous, 7), (20..40, Credential::Node, 10)] {
+        for id in ids {
+            let request = Request { credential: credential.clone(), ..read(&"k".repeat(100 << 10), 300) };
+            send(&mut tx, id, request).await;
+        }
+        assert_eq!(manager.open_requests().await, open);
     }
-    assert_eq!(manager.open_requests().await, 10);
 }
 
 #[tokio::test(start_paused = true)]
