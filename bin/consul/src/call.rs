@@ -1,11 +1,13 @@
 //! A parsed request, and the steps that all handlers share.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use hyper::{HeaderMap, Method, StatusCode};
 use serde::Serialize;
+use shoal_actors::discovery::ClientKey;
 use shoal_core::auth::Credential;
 use shoal_core::discovery::{
     Blocking, Body, Consistency, Mutation, Operation, Query, Request, RequestError, Response, Source,
@@ -24,6 +26,8 @@ pub(crate) const JSON: &str = "application/json";
 pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
 
 const TOKEN_BYTES_MAX: usize = 256;
+/// Smaller responses fit into the buffer of a socket.
+const LARGE_RESPONSE_BYTES: usize = 64 << 10;
 
 /// The kind of listener that accepted a connection.
 #[derive(Debug, Clone, Copy)]
@@ -154,9 +158,55 @@ impl Call<'_> {
         } else {
             serde_json::to_string(value)
         };
-        encoded
-            .map(Bytes::from)
-            .map_err(|error| Error::failed(format!("failed to encode the response: {error}")))
+        let encoded =
+            encoded.map_err(|error| Error::failed(format!("failed to encode the response: {error}")))?;
+        self.hold(encoded.into_bytes())
+    }
+
+    /// Counts a large response against the client's budget until it has been sent.
+    pub(crate) fn hold(&self, bytes: Vec<u8>) -> Result<Bytes, Error> {
+        if bytes.len() < LARGE_RESPONSE_BYTES {
+            return Ok(bytes.into());
+        }
+        // A write has taken effect by now, which only status 500 allows.
+        let is_read = self.method == Method::GET;
+        let status = if is_read { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::INTERNAL_SERVER_ERROR };
+        let held = self.api.budgets.hold(ClientKey::of(&self.credential, self.source), bytes);
+        held.ok_or_else(|| {
+            Error::new(status, "failed to send the result: too many large responses are unread")
+        })
+    }
+
+    /// Returns the elements whose `subject` matches the filter.
+    fn select<T, S: Serialize>(
+        &self,
+        filter: &Filter,
+        elements: impl Iterator<Item = T>,
+        subject: fn(&T) -> &S,
+    ) -> Result<Vec<T>, Error> {
+        if filter.is_empty() {
+            return Ok(elements.collect());
+        }
+        let client = ClientKey::of(&self.credential, self.source);
+        self.api.budgets.filter(client, elements, |element| filter.matches(subject(element)))
+    }
+
+    /// Encodes the list of the elements that match the filter.
+    pub(crate) fn encode_matching<T: Serialize>(
+        &self,
+        filter: &Filter,
+        elements: impl Iterator<Item = T>,
+    ) -> Result<Bytes, Error> {
+        self.encode(&self.select::<T, T>(filter, elements, |element| element)?)
+    }
+
+    /// Returns the entries whose values match the filter.
+    pub(crate) fn matching_map<K: Ord, T: Serialize>(
+        &self,
+        filter: &Filter,
+        entries: impl Iterator<Item = (K, T)>,
+    ) -> Result<BTreeMap<K, T>, Error> {
+        Ok(self.select::<(K, T), T>(filter, entries, |entry| &entry.1)?.into_iter().collect())
     }
 
     pub(crate) fn json(&self, status: StatusCode, value: &impl Serialize) -> Outcome {

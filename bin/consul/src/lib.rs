@@ -6,6 +6,7 @@
 //!
 //! [`serve`] runs the API's own listeners, and [`ConsulApi::router`] mounts it in the Docker API.
 
+mod budget;
 mod cache;
 mod call;
 mod error;
@@ -16,6 +17,7 @@ mod params;
 mod registration;
 mod routes;
 mod server;
+mod write_timeout;
 
 #[cfg(test)]
 mod tests;
@@ -27,26 +29,20 @@ use axum::routing::any;
 use axum::{Extension, Router};
 use shoal_actors::discovery::{AgentInfo, Discovery};
 use shoal_api::extension::{Context, RequestPath};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
+use self::budget::Budgets;
 use self::cache::BodyCache;
 use self::call::Client;
 use self::error::Error;
 pub use self::server::{HostListener, serve};
-
-/// Maximum number of large request bodies in memory, from the host and from other clients each.
-/// Further requests wait.
-const LARGE_BODIES_MAX: usize = 64;
 
 /// The state that all listeners share.
 pub struct ConsulApi {
     discovery: Arc<dyn Discovery>,
     agent: watch::Receiver<AgentInfo>,
     cache: BodyCache,
-    /// Permits for large request bodies. The host has its own, so that slow clients elsewhere cannot
-    /// block local programs.
-    host_bodies: Semaphore,
-    other_bodies: Semaphore,
+    budgets: Budgets,
 }
 
 impl ConsulApi {
@@ -56,8 +52,7 @@ impl ConsulApi {
             agent: discovery.agent(),
             discovery,
             cache: BodyCache::default(),
-            host_bodies: Semaphore::new(LARGE_BODIES_MAX),
-            other_bodies: Semaphore::new(LARGE_BODIES_MAX),
+            budgets: Budgets::new(),
         })
     }
 

@@ -26,6 +26,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_rustls::TlsAcceptor;
 
+use crate::write_timeout::WriteTimeout;
 use crate::{ConsulApi, routes};
 
 /// The port of the API at gateways. Containers connect to port 8500, which is redirected to it.
@@ -38,6 +39,8 @@ const OTHER_CONNECTIONS_MAX: (usize, usize) = (4096, 2048);
 const BUFFER_BYTES_MAX: usize = 16 << 10;
 /// Timeout for reading request headers, which also limits idle time between requests.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
+/// Timeout for sending a response.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial and maximum delay between attempts to bind an address.
 const BIND_RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(15));
@@ -200,7 +203,7 @@ impl Server {
             .header_read_timeout(HEADER_TIMEOUT)
             .max_buf_size(BUFFER_BYTES_MAX)
             .title_case_headers(true)
-            .serve_connection(TokioIo::new(stream), service);
+            .serve_connection(TokioIo::new(WriteTimeout::new(stream, WRITE_TIMEOUT)), service);
         if let Err(error) = serving.await {
             tracing::debug!(%error, "Consul API connection failed");
         }

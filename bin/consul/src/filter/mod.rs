@@ -40,9 +40,8 @@ impl Filter {
             .is_none_or(|filter| serde_json::to_value(element).is_ok_and(|value| filter.holds(&value)))
     }
 
-    /// Returns the elements that match.
-    pub(crate) fn select<T: Serialize>(&self, elements: impl Iterator<Item = T>) -> Vec<T> {
-        elements.filter(|element| self.matches(element)).collect()
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_none()
     }
 }
 

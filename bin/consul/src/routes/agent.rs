@@ -1,6 +1,5 @@
 //! The routes of `/v1/agent` for the services and checks of the node that receives the request.
 
-use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
@@ -130,17 +129,14 @@ async fn services(call: &Call<'_>) -> Outcome {
         .instances
         .iter()
         .map(|instance| (&instance.service.id, json::AgentService::new(&instance.service)));
-    call.json(
-        StatusCode::OK,
-        &services.filter(|(_, service)| filter.matches(service)).collect::<BTreeMap<_, _>>(),
-    )
+    call.json(StatusCode::OK, &call.matching_map(&filter, services)?)
 }
 
 async fn checks(call: &Call<'_>) -> Outcome {
     let filter = call.filter(json::CHECK)?;
     let local = Local::read(call, None).await?;
     let checks = local.checks.iter().map(|check| (&check.spec.id, json::Check::of_agent(check)));
-    call.json(StatusCode::OK, &checks.filter(|(_, check)| filter.matches(check)).collect::<BTreeMap<_, _>>())
+    call.json(StatusCode::OK, &call.matching_map(&filter, checks)?)
 }
 
 /// Returns one instance. With `hash`, waits until the instance has another content hash.

@@ -78,7 +78,7 @@ async fn nodes(call: &Call<'_>) -> Outcome {
     call.view(Query::Nodes, |body, datacenter| {
         let Body::Nodes(nodes) = body else { return Err(Error::unexpected()) };
         let nodes = nodes.iter().filter(|node| has_meta(node));
-        call.encode(&filter.select(nodes.map(|node| json::Node::new(node, datacenter))))
+        call.encode_matching(&filter, nodes.map(|node| json::Node::new(node, datacenter)))
     })
     .await
 }
@@ -97,9 +97,9 @@ async fn node(call: &Call<'_>, as_list: bool) -> Outcome {
         let Body::Node { node, instances, .. } = body else { return Err(Error::unexpected()) };
         let node = node.as_ref().map(|node| json::Node::new(node, datacenter));
         let services = instances.iter().map(|instance| (&instance.service.id, json::Service::new(instance)));
-        let services: BTreeMap<_, _> = services.filter(|(_, service)| filter.matches(service)).collect();
+        let services = call.matching_map(&filter, services)?;
         if as_list {
-            let services = node.is_some().then(|| services.into_values().collect::<Vec<_>>());
+            let services = (!services.is_empty()).then(|| services.into_values().collect::<Vec<_>>());
             call.encode(&NodeServices { node, services })
         } else {
             call.encode(&node.is_some().then_some(NodeServices { node, services }))
@@ -119,8 +119,9 @@ async fn services(call: &Call<'_>) -> Outcome {
 async fn service(call: &Call<'_>) -> Outcome {
     let (name, filter) = (call.require_name("service name")?, call.filter(json::CATALOG_SERVICE)?);
     call.view(Query::Service(name), |body, datacenter| {
-        call.encode(
-            &filter.select(instances(call, body)?.map(|entry| json::CatalogService::new(entry, datacenter))),
+        call.encode_matching(
+            &filter,
+            instances(call, body)?.map(|entry| json::CatalogService::new(entry, datacenter)),
         )
     })
     .await
@@ -134,7 +135,7 @@ async fn healthy_service(call: &Call<'_>) -> Outcome {
     call.view(query, |body, datacenter| {
         let entries =
             instances(call, body)?.filter(|entry| !only_passing || entry.health() == Health::Passing);
-        call.encode(&filter.select(entries.map(|entry| json::ServiceEntry::new(entry, datacenter))))
+        call.encode_matching(&filter, entries.map(|entry| json::ServiceEntry::new(entry, datacenter)))
     })
     .await
 }
@@ -143,7 +144,7 @@ async fn node_checks(call: &Call<'_>) -> Outcome {
     let (name, filter) = (call.require_name("node name")?, call.filter(json::CHECK)?);
     call.view(Query::Node(Some(name)), |body, _| {
         let Body::Node { checks, .. } = body else { return Err(Error::unexpected()) };
-        call.encode(&filter.select(checks.iter().map(|check| json::Check::new(check))))
+        call.encode_matching(&filter, checks.iter().map(|check| json::Check::new(check)))
     })
     .await
 }
@@ -155,7 +156,7 @@ async fn service_checks(call: &Call<'_>) -> Outcome {
         let Body::Service(entries) = body else { return Err(Error::unexpected()) };
         let checks = entries.iter().filter(|entry| has_meta(&entry.node)).flat_map(|entry| &entry.checks);
         let checks = checks.filter(|check| !check.spec.service_id.is_empty());
-        call.encode(&filter.select(checks.map(|check| json::Check::new(check))))
+        call.encode_matching(&filter, checks.map(|check| json::Check::new(check)))
     })
     .await
 }
@@ -167,7 +168,7 @@ async fn state_checks(call: &Call<'_>) -> Outcome {
     call.view(Query::Checks, |body, _| {
         let Body::Checks(checks) = body else { return Err(Error::unexpected()) };
         let checks = checks.iter().filter(|(node, check)| has_meta(node) && has_state(check));
-        call.encode(&filter.select(checks.map(|(_, check)| json::Check::new(check))))
+        call.encode_matching(&filter, checks.map(|(_, check)| json::Check::new(check)))
     })
     .await
 }

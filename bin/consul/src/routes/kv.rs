@@ -5,7 +5,7 @@ use shoal_core::discovery::{Body, Mutation, Query, RequestError};
 use shoal_core::kv::{KvError, Op, SessionId, Value, Verb};
 use shoal_core::model::Secret;
 
-use super::session::parse_id;
+use super::session::{UNKNOWN, parse_id};
 use crate::call::{Call, Outcome, TEXT, boolean, empty, reply, with_index};
 use crate::error::Error;
 use crate::json;
@@ -43,9 +43,10 @@ async fn get(call: &Call<'_>) -> Outcome {
         Body::Names(names) => call.respond(&response, |_, _| call.encode(names)),
         Body::Entries(entries) => match entries.first() {
             None => not_found(),
-            Some(entry) if is_raw => {
-                Ok(with_index(reply(StatusCode::OK, TEXT, entry.value.bytes.0.clone()), &response))
-            }
+            Some(entry) if is_raw => Ok(with_index(
+                reply(StatusCode::OK, TEXT, call.hold(entry.value.bytes.0.clone())?),
+                &response,
+            )),
             Some(_) => call.respond(&response, |_, _| {
                 call.encode(&entries.iter().map(|entry| json::Entry::new(entry)).collect::<Vec<_>>())
             }),
@@ -73,7 +74,7 @@ fn put(call: &Call<'_>) -> Result<Op, Error> {
 /// Parses the ID of a session that is compared with a lock's holder. Consul compares the text, so a
 /// malformed ID is not an error. It becomes an ID that holds no lock.
 pub(super) fn holder(text: &str) -> SessionId {
-    parse_id(text).unwrap_or(SessionId(u128::MAX))
+    parse_id(text).unwrap_or(UNKNOWN)
 }
 
 fn delete(call: &Call<'_>) -> Result<Op, Error> {

@@ -10,22 +10,28 @@ mod node;
 mod session;
 mod txn;
 
+use std::net::IpAddr;
+
 use axum::extract::Request;
 use bytes::Bytes;
 use hyper::body::Body as _;
-use hyper::{Method, StatusCode};
+use hyper::header::HOST;
+use hyper::http::uri::Authority;
+use hyper::{HeaderMap, Method, StatusCode};
 use shoal_api::extension::{discard_body, escape, is_cross_site_call, read_body, unescape};
+use shoal_core::auth::Credential;
 use shoal_core::catalog::Health;
 use shoal_core::discovery::Source;
 use shoal_core::kv::VALUE_BYTES_MAX;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use shoal_core::model::NetworkId;
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::ConsulApi;
-use crate::call::{Call, Client, Outcome, Reply, empty, set_text};
+use crate::call::{Call, Client, Outcome, Reply, TEXT, empty, reply, set_text};
 use crate::error::Error;
 use crate::params::Params;
 
-/// Size above which a request body counts against [`crate::LARGE_BODIES_MAX`].
+/// Size above which a request body needs a permit.
 const SMALL_BODY_BYTES: u64 = 16 << 10;
 
 #[derive(Clone, Copy)]
@@ -167,12 +173,17 @@ pub(crate) async fn dispatch(api: &ConsulApi, client: Client, path: &str, reques
 
 async fn try_dispatch(api: &ConsulApi, client: Client, path: &str, request: Request) -> Outcome {
     let (head, body) = request.into_parts();
-    let is_host = matches!(client, Client::Administrator | Client::At(Source::Host));
     // Read the body first, or a client that is still sending would see a broken pipe instead of an
     // error.
-    let (body, _permit) = read(if is_host { &api.host_bodies } else { &api.other_bodies }, body).await?;
+    let received = read(api, client, body).await?;
+    // A blocking query must not hold a body and its permits for minutes.
+    let (body, _permits) = Some(received).filter(|_| head.method != Method::GET).unwrap_or_default();
     if is_cross_site_call(&head.headers) {
         return Err(Error::new(StatusCode::FORBIDDEN, "cross-site browser requests are not allowed"));
+    }
+    if path == "/" {
+        // Load balancers and HTTP checks use this path to probe the agent.
+        return Ok(reply(StatusCode::OK, TEXT, "Consul Agent"));
     }
     let relative = path.strip_prefix("/v1/").unwrap_or_default();
     let Some((name, methods, route)) = find(relative) else { return unmatched(relative) };
@@ -181,6 +192,13 @@ async fn try_dispatch(api: &ConsulApi, client: Client, path: &str, request: Requ
     }
     let params = Params::parse(head.uri.query().unwrap_or_default())?;
     let (credential, source) = client.identify(&params, &head.headers)?;
+    if let (Credential::Anonymous, Source::Overlay(network, _)) = (&credential, source)
+        && !names_gateway(api, network, &head.headers)
+    {
+        let message = "invalid Host header: without a token, use the gateway's address or the \
+                       network's shoal.consul-host name";
+        return Err(Error::new(StatusCode::FORBIDDEN, message));
+    }
     let datacenter = params.text("dc").filter(|_| !relative.starts_with("agent/")).map(str::to_owned);
     let mut call =
         Call { api, method: head.method, path, name, params, credential, source, datacenter, body };
@@ -192,6 +210,18 @@ async fn try_dispatch(api: &ConsulApi, client: Client, path: &str, request: Requ
         Route::Agent(route) => agent::handle(&call, route, &head.headers).await,
         Route::Node(route) => node::handle(&call, route).await,
     }
+}
+
+/// Returns whether the `Host` header is not a public name. A web page in a container's browser could
+/// otherwise point its own name at the gateway (DNS rebinding), and use the network's grants.
+fn names_gateway(api: &ConsulApi, network: NetworkId, headers: &HeaderMap) -> bool {
+    let Some(header) = headers.get(HOST) else { return true };
+    let Ok(authority) = Authority::try_from(header.as_bytes()) else { return false };
+    let host = authority.host().trim_matches(['[', ']', '.']);
+    let agent = api.agent.borrow();
+    let mut names =
+        agent.networks.iter().filter(|it| it.id == network).filter_map(|it| it.host_name.as_ref());
+    !host.contains('.') || host.parse::<IpAddr>().is_ok() || names.any(|name| name.eq_ignore_ascii_case(host))
 }
 
 /// Returns the rest of the path, the allowed methods and the route.
@@ -223,14 +253,16 @@ fn other_method(method: &Method, allowed: &str) -> Reply {
     reply
 }
 
-/// Reads a request body. Clients are not authenticated yet, so large bodies need a permit.
+/// Reads a request body. Only administrators are authenticated yet, so other large bodies
+/// need a permit.
 async fn read(
-    permits: &Semaphore,
+    api: &ConsulApi,
+    client: Client,
     body: axum::body::Body,
-) -> Result<(Bytes, Option<SemaphorePermit<'_>>), Error> {
+) -> Result<(Bytes, Vec<OwnedSemaphorePermit>), Error> {
     let size = body.size_hint();
     if body.is_end_stream() {
-        return Ok((Bytes::new(), None));
+        return Ok((Bytes::new(), Vec::new()));
     }
     if size.lower() > VALUE_BYTES_MAX as u64 {
         discard_body(body).await;
@@ -239,7 +271,10 @@ async fn read(
         return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, message));
     }
     let is_small = size.upper().is_some_and(|bytes| bytes <= SMALL_BODY_BYTES);
-    let permit = if is_small { None } else { permits.acquire().await.ok() };
+    let permits = match client {
+        Client::At(source) if !is_small => api.budgets.large_body(source).await,
+        _ => Vec::new(),
+    };
     let body = read_body(body, VALUE_BYTES_MAX).await?;
-    Ok((body, permit))
+    Ok((body, permits))
 }

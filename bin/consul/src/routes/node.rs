@@ -50,6 +50,7 @@ async fn status(call: &Call<'_>) -> Result<(Option<String>, Vec<String>), Error>
 async fn describe(call: &Call<'_>) -> Result<Value, Error> {
     let response = call.read_stale(Query::Node(None)).await?;
     let Body::Node { node, .. } = &*response.body else { return Err(Error::unexpected()) };
+    let (leader, _) = status(call).await?;
     let agent = call.api.agent.borrow().clone();
     // Clients need the node's name and datacenter even if they may not read the node.
     let node = node.as_deref().cloned().unwrap_or_else(|| CatalogNode {
@@ -69,7 +70,9 @@ async fn describe(call: &Call<'_>) -> Result<Value, Error> {
         "DebugConfig": {},
         "Coord": null,
         "Member": member(&node, &response.datacenter, agent.is_manager, ALIVE),
-        "Stats": {},
+        "Stats": {
+            "consul": {"leader_addr": leader.unwrap_or_default(), "server": agent.is_manager.to_string()},
+        },
         "Meta": node.meta,
     }))
 }
@@ -79,15 +82,19 @@ async fn members(call: &Call<'_>) -> Result<Value, Error> {
     let Body::Checks(checks) = &*response.body else { return Err(Error::unexpected()) };
     let managers: Vec<SocketAddr> =
         status(call).await?.1.iter().filter_map(|text| text.parse().ok()).collect();
-    let only_managers = call.params.text("wan").is_some();
+    let is_wan = call.params.text("wan").is_some();
     let mut members = Vec::new();
     for (node, check) in
         checks.iter().filter(|(node, check)| node.member.is_some() && check.spec.id == SERF_HEALTH)
     {
         let is_manager = managers.iter().any(|manager| node.address.parse() == Ok(manager.ip()));
         let status = if check.status.health == Health::Critical { FAILED } else { ALIVE };
-        if is_manager || !only_managers {
-            members.push(member(node, &response.datacenter, is_manager, status));
+        let mut member = member(node, &response.datacenter, is_manager, status);
+        if is_wan {
+            member["Name"] = format!("{}.{}", node.name, response.datacenter).into();
+        }
+        if is_manager || !is_wan {
+            members.push(member);
         }
     }
     Ok(members.into())

@@ -16,6 +16,8 @@ use crate::input::{self, GoDuration};
 use crate::json;
 
 const LOCK_DELAY_DEFAULT: Duration = Duration::from_secs(15);
+/// Stands for a text that cannot be the ID of any session.
+pub(super) const UNKNOWN: SessionId = SessionId(u128::MAX);
 
 #[derive(Clone, Copy)]
 pub(super) enum Route {
@@ -72,6 +74,10 @@ pub(super) fn parse_id(text: &str) -> Result<SessionId, Error> {
     if text.is_empty() {
         return Ok(SessionId::NONE);
     }
+    // Consul also accepts 36 digits without hyphens, which clients use as an unknown ID.
+    if text.len() == 36 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Ok(UNKNOWN);
+    }
     text.parse().map_err(|_| Error::failed("failed session lookup: invalid session ID: expected a UUID"))
 }
 
@@ -92,7 +98,7 @@ async fn create(call: &Call<'_>) -> Outcome {
 async fn renew(call: &Call<'_>, id: SessionId) -> Outcome {
     let response = call.write(Mutation::SessionRenew(id)).await?;
     if matches!(&*response.body, Body::Sessions(sessions) if sessions.is_empty()) {
-        return Err(Error::new(StatusCode::NOT_FOUND, format!("Session id '{id}' not found")));
+        return Err(Error::new(StatusCode::NOT_FOUND, format!("Session id '{}' not found", call.name)));
     }
     Ok(reply(StatusCode::OK, JSON, encode(call, &response.body)?))
 }

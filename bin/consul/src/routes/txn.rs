@@ -154,7 +154,7 @@ impl KvInput {
             "delete-cas" => Verb::DeleteCas(self.index),
             other => return Err(format!("unknown KV verb {other:?}")),
         };
-        if self.key.is_empty() && !verb.is_tree() {
+        if self.key.is_empty() && !matches!(verb, Verb::DeleteTree) {
             return Err("Must provide key".to_owned());
         }
         Ok(Op { key: self.key, verb })

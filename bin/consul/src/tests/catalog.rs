@@ -36,6 +36,7 @@ fn entry(id: &str, tags: &[&str], health: Health) -> ServiceEntry {
         service: ServiceDefinition { id: id.into(), name: "c".into(), tags, ..ServiceDefinition::default() },
         origin: Origin::Agent,
         registered_by: None,
+        owner: None,
         overlay_addresses: Vec::new(),
         failover: Vec::new(),
         indexes: INDEXES,
@@ -189,6 +190,7 @@ async fn agent_and_status_describe_the_cluster() {
     consul.manager.agent.send_modify(|agent| agent.node_name = "n1".into());
     let config = &consul.get("agent/self").await.json()["Config"];
     assert_eq!((&config["NodeName"], &config["Datacenter"]), (&json!("n1"), &json!("dc1")));
+    assert_eq!(consul.get("agent/self").await.json()["Stats"]["consul"]["leader_addr"], super::LEADER);
     let consul = Fixture::new(Body::Status { leader: None, managers: vec!["10.0.0.1:2377".into()] });
     assert_eq!(consul.get("status/leader").await.text, r#""""#);
     assert_eq!(consul.get("status/peers").await.text, r#"["10.0.0.1:2377"]"#);

@@ -81,6 +81,39 @@ async fn listeners_follow_the_setting_and_the_networks() {
 }
 
 #[tokio::test]
+async fn network_grants_do_not_apply_to_a_rebound_public_name() {
+    let consul = Fixture::new(Body::Entries(Vec::new()));
+    let (id, gateway) = (NetworkId::from_u128(7), IpAddr::from([10, 0, 0, 1]));
+    let network = ApiNetwork { id, gateway, host_name: Some("consul.app".into()) };
+    consul.manager.agent.send_modify(|agent| agent.networks.push(network));
+    for (host, query, status) in [
+        ("evil.example:8500", "", 403),
+        ("evil.example.:8500", "", 403),
+        ("evil.example:8500", "?token=t", 404),
+        ("Consul.app:8500", "", 404),
+        ("consul", "", 404),
+        ("10.0.0.1:8500", "", 404),
+        ("[fd00::1]:8500", "", 404),
+    ] {
+        let request = hyper::Request::get(format!("/v1/kv/a{query}")).header("host", host);
+        let request = request.body(axum::body::Body::empty()).unwrap();
+        let reply = crate::routes::handle(&consul.api, Source::Overlay(id, gateway), request).await;
+        assert_eq!(reply.status().as_u16(), status, "{host}{query}");
+    }
+}
+
+#[tokio::test]
+async fn blocking_queries_with_bodies_do_not_block_large_writes() {
+    let consul = Arc::new(Fixture::new(Body::None));
+    consul.manager.is_blocked.send_replace(true);
+    for method in ["GET"; 100].into_iter().chain(["PUT"]) {
+        let consul = Arc::clone(&consul);
+        tokio::spawn(async move { consul.send(method, "kv/a?index=1", &[], &"x".repeat(20_000)).await });
+    }
+    eventually(async || (consul.manager.is_blocked.receiver_count() == 101).then_some(())).await;
+}
+
+#[tokio::test]
 async fn disconnect_cancels_a_blocking_query() {
     let addr = SocketAddr::new(own_ip(2), 18_500);
     let (consul, _stop) = start(HostListener { addr, tls: None });

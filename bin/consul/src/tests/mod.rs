@@ -27,8 +27,9 @@ use tokio::sync::watch;
 use crate::ConsulApi;
 
 const INDEX: u64 = 15;
+const LEADER: &str = "10.0.0.1:2377";
 
-/// Records requests, and responds to all of them with the same result.
+/// Records requests, and responds to all of them except status queries with the same result.
 struct Manager {
     result: Mutex<Result<Arc<Body>, RequestError>>,
     requests: Mutex<Vec<Request>>,
@@ -40,9 +41,13 @@ struct Manager {
 #[async_trait]
 impl Discovery for Manager {
     async fn request(&self, request: Request) -> Result<Response, RequestError> {
+        let is_status = matches!(request.operation, Operation::Read { query: Query::Status, .. });
         self.requests.lock().push(request);
         drop(self.is_blocked.subscribe().wait_for(|is_blocked| !is_blocked).await);
-        let body = self.result.lock().clone()?;
+        let mut body = self.result.lock().clone()?;
+        if is_status && !matches!(*body, Body::Status { .. }) {
+            body = Arc::new(Body::Status { leader: Some(LEADER.into()), managers: vec![LEADER.into()] });
+        }
         let last_contact = Duration::from_millis(7);
         Ok(Response { index: INDEX, has_leader: true, last_contact, datacenter: "dc1".into(), body })
     }
