@@ -39,6 +39,8 @@ impl Server {
             Mutation::Transaction(ops) => self.transact(claim, caller, ops).await,
             Mutation::SessionCreate(spec) => self.create_session(caller, spec).await,
             Mutation::SessionRenew(id) => {
+                // A renewal takes a place in the leader's queue of reads.
+                let _permit = self.quotas.read_index().await?;
                 let session = self.parts.sessions.renew(id, &caller.principal).await?;
                 Ok(Body::Sessions(session.into_iter().collect()))
             }
@@ -116,12 +118,7 @@ impl Server {
 }
 
 fn cost_of(ops: &[Op]) -> Duration {
-    let bytes = |op: &Op| match &op.verb {
-        Verb::Set(value) | Verb::Cas(value, _) | Verb::Lock(value, _) | Verb::Unlock(value, _) => {
-            op.key.len() + value.bytes.0.len()
-        }
-        _ => op.key.len(),
-    };
+    let bytes = |op: &Op| op.key.len() + op.verb.value_bytes();
     write_cost(ops.len(), ops.iter().map(bytes).sum())
 }
 

@@ -6,7 +6,7 @@
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-use super::{KvError, Op, SessionSpec, Verb};
+use super::{KvError, Op, SessionSpec};
 use crate::discovery::RequestError;
 use crate::labels::SESSION_TTL_MIN;
 use crate::store::State;
@@ -35,6 +35,14 @@ pub struct Usage {
 }
 
 impl Usage {
+    pub(super) fn at_most(self, limit: Self) -> Self {
+        Self {
+            bytes: self.bytes.min(limit.bytes),
+            keys: self.keys.min(limit.keys),
+            sessions: self.sessions.min(limit.sessions),
+        }
+    }
+
     /// Checks that replacing `removed` with `added` stays within `limit`. An amount that does not
     /// grow is always accepted.
     pub(super) fn admit(self, removed: Self, added: Self, limit: Self, scope: &str) -> Result<(), KvError> {
@@ -100,13 +108,7 @@ pub fn validate_ops(ops: &[Op]) -> Result<(), RequestError> {
             )));
         }
     }
-    let bytes = |op: &Op| match &op.verb {
-        Verb::Set(value) | Verb::Cas(value, _) | Verb::Lock(value, _) | Verb::Unlock(value, _) => {
-            value.bytes.0.len()
-        }
-        _ => 0,
-    };
-    if ops.iter().map(bytes).sum::<usize>() > VALUE_BYTES_MAX {
+    if ops.iter().map(|op| op.verb.value_bytes()).sum::<usize>() > VALUE_BYTES_MAX {
         return Err(RequestError::TooLarge(format!("Value exceeds {VALUE_BYTES_MAX} byte limit")));
     }
     Ok(())

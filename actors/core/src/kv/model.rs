@@ -71,6 +71,14 @@ pub struct Op {
     pub verb: Verb,
 }
 
+impl Op {
+    /// Returns whether the operation applies to `key`.
+    #[must_use]
+    pub fn covers(&self, key: &str) -> bool {
+        self.key == key || self.verb.is_tree() && key.starts_with(&self.key)
+    }
+}
+
 /// The action of an [`Op`]. An action whose condition is false fails the whole transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verb {
@@ -101,6 +109,17 @@ impl Verb {
             self,
             Self::Get | Self::GetTree | Self::CheckIndex(_) | Self::CheckSession(_) | Self::CheckNotExists
         )
+    }
+
+    /// Returns the size of the value that the action writes, in bytes.
+    #[must_use]
+    pub fn value_bytes(&self) -> usize {
+        match self {
+            Self::Set(value) | Self::Cas(value, _) | Self::Lock(value, _) | Self::Unlock(value, _) => {
+                value.bytes.0.len()
+            }
+            _ => 0,
+        }
     }
 
     /// Returns whether the action applies to a prefix instead of a key.

@@ -35,9 +35,12 @@ impl Changes {
     }
 }
 
-fn with_prefix<'a, V>(map: &'a OrdMap<Arc<str>, V>, prefix: &str) -> impl Iterator<Item = &'a V> {
+fn with_prefix<'a, V>(
+    map: &'a OrdMap<Arc<str>, V>,
+    prefix: &str,
+) -> impl Iterator<Item = (&'a Arc<str>, &'a V)> {
     let following = map.range::<_, str>((Bound::Included(prefix), Bound::Unbounded));
-    following.take_while(move |(key, _)| key.starts_with(prefix)).map(|(_, value)| value)
+    following.take_while(move |(key, _)| key.starts_with(prefix))
 }
 
 /// Returns the keys and values that differ, with the new value if there is one.
@@ -68,14 +71,17 @@ impl Kv {
 
     /// Returns the entries whose keys start with `prefix`, sorted by key.
     pub fn tree<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a Arc<Entry>> {
-        with_prefix(&self.entries, prefix).map(|stored| &stored.entry)
+        with_prefix(&self.entries, prefix).map(|(_, stored)| &stored.entry)
     }
 
-    /// Returns the index of the last change to a key that starts with `prefix`, or a later one.
+    /// Returns the index of the last change to a key that starts with `prefix`, or a later one. Only
+    /// readable keys count. Otherwise, a client could discover other keys by probing prefixes.
     #[must_use]
-    pub fn tree_index(&self, prefix: &str) -> u64 {
-        let modified = self.tree(prefix).map(|entry| entry.modify_index);
-        let deleted = with_prefix(&self.tombstones, prefix).copied();
+    pub fn tree_index(&self, prefix: &str, is_readable: impl Fn(&str) -> bool) -> u64 {
+        let modified =
+            self.tree(prefix).filter(|entry| is_readable(&entry.key)).map(|entry| entry.modify_index);
+        let deleted = with_prefix(&self.tombstones, prefix).filter(|(key, _)| is_readable(key));
+        let deleted = deleted.map(|(_, index)| *index);
         let deleted = deleted.filter(|_| !is_injected(Bug::TombstonesIgnored));
         modified.chain(deleted).fold(self.floor.max(1), u64::max)
     }

@@ -31,6 +31,8 @@ pub struct Kv {
     pub(super) delayed_keys: OrdSet<Arc<str>>,
     pub(super) ties: OrdMap<Tie, OrdSet<SessionId>>,
     pub(super) total: Usage,
+    /// The part of `total` that lock delays use.
+    pub(super) delayed: Usage,
     pub(super) owners: OrdMap<Arc<Principal>, Usage>,
 }
 
@@ -64,7 +66,10 @@ impl Kv {
     /// Checks the quotas for data of `owner` that replaces the entry `old`.
     pub(super) fn admit(&self, owner: &Principal, added: Usage, old: Option<&Stored>) -> Result<(), KvError> {
         let usage = |old: Option<&Stored>| old.map(|old| old.entry.usage()).unwrap_or_default();
-        self.total.admit(usage(old), added, TOTAL_MAX, "the cluster")?;
+        // The end of a session cannot be rejected, so lock delays can double an owner's usage. That
+        // must not take the share of the other owners.
+        let total = self.total - self.delayed.at_most(OWNER_MAX);
+        total.admit(usage(old), added, TOTAL_MAX, "the cluster")?;
         if *owner == Principal::Administrator {
             return Ok(());
         }

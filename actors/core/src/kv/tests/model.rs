@@ -184,7 +184,7 @@ fn assert_indexes_follow_results(old: &Kv, new: &Kv) {
         check(key, indexes, old.entry(key) != new.entry(key), changes.keys.contains(key));
     }
     for prefix in PREFIXES {
-        let indexes = (old.tree_index(prefix), new.tree_index(prefix));
+        let indexes = (old.tree_index(prefix, |_| true), new.tree_index(prefix, |_| true));
         check(prefix, indexes, old.tree(prefix).ne(new.tree(prefix)), changes.has_prefix(prefix));
     }
     let indexes = (old.sessions_index(), new.sessions_index());

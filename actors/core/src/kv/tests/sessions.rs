@@ -199,3 +199,17 @@ fn lock_delay_is_limited_to_its_range() {
         assert_eq!(first_due(&mut Timers::default(), &state, 0..200), expected);
     }
 }
+
+#[test]
+fn lock_delays_of_one_owner_leave_the_quota_of_another() {
+    let (mut state, [first, second]) = (state(), ["a", "b"].map(|name| Principal::Token(name.into())));
+    let fill = |state: &mut State, owner: &Principal, letter: &str, verb: Verb| {
+        let ops = |number: &usize| vec![op(&format!("{number}{}", letter.repeat(1 << 20)), verb.clone())];
+        (0..100).take_while(|number| run_as(state, owner, ops(number)).is_ok()).count()
+    };
+    create_as(&mut state, &first, ONE, SessionSpec { lock_delay: seconds(60), ..spec() }).unwrap();
+    let locked = fill(&mut state, &first, "a", Verb::Lock(value(""), ONE));
+    write(&mut state, KvWrite::SessionEnd(ONE)).unwrap();
+    assert_eq!(fill(&mut state, &first, "c", Verb::Set(value(""))), 0);
+    assert_eq!((locked, fill(&mut state, &second, "b", Verb::Set(value("")))), (31, 31));
+}

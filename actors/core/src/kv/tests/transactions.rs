@@ -14,7 +14,10 @@ fn unused_store_adds_nothing_to_a_snapshot() {
     let mut state = State::default();
     run(&mut state, "absent", Verb::Delete).unwrap();
     assert!(state.extras().is_empty());
-    assert_eq!((state.discovery_index(), state.kv().key_index("a"), state.kv().tree_index("")), (1, 1, 1));
+    assert_eq!(
+        (state.discovery_index(), state.kv().key_index("a"), state.kv().tree_index("", |_| true)),
+        (1, 1, 1)
+    );
 }
 
 #[test]
@@ -89,7 +92,7 @@ fn pruned_tombstones_keep_indexes_from_decreasing() {
     let before = state.kv().clone();
     run(&mut state, "many/", Verb::DeleteTree).unwrap();
     assert!(state.kv().tombstones.len() <= TOMBSTONES_MAX);
-    assert_eq!(state.kv().tree_index("many/"), state.discovery_index());
+    assert_eq!(state.kv().tree_index("many/", |_| true), state.discovery_index());
     assert_eq!(before.changes(state.kv()).keys.len(), TOMBSTONES_MAX - 10);
     assert_survives_snapshot(&state);
 }
