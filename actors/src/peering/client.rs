@@ -132,7 +132,7 @@ impl Peering {
             () = link.until_revoked(certificate, &*self.0.clock) => {
                 Err("the peer has replaced the manager or its certificate".into())
             }
-            result = self.send_heartbeats(link, &connection, &has_imported) => result,
+            result = self.send_heartbeats(link, &connection, certificate, &has_imported) => result,
             result = self.import(link, &connection, &has_imported) => result,
         };
         result.err().unwrap_or_default()
@@ -142,6 +142,7 @@ impl Peering {
         &self,
         link: &Link,
         connection: &PeerConnection,
+        certificate: &PeerCertificate,
         has_imported: &AtomicBool,
     ) -> Result<(), String> {
         let (scale, mut own_profile) = (self.0.time_scale, self.0.profile.subscribe());
@@ -154,7 +155,7 @@ impl Peering {
             let response = timeout(scale.of(HEARTBEAT_TIMEOUT), call).await;
             let response =
                 response.map_err(|_| "no response to a heartbeat")?.map_err(|it| it.to_string())?;
-            link.receive_profile(response.profile)?;
+            link.receive_profile(response.profile, certificate)?;
             let connected = Some((connection.remote(), sent_at.elapsed()));
             *link.contact.lock() = Contact { connected, error: String::new() };
             link.heard_at.send_replace(Instant::now());

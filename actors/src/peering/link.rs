@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use shoal_core::model::Timestamp;
 use shoal_core::peering::{Import, Peer, PeerWrite, Profile};
+use shoal_core::store::State;
 use shoal_net::limits::RateLimiter;
 use shoal_net::pki::peer::PeerCertificate;
 use shoal_net::runtime::task_scope::Scope;
@@ -63,8 +64,8 @@ pub(super) struct Link {
     /// The time of the last heartbeat response, or of this link's creation.
     pub(super) heard_at: watch::Sender<Instant>,
     pub(super) contact: Mutex<Contact>,
-    /// The newest profile that the peer has sent and that is not committed yet.
-    pending: watch::Sender<Option<Arc<Profile>>>,
+    /// The newest profile that the peer has sent and that is not committed yet, with its sender.
+    pending: watch::Sender<Option<(Arc<Profile>, PeerCertificate)>>,
     pub(super) forwards: Semaphore,
     pub(super) quotas: Quotas,
     pub(super) forwarded: AtomicU64,
@@ -92,16 +93,20 @@ impl Link {
         Arc::clone(&self.peer.borrow().profile)
     }
 
-    /// Stores the peer's current record. Returns `false` if the record belongs to a later peering
-    /// with the same name.
-    pub(super) fn update(&self, peer: &Arc<Peer>) -> bool {
-        let known = Arc::clone(&self.peer.borrow());
+    /// Returns the peer's record in `state`. Returns `None` if the peering was removed, even if a
+    /// later one has the same name.
+    pub(super) fn peer_in<'a>(&self, state: &'a State) -> Option<&'a Arc<Peer>> {
         let key = |peer: &Peer| (peer.profile.cluster_id, peer.created_at);
-        let is_same = key(&known) == key(peer);
-        if is_same && known != *peer {
+        state.peers().get(&self.name).filter(|peer| key(peer) == key(&self.peer.borrow()))
+    }
+
+    /// Stores the peer's current record. Returns `false` if the peering was removed.
+    pub(super) fn update(&self, state: &State) -> bool {
+        let Some(peer) = self.peer_in(state) else { return false };
+        if *self.peer.borrow() != *peer {
             self.peer.send_replace(Arc::clone(peer));
         }
-        is_same
+        true
     }
 
     /// Completes when the peer's profile no longer lists the holder of `certificate`.
@@ -112,13 +117,13 @@ impl Link {
 
     /// Queues a profile that an authenticated manager of the peer has sent, if it is newer than the
     /// stored one.
-    pub(super) fn receive_profile(&self, profile: Profile) -> Result<(), String> {
+    pub(super) fn receive_profile(&self, profile: Profile, sender: &PeerCertificate) -> Result<(), String> {
         profile.check()?;
         if profile.supersedes(&self.profile()) {
             self.pending.send_if_modified(|pending| {
-                let is_newer = pending.as_ref().is_none_or(|pending| profile.version > pending.version);
+                let is_newer = pending.as_ref().is_none_or(|(pending, _)| profile.version > pending.version);
                 if is_newer {
-                    *pending = Some(Arc::new(profile));
+                    *pending = Some((Arc::new(profile), sender.clone()));
                 }
                 is_newer
             });
@@ -159,24 +164,55 @@ impl Peering {
         let mut pending = link.pending.subscribe();
         let mut writes = RateLimiter::new(PROFILE_WINDOW, (usize::MAX, PROFILE_WRITES_MAX));
         loop {
-            let profile = pending.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
-            let Some(profile) = profile else { return };
-            let is_news = |peer: &Arc<Peer>| profile.supersedes(&peer.profile);
-            let is_done = !self.0.raft.state().peers().get(&link.name).is_some_and(is_news)
-                || writes.allows((), Instant::now()) && self.commit_profile(&link, &profile).await;
-            if is_done {
-                link.pending.send_if_modified(|pending| pending.take_if(|it| *it == profile).is_some());
-            }
+            let next = pending.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+            let Some((profile, sender)) = next else { return };
+            // A new token may have revoked the sender while its profile was waiting.
+            let stored = link.peer_in(&self.0.raft.state()).map(|peer| Arc::clone(&peer.profile));
+            let outdated =
+                stored.filter(|it| profile.supersedes(it) && sender.is_manager_of(it, (self.0.clock)()));
+            let is_done = match outdated {
+                Some(previous) => {
+                    writes.allows((), Instant::now()) && self.commit_profile(&link, previous, profile).await
+                }
+                None => {
+                    link.pending.send_if_modified(|pending| pending.take_if(|it| it.0 == profile).is_some());
+                    true
+                }
+            };
             tokio::time::sleep(if is_done { PROFILE_PAUSE } else { PROFILE_PAUSE * 10 }).await;
         }
     }
 
-    async fn commit_profile(&self, link: &Link, profile: &Arc<Profile>) -> bool {
-        let result = self.commit(PeerWrite::Profile(Arc::clone(profile))).await;
+    async fn commit_profile(&self, link: &Link, previous: Arc<Profile>, profile: Arc<Profile>) -> bool {
+        let result = self.commit(PeerWrite::Profile { previous, profile }).await;
         match &result {
             Ok(()) => tracing::info!(peer = link.name, "updated the managers and roots of a peer"),
             Err(error) => tracing::debug!(peer = link.name, %error, "failed to update a peer; retrying"),
         }
         result.is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_core::model::ClusterId;
+    use shoal_core::store::{Command, Write};
+
+    use super::*;
+
+    fn peered_with(cluster: u128) -> State {
+        let cluster_id = ClusterId::from_u128(cluster);
+        let profile = Arc::new(Profile { cluster_id, version: 1, roots: Vec::new(), managers: Vec::new() });
+        let write = Write::Peer(Box::new(PeerWrite::Add { name: "west".into(), profile, exports: None }));
+        let mut state = State::default();
+        state.apply(1, 1, Command { writes: vec![write], ..Command::default() }).unwrap();
+        state
+    }
+
+    #[tokio::test]
+    async fn link_does_not_belong_to_a_later_peer_with_the_same_name() {
+        let link = Link::new(Arc::clone(peered_with(1).peers().get("west").unwrap()), Scope::new());
+        assert!(link.peer_in(&peered_with(1)).is_some());
+        assert!(link.peer_in(&peered_with(2)).is_none());
     }
 }

@@ -132,7 +132,7 @@ impl Peering {
     fn update_links(&self, state: &State, scope: &Scope) {
         let mut links = self.0.links.borrow().clone();
         links.retain(|name, link| {
-            let is_kept = state.peers().get(name).is_some_and(|peer| link.update(peer));
+            let is_kept = link.update(state);
             if !is_kept {
                 tracing::info!(peer = name, "peer removed");
                 link.scope.abort();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use shoal_core::auth::Denied;
 use shoal_core::discovery::RequestError;
 use shoal_core::peering::{self, Exporter, MANAGERS_MAX, RemoteError};
 use shoal_net::limits::RateLimiter;
@@ -147,7 +148,9 @@ impl Peering {
                 () = &mut revoked => return,
                 Some(_) = exchanges.next() => {}
                 accepted = connection.accept() => match accepted {
-                    Some(exchange) => exchanges.push(self.serve_exchange(link, exchange, evaluate, &is_exporting)),
+                    Some(exchange) => {
+                        exchanges.push(self.serve_exchange(link, certificate, exchange, evaluate, &is_exporting));
+                    }
                     None => return,
                 },
             }
@@ -159,6 +162,7 @@ impl Peering {
     async fn serve_exchange(
         &self,
         link: &Link,
+        certificate: &PeerCertificate,
         mut exchange: PeerExchange,
         evaluate: &Evaluate,
         is_exporting: &AtomicBool,
@@ -167,7 +171,8 @@ impl Peering {
         match frame.kind {
             Kind::PeerHeartbeat => {
                 link.quotas.heartbeats.lock().allows((), Instant::now()).then_some(())?;
-                link.receive_profile(codec::decode::<PeerHeartbeat>(&frame.body).ok()?.profile).ok()?;
+                let profile = codec::decode::<PeerHeartbeat>(&frame.body).ok()?.profile;
+                link.receive_profile(profile, certificate).ok()?;
                 exchange.respond(frame.kind, self.heartbeat()?).await.ok()
             }
             Kind::PeerExports if !is_exporting.swap(true, Ordering::Relaxed) => {
@@ -194,7 +199,13 @@ impl Peering {
         drop(body);
         peering::check_operation(&operation)?;
         let is_read = matches!(operation, PeerRequest::Read { .. });
+        // Exports are found by name. A manager that catches up can see another cluster take the
+        // name before it has closed this connection.
+        let is_peered =
+            || link.peer_in(&self.0.raft.state()).map(drop).ok_or(RequestError::Denied(Denied::NoCredential));
+        is_peered()?;
         let response = evaluate(link.name.clone(), operation).await?;
+        is_peered()?;
         // One change can wake all blocking queries at once.
         if is_read {
             link.quotas.check_rate()?;
@@ -205,12 +216,11 @@ impl Peering {
     /// Sends the exported services, and then their changes.
     async fn export(&self, link: &Link, mut exchange: PeerExchange) -> Option<()> {
         let (mut exporter, mut applied) = (Exporter::default(), self.0.raft.applied());
-        let cluster = link.profile().cluster_id;
         loop {
             applied.mark_unchanged();
             let update = {
                 let state = self.0.raft.state();
-                exporter.next(&state, &state.peers().of_cluster(cluster)?.exports)
+                exporter.next(&state, &link.peer_in(&state)?.exports)
             };
             let is_complete = update.as_ref().is_none_or(|update| update.is_complete);
             if let Some(update) = update {

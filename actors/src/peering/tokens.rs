@@ -76,7 +76,10 @@ impl Peering {
     /// authenticated, so it receives no details unless its token is valid.
     pub(super) async fn redeem(&self, connection: &PeerConnection, request: RedeemRequest) -> RedeemResponse {
         let RedeemRequest { secret, datacenter: name, profile, proof } = request;
-        if !self.0.redeems.lock().allows(connection.remote().ip(), Instant::now()) {
+        let digest = secret_digest(&secret);
+        // A flood of wrong tokens must not lock out the holder of a valid one.
+        let is_valid = self.0.raft.state().peers().invitation(&digest, (self.0.clock)()).is_some();
+        if !is_valid && !self.0.redeems.lock().allows(connection.remote().ip(), Instant::now()) {
             return Err("too many attempts: try again in 10 seconds".into());
         }
         let certificate =
@@ -86,7 +89,7 @@ impl Peering {
         }
         let (state, own) = self.current().await.map_err(|_| "the cluster has no leader")?;
         self.check_profile(&own, &profile, &certificate)?;
-        let (digest, now) = (secret_digest(&secret), (self.0.clock)());
+        let now = (self.0.clock)();
         // The caller may have missed the first response. It gains nothing that a heartbeat would
         // not give it.
         let is_retry = state

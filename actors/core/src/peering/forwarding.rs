@@ -14,6 +14,9 @@ use crate::store::State;
 
 /// Maximum number of objects in a peer's response.
 const OBJECTS_MAX: usize = 50_000;
+/// Maximum estimated memory use of a peer's response, in bytes. Empty tags or checks take far more
+/// memory than their size on the wire.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// Maximum length of a peer's error message, in characters.
 const MESSAGE_CHARS_MAX: usize = 512;
 const LAST_CONTACT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -74,6 +77,12 @@ pub fn accept_response(
     result: Result<Response, RemoteError>,
 ) -> Result<Response, RequestError> {
     let response = result.map_err(|error| accept_error(datacenter, operation, error))?;
+    if response.body.bytes() > RESPONSE_BYTES_MAX {
+        let limit = RESPONSE_BYTES_MAX >> 20;
+        return Err(RequestError::TooLarge(format!(
+            "the response of datacenter {datacenter} exceeds {limit} MiB"
+        )));
+    }
     Ok(Response {
         index: response.index.max(1),
         has_leader: response.has_leader,
@@ -87,7 +96,6 @@ fn accept_body(operation: &Operation, body: Arc<Body>) -> Option<Arc<Body>> {
     fn all<T>(objects: &[T], is_valid: impl FnMut(&T) -> bool) -> bool {
         objects.len() <= OBJECTS_MAX && objects.iter().all(is_valid)
     }
-    let covers = |op: &Op, key: &str| op.key == key || op.verb.is_tree() && key.starts_with(&op.key);
     let is_valid = match (operation, &*body) {
         (Operation::Read { query, .. }, found) => match (query, found) {
             (Query::Key(key), Body::Entries(entries)) => {
@@ -109,7 +117,7 @@ fn accept_body(operation: &Operation, body: Arc<Body>) -> Option<Arc<Body>> {
         },
         (Operation::Write(Mutation::Key(_)), Body::None) => true,
         (Operation::Write(Mutation::Transaction(ops)), Body::Entries(entries)) => {
-            all(entries, |entry| ops.iter().any(|op| covers(op, &entry.key)))
+            all(entries, |entry| ops.iter().any(|op| op.covers(&entry.key)))
         }
         _ => false,
     };

@@ -56,8 +56,12 @@ pub enum PeerWrite {
         profile: Arc<Profile>,
         exports: Option<Arc<Grants>>,
     },
-    /// Updates the peer with the profile's cluster ID. Ignored unless the profile is newer.
-    Profile(Arc<Profile>),
+    /// Updates the peer whose profile is `previous`, against which the sender was authenticated.
+    /// Ignored if there is no such peer anymore, or `profile` is not newer.
+    Profile {
+        previous: Arc<Profile>,
+        profile: Arc<Profile>,
+    },
     Export {
         name: String,
         exports: Arc<Grants>,
@@ -124,6 +128,12 @@ impl Peers {
         self.invitations.values()
     }
 
+    /// Returns the unused token with this digest, unless it has expired at the time `at`.
+    #[must_use]
+    pub fn invitation(&self, digest: &SecretDigest, at: Timestamp) -> Option<&Arc<Invitation>> {
+        self.invitations().find(|it| it.digest == *digest && at < it.expires_at)
+    }
+
     pub(crate) fn restore_peer(&mut self, peer: Arc<Peer>) {
         self.peers.insert(peer.name.clone(), peer);
     }
@@ -145,8 +155,7 @@ impl Peers {
         match write {
             PeerWrite::Invite(invitation) => self.invite(invitation, at),
             PeerWrite::Redeem { name, digest, profile } => {
-                let is_valid = |it: &&Arc<Invitation>| it.digest == digest && at < it.expires_at;
-                let invitation = self.invitations().find(is_valid).ok_or(PeeringError::InvalidToken)?;
+                let invitation = self.invitation(&digest, at).ok_or(PeeringError::InvalidToken)?;
                 if invitation.name != name {
                     let expected = invitation.name.clone();
                     return Err(PeeringError::WrongDatacenter { expected, actual: name });
@@ -155,9 +164,9 @@ impl Peers {
                 self.add(name, profile, exports, Some(digest), at)
             }
             PeerWrite::Add { name, profile, exports } => self.add(name, profile, exports, None, at),
-            PeerWrite::Profile(profile) => {
-                let outdated = self.iter().find(|peer| profile.supersedes(&peer.profile)).cloned();
-                if let Some(peer) = outdated {
+            PeerWrite::Profile { previous, profile } => {
+                let peer = self.iter().find(|peer| peer.profile == previous).cloned();
+                if let Some(peer) = peer.filter(|_| profile.supersedes(&previous)) {
                     self.restore_peer(Arc::new(Peer { profile, ..Peer::clone(&peer) }));
                 }
                 Ok(())
