@@ -6,7 +6,7 @@ use bytes::Bytes;
 use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::kv::Results;
 use shoal_core::model::NodeId;
-use shoal_core::store::{ApplyError, Command};
+use shoal_core::store::{ApplyError, Command, Write};
 use shoal_core::version::{self, ShoalVersion};
 use shoal_wire::v1::{Outcome, ProposeRequest, ProposeResponse};
 use shoal_wire::{Kind, codec};
@@ -53,6 +53,8 @@ impl Consensus {
         // A command with `term` set is "fenced": only the leader of that term may commit it, so it
         // is never forwarded or retried.
         let fenced = command.term.is_some() && !is_injected(Bug::StaleTermAccepted);
+        let is_kv = command.writes.iter().any(|write| matches!(write, Write::Kv(_)));
+        let applied_before = *self.view.applied.borrow();
         let request = ProposeRequest { id, command };
         let mut unknown_outcome = false;
         let index = loop {
@@ -80,8 +82,27 @@ impl Consensus {
                 }
                 other => other?,
             }
+            if unknown_outcome && is_kv {
+                Box::pin(self.check_repeatable(applied_before, deadline)).await?;
+            }
         };
         self.wait_applied(index, deadline).await
+    }
+
+    /// Checks that a proposal that may have been applied after the index `applied_before` would be
+    /// recognized as a duplicate. Clients of the key-value store can replace the whole deduplication
+    /// table in less than a second, and a repeated write would undo later ones.
+    async fn check_repeatable(&self, applied_before: u64, deadline: Instant) -> Result<(), ProposeError> {
+        let unknown = || ProposeError::Unavailable(self.no_majority());
+        while timeout_at(deadline, self.read_index()).await.map_err(|_| unknown())?.is_err() {
+            self.wait_for_leader("", deadline).await.map_err(|_| unknown())?;
+        }
+        if self.view.remembers_after(applied_before) {
+            return Ok(());
+        }
+        Err(ProposeError::Unavailable(
+            "the leader's response was lost, and the write may have been applied".into(),
+        ))
     }
 
     /// Rejects a command that some node's Shoal version could not read. A follower may know only

@@ -71,6 +71,13 @@ impl DedupTable {
         }
     }
 
+    /// Returns the log index at the middle of a full table, or 0 while it is less than half full. A
+    /// proposal with a later index remains in the table for at least half its capacity.
+    pub(crate) fn horizon(&self) -> u64 {
+        let middle = self.outcomes.len().checked_sub(CAPACITY / 2).and_then(|at| self.outcomes.get(at));
+        middle.map_or(0, |(_, (index, _))| *index)
+    }
+
     /// Returns the digest of the table, which is equal on all managers at the same index.
     pub(crate) fn digest(&self) -> u64 {
         self.digest
@@ -113,6 +120,16 @@ mod tests {
         assert_eq!(again.digest(), dedup.digest());
         assert_ne!(again.digest(), DedupTable::default().digest());
         assert_eq!(again.outcomes, dedup.outcomes);
+    }
+
+    #[test]
+    fn horizon_passes_a_proposal_long_before_its_eviction() {
+        let mut dedup = DedupTable::default();
+        let passed_at = (1..).find(|id: &u32| {
+            dedup.insert((*id).into(), ((*id).into(), Ok(())));
+            dedup.horizon() > 0
+        });
+        assert_eq!((passed_at.unwrap() as usize, dedup.horizon()), (CAPACITY / 2, 1));
     }
 
     #[test]

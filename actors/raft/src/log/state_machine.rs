@@ -31,6 +31,7 @@ pub(crate) struct View {
     last: Mutex<Option<LogId>>,
     /// Hash of the proposal deduplication table that belongs to this state.
     dedup_digest: AtomicU64,
+    dedup_horizon: AtomicU64,
     pub(crate) applied: watch::Sender<u64>,
     pub(crate) events: broadcast::Sender<Arc<[Event]>>,
     pub(crate) outputs: Outputs,
@@ -42,6 +43,7 @@ impl View {
             state: RwLock::default(),
             last: Mutex::default(),
             dedup_digest: AtomicU64::default(),
+            dedup_horizon: AtomicU64::default(),
             applied: watch::Sender::new(0),
             events: broadcast::Sender::new(EVENT_BACKLOG),
             outputs: Outputs::default(),
@@ -62,6 +64,12 @@ impl View {
         self.dedup_digest.load(Relaxed)
     }
 
+    /// Returns whether the deduplication table still recognizes, with a wide margin, every proposal
+    /// that was applied after this log index.
+    pub(crate) fn remembers_after(&self, index: u64) -> bool {
+        self.dedup_horizon.load(Relaxed) <= index
+    }
+
     fn publish(&self, Replicated { state, dedup }: &Replicated, last: Option<LogId>) {
         // Drop the old state outside the lock.
         let old = {
@@ -70,6 +78,7 @@ impl View {
         };
         *self.last.lock() = last;
         self.dedup_digest.store(dedup.digest(), Relaxed);
+        self.dedup_horizon.store(dedup.horizon(), Relaxed);
         self.applied.send_replace(last.map_or(0, |last| last.index));
         drop(old);
     }

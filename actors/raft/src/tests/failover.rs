@@ -113,6 +113,34 @@ async fn in_flight_proposals_apply_once_across_failover() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write_is_not_repeated_after_the_deduplication_table_has_dropped_it() {
+    let set = |flags| {
+        let ops = vec![Op { key: "key".into(), verb: Verb::Set(Value { bytes: Default::default(), flags }) }];
+        let writes = vec![Write::Kv(KvWrite::Transaction { ops, owner: Principal::Administrator })];
+        Command { writes, ..Command::default() }
+    };
+    let cluster = Cluster::of(3).await;
+    let leader = cluster.leader().await;
+    let followers = cluster.followers(leader);
+    let (proposer, other) = (&cluster.nodes[&followers[0]], &cluster.nodes[&followers[1]]);
+    cluster.network.cut(id(leader), id(followers[0]));
+    let overwrite = async {
+        let mut applied = other.applied();
+        let is_written = applied.wait_for(|_| other.state().kv().entry("key").is_some());
+        tokio::time::timeout(Duration::from_secs(30), is_written).await.map(drop).unwrap();
+        for _ in 0..17 {
+            futures_util::future::join_all((0..1024).map(|_| cluster.nodes[&leader].propose(set(2)))).await;
+        }
+        cluster.network.isolate(id(leader));
+    };
+    let (_unknown_outcome, ()) = futures_util::future::join(proposer.propose(set(1)), overwrite).await;
+    cluster.network.heal();
+    cluster.write_at(followers[1], 1).await;
+    assert_eq!(other.state().kv().entry("key").unwrap().value.flags, 2);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn isolated_leader_keeps_local_state_but_rejects_writes() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
