@@ -279,6 +279,9 @@ impl Server {
         peer: &str,
         operation: Operation,
     ) -> Result<Response, RequestError> {
+        if !self.state().peers().names().any(|name| name.eq_ignore_ascii_case(peer)) {
+            return Err(RequestError::NoDatacenter(peer.to_owned()));
+        }
         discovery::authorize_remote(caller, &operation)?;
         let response = self.parts.peering.forward(peer, operation).await?;
         Ok(Response { body: discovery::filter_remote(caller, response.body), ..response })

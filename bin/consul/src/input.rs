@@ -89,7 +89,11 @@ fn normalize(value: &mut Value) -> Result<(), Error> {
 }
 
 fn is_default(name: &str, value: &Value) -> bool {
-    is_neutral(value)
+    // An empty `SidecarService` requests a proxy with the default settings.
+    let is_sidecar = |(key, value): (&String, &Value)| {
+        is_one_of(&key.replace('_', ""), &["SidecarService"]) && !value.is_null()
+    };
+    (is_neutral(value) && !value.as_object().into_iter().flatten().any(is_sidecar))
         || (is_one_of(name, &THRESHOLDS) && value.as_u64() == Some(1))
         || (is_one_of(name, &["Namespace", "Partition"]) && value.as_str() == Some("default"))
 }

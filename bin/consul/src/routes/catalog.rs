@@ -99,7 +99,7 @@ async fn node(call: &Call<'_>, as_list: bool) -> Outcome {
         let services = instances.iter().map(|instance| (&instance.service.id, json::Service::new(instance)));
         let services = call.matching_map(&filter, services)?;
         if as_list {
-            let services = (!services.is_empty()).then(|| services.into_values().collect::<Vec<_>>());
+            let services = (!instances.is_empty()).then(|| services.into_values().collect::<Vec<_>>());
             call.encode(&NodeServices { node, services })
         } else {
             call.encode(&node.is_some().then_some(NodeServices { node, services }))
@@ -155,8 +155,9 @@ async fn service_checks(call: &Call<'_>) -> Outcome {
     call.view(Query::Service(name), |body, _| {
         let Body::Service(entries) = body else { return Err(Error::unexpected()) };
         let checks = entries.iter().filter(|entry| has_meta(&entry.node)).flat_map(|entry| &entry.checks);
-        let checks = checks.filter(|check| !check.spec.service_id.is_empty());
-        call.encode_matching(&filter, checks.map(|check| json::Check::new(check)))
+        let mut checks: Vec<_> = checks.filter(|check| !check.spec.service_id.is_empty()).collect();
+        checks.sort_by_cached_key(|check| (check.node.to_lowercase(), check.spec.id.to_lowercase()));
+        call.encode_matching(&filter, checks.into_iter().map(|check| json::Check::new(check)))
     })
     .await
 }
@@ -244,7 +245,7 @@ async fn write(call: &mut Call<'_>, datacenter: String, mutation: Mutation) -> O
     }
     match call.write(mutation).await {
         Ok(_) => Ok(boolean(true)),
-        Err(RequestError::NotFound(message)) => Err(Error::failed(message)),
+        Err(RequestError::NotFound(message) | RequestError::Invalid(message)) => Err(Error::failed(message)),
         Err(error) => Err(error.into()),
     }
 }

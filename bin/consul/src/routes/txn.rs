@@ -16,6 +16,8 @@ use crate::call::{Call, Outcome, with_leader};
 use crate::error::Error;
 use crate::{input, json};
 
+const WRITE_VERBS: [&str; 7] = ["set", "cas", "lock", "unlock", "delete", "delete-tree", "delete-cas"];
+
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct OpInput {
@@ -72,7 +74,10 @@ struct ReadFields {
 
 pub(super) async fn handle(call: &Call<'_>) -> Outcome {
     let (mut ops, mut failures) = (Vec::new(), Vec::new());
-    for (at, input) in decode(&call.body)?.into_iter().enumerate() {
+    let inputs = decode(&call.body)?;
+    // Invalid operations count as well, so the verbs are not taken from `ops`.
+    let is_read = !inputs.iter().any(|input| WRITE_VERBS.contains(&input.verb.as_str()));
+    for (at, input) in inputs.into_iter().enumerate() {
         let bytes = BASE64_STANDARD
             .decode(&input.value)
             .map_err(|_| Error::invalid(format!("Failed to parse body: {at}.KV.Value: expected base64")))?;
@@ -81,7 +86,6 @@ pub(super) async fn handle(call: &Call<'_>) -> Outcome {
             Err(problem) => failures.push((at, problem)),
         }
     }
-    let is_read = !ops.iter().any(|op| op.verb.is_write());
     if !failures.is_empty() {
         return respond(call, is_read, Err(failures));
     }

@@ -109,6 +109,7 @@ async fn invalid_registrations_name_the_field() {
         (r#"{"Name":"z","Address":"[::]"}"#, "Invalid service address"),
         (r#"{"Name":"z","Weights":{"Passing":0}}"#, "Invalid Weights"),
         (r#"{"Name":"z","Connect":{"Native":true}}"#, "Connect is not supported"),
+        (r#"{"Name":"z","connect":{"sidecar_service":{}}}"#, "Connect is not supported"),
         (r#"{"Name":"z","Checks":[{}]}"#, "TTL must be > 0"),
         (r#"{"Name":"z","Check":{"HTTP":"http://a"}}"#, "Interval must be > 0"),
         (r#"{"Name":"z","Check":{"TTL":"1s","Interval":"1s"}}"#, "cannot both"),
