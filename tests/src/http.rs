@@ -117,15 +117,26 @@ impl Api {
 /// # Errors
 /// Returns an error if the stream fails, ends early, times out or carries invalid HTTP.
 pub fn exchange<S: Read + Write>(
-    mut stream: S,
+    stream: S,
     arm: impl Fn(&S, Duration) -> std::io::Result<()>,
     limit: Duration,
     method: &str,
     path: &str,
     body: Option<&Value>,
 ) -> Result<HttpResponse> {
+    exchange_text(stream, arm, limit, method, path, &body.map(Value::to_string).unwrap_or_default())
+}
+
+/// Like [`exchange`], with a body that need not be JSON.
+pub fn exchange_text<S: Read + Write>(
+    mut stream: S,
+    arm: impl Fn(&S, Duration) -> std::io::Result<()>,
+    limit: Duration,
+    method: &str,
+    path: &str,
+    body: &str,
+) -> Result<HttpResponse> {
     let deadline = Instant::now() + limit;
-    let body = body.map(Value::to_string).unwrap_or_default();
     write!(
         stream,
         "{method} {path} HTTP/1.1\r\nHost: lab\r\nConnection: close\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
