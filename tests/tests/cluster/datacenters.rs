@@ -115,7 +115,7 @@ fn failover_follows_the_partition(cluster: &Cluster<'_>, wan: &Wan) -> Result<()
 /// Rotates both CAs and replaces the only manager of `west`. The restart forces new connections.
 fn replace_roots_and_manager(cluster: &mut Cluster<'_>) -> Result<()> {
     for host in [EAST, WEST] {
-        cluster.shoal(host, &["swarm", "ca", "--rotate", "--quiet"])?;
+        cluster.shoal(host, &["swarm", "ca", "--rotate"])?;
     }
     cluster.join(SUCCESSOR, Role::Manager, WEST)?;
     eventually("the demotion", || cluster.shoal(SUCCESSOR, &["node", "demote", &format!("h{WEST}")]))?;
