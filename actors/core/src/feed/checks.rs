@@ -88,12 +88,14 @@ impl Run {
     /// Returns when the status must be written, if it differs from the catalog.
     fn update_at(&self) -> Option<Duration> {
         let (result, stored) = (self.result.as_ref()?, &self.check.status);
-        // The client has written the output of a refreshed TTL check, and the catalog may cut it.
-        let is_refreshed = ttl(&self.check).is_some() && self.due_at.is_some();
+        // The client writes the status of a refreshed TTL check, so only an expiry must be undone.
+        if ttl(&self.check).is_some() && self.due_at.is_some() {
+            return (*stored == expired() && result != stored).then_some(Duration::ZERO);
+        }
         if result.health != stored.health {
             return Some(Duration::ZERO);
         }
-        (result.output != stored.output && !is_refreshed).then_some(self.output_at)
+        (result.output != stored.output).then_some(self.output_at)
     }
 
     fn deregister_at(&self) -> Option<Duration> {
@@ -121,6 +123,10 @@ fn ttl(check: &Check) -> Option<Duration> {
     if let CheckKind::Ttl(ttl) = check.spec.kind { Some(ttl) } else { None }
 }
 
+fn expired() -> CheckStatus {
+    CheckStatus { health: Health::Critical, output: "TTL expired".into() }
+}
+
 impl CheckRunner {
     /// Replaces the checks with those of the feed. Unchanged definitions keep their timers.
     pub fn set_checks<'a>(&mut self, checks: impl Iterator<Item = &'a Arc<Check>>, now: Duration) {
@@ -131,6 +137,13 @@ impl CheckRunner {
                     self.started += 1;
                     Run::new(self.started, Arc::clone(check), now)
                 });
+            // The feed can show a client's update before `refresh` is called. An earlier result
+            // must not overwrite that update.
+            let is_updated = check.status != run.check.status && check.status != expired();
+            if let Some(ttl) = ttl(check).filter(|_| is_updated) {
+                run.result = Some(check.status.clone());
+                run.due_at.get_or_insert_with(|| now.saturating_add(ttl));
+            }
             run.check = Arc::clone(check);
             run.track_health(now);
             self.runs.insert(check.spec.id.clone(), run);
@@ -180,7 +193,9 @@ impl CheckRunner {
         for run in self.runs.values_mut() {
             if run.due_at.take_if(|at| *at <= now).is_some() {
                 if ttl(&run.check).is_some() {
-                    run.result = Some(CheckStatus { health: Health::Critical, output: "TTL expired".into() });
+                    run.result = Some(expired());
+                    // The delay between writes would extend a short TTL.
+                    run.write_at = run.write_at.map(|at| at.min(now));
                     run.track_health(now);
                 } else {
                     actions.push(CheckAction::Probe(run.id(), Arc::clone(&run.check)));

@@ -114,6 +114,15 @@ fn ttl_expires_only_without_refreshes() {
 }
 
 #[test]
+fn short_ttl_expires_without_delay() {
+    let ttl = Duration::from_millis(100);
+    let mut harness = Harness::new(CheckKind::Ttl(ttl), None);
+    harness.pass();
+    harness.now += ttl;
+    assert_eq!(harness.wait(0), Some(Health::Critical));
+}
+
+#[test]
 fn refresh_is_restored_after_an_expiry_has_overtaken_it() {
     let mut harness = Harness::new(ttl(), None);
     harness.pass();
@@ -122,6 +131,17 @@ fn refresh_is_restored_after_an_expiry_has_overtaken_it() {
     harness.pass();
     harness.perform(expiry);
     assert_eq!([harness.wait(0), harness.wait(1)], [Some(Health::Critical), Some(Health::Passing)]);
+}
+
+#[test]
+fn update_is_kept_if_the_feed_shows_it_before_the_refresh() {
+    for (seconds, before) in [(1, Health::Passing), (31, Health::Critical)] {
+        let mut harness = Harness::new(ttl(), None);
+        harness.pass();
+        assert_eq!(harness.wait(seconds), Some(before));
+        harness.client(&update("service:web", Health::Warning));
+        assert_eq!([harness.wait(1), harness.wait(30)], [Some(Health::Warning), Some(Health::Critical)]);
+    }
 }
 
 #[test]
