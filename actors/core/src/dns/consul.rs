@@ -145,9 +145,13 @@ impl ConsulZone {
         let local = self.view.datacenter()?;
         let name = parse::normalized(name)?;
         if name == "consul" {
-            // NXDOMAIN would make resolvers assume that no name below this one exists either.
-            let is_soa = query.kind == QueryKind::Soa;
-            return Some(if is_soa { ConsulAnswer::Authority } else { ConsulAnswer::Addresses(Vec::new()) });
+            return match (query.kind, query.scope) {
+                (QueryKind::Soa, _) => Some(ConsulAnswer::Authority),
+                // In a network, this is often the name of the gateway, a service or a link.
+                (_, Scope::Networks(_)) => None,
+                // NXDOMAIN would make resolvers assume that no name below this one exists either.
+                (_, Scope::All) => Some(ConsulAnswer::Addresses(Vec::new())),
+            };
         }
         let Some((lookup, datacenter)) = Lookup::parse(name.strip_suffix(".consul")?) else {
             return Some(ConsulAnswer::NoSuchName);

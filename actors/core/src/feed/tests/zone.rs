@@ -151,6 +151,14 @@ fn service_without_healthy_instances_fails_over_to_the_first_live_peer() {
 }
 
 #[test]
+fn zone_does_not_hide_a_host_named_consul_in_a_network() {
+    let zone = zone(&Lab::new(), &Imports::new());
+    assert_eq!(dig_in(&zone, &Scope::one(NETWORK), "consul.", QueryKind::A), "forward");
+    assert_eq!(dig_in(&zone, &Scope::one(NETWORK), "consul.", QueryKind::Soa), "Authority");
+    assert_eq!(dig(&zone, "consul."), "");
+}
+
+#[test]
 fn api_host_name_resolves_to_the_gateway_only_in_its_network() {
     let mut lab = Lab::new();
     let id = NetworkId::from_u128(2);
