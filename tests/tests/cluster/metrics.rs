@@ -174,21 +174,33 @@ fn prometheus_scrape(lab: &mut Lab, peer: Peer) -> Result<()> {
     with_prometheus(&cluster, 4, &job, verify)
 }
 
-/// Runs Prometheus on `host` with the scrape configs `jobs` while `verify` queries its API.
+/// Runs Debian's Prometheus on `host` with the scrape configs `jobs` while `verify` queries its API.
 pub(super) fn with_prometheus(
     cluster: &Cluster<'_>,
     host: usize,
     jobs: &str,
     verify: impl Fn(&dyn Fn(&str) -> Result<Value>) -> Result<()>,
 ) -> Result<()> {
-    let program = requirements::command("prometheus", "prometheus")?;
+    with_prometheus_at(&requirements::command("prometheus", "prometheus")?, cluster, host, jobs, verify)
+}
+
+/// Like [`with_prometheus`], with another build of Prometheus.
+pub(super) fn with_prometheus_at(
+    program: &Path,
+    cluster: &Cluster<'_>,
+    host: usize,
+    jobs: &str,
+    verify: impl Fn(&dyn Fn(&str) -> Result<Value>) -> Result<()>,
+) -> Result<()> {
     let host = cluster.lab.host(host);
-    let config = host.dir().join("prometheus.yml");
+    let (config, storage) = (host.dir().join("prometheus.yml"), tempfile::tempdir_in(host.dir())?);
     std::fs::write(&config, format!("global: {{scrape_interval: 1s}}\nscrape_configs:\n{jobs}"))?;
-    let flag = |name: &str, path: &Path| format!("--{name}={}", path.display());
-    let (config, storage) =
-        (flag("config.file", &config), flag("storage.tsdb.path", &host.dir().join("prometheus")));
-    let command = [&*program.to_string_lossy(), &config, &storage, "--web.listen-address=127.0.0.1:9090"];
+    let command = [
+        &*program.to_string_lossy(),
+        &format!("--config.file={}", config.display()),
+        &format!("--storage.tsdb.path={}", storage.path().display()),
+        "--web.listen-address=127.0.0.1:9090",
+    ];
     let _running = Process::start(host, "prometheus", &command)?;
     verify(&|path| host.http("127.0.0.1:9090", path)?.json())
 }

@@ -11,9 +11,10 @@ use serde_json::Value;
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::consul::{self, Agent, RecordType};
 use shoal_tests::lab::{Lab, address};
+use shoal_tests::requirements;
 use shoal_tests::runner::Scenario;
 
-use super::metrics::with_prometheus;
+use super::metrics::with_prometheus_at;
 use super::{ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -28,6 +29,7 @@ const WORKER: usize = 2;
 /// Runs all clients on a worker, and checks that they follow the loss of an instance.
 fn clients(lab: &mut Lab, peer: Peer) -> Result<()> {
     consul::program()?;
+    let program = requirements::client("prometheus/bin/prometheus")?;
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let (token, host) = (consul::enable(&cluster)?, cluster.lab.host(WORKER));
     let reader = consul::token(&cluster, "reader", &["service:*:read", "node:*:read", "key:traefik*:read"])?;
@@ -39,7 +41,7 @@ fn clients(lab: &mut Lab, peer: Peer) -> Result<()> {
     let haproxy = proxies::Proxy::haproxy(host)?;
     let job =
         format!("- {{job_name: catalog, consul_sd_configs: [{{token: {reader}, refresh_interval: 1s}}]}}");
-    with_prometheus(&cluster, WORKER, &job, |prometheus| {
+    with_prometheus_at(&program, &cluster, WORKER, &job, |prometheus| {
         let await_hosts = |hosts: &[usize]| {
             traefik.await_backends("/hostname", hosts)?;
             haproxy.await_backends("/hostname", hosts)?;
