@@ -1,6 +1,7 @@
 //! The cluster as one Docker host: unmodified clients use the cluster endpoint, and the engines are
 //! queried directly to verify the result.
 
+mod catalog;
 mod cli;
 mod parallel;
 mod search;

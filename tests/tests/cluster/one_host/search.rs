@@ -6,10 +6,10 @@ use serde_json::json;
 use shoal_tests::cluster::{Cluster, Peer, Role};
 use shoal_tests::lab::Lab;
 use shoal_tests::prometheus::Page;
-use shoal_tests::requirements;
+use shoal_tests::{consul, requirements};
 
 use super::{
-    CURRENT_COMPOSE, Client, await_empty, compose_command, ensure_contains, ensure_on, eventually,
+    CURRENT_COMPOSE, Client, await_empty, catalog, compose_command, ensure_contains, ensure_on, eventually,
     host_memory, hosts_of, placed,
 };
 
@@ -29,6 +29,13 @@ pub(super) fn run(lab: &mut Lab, peer: Peer) -> Result<()> {
     binpack_fills_nodes(&cluster)?;
 
     let up = format!("{compose} up -d --scale search=3");
+    catalog::use_consul_container(cluster.lab)?;
+    Client::on(&cluster, 1).run(&up)?;
+    catalog::await_discovery(Client::on(&cluster, 1), cluster.lab)?;
+    Client::on(&cluster, 1).run(&format!("{compose} down"))?;
+
+    consul::enable(&cluster)?;
+    catalog::use_builtin_catalog(cluster.lab)?;
     Client::on(&cluster, 1).run(&up)?;
     ensure_on(cluster.lab, "search", &[1, 2, 3])?;
     ensure_on(cluster.lab, "front", &[4])?;
@@ -48,6 +55,7 @@ pub(super) fn run(lab: &mut Lab, peer: Peer) -> Result<()> {
         client.run("docker ps -aq --filter name=port | xargs -r docker rm -f")
     })?;
     eventually("the project's removal", || client.run(&format!("{compose} down -v")))?;
+    catalog::await_no_entries(client, 4)?;
     await_empty(client, cluster.lab)
 }
 
@@ -93,14 +101,15 @@ fn set_placement(cluster: &Cluster, strategy: &str, overcommit: &str) -> Result<
     })
 }
 
-/// Waits until the front end reaches each search container by name, and the service name has three
-/// addresses.
+/// Waits until the front end reaches each search container by name, the service name has three
+/// addresses, and the catalog lists the same three.
 fn await_searches(client: Client, lab: &Lab) -> Result<()> {
     let script = "docker exec app-front-1 sh -ec '
         for n in 1 2 3; do timeout 3 wget -qO /dev/null http://app-search-$n/; done
         nslookup -type=a search. | grep -c \"^Address: \"'";
     eventually("the front end to reach three search containers", || client.prints(script, "3"))
-        .with_context(|| format!("containers: {:?}", placed(lab, "")))
+        .with_context(|| format!("containers: {:?}", placed(lab, "")))?;
+    catalog::await_discovery(client, lab)
 }
 
 fn container_leaves_failed_node(cluster: &Cluster, leader: usize) -> Result<()> {

@@ -6,10 +6,11 @@ use anyhow::{Context, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::Lab;
 use shoal_tests::markdown::repository;
-use shoal_tests::requirements;
+use shoal_tests::{consul, requirements};
 
 use super::{
-    CURRENT_COMPOSE, Client, await_empty, compose_command, ensure_contains, eventually, hosts_of, placed,
+    CURRENT_COMPOSE, Client, await_empty, catalog, compose_command, ensure_contains, eventually, hosts_of,
+    placed,
 };
 
 pub(super) fn with_compose_1(lab: &mut Lab, peer: Peer) -> Result<()> {
@@ -22,6 +23,7 @@ pub(super) fn with_current_compose(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 fn run(lab: &mut Lab, peer: Peer, program: &Path, project: &str) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 3)?;
+    let token = consul::enable(&cluster)?;
     let (client, lab) = (Client::on(&cluster, 1), &*cluster.lab);
     client.run(&format!("cp -r '{}/docs/examples/voting-app' {project}", repository().display()))?;
     let compose = compose_command(program, project);
@@ -39,6 +41,7 @@ fn run(lab: &mut Lab, peer: Peer, program: &Path, project: &str) -> Result<()> {
     })?;
     eventually("the log", || ensure_contains(&client.run(&format!("{compose} logs"))?, "a vote for cats"))?;
     client.prints(&format!("{compose} exec -T worker wget -qO- http://tally/"), "cats: 1\ndogs: 0")?;
+    catalog::voting_ports_are_registered(client, lab, &token, &compose, port)?;
 
     // A repeated `up` adds the missing containers and keeps the others.
     let before = client.run("docker ps -q")?;
@@ -52,6 +55,7 @@ fn run(lab: &mut Lab, peer: Peer, program: &Path, project: &str) -> Result<()> {
     unreachable_node_causes_no_duplicates(client, lab, workers[2], &up)?;
     cluster.await_ready(1, 4)?;
     eventually("the project's removal", || client.run(&format!("{compose} down -v --rmi local")))?;
+    catalog::await_no_entries(client, 4)?;
     await_empty(client, lab)
 }
 
