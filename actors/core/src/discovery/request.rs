@@ -90,6 +90,7 @@ pub enum Query {
 
 /// A write. Unless a variant names its [`Body`](super::Body), the response has none.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "requests are short-lived")]
 pub enum Mutation {
     /// A single operation whose result is not needed.
     Key(Op),
