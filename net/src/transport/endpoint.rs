@@ -240,12 +240,13 @@ impl EndpointState {
     fn check_may_serve(
         &self,
         protocol: Protocol,
-        identity: Option<Identity>,
+        connection: &dyn Connection,
         us: Option<NodeId>,
     ) -> Result<(), &'static str> {
         if !access::is_answered_by_managers(protocol) || is_injected(Bug::ManagerRoleNotVerified) {
             return Ok(());
         }
+        let identity = server::identity_of(connection);
         let Some(identity) = identity.filter(|identity| identity.role == Role::Manager) else {
             return Err("the peer does not have a manager certificate");
         };
@@ -254,7 +255,13 @@ impl EndpointState {
         // manager is recognized by its certificate, which is newer than this node's certificate.
         let is_new = || self.identity().is_some_and(|own| identity.as_of > own.as_of);
         let is_known = managers.is_empty() || managers.contains(&identity.node_id);
-        if us.is_none() || !access::is_believed_by_workers(protocol) || is_known || is_new() {
+        // A new manager can become the only one before it has received a list that includes it. It
+        // then gets that list from its session with itself.
+        let is_own = || {
+            let certificates = self.credentials().zip(connection.certificates());
+            certificates.is_some_and(|(own, shown)| shown.starts_with(own.certificate()))
+        };
+        if us.is_none() || !access::is_believed_by_workers(protocol) || is_known || is_new() || is_own() {
             return Ok(());
         }
         Err("the peer is not one of the cluster's managers")
@@ -379,7 +386,7 @@ impl EndpointState {
                 identity.node_id
             )));
         }
-        if let Err(why) = self.check_may_serve(protocol, identity, us) {
+        if let Err(why) = self.check_may_serve(protocol, &*connection, us) {
             count(&self.counters.rejected_servers_total);
             tracing::warn!(%addr, ?identity, ?protocol, why, "rejected peer that claims to be a manager");
             connection.close(close::NOT_ALLOWED, why);

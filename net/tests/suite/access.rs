@@ -220,6 +220,12 @@ pub async fn demoted_manager_is_not_trusted(test_net: Arc<dyn TestNetwork>) {
         caller.add_manager(NodeId::from_u128(3));
     };
     asks(4, &named).await.unwrap();
+    // A manager that is missing from its own list trusts itself, but not another key with its ID.
+    let (unlisted, own) = world.node(4, Role::Manager);
+    let (_forger, forged) = world.node(4, Role::Manager);
+    others(&unlisted);
+    send(&unlisted, &own, Kind::Session).await.unwrap();
+    assert!(send(&unlisted, &forged, Kind::Session).await.is_err());
 }
 
 pub async fn dial_fails_if_certificate_names_another_node(test_net: Arc<dyn TestNetwork>) {
