@@ -124,6 +124,11 @@ impl Fabric {
         }
     }
 
+    /// Separates these hosts from all others. An empty list ends the partition.
+    pub fn split(&self, side: impl IntoIterator<Item = std::net::IpAddr>) {
+        self.network_faults(|network_faults| network_faults.split(&side.into_iter().collect()));
+    }
+
     pub fn set_conditions(&self, conditions: NetworkConditions) {
         if let Self::Fast(_, members) = self {
             members.set_lossy(conditions.loss > STORM_LOSS);

@@ -6,9 +6,11 @@
 
 mod bugs;
 mod clusters;
+mod discovery;
 mod disks;
 mod hosts;
 mod loads;
+mod peering;
 mod repeat;
 mod replays;
 
