@@ -90,6 +90,7 @@ async fn node(engine: &Engine, dir: &Path, address: IpAddr, number: u16) -> Resu
         mesh: None,
         engine: None,
         api_sockets: None,
+        probe: None,
         measures: None,
         time_scale: TimeScale::DEFAULT,
     };
