@@ -34,6 +34,8 @@ const GROUPS: [&str; 11] = [
     "overlay",
     "names",
 ];
+/// Prefix of the metrics that a cluster exports only if it has a peer datacenter.
+const PEER_PREFIX: &str = "shoal_peer_";
 /// The metrics reference, which must list every metric.
 const MANUAL: &str = include_str!("../../../docs/reference/metrics.md");
 
@@ -62,6 +64,15 @@ fn page(cluster: &Cluster<'_>, host: usize) -> Result<Page> {
     let twice = page.samples.iter().find(|(name, labels, _)| !once.insert((name, labels)));
     ensure!(twice.is_none(), "expected each metric to appear once, found the duplicate {twice:?}");
     Ok(page)
+}
+
+/// Checks that a manager with a peer datacenter exports the documented peer metrics.
+pub(super) fn ensure_peer_metrics(cluster: &Cluster<'_>, host: usize) -> Result<()> {
+    let page = page(cluster, host)?;
+    for (name, kind) in documented_metrics().into_iter().filter(|(name, _)| name.starts_with(PEER_PREFIX)) {
+        ensure!(page.kind.get(name).is_some_and(|found| found == kind), "expected the {kind} {name}");
+    }
+    Ok(())
 }
 
 /// Deploys a client task on h1 and a server on h2, then sends requests through the published port
@@ -106,7 +117,8 @@ fn metrics_match_reference(lab: &mut Lab, peer: Peer) -> Result<()> {
         unknown.is_empty(),
         "missing from docs/reference/metrics.md, or listed with another type: {unknown:?}"
     );
-    let missing: Vec<_> = manual.keys().filter(|name| !seen.contains_key(**name)).collect();
+    let is_missing = |name: &&&str| !seen.contains_key(**name) && !name.starts_with(PEER_PREFIX);
+    let missing: Vec<_> = manual.keys().filter(is_missing).collect();
     ensure!(missing.is_empty(), "docs/reference/metrics.md lists metrics that no node exports: {missing:?}");
     Ok(())
 }
