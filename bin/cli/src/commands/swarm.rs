@@ -197,12 +197,22 @@ async fn show_join(client: &Client, role: TokenRole) -> Outcome {
     Ok(())
 }
 
+fn has_settings(flags: &SwarmUpdate) -> bool {
+    let mut spec = json!({});
+    settings(&mut spec, flags);
+    spec != json!({})
+}
+
 async fn update(client: &Client, flags: &SwarmUpdate) -> Outcome {
+    if !has_settings(flags) {
+        return Err(CliError::Usage("nothing to change: specify at least one setting (see --help)".into()));
+    }
     let cluster: WithJson<Swarm> = client.get_as("/swarm").await?;
     let mut spec = cluster.spec_json().clone();
     settings(&mut spec, flags);
     if spec == *cluster.spec_json() {
-        return Err(CliError::Usage("nothing to change: specify at least one setting (see --help)".into()));
+        output::print("The cluster already has these settings.");
+        return Ok(());
     }
     let version = cluster.version_index();
     client.post(&format!("/swarm/update?version={version}"), &spec).await?;
