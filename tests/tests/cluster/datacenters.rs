@@ -10,7 +10,7 @@ use shoal_tests::http::HttpResponse;
 use shoal_tests::lab::{Lab, Wan, address};
 use shoal_tests::runner::Scenario;
 
-use super::{ensure_contains, eventually, mesh, ours};
+use super::{ensure_contains, eventually, mesh, metrics, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] =
     &[ours("peered_datacenters_share_exports_and_survive_a_partition", peering)];
@@ -57,8 +57,13 @@ fn peering(lab: &mut Lab, peer: Peer) -> Result<()> {
     )?;
     cluster.shoal(EAST, &["peer", "add", "west", &token, "--export", "service:web:read"])?;
     await_connected(&cluster, WEST)?;
+    // Repeating a setting succeeds, but taking the peer's name does not.
+    cluster.shoal(EAST, &["swarm", "update", "--datacenter", "east"])?;
+    let renamed = cluster.try_shoal(EAST, &["swarm", "update", "--datacenter", "west"])?;
+    ensure_contains(&renamed.text(), "is used by a peer")?;
 
     only_exports_are_reachable(&cluster)?;
+    metrics::ensure_peer_metrics(&cluster, EAST)?;
     failover_follows_the_partition(&cluster, &wan)?;
     replace_roots_and_manager(&mut cluster)?;
 
