@@ -15,8 +15,9 @@ use crate::transport::fabric::Fabric;
 
 /// Interval between checks at the default time scale.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of connections between two nodes: one in each direction per protocol.
-const CONNECTIONS: u64 = 2 * Protocol::ALL.len() as u64;
+/// Maximum number of connections between two nodes: one in each direction per protocol, except the
+/// protocol between datacenters.
+const CONNECTIONS: u64 = 2 * (Protocol::ALL.len() as u64 - 1);
 /// Maximum number of temporary hosts beyond those in the plan.
 const OUTSIDERS: u64 = 2;
 /// Maximum number of Raft voters.
