@@ -9,8 +9,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::addresses::{attachment_addresses, vips_of};
 use super::{ObjectId, State};
-use crate::catalog::CatalogRecord;
 use crate::auth::Token;
+use crate::catalog::CatalogRecord;
 use crate::injected_bugs::{Bug, is_injected};
 use crate::kv;
 use crate::model::{

@@ -29,5 +29,6 @@ pub use join::{Hello, JoinRejection, JoinRequest, JoinResponse, Joined, RenewReq
 pub use mesh::{ConnectRequest, PeerStatus, WakeRequest, WakeResponse, connect_status};
 pub use metrics::{NodeMetrics, Plot};
 pub use peer::{
-    AuthenticateResponse, ExportUpdate, PeerHeartbeat, PeerRequest, PeerResponse, RedeemRequest, RedeemResponse,
+    AuthenticateResponse, ExportUpdate, PeerHeartbeat, PeerRequest, PeerResponse, RedeemRequest,
+    RedeemResponse,
 };
