@@ -4,8 +4,9 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::*;
+use crate::catalog::tests::setting;
 use crate::discovery::Source;
-use crate::labels::{CONSUL_API, GRANTS, validate_network};
+use crate::labels::{GRANTS, validate_network};
 use crate::model::*;
 use crate::store::{ApplyError, Command, State, Write};
 
@@ -25,17 +26,6 @@ fn digest(secret: &[u8]) -> [u8; 32] {
 
 fn apply(state: &mut State, write: Write) -> Result<(), ApplyError> {
     state.apply(state.applied() + 1, 1, Command { writes: vec![write], ..Command::default() }).map(drop)
-}
-
-fn setting(is_on: bool) -> Write {
-    let labels = [(CONSUL_API.key.to_owned(), is_on.to_string())].into();
-    Write::Cluster(Box::new(Cluster {
-        meta: Meta::default(),
-        id: ClusterId::default(),
-        spec: ClusterSpec { labels, ..ClusterSpec::default() },
-        root_ca: RootCa::default(),
-        tokens: JoinTokens::default(),
-    }))
 }
 
 fn create_token(name: &str, secret: &str) -> Write {
