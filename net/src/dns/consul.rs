@@ -52,11 +52,11 @@ pub(super) fn response(question: &Question, answer: ConsulAnswer) -> Vec<u8> {
             Some((record(name, RData::SRV(SRV::new(1, it.weight, it.port, target))), additional))
         })),
     }
-    encode_what_fits(question, code, &groups)
+    encode_within_limit(question, code, &groups)
 }
 
 /// Encodes as many whole groups as fit, so that each SRV record has the address of its target.
-fn encode_what_fits(question: &Question, code: ResponseCode, groups: &[Group]) -> Vec<u8> {
+fn encode_within_limit(question: &Question, code: ResponseCode, groups: &[Group]) -> Vec<u8> {
     let authority: Vec<Record> = groups.is_empty().then(soa).flatten().into_iter().collect();
     let encode = |count: usize| {
         let answers: Vec<&Record> = groups[..count].iter().map(|(answer, _)| answer).collect();

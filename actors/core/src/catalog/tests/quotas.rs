@@ -1,4 +1,4 @@
-//! One client cannot exhaust what all clients share.
+//! Tests that one client cannot exhaust the shared quotas.
 
 use super::*;
 use crate::discovery::{Sources, evaluate};
