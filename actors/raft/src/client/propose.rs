@@ -6,7 +6,7 @@ use bytes::Bytes;
 use shoal_core::injected_bugs::{Bug, is_injected};
 use shoal_core::kv::Results;
 use shoal_core::model::NodeId;
-use shoal_core::store::{ApplyError, Command, Write};
+use shoal_core::store::{ApplyError, Command};
 use shoal_core::version::{self, ShoalVersion};
 use shoal_wire::v1::{Outcome, ProposeRequest, ProposeResponse};
 use shoal_wire::{Kind, codec};
@@ -53,7 +53,6 @@ impl Consensus {
         // A command with `term` set is "fenced": only the leader of that term may commit it, so it
         // is never forwarded or retried.
         let fenced = command.term.is_some() && !is_injected(Bug::StaleTermAccepted);
-        let is_kv = command.writes.iter().any(|write| matches!(write, Write::Kv(_)));
         let applied_before = *self.view.applied.borrow();
         let request = ProposeRequest { id, command };
         let mut unknown_outcome = false;
@@ -82,7 +81,7 @@ impl Consensus {
                 }
                 other => other?,
             }
-            if unknown_outcome && is_kv {
+            if unknown_outcome {
                 Box::pin(self.check_repeatable(applied_before, deadline)).await?;
             }
         };

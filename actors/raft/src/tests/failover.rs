@@ -128,15 +128,20 @@ async fn write_is_not_repeated_after_the_deduplication_table_has_dropped_it() {
         let mut applied = other.applied();
         let is_written = applied.wait_for(|_| other.state().kv().entry("key").is_some());
         tokio::time::timeout(Duration::from_secs(30), is_written).await.map(drop).unwrap();
+        cluster.wait_for_markers(followers[1], [7]).await;
+        let writes = other.state().nodes().map(|node| Write::NodeRemove(node.id)).collect();
+        cluster.nodes[&leader].propose(Command { writes, ..Command::default() }).await.unwrap();
         for _ in 0..17 {
             futures_util::future::join_all((0..1024).map(|_| cluster.nodes[&leader].propose(set(2)))).await;
         }
         cluster.network.isolate(id(leader));
     };
-    let (_unknown_outcome, ()) = futures_util::future::join(proposer.propose(set(1)), overwrite).await;
+    let proposals = futures_util::future::join(proposer.propose(set(1)), proposer.propose(marker(7)));
+    let (_unknown_outcomes, ()) = futures_util::future::join(proposals, overwrite).await;
     cluster.network.heal();
     cluster.write_at(followers[1], 1).await;
     assert_eq!(other.state().kv().entry("key").unwrap().value.flags, 2);
+    assert!(!cluster.markers(followers[1]).contains(&7));
     cluster.stop().await;
 }
 
