@@ -22,6 +22,7 @@ use async_trait::async_trait;
 use shoal_core::auth::Credential;
 use shoal_core::discovery::{Request, RequestError, Response, Source};
 use shoal_core::model::{NetworkId, NodeId};
+use shoal_net::pki::sha256;
 use tokio::sync::watch;
 
 /// The interface between the Consul API and the node.
@@ -38,14 +39,6 @@ pub trait Discovery: Send + Sync + 'static {
     /// Subscribes to the node's description. The channel stays open when the node leaves or joins a
     /// cluster.
     fn agent(&self) -> watch::Receiver<AgentInfo>;
-}
-
-/// Returns the digest under which the state stores a token's secret.
-#[must_use]
-pub fn token_digest(secret: &[u8]) -> [u8; 32] {
-    let mut digest = [0; 32];
-    digest.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, secret).as_ref());
-    digest
 }
 
 /// Distinguishes clients for limits that apply where their principal is not known.
@@ -65,7 +58,7 @@ impl ClientKey {
         match (credential, source) {
             (Credential::Administrator, _) => Self::Administrator,
             (Credential::Node, _) => Self::Node,
-            (Credential::Token(secret), _) => Self::Token(token_digest(&secret.0)),
+            (Credential::Token(secret), _) => Self::Token(sha256(&secret.0)),
             (Credential::Anonymous, Source::Overlay(network, _)) => Self::Anonymous(Some(network)),
             (Credential::Anonymous, _) => Self::Anonymous(None),
         }

@@ -15,6 +15,7 @@ use shoal_core::discovery::{
 use shoal_core::model::NodeId;
 use shoal_core::store::State;
 use shoal_core::time_scale::TimeScale;
+use shoal_net::pki::sha256;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_raft::RaftHandle;
 use tokio::time::Instant;
@@ -22,7 +23,6 @@ use tokio::time::Instant;
 use super::metrics::DiscoveryMetrics;
 use super::quota::{Class, Quotas};
 use super::sessions::Sessions;
-use super::token_digest;
 use super::watches::{Evaluation, Watches};
 use crate::clock::Clock;
 use crate::peering::Peering;
@@ -120,7 +120,7 @@ impl Server {
 
     async fn serve(&self, class: Class, sender: Sender, request: Request) -> Result<Response, RequestError> {
         let Request { credential, source, datacenter, operation } = request;
-        let claim = Claim::new(sender, &credential, source, token_digest);
+        let claim = Claim::new(sender, &credential, source, sha256);
         let caller = self.authenticate(&claim).await?;
         let _permit = self.quotas.admit(class, &caller.principal)?;
         let peer = datacenter.filter(|name| !name.eq_ignore_ascii_case(catalog::datacenter(&self.state())));

@@ -8,13 +8,13 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType, DnValue,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, SerialNumber,
 };
-use ring::digest::{SHA256, digest};
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKeyDer};
 use shoal_core::model::{ClusterId, RootCa, Secret, Timestamp};
 use time::OffsetDateTime;
 use x509_parser::der_parser::asn1_rs::Tag;
 
 use crate::pki::identity::{ANY_NODE, Identity, node_name, role_name, serial};
+use crate::pki::sha256;
 
 const TOKEN_PREFIX: &str = "SWMTKN-1-";
 const DIGEST_CHARS: usize = 50;
@@ -71,7 +71,7 @@ impl CertificateAuthority {
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, "swarm-ca");
         params.distinguished_name.push(DnType::OrganizationName, cluster.to_string());
-        let digest = ca_digest(key.public_key_raw());
+        let digest = sha256(key.public_key_raw());
         let number: String = digest[..8].iter().map(|byte| format!("{byte:02x}")).collect();
         params.distinguished_name.push(DnType::from_oid(SERIAL_NUMBER), number);
         // Allow one intermediate: the cross-signed next root during a CA rotation.
@@ -172,14 +172,6 @@ fn name_of(cert_der: &[u8]) -> Result<DistinguishedName, CaError> {
     Ok(name)
 }
 
-/// Returns the SHA-256 digest of a root certificate, which join tokens pin.
-#[must_use]
-pub fn ca_digest(cert_der: &[u8]) -> [u8; 32] {
-    let mut out = [0; 32];
-    out.copy_from_slice(digest(&SHA256, cert_der).as_ref());
-    out
-}
-
 /// A join token: `SWMTKN-1-<digest of the root certificate>-<secret>`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
@@ -211,7 +203,7 @@ impl JoinToken {
         let mut secret = [0; SECRET_BYTES];
         let rng = ring::rand::SystemRandom::new();
         ring::rand::SecureRandom::fill(&rng, &mut secret).map_err(|_| CaError::Key)?;
-        Ok(Self { digest: ca_digest(ca_cert_der), secret })
+        Ok(Self { digest: sha256(ca_cert_der), secret })
     }
 
     #[must_use]
@@ -248,7 +240,7 @@ impl FromStr for JoinToken {
 pub fn tokens_equal(a: &str, b: &str) -> bool {
     // Comparing digests also hides the length. Empty tokens never match, so that a missing token
     // cannot grant access.
-    let (a_sum, b_sum) = (ca_digest(a.as_bytes()), ca_digest(b.as_bytes()));
+    let (a_sum, b_sum) = (sha256(a.as_bytes()), sha256(b.as_bytes()));
     let differ = a_sum.iter().zip(b_sum.iter()).fold(0u8, |acc, (x, y)| acc | (x ^ y));
     differ == 0 && !a.is_empty()
 }

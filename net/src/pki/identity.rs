@@ -7,7 +7,8 @@ use ring::digest::{SHA256, digest};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use shoal_core::model::{ClusterId, KeyDigest, NodeId, NodeTrust, Role, Timestamp};
 
-use crate::pki::ca::{CLOCK_SKEW, ca_digest};
+use crate::pki::ca::CLOCK_SKEW;
+use crate::pki::sha256;
 use crate::pki::tls;
 
 /// The subject of a node's certificate.
@@ -124,7 +125,7 @@ pub(crate) fn valid_until(cert: &[u8]) -> Option<Timestamp> {
 #[must_use]
 pub fn key_digest(certificates: &[u8]) -> Option<KeyDigest> {
     let (_, certificate) = x509_parser::parse_x509_certificate(certificates).ok()?;
-    Some(ca_digest(&certificate.public_key().subject_public_key.data))
+    Some(sha256(&certificate.public_key().subject_public_key.data))
 }
 
 /// A node's private key.
@@ -297,8 +298,8 @@ impl Credentials {
     /// directly issued its certificate.
     #[must_use]
     pub fn trust(&self) -> Option<NodeTrust> {
-        let issuer = ca_digest(self.issuer()?);
-        Some(NodeTrust { issuer, roots: self.roots.iter().map(|root| ca_digest(root)).collect() })
+        let issuer = sha256(self.issuer()?);
+        Some(NodeTrust { issuer, roots: self.roots.iter().map(|root| sha256(root)).collect() })
     }
 
     /// Returns whether a trusted root signed the certificate, directly or through a cross-signed

@@ -8,8 +8,9 @@ use shoal_core::model::{
 };
 use shoal_core::store::RootChange;
 
-use crate::pki::ca::{CaError, CertificateAuthority, JoinToken, ROOT_VALIDITY, ca_digest};
+use crate::pki::ca::{CaError, CertificateAuthority, JoinToken, ROOT_VALIDITY};
 use crate::pki::identity::{Credentials, Identity, NodeKey};
+use crate::pki::sha256;
 use crate::pki::tls;
 
 /// Maximum size of a user-supplied certificate or key.
@@ -56,7 +57,7 @@ pub fn next_root(
     now: Timestamp,
     forced: u64,
 ) -> Result<RootChange, NextRootError> {
-    let current_digest = ca_digest(&present.cert_der);
+    let current_digest = sha256(&present.cert_der);
     let until = now.plus(ROOT_VALIDITY);
     let next = match given {
         None => CertificateAuthority::create(cluster, now, until)?,
@@ -88,7 +89,7 @@ pub fn next_root(
              ECDSA key";
         return Err(certificate(why));
     }
-    let digest: RootDigest = ca_digest(&ca.cert_der);
+    let digest: RootDigest = sha256(&ca.cert_der);
     let token = || JoinToken::generate(&ca.cert_der).map(|token| token.to_string());
     let tokens = JoinTokens { worker: token()?, manager: token()? };
     let next = Some(NextRoot { digest, cross_signed, tokens, ca });
@@ -234,7 +235,7 @@ mod tests {
         let first = present();
         let change = next_root(&first, CLUSTER, None, NOW, 1).unwrap();
         let next = change.next.as_ref().unwrap();
-        assert_eq!(change.present, ca_digest(&first.cert_der));
+        assert_eq!(change.present, sha256(&first.cert_der));
         let (before, moved) = (node(1, &first, None), node(2, &first, Some(next)));
         assert!(trusts(&before, &moved) && trusts(&moved, &before));
         assert_eq!(moved.trust().unwrap().issuer, next.digest);

@@ -13,8 +13,8 @@ use shoal_core::model::{ClusterId, KeyDigest, Role, RootDigest, Secret, Timestam
 use shoal_core::peering::{MANAGERS_MAX, Profile, SecretDigest};
 use shoal_wire::codec;
 
-use crate::pki::ca::ca_digest;
 use crate::pki::identity::{Identity, key_digest};
+use crate::pki::sha256;
 use crate::pki::tls;
 
 const TOKEN_PREFIX: &str = "SHLPEER-1-";
@@ -50,7 +50,7 @@ impl PeerToken {
         Some(Self {
             datacenter: datacenter.to_owned(),
             managers: profile.addrs().collect(),
-            root: ca_digest(profile.roots.first()?),
+            root: sha256(profile.roots.first()?),
             secret: Secret(secret),
         })
     }
@@ -81,7 +81,7 @@ impl FromStr for PeerToken {
 /// Returns the digest under which the issuer of a token stores its secret.
 #[must_use]
 pub fn secret_digest(secret: &Secret) -> SecretDigest {
-    ca_digest(&secret.0)
+    sha256(&secret.0)
 }
 
 /// A certificate whose key the other end of a connection has. Its subject is only a claim until

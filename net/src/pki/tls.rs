@@ -16,8 +16,8 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, Sign
 use shoal_core::model::Timestamp;
 use shoal_wire::Protocol;
 
-use crate::pki::ca::ca_digest;
 use crate::pki::identity::Credentials;
+use crate::pki::sha256;
 use crate::transport::Proof;
 
 /// A function that returns the current wall-clock time.
@@ -215,7 +215,7 @@ impl ServerCertVerifier for PinnedRoot {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let root = intermediates.iter().find(|cert| ca_digest(cert) == self.pin);
+        let root = intermediates.iter().find(|cert| sha256(cert) == self.pin);
         let root = root.ok_or(Error::InvalidCertificate(CertificateError::UnknownIssuer))?;
         let mut roots = RootCertStore::empty();
         roots.add(root.clone().into_owned())?;

@@ -108,7 +108,7 @@ pub async fn both_ends_see_peer_identity(test_net: Arc<dyn TestNetwork>) {
     }
     assert_eq!((pair.manager.open_connections(), pair.worker.open_connections()), (1, 1));
     // A caller without a certificate is anonymous, but still verifies the server.
-    let pin = shoal_net::pki::ca::ca_digest(&pair.world.ca.to_root_ca().cert_der);
+    let pin = shoal_net::pki::sha256(&pair.world.ca.to_root_ca().cert_der);
     let (addr, expected) = (pair.manager.local_addr().unwrap(), ExpectedPeer::Role(Role::Manager));
     let dialled =
         pair.worker.dial(Dial { addr, protocol: Protocol::Join, expected, proof: Proof::Pinned(pin) });

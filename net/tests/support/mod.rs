@@ -13,8 +13,9 @@ use std::time::Duration;
 use shoal_core::model::{ClusterId, NextRoot, NodeId, Role, Timestamp};
 use shoal_core::task::BoxFuture;
 use shoal_net::gossip::{self, GossipConfig, Membership};
-use shoal_net::pki::ca::{CertificateAuthority, ca_digest};
+use shoal_net::pki::ca::CertificateAuthority;
 use shoal_net::pki::identity::{Credentials, NodeKey};
+use shoal_net::pki::sha256;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::transport::Transport;
 use shoal_net::*;
@@ -116,7 +117,7 @@ impl World {
 
     /// Returns the root certificate digest that joining nodes pin.
     pub fn pin(&self) -> [u8; 32] {
-        ca_digest(&self.ca.to_root_ca().cert_der)
+        sha256(&self.ca.to_root_ca().cert_der)
     }
 
     pub fn credentials(&self, id: u128, role: Role) -> Arc<Credentials> {

@@ -1,7 +1,7 @@
 //! Requests to the key-value store that a worker forwards to the managers.
 
 use shoal_actors::api::NodeApi as _;
-use shoal_actors::discovery::{Discovery as _, token_digest};
+use shoal_actors::discovery::Discovery as _;
 use shoal_actors::node::Node;
 use shoal_core::auth::{Credential, Denied, Token, TokenWrite};
 use shoal_core::discovery::{
@@ -9,6 +9,7 @@ use shoal_core::discovery::{
 };
 use shoal_core::model::{Secret, Timestamp};
 use shoal_core::store::Write;
+use shoal_net::pki::sha256;
 use shoal_sim::runner::host::{Host, clock, ip};
 use shoal_sim::runner::world::{World, joining};
 use shoal_sim::transport::fabric::Depth;
@@ -31,7 +32,7 @@ async fn form(world: &World) -> (Datacenter, Host) {
 
 /// Creates a token whose secret is its name.
 async fn create_token(managers: &Datacenter, name: &str, expires_at: Option<Timestamp>) {
-    let (digest, grants) = (token_digest(name.as_bytes()), grants("key:app/*:write"));
+    let (digest, grants) = (sha256(name.as_bytes()), grants("key:app/*:write"));
     let token = Token { name: name.into(), digest, grants, created_at: clock()(), expires_at };
     managers.propose(Write::Token(TokenWrite::Create(Box::new(token)))).await;
 }

@@ -15,8 +15,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use shoal_core::model::{NodeId, Timestamp};
 use shoal_core::task::BoxFuture;
-use shoal_net::pki::ca::ca_digest;
 use shoal_net::pki::identity::{CA_FILE, Credentials, KEY_FILE};
+use shoal_net::pki::sha256;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::{
     Caller, Endpoint, EndpointConfig, FrameReceiver, FrameSender, Handler, Kind, Peer as Node, Rejection,
@@ -190,7 +190,7 @@ fn unauthenticated_peers(lab: &mut Lab, peer: Peer) -> Result<()> {
     const MEMORY_MAX: u64 = 64 << 20;
     let mut cluster = Cluster::form(lab, peer, 1, 0)?;
     let root = std::fs::read(cluster.lab.host(1).node_data().join("identity").join(CA_FILE))?;
-    let (pin, to) = (ca_digest(&root), at(1)?);
+    let (pin, to) = (sha256(&root), at(1)?);
     let before = cluster.lab.host(1).node_memory()?;
     let hosts: Vec<_> = cluster.lab.hosts()[1..].iter().collect();
     let taken = std::thread::scope(|scope| -> Result<Vec<(usize, u64)>> {

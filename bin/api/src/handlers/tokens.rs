@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
-use shoal_actors::discovery::token_digest;
 use shoal_api_types::v1;
 use shoal_core::auth::{self, Grants, Token, TokenError, TokenWrite};
 use shoal_core::store::{ObjectId, Write};
 use shoal_core::units;
+use shoal_net::pki::sha256;
 
 use crate::body::{self, HttpResponse};
 use crate::clock;
@@ -53,7 +53,7 @@ pub(crate) async fn create(context: &Context, bytes: &[u8]) -> Result<HttpRespon
     let description = format!("created token {name} with the grants {grants}");
     let (secret, created_at) = (context.random_engine_id(), clock::now());
     let expires_at = lifetime.map(|lifetime| created_at.plus(lifetime));
-    let digest = token_digest(secret.as_bytes());
+    let digest = sha256(secret.as_bytes());
     let token = Token { name: name.clone(), digest, grants: Arc::new(grants), created_at, expires_at };
     let write = Write::Token(TokenWrite::Create(Box::new(token)));
     context.propose_described(write, ObjectId::Cluster, description).await?;

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use shoal_actors::api::NodeApi as _;
-use shoal_actors::discovery::token_digest;
+use shoal_net::pki::sha256;
 
 use super::fake::Fake;
 use super::harness::Server;
@@ -15,7 +15,7 @@ async fn secret_is_returned_once_and_stored_as_a_digest() {
     let server = Server::start(&fake, None).await;
     let body = json!({"Name": "app", "Grants": ["key:app/*:write"], "ExpiresIn": "1h"}).to_string();
     let secret = server.call("POST", PATH, &body).await.json()["Secret"].as_str().unwrap().to_owned();
-    assert_eq!(fake.state().unwrap().tokens().named("app").unwrap().digest, token_digest(secret.as_bytes()));
+    assert_eq!(fake.state().unwrap().tokens().named("app").unwrap().digest, sha256(secret.as_bytes()));
     assert_eq!(server.call("POST", PATH, &body).await.status, 409);
 
     let listed = server.call("GET", PATH, "").await.json();

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use shoal_actors::api::NodeApi as _;
-use shoal_actors::discovery::token_digest;
 use shoal_actors::node::Node;
 use shoal_core::auth::{Token, TokenWrite};
 use shoal_core::labels::{CONSUL_API, SESSION_TTL_MIN};
@@ -13,6 +12,7 @@ use shoal_core::model::{Availability, Cluster, JoinTokens, NodeSpec, Role, Unloc
 use shoal_core::store::{Expect, ObjectId, RootChange, State, Write};
 use shoal_net::pki::ca::JoinToken;
 use shoal_net::pki::next_root::next_root;
+use shoal_net::pki::sha256;
 
 use super::expectation::Outcome;
 use super::spec::is_absent;
@@ -121,7 +121,7 @@ impl Client {
         cluster.spec.labels.extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
         let token = Token {
             name: "clients".into(),
-            digest: token_digest(TOKEN.as_bytes()),
+            digest: sha256(TOKEN.as_bytes()),
             grants: Arc::new("key:*:write".parse().map_err(anyhow::Error::msg)?),
             created_at: clock()(),
             expires_at: None,
