@@ -45,6 +45,7 @@ pub use crate::proxy::{EngineOf, send_to};
 pub use crate::query::{Query, escape, unescape};
 pub use crate::remote::read_field;
 pub use crate::route::RequestPath;
+pub use crate::write_timeout::{WriteLimit, WriteTimeout};
 
 impl Context {
     /// Resolves when the server stops.

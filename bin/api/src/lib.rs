@@ -53,6 +53,7 @@ mod server;
 mod stale;
 pub mod status;
 mod tls;
+mod write_timeout;
 
 #[cfg(test)]
 mod tests;

@@ -28,6 +28,7 @@ use super::listen::{Access, ApiListener, Socket};
 use super::proxy::{Engine, EngineProxy};
 use super::rejections::Rejections;
 use super::route::{self, ApiService};
+use super::write_timeout::{WriteLimit, WriteTimeout};
 use super::{read_only, tls};
 
 /// Maximum size of the request line and headers. Large enough for the credentials of several
@@ -270,10 +271,17 @@ async fn connection(
     if context.access == Access::ReadOnly {
         builder.max_buf_size(read_only::BUFFER_BYTES_MAX);
     }
+    let stream = WriteTimeout::new(stream, None);
+    let write_timeout = Arc::clone(&stream.timeout);
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(Arc::clone(&permit));
         request.extensions_mut().insert(Arc::clone(&context));
-        service.clone().oneshot(request.map(Body::new))
+        let write_timeout = Arc::clone(&write_timeout);
+        let service = service.clone().map_response(move |response: hyper::Response<Body>| {
+            *write_timeout.lock() = response.extensions().get::<WriteLimit>().map(|limit| limit.0);
+            response
+        });
+        service.oneshot(request.map(Body::new))
     });
     let serving = builder
         .timer(TokioTimer::new())

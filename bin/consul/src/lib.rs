@@ -17,7 +17,6 @@ mod params;
 mod registration;
 mod routes;
 mod server;
-mod write_timeout;
 
 #[cfg(test)]
 mod tests;
@@ -28,7 +27,7 @@ use axum::extract::Request;
 use axum::routing::any;
 use axum::{Extension, Router};
 use shoal_actors::discovery::{AgentInfo, Discovery};
-use shoal_api::extension::{Context, RequestPath};
+use shoal_api::extension::{Context, RequestPath, WriteLimit};
 use tokio::sync::watch;
 
 use self::budget::Budgets;
@@ -68,7 +67,9 @@ impl ConsulApi {
                     return Error::from(shoal_api::extension::HttpError::from(error)).into_reply();
                 }
                 let path = format!("/{}", path.segments().get(3..).unwrap_or_default().join("/"));
-                routes::dispatch(&api, Client::Administrator, &path, request).await
+                let mut reply = routes::dispatch(&api, Client::Administrator, &path, request).await;
+                reply.extensions_mut().insert(WriteLimit(server::WRITE_TIMEOUT));
+                reply
             }
         };
         Router::new().route("/shoal/v1/consul/{*path}", any(handler))

@@ -15,6 +15,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use shoal_actors::discovery::AgentInfo;
+use shoal_api::extension::WriteTimeout;
 use shoal_core::discovery::Source;
 use shoal_core::model::NetworkId;
 use shoal_net::limits::LogLimit;
@@ -26,7 +27,6 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_rustls::TlsAcceptor;
 
-use crate::write_timeout::WriteTimeout;
 use crate::{ConsulApi, routes};
 
 /// The port of the API at gateways. Containers connect to port 8500, which is redirected to it.
@@ -40,7 +40,7 @@ const BUFFER_BYTES_MAX: usize = 16 << 10;
 /// Timeout for reading request headers, which also limits idle time between requests.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for sending a response.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial and maximum delay between attempts to bind an address.
 const BIND_RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(15));
@@ -203,7 +203,7 @@ impl Server {
             .header_read_timeout(HEADER_TIMEOUT)
             .max_buf_size(BUFFER_BYTES_MAX)
             .title_case_headers(true)
-            .serve_connection(TokioIo::new(WriteTimeout::new(stream, WRITE_TIMEOUT)), service);
+            .serve_connection(TokioIo::new(WriteTimeout::new(stream, Some(WRITE_TIMEOUT))), service);
         if let Err(error) = serving.await {
             tracing::debug!(%error, "Consul API connection failed");
         }

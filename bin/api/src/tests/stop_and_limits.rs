@@ -7,7 +7,29 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::fake::Fake;
 use super::harness::{Server, reply};
+use crate::extension::WriteLimit;
 use crate::{ServeOptions, serve_metrics};
+
+#[tokio::test]
+async fn only_a_response_with_a_write_limit_must_be_read_in_time() {
+    const BYTES: usize = 16 << 20;
+    let limit = axum::Extension(WriteLimit(Duration::from_millis(10)));
+    let extensions = axum::Router::new()
+        .route("/ui/limited", axum::routing::get(async move || (limit, vec![0u8; BYTES])))
+        .route("/ui/unlimited", axum::routing::get(async || vec![0u8; BYTES]));
+    let server =
+        Server::with(&Fake::manager(), None, ServeOptions { extensions, ..Default::default() }).await;
+    for (path, is_complete) in [("limited", false), ("unlimited", true)] {
+        let mut stream = server.connect().await;
+        let head = format!("GET /ui/{path} HTTP/1.1\r\nHost: d\r\nConnection: close\r\n\r\n");
+        stream.write_all(head.as_bytes()).await.unwrap();
+        let mut raw = vec![stream.read_u8().await.unwrap()];
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        stream.read_to_end(&mut raw).await.unwrap();
+        assert!(raw.starts_with(b"HTTP/1.1 200"));
+        assert_eq!(raw.len() > BYTES, is_complete, "{path}");
+    }
+}
 
 #[tokio::test]
 async fn oversized_body_is_rejected_before_reading() {

@@ -2,31 +2,43 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
+/// A response extension that limits the time in which the client must read the response. Other
+/// responses have no limit, because a client may pause a stream such as a container's log.
+#[derive(Debug, Clone, Copy)]
+pub struct WriteLimit(pub Duration);
+
 /// A stream whose writes fail if the data is not flushed within `timeout` after the first write
 /// that had to wait. Progress does not extend the timeout, so reading slowly does not evade it.
-pub(crate) struct WriteTimeout<S> {
+pub struct WriteTimeout<S> {
     stream: S,
-    timeout: Duration,
+    /// Can be changed between responses. A deadline that is already running still applies.
+    pub(crate) timeout: Arc<Mutex<Option<Duration>>>,
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S: Unpin> WriteTimeout<S> {
-    pub(crate) fn new(stream: S, timeout: Duration) -> Self {
-        Self { stream, timeout, deadline: None }
+    /// Wraps a stream. With `None`, writes wait indefinitely.
+    #[must_use]
+    pub fn new(stream: S, timeout: Option<Duration>) -> Self {
+        Self { stream, timeout: Arc::new(Mutex::new(timeout)), deadline: None }
     }
 
     fn limit<T>(&mut self, cx: &mut Context<'_>, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if result.is_ready() {
             return result;
         }
-        let timeout = self.timeout;
-        let deadline = self.deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
+        if self.deadline.is_none() {
+            self.deadline = self.timeout.lock().map(|timeout| Box::pin(tokio::time::sleep(timeout)));
+        }
+        let Some(deadline) = &mut self.deadline else { return Poll::Pending };
         ready!(deadline.as_mut().poll(cx));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
@@ -84,7 +96,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn each_response_must_be_read_within_the_timeout() {
         let (server, mut client) = tokio::io::duplex(1);
-        let mut server = WriteTimeout::new(server, Duration::from_secs(10));
+        let mut server = WriteTimeout::new(server, Some(Duration::from_secs(10)));
         tokio::spawn(async move {
             while client.read_u8().await.is_ok() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
