@@ -14,8 +14,9 @@ use crate::units::parse_label_duration;
 
 const PREFIX: &str = "SERVICE_";
 const INTERVAL_DEFAULT: Duration = Duration::from_secs(10);
-/// Keys with these words are not published as metadata, because they probably hold credentials.
-const SECRET_WORDS: [&str; 7] = ["credential", "credentials", "key", "pass", "password", "secret", "token"];
+/// Keys that contain one of these are not published as metadata, because they probably hold
+/// credentials. Words are often joined, as in `SERVICE_APIKEY`, so any position counts.
+const SECRET_WORDS: [&str; 6] = ["credential", "key", "pass", "pwd", "secret", "token"];
 
 /// Splits a variable such as `SERVICE_80_NAME` into its port and its lowercase key.
 fn split_key(variable: &str) -> Option<(Option<u16>, String)> {
@@ -31,7 +32,7 @@ fn pairs<'a>(env: &'a [String], labels: &[&'a Labels]) -> impl Iterator<Item = (
 }
 
 fn is_secret(key: &str) -> bool {
-    key.split(['_', '-']).any(|word| SECRET_WORDS.contains(&word))
+    SECRET_WORDS.iter().any(|word| key.contains(word))
 }
 
 /// Returns the environment entries that the record of a cluster container keeps for the catalog.

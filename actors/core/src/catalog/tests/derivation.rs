@@ -82,6 +82,8 @@ fn settings_become_tags_metadata_and_failover() {
         "SERVICE_54_ZONE=other",
         "SERVICE_FAILOVER=dc2,dc3",
         "SERVICE_DB_PASSWORD=hidden",
+        "SERVICE_APIKEY=hidden",
+        "SERVICE_53_AUTHTOKENS=hidden",
     ];
     lab.apply(new_container(9, 1, "dns", vec![PortConfig { protocol: Protocol::Udp, ..port(0, 53) }], &env));
     let instance = lab.state.catalog().instance("h1", "h1:c9:53:udp").unwrap();
