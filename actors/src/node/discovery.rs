@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::manager::Manager;
 use super::{Member, Node};
 use crate::discovery::agent::Follower;
-use crate::discovery::{AgentInfo, Discovery, mux};
+use crate::discovery::{AgentInfo, ClientKey, Discovery, mux};
 
 #[async_trait]
 impl Discovery for Node {
@@ -22,8 +22,9 @@ impl Discovery for Node {
             return member.discovery_request(request).await;
         };
         let (id, status) = (check_id.clone(), status.clone());
+        let client = ClientKey::of(&request.credential, request.source);
         let result = member.discovery_request(request).await;
-        member.checks.refresh(&id, status, &result);
+        member.checks.refresh(&id, client, status, &result);
         result
     }
 

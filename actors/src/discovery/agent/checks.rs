@@ -1,5 +1,6 @@
 //! Performs the probes and writes that [`CheckRunner`] schedules.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -14,6 +15,7 @@ use shoal_core::task::BoxFuture;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::discovery::ClientKey;
 use crate::mesh::Mesh;
 
 /// Runs an HTTP or TCP check once, within the check's timeout. The addresses are those of the
@@ -23,6 +25,9 @@ pub type ProbeCheck = Arc<dyn Fn(Arc<Check>, Vec<IpAddr>) -> BoxFuture<'static, 
 /// The checks that this node runs.
 pub(crate) struct Checks {
     runner: Mutex<CheckRunner>,
+    /// The client whose update of each check a manager has last accepted. While no manager can
+    /// authorize requests, only this client restarts the TTL.
+    updaters: Mutex<BTreeMap<String, ClientKey>>,
     changed: Notify,
     started_at: Instant,
     probe: Option<ProbeCheck>,
@@ -31,20 +36,37 @@ pub(crate) struct Checks {
 
 impl Checks {
     pub(crate) fn new(probe: Option<ProbeCheck>, mesh: Option<Arc<dyn Mesh>>) -> Arc<Self> {
-        let (runner, changed) = Default::default();
-        Arc::new(Self { runner, changed, started_at: Instant::now(), probe, mesh })
+        let (runner, updaters, changed) = Default::default();
+        Arc::new(Self { runner, updaters, changed, started_at: Instant::now(), probe, mesh })
     }
 
     pub(super) fn set<'a>(&self, checks: impl Iterator<Item = &'a Arc<Check>>) {
-        self.runner.lock().set_checks(checks, self.started_at.elapsed());
+        let checks: Vec<_> = checks.collect();
+        let ids: BTreeSet<_> = checks.iter().map(|check| &check.spec.id).collect();
+        self.updaters.lock().retain(|id, _| ids.contains(id));
+        self.runner.lock().set_checks(checks.into_iter(), self.started_at.elapsed());
         self.changed.notify_one();
     }
 
     /// Restarts the TTL of a check, given the result of a client's update.
-    pub(crate) fn refresh(&self, id: &str, status: CheckStatus, result: &Result<Response, RequestError>) {
+    pub(crate) fn refresh(
+        &self,
+        id: &str,
+        client: ClientKey,
+        status: CheckStatus,
+        result: &Result<Response, RequestError>,
+    ) {
         let status = match result {
-            Ok(_) => Some(status),
+            Ok(_) => {
+                self.updaters.lock().insert(id.to_owned(), client);
+                Some(status)
+            }
+            Err(_) if self.updaters.lock().get(id) != Some(&client) => return,
             Err(RequestError::Unavailable(_)) => None,
+            Err(RequestError::Denied(_)) => {
+                self.updaters.lock().remove(id);
+                return;
+            }
             Err(_) => return,
         };
         self.runner.lock().refresh(id, status, self.started_at.elapsed());
@@ -104,5 +126,41 @@ impl Checks {
             _ => Vec::new(),
         };
         probe(check, addresses).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use shoal_core::auth::Denied;
+    use shoal_core::catalog::{CheckKind, CheckSpec};
+    use shoal_core::discovery::Body;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_last_accepted_client_restarts_a_ttl_without_a_manager() {
+        let (checks, ttl) = (Checks::new(None, None), Duration::from_secs(30));
+        let spec = CheckSpec { id: "a".into(), kind: CheckKind::Ttl(ttl), ..CheckSpec::default() };
+        checks.set([Arc::new(Check { spec, ..Check::default() })].iter());
+        let (last_contact, datacenter, body) = (Duration::ZERO, String::new(), Arc::new(Body::None));
+        let accepted = Ok(Response { index: 1, has_leader: true, last_contact, datacenter, body });
+        let unavailable = Err(RequestError::Unavailable(String::new()));
+        let denied = Err(RequestError::Denied(Denied::InvalidToken));
+        let owner = ClientKey::Token([1; 32]);
+        for (client, result, restarts) in [
+            (owner, &accepted, true),
+            (ClientKey::Anonymous(None), &unavailable, false),
+            (ClientKey::Token([2; 32]), &denied, false),
+            (owner, &unavailable, true),
+            (owner, &denied, false),
+            (owner, &unavailable, false),
+        ] {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            let before = checks.runner.lock().next_poll_at();
+            checks.refresh("a", client, CheckStatus::default(), result);
+            assert_eq!(checks.runner.lock().next_poll_at() != before, restarts, "{client:?}: {result:?}");
+        }
     }
 }
