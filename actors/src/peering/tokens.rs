@@ -29,11 +29,6 @@ impl Peering {
         let failed = |error: String| format!("failed to peer with {name}: {}", printable(&error));
         let (state, own) = self.current().await.map_err(ApiError::NoLeader)?;
         let datacenter = catalog::datacenter(&state).to_owned();
-        if datacenter == name {
-            return Err(ApiError::Conflict(failed(format!(
-                "this cluster is also named {name}: change the cluster label shoal.datacenter"
-            ))));
-        }
         let dial = |addr| async move {
             self.0
                 .endpoint
@@ -55,7 +50,7 @@ impl Peering {
             profile: Arc::new(profile),
             exports: exports.clone(),
         };
-        state.peers().check(&add(placeholder), (self.0.clock)()).map_err(ApplyError::from)?;
+        state.peers().check(&add(placeholder), &datacenter, (self.0.clock)()).map_err(ApplyError::from)?;
 
         let request = RedeemRequest { secret: token.secret, datacenter, profile: own.clone(), proof };
         let response =
@@ -101,7 +96,7 @@ impl Peering {
         }
         let write = PeerWrite::Redeem { name: name.clone(), digest, profile: Arc::new(profile) };
         // A rejected write would still be appended to the log.
-        state.peers().check(&write, now).map_err(|error| describe(&error))?;
+        state.peers().check(&write, catalog::datacenter(&state), now).map_err(|error| describe(&error))?;
         self.commit(write).await.map_err(|error| match error {
             ProposeError::Rejected(ApplyError::Peering(error)) => describe(&error),
             _ => "failed to store the peer: try again".into(),

@@ -60,7 +60,8 @@ fn peering(lab: &mut Lab, peer: Peer) -> Result<()> {
     // Repeating a setting succeeds, but taking the peer's name does not.
     cluster.shoal(EAST, &["swarm", "update", "--datacenter", "east"])?;
     let renamed = cluster.try_shoal(EAST, &["swarm", "update", "--datacenter", "west"])?;
-    ensure_contains(&renamed.text(), "is used by a peer")?;
+    ensure_contains(&renamed.text(), "cannot both be named west")?;
+    commands_describe_the_peering(&cluster)?;
 
     only_exports_are_reachable(&cluster)?;
     metrics::ensure_peer_metrics(&cluster, EAST)?;

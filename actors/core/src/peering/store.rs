@@ -79,7 +79,7 @@ pub enum PeeringError {
     InvalidToken,
     #[error(
         "the peering token is for datacenter {expected}, not {actual}: create a token for {actual}, or \
-         change the cluster label shoal.datacenter"
+         run `shoal swarm update --datacenter {expected}`"
     )]
     WrongDatacenter { expected: String, actual: String },
     #[error("peer {0} is a different cluster: run `shoal peer rm {0}` first")]
@@ -88,6 +88,11 @@ pub enum PeeringError {
     ClusterTaken,
     #[error("too many peers or unused peering tokens: the limit is {PEERS_MAX}")]
     TooMany,
+    #[error(
+        "this cluster and a peer cannot both be named {0}: give each cluster its own name with \
+         `shoal swarm update --datacenter NAME`"
+    )]
+    SameName(String),
 }
 
 /// The peers and unused tokens of a cluster, by datacenter name.
@@ -142,12 +147,24 @@ impl Peers {
         self.invitations.insert(invitation.name.clone(), invitation);
     }
 
-    /// Checks that `write` would succeed at the time `at`.
+    /// Checks that `write` would succeed at the time `at`, in the cluster named `datacenter`.
     ///
     /// # Errors
-    /// Returns the reason that the write would be rejected.
-    pub fn check(&self, write: &PeerWrite, at: Timestamp) -> Result<(), PeeringError> {
-        self.clone().apply(write.clone(), at)
+    /// Returns the reason that the write must not be proposed.
+    pub fn check(&self, write: &PeerWrite, datacenter: &str, at: Timestamp) -> Result<(), PeeringError> {
+        let mut after = self.clone();
+        after.apply(write.clone(), at)?;
+        after.check_own_name(datacenter)
+    }
+
+    /// Checks that this cluster can be named `datacenter`. Requests for a peer with the same name
+    /// would be served locally.
+    ///
+    /// # Errors
+    /// Returns an error if a peer or an unused token has the name.
+    pub fn check_own_name(&self, datacenter: &str) -> Result<(), PeeringError> {
+        let is_taken = self.peers.contains_key(datacenter) || self.invitations.contains_key(datacenter);
+        if is_taken { Err(PeeringError::SameName(datacenter.to_owned())) } else { Ok(()) }
     }
 
     /// Applies a write. After an error, the caller must discard `self`.

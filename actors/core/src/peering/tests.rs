@@ -132,6 +132,19 @@ fn profile_that_was_sent_before_a_new_token_is_ignored() {
 }
 
 #[test]
+fn peer_cannot_have_the_name_of_this_cluster() {
+    let add = PeerWrite::Add { name: "west".into(), profile: profile(7, 1, 1), exports: None };
+    let clash = Err(PeeringError::SameName("west".into()));
+    for change in [invite("west", 1, None), add] {
+        let mut state = state_of(1);
+        assert_eq!(state.peers().check(&change, "west", Timestamp(0)), clash);
+        assert_eq!(state.peers().check(&change, "east", Timestamp(0)), Ok(()));
+        write(&mut state, change).unwrap();
+        assert_eq!(state.peers().check_own_name("west"), clash);
+    }
+}
+
+#[test]
 fn peers_are_limited() {
     let mut state = state_of(1);
     let mut add = |number: usize| {

@@ -8,6 +8,7 @@ use hyper::StatusCode;
 use shoal_actors::peering::PeerStatus;
 use shoal_api_types::v1;
 use shoal_core::auth::Grants;
+use shoal_core::catalog;
 use shoal_core::peering::{self, Invitation, PeerWrite, PeeringError, Profile};
 use shoal_core::store::{ObjectId, State, Write};
 use shoal_core::{catalog, units};
@@ -63,12 +64,8 @@ pub(crate) async fn create_token(
     let datacenter = catalog::datacenter(&state);
     if !catalog::is_datacenter_name(name) {
         return Err(HttpError::invalid(format!(
-            "invalid datacenter name {name:?}: expected the value of the other cluster's label shoal.datacenter"
-        )));
-    }
-    if name == datacenter {
-        return Err(HttpError::conflict(format!(
-            "this cluster is also named {name}: change the label shoal.datacenter of one cluster"
+            "invalid datacenter name {name:?}: expected the other cluster's name, which is set with \
+             `shoal swarm update --datacenter`"
         )));
     }
     let token = Profile::of(&state).and_then(|profile| PeerToken::generate(datacenter, &profile));
@@ -126,7 +123,8 @@ pub(crate) async fn remove(context: &Context, name: &str) -> Result<HttpResponse
 
 async fn commit(context: &Context, write: PeerWrite, description: String) -> Result<(), HttpError> {
     // Even a rejected write would prevent a downgrade of the cluster.
-    context.read().await?.state.peers().check(&write, clock::now())?;
+    let state = context.read().await?.state;
+    state.peers().check(&write, catalog::datacenter(&state), clock::now())?;
     context.propose_described(Write::Peer(Box::new(write)), ObjectId::Cluster, description).await
 }
 

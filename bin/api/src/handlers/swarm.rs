@@ -5,7 +5,7 @@ use shoal_actors::api::{ApiError, InitOptions, JoinOptions, LocalState};
 use shoal_core::catalog;
 use shoal_core::labels::DATACENTER;
 use shoal_core::model::{Cluster, ClusterSpec, ContentId, UnlockKey};
-use shoal_core::store::{Expect, ObjectId, State, Write};
+use shoal_core::store::{Expect, ObjectId, Write};
 
 use crate::body::{self, HttpResponse};
 use crate::clock;
@@ -182,7 +182,10 @@ pub(crate) async fn update(
     let root = root_change(json.ca_config.as_ref(), cluster, rotation, clock::now())?;
     let mut next = Cluster::clone(cluster);
     next.spec = swarm_spec(json, &cluster.spec)?;
-    check_datacenter_name(&snapshot.state, &next.spec)?;
+    let datacenter = DATACENTER.stored_or_default(&next.spec.labels);
+    if datacenter != catalog::datacenter(&snapshot.state) {
+        snapshot.state.peers().check_own_name(&datacenter)?;
+    }
     // A holder of the old CA key also knows the join tokens, and must not join during the rotation.
     let rotates_ca = root.as_ref().is_some_and(|change| change.next.is_some());
     if rotates_ca || query.flag("rotateWorkerToken") {
@@ -198,19 +201,6 @@ pub(crate) async fn update(
     writes.extend(root.map(|change| Write::RootRotate(Box::new(change))));
     context.propose(vec![Expect::SpecVersion(ObjectId::Cluster, version)], writes).await?;
     Ok(body::empty(StatusCode::OK))
-}
-
-/// Rejects a new datacenter name that a peer has. Requests for that peer would be served locally.
-fn check_datacenter_name(state: &State, spec: &ClusterSpec) -> Result<(), HttpError> {
-    let name = DATACENTER.stored_or_default(&spec.labels);
-    let peers = state.peers();
-    let is_taken = peers.get(&name).is_some() || peers.invitations().any(|it| it.name == name);
-    if is_taken && name != catalog::datacenter(state) {
-        return Err(HttpError::conflict(format!(
-            "datacenter name {name:?} is used by a peer: choose another name, or run \"shoal peer rm {name}\""
-        )));
-    }
-    Ok(())
 }
 
 /// Returns `token` with a new secret. The part before the last dash pins the CA and is kept.
