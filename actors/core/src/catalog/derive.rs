@@ -13,7 +13,7 @@ use super::validate::{META_MAX, is_meta_pair, is_name};
 use super::workload::Workload;
 use super::{
     Catalog, CatalogNode, Check, CheckSpec, CheckStatus, Health, Instance, MANAGER_SERVICE, Origin,
-    SERF_HEALTH, ServiceDefinition, is_enabled,
+    SERF_HEALTH, ServiceDefinition, is_enabled, stores_managed,
 };
 use crate::labels::LABEL_PREFIX;
 use crate::model::{Node, NodeId, NodeState, ServiceId, TaskId};
@@ -23,16 +23,18 @@ use crate::store::{Event, ObjectId, State};
 /// Returns `None` if the command cannot have changed the catalog.
 pub(crate) fn after_command(before: &State, after: &State, events: &[Event]) -> Option<Catalog> {
     let is_written = !std::ptr::eq(before.catalog(), after.catalog());
-    if events.is_empty() && !is_written {
+    // A change to the peers has no event.
+    if events.is_empty() && !is_written && before.peers().is_empty() == after.peers().is_empty() {
         return None;
     }
-    let is_on = is_enabled(after);
+    let is_on = stores_managed(after);
     // Members stay in a catalog that was ever used, because registrations and sessions need them.
     if !is_on && !is_written && after.catalog().nodes.is_empty() {
         return None;
     }
     let mut derivation = Derivation::new(before, after, is_on);
-    if is_on != is_enabled(before) || before.catalog().nodes.is_empty() {
+    let is_switched = is_on != stores_managed(before) || is_enabled(after) != is_enabled(before);
+    if is_switched || before.catalog().nodes.is_empty() {
         derivation.mark_all();
     } else {
         events.iter().for_each(|event| derivation.mark(event.object));
@@ -142,7 +144,7 @@ impl<'a> Derivation<'a> {
         let name = new.name.clone();
         self.catalog.put_node(new);
         if let Some(former) = former {
-            self.copy_registrations(&previous, &former.name, &name);
+            self.copy_entries(&previous, &former.name, &name);
         }
         match node.filter(|_| is_enabled(self.state)).and_then(|node| manager_instance(node, &name)) {
             Some(instance) => self.catalog.put_instance(instance),
@@ -151,11 +153,11 @@ impl<'a> Derivation<'a> {
         self.catalog.put_check(serf_health(name, is_down(self.state) == Some(true)));
     }
 
-    /// Copies the registered instances and checks of a renamed member.
-    fn copy_registrations(&mut self, previous: &Catalog, from: &str, to: &str) {
-        let instances = previous.instances_of_node(from).filter(|instance| !instance.is_managed());
+    /// Copies the instances and checks of a renamed member. They keep their IDs, because sessions
+    /// and clients refer to them.
+    fn copy_entries(&mut self, previous: &Catalog, from: &str, to: &str) {
         let mut checks: Vec<_> = previous.checks_of_instance(from, "").collect();
-        for instance in instances {
+        for instance in previous.instances_of_node(from) {
             self.catalog.put_instance(Instance { node: to.to_owned(), ..Instance::clone(instance) });
             checks.extend(previous.checks_of_instance(from, &instance.service.id));
         }
@@ -166,11 +168,12 @@ impl<'a> Derivation<'a> {
 
     fn sync_managed(&mut self, id: TaskId) {
         let workload = Workload::find(self.state, id).filter(|_| self.with_instances);
-        let wanted = workload.and_then(|it| Some(it.instances(self.catalog.member(it.node.id)?)));
+        let current: Vec<_> =
+            self.catalog.instances_of_workload(id).filter(|it| it.is_managed()).cloned().collect();
+        let wanted = workload.and_then(|it| Some(it.instances(self.catalog.member(it.node.id)?, &current)));
         let wanted = wanted.unwrap_or_default();
         let keys: BTreeSet<Key> = wanted.iter().map(|(instance, _)| instance.key()).collect();
-        let current = self.catalog.instances_of_workload(id).filter(|it| it.is_managed()).map(|it| it.key());
-        for (node, id) in current.filter(|key| !keys.contains(key)).collect::<Vec<_>>() {
+        for (node, id) in current.iter().map(|it| it.key()).filter(|key| !keys.contains(key)) {
             self.catalog.remove_instance(&node, &id);
         }
         for (instance, checks) in wanted {
@@ -302,7 +305,7 @@ fn manager_instance(node: &Node, name: &str) -> Option<Instance> {
 }
 
 /// Returns a name that no other node has. A worker chooses its own hostname, so the first holder
-/// keeps a name. A suffix stays when the name becomes free, because a rename ends sessions.
+/// keeps a name. A suffix stays when the name becomes free, because clients use the name.
 fn member_name(node: &Node, catalog: &Catalog) -> String {
     let id = node.id.to_string();
     let wanted = if is_name(node.name()) { node.name() } else { &id };

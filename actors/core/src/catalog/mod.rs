@@ -47,10 +47,16 @@ pub const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
 /// Followed by an instance's ID, the ID of the check through which the cluster reports on it.
 const DERIVED_PREFIX: &str = "_shoal:";
 
-/// Returns whether the Consul API is turned on, and the state contains the managed instances.
+/// Returns whether the Consul API is turned on.
 #[must_use]
 pub fn is_enabled(state: &State) -> bool {
     state.cluster().is_some_and(|cluster| CONSUL_API.stored(&cluster.spec.labels) == Some(true))
+}
+
+/// Returns whether the state contains the managed instances. Exports need them even while the
+/// Consul API is off.
+pub(crate) fn stores_managed(state: &State) -> bool {
+    is_enabled(state) || !state.peers().is_empty()
 }
 
 /// Returns the name of this cluster as a datacenter.
@@ -60,11 +66,11 @@ pub fn datacenter(state: &State) -> &str {
     name.map(String::as_str).filter(|name| is_datacenter_name(name)).unwrap_or(DATACENTER.default_text())
 }
 
-/// Returns the catalog with its managed instances. While the Consul API is off, they are derived
-/// on each call.
+/// Returns the catalog with its managed instances. While the Consul API is off and the cluster has
+/// no peers, they are derived on each call.
 #[must_use]
 pub fn view(state: &State) -> Cow<'_, Catalog> {
-    if is_enabled(state) {
+    if stores_managed(state) {
         return Cow::Borrowed(state.catalog());
     }
     let mut catalog = derive_all(state, true);

@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{Catalog, CatalogTopic, Check, CheckKind, Instance, ServiceEntry, is_enabled, view};
+use super::{
+    Catalog, CatalogNode, CatalogTopic, Check, CheckKind, Instance, ServiceEntry, stores_managed, view,
+};
 use crate::auth::{Access, Caller};
 use crate::discovery::{Body, Query};
 use crate::store::State;
@@ -16,7 +18,12 @@ use crate::store::State;
 pub fn topic(state: &State, caller: &Caller, query: &Query) -> Option<CatalogTopic> {
     Some(match query {
         Query::Nodes => CatalogTopic::Nodes,
-        Query::Node(Some(name)) => CatalogTopic::node(name),
+        Query::Node(Some(name)) if Reader { catalog: state.catalog(), caller }.may_see_node(name) => {
+            CatalogTopic::node(name)
+        }
+        // The node's own index would reveal whether it exists. This one is independent of the name,
+        // and rises when the node becomes visible or hidden.
+        Query::Node(Some(_)) => CatalogTopic::Placement,
         Query::Node(None) => match caller.node.and_then(|id| state.catalog().member(id)) {
             Some(node) => CatalogTopic::node(&node.name),
             None => CatalogTopic::Nodes,
@@ -45,7 +52,7 @@ pub fn read(state: &State, caller: &Caller, query: &Query) -> Option<(u64, Body)
         _ => reader.checks(),
     };
     // Changes of instances that are derived on demand have no index of their own.
-    Some((if is_enabled(state) { catalog.index(&topic) } else { state.discovery_index() }, body))
+    Some((if stores_managed(state) { catalog.index(&topic) } else { state.discovery_index() }, body))
 }
 
 struct Reader<'a> {
@@ -62,6 +69,12 @@ impl Reader<'_> {
         self.caller.grants.allows_service(name, Access::Read)
     }
 
+    /// Returns whether the caller may read the node or one of its instances.
+    fn may_see_node(&self, name: &str) -> bool {
+        self.may_read_node(name)
+            || self.catalog.instances_of_node(name).any(|it| self.may_read_service(&it.service.name))
+    }
+
     fn node(&self, name: Option<&str>) -> Body {
         let node = match name {
             Some(name) => self.catalog.node(name),
@@ -70,8 +83,7 @@ impl Reader<'_> {
         let all = node.into_iter().flat_map(|node| self.catalog.instances_of_node(&node.name));
         let instances: Vec<_> =
             all.filter(|it| self.may_read_service(&it.service.name)).map(|it| self.located(it)).collect();
-        let node =
-            node.filter(|node| name.is_none() || !instances.is_empty() || self.may_read_node(&node.name));
+        let node = node.filter(|node| name.is_none() || self.may_see_node(&node.name));
         let checks = node.into_iter().flat_map(|node| self.catalog.checks_of_node(&node.name));
         let checks =
             checks.filter(|it| it.service_name.is_empty() || self.may_read_service(&it.service_name));
@@ -111,13 +123,16 @@ impl Reader<'_> {
     }
 
     fn checks(&self) -> Body {
-        let checks = self.catalog.checks().filter(|check| match check.service_name.as_str() {
+        let is_readable = |check: &&Arc<Check>| match check.service_name.as_str() {
             "" => self.may_read_node(&check.node),
             name => self.may_read_service(name),
-        });
-        let with_node =
-            |check: &Arc<Check>| Some((Arc::clone(self.catalog.node(&check.node)?), redacted(check)));
-        Body::Checks(checks.filter_map(with_node).collect())
+        };
+        let with_checks = |node: &Arc<CatalogNode>| {
+            let checks = self.catalog.checks_of_node(&node.name).filter(is_readable);
+            let checks: Vec<_> = checks.map(redacted).collect();
+            (!checks.is_empty()).then(|| (Arc::clone(node), checks))
+        };
+        Body::Checks(self.catalog.nodes().filter_map(with_checks).collect())
     }
 
     /// Returns the instance with the address at which the caller reaches it, and no others.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use super::settings::Settings;
 use super::validate::failover_of;
@@ -25,7 +26,7 @@ enum Kind<'a> {
     Standalone(&'a Attachment),
 }
 
-/// A task, cluster container or standalone container that has a node and has not ended for good.
+/// A task, cluster container or standalone container that has a node and has not ended permanently.
 #[derive(Clone, Copy)]
 pub(super) struct Workload<'a> {
     state: &'a State,
@@ -185,8 +186,13 @@ impl<'a> Workload<'a> {
         }
     }
 
-    /// Returns the managed instances on `node`, each with its checks.
-    pub(super) fn instances(&self, node: &CatalogNode) -> Vec<(Instance, Vec<Check>)> {
+    /// Returns the managed instances on `node`, each with its checks. Those in `current` keep their
+    /// IDs, which start with the name that the node had at their creation.
+    pub(super) fn instances(
+        &self,
+        node: &CatalogNode,
+        current: &[Arc<Instance>],
+    ) -> Vec<(Instance, Vec<Check>)> {
         let Some((container, is_passing)) = self.running() else { return Vec::new() };
         let Some(publication) = self.publication() else { return Vec::new() };
         let settings = &publication.settings;
@@ -205,6 +211,12 @@ impl<'a> Workload<'a> {
                 let protocol = if port.protocol == Protocol::Udp { "udp" } else { "sctp" };
                 service.id = format!("{}:{protocol}", service.id);
                 service.tags.push(protocol.to_owned());
+            }
+            let suffix = &service.id[node.name.len()..];
+            if let Some(old) =
+                current.iter().find(|it| it.node == node.name && it.service.id.ends_with(suffix))
+            {
+                service.id.clone_from(&old.service.id);
             }
             let instance = self.instance(node, service, port.target_port);
             let status = match is_passing {

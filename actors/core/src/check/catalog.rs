@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::Violation;
-use crate::catalog::{Catalog, CatalogTopic, Health, Indexes, Origin, SERF_HEALTH, ServiceEntry, is_enabled};
+use crate::catalog::{
+    Catalog, CatalogTopic, Health, Indexes, Origin, SERF_HEALTH, ServiceEntry, stores_managed,
+};
 use crate::model::{
     AttachmentId, ContainerId, ContainerState, NodeId, NodeState, PortMode, TaskId, TaskState,
 };
@@ -11,7 +13,7 @@ use crate::store::State;
 
 pub(super) fn check_consistency(state: &State, found: &mut Vec<Violation>) {
     let catalog = state.catalog();
-    if catalog.nodes().len() == 0 && !is_enabled(state) {
+    if catalog.nodes().len() == 0 && !stores_managed(state) {
         return;
     }
     let mut report = |why: String| found.push(Violation::Catalog(why));
@@ -29,7 +31,7 @@ pub(super) fn check_consistency(state: &State, found: &mut Vec<Violation>) {
     if listed != catalog.instances().len() {
         report(format!("the services list {listed} instances, expected {}", catalog.instances().len()));
     }
-    if is_enabled(state) {
+    if stores_managed(state) {
         check_published_tasks(state, &mut report);
     }
 }
@@ -94,7 +96,7 @@ fn workload_problem(state: &State, entry: &ServiceEntry) -> Option<&'static str>
     let is_usable = entry.health() != Health::Critical;
     match entry.instance.origin {
         _ if is_down && is_usable => Some("is not critical although its node is down"),
-        Origin::Managed(_) if !is_enabled(state) => Some("is stored although the Consul API is off"),
+        Origin::Managed(_) if !stores_managed(state) => Some("is stored without the Consul API or a peer"),
         Origin::Managed(_) if entry.node.member != Some(node) => Some("is on the wrong node"),
         Origin::Managed(_) if is_usable && !is_serving => {
             Some("is not critical although it must get no traffic")

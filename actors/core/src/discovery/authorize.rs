@@ -67,7 +67,10 @@ pub fn filter_remote(caller: &Caller, body: Arc<Body>) -> Arc<Body> {
         Body::Entries(entries) => entries.retain(|entry| caller.grants.allows_key(&entry.key, Access::Read)),
         Body::Services(services) => services.retain(|name, _| allows_service(name)),
         Body::Service(entries) => entries.retain(|entry| allows_service(&entry.instance.service.name)),
-        Body::Checks(checks) => checks.retain(|(_, check)| allows_check(check)),
+        Body::Checks(nodes) => nodes.retain_mut(|(_, checks)| {
+            checks.retain(|check| allows_check(check));
+            !checks.is_empty()
+        }),
         Body::Sessions(_) | Body::Nodes(_) | Body::Node { .. } | Body::Status { .. } => body = Body::None,
     }
     Arc::new(body)

@@ -224,7 +224,7 @@ impl Body {
             Self::Service(entries) => {
                 entries.iter().map(|it| node(&it.node) + instance(&it.instance) + all(&it.checks)).sum()
             }
-            Self::Checks(checks) => checks.iter().map(|it| node(&it.0) + check(&it.1)).sum(),
+            Self::Checks(checks) => checks.iter().map(|it| node(&it.0) + all(&it.1)).sum(),
         }
     }
 }

@@ -41,7 +41,9 @@ pub enum Body {
     /// The tags of each service.
     Services(BTreeMap<String, Vec<String>>),
     Service(Vec<ServiceEntry>),
-    Checks(Vec<(Arc<CatalogNode>, Arc<Check>)>),
+    /// Each node with its checks. A node is listed once, so that the result is no larger than the
+    /// catalog.
+    Checks(Vec<(Arc<CatalogNode>, Vec<Arc<Check>>)>),
     /// The addresses of the leader, if there is one, and of all managers, as `ip:port`.
     Status {
         leader: Option<String>,

@@ -59,11 +59,14 @@ pub fn export_response(state: &State, response: Response) -> Response {
     Response { body: Arc::new(body), ..response }
 }
 
-type NodeCheck = (Arc<CatalogNode>, Arc<Check>);
+type NodeChecks = (Arc<CatalogNode>, Vec<Arc<Check>>);
 
-fn public_checks(checks: &[NodeCheck]) -> Vec<NodeCheck> {
-    let valid = checks.iter().filter(|(node, check)| is_valid_node(node) && is_name(&check.spec.id));
-    valid.map(|(node, check)| (public_node(node), public_check(check))).collect()
+fn public_checks(nodes: &[NodeChecks]) -> Vec<NodeChecks> {
+    let public = |(node, checks): &NodeChecks| {
+        let valid = checks.iter().filter(|check| is_name(&check.spec.id));
+        (public_node(node), valid.map(|check| public_check(check)).collect())
+    };
+    nodes.iter().filter(|(node, _)| is_valid_node(node)).map(public).collect()
 }
 
 /// Validates the result that the peer `datacenter` returned for `operation`.
@@ -110,8 +113,9 @@ fn accept_body(operation: &Operation, body: Arc<Body>) -> Option<Arc<Body>> {
             (Query::Service(name), Body::Service(entries)) if entries.len() <= OBJECTS_MAX => {
                 return Some(Arc::new(Body::Service(accepted_entries(name, entries))));
             }
-            (Query::Checks, Body::Checks(checks)) if checks.len() <= OBJECTS_MAX => {
-                return Some(Arc::new(Body::Checks(public_checks(checks))));
+            (Query::Checks, Body::Checks(nodes)) => {
+                let objects: usize = nodes.iter().map(|(_, checks)| checks.len().max(1)).sum();
+                return (objects <= OBJECTS_MAX).then(|| Arc::new(Body::Checks(public_checks(nodes))));
             }
             _ => false,
         },

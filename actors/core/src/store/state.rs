@@ -134,7 +134,8 @@ impl State {
         self.discovery_changes + 1
     }
 
-    /// Returns the stored catalog. It has no managed instances while the Consul API is off.
+    /// Returns the stored catalog. It has managed instances only while the Consul API is on or the
+    /// cluster has a peer.
     #[must_use]
     pub fn catalog(&self) -> &Catalog {
         &self.catalog

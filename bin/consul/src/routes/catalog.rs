@@ -167,9 +167,10 @@ async fn state_checks(call: &Call<'_>) -> Outcome {
     let has_meta = node_test(call);
     let has_state = |check: &Check| state == "any" || state == json::health_name(check.status.health);
     call.view(Query::Checks, |body, _| {
-        let Body::Checks(checks) = body else { return Err(Error::unexpected()) };
-        let checks = checks.iter().filter(|(node, check)| has_meta(node) && has_state(check));
-        call.encode_matching(&filter, checks.map(|(_, check)| json::Check::new(check)))
+        let Body::Checks(nodes) = body else { return Err(Error::unexpected()) };
+        let checks = nodes.iter().filter(|(node, _)| has_meta(node)).flat_map(|(_, checks)| checks);
+        let checks = checks.filter(|check| has_state(check));
+        call.encode_matching(&filter, checks.map(|check| json::Check::new(check)))
     })
     .await
 }

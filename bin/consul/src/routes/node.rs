@@ -79,14 +79,13 @@ async fn describe(call: &Call<'_>) -> Result<Value, Error> {
 
 async fn members(call: &Call<'_>) -> Result<Value, Error> {
     let response = call.read_stale(Query::Checks).await?;
-    let Body::Checks(checks) = &*response.body else { return Err(Error::unexpected()) };
+    let Body::Checks(nodes) = &*response.body else { return Err(Error::unexpected()) };
     let managers: Vec<SocketAddr> =
         status(call).await?.1.iter().filter_map(|text| text.parse().ok()).collect();
     let is_wan = call.params.text("wan").is_some();
     let mut members = Vec::new();
-    for (node, check) in
-        checks.iter().filter(|(node, check)| node.member.is_some() && check.spec.id == SERF_HEALTH)
-    {
+    for (node, checks) in nodes.iter().filter(|(node, _)| node.member.is_some()) {
+        let Some(check) = checks.iter().find(|check| check.spec.id == SERF_HEALTH) else { continue };
         let is_manager = managers.iter().any(|manager| node.address.parse() == Ok(manager.ip()));
         let status = if check.status.health == Health::Critical { FAILED } else { ALIVE };
         let mut member = member(node, &response.datacenter, is_manager, status);

@@ -146,8 +146,9 @@ async fn only_passing_queries_without_a_datacenter_fail_over() {
 #[tokio::test]
 async fn checks_are_selected_by_state() {
     let entries = [entry("1", &[], Health::Passing), entry("2", &[], Health::Critical)];
-    let consul =
-        Fixture::new(Body::Checks(entries.map(|entry| (entry.node, Arc::clone(&entry.checks[0]))).into()));
+    let consul = Fixture::new(Body::Checks(
+        entries.map(|entry| (entry.node, vec![Arc::clone(&entry.checks[0])])).into(),
+    ));
     for (state, expected) in [("any", "1 2"), ("critical", "2"), ("unknown", "")] {
         assert_eq!(
             column(&consul.get(&format!("health/state/{state}")).await.json(), "/ServiceID"),

@@ -177,6 +177,37 @@ fn renamed_member_keeps_its_registrations_and_a_removed_one_loses_them() {
 }
 
 #[test]
+fn renamed_member_keeps_its_managed_checks_and_their_sessions() {
+    let mut lab = Lab::new();
+    lab.deploy(service(1, "web", vec![port(8080, 80)], &["SERVICE_CHECK_TCP=true"]));
+    let id = lab.state.catalog().entries("web")[0].instance.service.id.clone();
+    lab.allow(&runner(1), &update(&format!("service:{id}"), Passing));
+    let checks = vec![format!("service:{id}"), format!("{DERIVED_PREFIX}{id}")];
+    let spec = Box::new(crate::kv::SessionSpec { node: "h1".into(), checks, ..Default::default() });
+    let (session, owner) = (crate::kv::SessionId(1), Principal::Administrator);
+    lab.apply(vec![Write::Kv(crate::kv::KvWrite::SessionCreate { id: session, spec, owner })]);
+    lab.apply(vec![Write::NodeDescription(node_id(1), description(1, "other"))]);
+    assert!(lab.state.catalog().instance("other", &id).is_some());
+    assert_eq!(lab.health("web"), [Passing]);
+    assert!(lab.state.kv().session(session).is_some());
+}
+
+#[test]
+fn managed_instances_are_exported_while_the_api_is_off() {
+    use crate::peering::{Exporter, PeerWrite, Profile};
+    let mut lab = Lab::off();
+    lab.deploy(service(1, "web", vec![port(8080, 80)], &[]));
+    let cluster_id = ClusterId::from_u128(7);
+    let profile = Arc::new(Profile { cluster_id, version: 1, roots: Vec::new(), managers: Vec::new() });
+    lab.apply(vec![Write::Peer(Box::new(PeerWrite::Add { name: "west".into(), profile, exports: None }))]);
+    let update = Exporter::default().next(&lab.state, &Grants::all()).unwrap();
+    let exported: Vec<_> = update.services.iter().map(|(name, all)| (name.as_str(), all.len())).collect();
+    assert_eq!(exported, [("web", 1)]);
+    lab.apply(vec![Write::Peer(Box::new(PeerWrite::Remove("west".into())))]);
+    assert!(lab.names().is_empty());
+}
+
+#[test]
 fn pruned_tombstones_never_lower_an_index() {
     let mut catalog = Catalog::default();
     let mut change = |write, index| {

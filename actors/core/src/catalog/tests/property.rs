@@ -100,9 +100,17 @@ proptest! {
                 let mut restarted = Lab { state: state.clone() };
                 restarted.apply(vec![setting(false)]);
                 restarted.apply(vec![setting(true)]);
-                let summary = |state: &State| -> Vec<_> {
+                // The ID of an instance keeps the former name of a renamed node.
+                let describe = |it: ServiceEntry| {
+                    let mut service = it.instance.service.clone();
+                    if it.instance.is_managed() {
+                        service.id = service.id.split_once(':').unwrap().1.to_owned();
+                    }
+                    format!("{} {service:?} {:?}", it.instance.node, it.health())
+                };
+                let summary = |state: &State| -> std::collections::BTreeSet<_> {
                     let entries = state.catalog().service_names().flat_map(|it| state.catalog().entries(it));
-                    entries.map(|it| (it.instance.node.clone(), it.instance.service.clone(), it.health())).collect()
+                    entries.map(describe).collect()
                 };
                 assert_eq!(summary(&restarted.state), summary(state));
             }

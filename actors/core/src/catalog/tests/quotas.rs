@@ -81,6 +81,23 @@ fn result_that_repeats_large_node_checks_is_rejected() {
     assert!(matches!(result, Err(RequestError::TooLarge(_))));
 }
 
+#[test]
+fn node_with_large_metadata_does_not_make_the_list_of_checks_too_large() {
+    let mut lab = Lab::new();
+    let pair = |number| (format!("{number:x<128}"), "x".repeat(512));
+    let meta = (0..validate::META_MAX).map(pair).collect();
+    let node = Box::new(CatalogNode { name: "ext".into(), meta, ..CatalogNode::default() });
+    let check = |number: usize| {
+        let spec = CheckSpec { id: number.to_string(), ..CheckSpec::default() };
+        CatalogWrite::PutCheck(Box::new(Check { node: "ext".into(), spec, ..Check::default() }))
+    };
+    let writes = [CatalogWrite::PutNode(node)].into_iter().chain((0..2_000).map(check));
+    lab.apply(writes.map(Write::Catalog).collect());
+    let sources = Sources { state: &lab.state, imports: &Default::default(), leader: None };
+    let bytes = evaluate(sources, &operator(1), &Query::Checks).unwrap().body.bytes();
+    assert!((2_000 * 256..2 << 20).contains(&bytes), "{bytes}");
+}
+
 /// Only the ties of changed objects are visited, so they must be found under any spelling.
 #[test]
 fn change_ends_exactly_the_sessions_that_are_tied_to_it() {

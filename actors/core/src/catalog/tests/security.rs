@@ -241,3 +241,17 @@ fn grant_covers_every_spelling_of_a_service() {
     assert_eq!(lab.entries(&caller, "db").len(), 1);
     lab.allow(&caller, &Mutation::AgentDeregisterService("other".into()));
 }
+
+#[test]
+fn index_does_not_reveal_a_node_without_a_grant() {
+    let mut lab = Lab::new();
+    let index = |lab: &Lab, name: &str| {
+        read(&lab.state, &host(1, "service:web:read"), &Query::Node(Some(name.into()))).unwrap().0
+    };
+    lab.allow(&operator(1), &external_service("ext", "10.9.9.9", "web", "1"));
+    lab.allow(&operator(1), &external_service("other", "10.9.9.8", "db", "1"));
+    let visible = index(&lab, "ext");
+    assert_eq!([index(&lab, "h2"), index(&lab, "other")], [index(&lab, "absent"); 2]);
+    lab.allow(&operator(1), &deregister("ext", "1", ""));
+    assert!(index(&lab, "ext") > visible);
+}
