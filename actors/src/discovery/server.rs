@@ -222,16 +222,11 @@ impl Server {
             return self.evaluate(caller, query).1;
         };
         let mut watch = self.watches.register(topic, caller, query);
-        let mut imports = self.parts.peering.imports();
-        imports.mark_unchanged();
-        // Imported instances have no index, so a result that depends on them cannot be shared.
-        let uses_imports = matches!(query, Query::ServiceWithFailover(_));
-        let since = |changed| if uses_imports { u64::MAX } else { changed };
         let evaluate = || {
             self.parts.metrics.watch_evaluations.inc();
             self.evaluate(caller, query)
         };
-        let first = || watch.result(since(self.state().discovery_index()), evaluate);
+        let first = || watch.result(self.state().discovery_index(), evaluate);
         let mut result = self.quotas.pace_evaluation(&caller.principal, first).await??;
         let mut timeout = std::pin::pin!(tokio::time::sleep_until(end));
         while result.index <= index {
@@ -239,14 +234,9 @@ impl Server {
                 biased;
                 () = &mut timeout => break,
                 changed = watch.changed() => changed,
-                Ok(()) = imports.changed(), if uses_imports => 0,
             };
-            let next = || watch.result(since(changed), evaluate);
-            let next = self.quotas.pace_evaluation(&caller.principal, next).await??;
-            if uses_imports && next != result {
-                return Ok(next);
-            }
-            result = next;
+            let next = || watch.result(changed, evaluate);
+            result = self.quotas.pace_evaluation(&caller.principal, next).await??;
         }
         Ok(result)
     }
@@ -283,7 +273,7 @@ impl Server {
             return Err(RequestError::NoDatacenter(peer.to_owned()));
         }
         discovery::authorize_remote(caller, &operation)?;
-        let response = self.parts.peering.forward(peer, operation).await?;
+        let response = self.parts.peering.forward(peer, &caller.principal, operation).await?;
         Ok(Response { body: discovery::filter_remote(caller, response.body), ..response })
     }
 

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::select_ok;
+use shoal_core::auth::Principal;
 use shoal_core::discovery::{Operation, RequestError, Response};
 use shoal_core::peering::{self, Importer, Profile, printable};
 use shoal_net::limits::LogLimit;
@@ -204,8 +205,8 @@ impl Peering {
     }
 
     /// Evaluates an operation in a peer datacenter, with the grants that the peer exports to this
-    /// cluster. The caller must authorize its own client and filter the response. Dropping the
-    /// future cancels the request.
+    /// cluster. The caller must authorize its own client, `principal`, and filter the response.
+    /// Dropping the future cancels the request.
     ///
     /// # Errors
     /// Returns [`RequestError::NoDatacenter`] if the request was not sent because the datacenter is
@@ -213,14 +214,16 @@ impl Peering {
     pub async fn forward(
         &self,
         datacenter: &str,
+        principal: &Principal,
         mut operation: Operation,
     ) -> Result<Response, RequestError> {
         let no_path = || RequestError::NoDatacenter(datacenter.to_owned());
         let link = self.link(datacenter).await.ok_or_else(no_path)?;
         peering::check_operation(&operation)?;
-        let _permit = link.forwards.try_acquire().map_err(|_| {
+        let _permit = link.forwards.take(principal.clone()).ok_or_else(|| {
+            let (total, each) = FORWARDS_MAX;
             RequestError::Quota(format!(
-                "too many requests to datacenter {datacenter}: the limit is {FORWARDS_MAX}"
+                "too many requests to datacenter {datacenter}: the limit is {total}, and {each} per client"
             ))
         })?;
         link.forwarded.fetch_add(1, Ordering::Relaxed);

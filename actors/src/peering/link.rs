@@ -6,14 +6,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use shoal_core::auth::Principal;
 use shoal_core::model::Timestamp;
 use shoal_core::peering::{Import, Peer, PeerWrite, Profile};
 use shoal_core::store::State;
-use shoal_net::limits::RateLimiter;
+use shoal_net::limits::{ConcurrencyLimit, RateLimiter};
 use shoal_net::pki::peer::PeerCertificate;
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::transport::peer::PeerConnection;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Peering;
@@ -21,9 +22,9 @@ use super::server::Quotas;
 
 /// Time without a heartbeat after which a peer counts as unreachable.
 pub(super) const SILENCE: Duration = Duration::from_secs(3);
-/// Maximum number of concurrent requests to one peer. It is below the peer's stream limit, so that
-/// heartbeats never wait for a stream.
-pub(super) const FORWARDS_MAX: usize = 1024;
+/// Maximum number of concurrent requests to one peer, as (total, per principal). The total is below
+/// the peer's stream limit, so that heartbeats never wait for a stream.
+pub(super) const FORWARDS_MAX: (usize, usize) = (1024, 512);
 /// Limits on the Raft writes that a peer can cause by changing its profile: the pause after each
 /// write, and the number of writes per window.
 const PROFILE_PAUSE: Duration = Duration::from_millis(100);
@@ -66,7 +67,7 @@ pub(super) struct Link {
     pub(super) contact: Mutex<Contact>,
     /// The newest profile that the peer has sent and that is not committed yet, with its sender.
     pending: watch::Sender<Option<(Arc<Profile>, PeerCertificate)>>,
-    pub(super) forwards: Semaphore,
+    pub(super) forwards: Arc<ConcurrencyLimit<Principal>>,
     pub(super) quotas: Quotas,
     pub(super) forwarded: AtomicU64,
     pub(super) served: AtomicU64,
@@ -82,7 +83,7 @@ impl Link {
             heard_at: watch::Sender::new(Instant::now()),
             contact: Mutex::default(),
             pending: watch::Sender::default(),
-            forwards: Semaphore::new(FORWARDS_MAX),
+            forwards: Arc::new(ConcurrencyLimit::new(FORWARDS_MAX)),
             quotas: Quotas::default(),
             forwarded: AtomicU64::new(0),
             served: AtomicU64::new(0),
@@ -214,5 +215,13 @@ mod tests {
         let link = Link::new(Arc::clone(peered_with(1).peers().get("west").unwrap()), Scope::new());
         assert!(link.peer_in(&peered_with(1)).is_some());
         assert!(link.peer_in(&peered_with(2)).is_none());
+    }
+
+    #[tokio::test]
+    async fn one_token_cannot_take_all_forwarding_slots() {
+        let link = Link::new(Arc::clone(peered_with(1).peers().get("west").unwrap()), Scope::new());
+        let take = |name: &str| link.forwards.take(Principal::Token(name.into()));
+        let held: Vec<_> = std::iter::from_fn(|| take("greedy")).collect();
+        assert!(take("other").is_some(), "{} slots are taken", held.len());
     }
 }

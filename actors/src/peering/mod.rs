@@ -6,16 +6,17 @@ mod link;
 mod server;
 mod tokens;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_core::discovery::{Operation, RequestError, Response};
+use shoal_core::catalog::CatalogWrite;
+use shoal_core::discovery::{self, Operation, RequestError, Response};
 use shoal_core::peering::{Import, Imports, Peer, Profile};
-use shoal_core::store::State;
+use shoal_core::store::{Command, State, Write};
 use shoal_core::task::BoxFuture;
 use shoal_core::time_scale::TimeScale;
 use shoal_net::Endpoint;
@@ -32,6 +33,10 @@ use crate::clock::Clock;
 /// Minimum interval between two inspections of the state, which may change thousands of times per
 /// second.
 const SYNC_INTERVAL: Duration = Duration::from_millis(50);
+/// Minimum interval between two writes that raise the indexes of failed-over services, and the
+/// maximum number of services in one. They limit the Raft writes that peers can cause.
+const RAISE_INTERVAL: Duration = Duration::from_secs(1);
+const RAISED_SERVICES_MAX: usize = 1024;
 /// Window and limits, as (total, per host), for attempts to redeem a token. Each attempt costs a
 /// request to the leader.
 const REDEEM_WINDOW: Duration = Duration::from_secs(10);
@@ -54,6 +59,8 @@ struct Shared {
     profile: watch::Sender<Option<Profile>>,
     links: watch::Sender<BTreeMap<String, Arc<Link>>>,
     imports: watch::Sender<Arc<Imports>>,
+    /// The failed-over services whose imports have changed since their indexes were last raised.
+    changed_services: watch::Sender<BTreeSet<String>>,
     redeems: Mutex<RateLimiter<IpAddr>>,
     rejected: AtomicU64,
     rejection_log: LogLimit,
@@ -76,11 +83,13 @@ impl Peering {
             profile: watch::Sender::default(),
             links: watch::Sender::default(),
             imports: watch::Sender::default(),
+            changed_services: watch::Sender::default(),
             redeems: Mutex::new(RateLimiter::new(REDEEM_WINDOW, REDEEMS_MAX)),
             rejected: AtomicU64::new(0),
             rejection_log: LogLimit::default(),
         }));
         scope.spawn(peering.clone().follow_state(scope.clone()));
+        scope.spawn(peering.clone().raise_indexes());
         peering
     }
 
@@ -136,6 +145,7 @@ impl Peering {
             if !is_kept {
                 tracing::info!(peer = name, "peer removed");
                 link.scope.abort();
+                self.update_import(link, |import| *import = Import::default());
                 self.0.imports.send_modify(|imports| drop(Arc::make_mut(imports).remove(name)));
             }
             is_kept
@@ -159,6 +169,7 @@ impl Peering {
 
     /// Changes the import of a peer, unless the peer was removed.
     fn update_import(&self, link: &Link, change: impl FnOnce(&mut Import)) {
+        let mut changed = None;
         self.0.imports.send_if_modified(|imports| {
             let Some(known) = imports.get(&link.name) else { return false };
             let mut import = known.clone();
@@ -168,10 +179,35 @@ impl Peering {
             }
             let is_changed = import != *known;
             if is_changed {
-                Arc::make_mut(imports).insert(link.name.clone(), import);
+                changed = Arc::make_mut(imports).insert(link.name.clone(), import.clone()).zip(Some(import));
             }
             is_changed
         });
+        let Some((old, new)) = changed else { return };
+        let services = discovery::affected_failovers(&self.0.raft.state(), &link.name, &old, &new);
+        if !services.is_empty() {
+            self.0.changed_services.send_modify(|all| all.extend(services));
+        }
+    }
+
+    /// Raises the indexes of the failed-over services whose imports have changed, which wakes their
+    /// blocking queries. Every manager does so, because each receives the imports at a different
+    /// time. If only the leader did, a follower could return old instances with the last index.
+    async fn raise_indexes(self) {
+        let mut changed = self.0.changed_services.subscribe();
+        while changed.wait_for(|all| !all.is_empty()).await.is_ok() {
+            let mut services = Vec::new();
+            self.0.changed_services.send_modify(|all| {
+                services.extend(std::iter::from_fn(|| all.pop_first()).take(RAISED_SERVICES_MAX));
+            });
+            let writes = vec![Write::Catalog(CatalogWrite::RaiseIndexes(services.clone()))];
+            let command = Command { at: (self.0.clock)(), writes, ..Command::default() };
+            if let Err(error) = self.0.raft.propose(command).await {
+                tracing::debug!(%error, "failed to raise the indexes of failed-over services; retrying");
+                self.0.changed_services.send_modify(|all| all.extend(services));
+            }
+            tokio::time::sleep(RAISE_INTERVAL).await;
+        }
     }
 
     fn heartbeat(&self) -> Option<PeerHeartbeat> {

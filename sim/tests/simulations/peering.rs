@@ -9,7 +9,7 @@ use shoal_actors::api::{InitOptions, NodeApi as _};
 use shoal_actors::discovery::Discovery as _;
 use shoal_actors::node::Node;
 use shoal_core::auth::{Credential, Grants};
-use shoal_core::catalog::{CatalogNode, Registration, ServiceDefinition};
+use shoal_core::catalog::{CatalogNode, CheckSpec, CheckStatus, Registration, ServiceDefinition};
 use shoal_core::discovery::{
     Blocking, Body, Consistency, Mutation, Operation, Query, Request, RequestError, Response, Source,
 };
@@ -73,9 +73,12 @@ pub(crate) fn set(key: &str, text: &str) -> Operation {
 }
 
 fn register(service: &str) -> Operation {
+    register_at(service, 80)
+}
+
+fn register_at(service: &str, port: u16) -> Operation {
     let node = CatalogNode { name: "external".into(), address: "192.0.2.9".into(), ..CatalogNode::default() };
-    let service =
-        ServiceDefinition { id: service.into(), name: service.into(), port: 80, ..Default::default() };
+    let service = ServiceDefinition { id: service.into(), name: service.into(), port, ..Default::default() };
     let registration = Registration { service: Some(service), ..Registration::default() };
     Operation::Write(Mutation::CatalogRegister { node, skip_node_update: false, registration })
 }
@@ -272,6 +275,65 @@ fn peer_reaches_only_current_exports_until_it_is_removed() {
             assert_eq!(result, Err(RequestError::NoDatacenter(to.into())));
         }
         assert!(east.nodes().all(|node| node.peer_statuses().is_empty()));
+        east.stop().await;
+        west.stop().await;
+    });
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn index_of_a_failed_over_service_follows_the_peer_at_a_limited_rate() {
+    run(5, Depth::Fast, async |world| {
+        let (east, west) = peered(&world, 3).await;
+        let change_for = async |changes: u16| {
+            let (applied, started_at) = (east.state().applied(), Instant::now());
+            for port in 1..=changes {
+                west.request("west", register_at("web", port)).await.unwrap();
+                sleep(SECOND / 20).await;
+            }
+            sleep(3 * SECOND).await;
+            (east.state().applied() - applied, started_at.elapsed().as_secs())
+        };
+        let index = east.state().discovery_index();
+        change_for(20).await;
+        assert_eq!(east.state().discovery_index(), index, "the service has not failed over");
+
+        let Operation::Write(mut failing) = register("web") else { unreachable!() };
+        let Mutation::CatalogRegister { registration, .. } = &mut failing else { unreachable!() };
+        registration.service.as_mut().unwrap().meta.insert("failover".into(), "west".into());
+        let check = CheckSpec { id: "down".into(), name: "down".into(), ..CheckSpec::default() };
+        registration.checks.push((check, CheckStatus::default()));
+        east.request("east", Operation::Write(failing)).await.unwrap();
+
+        let watch = async |node: &Node, index| {
+            let operation = Operation::Read {
+                query: Query::ServiceWithFailover("web".into()),
+                consistency: Consistency::Linearizable,
+                blocking: Some(Blocking { index, wait: 10 * SECOND }),
+            };
+            let (credential, source) = (Credential::Administrator, Source::Host);
+            node.request(Request { credential, source, datacenter: None, operation }).await.unwrap()
+        };
+        // Like `consul watch`, ignore every response whose index has not risen.
+        let follow = async |node: &Node, mut index, datacenter: &str, port| loop {
+            let response = watch(node, index).await;
+            assert!(response.index > index, "the watch timed out: {response:?}");
+            let Body::Service(entries) = &*response.body else { panic!("{response:?}") };
+            if response.datacenter == datacenter && entries[0].instance.service.port == port {
+                return response.index;
+            }
+            index = response.index;
+        };
+        let mut index = follow(east.node(), 0, "west", 20).await;
+        for (node, port) in east.nodes().zip(1_000..) {
+            west.request("west", register_at("web", port)).await.unwrap();
+            index = follow(node, index, "west", port).await;
+        }
+        let (writes, seconds) = change_for(200).await;
+        assert!((1..=4 * seconds).contains(&writes), "{writes} Raft writes in {seconds} s");
+        let index = follow(east.node(), index, "west", 200).await;
+        world.fabric.split((1..=3).map(ip));
+        follow(east.node(), index, "east", 80).await;
         east.stop().await;
         west.stop().await;
     });

@@ -156,6 +156,14 @@ impl Catalog {
         is_changed
     }
 
+    /// Sets `index` on a service whose result has changed for a reason outside the catalog.
+    pub(crate) fn stamp_service(&mut self, name: &str, index: u64) {
+        let topic = CatalogTopic::service(name);
+        let exists = self.has(&topic);
+        self.topics.set(topic, index, exists);
+        self.topics.prune();
+    }
+
     fn services_of_node(&self, node: &str) -> impl Iterator<Item = CatalogTopic> {
         self.instances_of_node(node).map(|instance| CatalogTopic::service(&instance.service.name))
     }

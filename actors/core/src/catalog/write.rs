@@ -41,6 +41,9 @@ pub enum CatalogWrite {
         id: String,
         status: CheckStatus,
     },
+    /// Raises the indexes of these services, because the instances that they fail over to have
+    /// changed.
+    RaiseIndexes(Vec<String>),
 }
 
 /// The reason that a [`CatalogWrite`] was rejected.
@@ -131,6 +134,7 @@ impl Catalog {
                 let check = Check::clone(check.ok_or(CatalogError::UnknownCheck(id))?);
                 self.put_check(Check { status, ..check });
             }
+            CatalogWrite::RaiseIndexes(_) => {}
         }
         if owned(self) > owned_before.max(OWNER_BYTES_MAX) {
             return Err(CatalogError::OwnerFull);

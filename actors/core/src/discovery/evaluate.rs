@@ -1,6 +1,10 @@
 //! Evaluates queries against the state, and plans the creation and removal of sessions.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 
 use super::{Body, Query, RequestError, filter_remote};
 use crate::auth::{Access, Caller, Denied};
@@ -8,7 +12,7 @@ use crate::catalog::{self, CatalogNode, Check, Health, Instance, ServiceEntry};
 use crate::kv::{self, Entry, KvWrite, Op, Session, SessionId, SessionSpec, Verb};
 use crate::labels::FAILOVER;
 use crate::model::{Node, NodeId};
-use crate::peering::{self, Imports};
+use crate::peering::{self, Import, Imports};
 use crate::store::State;
 
 /// Maximum estimated size of the keys and values in a result. It fits into one message.
@@ -108,13 +112,13 @@ fn status(state: &State, leader: Option<NodeId>) -> Body {
 
 /// Returns the local instances if one of them passes. Otherwise returns those of the first failover
 /// datacenter in which one passes. The index is always the local one, so that it never decreases.
+/// See [`affected_failovers`] for how it follows the peers.
 fn service_with_failover(
     sources: Sources<'_>,
     caller: &Caller,
     name: &str,
 ) -> Result<QueryResult, RequestError> {
     let local = evaluate(sources, caller, &Query::Service(name.to_owned()))?;
-    let passes = |entries: &[ServiceEntry]| entries.iter().any(|entry| entry.health() == Health::Passing);
     // A peer has no node, and must not receive the instances of a third datacenter.
     if caller.node.is_none() || matches!(&*local.body, Body::Service(entries) if passes(entries)) {
         return Ok(local);
@@ -126,6 +130,32 @@ fn service_with_failover(
     let body = filter_remote(caller, Arc::new(Body::Service(entries.to_vec())));
     let is_readable = matches!(&*body, Body::Service(entries) if !entries.is_empty());
     Ok(if is_readable { QueryResult { body, failover: Some(datacenter.to_owned()), ..local } } else { local })
+}
+
+fn passes(entries: &[ServiceEntry]) -> bool {
+    entries.iter().any(|entry| entry.health() == Health::Passing)
+}
+
+/// Returns the services whose result may differ because the import of `peer` has changed. Their
+/// indexes must be raised. A service counts only while it has no passing local instance and lists
+/// the peer, so other changes at a peer cause no writes.
+#[must_use]
+pub fn affected_failovers(state: &State, peer: &str, old: &Import, new: &Import) -> Vec<String> {
+    let [old, new] = [old, new].map(|it| if it.is_alive { it.services.clone() } else { OrdMap::new() });
+    let changed = old.diff(&new).map(|item| match item {
+        DiffItem::Add(name, _) | DiffItem::Remove(name, _) | DiffItem::Update { new: (name, _), .. } => name,
+    });
+    let has_peer = |datacenters: &[String]| datacenters.iter().any(|it| it == peer);
+    // The names of imports are in lowercase, and those of services may not be.
+    let specs = state.services().map(|service| &service.spec);
+    let labeled = specs.filter(|spec| FAILOVER.stored(&spec.labels).is_some_and(|list| has_peer(&list)));
+    let labeled: BTreeSet<_> = labeled.map(|spec| spec.name.to_ascii_lowercase()).collect();
+    let is_affected = |name: &&String| {
+        let entries = state.catalog().entries(name);
+        !passes(&entries)
+            && (labeled.contains(*name) || entries.iter().any(|it| has_peer(&it.instance.failover)))
+    };
+    changed.filter(is_affected).cloned().collect()
 }
 
 /// Returns the failover datacenters of a service. A service without tasks has only its label.

@@ -10,7 +10,9 @@ mod tests;
 mod topic;
 
 pub use authorize::{authorize_ops, authorize_remote, filter_remote};
-pub use evaluate::{QueryResult, Sources, evaluate, plan_session, plan_session_end, transaction_bytes};
+pub use evaluate::{
+    QueryResult, Sources, affected_failovers, evaluate, plan_session, plan_session_end, transaction_bytes,
+};
 pub use request::{Blocking, Consistency, Mutation, Operation, Query, Request, Source};
 pub use response::{Body, RequestError, Response};
 pub use topic::{Changes, Topic};

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::auth::{Caller, Denied, Principal};
-use crate::catalog::{Instance, Origin, ServiceDefinition, ServiceEntry};
+use crate::catalog::{CatalogTopic, CatalogWrite, Instance, Origin, ServiceDefinition, ServiceEntry};
 use crate::kv::{KvWrite, Op, SessionId, SessionSpec, VALUE_BYTES_MAX, Value, Verb};
 use crate::labels::FAILOVER;
 use crate::model::{NodeId, Secret};
@@ -139,6 +139,28 @@ fn service_without_instances_fails_over_to_the_first_live_peer() {
     assert_eq!(failover(&caller("service:web:read")).as_deref(), Some("dc3"));
     assert_eq!(failover(&caller("service:db:read")), None);
     assert_eq!(failover(&Caller { node: None, ..caller("service:web:read") }), None);
+
+    let affected = |peer, old, new| affected_failovers(&state, peer, &import(old), &import(new));
+    assert_eq!([affected("dc2", false, true), affected("dc3", true, false)], [["web"], ["web"]]);
+    assert!(affected("dc2", true, true).is_empty() && affected("dc4", false, true).is_empty());
+}
+
+#[test]
+fn index_of_a_service_without_instances_follows_its_failover() {
+    let mut service = crate::store::tests::service(1, "web");
+    let mut state = State::default();
+    apply(&mut state, Write::ServiceCreate(Box::new(service.clone())));
+    service.spec.labels.insert(FAILOVER.key.into(), "dc2".into());
+    let topic = CatalogTopic::service("web");
+    for write in [
+        Write::ServiceSpec(service.id, service.spec),
+        Write::Catalog(CatalogWrite::RaiseIndexes(vec!["web".into()])),
+    ] {
+        let before = state.clone();
+        apply(&mut state, write);
+        assert_eq!(state.catalog().index(&topic), before.discovery_index() + 1);
+        assert_eq!(crate::catalog::changes(before.catalog(), state.catalog()), std::slice::from_ref(&topic));
+    }
 }
 
 #[test]

@@ -120,6 +120,8 @@ struct Applying<'a> {
     results: Results,
     /// The discovery index of this command's changes.
     next_discovery_index: u64,
+    /// The services whose index this command raises, even if their entries stay the same.
+    raised_services: Vec<String>,
 }
 
 impl State {
@@ -167,6 +169,7 @@ impl State {
             at: command.at,
             events: Vec::new(),
             results: Results::default(),
+            raised_services: Vec::new(),
         };
         for write in command.writes {
             applying.write(write)?;
