@@ -118,4 +118,6 @@ async fn kv_commands_fail_on_a_missing_key_or_a_false_condition() {
     assert!(run("kv put --cas 3 a 1", |_, _| Some(json!(true))).await.0.is_ok());
     let (outcome, _) = run("kv put --cas 3 a 1", |_, _| Some(json!(false))).await;
     assert!(outcome.unwrap_err().to_string().contains("modify index is not 3"));
+    let (outcome, _) = run("kv put --cas 0 a 1", |_, _| Some(json!(false))).await;
+    assert_eq!(outcome.unwrap_err().to_string(), "failed to change key a: it already exists");
 }

@@ -167,9 +167,14 @@ impl PeerConnection {
 
     async fn open(&self, kind: Kind, body: &[u8]) -> Result<(Box<dyn Tx>, Box<dyn Rx>), CallError> {
         let bytes = frame::encode(kind, body).map_err(lost)?;
-        let (mut tx, rx) = self.connection.open().await.map_err(lost)?;
-        tx.write(bytes.into()).await.map_err(lost)?;
+        let (mut tx, rx) = self.connection.open().await.map_err(|error| self.stream_error(error))?;
+        tx.write(bytes.into()).await.map_err(|error| self.stream_error(error))?;
         Ok((tx, rx))
+    }
+
+    /// Prefers the reason that the connection was closed, which the error of a stream omits.
+    fn stream_error(&self, error: impl std::fmt::Display) -> CallError {
+        self.connection.closed().map_or_else(|| lost(error), lost)
     }
 
     /// Sends a request and waits for its response. The caller must apply a timeout. Dropping the
@@ -185,7 +190,8 @@ impl PeerConnection {
     ) -> Result<R, CallError> {
         let (_tx, rx) = self.open(kind, &codec::encode(request).map_err(lost)?).await?;
         let mut rx = self.budgeted(rx, response_bytes_max(kind));
-        let frame = rx.recv().await.map_err(lost)?.filter(|frame| frame.kind == kind);
+        let frame = rx.recv().await.map_err(|error| self.stream_error(error))?;
+        let frame = frame.filter(|frame| frame.kind == kind);
         codec::decode(&frame.ok_or_else(|| lost("no response"))?.body).map_err(lost)
     }
 

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::catalog::tests::setting;
 use crate::discovery::Source;
-use crate::labels::{GRANTS, validate_network};
+use crate::labels::{CONSUL_HOST, GRANTS, validate_network};
 use crate::model::*;
 use crate::store::{ApplyError, Command, State, Write};
 
@@ -87,6 +87,14 @@ fn grants_round_trip_through_text() {
     assert_eq!(grants(text).to_string(), text);
     assert_eq!(grants(" address:10.0.0.1:write, ").to_string(), "address:10.0.0.1/32:write");
     assert_eq!(grants(&Grants::all().to_string()), Grants::all());
+}
+
+#[test]
+fn consul_host_is_rejected_without_grants() {
+    let host = (CONSUL_HOST.key.to_owned(), "consul".to_owned());
+    let error = validate_network(&[host.clone()].into()).unwrap_err().to_string();
+    assert!(error.contains(GRANTS.key), "{error}");
+    assert!(validate_network(&[host, (GRANTS.key.to_owned(), "key:a:read".to_owned())].into()).is_ok());
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Checks labels against the registry, and suggests corrections for unknown keys.
 
 use super::registry::{RESERVED_PREFIXES, SYNONYMS};
-use super::{Entry, LABEL_PREFIX, LabelError, Labels, REGISTRY, Scope};
+use super::{CONSUL_HOST, Entry, GRANTS, LABEL_PREFIX, LabelError, Labels, REGISTRY, Scope};
 use crate::model::ServiceSpec;
 
 /// Maximum number of edits by which a typo differs from the intended key.
@@ -29,7 +29,11 @@ pub fn validate_cluster(labels: &Labels, before: &Labels) -> Result<(), LabelErr
 /// # Errors
 /// Returns an error if a value is invalid, or a key looks like a setting but would have no effect.
 pub fn validate_network(labels: &Labels) -> Result<(), LabelError> {
-    validate(Scope::Network, labels)
+    validate(Scope::Network, labels)?;
+    if CONSUL_HOST.is_set(labels) && GRANTS.stored(labels).is_none_or(|grants| grants.0.is_empty()) {
+        return Err(CONSUL_HOST.error(format!("has no effect without grants: also set {}", GRANTS.key)));
+    }
+    Ok(())
 }
 
 /// Validates the labels of a cluster container.

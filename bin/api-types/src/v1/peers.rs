@@ -44,7 +44,7 @@ object! {
     PeerTokenRequest {
         /// The grants for the peer. By default, a new peer has none and an existing one keeps its own.
         exports: Vec<String>,
-        /// The token's lifetime, from `1s` to `168h`. The default is `1h`.
+        /// The token's lifetime, from `1s` to `7d`. The default is `1h`.
         expires_in: String,
     }
 }

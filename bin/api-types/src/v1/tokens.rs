@@ -37,7 +37,7 @@ object! {
         name: String,
         /// From 1 to 64 grants of the form `KIND:PATTERN:ACCESS`.
         grants: Vec<String>,
-        /// The token's lifetime, such as `720h`. By default, it never expires.
+        /// The token's lifetime, such as `12h` or `30d`. By default, it never expires.
         expires_in: String,
     }
 }

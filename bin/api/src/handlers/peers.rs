@@ -11,9 +11,9 @@ use shoal_core::auth::Grants;
 use shoal_core::catalog;
 use shoal_core::peering::{self, Invitation, PeerWrite, PeeringError, Profile};
 use shoal_core::store::{ObjectId, State, Write};
-use shoal_core::{catalog, units};
 use shoal_net::pki::peer::{ParsePeerTokenError, PeerToken, secret_digest};
 
+use super::tokens::parse_lifetime;
 use crate::body::{self, HttpResponse};
 use crate::clock;
 use crate::context::Context;
@@ -21,8 +21,7 @@ use crate::decode::decode;
 use crate::error::HttpError;
 
 const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
-const TOKEN_LIFETIMES: std::ops::RangeInclusive<Duration> =
-    Duration::from_secs(1)..=Duration::from_secs(7 * 24 * 3600);
+const TOKEN_DAYS_MAX: u32 = 7;
 
 impl From<PeeringError> for HttpError {
     fn from(error: PeeringError) -> Self {
@@ -59,7 +58,10 @@ pub(crate) async fn create_token(
 ) -> Result<HttpResponse, HttpError> {
     let request: v1::PeerTokenRequest = decode(bytes, "")?;
     let exports = request.exports.as_deref().map(parse_exports).transpose()?;
-    let lifetime = request.expires_in.as_deref().map_or(Ok(TOKEN_LIFETIME), parse_lifetime)?;
+    let lifetime = request
+        .expires_in
+        .as_deref()
+        .map_or(Ok(TOKEN_LIFETIME), |text| parse_lifetime(text, TOKEN_DAYS_MAX))?;
     let state = context.read().await?.state;
     let datacenter = catalog::datacenter(&state);
     if !catalog::is_datacenter_name(name) {
@@ -132,13 +134,6 @@ fn parse_exports(grants: &[String]) -> Result<Arc<Grants>, HttpError> {
     let exports = grants.join(",").parse::<Grants>();
     let exports = exports.and_then(|exports| peering::check_exports(&exports).map(|()| Arc::new(exports)));
     exports.map_err(|problem| HttpError::field("Exports", problem))
-}
-
-fn parse_lifetime(text: &str) -> Result<Duration, HttpError> {
-    let lifetime = units::parse_duration(text).filter(|lifetime| TOKEN_LIFETIMES.contains(lifetime));
-    lifetime.ok_or_else(|| {
-        HttpError::field("ExpiresIn", format!("invalid duration {text:?}: expected 1s to 168h"))
-    })
 }
 
 fn describe(exports: Option<&Grants>) -> String {

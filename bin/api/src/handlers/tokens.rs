@@ -16,8 +16,8 @@ use crate::context::Context;
 use crate::decode::decode;
 use crate::error::HttpError;
 
-const LIFETIMES: std::ops::RangeInclusive<Duration> =
-    Duration::from_secs(1)..=Duration::from_secs(87_600 * 3600);
+const DAY: Duration = Duration::from_secs(24 * 3600);
+const LIFETIME_DAYS_MAX: u32 = 3650;
 
 impl From<TokenError> for HttpError {
     fn from(error: TokenError) -> Self {
@@ -49,7 +49,8 @@ pub(crate) async fn create(context: &Context, bytes: &[u8]) -> Result<HttpRespon
     let name = request.name.unwrap_or_default();
     auth::check_token_name(&name).map_err(|problem| HttpError::field("Name", problem))?;
     let grants = parse_grants(&request.grants.unwrap_or_default())?;
-    let lifetime = request.expires_in.as_deref().map(parse_lifetime).transpose()?;
+    let lifetime =
+        request.expires_in.as_deref().map(|text| parse_lifetime(text, LIFETIME_DAYS_MAX)).transpose()?;
     let description = format!("created token {name} with the grants {grants}");
     let (secret, created_at) = (context.random_engine_id(), clock::now());
     let expires_at = lifetime.map(|lifetime| created_at.plus(lifetime));
@@ -81,10 +82,13 @@ fn parse_grants(texts: &[String]) -> Result<Grants, HttpError> {
     Ok(grants)
 }
 
-fn parse_lifetime(text: &str) -> Result<Duration, HttpError> {
-    let lifetime = units::parse_duration(text).filter(|lifetime| LIFETIMES.contains(lifetime));
-    lifetime.ok_or_else(|| {
-        HttpError::field("ExpiresIn", format!("invalid duration {text:?}: expected 1s to 87600h"))
+/// Parses the lifetime of a token, which is a duration or a whole number of days such as `30d`.
+pub(super) fn parse_lifetime(text: &str, days_max: u32) -> Result<Duration, HttpError> {
+    let days = text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok());
+    let lifetime = days.map(|days| DAY * days).or_else(|| units::parse_duration(text));
+    lifetime.filter(|it| (Duration::from_secs(1)..=DAY * days_max).contains(it)).ok_or_else(|| {
+        let expected = format!("1s to {days_max}d, such as 30m, 12h or 7d");
+        HttpError::field("ExpiresIn", format!("invalid duration {text:?}: expected {expected}"))
     })
 }
 

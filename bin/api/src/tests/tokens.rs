@@ -13,7 +13,7 @@ const PATH: &str = "/shoal/v1/tokens";
 async fn secret_is_returned_once_and_stored_as_a_digest() {
     let fake = Fake::native_manager();
     let server = Server::start(&fake, None).await;
-    let body = json!({"Name": "app", "Grants": ["key:app/*:write"], "ExpiresIn": "1h"}).to_string();
+    let body = json!({"Name": "app", "Grants": ["key:app/*:write"], "ExpiresIn": "30d"}).to_string();
     let secret = server.call("POST", PATH, &body).await.json()["Secret"].as_str().unwrap().to_owned();
     assert_eq!(fake.state().unwrap().tokens().named("app").unwrap().digest, sha256(secret.as_bytes()));
     assert_eq!(server.call("POST", PATH, &body).await.status, 409);
@@ -37,6 +37,7 @@ async fn invalid_token_is_rejected_with_the_field_name() {
         ("Grants", json!({"Name": "app"})),
         ("Grants", json!({"Name": "app", "Grants": ["key:a"]})),
         ("ExpiresIn", json!({"Name": "app", "Grants": ["key:a:read"], "ExpiresIn": "0s"})),
+        ("ExpiresIn", json!({"Name": "app", "Grants": ["key:a:read"], "ExpiresIn": "3651d"})),
     ] {
         let reply = server.call("POST", PATH, &body.to_string()).await;
         assert!(reply.status == 400 && reply.message().contains(field), "{body}: {}", reply.message());

@@ -21,7 +21,7 @@ pub enum TokenCommand {
         /// key:app/*:write. Repeatable.
         #[arg(long, required = true, value_name = "GRANT")]
         grant: Vec<String>,
-        /// Lifetime of the token, such as 720h. By default, it never expires.
+        /// Lifetime of the token, such as 12h or 30d. By default, it never expires.
         #[arg(long, value_name = "DURATION")]
         expires_in: Option<String>,
     },

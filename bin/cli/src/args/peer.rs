@@ -1,6 +1,6 @@
 //! Arguments of `shoal peer`.
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 
 use super::ListArgs;
@@ -17,7 +17,7 @@ pub enum PeerCommand {
         /// Exports.
         #[command(flatten)]
         exports: PeerExports,
-        /// Lifetime of the token, at most 168h.
+        /// Lifetime of the token, at most 7d.
         #[arg(long, value_name = "DURATION", default_value = "1h")]
         expires_in: String,
     },
@@ -48,6 +48,7 @@ pub enum PeerCommand {
         format: Format,
     },
     /// Replace the services and keys that a peer may access.
+    #[command(group(ArgGroup::new("change").required(true).args(["export", "no_exports"])))]
     Update {
         /// Datacenter name.
         #[arg(add = ArgValueCandidates::new(completion::peers))]
@@ -56,7 +57,7 @@ pub enum PeerCommand {
         #[command(flatten)]
         exports: PeerExports,
         /// Export nothing to the peer.
-        #[arg(long, conflicts_with = "export", required_unless_present = "export")]
+        #[arg(long)]
         no_exports: bool,
     },
     /// Remove peers and their unused tokens, and close their connections.

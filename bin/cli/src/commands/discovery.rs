@@ -116,8 +116,11 @@ async fn change(
         [("dc", write.datacenter.as_deref()), ("cas", cas.as_deref()), flag("recurse", is_prefix)];
     let response = client.send(method, &path(&key_route(key), &parameters), &[], body).await?;
     if !client.json::<bool>(&response)? {
-        let cas = cas.unwrap_or_default();
-        return Err(CliError::failed(format!("failed to change key {key}: its modify index is not {cas}")));
+        let reason = match write.cas.unwrap_or_default() {
+            0 => "it already exists".to_owned(),
+            index => format!("its modify index is not {index}"),
+        };
+        return Err(CliError::failed(format!("failed to change key {key}: {reason}")));
     }
     output::print(key);
     Ok(())

@@ -84,10 +84,12 @@ async fn ls(client: &Client, list: ListArgs) -> Outcome {
             peer.managers.len().to_string(),
             peer.imported_services.len().to_string(),
             peer.exports.join(","),
+            peer.token_expires_at.clone().unwrap_or_default(),
         ]
     };
     let rows: Vec<_> = peers.iter().map(row).collect();
-    output::print(&output::table(&["NAME", "STATE", "ROUND TRIP", "MANAGERS", "IMPORTS", "EXPORTS"], &rows));
+    let headings = ["NAME", "STATE", "ROUND TRIP", "MANAGERS", "IMPORTS", "EXPORTS", "TOKEN EXPIRES"];
+    output::print(&output::table(&headings, &rows));
     for peer in peers.iter().filter(|peer| !peer.message.is_empty()) {
         print_status!("warning: {}: {}", peer.name, peer.message);
     }

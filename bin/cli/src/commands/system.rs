@@ -38,6 +38,9 @@ fn describe(info: &SystemInfo) -> String {
         ]);
         if info.is_manager() {
             lines.push(("Nodes", format!("{} ({} managers)", info.node_count(), info.manager_count())));
+            let spec = info.swarm.as_ref().and_then(|swarm| swarm.cluster.as_ref()?.spec.as_ref());
+            let labels = spec.and_then(|spec| spec.labels.clone()).unwrap_or_default();
+            lines.push(("Datacenter", shoal_core::labels::DATACENTER.stored_or_default(&labels)));
         }
     }
     lines.iter().map(|(name, value)| format!("{name:<12}{value}\n")).collect()
