@@ -75,6 +75,20 @@ fn peering(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_error(&cluster, "web.service.west.consul", SERVFAIL)
 }
 
+fn commands_describe_the_peering(cluster: &Cluster<'_>) -> Result<()> {
+    ensure_contains(&cluster.shoal(EAST, &["info"])?, "Datacenter  east")?;
+    let usage = cluster.try_shoal(EAST, &["peer", "update", "west"])?;
+    ensure_contains(&usage.text(), "<--export <GRANT>|--no-exports>")?;
+    // This token of an existing peer stays unused.
+    cluster.shoal(EAST, &["peer", "token", "west", "--expires-in", "7d"])?;
+    let peers: Value = serde_json::from_str(&cluster.shoal(EAST, &["peer", "inspect", "west"])?)?;
+    let peer = &peers[0];
+    ensure!(peer["State"] == "connected" && peer["Exports"] == json!(["service:web:read"]), "{peer}");
+    ensure!(peer["ImportedServices"] == json!(["web"]), "{peer}");
+    let expires_at = peer["TokenExpiresAt"].as_str().context("the token is not listed")?;
+    ensure_contains(&cluster.shoal(EAST, &["peer", "ls"])?, expires_at)
+}
+
 fn only_exports_are_reachable(cluster: &Cluster<'_>) -> Result<()> {
     let get = |path: &str| consul(cluster, EAST, "GET", path, None);
     ensure!(expect(200, get("catalog/datacenters")?)?.json()? == json!(["east", "west"]));

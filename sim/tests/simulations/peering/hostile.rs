@@ -280,10 +280,34 @@ fn protected(state: &State) -> String {
     format!("{keys:?} {sessions:?} {instances:?} {nodes:?} {cluster:?} {:?} {exports:?}", peers.get("west"))
 }
 
+/// Returns the seeds that `SHOAL_PEER_SEEDS` selects, as `N` or `FIRST-LAST`.
+fn seeds() -> std::ops::RangeInclusive<u64> {
+    let text = std::env::var("SHOAL_PEER_SEEDS").unwrap_or_else(|_| "1-3".to_owned());
+    let (first, last) = text.split_once('-').unwrap_or((&text, &text));
+    let parse = |seed: &str| seed.parse::<u64>().expect("SHOAL_PEER_SEEDS should be N or FIRST-LAST");
+    parse(first)..=parse(last)
+}
+
+/// Checks that a request on a connection that closes fails with the cause.
+async fn close_during_a_request(connection: PeerConnection) {
+    let blocking = Some(Blocking { index: u64::MAX, wait: 60 * SECOND });
+    let watch =
+        Operation::Read { query: Query::Key("shared/key".into()), consistency: Consistency::Stale, blocking };
+    let close = async {
+        sleep(SECOND).await;
+        connection.close();
+    };
+    let (result, ()) = tokio::join!(connection.call::<PeerResponse>(Kind::PeerRequest, &watch), close);
+    let message = result.unwrap_err().to_string();
+    assert_eq!(message.matches("connection lost").count(), 1, "{message}");
+}
+
 #[test]
 #[ignore = "long simulation"]
 fn hostile_peer_gains_nothing_beyond_its_exports() {
-    for (seed, depth) in [(1, Depth::Fast), (2, Depth::Fast), (3, Depth::Full)] {
+    for seed in seeds() {
+        println!("SHOAL_PEER_SEEDS={seed}");
+        let depth = if seed.is_multiple_of(3) { Depth::Full } else { Depth::Fast };
         run(seed, depth, async move |world| {
             let (east, west) = peered(&world, 2).await;
             east.request("east", set("public/key", "public")).await.unwrap();
@@ -298,6 +322,7 @@ fn hostile_peer_gains_nothing_beyond_its_exports() {
             assert!(east.nodes().all(|node| node.endpoint().proven_addr(id) != Some(address(HOST))));
 
             evil.impersonate(&honest).await;
+            close_during_a_request(evil.authenticate(&evil.credentials).await.unwrap()).await;
             let connection = evil.authenticate(&evil.credentials).await.unwrap();
             send_member_messages(&connection).await;
             send_requests(&connection, &mut ChaCha8Rng::seed_from_u64(seed)).await;

@@ -5,6 +5,8 @@ mod failures;
 mod proxies;
 
 use std::fmt::Debug;
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
@@ -36,6 +38,7 @@ fn clients(lab: &mut Lab, peer: Peer) -> Result<()> {
     let agent = Agent::new(host, &token);
     create_web(&cluster)?;
     await_instances(agent, "web", &web_on(&[1, 2]))?;
+    gateway_serves_only_its_network(&cluster)?;
 
     let traefik = proxies::Proxy::traefik(host, &reader)?;
     let haproxy = proxies::Proxy::haproxy(host)?;
@@ -65,6 +68,22 @@ fn clients(lab: &mut Lab, peer: Peer) -> Result<()> {
     })
 }
 
+/// The gateway is an address of the host, so only a firewall rule keeps other clients from it.
+fn gateway_serves_only_its_network(cluster: &Cluster<'_>) -> Result<()> {
+    let task = cluster.docker(WORKER, &["ps", "--quiet", "--filter", "name=web"])?;
+    let url = "http://10.93.0.1:8500/v1/catalog/services";
+    eventually("the API at the gateway", || {
+        ensure_contains(
+            &cluster.docker(WORKER, &["exec", task.trim(), "timeout", "3", "wget", "-qO-", url])?,
+            "web",
+        )
+    })?;
+    let listener = SocketAddr::from(([10, 93, 0, 1], shoal_net::overlay::CONSUL_GATEWAY_PORT));
+    let connect = || Ok(TcpStream::connect_timeout(&listener, Duration::from_secs(1)).is_ok());
+    ensure!(!cluster.lab.host(WORKER).inside().in_network(connect)?, "the host has reached {listener}");
+    Ok(())
+}
+
 /// Returns the sorted addresses of Prometheus' targets that have the tags and metadata of `web`.
 fn targets(response: &Value) -> Vec<String> {
     let all = response["data"]["activeTargets"].as_array().into_iter().flatten();
@@ -80,8 +99,11 @@ fn targets(response: &Value) -> Vec<String> {
 
 /// Creates the global service `web`. Each task serves its node's name at `/hostname`.
 fn create_web(cluster: &Cluster<'_>) -> Result<()> {
+    let network =
+        "network create --driver overlay --subnet 10.93.0.0/24 --label shoal.grants=service:web:read app";
+    cluster.docker(1, &network.split(' ').collect::<Vec<_>>())?;
     let command = format!(
-        "service create --detach --init --no-resolve-image --name web --mode global \
+        "service create --detach --init --no-resolve-image --name web --mode global --network app \
          --stop-grace-period 1s --hostname {{{{.Node.Hostname}}}} \
          --publish mode=host,published={PORT},target=80 --env SERVICE_TEAM=shop \
          --env SERVICE_TAGS=public,traefik.enable=true,traefik.http.routers.web.rule=Path(`/hostname`) \
