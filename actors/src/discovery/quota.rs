@@ -1,5 +1,5 @@
-//! Limits on what the clients of one manager may consume, per principal and in total. They leave
-//! most of Raft's queues to orchestration.
+//! Limits on the resources that the clients of one manager use, per principal and in total.
+//! They leave most of Raft's queues to orchestration.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -77,10 +77,10 @@ pub(crate) struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// Returns the name from the path, or the error "Missing `what`".
-    pub(crate) fn require_name(&self, what: &str) -> Result<String, Error> {
+    /// Returns the name from the path, or an error that names the missing `subject`.
+    pub(crate) fn require_name(&self, subject: &str) -> Result<String, Error> {
         if self.name.is_empty() {
-            Err(Error::invalid(format!("Missing {what}")))
+            Err(Error::invalid(format!("Missing {subject}")))
         } else {
             Ok(self.name.to_owned())
         }

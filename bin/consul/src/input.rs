@@ -1,7 +1,7 @@
 //! Decodes request bodies.
 //!
 //! Clients send every field that their version of Consul has, mostly with empty values. Such fields
-//! are removed first, so that the input types list only what Shoal implements.
+//! are removed first, so that the input types list only the implemented fields.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! Query parameters. Unlike in Docker's API, they can be repeated, and a flag is set by its
-//! presence, whatever its value.
+//! presence, regardless of its value.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The form in which catalog entries cross the border of a datacenter. The sender converts them to
+//! The form in which catalog entries are sent to another datacenter. The sender converts them to
 //! keep internal details private, and the receiver converts them again because it cannot trust the
 //! sender.
 
