@@ -49,12 +49,7 @@ pub(crate) fn worker_cut(system: &mut System<'_>, failover: &str) -> Result<(Dur
         let register = || system.agent(WORKER).put("agent/service/register", &service);
         wait::until("a registration", TIMEOUT, POLL, register)?;
     }
-    let await_nodes = |path: &str, expected: &[&str]| {
-        wait::until(&format!("{expected:?} in {path}"), TIMEOUT, PAUSE, || {
-            let response = system.agent(leader).get(path)?;
-            wait::seen(nodes(&response) == expected, || response.to_string())
-        })
-    };
+    let await_nodes = |path: &str, expected: &[&str]| await_nodes(system, leader, path, expected);
     let (web, worker) = ("health/service/web?passing", format!("h{WORKER}"));
     await_nodes("health/service/api?dc=dc2", &["external"])?;
     await_nodes(web, &[&worker])?;
@@ -63,10 +58,37 @@ pub(crate) fn worker_cut(system: &mut System<'_>, failover: &str) -> Result<(Dur
 
     let started = Instant::now();
     system.lab.cut(WORKER)?;
-    let unlisted = await_nodes(web, &[]).map(|_| started.elapsed())?;
-    let failed_over = await_nodes(failover, &["external"]).map(|_| started.elapsed())?;
+    let unlisted = await_nodes(web, &[]).map(|()| started.elapsed())?;
+    let failed_over = await_nodes(failover, &["external"]).map(|()| started.elapsed())?;
     system.lab.heal(WORKER)?;
     Ok((unlisted, failed_over))
+}
+
+/// Disconnects the leader, and returns the time until a follower stops listing its instance.
+pub(crate) fn leader_cut(system: &mut System<'_>) -> Result<Duration> {
+    let leader = system.leader()?;
+    let (follower, name) = (leader % SERVERS.len() + 1, format!("h{leader}"));
+    let register = || system.agent(leader).put("agent/service/register", &json!({"Name": name}));
+    wait::until("a registration", TIMEOUT, POLL, register)?;
+    let path = format!("health/service/{name}?passing&stale");
+    await_nodes(system, follower, &path, &[&name])?;
+    std::thread::sleep(RECOVERY);
+
+    let started = Instant::now();
+    system.lab.cut(leader)?;
+    let unlisted = await_nodes(system, follower, &path, &[]).map(|()| started.elapsed())?;
+    system.lab.heal(leader)?;
+    await_nodes(system, leader, &format!("health/service/{name}?passing&consistent"), &[&name])?;
+    Ok(unlisted)
+}
+
+/// Waits until the server on `host` lists the instances of exactly these nodes at `path`.
+fn await_nodes(system: &System<'_>, host: usize, path: &str, expected: &[&str]) -> Result<()> {
+    wait::until(&format!("{expected:?} in {path}"), TIMEOUT, PAUSE, || {
+        let response = system.agent(host).get(path)?;
+        wait::seen(nodes(&response) == expected, || response.to_string())
+    })?;
+    Ok(())
 }
 
 /// Returns the node names in a response of `health/service` or of a prepared query.

@@ -134,6 +134,8 @@ async fn measure_failures(system: &mut System<'_>, flags: &Flags, table: &mut Ta
         let (unlisted, failed_over): (Vec<_>, Vec<_>) = runs.collect::<Result<_>>()?;
         table.record(kind, "Node cut off → its instances stop passing", "≤ 1,000 ms", millis(&unlisted, 50));
         table.record(kind, "Node cut off → failover to a peer", "≤ 2,000 ms", millis(&failed_over, 50));
+        let times = (0..flags.runs).map(|_| failures::leader_cut(system)).collect::<Result<Vec<_>>>()?;
+        table.record(kind, "Leader cut off → its instances stop passing", "≤ 1,000 ms", millis(&times, 50));
     }
     let mut times = Vec::new();
     for _ in 0..flags.runs {
