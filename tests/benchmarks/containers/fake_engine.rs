@@ -68,7 +68,9 @@ impl Engine {
                 200,
                 json!({"OSType": "linux", "Architecture": "x86_64", "NCPU": 8, "MemTotal": 1_u64 << 34}),
             ),
-            ["images", _, "json"] => (200, json!({"Id": IMAGE_ID, "Os": "linux", "Architecture": "amd64"})),
+            ["images", _, "json"] => {
+                (200, json!({"Id": IMAGE_ID, "Size": 1, "Os": "linux", "Architecture": "amd64"}))
+            }
             ["networks"] | ["images", "json"] => (200, json!([])),
             _ => (404, json!({"message": "not found"})),
         };
