@@ -220,14 +220,18 @@ impl TaskRunnerActor {
         self.steps += 1;
         let Some(entry) = self.tasks.get_mut(&id) else { return };
         tracing::debug!(task = %id, ?action, "starting task step");
-        let (task, controller) = (entry.task.clone(), self.controller.clone());
+        let (mut task, controller) = (entry.task.clone(), self.controller.clone());
+        if action == Action::Drain {
+            // The drain depends on the task's health, which the managers may not know yet.
+            Arc::make_mut(&mut task).status = entry.local.status.clone();
+        }
         let drain_timeout = entry.local.status.is_unhealthy().then_some(UNHEALTHY_DRAIN_TIMEOUT);
         entry.step = Some(Step::begin(
             (action, drain_timeout),
             self.steps,
             task,
             controller,
-            &self.gates,
+            &mut self.gates,
             ctx.address(),
         ));
     }

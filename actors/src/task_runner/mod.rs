@@ -9,6 +9,7 @@
 mod actor;
 mod guards;
 mod handle;
+mod lanes;
 mod limits;
 mod messages;
 mod outage;

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::Limits;
 use super::actor::TaskRunnerActor;
+use super::lanes::{Lane, Lanes};
 use super::messages::{StepDone, StepProgress};
 
 /// Minimum interval between progress reports of an image pull.
@@ -32,17 +33,29 @@ pub(super) struct Gates {
     prepares: Arc<Semaphore>,
     starts: Arc<Semaphore>,
     stops: Arc<Semaphore>,
+    starts_max: usize,
+    lanes: Lanes,
 }
 
 impl Gates {
     pub(super) fn new(limits: &Limits) -> Self {
         let gate = |permits: usize| Arc::new(Semaphore::new(permits.max(1)));
-        Self { prepares: gate(limits.prepares), starts: gate(limits.starts), stops: gate(limits.stops) }
+        Self {
+            prepares: gate(limits.prepares),
+            starts: gate(limits.starts),
+            stops: gate(limits.stops),
+            starts_max: limits.starts,
+            lanes: Lanes::default(),
+        }
     }
 
     /// Returns the semaphore for stops, which also limits the removal of orphaned containers.
     pub(super) fn stops(&self) -> Arc<Semaphore> {
         self.stops.clone()
+    }
+
+    fn lane(&mut self, action: Action, task: &Task) -> Option<Arc<Lane>> {
+        matches!(action, Action::Prepare | Action::Start).then(|| self.lanes.of(task.service_id))
     }
 
     fn of(&self, action: Action, task: &Task) -> Option<Arc<Semaphore>> {
@@ -79,14 +92,16 @@ impl Step {
         number: u64,
         task: Arc<Task>,
         controller: Arc<dyn Controller>,
-        gates: &Gates,
+        gates: &mut Gates,
         runner: Addr<TaskRunnerActor>,
     ) -> Self {
-        let gate = gates.of(action, &task);
+        let (gate, lane, starts_max) = (gates.of(action, &task), gates.lane(action, &task), gates.starts_max);
         let work = actix_rt::spawn(async move {
-            let turn = match gate {
-                Some(gate) => gate.acquire_owned().await.ok(),
-                None => None,
+            let turn = match (gate, &lane) {
+                (Some(gate), Some(lane)) if action == Action::Prepare => lane.prepare(gate, starts_max).await,
+                (Some(gate), Some(lane)) => lane.start(gate).await,
+                (Some(gate), None) => gate.acquire_owned().await.ok(),
+                (None, _) => None,
             };
             let outcome = match action {
                 Action::Prepare => {
@@ -95,6 +110,9 @@ impl Step {
                 }
                 _ => perform((action, drain_timeout), &task, &*controller, turn).await,
             };
+            if let Some(lane) = lane.filter(|_| action == Action::Start) {
+                lane.start_ended();
+            }
             runner.do_send(StepDone { task_id: task.id, number, outcome });
         });
         Self { action, number, work }

@@ -65,7 +65,7 @@ fn main() -> ExitCode {
 }
 
 fn bench() -> Result<()> {
-    let (mut rounds, mut seconds, mut updates, mut connections, mut only) = (3, 5, 0, 0, String::new());
+    let (mut rounds, mut seconds, mut updates, mut connections, mut only) = (5, 3, 0, 0, String::new());
     let mut args = std::env::args().skip(1);
     while let Some(arg) = args.next() {
         match (arg.as_str(), args.next()) {

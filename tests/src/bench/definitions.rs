@@ -53,8 +53,9 @@ pub struct Metric {
 /// The measurements that `--only failures` selects.
 pub const FAILURES: [&str; 5] = ["reroute", "worker-cut", "leader-cut", "engine", "engine-busy"];
 
-pub const BENCHMARKS: [Metric; 13] = [
+pub const BENCHMARKS: [Metric; 14] = [
     Metric { name: "create", take: create },
+    Metric { name: "fairness", take: fairness },
     Metric { name: "reroute", take: failures::reroute },
     Metric { name: "worker-cut", take: worker_cut },
     Metric { name: "leader-cut", take: leader_cut },
@@ -104,53 +105,104 @@ fn spec(replicas: usize, constraint: Option<&str>) -> Value {
     })
 }
 
+/// Number of tasks and of engines for [`create`] and [`fairness`].
+const BATCH: (usize, usize) = (60, 3);
+
+/// The times until the first and the last container of a batch have started.
+type Started = [Duration; 2];
+
 /// Measures the time from service creation to running tasks. Each round measures plain Docker
 /// engines, Shoal and Swarm in turn, so that a temporary slowdown affects all of them.
 fn create(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
-    const TASKS: usize = 60;
-    const ENGINES: usize = 3;
-    let metric = "create → 60 tasks running on 3 engines";
     let mut bare = Vec::new();
     let mut taken: Vec<_> = settings.peers().map(|peer| (peer, Vec::new())).collect();
     for _ in 0..settings.runs {
-        bare.push(start_bare(lab, TASKS, &[1, 2, 3])?);
+        bare.push(start_bare(lab, BATCH.0, &[1, 2, 3])?);
         lab.reset()?;
         for (peer, taken) in &mut taken {
-            let took = create_once(lab, *peer, ENGINES, TASKS);
-            taken.push(took.with_context(|| format!("failed to measure {metric:?} on {peer:?}"))?);
+            taken.push(
+                create_once(lab, *peer).with_context(|| format!("failed to create tasks on {peer:?}"))?,
+            );
             lab.reset()?;
         }
     }
-    eprintln!("{metric}: bare engines {bare:?}, {taken:?}");
-    let mut row = Row::new(metric, "≤ 1.1 × bare engines, < Swarm");
-    row.bare = Some(spread(&bare));
-    for (peer, times) in &taken {
-        let beside = |name: &str, others: &[Duration]| {
-            ratio(times, others).map_or_else(String::new, |ratio| format!(", {ratio:.2} × {name}"))
-        };
-        let mut text = spread(times) + &beside("bare", &bare);
-        if let (Peer::Shoal, Some((_, swarm))) = (peer, taken.iter().find(|(peer, _)| *peer == Peer::Swarm)) {
-            text += &beside("Swarm", swarm);
+    eprintln!("first and last task: bare engines {bare:?}, {taken:?}");
+    let row = |at: usize, metric: &str, target: &str| {
+        let column = |runs: &[Started]| runs.iter().map(|run| run[at]).collect::<Vec<_>>();
+        let mut row = Row::new(metric, target);
+        row.bare = Some(spread(&column(&bare)));
+        for (peer, runs) in &taken {
+            let times = column(runs);
+            let beside = |name: &str, others: &[Started]| {
+                ratio(&times, &column(others))
+                    .map_or_else(String::new, |ratio| format!(", {ratio:.2} × {name}"))
+            };
+            let mut text = spread(&times) + &beside("bare", &bare);
+            if let (Peer::Shoal, Some((_, swarm))) =
+                (peer, taken.iter().find(|(peer, _)| *peer == Peer::Swarm))
+            {
+                text += &beside("Swarm", swarm);
+            }
+            *row.of(*peer) = Some(text);
         }
-        *row.of(*peer) = Some(text);
-    }
-    Ok(vec![row])
+        row
+    };
+    Ok(vec![
+        row(1, "create → 60 tasks running on 3 engines", "≤ 1.05 × bare engines, < Swarm"),
+        row(0, "of which: the first task", "≤ 0.5 s"),
+    ])
 }
 
-fn create_once(lab: &mut Lab, peer: Peer, engines: usize, tasks: usize) -> Result<Duration> {
+fn create_once(lab: &mut Lab, peer: Peer) -> Result<Started> {
+    let (tasks, engines) = BATCH;
     let cluster = Cluster::form(lab, peer, engines, 0)?;
     thread::sleep(SETTLE);
     let starts = Starts::listen(cluster.lab.hosts(), SERVICE)?;
     let started = Instant::now();
     cluster.api(1).post("/services/create", &spec(tasks, None))?;
-    let last = starts.await_count(tasks, WAIT_TIMEOUT)?;
+    let took = first_and_last(&starts, tasks, started)?;
     cluster.await_running(SERVICE, tasks, &[], WAIT_TIMEOUT)?;
-    Ok(last.duration_since(started))
+    Ok(took)
+}
+
+fn first_and_last(starts: &Starts, tasks: usize, since: Instant) -> Result<Started> {
+    let (first, last) = (starts.await_count(1, WAIT_TIMEOUT)?, starts.await_count(tasks - 1, WAIT_TIMEOUT)?);
+    Ok([first, last].map(|at| at.duration_since(since)))
+}
+
+/// Measures how long a service with one task takes to start while a large one is starting. Each round
+/// measures Shoal and Swarm in turn.
+fn fairness(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
+    const SMALL: &str = "small";
+    let (tasks, engines) = BATCH;
+    let mut taken: Vec<_> = settings.peers().map(|peer| (peer, Vec::new(), Vec::new())).collect();
+    for _ in 0..settings.runs {
+        for (peer, small, large) in &mut taken {
+            let cluster = Cluster::form(lab, *peer, engines, 0)?;
+            thread::sleep(SETTLE);
+            let listen = |service| Starts::listen(cluster.lab.hosts(), service);
+            let (small_starts, large_starts) = (listen(SMALL)?, listen(SERVICE)?);
+            cluster.api(1).post("/services/create", &spec(tasks, None))?;
+            // Wait until the large service has filled the queues.
+            large_starts.await_count(engines, WAIT_TIMEOUT)?;
+            let (mut one, started) = (spec(1, None), Instant::now());
+            one["Name"] = json!(SMALL);
+            cluster.api(1).post("/services/create", &one)?;
+            small.push(small_starts.await_count(1, WAIT_TIMEOUT)?.duration_since(started));
+            large.push(large_starts.await_count(tasks - engines, WAIT_TIMEOUT)?.duration_since(started));
+            lab.reset()?;
+        }
+    }
+    let mut row = Row::new("create 1 task while 60 are starting → running", "before the 60 tasks");
+    for (peer, small, large) in &taken {
+        *row.of(*peer) = Some(format!("{}; the 60 tasks: {}", spread(small), spread(large)));
+    }
+    Ok(vec![row])
 }
 
 /// Measures starting `tasks` containers directly on the engines, with one client thread per
 /// container.
-fn start_bare(lab: &Lab, tasks: usize, engines: &[usize]) -> Result<Duration> {
+fn start_bare(lab: &Lab, tasks: usize, engines: &[usize]) -> Result<Started> {
     thread::sleep(SETTLE);
     let starts = Starts::listen(engines.iter().map(|&engine| lab.host(engine)), SERVICE)?;
     let started = Instant::now();
@@ -178,7 +230,7 @@ fn start_bare(lab: &Lab, tasks: usize, engines: &[usize]) -> Result<Duration> {
         })
     })?;
     // Use the engines' start events as the end time, as the Shoal and Swarm measurements do.
-    Ok(starts.await_count(tasks, WAIT_TIMEOUT)?.duration_since(started))
+    first_and_last(&starts, tasks, started)
 }
 
 fn gone(cluster: &Cluster<'_>) -> Result<()> {
@@ -198,7 +250,7 @@ fn worker_cut(lab: &mut Lab, settings: Settings) -> Result<Vec<Row>> {
         for _ in 0..settings.runs.div_ceil(CUTS_BETWEEN_BARE) {
             // Baseline: start the same number of containers directly on the surviving engines,
             // without failure detection or scheduling.
-            bare.push(start_bare(lab, TASKS, &[1, 2, 3, 5])?);
+            bare.push(start_bare(lab, TASKS, &[1, 2, 3, 5])?[1]);
             lab.reset()?;
             let runs = CUTS_BETWEEN_BARE.min(settings.runs - taken.len());
             taken.extend(
